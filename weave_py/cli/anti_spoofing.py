@@ -4,7 +4,7 @@ from fastdp import anti_spoofing
 from linux import netns
 from linux.netlink.links import list_bridge_ports
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from weave_py.host.containers.pod_port import parse_pod_alias
+from weave_py.host.containers.pod_port import MAX_POD_NAME, parse_pod_alias, parse_pod_name
 
 _BRIDGE = "weave"
 
@@ -19,10 +19,13 @@ def allow_any_source(target: str) -> bool:
 
 
 def _find_ports(target: str) -> list[Link]:
-    """The bridge ports of a pod. Their aliases contain the sandbox ID, so the container runtime is not needed."""
+    """The bridge ports of a pod. They bear its sandbox ID and NAMESPACE/NAME, so no runtime is needed."""
     bridge_ports = list_bridge_ports(_BRIDGE)
     if named_ports := [
-        port for port in bridge_ports if (pod := parse_pod_alias(port.alias)) and pod.container == target
+        port
+        for port in bridge_ports
+        if (pod := parse_pod_alias(port.alias))
+        and (pod.container == target or parse_pod_name(port.altnames) == target[:MAX_POD_NAME] != "")
     ]:
         return named_ports
     with netns.open_namespace(target) as container, Rtnetlink() as host:
@@ -41,7 +44,7 @@ def describe_drops() -> list[str]:
         port_filter.close()
         if total := sum(counts.values()):
             details = ", ".join(f"{kind} {count}" for kind, count in counts.items())
-            owner = "" if pod is None else f" of pod {pod.container}"
+            owner = "" if pod is None else f" of pod {parse_pod_name(port.altnames) or pod.container}"
             lines.append(
                 f"port {port.name}{owner} dropped {total} frame{'s' * (total > 1)} under addresses that are not the "
                 f"pod's: {details}"

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from linux.netlink.rtnetlink import Route
 from weave_py.cni import errors, fields
+from weave_py.host.containers.pod_port import format_pod_name
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 _DEFAULT_VERSION = VERSIONS[0]
@@ -99,6 +100,12 @@ def select_ipam_fields(document: Mapping[str, Any]) -> dict[str, Any]:
 def parse_cni_args(text: str) -> dict[str, str]:
     """Parse CNI_ARGS, which has the form KEY=VALUE;KEY=VALUE."""
     return {name: value for name, equals, value in (pair.partition("=") for pair in text.split(";")) if equals}
+
+
+def read_pod_name(arguments: str) -> str:
+    """Read NAMESPACE/NAME from CNI_ARGS; empty for a container that is not a Kubernetes pod."""
+    cni_args = parse_cni_args(arguments)
+    return format_pod_name(cni_args.get("K8S_POD_NAMESPACE", ""), cni_args.get("K8S_POD_NAME", ""))
 
 
 def _refuse_constant(name: str) -> NoReturn:

@@ -15,7 +15,7 @@ from ipaddress import IPv4Interface
 from typing import ParamSpec, Protocol, TypeVar
 
 from weave_py.cni import pod
-from weave_py.cni.config import NetworkConfig, decode_config
+from weave_py.cni.config import NetworkConfig, decode_config, read_pod_name
 from weave_py.cni.errors import INVALID_CONFIGURATION, TRY_AGAIN_LATER, CniError
 from weave_py.cni.fields import read_text
 from weave_py.cni.interfaces import AntiSpoofing
@@ -23,7 +23,7 @@ from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.timing import TIMING
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
-from weave_py.host.containers.pod_port import FIRST_INTERFACE, derive_owner_id
+from weave_py.host.containers.pod_port import FIRST_INTERFACE, derive_owner_id, parse_pod_name
 from weave_py.ipam.interfaces import IpamError, Unavailable
 from weave_py.ipam.service import Ipam
 
@@ -138,7 +138,7 @@ class Releaser:
             else:
                 warnings.append(f"Delete: no addresses for {container}")
         except Unavailable as error:
-            text = f"unable to free the address of {derive_owner_id(container, interface)}: {error}"
+            text = f"unable to free the address of {_describe_owner(request)}: {error}"
             raise CniError(text, TRY_AGAIN_LATER) from error
         except IpamError as error:
             warnings.append(str(error))
@@ -186,8 +186,7 @@ class Releaser:
         request = await self._read_spooled(name) if self._spool.contains(name) else None
         if request is not None:
             await self._remove_attachment(request, None)
-            ident = derive_owner_id(request.getenv("CONTAINERID"), request.getenv("IFNAME"))
-            self._log.info("[cni] completed the spooled release of %s", ident)
+            self._log.info("[cni] completed the spooled release of %s", _describe_owner(request))
 
     async def _read_spooled(self, name: str) -> ShimRequest | None:
         try:
@@ -209,9 +208,9 @@ class Releaser:
             raise CniError("cni.dev/valid-attachments is missing: nothing is released", INVALID_CONFIGURATION)
         ports = await self._run_in_thread(pod.list_pod_ports, network.bridge)
         aliases = [alias for _, alias in ports if alias is not None]
-        for alias in aliases:
-            if alias.belongs_to(network.name) and (alias.container, alias.interface) not in valid:
-                await self._release_stale_attachment(alias.container, alias.interface)
+        for link, alias in ports:
+            if alias and alias.belongs_to(network.name) and (alias.container, alias.interface) not in valid:
+                await self._release_stale_attachment(alias.container, alias.interface, parse_pod_name(link.altnames))
         # Also release addresses whose container has no port, and those of Weave Net's ports, which have no alias.
         alive = {container for container, _ in valid} | {alias.container for alias in aliases}
         unaliased = {link.name for link, alias in ports if alias is None}
@@ -223,11 +222,16 @@ class Releaser:
             if not is_foreign and not self._locks.is_held(container):
                 await self._release_stale_attachment(container, interface or FIRST_INTERFACE)
 
-    async def _release_stale_attachment(self, container: str, interface: str) -> None:
+    async def _release_stale_attachment(self, container: str, interface: str, name: str = "") -> None:
         variables = {"CNI_COMMAND": "DEL", "CNI_CONTAINERID": container, "CNI_IFNAME": interface}
         async with self._locks.hold(container):
             await self._remove_attachment(ShimRequest(ShimRole.NET, variables, b""), None)
-        self._log.info("[cni] released %s of %s, which the runtime does not know", interface, container)
+        self._log.info("[cni] released %s of %s, which the runtime does not know", interface, name or container)
+
+
+def _describe_owner(request: ShimRequest) -> str:
+    ident = derive_owner_id(request.getenv("CONTAINERID"), request.getenv("IFNAME"))
+    return read_pod_name(request.getenv("ARGS")) or ident
 
 
 def _warn_of_netns_error(request: ShimRequest) -> tuple[str, ...]:

@@ -10,8 +10,10 @@ from itertools import pairwise
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import UNREPORTED, Node, list_node_links
-from weave_py.monitor.store import select_fields
+from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.text import STATES, format_quantity, format_statistics
+
+_MAX_LISTED = 5
 
 
 class UnknownTargetError(Exception):
@@ -19,7 +21,7 @@ class UnknownTargetError(Exception):
 
 
 class AmbiguousTargetError(UnknownTargetError):
-    """A name matches several nodes."""
+    """A name matches several nodes or pods."""
 
 
 def resolve_node(nodes: Mapping[PeerName, Node], target_name: str) -> PeerName:
@@ -98,12 +100,19 @@ def describe_route(nodes: Mapping[PeerName, Node], route: Sequence[PeerName], ta
 
 
 def find_pod(nodes: Mapping[PeerName, Node], target_name: str) -> tuple[PeerName, str] | None:
-    """Find a pod by its address or by a prefix of its container ID. Returns its node and its address."""
+    """Find a pod by its address, NAMESPACE/NAME or a prefix of its container ID. Returns its node and its address."""
     for node in nodes.values():
-        for ident, cidrs in select_fields("pod:", node.fields or {}):
-            addresses = [str(cidr).partition("/")[0] for cidr in cidrs]
-            if target_name in addresses:
-                return node.name, target_name
-            if addresses and ident.startswith(target_name) and len(target_name) >= min(8, len(ident)):
-                return node.name, addresses[0]
+        for pod in list_reported_pods(node):
+            if pod.addresses and pod.is_identified_by(target_name):
+                return node.name, target_name if target_name in pod.addresses else pod.addresses[0]
     return None
+
+
+def find_pod_by_short_name(nodes: Mapping[PeerName, Node], target_name: str) -> tuple[PeerName, str] | None:
+    """Find a pod by its name without the namespace, like `find_pod`. Raises AmbiguousTargetError."""
+    pods = (pod for node in nodes.values() for pod in list_reported_pods(node))
+    names = sorted({pod.name for pod in pods if pod.has_short_name(target_name)})
+    if len(names) > 1:
+        listed = ", ".join(names[:_MAX_LISTED]) + (", …" if len(names) > _MAX_LISTED else "")
+        raise AmbiguousTargetError(f"{len(names)} pods are called {target_name!r}: use NAMESPACE/NAME: {listed}")
+    return find_pod(nodes, names[0]) if names else None

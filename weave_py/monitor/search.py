@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.monitor.mesh import Node
-from weave_py.monitor.store import select_fields
+from weave_py.monitor.pods import ReportedPod, list_reported_pods
 
 _MAX_RESULTS = 30
 
@@ -43,13 +43,10 @@ def search_mesh(
     for node in nodes.values():
         rank = min(rank_match(node.label), rank_match(format_peer_name(node.name)))
         candidates.append((rank, SearchResult("node", node.label, node.name)))
-        pod_names = {address: str(value[0]) for address, value in select_fields("called:", node.fields or {}) if value}
-        for ident, cidrs in select_fields("pod:", node.fields or {}):
-            addresses = [str(cidr).partition("/")[0] for cidr in cidrs]
-            name = next((pod_names[address] for address in addresses if address in pod_names), ident[:12])
-            rank = min(map(rank_match, (name, *addresses)), default=3)
-            rank = min(rank, 1 if ident.startswith(needle) else 3)
-            candidates.append((rank, SearchResult("pod", name, node.name, ", ".join(addresses))))
+        for pod in list_reported_pods(node):
+            rank = min(map(rank_match, (pod.label, pod.label.partition("/")[2], *pod.addresses)))
+            rank = min(rank, 1 if pod.ident.startswith(needle) else 3)
+            candidates.append((rank, SearchResult("pod", pod.label, node.name, ", ".join(pod.addresses))))
     for hostname, origin, address in names:
         if origin in nodes:
             rank = min(rank_match(hostname.rstrip(".")), rank_match(address))
@@ -80,20 +77,17 @@ def _find_range_owner(
 
 def list_pods(node: Node, names: Iterable[DnsRecord]) -> list[dict[str, object]]:
     """List a node's pods with their addresses and DNS names, and the addresses of the host itself."""
-    fields = node.fields or {}
-    pod_names = {address: str(value[0]) for address, value in select_fields("called:", fields) if value}
     by_address: dict[str, list[str]] = {}
     for hostname, _, address in names:
         by_address.setdefault(address, []).append(hostname.rstrip("."))
-    rows = list(select_fields("pod:", fields))
-    if "exposed" in fields:
-        rows.append(("", fields["exposed"]))
-    pods: list[dict[str, object]] = []
-    for ident, cidrs in rows:
-        addresses = [str(cidr).partition("/")[0] for cidr in cidrs]
-        pod = next(
-            (pod_names[address] for address in addresses if address in pod_names), ident[:12] or "the host itself"
-        )
-        dns_names = [name for address in addresses for name in by_address.get(address, ())]
-        pods.append({"pod": pod, "addresses": addresses, "names": dns_names})
-    return sorted(pods, key=lambda row: str(row["pod"]))
+    pods = list(list_reported_pods(node))
+    if exposed := (node.fields or {}).get("exposed"):
+        pods.append(ReportedPod("", "the host itself", [str(cidr).partition("/")[0] for cidr in exposed]))
+    return [
+        {
+            "pod": pod.label,
+            "addresses": pod.addresses,
+            "names": [name for address in pod.addresses for name in by_address.get(address, ())],
+        }
+        for pod in sorted(pods, key=lambda pod: pod.label)
+    ]

@@ -6,6 +6,7 @@ from typing import Any
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, Node, list_links
+from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.store import select_fields
 
 _SHOWN_LINKS = 30
@@ -56,6 +57,7 @@ def _describe_node(node: Node, now: float) -> dict[str, Any]:
         "AllocationProblem": ipam_problem,
         "Policy": node.read_field("policy", "")[0] or None,
         "Pods": {ident: list(cidrs) for ident, cidrs in select_fields("pod:", node.fields or {})},
+        "PodNames": {pod.ident: pod.name for pod in list_reported_pods(node) if pod.name},
         "Findings": [
             {
                 "Severity": problem.severity,

@@ -9,6 +9,7 @@ from linux.netlink import codec
 from linux.netlink.session import Session
 
 RTM_NEWLINK, RTM_DELLINK, RTM_GETLINK, RTM_SETLINK = 16, 17, 18, 19
+_RTM_NEWLINKPROP, _IFLA_PROP_LIST, _IFLA_ALT_IFNAME = 108, 52, 53
 # Family, device type, index, flags, mask of changed flags.
 IFINFOMSG = struct.Struct("=BxHiII")
 IFF_UP, _IFF_NOARP = 0x1, 0x80
@@ -28,7 +29,7 @@ class Link(NamedTuple):
 
     `peer` is the index of a veth's other end, and `peer_nsid` the nsid of that end (None if it is in the same
     namespace). Bytes of a name that are not UTF-8 are kept as surrogates, which `mesh.base.text.sanitise_text` can
-    show.
+    show. `altnames` are further names of at most 127 bytes, each unique in the namespace.
     """
 
     index: int  # type: ignore[assignment]  # a tuple's method, unused
@@ -42,6 +43,7 @@ class Link(NamedTuple):
     alias: str = ""
     up: bool = True
     answers_arp: bool = True
+    altnames: tuple[str, ...] = ()
 
 
 class LinkRequests(Session):
@@ -156,6 +158,11 @@ class LinkRequests(Session):
     def set_alias(self, index: int, alias: str) -> None:
         self._set_attribute(index, _encode_alias(alias))
 
+    def add_altname(self, index: int, name: str) -> None:
+        """Add an alternative name (Linux 5.5). Raises FileExistsError if any interface has it."""
+        names = codec.nested(_IFLA_PROP_LIST, codec.string(_IFLA_ALT_IFNAME, name))
+        self.execute(_RTM_NEWLINKPROP, encode_ifinfomsg(index) + names)
+
     def _set_attribute(self, index: int, encoded: bytes) -> None:
         self.execute(RTM_SETLINK, encode_ifinfomsg(index) + encoded)
 
@@ -195,4 +202,10 @@ def _parse_link(payload: bytes) -> Link:
         alias=attributes.get(_IFLA_IFALIAS, b"").rstrip(b"\0").decode(errors="replace"),
         up=bool(flags & IFF_UP),
         answers_arp=not flags & _IFF_NOARP,
+        altnames=_parse_altnames(attributes[_IFLA_PROP_LIST]) if _IFLA_PROP_LIST in attributes else (),
     )
+
+
+def _parse_altnames(properties: bytes) -> tuple[str, ...]:
+    entries = codec.split_attributes(properties)
+    return tuple(codec.decode_string(value) for kind, value in entries if kind == _IFLA_ALT_IFNAME)

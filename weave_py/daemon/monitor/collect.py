@@ -7,7 +7,7 @@ link:PEER       state, data path, the reason why no better one is used, MTU, enc
 rate:PEER       round-trip time in seconds, lost segments per thousand, bytes a second received and sent
 call:ADDRESS    state, and the reason why this target is not connected
 pod:IDENT       the pod's addresses; `exposed` has those of the host
-called:ADDRESS  the pod's name
+called:ADDRESS  the pod's NAMESPACE/NAME
 finding:ID      severity, check, text, remedy, time
 """
 
@@ -19,7 +19,7 @@ import struct
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from ipaddress import ip_interface
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -28,7 +28,10 @@ from mesh.overlay.interfaces import LinkTraffic
 from mesh.session.connection import Connection
 from mesh.tcp import MeshService
 from weave_py import __version__
+from weave_py.daemon.monitor.pods import PodNameCache, group_leases
 from weave_py.daemon.monitor.policy import PolicyPoller
+from weave_py.host.containers.pod_names import read_port_names
+from weave_py.host.containers.pod_port import replace_container_ids
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr
 from weave_py.monitor.store import NO_STATISTICS
@@ -51,7 +54,7 @@ _MIN_BYTES_PER_S, _MIN_RTT_S = 2000.0, 0.0005
 # The number of links that all nodes together report, and the minimum for one node. In a larger mesh, each node reports
 # only its most important links.
 _MAX_TOTAL_LINKS, _MIN_LINKS = 150_000, 32
-_MAX_PODS = 2000
+_MAX_PODS, _MAX_POD_ADDRESSES, _MAX_ID_LENGTH = 2000, 4, 80
 _MAX_FINDINGS_PER_CHECK = 5
 _Statistics = tuple[float, ...]
 _SPI = re.compile(r"association [0-9a-f]{8}\b")
@@ -111,6 +114,7 @@ class StateCollector:
         self._inputs: object = None
         # Round-trip times in seconds, as measured by echoes.
         self.round_trips: dict[PeerName, float] = {}
+        self._pod_names = PodNameCache(partial(read_port_names, sources.bridge))
 
     def collect_fields(self, now: float, *, measure: bool) -> Fields:
         """All current fields at the Unix time `now`. Without `measure`, links keep their last statistics."""
@@ -118,7 +122,7 @@ class StateCollector:
         if self._sources.policy.state is not None:
             fields["policy"] = self._sources.policy.state
         fields |= self._collect_links(now, measure=measure)
-        fields |= self._collect_addresses()
+        fields |= self._collect_addresses(now)
         for finding in _cap_findings(self._sources.findings()):
             check, what = finding["Check"], finding["What"]
             digest = hashlib.blake2b((check + what).encode("utf-8", "replace"), digest_size=6).hexdigest()
@@ -206,7 +210,7 @@ class StateCollector:
         # A single retransmission may be a tail loss probe, which does not indicate loss.
         return min(1000, 1000 * resent // sent) if sent >= _MIN_SEGMENTS and resent > 1 else 0
 
-    def _collect_addresses(self) -> dict[str, FieldValue]:
+    def _collect_addresses(self, now: float) -> dict[str, FieldValue]:
         ipam = self._sources.ipam
         if ipam is None:
             return {}
@@ -218,19 +222,29 @@ class StateCollector:
             for entry in report["Entries"] or ()
             if entry["Size"] and not entry["IsKnownPeer"]
         }
+        host, pods = group_leases(ipam.owned())
+        names = self._pod_names.find_names(pods, now)
         problems = " · ".join([*(report["Disputes"] or ()), *(row["Reason"] for row in report["Waiting"] or ())])
         fields: dict[str, FieldValue] = {
-            "space": (report["Range"], owned, report["ActiveIPs"], truncate_text(problems))
+            "space": (
+                report["Range"],
+                owned,
+                report["ActiveIPs"],
+                truncate_text(replace_container_ids(problems, names)),
+            )
         }
-        families, pod_names = self._sources.families(), self._sources.policy.pods
-        for ident, owner in list(ipam.owned().items())[:_MAX_PODS]:
-            if owner.cidrs and len(ident) <= 80:
-                key = f"pod:{ident}" if owner.is_container else "exposed"
-                fields[key] = tuple(text for cidr in owner.cidrs[:4] for text in _format_addresses(families, cidr))
-                for address in (str(text).partition("/")[0] for text in fields[key]):
-                    if name := pod_names.get(address):
-                        fields[f"called:{address}"] = (truncate_text(name),)
+        if host:
+            fields["exposed"] = self._list_addresses(host)
+        for container, cidrs in list(pods.items())[:_MAX_PODS]:
+            if cidrs and len(container) <= _MAX_ID_LENGTH:
+                fields[f"pod:{container}"] = addresses = self._list_addresses(cidrs)
+                if names[container]:
+                    fields |= {f"called:{text.partition('/')[0]}": (names[container],) for text in addresses}
         return fields
+
+    def _list_addresses(self, cidrs: list[Cidr]) -> tuple[str, ...]:
+        families = self._sources.families()
+        return tuple(text for cidr in cidrs[:_MAX_POD_ADDRESSES] for text in _format_addresses(families, cidr))
 
 
 def _cap_findings(findings: "list[FindingReport]") -> "Iterator[FindingReport]":

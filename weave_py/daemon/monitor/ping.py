@@ -16,7 +16,15 @@ from weave_py.log import escape_unprintable
 from weave_py.monitor import wire
 from weave_py.monitor.changes import PATH_LOCATIONS
 from weave_py.monitor.mesh import Node
-from weave_py.monitor.paths import AmbiguousTargetError, UnknownTargetError, find_pod, resolve_node, trace_route
+from weave_py.monitor.paths import (
+    AmbiguousTargetError,
+    UnknownTargetError,
+    find_pod,
+    find_pod_by_short_name,
+    resolve_node,
+    trace_route,
+)
+from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.timing import TIMING
 
 _MAX_PROBES = 8
@@ -94,14 +102,13 @@ async def ping_target(monitor: PingContext, target_name: str, *, for_root: bool)
         monitor.tick()
         resolved = _resolve_target(monitor, target_name)
     if resolved is None:
-        hint = "give a node, or a pod's address, name or container id"
+        hint = "give a node, or a pod's address, name, NAMESPACE/NAME or container id"
         raise UnknownTargetError(f"neither a node nor a pod is called {target_name!r}: {hint}")
     target, address = resolved
     nodes = monitor.list_nodes()
     if target not in nodes:
         raise UnknownTargetError(f"the node of {target_name!r} has left the mesh")
-    where = f"on {nodes[target].label}" if address else nodes[target].label
-    lines = [f"{target_name} is {where if address in ('', target_name) else f'{address} {where}'}"]
+    lines = [_describe_target(target_name, nodes[target], address)]
     try:
         pod = ip_address(address) if address else None
     except ValueError:
@@ -130,7 +137,16 @@ def _resolve_target(monitor: PingContext, target_name: str) -> tuple[PeerName, s
     except AmbiguousTargetError:
         raise
     except UnknownTargetError:
-        return find_pod(nodes, target_name) or monitor.resolve_dns_name(target_name)
+        found = find_pod(nodes, target_name) or monitor.resolve_dns_name(target_name)
+        return found or find_pod_by_short_name(nodes, target_name)
+
+
+def _describe_target(target_name: str, node: Node, address: str) -> str:
+    if not address:
+        return f"{target_name} is {node.label}"
+    name = next((pod.name for pod in list_reported_pods(node) if address in pod.addresses), "")
+    details = [text for text in (name, address) if text not in ("", target_name)]
+    return " ".join([target_name, "is", *details, "on", node.label])
 
 
 async def _ping_node(

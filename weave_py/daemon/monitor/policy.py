@@ -1,4 +1,4 @@
-"""Polls this node's weave-npc for the state of network policy, for dropped connections, and for the names of pods."""
+"""Polls this node's weave-npc for the state of network policy and for dropped connections."""
 
 import asyncio
 from collections.abc import Mapping
@@ -18,8 +18,6 @@ class PolicyPoller:
         self._expected = expected
         # The state, its problems, and the number of rule changes by other programs that were undone.
         self.state: FieldValue | None = None
-        # `namespace/pod` by address.
-        self.pods: Mapping[str, str] = {}
 
     async def run(self) -> None:
         """Poll at intervals, until cancelled."""
@@ -28,13 +26,6 @@ class PolicyPoller:
                 status = await self._query_npc("status")
                 problems = "; ".join(f"{reason}: {text}" for reason, text in status["degraded"].items())
                 self.state = (str(status["state"]), truncate_text(problems), int(status["repairs"]))
-                rows = await self._query_npc("pods")
-                self.pods = {
-                    str(address).partition("/")[0]: str(row["pod"])
-                    for row in rows
-                    if not row["hostNetwork"]
-                    for address in row["addresses"]
-                }
             except (OSError, ValueError, KeyError, TypeError) as error:
                 self.state = ("silent", truncate_text(f"weave-npc does not answer: {error}"), 0)
             await asyncio.sleep(TIMING.policy_poll)

@@ -67,6 +67,7 @@ def add_routes(routes: Routes, monitor: "MeshMonitor", *, read_only: bool) -> No
     routes.add("GET", "/ui/", _redirect_to_ui)
     if not read_only:
         routes.add("POST", "/ping/{target}", partial(_ping_target, monitor))
+        routes.add("POST", "/ping/{namespace}/{pod}", partial(_ping_target, monitor))
 
 
 async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
@@ -127,10 +128,10 @@ async def _ping_target(monitor: "MeshMonitor", request: Request) -> Response:
     from weave_py.daemon.monitor import ping
     from weave_py.monitor import paths
 
-    source = request.client.source
+    source, target = request.client.source, "/".join(request.path_variables.values())
     try:
         async with contextlib.nullcontext() if source.is_root else monitor.readers.take_turn(source):
-            works, output = await ping.ping_target(monitor, request.path_variables["target"], for_root=source.is_root)
+            works, output = await ping.ping_target(monitor, target, for_root=source.is_root)
     except paths.UnknownTargetError as error:
         raise HttpError(400, str(error)) from error
     return _json_response({"Works": works, "Said": output}) if _wants_json(request) else Response(output)

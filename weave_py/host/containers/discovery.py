@@ -19,7 +19,7 @@ from linux import netns
 from linux.errors import HostError
 from linux.netlink.links import get_link, get_nsid, list_addresses, list_links
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from weave_py.host.containers.pod_port import parse_pod_alias
+from weave_py.host.containers.pod_port import parse_pod_alias, parse_pod_name
 
 EXPOSED = "weave:expose"
 # The name prefix of containers' ports, both ours and Weave Net's.
@@ -34,6 +34,7 @@ class AttachedContainer(NamedTuple):
 
     `namespace` is a path, `pid` a visible process in it, and `cidrs` are `ip/prefix`. Path and MAC address are empty
     for a pod whose namespace is not visible. `bridged`: the interface is a port of a bridge inside the container.
+    `pod` is the NAMESPACE/NAME of a Kubernetes pod.
     """
 
     ident: str
@@ -44,6 +45,7 @@ class AttachedContainer(NamedTuple):
     mac: str
     cidrs: tuple[str, ...]
     bridged: bool = False
+    pod: str = ""
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -89,7 +91,8 @@ def _add_invisible_pods(bridge: str, attached: list[AttachedContainer]) -> list[
     for port in _list_ports(bridge):
         pod = parse_pod_alias(port.alias)
         if pod is not None and port.name not in discovered:
-            attached.append(AttachedContainer(pod.ident, port.name, "", None, pod.interface, "", (pod.cidr,)))
+            container = AttachedContainer(pod.ident, port.name, "", None, pod.interface, "", (pod.cidr,))
+            attached.append(container._replace(pod=parse_pod_name(port.altnames)))
     return sorted(attached, key=lambda container: container.port)
 
 
@@ -174,9 +177,8 @@ def _scan_namespace(
     for port, link, cidrs, bridged in peers:
         pod = parse_pod_alias(port.alias)
         name = ident if pod is None else pod.ident
-        attached.append(
-            AttachedContainer(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs), bridged)
-        )
+        container = AttachedContainer(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs), bridged)
+        attached.append(container._replace(pod=parse_pod_name(port.altnames)))
     return attached
 
 

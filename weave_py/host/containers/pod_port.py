@@ -2,9 +2,14 @@
 
 The kernel keeps the alias as long as the port exists. So a port's pod is known without a separate list, even if the
 container's processes are not visible. `ip link` shows the alias.
+
+A Kubernetes pod's NAMESPACE/NAME is an alternative name (altname) of the port, which `ip link` shows beside the alias.
+It cannot be part of the alias: earlier releases, to which a node may be rolled back, use each of exactly five fields.
 """
 
 import hashlib
+import re
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
@@ -13,6 +18,11 @@ _ALIAS_PREFIX = "weave-cni"
 _MAX_NETWORK_BYTES = 120
 # The interface's name unless the runtime asks for another.
 FIRST_INTERFACE = "eth0"
+_WEAVE_NET_PORT_PREFIX, _WEAVE_NET_ID_DIGITS = "vethwepl", 7
+# The kernel's limit for an altname, less "@" and the name of a port. Longer names of pods are truncated.
+MAX_POD_NAME = 111
+_SANDBOX_ID = re.compile(r"\b[0-9a-f]{64}\b")
+_POD_NAME = re.compile(r"[a-z0-9-]+/[a-z0-9.-]+")
 
 
 class PodPort(NamedTuple):
@@ -51,3 +61,34 @@ def parse_pod_alias(alias: str) -> PodPort | None:
 def derive_owner_id(container: str, interface: str) -> str:
     """Return the identifier that owns an address in IPAM: the container's ID, and the interface unless it is eth0."""
     return container if interface == FIRST_INTERFACE else f"{container}@{interface}"
+
+
+def extract_container_id(ident: str) -> str:
+    """Return the container of an identifier that the CNI plugin uses in IPAM. Other identifiers are unchanged."""
+    return ident.removeprefix("ipam:").partition("@")[0]
+
+
+def derive_weave_net_port_name(container: str) -> str:
+    """Return the name that Weave Net gives the port of a container."""
+    return _WEAVE_NET_PORT_PREFIX + container[:_WEAVE_NET_ID_DIGITS]
+
+
+def format_pod_name(namespace: str, name: str) -> str:
+    """Return NAMESPACE/NAME; empty unless both are names of Kubernetes. podman gives a name but no namespace."""
+    pod = f"{namespace}/{name}"
+    return pod if _POD_NAME.fullmatch(pod) else ""
+
+
+def list_altnames(pod: str, port: str) -> tuple[str, str]:
+    """Return a port's altname, and the one to use if another interface or an ending sandbox of the pod has that."""
+    return pod[:MAX_POD_NAME], f"{pod[:MAX_POD_NAME]}@{port}"
+
+
+def parse_pod_name(altnames: Iterable[str]) -> str:
+    """Return the NAMESPACE/NAME among a port's altnames; empty if there is none."""
+    return next(filter(_POD_NAME.fullmatch, (altname.partition("@")[0] for altname in altnames)), "")
+
+
+def replace_container_ids(text: str, names: Mapping[str, str]) -> str:
+    """Replace the IDs of sandboxes in a message by the names of their pods, where `names` has them."""
+    return _SANDBOX_ID.sub(lambda match: names.get(match[0]) or match[0], text)
