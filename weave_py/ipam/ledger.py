@@ -6,7 +6,7 @@ often, so they are stored with the next tick.
 """
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from mesh.base.names import UNKNOWN, PeerName, format_peer_name
@@ -222,14 +222,29 @@ class Ledger:
 
     # --- addresses ---
 
-    def allocate(self, ident: str, subnet: Subnet, *, is_container: bool) -> Cidr | None:
-        """Lease the lowest free host address of a subnet to an identifier; None if there is none."""
-        number = self.space.allocate(subnet.hosts)
+    def allocate(self, ident: str, subnet: Subnet, *, is_container: bool, avoid: Sequence[Range] = ()) -> Cidr | None:
+        """Lease the lowest free host address of a subnet to an identifier; None if there is none.
+
+        The ranges `avoid` come last. So does an address that has a ring entry to itself: it was claimed from another
+        peer, and its holder may claim it again after a restart or a move.
+        """
+        number = self.space.allocate(self._skip_avoided(subnet.hosts, avoid))
         if number is None:
             return None
         cidr = Cidr(self.universe.address(number), subnet.prefix_len)
         self.add_lease(ident, cidr, is_container=is_container)
         return cidr
+
+    def _skip_avoided(self, hosts: Range, avoid: Sequence[Range]) -> Range:
+        """The part of `hosts` from the first free address that need not be avoided; all of it if there is none."""
+        start = hosts.start
+        while (number := self.space.free.lowest(Range(start, hosts.end))) is not None:
+            start = max((part.end for part in avoid if part.contains(number)), default=number)
+            if start == number:
+                if not self.ring.is_single(number):
+                    return Range(number, hosts.end)
+                start += 1
+        return hosts
 
     def add_lease(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
         """Record a lease. An anonymous one is stored with the address as its identifier."""

@@ -44,11 +44,12 @@ class Claim:
 
 @dataclass(eq=False, slots=True)
 class Allocate:
-    """Lease any free address of a subnet."""
+    """Lease any free address of a subnet; one in the ranges `avoid` only if this peer has no other."""
 
     ident: str
     subnet: Subnet
     is_container: bool = False
+    avoid: tuple[Range, ...] = ()
 
     def cancel_message(self) -> str:
         return f"Allocate request for {self.ident} cancelled"

@@ -16,6 +16,8 @@ from weave_py.ipam.ranges import Range, Subnet
 
 _MAX_VERSION = (1 << 32) - 1
 _TRANSFER_VERSIONS = 100
+# Every change sends the whole ring to all peers. The limit leaves room for what peers donate to each other.
+_MAX_SPLIT_ENTRIES, _ENTRIES_PER_OWNER = 2048, 8
 
 
 class RingError(Exception):
@@ -84,6 +86,21 @@ class Ring(NamedTuple):
     def owner(self, number: int) -> PeerName:
         """The owner of an address. The ring must not be empty."""
         return self.entries[self._find_index(number)].peer
+
+    def is_single(self, number: int) -> bool:
+        """Whether an address has an entry to itself. The ring must not be empty."""
+        return self.length(self._find_index(number)) == 1
+
+    def may_split(self, requested: Range) -> bool:
+        """Whether an untrusted client may request this range, which can add tokens that are never removed.
+
+        In a large ring it may not, unless the range was split off before.
+        """
+        if len(self.entries) < _MAX_SPLIT_ENTRIES + _ENTRIES_PER_OWNER * len(self.owners()):
+            return True
+        if requested.size == 1:
+            return self.is_single(requested.start)
+        return any(requested.contains(entry.token) for entry in self.entries)
 
     def owners(self) -> set[PeerName]:
         return {entry.peer for entry in self.entries}

@@ -26,7 +26,7 @@ from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalE
 from weave_py.ipam.ledger import Transaction
 from weave_py.ipam.operations import Command, Completion, Effect, Operation
 from weave_py.ipam.paxos import ElectorId
-from weave_py.ipam.ranges import Subnet
+from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.ring import Ring
 from weave_py.ipam.timing import TIMING
 from weave_py.ipam.wire import MessageKind
@@ -147,13 +147,19 @@ class Ipam:
     # --- operations: cancel the calling task when its client is gone ---
 
     async def allocate(
-        self, ident: str, subnet: Subnet | None = None, *, is_container: bool = False, timeout: float | None = None
+        self,
+        ident: str,
+        subnet: Subnet | None = None,
+        *,
+        is_container: bool = False,
+        avoid: tuple[Range, ...] = (),
+        timeout: float | None = None,
     ) -> Cidr:
         """Allocate an address of a subnet durably. Waits without limit, or at most `timeout` seconds.
 
         Raises IpamError; Unavailable, with the reason, after `timeout` or if this router has left the ring.
         """
-        operation = operations.Allocate(ident, subnet or self.default_subnet, is_container)
+        operation = operations.Allocate(ident, subnet or self.default_subnet, is_container, avoid)
         value = await self._run_operation(operation, self._allocator.allocate, timeout)
         assert value is not None, "an allocation is answered with an address"
         return value
@@ -177,6 +183,10 @@ class Ipam:
 
     def lookup(self, ident: str, subnet: Subnet | None = None) -> list[Cidr]:
         return self._allocator.lookup(ident, subnet or self.default_subnet)
+
+    def may_split(self, requested: Range) -> bool:
+        """Whether the ring has room for the tokens that an untrusted client's request for this range can add."""
+        return self._allocator.ledger.ring.may_split(requested)
 
     def owned(self) -> Mapping[str, Lease]:
         """All identifiers with their addresses."""

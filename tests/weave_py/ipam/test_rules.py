@@ -123,6 +123,27 @@ def test_allocation_takes_the_lowest_free_host_and_is_idempotent(steps: list[tup
         assert [int(each.addr) for each in world.core(peer).ledger.leases.get(ident)] == [held[ident]]
 
 
+def test_avoided_ranges_and_addresses_that_were_claimed_from_a_peer_are_allocated_last() -> None:
+    ledger, subnet = Ledger(US, UNIVERSE, None, LOG), Subnet.parse("10.0.0.0/29")
+    ledger.seed([US])
+    assert ledger.donate(Range(subnet.start + 3, subnet.start + 4), OTHER)
+    ledger.transfer(OTHER, US)
+    avoid = [Range(subnet.start + 1, subnet.start + 3)]
+    allocated = [ledger.allocate(ident, subnet, is_container=False, avoid=avoid) for ident in "abcdef"]
+    assert [cidr and int(cidr.addr) - subnet.start for cidr in allocated] == [4, 5, 6, 1, 2, 3]
+
+
+def test_large_ring_may_be_split_only_where_it_was_split_before() -> None:
+    universe = Subnet.parse("10.32.0.0/12")
+    tokens = [universe.start + 16 * block + offset for block in range(1100) for offset in (0, 1)]
+    ring = Ring(universe, tuple(TokenEntry(token, US) for token in tokens))
+    requests = [
+        Range(universe.start + first, universe.start + end) for first, end in ((16, 17), (16, 32), (17, 18), (8, 12))
+    ]
+    assert list(map(ring.may_split, requests)) == [True, True, False, False]
+    assert all(map(ring._replace(entries=ring.entries[:2000]).may_split, requests))
+
+
 def test_ledger_works_with_ipv6_addresses() -> None:
     """Only texts and the wire do: a ring, a space and holders of IPv6 addresses."""
     universe = Subnet.parse("fd00:aa::/64")
