@@ -46,6 +46,19 @@ def find_cni_directories(root: Path) -> list[CniDirectories]:
     return locations
 
 
+def find_plugin(root: Path, directory: Path, name: str) -> Path:
+    """Return the local path of a plugin. If it is a symbolic link, its target is a path of the node, below `root`."""
+    path = directory / name
+    if root == Path("/") or not path.is_symlink():
+        return path
+    # The directory may be mounted a second time, outside the root.
+    known = [location.plugins for location in find_cni_directories(root)]
+    candidates = [directory] if directory.is_relative_to(root) else known
+    below_root = next((other for other in candidates if is_same_directory(other, directory)), known[0])
+    target = _resolve_below(root, str("/" / below_root.relative_to(root) / os.readlink(path)))
+    return target if target.exists() or os.path.isabs(os.readlink(path)) else path
+
+
 def is_same_directory(path: Path, other: Path) -> bool:
     """Whether two paths are the same directory, possibly mounted twice."""
     try:

@@ -22,7 +22,7 @@ _FIELDS = (
     *("prevResult", "runtimeConfig", "args", "cni", "ips", "ip4", "ip6", "ip", "address", "interfaces", "interface"),
     *("mac", "bandwidth", "ingressRate", "ingressBurst", "egressRate", "egressBurst", "cgroupPath"),
     *("portMappings", "ipRanges", "aliases", "deviceID", "infinibandGUID", "CNIDeviceInfoFile"),
-    *("allowedSources", "annotationSources", VALID_ATTACHMENTS, "containerID", "ifname"),
+    *("allowedSources", "annotationSources", "reservedAddresses", VALID_ATTACHMENTS, "containerID", "ifname"),
 )
 _CANONICAL_NAMES = {name.lower(): name for name in _FIELDS}
 _MAX_QUOTED_CHARACTERS = 200

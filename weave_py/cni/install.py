@@ -5,55 +5,31 @@ administrator wrote is left alone; an unchanged default of Weave Net or of an ea
 messages name everything that would keep pods from using this network.
 """
 
-import json
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from linux.files import rename_durably, write_atomically
-from weave_py.cni import chained, competing
-from weave_py.cni.directories import CniDirectories, is_same_directory
+from weave_py.cni import chained, competing, conflist
+from weave_py.cni.conflist import FALLBACK_VERSION, NO_PERMISSIONS, PORTMAP, VERSIONS, Permissions
+from weave_py.cni.directories import CniDirectories, find_plugin, is_same_directory
 
 CNI_SHIM = Path(__file__).with_name("cni_shim")
 CONFIGURATION = "10-weave.conflist"
 _LEGACY_CONFIGURATION = "10-weave.conf"
+# What uninstallation may leave in place of the configuration.
+PLACEHOLDER = "zz-weave-removed.conflist"
 _PLUGIN_NAMES = ("weave-net", "weave-ipam")
-_VERSIONS = ("0.3.1", "0.4.0", "1.0.0", "1.1.0")
-# The version for runtimes that read only `cniVersion`, not `cniVersions`.
-_FALLBACK_VERSION = "1.0.0"
-_PORTMAP = "portmap"
-# The configurations that Weave Net 2.5 to 2.8 wrote, with hairpin mode on and off.
-_WEAVE_NET_CONFIGURATION = """{
-    "cniVersion": "0.3.0",
-    "name": "weave",
-    "plugins": [
-        {
-            "name": "weave",
-            "type": "weave-net",
-            "hairpinMode": %s
-        },
-        {
-            "type": "portmap",
-            "capabilities": {"portMappings": true},
-            "snat": true
-        }
-    ]
-}
-"""
 
 
 class InstallError(Exception):
     """The installation failed. The message is one line for the user."""
 
 
-def render_configuration(hairpin: bool, newest: str = _VERSIONS[-1]) -> str:
-    """Render the default configuration: the network `weave`, host ports by portmap, CNI versions up to `newest`."""
-    weave = {"name": "weave", "type": "weave-net", "capabilities": {"ips": True}, "hairpinMode": hairpin}
-    portmap = {"type": _PORTMAP, "capabilities": {"portMappings": True}, "snat": True}
-    offered = _VERSIONS[: _VERSIONS.index(newest) + 1]
-    fallback = min(newest, _FALLBACK_VERSION)
-    document = {"cniVersion": fallback, "cniVersions": offered, "name": "weave", "plugins": [weave, portmap]}
-    return json.dumps(document, indent=4) + "\n"
+class Problem(str):
+    """A message about something that keeps pods from working, as opposed to a change that was made."""
+
+    __slots__ = ()
 
 
 def install(
@@ -64,24 +40,34 @@ def install(
     shim: Path = CNI_SHIM,
     *,
     replace: bool = False,
+    permissions: Permissions = NO_PERMISSIONS,
+    root: Path = Path("/"),
 ) -> list[str]:
     """Install into one pair of directories. Returns a message for each change or skipped file. Raises InstallError.
 
     If `hairpin` is None, the setting of the replaced default configuration is kept, or else hairpin mode is on.
     `replace` moves aside configurations that take precedence. Without `configurations` only the plugin is installed.
+    `root` is where the node's root directory is mounted.
     """
     try:
         messages = _install_plugin(plugins, version, shim)
         if configurations is None:
             return messages
-        messages += _install_configuration(configurations, hairpin, _find_newest_common_version(plugins))
+        newest = _find_newest_common_version(find_plugin(root, plugins, PORTMAP))
+        messages += _install_configuration(configurations, hairpin, newest, permissions)
         return [*messages, *_handle_competing_files(configurations, replace)]
     except OSError as error:
         raise InstallError(_describe_write_error(error, plugins)) from error
 
 
 def install_all(
-    locations: Sequence[CniDirectories], version: str, hairpin: bool | None, *, replace: bool = False
+    locations: Sequence[CniDirectories],
+    version: str,
+    hairpin: bool | None,
+    *,
+    replace: bool = False,
+    permissions: Permissions = NO_PERMISSIONS,
+    root: Path = Path("/"),
 ) -> list[str]:
     """Install into the default location, which comes first, and into those that runtimes are configured with.
 
@@ -94,16 +80,17 @@ def install_all(
         superseded = any(is_same_directory(location.configurations, other.configurations) for other in later)
         configurations = None if superseded else location.configurations
         try:
-            messages += install(location.plugins, configurations, version, hairpin, replace=replace)
+            messages += install(
+                location.plugins, configurations, version, hairpin, replace=replace, permissions=permissions, root=root
+            )
         except InstallError as error:
             if number == 0:
                 raise
-            messages.append(f"{error}; a container runtime of this node looks for plugins there")
+            messages.append(Problem(f"{error}; a container runtime of this node looks for plugins there"))
     runtimes = locations[1:] or locations
-    missing = [location.plugins / _PORTMAP for location in runtimes if not (location.plugins / _PORTMAP).exists()]
-    if len(missing) == len(runtimes):
+    if not any(find_plugin(root, location.plugins, PORTMAP).exists() for location in runtimes):
         remedy = "install the CNI plugins (Debian: containernetworking-plugins), then run this again"
-        messages.append(f"{missing[0]} is missing: no pod starts without it; {remedy}")
+        messages.append(Problem(f"{runtimes[0].plugins / PORTMAP} is missing: no pod starts without it; {remedy}"))
     return messages
 
 
@@ -127,13 +114,13 @@ def restore_configurations(configurations: Path) -> list[str]:
     return messages
 
 
-def _find_newest_common_version(plugins: Path) -> str:
+def _find_newest_common_version(portmap: Path) -> str:
     """Find the highest CNI version that portmap supports too."""
-    if not (plugins / _PORTMAP).exists():
-        return _VERSIONS[-1]
-    supported = chained.query_versions(plugins / _PORTMAP)
-    common = [version for version in _VERSIONS if version in supported]
-    return common[-1] if common else _FALLBACK_VERSION
+    if not portmap.exists():
+        return VERSIONS[-1]
+    supported = chained.query_versions(portmap)
+    common = [version for version in VERSIONS if version in supported]
+    return common[-1] if common else FALLBACK_VERSION
 
 
 def _handle_competing_files(directory: Path, replace: bool) -> Iterator[str]:
@@ -141,7 +128,7 @@ def _handle_competing_files(directory: Path, replace: bool) -> Iterator[str]:
         if replace:
             yield f"moved {path} aside, to {competing.move_aside(path).name}"
         else:
-            yield (
+            yield Problem(
                 f"the runtime prefers {path} to {CONFIGURATION}: pods get {competing.describe_network(path)}, "
                 "not ours; 'weave setup-cni --replace', or WEAVE_CNI_REPLACE=1 for weave-init, moves it aside"
             )
@@ -171,26 +158,22 @@ def _install_plugin(directory: Path, version: str, shim: Path) -> list[str]:
     return messages
 
 
-def _install_configuration(directory: Path, hairpin: bool | None, newest: str) -> list[str]:
+def _install_configuration(directory: Path, hairpin: bool | None, newest: str, permissions: Permissions) -> list[str]:
     messages = []
-    legacy, path = directory / _LEGACY_CONFIGURATION, directory / CONFIGURATION
-    if legacy.exists():
-        legacy.unlink()
-        messages.append(f"removed {legacy}")
+    for obsolete in (directory / _LEGACY_CONFIGURATION, directory / PLACEHOLDER):
+        if obsolete.exists():
+            obsolete.unlink()
+            messages.append(f"removed {obsolete}")
+    path = directory / CONFIGURATION
     if path.exists():
         existing = path.read_text(encoding="utf-8", errors="replace")
-        existing_hairpin = _list_default_configurations().get(existing)
+        existing_hairpin = conflist.read_default_hairpin(existing)
         if existing_hairpin is None:
-            return [*messages, f"left {path} as it is: it was changed by hand"]
+            problems = (Problem(f"with {path}, {text}") for text in conflist.list_shortcomings(existing, permissions))
+            return [*messages, *problems, f"left {path} as it is: it was changed by hand"]
         hairpin = existing_hairpin if hairpin is None else hairpin
-        if existing == render_configuration(hairpin, newest):
+        if existing == conflist.render_configuration(hairpin, newest, permissions):
             return messages
     directory.mkdir(parents=True, exist_ok=True)
-    write_atomically(path, render_configuration(hairpin is not False, newest).encode(), 0o644)
+    write_atomically(path, conflist.render_configuration(hairpin is not False, newest, permissions).encode(), 0o644)
     return [*messages, f"wrote {path}"]
-
-
-def _list_default_configurations() -> dict[str, bool]:
-    """Map each generated configuration to its hairpin mode. Any other text was edited by an administrator."""
-    texts = {_WEAVE_NET_CONFIGURATION % "true": True, _WEAVE_NET_CONFIGURATION % "false": False}
-    return texts | {render_configuration(hairpin, newest): hairpin for hairpin in (True, False) for newest in _VERSIONS}

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from ipaddress import ip_interface, ip_network
 from typing import NamedTuple
 
+from weave_py.cni.annotations import BANDWIDTH, MAC, NO_ANNOTATIONS, Annotations, read_annotations
 from weave_py.cni.config import parse_cni_args
 from weave_py.cni.errors import INVALID_VARIABLE, CniError
 from weave_py.cni.exemptions import MAX_SOURCES, Exemption, read_exemption
@@ -24,6 +25,7 @@ from weave_py.cni.fields import (
     read_text,
     unsupported_field,
 )
+from weave_py.cni.placement import RESERVED_ADDRESSES, Reservations, check_mac, read_reservations
 from weave_py.cni.result import has_interfaces, list_addresses
 
 _VETH_REASON = "the interface is a veth pair, not a device of the host"
@@ -39,7 +41,7 @@ _REFUSED_CAPABILITIES = {
 _FIELDS = frozenset((
     "cniVersion", "cniVersions", "name", "type", "disableCheck", "disableGC", "loadOnlyInlinedPlugins", "capabilities",
     "runtimeConfig", "args", "prevResult", "ipMasq", "isGateway", "ipam", "dns", "bridge", "mtu", "hairpinMode",
-    "allowedSources", "annotationSources", *_REFUSED_FIELDS,
+    "allowedSources", "annotationSources", RESERVED_ADDRESSES, *_REFUSED_FIELDS,
 ))  # fmt: skip
 _IPAM_FIELDS = frozenset(("type", "subnet", "gateway", "routes"))
 _ROUTE_FIELDS = frozenset(("dst", "gw", "mtu", "advmss", "priority", "table", "scope"))
@@ -70,6 +72,8 @@ class InterfaceOptions(NamedTuple):
     ingress: BandwidthLimit | None = None
     egress: BandwidthLimit | None = None
     exemption: Exemption = Exemption()
+    annotations: Annotations = NO_ANNOTATIONS
+    reservations: Reservations = Reservations()
     warnings: tuple[str, ...] = ()
 
 
@@ -86,13 +90,20 @@ def read_options(version: str, document: Document, arguments: str) -> InterfaceO
         *_check_ipam(document),
         *_check_arguments(cni_args),
     )
-    exemption = read_exemption(document, cni_args.get("K8S_POD_NAMESPACE", ""))
+    namespace, annotations = cni_args.get("K8S_POD_NAMESPACE", ""), read_annotations(document)
+    exemption, reservations = read_exemption(document, namespace, annotations), read_reservations(document, namespace)
+    check_mac(annotations, reservations, exemption)
+    mac = _read_mac(document, cni_args)
+    if mac and annotations.mac not in (None, mac):
+        raise annotations.refuse(MAC, f"conflicts with the runtime's request for {mac.hex(':')}: remove one")
     return InterfaceOptions(
-        mac=_read_mac(document, cni_args),
+        mac=mac or annotations.mac,
         mac_declared=bool(runtime.get("mac")),
-        ingress=_read_limit(bandwidth, "ingress"),
-        egress=_read_limit(bandwidth, "egress"),
+        ingress=_read_limit(bandwidth, "ingress", annotations),
+        egress=_read_limit(bandwidth, "egress", annotations),
         exemption=exemption.merge(_exempt_earlier_addresses(version, read_object(document, "prevResult"))),
+        annotations=annotations,
+        reservations=reservations,
         warnings=warnings,
     )
 
@@ -147,7 +158,11 @@ def _read_mac(document: Document, cni_args: Mapping[str, str]) -> bytes | None:
     return mac
 
 
-def _read_limit(bandwidth: Document, direction: str) -> BandwidthLimit | None:
+def _read_limit(bandwidth: Document, direction: str, annotations: Annotations) -> BandwidthLimit | None:
+    # The runtime has parsed the annotation. Its author knows the rate by that name only.
+    key, given = BANDWIDTH[direction], bandwidth.get(f"{direction}Rate")
+    if key in annotations.texts and type(given) is int and not _MIN_RATE_BITS_PER_S <= given <= _MAX_RATE_BITS_PER_S:
+        raise annotations.refuse(key, "is out of range: give 64k to 34G bits a second, or remove it")
     rate = read_number(bandwidth, f"{direction}Rate", _MAX_RATE_BITS_PER_S)
     burst = read_number(bandwidth, f"{direction}Burst", _MAX_BURST_BITS)
     if rate and rate < _MIN_RATE_BITS_PER_S:

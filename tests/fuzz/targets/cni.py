@@ -1,18 +1,24 @@
 """Fuzz targets for what a container runtime, and through it the author of a pod, sends to the CNI plugin."""
 
+import contextlib
 import json
+from ipaddress import IPv6Network
 
 from tests.fuzz.target import Target
+from weave_py.cni.annotations import ALLOWED_SOURCES, IP, MAC, SUBNET
 from weave_py.cni.check import check_addresses
 from weave_py.cni.config import decode_config, parse_config, select_ipam_fields
 from weave_py.cni.errors import CniError
-from weave_py.cni.exemptions import ANNOTATION, read_exemption
 from weave_py.cni.fields import POD_ANNOTATIONS
 from weave_py.cni.options import read_ipam_options, read_options
+from weave_py.cni.placement import plan_placement
 from weave_py.cni.result import AddResult, render_result
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimRole, decode_request, encode_request
+from weave_py.ipam.inet6 import Families
+from weave_py.ipam.ranges import Subnet
 
 _PERMITTED = {"annotationSources": {"web": ["10.48.0.0/24", "fd00::/64", "00:00:5e:00:01:07"]}}
+_SUBNET, _FAMILIES = Subnet.parse("10.32.0.0/12"), Families(IPv6Network("fd00::/64"), (4, 6))
 _CONFIGURATION = {
     "cniVersion": "1.1.0",
     "name": "weave",
@@ -45,8 +51,11 @@ def _parse_arguments(content: bytes) -> None:
 
 
 def _parse_annotation(content: bytes) -> None:
-    annotations = {ANNOTATION: content.decode(errors="surrogateescape")}
-    read_exemption({**_PERMITTED, "runtimeConfig": {POD_ANNOTATIONS: annotations}}, "web")
+    for key in (IP, SUBNET, MAC, ALLOWED_SOURCES):
+        runtime = {POD_ANNOTATIONS: {key: content.decode(errors="surrogateescape")}}
+        with contextlib.suppress(CniError):
+            options = read_options("1.1.0", {**_PERMITTED, "runtimeConfig": runtime}, "K8S_POD_NAMESPACE=web")
+            plan_placement(options.annotations, options.reservations, _SUBNET, _FAMILIES)
 
 
 TARGETS = {
@@ -54,7 +63,9 @@ TARGETS = {
     "arguments": Target(
         _parse_arguments, (CniError,), (b"IgnoreUnknown=1;IP=10.32.0.9,fd00::9/64;MAC=02:00:00:00:00:42",)
     ),
-    "annotation": Target(_parse_annotation, (CniError,), (b"10.48.0.5, fd00::/80 00:00:5e:00:01:07",)),
+    "annotation": Target(
+        _parse_annotation, (), (b"10.48.0.5, fd00::/80 00:00:5e:00:01:07", b"10.40.0.5,fd00::a28:5", b"fd00::a28:0/120")
+    ),
     "request": Target(
         decode_request, (ShimProtocolError,), (encode_request(ShimRequest(ShimRole.NET, {"CNI_ARGS": "a=b"}, b"{}")),)
     ),

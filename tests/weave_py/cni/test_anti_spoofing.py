@@ -21,7 +21,7 @@ from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.cni.chaining import PLUGINS, run_plugin
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
-from weave_py.cni.exemptions import ANNOTATION
+from weave_py.cni.annotations import ALLOWED_SOURCES
 from weave_py.cni.fields import POD_ANNOTATIONS
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.containers import find_spoofed_sources
@@ -174,7 +174,7 @@ def test_interfaces_of_a_pod_share_their_addresses_until_one_is_deleted(nodes: N
 def test_declared_and_annotated_sources_pass(nodes: Nodes) -> None:
     declared = {"allowedSources": ["192.0.2.0/24"], "annotationSources": {"web": ["10.47.0.0/24"]}}
     earlier = {"ips": [{"address": "198.51.100.9/24"}]}
-    runtime = {POD_ANNOTATIONS: {ANNOTATION: "10.47.0.5"}}
+    runtime = {POD_ANNOTATIONS: {ALLOWED_SOURCES: "10.47.0.5"}}
     pod = nodes.add(1, "K8S_POD_NAMESPACE=web", runtimeConfig=runtime, prevResult=earlier, **declared)
     other = nodes.add(2, allowedSources=["any"])
     pod.ip("address add 10.47.0.5/12 dev eth0")

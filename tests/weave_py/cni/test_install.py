@@ -13,13 +13,14 @@ from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from weave_py.cli import netavark
 from weave_py.cli.cni import setup_cni
+from weave_py.cni.conflist import render_configuration
 from weave_py.cni.directories import CniDirectories, find_cni_directories
 from weave_py.cni.install import (
     CNI_SHIM,
     InstallError,
+    Problem,
     install,
     install_all,
-    render_configuration,
     restore_configurations,
 )
 from weave_py.doctor.check import CheckedHost
@@ -296,3 +297,52 @@ def test_configuration_of_containerd_is_read_in_an_ascii_locale(tmp_path: Path, 
     ascii_locale = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     printed = subprocess.check_output([sys.executable, "-c", script, tmp_path], env=ascii_locale, timeout=60)
     assert printed.decode() == f"{tmp_path}/usr/lib/cni\n"
+
+
+def earlier_default(*more_plugins: object) -> str:
+    """The configuration that a41a6b5 wrote with hairpin mode off, and plugins that were appended to it."""
+    weave = {"name": "weave", "type": "weave-net", "capabilities": {"ips": True}, "hairpinMode": False}
+    ports = {"type": "portmap", "capabilities": {"portMappings": True}, "snat": True}
+    versions = {"cniVersion": "1.0.0", "cniVersions": ["0.3.1", "0.4.0", "1.0.0"]}
+    return json.dumps({**versions, "name": "weave", "plugins": [weave, ports, *more_plugins]}, indent=4) + "\n"
+
+
+BANDWIDTH = {"type": "bandwidth", "capabilities": {"bandwidth": True}}
+PERMISSIONS = {"annotationSources": {"vpn": ["any"]}}
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        earlier_default(),
+        earlier_default().replace("\n", "\r\n").replace("    ", "\t"),
+        earlier_default(BANDWIDTH),
+        render_configuration(False, "1.0.0", PERMISSIONS),
+    ],
+    ids=["earlier", "crlf-and-tabs", "bandwidth-plugin", "withdrawn-permission"],
+)
+def test_earlier_default_is_replaced_by_one_with_annotations(tmp_path: Path, text: str) -> None:
+    (tmp_path / "10-weave.conflist").write_text(text)
+    install(tmp_path, tmp_path, "1.2", None)
+    weave, ports = json.loads((tmp_path / "10-weave.conflist").read_text())["plugins"]
+    capabilities = {"ips": True, "bandwidth": True, "io.kubernetes.cri.pod-annotations": True}
+    assert weave == {"name": "weave", "type": "weave-net", "capabilities": capabilities, "hairpinMode": False}
+    assert ports["type"] == "portmap"
+
+
+def test_edited_configuration_gets_a_warning_for_all_that_it_lacks(tmp_path: Path) -> None:
+    text = earlier_default({"type": "tuning"}, BANDWIDTH)
+    (tmp_path / "10-weave.conflist").write_text(text)
+    problems = [
+        line for line in install(tmp_path, tmp_path, "1.2", None, permissions=PERMISSIONS) if isinstance(line, Problem)
+    ]
+    remedies = ('pod-annotations": true', '"bandwidth": true', "remove the plugin bandwidth", "to annotationSources")
+    assert all(remedy in problem for remedy, problem in zip(remedies, problems, strict=True))
+    assert (tmp_path / "10-weave.conflist").read_text() == text
+
+
+def test_permission_that_was_added_by_hand_is_kept(tmp_path: Path) -> None:
+    text = render_configuration(True).replace('"hairpinMode"', '"annotationSources": {"a": ["any"]}, "hairpinMode"')
+    (tmp_path / "10-weave.conflist").write_text(text)
+    assert "annotationSources applies although" in install(tmp_path, tmp_path, "1.2", None)[-2]
+    assert (tmp_path / "10-weave.conflist").read_text() == text

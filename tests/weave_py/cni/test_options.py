@@ -12,10 +12,11 @@ from lab.router import RANGE
 from tests.clusters import Cluster, cluster
 from tests.namespaces import namespace, run
 from tests.weave_py.cni.plugin import CONFLIST, Outcome, Plugin
+from weave_py.cni.annotations import ALLOWED_SOURCES
 from weave_py.cni.config import decode_config
 from weave_py.cni.errors import CniError
-from weave_py.cni.exemptions import ANNOTATION, read_exemption
 from weave_py.cni.fields import POD_ANNOTATIONS
+from weave_py.cni.options import read_options
 
 NEWEST = {**CONFLIST, "cniVersion": "1.1.0"}
 MAC = "02:00:00:00:00:42"
@@ -205,15 +206,15 @@ def test_bandwidth_is_limited_both_ways(node: Cluster, plugin: Plugin, pod: str,
 )
 def test_annotation_counts_only_where_permitted(annotation: str, pod_namespace: str, permitted: bool) -> None:
     table = {"web": ["10.48.0.0/24", "00:00:5e:00:01:07"], "vms": ["any"], "*": ["192.0.2.1"]}
-    configuration = {"annotationSources": table, "runtimeConfig": {POD_ANNOTATIONS: {ANNOTATION: annotation}}}
+    configuration = {"annotationSources": table, "runtimeConfig": {POD_ANNOTATIONS: {ALLOWED_SOURCES: annotation}}}
     document = decode_config(json.dumps(configuration).encode())[1]
     if permitted:
-        assert any(read_exemption(document, pod_namespace))
+        assert any(read_options("1.0.0", document, f"K8S_POD_NAMESPACE={pod_namespace}").exemption)
     else:
         with pytest.raises(CniError, match="is not permitted"):
-            read_exemption(document, pod_namespace)
+            read_options("1.0.0", document, f"K8S_POD_NAMESPACE={pod_namespace}")
 
 
 def test_permission_or_args_alone_exempt_nothing() -> None:
     document = {"annotationSources": {"*": ["any"]}, "args": {"cni": {"allowedSources": ["any"]}}}
-    assert not any(read_exemption(document, "web"))
+    assert not any(read_options("1.0.0", document, "K8S_POD_NAMESPACE=web").exemption)

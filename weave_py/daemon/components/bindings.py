@@ -115,6 +115,10 @@ class Bindings(Component):
         """Return where a MAC address is in use, apart from this port; empty if nowhere. Blocks. Raises OSError."""
         if hosts := self._macs.find_hosts(mac):
             return " and ".join(map(self._label_host, hosts))
+        # The bindings of a host end with its router, but its pods keep running. A new pod (no port yet) must wait.
+        last_host = self._macs.find_last_host(mac, time.monotonic())
+        if port is None and last_host is not None and not self._router.knows(last_host):
+            return f"{self._label_host(last_host)}, whose router is away"
         # Virtual machines, macvlan devices and the containers of Weave Net have no bindings.
         with Rtnetlink() as host:
             bridge = host.get_link(self._bridge)

@@ -4,6 +4,7 @@ This needs more privileges than the router has, so it runs in an init container.
 an error, since it may be built in or not needed.
 """
 
+import contextlib
 import ctypes
 import logging
 import os
@@ -14,8 +15,9 @@ from pathlib import Path
 
 from linux.errors import HostError
 from weave_py import __version__
+from weave_py.cni.conflist import read_permissions
 from weave_py.cni.directories import CniDirectories, find_cni_directories
-from weave_py.cni.install import InstallError, install_all
+from weave_py.cni.install import InstallError, Problem, install_all
 
 _MODULES = (
     "tun",
@@ -25,6 +27,7 @@ _MODULES = (
     "vxlan",
     "cls_bpf",
     "sch_ingress",
+    "sch_tbf",
     "nf_tables",
     "esp4",
     "esp6",
@@ -48,18 +51,44 @@ def prepare_node(environment: Mapping[str, str], log: logging.Logger) -> None:
 
 def install_plugin(environment: Mapping[str, str], log: logging.Logger) -> None:
     """Install the CNI plugin and its configuration like `weave setup-cni`. Raises HostError."""
-    configurations = environment.get("WEAVE_CNI_CONF_DIR") or _host_root(environment) / "etc/cni/net.d"
-    locations = [CniDirectories(plugin_directory(environment), Path(configurations))]
-    if environment.get("NODE_ROOT"):
-        # The first location is the default one, which is mounted into this container and listed already.
-        locations += find_cni_directories(Path(environment["NODE_ROOT"]))[1:]
     hairpin = {"true": True, "false": False}.get(environment.get("HAIRPIN_MODE", ""))
     replace = environment.get("WEAVE_CNI_REPLACE", "") not in ("", "0", "false")
+    root = Path(environment.get("NODE_ROOT") or _host_root(environment))
     try:
-        for line in install_all(locations, __version__, hairpin, replace=replace):
-            log.info("%s", line)
-    except InstallError as error:
+        permissions, locations = read_permissions(environment), open_cni_directories(environment)
+        for line in install_all(locations, __version__, hairpin, replace=replace, permissions=permissions, root=root):
+            log.log(logging.WARNING if isinstance(line, Problem) else logging.INFO, "%s", line)
+    except (InstallError, ValueError) as error:
         raise HostError(f"Failed to install the Weave CNI plugin: {error}") from error
+
+
+def open_cni_directories(environment: Mapping[str, str]) -> list[CniDirectories]:
+    """List the default CNI directories, then those of the node's runtimes, which are made writable. Raises HostError.
+
+    NODE_ROOT is mounted read-only. Only these directories of it become writable, and only in this container.
+    """
+    configurations = environment.get("WEAVE_CNI_CONF_DIR") or _host_root(environment) / "etc/cni/net.d"
+    default = CniDirectories(plugin_directory(environment), Path(configurations))
+    if not environment.get("NODE_ROOT"):
+        return [default]
+    root = Path(environment["NODE_ROOT"])
+    # The first location is the default one, which is mounted into this container separately.
+    configured = find_cni_directories(root)[1:]
+    for directory in (directory for location in configured for directory in location):
+        existing = next(path for path in (directory, *directory.parents) if path.is_dir())
+        if existing != root and os.statvfs(existing).f_flag & os.ST_RDONLY:
+            # A failure shows when the directory is written.
+            with contextlib.suppress(OSError):
+                _mount(existing, existing, _MS_BIND)
+                _mount(None, existing, _MS_REMOUNT | _MS_BIND)
+    return [default, *configured]
+
+
+def _mount(source: Path | None, target: Path, flags: int) -> None:
+    """Call mount(2) for a bind mount. Raises OSError."""
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.mount(None if source is None else bytes(source), bytes(target), None, flags, None) != 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
 
 
 def load_modules(log: logging.Logger) -> None:
@@ -81,11 +110,10 @@ def remount_sysctls_writable(log: logging.Logger) -> None:
     """Remount this container's /proc/sys writable, if possible. With hostNetwork its sysctls are the node's."""
     if not os.statvfs(_SYSCTL_ROOT).f_flag & os.ST_RDONLY:
         return
-    libc = ctypes.CDLL(None, use_errno=True)
-    flags = _MS_REMOUNT | _MS_BIND | _MS_NOSUID | _MS_NODEV | _MS_NOEXEC
-    if libc.mount(None, str(_SYSCTL_ROOT).encode(), None, flags, None) != 0:
-        reason = os.strerror(ctypes.get_errno())
-        log.warning("%s cannot be written (%s): interfaces keep the kernel's defaults", _SYSCTL_ROOT, reason)
+    try:
+        _mount(None, _SYSCTL_ROOT, _MS_REMOUNT | _MS_BIND | _MS_NOSUID | _MS_NODEV | _MS_NOEXEC)
+    except OSError as error:
+        log.warning("%s cannot be written (%s): interfaces keep the kernel's defaults", _SYSCTL_ROOT, error.strerror)
 
 
 def _enable_bridge_netfilter(log: logging.Logger) -> None:

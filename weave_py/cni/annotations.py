@@ -1,0 +1,91 @@
+"""Reads the annotations `weave.works/…` of a pod, which the runtime passes with the capability `POD_ANNOTATIONS`.
+
+Whoever may create a pod can set them, so they are untrusted. This module checks their form; `placement` and
+`exemptions` check what they may request. Every error is one line with the annotation and a remedy, which the kubelet
+shows as an Event of the pod.
+"""
+
+from collections.abc import Callable, Mapping
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from typing import NamedTuple, TypeVar
+
+from weave_py.cni.errors import INVALID_CONFIGURATION, CniError
+from weave_py.cni.fields import POD_ANNOTATIONS, Document, invalid_field, parse_mac, quote_value, read_object
+
+_DOMAIN = "weave.works"
+IP, SUBNET, MAC, ALLOWED_SOURCES = (f"{_DOMAIN}/{name}" for name in ("ip", "subnet", "mac", "allowed-sources"))
+# The router reads the last one from the API server.
+_KNOWN = (IP, SUBNET, MAC, ALLOWED_SOURCES, f"{_DOMAIN}/dns-names")
+_KNOWN_NAMES = frozenset(key.partition("/")[2] for key in _KNOWN)
+BANDWIDTH = {direction: f"kubernetes.io/{direction}-bandwidth" for direction in ("ingress", "egress")}
+# How similar a prefix must be to ours to count as a misspelling. "weaveworks" does, "flux.weave.works" does not.
+_MISSPELT_RATIO = 0.85
+T = TypeVar("T", IPv4Address | IPv6Address, IPv4Network | IPv6Network)
+
+
+class Annotations(NamedTuple):
+    """What a pod requests: at most one address and subnet of each family. `texts` has the values as written."""
+
+    texts: Mapping[str, str]
+    addresses: tuple[IPv4Address | IPv6Address, ...] = ()
+    subnets: tuple[IPv4Network | IPv6Network, ...] = ()
+    mac: bytes | None = None
+
+    def refuse(self, key: str, reason: str, code: int = INVALID_CONFIGURATION) -> CniError:
+        """Build the error for an annotation. `reason` continues the sentence, and ends with the remedy."""
+        return CniError(f"annotation {key} {quote_value(self.texts[key])} {reason}", code)
+
+
+NO_ANNOTATIONS = Annotations({})
+
+
+def read_annotations(document: Document) -> Annotations:
+    """Read and parse a pod's annotations. Raises CniError."""
+    texts = {}
+    for key, text in read_object(read_object(document, "runtimeConfig"), POD_ANNOTATIONS).items():
+        if key not in _KNOWN and key not in BANDWIDTH.values():
+            _refuse_misspelt_key(key)
+        elif isinstance(text, str):
+            texts[key] = text
+        else:
+            raise invalid_field(key, text, "a string")
+    unparsed = Annotations(texts)
+    mac = parse_mac(texts.get(MAC, "").strip())
+    if MAC in texts and mac is None:
+        raise unparsed.refuse(MAC, "is not a unicast MAC address: write it like 02:00:00:00:00:05")
+    addresses = _parse_families(unparsed, IP, ip_address, "an IP address: write it like 10.40.0.5, without a prefix")
+    subnets = _parse_families(unparsed, SUBNET, ip_network, "a network: write it like 10.40.0.0/24, without host bits")
+    return Annotations(texts, addresses, subnets, mac)
+
+
+def split_list(text: str) -> list[str]:
+    """Split a value at commas and white space."""
+    return text.replace(",", " ").split()
+
+
+def _parse_families(annotations: Annotations, key: str, parse: Callable[[str], T], expected: str) -> tuple[T, ...]:
+    text = annotations.texts.get(key)
+    if text is None:
+        return ()
+    try:
+        values = tuple(map(parse, split_list(text)))
+    except ValueError:
+        values = ()
+    if not values or "%" in text:
+        raise annotations.refuse(key, f"is not {expected}")
+    if len({value.version for value in values}) < len(values):
+        raise annotations.refuse(key, "has several values of one IP family: keep one")
+    return values
+
+
+def _refuse_misspelt_key(key: str) -> None:
+    prefix, _, name = key.lower().rpartition("/")
+    if prefix != _DOMAIN and name not in _KNOWN_NAMES:
+        return
+    # Imported late, because hardly any pod gets here.
+    import difflib
+
+    if difflib.SequenceMatcher(None, prefix, _DOMAIN).ratio() >= _MISSPELT_RATIO:
+        similar = difflib.get_close_matches(name, _KNOWN_NAMES, n=1, cutoff=0.4)
+        remedy = f"write {_DOMAIN}/{similar[0]}" if similar else f"use one of {', '.join(_KNOWN)}"
+        raise CniError(f"annotation {quote_value(key)} is unknown: {remedy}, or remove it", INVALID_CONFIGURATION)
