@@ -17,6 +17,7 @@ from weave_py.cni.interfaces import AntiSpoofing
 from weave_py.cni.options import InterfaceOptions
 from weave_py.cni.placement import plan_placement
 from weave_py.cni.timing import TIMING
+from weave_py.host.containers.discovery import EXPOSED
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
 from weave_py.ipam.ranges import Range, Subnet
@@ -43,11 +44,21 @@ async def obtain_address(
             return await _claim_annotated(ipam, ident, Cidr(placement.address, subnet.prefix_len), annotations)
         if annotations.subnets:
             return Cidr((await _allocate_annotated(ipam, ident, placement.pool, annotations)).addr, subnet.prefix_len)
-        return await ipam.allocate(ident, subnet, avoid=placement.avoid, timeout=TIMING.allocation_timeout)
+        avoid = (*placement.avoid, *_list_lower_ranges(ipam, subnet))
+        return await ipam.allocate(ident, subnet, avoid=avoid, timeout=TIMING.allocation_timeout)
     except Unavailable as error:
         raise CniError(f"unable to allocate IP address: {error}", TRY_AGAIN_LATER) from error
     except IpamError as error:
         raise CniError(f"unable to allocate IP address: {error}") from error
+
+
+def _list_lower_ranges(ipam: Ipam, subnet: Subnet) -> list[Range]:
+    """The addresses below the range in which this host has its own address.
+
+    What the host owns there was mostly requested for annotated subnets, which other pods would fill first otherwise.
+    """
+    own = (cidr.addr for cidr in ipam.lookup(EXPOSED, subnet) if ipam.ready and ipam.universe.contains(cidr.addr))
+    return [Range(subnet.start, span.start) for span in map(ipam.find_range, own) if span.size > 1]
 
 
 async def _claim_annotated(ipam: Ipam, ident: str, cidr: Cidr, annotations: Annotations) -> Cidr:

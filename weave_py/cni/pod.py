@@ -17,10 +17,9 @@ from weave_py.cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGA
 from weave_py.cni.options import BandwidthLimit
 from weave_py.cni.result import ResultInterface
 from weave_py.host.containers.attach import attach, check_mtu, detach
-from weave_py.host.containers.pod_port import FIRST_INTERFACE, PodPort, parse_pod_alias
+from weave_py.host.containers.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name, parse_pod_alias
 
 _PORT_PREFIX = "vethwepl"
-_WEAVE_NET_ID_DIGITS = 7
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,11 +127,6 @@ def _find_ports(bridge: str, container: str, interface: str) -> Iterator[Link]:
                 yield port
         elif interface == FIRST_INTERFACE and port.name == derive_weave_net_port_name(container):
             yield port
-
-
-def derive_weave_net_port_name(container: str) -> str:
-    """Return the name that Weave Net gives the port of a container."""
-    return _PORT_PREFIX + container[:_WEAVE_NET_ID_DIGITS]
 
 
 def list_pod_ports(bridge: str) -> list[tuple[Link, PodPort | None]]:

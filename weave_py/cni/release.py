@@ -23,7 +23,12 @@ from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.timing import TIMING
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
-from weave_py.host.containers.pod_port import FIRST_INTERFACE, derive_owner_id, parse_pod_name
+from weave_py.host.containers.pod_port import (
+    FIRST_INTERFACE,
+    derive_owner_id,
+    derive_weave_net_port_name,
+    parse_pod_name,
+)
 from weave_py.ipam.interfaces import IpamError, Unavailable
 from weave_py.ipam.service import Ipam
 
@@ -218,7 +223,7 @@ class Releaser:
             container, _, interface = ident.partition("@")
             if not _SANDBOX_ID.fullmatch(container) or leases.is_container or container in alive:
                 continue
-            is_foreign = pod.derive_weave_net_port_name(container) in unaliased and network.name != _WEAVE_NET_NETWORK
+            is_foreign = derive_weave_net_port_name(container) in unaliased and network.name != _WEAVE_NET_NETWORK
             if not is_foreign and not self._locks.is_held(container):
                 await self._release_stale_attachment(container, interface or FIRST_INTERFACE)
 

@@ -15,9 +15,17 @@ from ipaddress import IPv4Interface, ip_interface
 from typing import Any, ParamSpec, TypeVar
 
 from weave_py.cni import dual_stack, pod
+from weave_py.cni.addressing import MacClaims, obtain_address
 from weave_py.cni.check import check_addresses, check_interface
-from weave_py.cni.config import NetworkConfig, decode_config, parse_cni_args, parse_config, select_ipam_fields
-from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, TRY_AGAIN_LATER, UNSUPPORTED_FIELD, CniError
+from weave_py.cni.config import (
+    NetworkConfig,
+    decode_config,
+    parse_cni_args,
+    parse_config,
+    read_pod_name,
+    select_ipam_fields,
+)
+from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, UNSUPPORTED_FIELD, CniError
 from weave_py.cni.interfaces import AntiSpoofing, ChooseGateway, PodPolicy
 from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_options
@@ -26,9 +34,10 @@ from weave_py.cni.result import AddResult, render_error, render_result
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.timing import TIMING
 from weave_py.cni.wire import ShimRequest, ShimResponse, ShimRole
+from weave_py.host.containers.pod_names import name_port
 from weave_py.host.containers.pod_port import PodPort
 from weave_py.ipam.inet6 import Families
-from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
+from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.service import Ipam
 
 _THREADS = 8
@@ -72,6 +81,7 @@ class CniService:
         self._families = families
         self._workers = ThreadPoolExecutor(_THREADS, "cni")
         self._locks = ContainerLocks()
+        self._macs = MacClaims(filters)
         self.calls: Counter[tuple[str, str]] = Counter()
         self._logged_warnings: set[str] = set()
         self._releaser: Releaser | None = None
@@ -113,7 +123,8 @@ class CniService:
             return ShimResponse(render_error(version, error), warnings, 1)
         except Exception:
             # An unexpected error in one call must not stop the router.
-            self._log.exception("[cni] unexpected error during %s", request.getenv("COMMAND"))
+            subject = read_pod_name(request.getenv("ARGS")) or request.getenv("CONTAINERID") or "the network"
+            self._log.exception("[cni] unexpected error during %s of %s", request.getenv("COMMAND"), subject)
             return ShimResponse(render_error(version, CniError("internal error; see the router's log")), (), 1)
 
     async def _dispatch_command(self, request: ShimRequest, version: str, document: dict[str, Any]) -> ShimResponse:
@@ -167,32 +178,15 @@ class CniService:
         owned, candidates = addresses.owned(), list_identifiers(request)
         ident = next((candidate for candidate in candidates if candidate in owned), candidates[0])
         existing = owned[ident].cidrs if ident in owned else ()
-        cidr = await self._obtain_address(addresses, ident, network)
+        cidr = await obtain_address(addresses, ident, network, options, self._families())
         try:
-            if not existing:
-                await self._check_mac_unused(options)
-            return await self._attach_interface(request, network, options, cidr)
+            async with self._macs.hold(addresses, options, is_new=not existing):
+                return await self._attach_interface(request, network, options, cidr)
         except BaseException:
             if cidr.addr not in {lease.addr for lease in existing}:
                 with contextlib.suppress(IpamError):
                     await addresses.free(ident, cidr.addr)
             raise
-
-    async def _obtain_address(self, addresses: Ipam, ident: str, network: NetworkConfig) -> Cidr:
-        """Obtain the interface's address: the requested one, its existing one, or a new one. Raises CniError."""
-        try:
-            subnet = addresses.parse_subnet(network.subnet) if network.subnet else addresses.default_subnet
-            requested_address = dual_stack.resolve_requested_address(network, self._families(), subnet.prefix_len)
-            if not requested_address:
-                return await addresses.allocate(ident, subnet, timeout=TIMING.allocation_timeout)
-            text = requested_address if "/" in requested_address else f"{requested_address}/{subnet.prefix_len}"
-            cidr = addresses.parse_cidr(text)
-            await addresses.claim(ident, cidr, timeout=TIMING.allocation_timeout)
-            return cidr
-        except Unavailable as error:
-            raise CniError(f"unable to allocate IP address: {error}", TRY_AGAIN_LATER) from error
-        except IpamError as error:
-            raise CniError(f"unable to allocate IP address: {error}") from error
 
     async def _attach_interface(
         self, request: ShimRequest, network: NetworkConfig, options: InterfaceOptions, cidr: Cidr
@@ -230,18 +224,22 @@ class CniService:
                 await self._run_in_thread(pod.detach_pod, netns_fd, network.bridge, port.container, port.interface)
                 await self._filters.reconcile_filters()
             raise
+        if name := read_pod_name(request.getenv("ARGS")):
+            self._name_port_later(interfaces[1].name, name)
         reported_routes = dual_stack.select_routes(network.routes) if network.routes else routes
         return AddResult(addresses, reported_routes, network.dns, interfaces, network.prev_result)
 
-    async def _check_mac_unused(self, options: InterfaceOptions) -> None:
-        """Refuse a MAC address that is in use, because Multus lets a pod's author request any. Raises CniError."""
-        if options.mac is None or options.mac_declared or options.exemption.covers(options.mac):
-            return
-        for _ in range(TIMING.mac_attempts):
-            if not (owner := await self._filters.find_mac_owner(options.mac)):
-                return
-            await asyncio.sleep(TIMING.mac_retry)
-        raise CniError(f"MAC address {options.mac.hex(':')} is in use on {owner}: choose another", TRY_AGAIN_LATER)
+    def _name_port_later(self, port: str, name: str) -> None:
+        """Store a pod's name at its port once the runtime has its response, since no packet depends on it."""
+
+        def store_name() -> None:
+            try:
+                name_port(port, name)
+            except OSError as error:
+                self._log.warning("[cni] unable to name the port %s after pod %s: %s", port, name, error)
+
+        loop = asyncio.get_running_loop()
+        loop.call_later(TIMING.naming_delay, loop.run_in_executor, None, store_name)
 
     async def _configure_port(self, request: ShimRequest, port: str, options: InterfaceOptions) -> None:
         await self._filters.protect_pod(port, options.exemption)

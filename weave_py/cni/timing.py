@@ -14,8 +14,7 @@ class Timing(NamedTuple):
     annotation_timeout: float = 10.0  # for an annotated address or subnet; short, so that the pod soon has an Event
     in_use_retry: float = 0.1  # while a requested address is in use; the DEL of its previous owner may be under way
     in_use_attempts: int = 20
-    mac_retry: float = 0.1
-    mac_attempts: int = 20
+    naming_delay: float = 0.01  # from the end of ADD until its port is named; by then the response has been sent
     spool_retry: float = 30.0  # between attempts to complete the spooled releases
     version_timeout: float = 5.0  # for another plugin's response to VERSION
 

@@ -18,7 +18,8 @@ _HEADER = struct.Struct("=4sHHiII")
 _RESPONSE_HEADER = struct.Struct("=III")
 HEADER_SIZE = _HEADER.size
 MAX_ENVIRONMENT_BYTES = 64 << 10
-MAX_INPUT_BYTES = 1 << 20
+# Kubernetes allows a pod 256 KiB of annotations, and the runtime's JSON may take six bytes for one.
+MAX_INPUT_BYTES = 2 << 20
 MAX_REQUEST_BYTES = HEADER_SIZE + MAX_ENVIRONMENT_BYTES + MAX_INPUT_BYTES
 MAX_RESPONSE_BYTES = 1 << 20
 _NO_NAMESPACE = -1

@@ -87,6 +87,10 @@ class Ring(NamedTuple):
         """The owner of an address. The ring must not be empty."""
         return self.entries[self._find_index(number)].peer
 
+    def find_range(self, number: int) -> Range:
+        """The range of the entry that owns an address. The ring must not be empty."""
+        return next(span for span in self.spans(self._find_index(number)) if span.contains(number))
+
     def is_single(self, number: int) -> bool:
         """Whether an address has an entry to itself. The ring must not be empty."""
         return self.length(self._find_index(number)) == 1

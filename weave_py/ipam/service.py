@@ -184,6 +184,10 @@ class Ipam:
     def lookup(self, ident: str, subnet: Subnet | None = None) -> list[Cidr]:
         return self._allocator.lookup(ident, subnet or self.default_subnet)
 
+    def find_range(self, address: Address) -> Range:
+        """The range of the ring's entry that has a leased address of the universe."""
+        return self._allocator.ledger.ring.find_range(int(address))
+
     def may_split(self, requested: Range) -> bool:
         """Whether the ring has room for the tokens that an untrusted client's request for this range can add."""
         return self._allocator.ledger.ring.may_split(requested)

@@ -13,6 +13,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from ipaddress import IPv4Interface, ip_network
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -23,7 +24,9 @@ from linux.bpf.loader import LoadedObject
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from weave_py.cni.exemptions import Exemption
 from weave_py.cni.pod import list_pod_ports
+from weave_py.daemon.monitor.pods import PodNameCache
 from weave_py.daemon.timing import TIMING
+from weave_py.host.containers.pod_names import read_port_names
 from weave_py.host.containers.pod_port import parse_pod_alias
 from weave_py.ipam.inet6 import Families
 
@@ -62,6 +65,7 @@ class PodFilters:
         self._ports: dict[int, _FilteredPort] = {}
         self._ended_drops: Counter[str] = Counter()
         self._spare: LoadedObject | None = None
+        self._pod_names = PodNameCache(partial(read_port_names, bridge))
 
     async def protect_pod(self, port: str, exemption: Exemption) -> None:
         """Attach a filter to the port of a new interface."""
@@ -101,11 +105,19 @@ class PodFilters:
     def report(self) -> "AntiSpoofingReport":
         """Return each filtered port with its dropped packets by kind, and the sum for the pods that have ended."""
         rows: list[FilteredPort] = []
+        names = self._pod_names.find_names([row.pod[1] for row in tuple(self._ports.values())], time.monotonic())
         with self._counters_lock:
-            for port, port_filter, _ in tuple(self._ports.values()):
-                state = port_filter.read()
-                any_source, dropped = state.any_source, dict(state.dropped)
-                rows.append({"Port": port.name, "Alias": port.alias, "AnySource": any_source, "Dropped": dropped})
+            for port, port_filter, (_, container) in tuple(self._ports.values()):
+                state, name = port_filter.read(), names.get(container, "")
+                rows.append(
+                    {
+                        "Port": port.name,
+                        "Alias": port.alias,
+                        "Pod": name,
+                        "AnySource": state.any_source,
+                        "Dropped": dict(state.dropped),
+                    }
+                )
             return {"Problem": self._problem, "Ports": rows, "Ended": dict(self._ended_drops)}
 
     def _protect_all_ports(self) -> str:
