@@ -1,4 +1,4 @@
-# Rollback to Weave Net 2.8 (docs/kubernetes.md). Save its manifest beside this file as weave-net.yaml. The patch adds
+# Rollback to Weave Net 2.8 (docs/kubernetes-migration.md). Save its manifest beside this file as weave-net.yaml. The patch adds
 # a weave_py init container, which converts the state and the node for Weave Net.
 resources: [weave-net.yaml]
 images:
@@ -17,11 +17,21 @@ patches:
             initContainers:
               - name: weave-hand-back
                 image: weave-py
-                command: [weave, stop, --hand-back, --db-prefix, /weavedb/weave-net]
+                # Weave Net's plugin refuses CNI versions after 0.3.0, and it writes a configuration only if there is none.
+                command:
+                  - sh
+                  - -ec
+                  - |
+                    weave stop --hand-back --db-prefix /weavedb/weave-net
+                    file=/host/etc/cni/net.d/10-weave.conflist
+                    if [ -e $file ] && ! grep -Eq '"cniVersion"\s*:\s*"0\.[123]\.0"' $file; then
+                      mv -v $file $file.before
+                    fi
                 securityContext: {privileged: true}
                 volumeMounts:
                   - {name: weavedb, mountPath: /weavedb}
                   - {name: hand-back-netns, mountPath: /run/netns, mountPropagation: HostToContainer}
+                  - {name: hand-back-cni-conf, mountPath: /host/etc/cni/net.d}
             containers:
               # Without the device `datapath`, Weave Net refuses the bridge unless fastdp is turned off.
               - name: weave
@@ -31,3 +41,4 @@ patches:
                   - '[ -e /sys/class/net/datapath ] || export WEAVE_NO_FASTDP=1; exec /home/weave/launch.sh'
             volumes:
               - {name: hand-back-netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
+              - {name: hand-back-cni-conf, hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}}
