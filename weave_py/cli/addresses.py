@@ -108,7 +108,9 @@ def _obtain_addresses(container_id: str, requests: Sequence[AddressRequest], *, 
             if request.address is not None:
                 # Without a router that allocates, no other container can be given this address.
                 with contextlib.suppress(NotServedError, NoRouterError), _explain_long_wait(container_id):
-                    call_router("PUT", build_path("ip", container_id, str(request.address), **query), timeout=None)
+                    call_router(
+                        "PUT", build_path("ip", container_id, *str(request.address).split("/"), **query), timeout=None
+                    )
                 cidrs.append(str(request.address))
             else:
                 cidrs.append(_allocate_address(container_id, request.subnet, query))
@@ -124,7 +126,7 @@ def _allocate_address(container_id: str, subnet: str, query: dict[str, str]) -> 
     try:
         with _explain_long_wait(container_id):
             return call_router(
-                "POST", build_path("ip", container_id, *filter(None, [subnet]), **query), timeout=None
+                "POST", build_path("ip", container_id, *filter(None, subnet.split("/")), **query), timeout=None
             ).strip()
     except NotServedError as error:
         raise CliError("IP address allocation must be enabled to use 'net:'") from error
@@ -138,7 +140,9 @@ def _look_up_addresses(container_id: str, requests: Sequence[AddressRequest]) ->
             cidrs.append(str(request.address))
         else:
             with contextlib.suppress(NotServedError):
-                cidrs += call_router("GET", build_path("ip", container_id, *filter(None, [request.subnet]))).split()
+                cidrs += call_router(
+                    "GET", build_path("ip", container_id, *filter(None, request.subnet.split("/")))
+                ).split()
     return list(dict.fromkeys(cidrs))
 
 
@@ -330,7 +334,7 @@ def _shorten_id(identifier: str) -> str:
 def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_json: bool = False) -> int:
     cidrs = _obtain_addresses(_EXPOSED_ID, _parse_host_requests(operands), check_alive=False)
     for cidr in cidrs:
-        call_router("POST", build_path("expose", cidr), [("skipNAT", "true")] if without_masquerade else ())
+        call_router("POST", build_path("expose", *cidr.split("/")), [("skipNAT", "true")] if without_masquerade else ())
     addresses = list(map(str, to_interface_addresses(cidrs, fetch_families())))
     if fqdn:
         register_name(_EXPOSED_ID, fqdn, addresses, check_alive=False)
@@ -343,7 +347,7 @@ def hide(*operands: str, as_json: bool = False) -> int:
     for cidr in _look_up_addresses(_EXPOSED_ID, _parse_host_requests(operands)):
         try:
             # The response has a body if the router keeps the address for its DNS server.
-            kept_for_dns = call_router("DELETE", build_path("expose", cidr))
+            kept_for_dns = call_router("DELETE", build_path("expose", *cidr.split("/")))
         except NotServedError:
             # This address was not exposed: it is on the bridge only for the DNS server.
             continue

@@ -61,10 +61,10 @@ def _find_local_socket() -> str:
 
 
 def build_path(*segments: str, **query: str) -> str:
-    """A path of the API with quoted segments. The colon of identifiers and the slash of CIDRs are kept."""
+    """A path of the API with quoted segments. A slash is quoted too, so a CIDR is given as two segments."""
     from urllib.parse import quote, urlencode
 
-    path = "/" + "/".join(quote(segment, safe=":/", errors=_RAW_BYTES) for segment in segments)
+    path = "/" + "/".join(quote(segment, safe=":", errors=_RAW_BYTES) for segment in segments)
     return f"{path}?{urlencode(query, errors=_RAW_BYTES)}" if query else path
 
 
@@ -113,12 +113,20 @@ def call_router(
         raise NoRouterError("weave container is not present. Have you launched it?") from error
     except (OSError, ValueError) as error:
         raise CliError(f"the router at {address} does not answer: {error}") from error
-    if response.status == 404:
-        raise NotServedError("", _EXIT_NOT_SERVED)
     text = response.body.decode("utf-8", "replace")
+    if response.status == 404:
+        raise NotServedError(_explain_not_found(method, path, text), _EXIT_NOT_SERVED)
     if response.status >= 300:
         raise CliError(text.rstrip("\n") or f"the router answers {response.status} {response.reason}")
     return text
+
+
+def _explain_not_found(method: str, path: str, body: str) -> str:
+    """The router's reason for a 404, or the likely ones if it only says that it has no such route."""
+    if body.strip() and not body.startswith("404"):
+        return body.strip().splitlines()[0]
+    reasons = "an argument is empty, the feature is off, or the router is an earlier release"
+    return f"the router does not serve {method} {path.partition('?')[0]}: {reasons}"
 
 
 def fetch_report(timeout: float = TIMING.request_timeout) -> "Report":
