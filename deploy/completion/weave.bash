@@ -26,7 +26,7 @@ _weave() {
         events) words="--since --node -f --json" ;;
         ping) words="--json" ;;
         doctor) words="--fix --db-prefix --port --json" ;;
-        report) words="-f" ;;
+        report) words="-f --bundle --output" ;;
         npc) words="status list drops explain check clear --json -f --why-not" ;;
         completion) words="bash zsh fish" ;;
         help) words="$(printf '%s\n' launch stop reset hand-back setup setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;

@@ -164,6 +164,8 @@ complete -c weave -n '__fish_seen_subcommand_from doctor' -l port -d 'port of th
 complete -c weave -n '__fish_seen_subcommand_from doctor' -l json -d 'print JSON, for programs'
 complete -c weave -n __fish_use_subcommand -a report -d 'print the router"s whole state as JSON, or render a template'
 complete -c weave -n '__fish_seen_subcommand_from report' -s f -d 'a Go template'
+complete -c weave -n '__fish_seen_subcommand_from report' -l bundle -d 'write an archive for a bug report, without secrets'
+complete -c weave -n '__fish_seen_subcommand_from report' -l output -d 'with --bundle: the new archive, or - for standard output'
 complete -c weave -n __fish_use_subcommand -a npc -d 'show what network policy does on this node, and why'
 complete -c weave -n '__fish_seen_subcommand_from npc' -a status -d 'whether the rules are in force'
 complete -c weave -n '__fish_seen_subcommand_from npc' -a list -d 'pods | policies: list them, with what isolates each pod'

@@ -290,8 +290,11 @@ _DIAGNOSIS = (
     Command(
         "ping", "test each data path to a node or pod, and show where it fails", "events:ping", "<node or pod>",
         options=(_JSON,),
-        examples=("weave ping host2", "weave ping 10.32.0.5"),
-        notes=("Identify a pod by its address, its name, or its container's ID. Exits with 1 if a test fails.",),
+        examples=("weave ping host2", "weave ping 10.32.0.5", "weave ping default/web"),
+        notes=(
+            "Identify a pod by <namespace>/<name>, its address, its DNS name, or its container's ID.",
+            "Exits with 1 if a test fails.",
+        ),
     ),
     Command(
         "ui", "print the URL of the web UI, and open it if there is a desktop", "events:open_web_ui",
@@ -310,8 +313,13 @@ _DIAGNOSIS = (
     ),
     Command(
         "report", "print the router's whole state as JSON, or render a template", "status:show_report",
-        options=(CommandOption("-f", "a Go template", "template", aliases=["--format"], keyword="template"),),
-        examples=("weave report -f '{{.Router.Name}}'",),
+        options=(
+            CommandOption("-f", "a Go template", "template", aliases=["--format"], keyword="template"),
+            CommandOption("--bundle", "write an archive for a bug report, without secrets"),
+            CommandOption("--output", "with --bundle: the new archive, or - for standard output", "file",
+                          "weave-report-HOST-TIME.tar.gz", aliases=["-o"]),
+        ),
+        examples=("weave report -f '{{.Router.Name}}'", "weave report --bundle"),
     ),
     Command(
         "npc", "show what network policy does on this node, and why", "npc:run_subcommand", "[<subcommand> ...]",

@@ -25,8 +25,8 @@ if TYPE_CHECKING:
 SOCKET_NAME = "weaver.sock"
 DEFAULT_PORT = 6783
 _EXIT_ALREADY_RUNNING = 3
-_SYSTEMD_RUN_DIR = Path("/run/systemd/system")
-_UNIT = "weave.service"
+SYSTEMD_RUN_DIR = Path("/run/systemd/system")
+UNIT = "weave.service"
 # The level and time that begin a log line.
 _LOG_PREFIX = re.compile(r"[A-Z]{4}: \S+ \S+ ")
 _MAX_REASON_LINES = 5
@@ -35,6 +35,11 @@ _MAX_REASON_LINES = 5
 def get_run_dir() -> Path:
     """The directory with the router's pid file and socket."""
     return Path(os.environ.get("WEAVE_RUN_DIR", "/run/weave"))
+
+
+def find_default_log() -> Path:
+    """The router's log, unless `--log-file` names another."""
+    return Path(os.environ.get("WEAVE_LOG_DIR", "/var/log/weave"), "weaver.log")
 
 
 def launch(
@@ -70,7 +75,7 @@ def launch(
         router_arguments += [] if flags.operands else ["--resume"]
     else:
         _forget_previous_peers(db_prefix)
-    log_path = Path(log_file or Path(os.environ.get("WEAVE_LOG_DIR", "/var/log/weave"), "weaver.log"))
+    log_path = Path(log_file) if log_file else find_default_log()
     process, log_offset = _spawn_router(router_arguments, environment, log_path)
 
     def has_started() -> bool:
@@ -232,7 +237,7 @@ def stop_router() -> None:
     if (pid := _read_router_pid()) is not None:
         _terminate_process(pid)
     elif _is_unit_active():
-        _run_systemctl("stop", _UNIT)
+        _run_systemctl("stop", UNIT)
     else:
         check_stoppable()
         print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
@@ -272,7 +277,7 @@ def find_db_prefix() -> str:
 
 
 def _is_unit_active() -> bool:
-    return _SYSTEMD_RUN_DIR.is_dir() and _run_systemctl("is-active", "--quiet", _UNIT, check=False)
+    return SYSTEMD_RUN_DIR.is_dir() and _run_systemctl("is-active", "--quiet", UNIT, check=False)
 
 
 def _run_systemctl(*arguments: str, check: bool = True) -> bool:

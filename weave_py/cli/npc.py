@@ -37,7 +37,7 @@ def run_subcommand(*operands: str, as_json: bool = False, follow: bool = False, 
 
 
 def _show_status(as_json: bool) -> int:
-    status = _send_request({"ask": "status"})
+    status = send_request({"ask": "status"})
     if as_json:
         _print_json(status)
     else:
@@ -61,7 +61,7 @@ def _show_status(as_json: bool) -> int:
 
 
 def _list_objects(kind: str, as_json: bool) -> int:
-    entries = _send_request({"ask": kind})
+    entries = send_request({"ask": kind})
     if as_json:
         _print_json(entries)
         return 0
@@ -81,7 +81,7 @@ def _list_objects(kind: str, as_json: bool) -> int:
 
 def _show_drops(follow: bool, as_json: bool) -> int:
     try:
-        drops = _stream_responses({"follow": "drops"}) if follow else iter(_send_request({"ask": "drops"}))
+        drops = _stream_responses({"follow": "drops"}) if follow else iter(send_request({"ask": "drops"}))
     except _NotRunningError as error:
         # Anti-spoofing works without network policy.
         if as_json or not _print_spoofing_drops():
@@ -111,7 +111,7 @@ def _print_spoofing_drops() -> bool:
 
 
 def _check_rules(as_json: bool) -> int:
-    differences = _send_request({"ask": "check"})
+    differences = send_request({"ask": "check"})
     if as_json:
         _print_json(differences)
     else:
@@ -122,7 +122,7 @@ def _check_rules(as_json: bool) -> int:
 def _clear_rules(as_json: bool) -> int:
     """Remove the rules; if weave-npc does not run, delete the kernel's table directly."""
     try:
-        removed = _send_request({"ask": "clear"})
+        removed = send_request({"ask": "clear"})
     except CliError:
         removed = _delete_table()
     _print_json(removed) if as_json else print("the rules are removed" if removed else "there were no rules")
@@ -142,7 +142,7 @@ def _delete_table() -> bool:
 
 def _explain_verdict(source: str, destination: str, port: str, why_not: bool, as_json: bool) -> int:
     request = {"ask": "explain", "source": source, "destination": destination, "port": port, "whyNot": why_not}
-    explanations = _send_request(request)
+    explanations = send_request(request)
     if as_json:
         _print_json(explanations)
     else:
@@ -150,7 +150,8 @@ def _explain_verdict(source: str, destination: str, port: str, why_not: bool, as
     return 0 if all(explanation["verdict"] == "allow" for explanation in explanations) else _EXIT_DENIED
 
 
-def _send_request(request: Document) -> Any:
+def send_request(request: Document) -> Any:
+    """The response of weave-npc. Raises CliError."""
     return next(_stream_responses(request))
 
 

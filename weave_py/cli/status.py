@@ -4,7 +4,7 @@ import sys
 
 from weave_py import __version__
 from weave_py.arguments.parser import UsageError
-from weave_py.cli.client import JSON_TYPE, CliError, build_path, call_router, fetch_report
+from weave_py.cli.client import JSON_TYPE, CliError, SynopsisError, build_path, call_router, fetch_report
 from weave_py.cli.commands import COMMANDS
 from weave_py.cli.timing import TIMING
 
@@ -57,7 +57,15 @@ def _show_agreement(response: str, as_json: bool) -> int:
     return 0 if report["Agreed"] else 1
 
 
-def show_report(*, template: str | None = None) -> int:
+def show_report(*, template: str | None = None, bundle: bool = False, output: str | None = None) -> int:
+    if bundle and template is not None:
+        raise SynopsisError("--bundle and -f exclude each other")
+    if output is not None and not (bundle and output):
+        raise SynopsisError("--output needs a file name, and --bundle")
+    if bundle:
+        from weave_py.cli.bundle import write_bundle
+
+        return write_bundle(output or "")
     if template is None:
         print(call_router("GET", "/report", accept=JSON_TYPE))
         return 0

@@ -12,6 +12,8 @@ class Timing(NamedTuple):
     probe_timeout: float = 2.0
     # For a report that the command can do without.
     report_timeout: float = 5.0
+    # For each response in a bundle. A router that hangs must not delay the other members for long.
+    bundle_timeout: float = 10.0
     # For slow operations: `weave ping` tests every data path, and systemctl waits for the unit to stop.
     operation_timeout: float = 60.0
     start_timeout: float = 30.0

@@ -173,7 +173,7 @@ def test_router_of_systemd_is_stopped_through_systemctl(
     stub.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path / "run"))
-    monkeypatch.setattr(launch, "_SYSTEMD_RUN_DIR", tmp_path)
+    monkeypatch.setattr(launch, "SYSTEMD_RUN_DIR", tmp_path)
     launch.stop_router()
     assert calls.read_text().splitlines() == ["is-active --quiet weave.service", "stop weave.service"]
     stub.write_text("#!/bin/sh\necho 'no such unit' >&2\ncase $1 in stop) exit 5;; esac\n")
