@@ -43,6 +43,8 @@ _SUBCOMMANDS = {
     "reset": _Subcommand("reset", "run_reset", "remove weave from this node, after the DaemonSet was deleted"),
     "coredns": _Subcommand("coredns", "run_coredns", "add or remove the Service weave-dns and its block in CoreDNS"),
     "corefile": _Subcommand("coredns", "run_corefile", "add or remove that block, as a filter"),
+    "check": _Subcommand("check", "run_check", "the steps of 'kubectl weave check' that run in the image"),
+    "plugin": _Subcommand("plugin", "run_plugin_step", "other steps of 'kubectl weave' that run in the image"),
 }
 
 
