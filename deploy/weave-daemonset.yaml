@@ -168,7 +168,7 @@ spec:
               memory: 50Mi
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
           volumeMounts:
-            - {name: node-root, mountPath: /node}
+            - {name: node-root, mountPath: /node, readOnly: true}
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
             - {name: lib-modules, mountPath: /lib/modules, readOnly: true}

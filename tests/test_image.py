@@ -89,6 +89,11 @@ def test_apparmor_patch_replaces_the_annotation_with_the_field():
     assert rendered["spec"]["template"]["spec"]["containers"][0]["securityContext"] == wanted
 
 
+def test_root_of_the_node_is_mounted_read_only() -> None:
+    mounts = [mount for one in containers().values() for mount in one["volumeMounts"] if mount["name"] == "node-root"]
+    assert [mount.get("readOnly") for mount in mounts] == [True]
+
+
 def test_every_mount_has_its_volume() -> None:
     volumes = {one["name"] for one in daemon_set()["spec"]["template"]["spec"]["volumes"]}
     mounted = {mount["name"] for one in containers().values() for mount in one["volumeMounts"]}
@@ -122,6 +127,7 @@ def test_overlap_patch_probes_the_status_address_of_the_waiting_pod() -> None:
     patch = yaml.safe_load((TOP / "deploy/overlap.yaml").read_text())
     weave, npc = patch["spec"]["template"]["spec"]["containers"]
     assert {weave["name"], npc["name"]} <= containers().keys()
+    assert weave["ports"] is npc["ports"] is None, "a second pod with the same host ports cannot be scheduled"
     probe = weave["readinessProbe"]["httpGet"]
     assert weave["env"] == [{"name": "WEAVE_STATUS_ADDR", "value": f"{probe['host']}:{probe['port']}"}]
 

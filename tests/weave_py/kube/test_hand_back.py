@@ -62,3 +62,18 @@ def test_weave_net_starts_without_fastdp_if_its_datapath_is_gone(patched: dict[s
         if device:
             run("ip", "-n", host, "link", "add", "datapath", "type", "bridge")
         assert run(*inside(host, *shell, asked)).strip() == f"no fastdp: {'' if device else '1'}".strip()
+
+
+@pytest.mark.parametrize(("version", "name"), [("1.0.0", "10-weave.conflist.before"), ("0.3.0", "10-weave.conflist")])
+def test_configuration_that_weave_net_refuses_is_moved_aside(
+    patched: dict[str, Any], tmp_path: Path, version: str, name: str
+) -> None:
+    """The init container runs again whenever the pod is replaced, with or without the file."""
+    directory = tmp_path / "net.d"
+    directory.mkdir()
+    (directory / "10-weave.conflist").write_text(f'{{"cniVersion":\t"{version}", "cniVersions": ["0.3.0"]}}')
+    [container] = patched["spec"]["template"]["spec"]["initContainers"]
+    *shell, script = container["command"]
+    for _ in range(2):
+        run(*shell, "weave() { :; }\n" + script.replace("/host/etc/cni/net.d", str(directory)))
+        assert [path.name for path in directory.iterdir()] == [name]

@@ -70,7 +70,7 @@ spec:
           securityContext: {privileged: true, readOnlyRootFilesystem: true}
           volumeMounts:
             {{- if $cni.detectDirectories }}
-            - {name: node-root, mountPath: /node}
+            - {name: node-root, mountPath: /node, readOnly: true}
             {{- end }}
             - {name: cni-bin, mountPath: /host/opt/cni/bin}
             - {name: cni-conf, mountPath: /host/etc/cni/net.d}
