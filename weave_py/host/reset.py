@@ -31,9 +31,9 @@ def reset_host(bridge: str) -> list[str]:
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
         master = host.get_link(bridge)
         index = None if master is None else master.index
-        removed = [
-            link.name for link in host.list_links() if _is_ours(link, bridge, index) and _delete_link(host, link)
-        ]
+        # The bridge goes last: after an interruption, only its ports show which VXLAN devices are ours.
+        links = sorted(host.list_links(), key=lambda link: link.index == index)
+        removed = [link.name for link in links if _is_ours(link, bridge, index) and _delete_link(host, link)]
         return removed + rules.remove_rules() + remove_weave_net_rules(bridge)
 
 
