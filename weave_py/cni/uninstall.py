@@ -20,9 +20,8 @@ from typing import Any
 from linux.files import write_atomically
 from weave_py.cni import competing
 from weave_py.cni.directories import CniDirectories
-from weave_py.cni.install import CONFIGURATION, restore_configurations
+from weave_py.cni.install import CONFIGURATION, PLACEHOLDER, restore_configurations
 
-PLACEHOLDER = "zz-weave-removed.conflist"
 # Runtimes show the plugin's name in the error of a pod that cannot start.
 _PLACEHOLDER_NETWORK = {
     "cniVersion": "0.4.0",

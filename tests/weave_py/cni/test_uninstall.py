@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from weave_py.cni.directories import find_cni_directories
-from weave_py.cni.install import install_all
-from weave_py.cni.uninstall import PLACEHOLDER, uninstall_all
+from weave_py.cni.install import PLACEHOLDER, install_all
+from weave_py.cni.uninstall import uninstall_all
 
 POD_NAMESPACE = "run/netns/cni-0f8fad5b-d9cb-469f-a165-70867728950e"
 

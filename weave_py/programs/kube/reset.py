@@ -5,11 +5,11 @@ only that needs the API server. Each step can be repeated. Sysctls and kernel mo
 """
 
 import asyncio
+import contextlib
 import errno
 import logging
 import os
 import shutil
-import signal
 import socket
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -30,12 +30,10 @@ from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
 from weave_py.kube.resource import NODES
 from weave_py.log import configure_logging
 from weave_py.programs.kube.environment import KubeEnvironment, parse_environment
+from weave_py.programs.kube.init import plugin_directory
 from weave_py.programs.kube.subcommand import find_object, parse_subcommand, run_with_retries
 
-_DONE_FILE = Path("/dev/shm/weave-reset-done")
-_WAIT = Option("--wait", f"then create {_DONE_FILE} for a readiness probe, and keep running", "")
 _STATE_DIRECTORY, _RUN_DIRECTORY = "var/lib/weave", "run/weave"
-_FALLBACK_BIN = "home/kubernetes/bin"
 # The pod of a deleted DaemonSet has half a minute to end.
 _TIMEOUT = Option("--timeout", "how long to wait for a router to end", "seconds", "60")
 _POLL_INTERVAL_S = 0.5
@@ -43,7 +41,7 @@ _POLL_INTERVAL_S = 0.5
 
 def run_reset(arguments: Sequence[str]) -> int:
     """Run the sub-command. Raises UsageError, KubeEnvironmentError, HostError, KubeError."""
-    operands, values = parse_subcommand("reset", "", "remove weave from this node", [_TIMEOUT, _WAIT], arguments)
+    operands, values = parse_subcommand("reset", "", "remove weave from this node", [_TIMEOUT], arguments)
     if operands:
         raise UsageError(f"unexpected argument {operands[0]!r}")
     if not values[_TIMEOUT].isdecimal():
@@ -58,11 +56,6 @@ def run_reset(arguments: Sequence[str]) -> int:
         raise HostError(f"unable to remove {error.filename}: {error.strerror}; mount it writable") from error
     asyncio.run(run_with_retries(partial(remove_condition, node=environment.node, log=log), log))
     log.info("The node %s is clean", environment.node)
-    if values[_WAIT]:
-        signal.signal(signal.SIGTERM, lambda number, frame: os._exit(0))
-        _DONE_FILE.touch()
-        while True:
-            signal.pause()
     return 0
 
 
@@ -92,10 +85,12 @@ def _clean_node(
 
 def _list_cni_directories(root: Path, host_root: Path, variables: Mapping[str, str]) -> list[CniDirectories]:
     """List the directories that `weave-kube init` may have installed into."""
-    plugins = Path(variables.get("WEAVE_CNI_PLUGIN_DIR") or host_root / DEFAULT.plugins)
+    locations = find_cni_directories(root)
     configurations = Path(variables.get("WEAVE_CNI_CONF_DIR") or host_root / DEFAULT.configurations)
-    mounted = [CniDirectories(path, configurations) for path in (plugins, host_root / _FALLBACK_BIN)]
-    return [*find_cni_directories(root), *mounted]
+    # This pod may lack the DaemonSet's mounts.
+    with contextlib.suppress(HostError):
+        locations.append(CniDirectories(plugin_directory(variables), configurations))
+    return locations
 
 
 def _await_routers(prefixes: Sequence[str], run: Path, timeout: float, log: logging.Logger) -> None:
@@ -113,7 +108,7 @@ def _await_routers(prefixes: Sequence[str], run: Path, timeout: float, log: logg
     except HostError as error:
         raise HostError(
             "weave still runs on this node, so nothing was removed: delete the DaemonSet weave-net first, "
-            f"or run 'weave stop' on the node ({str(error).partition(': stop')[0]})"
+            "or run 'weave stop' on the node"
         ) from error
 
 
