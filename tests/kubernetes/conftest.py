@@ -10,7 +10,7 @@ import pytest
 from lab.kubernetes.artifacts import Artifacts, find_missing_prerequisite, prepare_artifacts
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.pods import create_namespace
-from lab.kubernetes.product import install_manifest
+from lab.kubernetes.product import install_chart
 from lab.kubernetes.settings import Settings
 
 _NUMBERS = itertools.count(1)
@@ -69,7 +69,7 @@ def cluster(artifacts: Artifacts) -> Cluster:
     """The shared cluster: three nodes, dual stack, kube-proxy in nftables mode. A test leaves it as it found it."""
     if _SLOT.shared is None:
         started = _SLOT.start_cluster(artifacts, Settings(nodes=3, dual_stack=True, proxy_mode="nftables"))
-        install_manifest(started, "IPALLOC_RANGE6=auto")
+        install_chart(started, "ipam.range6=auto")
         _SLOT.shared = started
     return _SLOT.shared
 

@@ -1,0 +1,98 @@
+"""An installation by manifest is upgraded, adopted by Helm and rolled back under traffic. IPv4, with iptables."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+
+import pytest
+
+from lab.kubernetes.artifacts import IMAGE, PREVIOUS_COMMIT, PREVIOUS_IMAGE, Artifacts
+from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.connectivity import await_connectivity, start_web_pods
+from lab.kubernetes.pods import Pod
+from lab.kubernetes.product import CHART, MANIFEST, await_network
+from tests.kubernetes.traffic import expect_undisturbed_traffic, start_isolated_pod
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """A cluster with a web pod on each of its two nodes, and a pod that a policy isolates."""
+
+    cluster: Cluster
+    pods: list[Pod]
+    isolated: Pod
+
+    def expect_undisturbed_traffic(self) -> AbstractContextManager[None]:
+        """Watch the traffic between the nodes during a `with` block."""
+        return expect_undisturbed_traffic(self.pods[0], self.pods[1:], self.isolated)
+
+    def list_router_images(self) -> dict[str, str]:
+        """Return the name and the image of each pod of the DaemonSet."""
+        pods = self.cluster.list_objects("pods", "--selector=name=weave-net")
+        return {pod["metadata"]["name"]: pod["spec"]["containers"][0]["image"] for pod in pods}
+
+
+def apply_current_manifest(cluster: Cluster) -> None:
+    """Apply the manifest as it is, which must not cause a warning, and wait for the network."""
+    applied = cluster.run("kubectl", "apply", "-f", MANIFEST)
+    assert (applied.returncode, applied.stderr) == (0, "")
+    await_network(cluster)
+
+
+def apply_previous_manifest(cluster: Cluster) -> None:
+    """Apply the manifest of the previous release with its image, and wait for the network."""
+    manifest = (cluster.artifacts.previous / MANIFEST).read_text()
+    cluster.kubectl("apply", "-f", "-", stdin=manifest.replace("weave-py:0.1.0", PREVIOUS_IMAGE))
+    await_network(cluster)
+
+
+@pytest.fixture(scope="module")
+def site(start_cluster: Callable[..., Cluster]) -> Site:
+    cluster = start_cluster(nodes=2, dual_stack=False, proxy_mode="iptables")
+    (apply_previous_manifest if cluster.artifacts.previous else apply_current_manifest)(cluster)
+    pods = start_web_pods(cluster, "default")
+    return Site(cluster, pods, start_isolated_pod(cluster, pods[0]))
+
+
+@pytest.fixture
+def _previous_release(artifacts: Artifacts) -> None:
+    if not artifacts.previous:
+        pytest.skip(f"the clone lacks the commit {PREVIOUS_COMMIT}: git fetch --unshallow")
+
+
+@pytest.mark.usefixtures("_previous_release")
+def test_upgrade_from_the_previous_release_loses_no_traffic(site: Site) -> None:
+    assert set(site.list_router_images().values()) == {PREVIOUS_IMAGE}
+    with site.expect_undisturbed_traffic():
+        apply_current_manifest(site.cluster)
+        await_connectivity(site.cluster, site.pods)
+    assert set(site.list_router_images().values()) == {IMAGE}
+
+
+def test_every_way_works_in_ipv4_with_iptables(site: Site) -> None:
+    apply_current_manifest(site.cluster)
+    assert [len(pod.addresses) for pod in site.pods] == [1, 1]
+    await_connectivity(site.cluster, site.pods)
+    assert "KUBE-SVC-" in site.cluster.nodes[0].run("iptables-save")
+
+
+def test_helm_adopts_the_installation_without_replacing_a_pod(site: Site) -> None:
+    cluster = site.cluster
+    apply_current_manifest(cluster)
+    routers = site.list_router_images()
+    force = ["--force-conflicts"] if "--force-conflicts" in cluster.helm("install", "--help") else []
+    with site.expect_undisturbed_traffic():
+        cluster.helm("install", "weave-net", CHART, "--take-ownership", *force)
+        await_network(cluster)
+    annotations = cluster.get_object("daemonset", "weave-net")["metadata"]["annotations"]
+    assert annotations["meta.helm.sh/release-name"] == "weave-net"
+    assert site.list_router_images() == routers
+
+
+@pytest.mark.usefixtures("_previous_release")
+def test_rollback_to_the_previous_release_loses_no_traffic(site: Site) -> None:
+    apply_current_manifest(site.cluster)
+    with site.expect_undisturbed_traffic():
+        apply_previous_manifest(site.cluster)
+        await_connectivity(site.cluster, site.pods)
+    assert set(site.list_router_images().values()) == {PREVIOUS_IMAGE}

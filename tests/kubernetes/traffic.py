@@ -1,0 +1,104 @@
+"""Traffic between pods that continues during a change, and what it lost."""
+
+import contextlib
+import socket
+import threading
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from lab.kubernetes.cluster import TIMEOUT_S, Cluster
+from lab.kubernetes.pods import ECHO_PORT, Pod, define_pod, start_pods
+from lab.router import wait_until
+from linux.netns import run_in_namespace
+
+_INTERVAL_S = 0.05
+
+
+class Flow:
+    """Numbered datagrams from a pod to another one's echo port."""
+
+    def __init__(self, client: Pod, server: Pod) -> None:
+        self.name = f"{client.name} to {server.name}"
+        self.sent = 0
+        self._answered: set[int] = set()
+        self._target = (server.addresses[0], ECHO_PORT)
+        self.socket = _open_socket(client, socket.SOCK_DGRAM)
+        self.socket.setblocking(False)
+
+    def send_datagram(self) -> None:
+        """Send the next datagram."""
+        with contextlib.suppress(OSError):
+            self.socket.sendto(str(self.sent).encode(), self._target)
+        self.sent += 1
+
+    def collect_answers(self) -> set[int]:
+        """Return the numbers of all datagrams that have come back."""
+        with contextlib.suppress(BlockingIOError):
+            while True:
+                self._answered.add(int(self.socket.recv(64)))
+        return self._answered
+
+
+def start_isolated_pod(cluster: Cluster, client: Pod) -> Pod:
+    """Start a pod on the last node, and return it once a policy keeps the client from reaching it."""
+    definition = define_pod(client.namespace, "isolated", cluster.nodes[-1], labels={"role": "isolated"})
+    (pod,) = start_pods(cluster, definition)
+    wait_until("the client reaches the pod", lambda: bool(client.fetch(pod.addresses[0])), TIMEOUT_S)
+    policy: dict[str, Any] = {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy"}
+    policy["metadata"] = {"namespace": client.namespace, "name": "isolated"}
+    policy["spec"] = {"podSelector": {"matchLabels": {"role": "isolated"}}, "policyTypes": ["Ingress"]}
+    cluster.apply(policy)
+    wait_until("the policy is in force", lambda: not client.fetch(pod.addresses[0]), TIMEOUT_S)
+    return pod
+
+
+@contextlib.contextmanager
+def expect_undisturbed_traffic(client: Pod, servers: Sequence[Pod], isolated: Pod) -> Iterator[None]:
+    """Assert that during the block no datagram and no TCP connection to the servers is lost, and policy holds."""
+    flows, forbidden = [Flow(client, server) for server in servers], Flow(client, isolated)
+    stopped = threading.Event()
+
+    def send_datagrams() -> None:
+        while not stopped.wait(_INTERVAL_S):
+            for flow in (*flows, forbidden):
+                flow.send_datagram()
+                flow.collect_answers()
+
+    with contextlib.ExitStack() as stack:
+        for flow in (*flows, forbidden):
+            stack.enter_context(flow.socket)
+        connections = [stack.enter_context(_open_socket(client, socket.SOCK_STREAM)) for _ in servers]
+        for connection, server in zip(connections, servers, strict=True):
+            connection.settimeout(TIMEOUT_S)
+            connection.connect((server.addresses[0], ECHO_PORT))
+        sender = threading.Thread(target=send_datagrams)
+        sender.start()
+        try:
+            yield
+        finally:
+            stopped.set()
+            sender.join()
+        for connection in connections:
+            connection.sendall(b"?")
+            assert connection.recv(1) == b"?", "the connection has survived"
+        for flow in flows:
+            _assert_no_loss(flow)
+        assert not forbidden.collect_answers(), "the isolated pod has answered"
+
+
+def _assert_no_loss(flow: Flow) -> None:
+    count = flow.sent
+    assert count
+
+    def has_later_answer() -> bool:
+        flow.send_datagram()
+        return max(flow.collect_answers(), default=0) >= count
+
+    # Once a later datagram is back, the earlier ones are no longer on their way.
+    wait_until(f"an answer for {flow.name}", has_later_answer, TIMEOUT_S)
+    lost = sorted(set(range(count)) - flow.collect_answers())
+    assert not lost, f"{flow.name} lost {len(lost)} of {count} datagrams, from number {lost[0]} to {lost[-1]}"
+
+
+def _open_socket(pod: Pod, kind: socket.SocketKind) -> socket.socket:
+    return run_in_namespace(f"/proc/{pod.pid}/ns/net", lambda: socket.socket(socket.AF_INET, kind))
