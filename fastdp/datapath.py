@@ -13,7 +13,7 @@ from fastdp import maps
 from fastdp.codec import make_vni, parse_probe_reply, split_vni
 from fastdp.diagnostics import describe_path, describe_programs
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
-from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, Selector
+from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, Selector, find_esp_problem
 from fastdp.kernel import AttachedPrograms, KernelError
 from fastdp.maps import KernelRoute, LinkCounters, PathKind, UpcallReason, format_host, pack_host
 from fastdp.probes import KernelProbes
@@ -129,6 +129,10 @@ class EbpfDataPath(VxlanDataPath):
         return {"Fastdp": section}
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
+        if passwords and not self._encryption.required:
+            # Unencrypted links continue until the mesh replaces their connections.
+            self._encryption = self._encryption._replace(required=True, problem=find_esp_problem())
+            self._ipsec, self._ipsec_problem = self._start_ipsec()
         self._probes.set_passwords(passwords)
 
     def drop_peer(self, name: PeerName) -> None:

@@ -131,6 +131,8 @@ class PerPeerDataPath(VxlanDataPath):
         if not is_weave_py(params):
             raise OverlayError(f"{self._problem}, which Weave Net's peers require")
         if params.session_key is not None:
+            # An unencrypted connection that this one replaces has ended by then.
+            self.loop.call_soon(self._remove_unlinked_device, params.remote)
             raise OverlayError(f"the connection is encrypted, and {self._problem}")
         try:
             return FastForwarder(
@@ -230,6 +232,10 @@ class PerPeerDataPath(VxlanDataPath):
                         if device.joined:
                             self._backend.join_bridge(replacement.ends.name)
                         replacement.joined = device.joined
+
+    def _remove_unlinked_device(self, peer: PeerName) -> None:
+        if peer not in self._links and (device := self._find_device(peer)) is not None:
+            self._remove_device(device)
 
     def _remove_device(self, device: _PeerDevice) -> None:
         self._devices.pop(device.ends.peer_id, None)

@@ -5,6 +5,9 @@ both ends have. Weave Net peers have a single password and keep the old one unti
 peer that connects with the old password after the change is a full member, but is not sent the new password: only peers
 that are in the mesh at the change, or are named later, receive it.
 
+If all routers get a new password from elsewhere, none is sent: each calls `set_passwords`, and `retire_old_passwords`
+once no member lags. A member lags until it prefers that password, since it might otherwise retire it for another one.
+
 Only the newest password is sent, and only to peers that have proved one of ours. After two concurrent rotations both
 new passwords are valid. The messages are unicasts on a channel of their own. They use only encrypted connections
 (`mesh/gossip/channels.py`), but are readable by relays, which are members.
@@ -24,10 +27,10 @@ from mesh.base.counters import RefusalReason
 from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import Gossip, GossipError
 from mesh.base.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
+from mesh.base.passwords import MAX_PASSWORDS
 from mesh.gossip.channels import PASSWORDS_CHANNEL
 from mesh.router import Router
 
-MAX_PASSWORDS = 8
 MAX_PASSWORD_BYTES = 1024
 _NONCE_BYTES, _PROOF_BYTES, _NAME_BYTES = 16, 4, 6
 _QUERY, _RESPONSE, _ADD, _ONLY = 0, 1, 2, 3
@@ -103,6 +106,8 @@ class PasswordRotation:
         self._unencrypted: set[PeerName] = set()
         # Peers whose response had more than one password.
         self._with_several: set[PeerName] = set()
+        # For each peer whose response shows which password it prefers: that one, or None if it is none of ours.
+        self._preferred: dict[PeerName, bytes | None] = {}
 
     def start(self, gossip: Gossip) -> None:
         """Start to send on this channel."""
@@ -116,6 +121,7 @@ class PasswordRotation:
         self._proved.clear()
         self._unencrypted.clear()
         self._with_several.clear()
+        self._preferred.clear()
         self._queried = self._send_to_peers(self._other_peers(), bytes((_QUERY,)) + self._nonce)
 
     def rotate(self, password: bytes) -> list[PeerName]:
@@ -188,6 +194,27 @@ class PasswordRotation:
         """Whether every peer that could be queried has responded."""
         return all(name in self._proved for name in self._queried)
 
+    # --- passwords from elsewhere ---
+
+    def set_passwords(self, passwords: tuple[bytes, ...]) -> None:
+        """Accept these passwords, without telling any peer. Raises OSError."""
+        self._adopt_passwords(passwords, frozenset())
+
+    def find_lagging_members(self) -> dict[PeerName, str]:
+        """Members that may still need an older password or no encryption, with nicknames; `query_peers` comes first."""
+        router, lagging = self._router, self.unreachable_members()
+        for name in self._other_peers():
+            connection = router.connections.get(name)
+            # Weave Net does not respond, but it has only the password of its connection.
+            preferred = self._preferred.get(name, None if connection is None else connection.password)
+            if preferred != router.passwords[0] or (connection is not None and connection.session_key is None):
+                lagging[name] = router.topology.nickname(name)
+        return lagging
+
+    def retire_old_passwords(self) -> None:
+        """Accept only the newest password on this router, once no member lags. Raises OSError."""
+        self._adopt_passwords(self._router.passwords[:1], frozenset(self.holders()))
+
     def _peers_with(self, passwords: Sequence[bytes]) -> set[PeerName]:
         """Peers that have proved one of the passwords, by their response or by an encrypted connection to us."""
         encrypted = (connection for connection in self._router.connections.values() if connection.session_key)
@@ -235,11 +262,11 @@ class PasswordRotation:
 
     def _answer_query(self, sender: PeerName, nonce: bytes) -> None:
         ourself = self._router.ourself
-        proofs = b"".join(compute_proof(password, nonce, ourself) for password in self._router.passwords)
+        proofs = b"".join(compute_proof(password, nonce, ourself) for password in self._list_secrets())
         self._send_to_peers([sender], bytes((_RESPONSE,)) + nonce + proofs)
 
     def _on_response(self, name: PeerName, proofs: bytes) -> None:
-        ours = {compute_proof(password, self._nonce, name): password for password in self._router.passwords}
+        ours = {compute_proof(password, self._nonce, name): password for password in self._list_secrets()}
         end = min(len(proofs), _PROOF_BYTES * MAX_PASSWORDS)
         theirs = (proofs[at : at + _PROOF_BYTES] for at in range(0, end, _PROOF_BYTES))
         if self._router.topology.knows(name):
@@ -248,6 +275,13 @@ class PasswordRotation:
                 self._unencrypted.add(name)
             if len(proofs) > _PROOF_BYTES:
                 self._with_several.add(name)
+            # Passwords that begin with the same 64 bytes have the same proof.
+            if len(ours) == len(self._list_secrets()):
+                self._preferred[name] = ours.get(proofs[:_PROOF_BYTES])
+
+    def _list_secrets(self) -> list[bytes]:
+        """Our passwords without `NO_PASSWORD`, which everybody could prove."""
+        return [password for password in self._router.passwords if password]
 
     def _adopt_passwords(self, passwords: tuple[bytes, ...], holders: frozenset[PeerName]) -> None:
         self._store(passwords)

@@ -17,6 +17,7 @@ from mesh.base.counters import RefusalReason, zeroed_counters
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, address_text, peer_label
+from mesh.base.passwords import NO_PASSWORD
 from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing
@@ -199,10 +200,13 @@ class Router:
 
         Connections of peers that proved none of them are closed; all others stay and are rekeyed.
         """
-        self.passwords = passwords
+        has_new, self.passwords = not set(passwords) <= set(self.passwords), passwords
+        if has_new:
+            self.connection_maker.retry_refused()
         for connection in list(self.connections.values()):
             if connection.session_key is None:
-                # Accepted by `--password-optional`.
+                if not self._accepts_unencrypted():
+                    connection.close(MeshError("the connection is not encrypted"))
                 continue
             if connection.password not in passwords:
                 if connection.name in holders:
@@ -211,6 +215,16 @@ class Router:
                     connection.close(MeshError("the peer lacks the new password"))
                     continue
             connection.renew_key()
+
+    def encrypt_connections(self) -> None:
+        """Dial again the peers that we dialled without encryption. If one has our password, the new connection wins."""
+        dialling = {connection.address for connection in self._handshaking}
+        for connection in list(self.connections.values()):
+            if connection.session_key is None and connection.outbound and connection.address not in dialling:
+                self.connection_maker.dial_again(connection.address)
+
+    def _accepts_unencrypted(self) -> bool:
+        return self.config.password_optional or NO_PASSWORD in self.passwords
 
     def on_addresses_changed(self, lost: set[str]) -> None:
         """Close the connections from addresses that this host has lost, and redial their peers."""
@@ -223,7 +237,11 @@ class Router:
 
     def _make_handshake(self, remote: tuple[str, int], outbound: bool, attempt: int) -> Handshake:
         config = self.config
-        passwords = self.passwords
+        passwords = tuple(filter(None, self.passwords))
+        optional = self._accepts_unencrypted()
+        if optional and outbound and self.connection_maker.is_connected(address_text(remote)):
+            # A second connection is only worth having if it is encrypted.
+            optional = False
         replaced = self.connection_maker.lost_connection(address_text(remote)) if outbound else LostConnection()
         if passwords and outbound:
             # Each attempt begins with another of the valid passwords, since the last one may have been refused.
@@ -247,7 +265,7 @@ class Router:
             min_version=config.min_protocol_version,
             key_seed=self._entropy(32) if passwords else b"",
             uid_bound=replaced.uid_bound,
-            optional=config.password_optional,
+            optional=optional,
             timing=self._timing,
         )
 
@@ -460,11 +478,12 @@ class Router:
     def overview(self, format_time: Callable[[float], str]) -> MeshStatus:
         """The status with the numbers of peers and links in place of their long lists, for frequent requests."""
         config, connections = self.config, map(self.connections.__getitem__, sorted(self.connections))
-        rows = (report.connection_row(connection, show_encryption=config.encrypted) for connection in connections)
+        encrypted = bool(self.passwords)
+        rows = (report.connection_row(connection, show_encryption=encrypted) for connection in connections)
         return MeshStatus(
             protocol_min_version=config.min_protocol_version,
             protocol_max_version=MAX_PROTOCOL_VERSION,
-            encryption=config.encrypted,
+            encryption=encrypted,
             peer_discovery=config.discovery,
             name=config.name,
             nickname=config.nickname,

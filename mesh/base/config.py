@@ -29,11 +29,6 @@ class MeshConfig:
     trusted_subnets: tuple[IPv4Network | IPv6Network, ...] = ()
     mesh_degree: int | None = None
 
-    @property
-    def encrypted(self) -> bool:
-        """Whether control connections are encrypted."""
-        return bool(self.passwords)
-
     def trusts(self, host: str) -> bool:
         """Whether a host is in one of the trusted subnets."""
         try:

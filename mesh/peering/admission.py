@@ -45,6 +45,8 @@ def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntr
     keep_existing, keep_new = break_tie(existing.uid, connection.uid)
     if connection.features is not None and connection.features.raw.get(REPLACES_FEATURE) == str(existing.uid):
         keep_existing, keep_new = False, True
+    elif existing.session_key is None and connection.session_key is not None:
+        keep_existing, keep_new, error = False, True, MeshError("replaced by an encrypted connection")
     if not keep_existing:
         existing.close(error)
     if not keep_new:

@@ -145,6 +145,26 @@ class ConnectionMaker:
             self._retry_waiting(self._redial_until)
             self.request_search()
 
+    # --- changes of passwords ---
+
+    def retry_refused(self) -> None:
+        """End the backoff of all targets, since we have a password that they may accept."""
+        self._retry_waiting(self._targets)
+        self._evaluate_soon()
+
+    def dial_again(self, address: str) -> None:
+        """Dial an address to which we have a connection. A failure leaves its target as it is."""
+        attempt = 1
+        if (target := self._targets.get(address)) is not None:
+            attempt = target.attempts = target.attempts + 1
+        self._dial(address, attempt)
+
+    def is_connected(self, address: str) -> bool:
+        """Whether a connection that we dialled at this address is part of the mesh."""
+        target = self._targets.get(address)
+        connection = None if target is None or target.name is None else self._router.connections.get(target.name)
+        return connection is not None and connection.outbound and connection.address == address
+
     def _listening_address(self, connection: Connection) -> str:
         return connection.address if connection.outbound else with_port(connection.address, self._config.port)
 
@@ -176,6 +196,8 @@ class ConnectionMaker:
 
     def on_dial_failed(self, address: str, error: Exception) -> None:
         """An address did not answer."""
+        if self.is_connected(address):
+            return
         target = self._targets.get(address)
         level = logging.DEBUG if target is not None and target.quiet else logging.INFO
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)
@@ -189,7 +211,7 @@ class ConnectionMaker:
 
     def on_closed(self, connection: Connection, error: Exception, *, permanent: bool) -> None:
         """A connection ended, in whatever state. After a `permanent` error its address is not dialled again."""
-        if (target := self._target_of(connection)) is not None:
+        if (target := self._target_of(connection)) is not None and not self.is_connected(target.address):
             target.state, target.last_error = TargetState.WAITING, str(error)
             if permanent:
                 target.try_after = None

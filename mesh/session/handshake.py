@@ -378,6 +378,9 @@ class Handshake:
                 self._use_key(key)
                 break
             else:
+                # As with one password: the peer fails to decrypt our message, and so learns the cause.
+                self._use_key(self._session_keys[0])
+                self._send_features()
                 raise ProtocolError("Unable to decrypt TCP msg")
         assert self._codec is not None
         return self._codec.feed(frame)[0]

@@ -4,7 +4,8 @@ import pytest
 
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
-from mesh.password_rotation import MAX_PASSWORDS, PasswordChange, PasswordRotation, decode_change, encode_change
+from mesh.base.passwords import MAX_PASSWORDS
+from mesh.password_rotation import PasswordChange, PasswordRotation, decode_change, encode_change
 from tests.mesh.sim import Network
 
 PASSWORDS = tuple(b"password %d" % number for number in range(MAX_PASSWORDS + 1))
