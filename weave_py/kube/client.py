@@ -11,7 +11,9 @@ is repeated. Source: Kubernetes API concepts.
 
 import contextlib
 import json
+import os
 import socket
+import ssl
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import Any, Self
@@ -44,6 +46,8 @@ class KubeClient:
         self, config: ApiConfig, *, agent: str = "weave-kube", clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._url = config.url.rstrip("/")
+        # The host and port, for messages.
+        self._server = config.url.partition("//")[2].partition("/")[0].rpartition("@")[2] or config.url
         self._credentials = Credentials(config, clock)
         self._agent = agent
         self._session: aiohttp.ClientSession | None = None
@@ -123,6 +127,10 @@ class KubeClient:
         path = resource.path(namespace, name, subresource)
         return await self._request_object("PATCH", path, patch, content_type=_STRATEGIC_MERGE_PATCH)
 
+    async def delete(self, resource: Resource, name: str, namespace: str = "") -> None:
+        """Delete an object. Raises ApiError 404 if it does not exist."""
+        await self._request_object("DELETE", resource.path(namespace, name))
+
     # --- streams ---
 
     async def stream(
@@ -135,7 +143,7 @@ class KubeClient:
         path = resource.path(namespace)
         timeout = aiohttp.ClientTimeout(total=limit, sock_connect=TIMING.connect_timeout)
         splitter = LineSplitter(_MAX_LINE_BYTES)
-        with _translate_errors(path):
+        with _translate_errors(self._server, path):
             async with self._send_request("GET", path, None, query, timeout) as response:
                 _enable_keepalive(response)
                 # An empty batch signals that the stream is open.
@@ -157,7 +165,7 @@ class KubeClient:
         content_type: str = _JSON,
     ) -> Object:
         body = None if document is None else json.dumps(document, separators=(",", ":"), ensure_ascii=False).encode()
-        with _translate_errors(path):
+        with _translate_errors(self._server, path):
             async with self._send_request(method, path, body, query or {}, None, content_type) as response:
                 parsed = json.loads(await _read_body(response, _MAX_RESPONSE_BYTES))
         if not isinstance(parsed, dict):
@@ -198,18 +206,46 @@ class KubeClient:
 
 
 @contextlib.contextmanager
-def _translate_errors(path: str) -> Iterator[None]:
+def _translate_errors(server: str, path: str) -> Iterator[None]:
     """Translate transport and JSON errors into a KubeError with a one-line message."""
     try:
         yield
     except KubeError:
         raise
+    except aiohttp.ConnectionTimeoutError as error:
+        raise KubeError(f"{server}: connection timed out") from error
     except TimeoutError as error:
         raise LimitError(f"{path}: the request timed out") from error
     except (aiohttp.ClientError, OSError) as error:
-        raise KubeError(f"{path}: {error or type(error).__name__}") from error
+        raise KubeError(f"{server}: {_describe_transport_error(error)}") from error
     except ValueError as error:
         raise KubeError(f"{path}: the response is not valid JSON: {error}") from error
+
+
+def _describe_transport_error(error: BaseException) -> str:
+    """The cause in a few words. aiohttp's own texts quote Python objects, and IPv6 addresses without brackets."""
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        error = error.certificate_error
+    elif isinstance(error, aiohttp.ClientConnectorError):
+        error = error.os_error
+    match error:
+        case ssl.SSLCertVerificationError():
+            return f"certificate verify failed: {error.verify_message}"
+        case ssl.SSLError():
+            return f"TLS failed: {(error.reason or 'unknown error').lower().replace('_', ' ')}"
+        case socket.gaierror():
+            return f"the name cannot be resolved: {error.strerror}"
+        case OSError(errno=int(number)):
+            return os.strerror(number).lower()
+        case aiohttp.InvalidURL():
+            return "this is no valid URL"
+        case aiohttp.ClientResponseError():
+            return "the response is not valid HTTP"
+        case aiohttp.ClientPayloadError():
+            return "the response was cut off"
+        case aiohttp.ServerDisconnectedError() | ConnectionError():
+            return "the server closed the connection"
+    return "the connection failed"
 
 
 async def _read_body(response: aiohttp.ClientResponse, limit: int) -> bytes:

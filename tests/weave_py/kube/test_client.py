@@ -1,6 +1,8 @@
 """Requests to the API server: credentials, certificates, errors, time limits."""
 
+import asyncio
 import shutil
+import socket
 import ssl
 from pathlib import Path
 from random import Random
@@ -202,3 +204,30 @@ def test_line_may_reach_the_limit_but_not_exceed_it() -> None:
     assert [splitter.feed(chunk) for chunk in (b"ab", b"cd", b"\nefgh")] == [[], [], [b"abcd"]]
     with pytest.raises(KubeError, match="more than 4 bytes"):
         splitter.feed(b"i")
+
+
+@pytest.mark.parametrize(
+    ("scheme", "response", "cause"),
+    [
+        ("https", None, "connection refused"),
+        ("http", b"", "the server closed the connection"),
+        ("http", b"SSH-2.0\r\n\r\n", "the response is not valid HTTP"),
+        ("http", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{", "the response was cut off"),
+        ("https", b"HTTP/1.1 400 Bad Request\r\n\r\n", "TLS failed: [a-z ]+"),
+    ],
+)
+async def test_transport_error_names_the_server_and_the_cause(scheme: str, response: bytes | None, cause: str) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.read(1 << 16)
+        writer.write(response or b"")
+        writer.close()
+
+    with socket.socket(socket.AF_INET6) as sock:
+        sock.bind(("::1", 0))
+        port = sock.getsockname()[1]
+        async with (
+            await asyncio.start_server(respond, sock=sock, start_serving=response is not None),
+            KubeClient(ApiConfig(f"{scheme}://[::1]:{port}")) as client,
+        ):
+            with pytest.raises(KubeError, match=rf"^\[::1\]:{port}: {cause}$"):
+                await client.list(NODES)
