@@ -109,7 +109,12 @@ class Settings(Flags):
         self.ip_families = FamilyConfig.parse(self.ipalloc_range6, self.family_order)
         passwords = self._load_passwords(environment)
         # Each remark is a line about a password that is valid but probably a mistake.
-        self.passwords, self.remarks = passwords.values, passwords.remarks
+        self.remarks = passwords.remarks
+        self.set_passwords(passwords.values)
+
+    def set_passwords(self, passwords: tuple[bytes, ...]) -> None:
+        """Set the passwords, and the lowest protocol version that follows from them."""
+        self.passwords = passwords
         # Protocol version 1 sends peer names before the password is proved.
         if self.passwords and Flags.min_protocol_version not in self.texts:
             self.min_protocol_version = 2

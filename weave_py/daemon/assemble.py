@@ -75,6 +75,9 @@ class Core(NamedTuple):
     readiness: ReadinessProbe
     ipam: Ipam | None
     dns: "NameService | None"
+    passwords: Passwords
+    monitor: MeshMonitor
+    journal: Journal
 
 
 class Prepared(NamedTuple):
@@ -82,6 +85,7 @@ class Prepared(NamedTuple):
 
     name: PeerName
     store: Store
+    passwords: PasswordFile
     peers: Sequence[str]
     host: HostDatapath
     docker_listeners: "Listeners | None"
@@ -98,8 +102,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         descriptors=raise_descriptor_limit(),
     )
     try:
-        passwords = PasswordFile(store.path, settings.passwords)
-        service = _create_mesh(settings, prepared, passwords.current(), log)
+        service = _create_mesh(settings, prepared, prepared.passwords.current(), log)
         router = service.router
         datapaths = build_datapaths(settings, prepared.host, service, log)
         peers = DirectPeers(prepared.peers, service, store, log)
@@ -142,7 +145,11 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     overview = partial(merge_reports, (mesh, ipam, dns), Detail.OVERVIEW)
     backend = ApiBackend(peers, overview, daemon.report, daemon.metrics)
     api = HttpApi(backend, daemon.add_routes, readiness, policy, settings, log)
-    core = Core(router, store, peers, exposure, readiness, allocator, names)
+    list_members = dict if ipam is None else ipam.list_owners
+    passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
+    journal = Journal(EventTable(store.file) if settings.events else None, log)
+    monitor = MeshMonitor(sources, journal, log)
+    core = Core(router, store, peers, exposure, readiness, allocator, names, passwords, monitor, journal)
     pods, restorers = None, [*datapaths.restorers]
     if settings.socket_path:
         from weave_py.daemon.components.pods import Pods
@@ -162,10 +169,10 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         bindings,
         GroupGossip(router),
         anti_entropy,
-        Passwords(router, passwords, datapaths.set_passwords, dict if ipam is None else ipam.list_owners),
+        passwords,
         BridgeWatch(datapaths.bridge_shape, exposure, restorers, log),
         OldRulesCleanup(bridge, settings.expect_npc, log),
-        MonitorComponent(MeshMonitor(sources, Journal(EventTable(store.file) if settings.events else None, log), log)),
+        MonitorComponent(monitor),
         doctor,
         Heap(),
         supervisor,
@@ -174,7 +181,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         _create_docker(settings, core, prepared.docker_listeners, policy, log),
         # The control API's first response means that the router is ready, so nothing that can fail follows it.
         api,
-        Lifecycle(store, settings.remarks, lambda: bool(supervisor.fatal_failures), log),
+        Lifecycle(store, lambda: bool(supervisor.fatal_failures), log),
     )
     return daemon
 

@@ -33,6 +33,7 @@ from weave_py.daemon.supervisor import Supervisor
 from weave_py.daemon.takeover import await_port
 from weave_py.host.firewall.rules import Firewall
 from weave_py.log import format_options_line
+from weave_py.store.passwords import PasswordFile
 from weave_py.store.startup import choose_peer_name, choose_peers, discard_previous_range, open_store
 from weave_py.store.store import Store, StoreError
 
@@ -49,10 +50,11 @@ def run_router(
     create_cluster: Callable[[Core], Component] | None = None,
     store: Store | None = None,
     preloaded: LoadedPrograms | None = None,
+    passwords: PasswordFile | None = None,
 ) -> int:
     """Run a router, and exit the process when it stops. If it cannot start, log the reason and return the exit code.
 
-    `store` is its state, if the caller has opened that already. `preloaded` is the result of `preload`.
+    `store` and `passwords` are its state, if the caller has opened them. `preloaded` is the result of `preload`.
     """
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
     log.info("%s", format_options_line(dict(settings.given)))
@@ -78,7 +80,9 @@ def run_router(
             log.warning("%s", remark)
         peers = choose_peers(settings, store, log)
         await_port(settings.host, settings.port)
-        uvloop.run(_run_daemon(settings, Prepared(name, store, peers, host, docker_listeners, create_cluster), log))
+        passwords = passwords or PasswordFile(store.path, settings.passwords)
+        prepared = Prepared(name, store, passwords, peers, host, docker_listeners, create_cluster)
+        uvloop.run(_run_daemon(settings, prepared, log))
     except (HostError, StoreError, StartError) as error:
         log.critical("%s", error)
     except Exception:

@@ -79,6 +79,10 @@ class Timing(NamedTuple):
     kube_api_timeout_with_ring: float = 2.0  # for the only attempt of a node with a ring
     kube_old_pod_timeout: float = 120.0  # the cluster gives the old pod half a minute
     kube_expose_retry: float = 5.0
+    kube_waiting_pods: float = 10.0  # between two checks for pods that wait for an address
+    kube_password_round: Backoff = Backoff(1.0, 15.0)  # between two queries whether all peers have a new password
+    kube_password_query: float = 3.0  # for their responses; Weave Net sends none
+    kube_password_poll: float = 0.05
 
 
 TIMING = Timing()

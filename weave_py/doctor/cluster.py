@@ -1,9 +1,10 @@
-"""Checks whether a node's router can watch its Kubernetes cluster."""
+"""Checks whether a node's router can watch its Kubernetes cluster, and uses the password in the Secret."""
 
 from collections.abc import Iterator
 
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import Finding, error
+from weave_py.doctor.finding import Finding, error, warning
+from weave_py.kube.password_secret import SecretState
 
 _REMEDIES = (
     ("the cluster has no node", "set HOSTNAME from spec.nodeName, as deploy/weave-daemonset.yaml does"),
@@ -12,6 +13,7 @@ _REMEDIES = (
     ("(403", "restore the RBAC rules of the manifest: kubectl apply -f deploy/weave-daemonset.yaml"),
 )
 _DEFAULT_REMEDY = "check the API server and the node's connection to it: kubectl get --raw /readyz"
+_MAX_NAMED_PEERS = 5
 
 
 def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
@@ -20,3 +22,38 @@ def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
     if problem:
         remedy = next((remedy for text, remedy in _REMEDIES if text in problem), _DEFAULT_REMEDY)
         yield error(f"this node does not learn of changes in its cluster: {problem}", remedy, key="cluster")
+
+
+def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
+    """The router's passwords are not just the one in the Secret that it follows."""
+    cluster = host.sections.get("Cluster")
+    if cluster is None or "Secret" not in cluster:
+        return
+    secret = cluster["Secret"]
+    name, waiting = secret["Name"], secret["Waiting"]
+    peers = ", ".join(waiting[:_MAX_NAMED_PEERS]) + (" and more" if len(waiting) > _MAX_NAMED_PEERS else "")
+    remedy = "start or restart their routers, delete Nodes that are gone, or run 'weave password finish --force'"
+    match secret["State"]:
+        case SecretState.STALE:
+            yield warning(
+                f"the Secret {name} differs from the mesh's password, so new nodes cannot join",
+                "write the output of 'weave password show', without its line break, or a new password into the Secret",
+            )
+        case SecretState.MISSING:
+            yield warning(
+                f"the Secret {name} is missing or empty: this node stays encrypted, but new nodes cannot join",
+                "create it again, with any password; to turn encryption off, see docs/kubernetes-encryption.md",
+            )
+        case SecretState.ROTATING if waiting:
+            yield warning(f"an old password is still accepted for {peers}", remedy, key="rotating")
+        case SecretState.ENCRYPTING if waiting:
+            yield error(f"unencrypted connections are still accepted for {peers}", remedy, key="encrypting")
+        case SecretState.FORBIDDEN:
+            yield warning(
+                f"this node may not read the Secret {name}, so a change takes effect only when its pod restarts",
+                "allow get, list and watch of that Secret, as the Role in deploy/weave-daemonset.yaml does",
+            )
+        case SecretState.NOT_STORED:
+            yield error(
+                f"the password in the Secret {name} cannot be stored: {secret['Error']}", "repair /var/lib/weave's disk"
+            )

@@ -24,12 +24,16 @@ def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
     for port in filters.get("Ports", ()):
         count = sum(port["Dropped"].values())
         if count >= _MIN_DROPS and not port["AnySource"]:
-            pod = parse_pod_alias(port["Alias"])
-            target = "PID" if pod is None else pod.container
+            pod, name = parse_pod_alias(port["Alias"]), port.get("Pod", "")
+            target = name or ("PID" if pod is None else pod.container)
+            lasting = (
+                "the annotation weave.works/allowed-sources" if name else "allowedSources in the CNI configuration"
+            )
             yield warning(
-                f"{count} frames of a pod were dropped at {port['Port']}: their source addresses are not the pod's",
-                f"if it needs them, 'weave attach --any-source {target}' allows them for this pod, and allowedSources "
-                "in the CNI configuration for new pods; 'weave npc drops' shows the kinds of frames",
+                f"{count} frames of {f'pod {name}' if name else 'a pod'} were dropped at {port['Port']}: "
+                "their source addresses are not the pod's",
+                f"if it needs them, 'weave attach --any-source {target}' allows them for this pod, and {lasting} "
+                "for new pods; 'weave npc drops' shows the kinds of frames",
                 key=f"forged {port['Port']}",
             )
 

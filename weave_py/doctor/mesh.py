@@ -5,11 +5,12 @@ it is young, or is only a warning if the report does not give its age.
 """
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, Severity, error, pluralize, warning
+from weave_py.host.containers.pod_port import parse_pod_alias, replace_container_ids
 from weave_py.status.agreement import describe_prefix_difference
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ _REMEDIES = (
     ("no such host", "this host cannot resolve the name: correct it, or use an IP address"),
     ("Unable to decrypt TCP msg", "the passwords differ: give both the same password"),
     ("no password specificed", "give this router the password that the peer has"),
-    ("password specificed, but peer requested", "give the peer the password, or start this router without it"),
+    ("peer requested an unencrypted", "give the peer the password, or start this router without it"),
     ("peer names collision", "two hosts have the same peer name: give one of them a --name, or another machine ID"),
     ("no working forwarders", "UDP 6783 is blocked between the hosts: open the port on both"),
     ("Connection limit reached", "raise --conn-limit on the peer, or use --mesh-degree"),
@@ -92,6 +93,18 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
                 f"the connection to {row['Address']} ({info.split()[-1]}) carries no frames yet",
                 "if this lasts for a minute, UDP 6783 is blocked between the hosts: open the port on both",
             )
+
+
+def explain_failed_connections(rows: Iterable[tuple[str, str, str]]) -> str:
+    """One line on the most telling failure among connections (address, state, text); empty if none has failed."""
+    findings = [
+        _describe_failure(address, info)
+        for address, state, info in rows
+        if state in _FAILED and not any(text in info for text in _HARMLESS)
+    ]
+    # A peer that answers and refuses says more about this router than one that is down.
+    telling = min(findings, key=lambda found: ("dial tcp" in found.what, found.remedy == _DEFAULT_REMEDY), default=None)
+    return "" if telling is None else f"{telling.what}; {telling.remedy}"
 
 
 def find_suspect_settings(host: CheckedHost) -> Iterator[Finding]:
@@ -249,8 +262,10 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
             f"start it again; if it has left permanently, run 'weave rmpeer {peer}' on one host only",
             key=f"unreachable {peer}({nickname})",
         )
+    ports = host.sections.get("CNI", {}).get("Guards", {}).get("Ports", ())
+    names = {pod.container: port.get("Pod", "") for port in ports if (pod := parse_pod_alias(port["Alias"]))}
     for line in ipam.get("Disputes") or ():
-        what, _, remedy = line.partition("; ")
+        what, _, remedy = replace_container_ids(line, names).partition("; ")
         yield error(what, remedy)
     waiting = Counter(operation["Reason"] for operation in ipam.get("Waiting") or ())
     for reason, count in sorted(waiting.items()):

@@ -291,6 +291,18 @@ class Ipam:
         """Handle a peer's removal from the mesh."""
         self._allocator.peer_gone(name)
 
+    def list_waiting(self) -> list[str]:
+        """The identifiers that wait for an address."""
+        return [operation.ident for operation in self._allocator.allocates]
+
+    def count_free_addresses(self) -> tuple[int, int]:
+        """The free addresses of the default subnet that this router can get, and those of unreachable peers."""
+        return status.count_free_addresses(self._allocator, self.default_subnet)
+
+    def explain_missing_ring(self) -> str:
+        """Explain in one line why there is no ring yet."""
+        return status.explain_missing_ring(self._allocator)
+
     def report(self) -> "IpamReport":
         """The report's `IPAM` object."""
         return status.build_report(self._allocator, self.default_subnet)

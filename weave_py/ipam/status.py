@@ -96,10 +96,30 @@ def collect_metrics(allocator: Allocator) -> dict[str, float]:
     }
 
 
+def count_free_addresses(allocator: Allocator, subnet: Subnet) -> tuple[int, int]:
+    """The free addresses of a subnet here and at reachable peers, and those at unreachable ones.
+
+    The counts of peers are their hints in the ring, which are upper bounds if the subnet is smaller than the range.
+    """
+    ledger = allocator.ledger
+    reachable, unreachable = ledger.space.free.count(subnet.hosts), 0
+    for index, entry in enumerate(ledger.ring.entries):
+        if entry.peer != allocator.ourself:
+            spans = ledger.ring.spans(index)
+            # A hint includes the range's first and last address, which are never allocated.
+            reserved = sum(span.size - span.clip(ledger.universe.hosts).size for span in spans)
+            free = max(0, min(entry.free - reserved, sum(span.clip(subnet.hosts).size for span in spans)))
+            if allocator.is_known(entry.peer):
+                reachable += free
+            else:
+                unreachable += free
+    return reachable, unreachable
+
+
 def explain_wait(allocator: Allocator, operation: Operation) -> str:
     """Explain in one line why an operation waits, and what would help."""
     if not allocator.ledger.ring:
-        return _explain_missing_ring(allocator)
+        return explain_missing_ring(allocator)
     if isinstance(operation, Allocate):
         return _explain_missing_address(allocator, operation.subnet)
     if isinstance(operation, Claim):
@@ -108,7 +128,8 @@ def explain_wait(allocator: Allocator, operation: Operation) -> str:
     return "the change is being stored"
 
 
-def _explain_missing_ring(allocator: Allocator) -> str:
+def explain_missing_ring(allocator: Allocator) -> str:
+    """Explain in one line why there is no ring yet, and what would help."""
     if not allocator.bootstrap.elector:
         return "no ring yet: this router is an observer, and has not received the ring from a peer"
     remaining_wait = math.ceil(allocator.bootstrap.remaining_wait())

@@ -18,7 +18,8 @@ from weave_py.kube import node_status
 from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
-from weave_py.kube.node_status import NodeStatus
+from weave_py.kube.events import EventRecorder
+from weave_py.kube.node_status import STARTING, Condition, NodeStatus, Problem
 from weave_py.kube.peers import DialTargets, trim_node
 from weave_py.kube.reclaim import PeerRegistry
 from weave_py.kube.reflector import Reflector
@@ -40,8 +41,8 @@ class RouterControl(Protocol):
     async def remove_peer(self, peer: str) -> None:
         """Take over the addresses of a peer. Raises KubeError if that fails; the call is then retried."""
 
-    def connectivity_problem(self) -> str:
-        """Why pods of this node have no connectivity; empty if they have."""
+    def find_problem(self) -> Problem | None:
+        """Why new pods would not work on this node; None if they would."""
 
     def has_ring(self) -> bool:
         """Whether the address ring exists."""
@@ -58,6 +59,7 @@ class Membership:
         own_addresses: Collection[str],
         *,
         follow_nodes: bool = True,
+        events: EventRecorder | None = None,
         rng: Random | None = None,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
@@ -67,6 +69,7 @@ class Membership:
         self._registry = registry
         self._router = router
         self._follow_nodes = follow_nodes
+        self._events = events
         self._rng = rng or Random()
         self._clock = clock
         self._sleep = sleep
@@ -141,10 +144,11 @@ class Membership:
         failures = 0
         own = self._registry.own.node
         while True:
-            self._status.record_health(self._clock(), self._router.connectivity_problem())
+            self._status.record_health(self._clock(), self._router.find_problem())
             node = self.nodes.objects.get(("", own)) if self.nodes.synced else None
             condition = self._status.due(self._clock(), node)
-            wait = TIMING.health_interval
+            latest = condition or self._status.written
+            wait = TIMING.unavailable_interval if latest and latest.unavailable else TIMING.health_interval
             if condition is not None:
                 try:
                     await node_status.patch_condition(self._client, own, condition, time.time)
@@ -153,9 +157,20 @@ class Membership:
                     wait = self._log_failure("setting the condition of this node", error, failures)
                 else:
                     failures = 0
+                    self._announce_condition(self._status.written, condition)
                     self._status.record_written(self._clock(), condition)
-                    self._log.info("[kube] node %s: %s", own, condition.reason)
             await self._sleep(wait)
+
+    def _announce_condition(self, previous: Condition | None, condition: Condition) -> None:
+        """Log a new condition, and record an Event unless it is part of an ordinary start."""
+        cause = f": {condition.text}" if condition.unavailable else ""
+        self._log.info("[kube] node %s: %s%s", self._registry.own.node, condition.reason, cause)
+        if self._events is None or condition.reason == STARTING:
+            return
+        if condition.unavailable:
+            self._events.record_node_event(condition.reason, f"this node takes no new pods{cause}")
+        elif previous is not None and previous.unavailable and previous.reason != STARTING:
+            self._events.record_node_event(condition.reason, "this node takes new pods again", warning=False)
 
     async def _record_ring(self) -> None:
         """Record in the cluster that a ring exists, as soon as there is one."""

@@ -33,6 +33,9 @@ class Timing(NamedTuple):
     health_interval: float = 5.0
     unavailable_after: float = 60.0
     condition_repeat: float = 60.0
+    # While the node takes no pods, its health is polled more often, and a changed message waits for `condition_update`.
+    unavailable_interval: float = 1.0
+    condition_update: float = 10.0
     # Repetitions of an Event are counted, and written at most once in this time.
     event_repeat: float = 30.0
 

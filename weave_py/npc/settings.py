@@ -7,6 +7,7 @@ from ipaddress import ip_network
 
 from weave_py.arguments.fields import ExpectedError, Flag, FlagSet, one_of
 from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
+from weave_py.kube import FROM_CLUSTER
 from weave_py.npc import SOCKET
 from weave_py.npc.model.ranges import Network
 
@@ -49,6 +50,8 @@ class NpcSettings(FlagSet):
 
     # Networks in which only the addresses of known pods and nodes can be reached.
     closed_networks: tuple[Network, ...] = ()
+    # Whether the cluster's podSubnet is still to be added to them.
+    closes_pod_subnet = False
     enforce = True
     # Flags and variables of Weave Net that were given and have no effect.
     ignored: tuple[str, ...] = ()
@@ -78,10 +81,10 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     if not settings.node_name:
         raise UsageError("no node name: give --node-name or HOSTNAME")
     if settings.drop_unknown:
+        cidrs = [cidr.strip() for cidr in settings.pod_ranges.split(",")]
+        settings.closes_pod_subnet = FROM_CLUSTER in cidrs
         try:
-            settings.closed_networks = tuple(
-                ip_network(cidr.strip(), strict=False) for cidr in settings.pod_ranges.split(",")
-            )
+            settings.closed_networks = tuple(ip_network(cidr, strict=False) for cidr in cidrs if cidr != FROM_CLUSTER)
         except ValueError as error:
             raise UsageError(f"--ipalloc-range: {error}") from error
     settings.enforce = environment.get("EXPECT_NPC", "1") not in ("0", "false")

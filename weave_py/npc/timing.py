@@ -31,6 +31,10 @@ class Timing(NamedTuple):
     # During a rolling update the new process polls the old one's port, and gives up waiting after the timeout.
     predecessor_poll: float = 0.1
     predecessor_timeout: float = 120.0
+    # Between two searches for invalid policies, which get Events.
+    refusal_check_interval: float = 5.0
+    # For all attempts to read the cluster's podSubnet at the start. The previous rules stay in force meanwhile.
+    pod_subnet_timeout: float = 120.0
 
 
 TIMING = Timing()

@@ -31,7 +31,10 @@ from weave_py.http.server import HttpServer
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig, in_cluster_config
 from weave_py.kube.errors import ApiError, ConfigError, KubeError
+from weave_py.kube.events import EventRecorder
+from weave_py.kube.pod_subnet import read_pod_subnets
 from weave_py.kube.resource import Object
+from weave_py.kube.retry import retry_request
 from weave_py.kube.watch import Applied, Deleted, Event, Reflector, Synced, Trim, watch
 from weave_py.log import configure_logging
 from weave_py.npc import settings as npc_settings
@@ -46,6 +49,7 @@ from weave_py.npc.metrics import CONTENT_TYPE, NpcMetrics
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Document
 from weave_py.npc.node import NodeMonitor, choose_hook
+from weave_py.npc.policy_events import PolicyEvents
 from weave_py.npc.server import ControlServer
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.timing import TIMING
@@ -76,7 +80,7 @@ def _run_program(arguments: list[str]) -> int:
         hook = choose_hook(settings.hook)
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
             return runner.run(_run_daemon(settings, hook, config, log))
-    except (NftError, OSError, ValueError) as error:
+    except (NftError, OSError, ValueError, KubeError) as error:
         log.critical("%s", error)
     except ExceptionGroup:
         log.critical("a task failed; the rules stay as they are", exc_info=True)
@@ -98,10 +102,15 @@ async def _run_daemon(settings: NpcSettings, hook: Hook, config: ApiConfig, log:
         return await _run_disabled(log, stop)
     await _wait_for_predecessor(settings, stop, log)
     async with KubeClient(config, agent=f"weave-npc/{__version__}") as client:
+        if settings.closes_pod_subnet:
+            subnets = await retry_request(
+                lambda: read_pod_subnets(client), "read the podSubnet", TIMING.pod_subnet_timeout, log
+            )
+            settings.closed_networks = tuple(dict.fromkeys((*settings.closed_networks, *subnets)))
         daemon = NpcDaemon(settings, hook, client, log)
         try:
             await daemon.start()
-            await _run_until_stopped(stop, daemon.jobs())
+            await _run_until_stopped(stop, [*daemon.jobs(), daemon.events.run(config)])
         finally:
             await daemon.stop()
     log.info("stopped; the rules stay")
@@ -179,6 +188,7 @@ class NpcDaemon:
         self._metrics = NpcMetrics()
         self._reflectors = {kind: _TimedReflector(kind.trim, random.Random()) for kind in KINDS}
         self._table = PolicyTable()
+        self.events = EventRecorder(settings.node_name, log, "weave-npc")
         self.controller = Controller(
             Model(),
             settings.node_name,
@@ -211,6 +221,7 @@ class NpcDaemon:
             self.controller.run(),
             self._node.run(),
             self._monitor_api_server(),
+            self._record_refusals(),
             self._freeze_heap(),
             *map(self._watch_kind, KINDS),
         ]
@@ -249,6 +260,12 @@ class NpcDaemon:
             else:
                 self.controller.degraded.pop("api", None)
             await asyncio.sleep(TIMING.api_check_interval)
+
+    async def _record_refusals(self) -> None:
+        refusals = PolicyEvents(self.controller.model, self._settings.node_name, self.events)
+        while True:
+            await asyncio.sleep(TIMING.refusal_check_interval)
+            refusals.record_new_refusals()
 
     async def _freeze_heap(self) -> None:
         """Exclude the complete model from garbage collection, since a full collection would delay a change."""

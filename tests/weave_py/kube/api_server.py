@@ -210,7 +210,7 @@ class ApiServer:
             user = self._authenticate_user(request)
             if target is None:
                 return self._serve_non_resource(request.path)
-            self._check_rbac(user, verb, target)
+            self._check_rbac(user, verb, target, request.query.get("fieldSelector", ""))
             if verb in ("create", "update") and not isinstance(body, dict):
                 raise _unsupported_media_type()
             if verb == "watch":
@@ -283,16 +283,18 @@ class ApiServer:
             raise resources.unauthorized()
         return self._users[token]
 
-    def _check_rbac(self, user: _User, verb: str, target: _Target) -> None:
+    def _check_rbac(self, user: _User, verb: str, target: _Target, selector: str) -> None:
         if user.rules is None:
             return
         whole = f"{target.resource.plural}/{target.part}" if target.part else target.resource.plural
+        # A list or watch of one object counts as a request for that name.
+        name = target.name or (selector.partition("=")[2] if re.fullmatch(r"metadata\.name=[^,]+", selector) else "")
         for rule in user.rules:
             fits = (
                 _is_covered(target.resource.group, rule.get("apiGroups"))
                 and _is_covered(whole, rule.get("resources"))
                 and _is_covered(verb, rule.get("verbs"))
-                and (not rule.get("resourceNames") or target.name in rule["resourceNames"])
+                and (not rule.get("resourceNames") or name in rule["resourceNames"])
                 and rule.get("namespace", target.namespace) == target.namespace
             )
             if fits:

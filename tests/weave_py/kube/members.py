@@ -8,6 +8,7 @@ from lab.net import load_factor
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.nodes import node
 from weave_py.kube.errors import KubeError
+from weave_py.kube.node_status import DOWN, Problem
 from weave_py.kube.registry import RegistryEntry
 
 OWN, OTHER = RegistryEntry("00:00:00:00:00:01", "n1"), RegistryEntry("00:00:00:00:00:02", "n2")
@@ -31,8 +32,8 @@ class Router:
             raise KubeError("the router does not want to")
         self.calls.append(peer)
 
-    def connectivity_problem(self) -> str:
-        return self.problem
+    def find_problem(self) -> Problem | None:
+        return Problem(DOWN, self.problem) if self.problem else None
 
     def has_ring(self) -> bool:
         return self.ring

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from weave_py.config.passwords import PasswordError
-from weave_py.store.passwords import PasswordFile, read_newest_password
+from weave_py.store.passwords import PasswordFile, SecretPasswordFile, read_newest_password
 
 
 def test_stored_passwords_apply_until_the_operator_gives_another(tmp_path: Path) -> None:
@@ -33,3 +33,58 @@ def test_damaged_password_file_is_named_in_the_error(tmp_path: Path) -> None:
     Path(f"{state}.passwords").write_text("{")
     with pytest.raises(PasswordError, match="is damaged: remove it"):
         PasswordFile(state, [b"old"]).current()
+
+
+def start(directory: Path, given: bytes, *, optional: bool = False, cleartext: bool = False) -> SecretPasswordFile:
+    """Start a router that follows a Secret."""
+    state = str(directory / "data.sqlite")
+    stored = SecretPasswordFile(state, given, optional=optional, was_unencrypted=lambda: cleartext)
+    stored.keep(stored.current())
+    return stored
+
+
+@pytest.mark.parametrize(
+    ("rotated", "secret", "expected"),
+    [
+        ([b"b"], b"a", (b"b",)),
+        ([b"b"], b"b", (b"b",)),
+        ([b"b", b"a"], b"a", (b"b", b"a")),
+        ([b"c", b"b"], b"b", (b"c", b"b")),
+        ([b"b"], b"c", (b"c", b"b")),
+        ([b"b"], b"", ()),
+    ],
+)
+def test_upgrade_keeps_the_password_of_an_earlier_rotation(
+    tmp_path: Path, rotated: list[bytes], secret: bytes, expected: tuple[bytes, ...]
+) -> None:
+    PasswordFile(str(tmp_path / "data.sqlite"), [b"a"]).keep(rotated)
+    for _ in range(2):
+        stored = start(tmp_path, secret)
+        assert stored.current() == expected
+        assert not secret or stored.update_source(secret, expected) == expected
+
+
+def test_only_a_changed_secret_changes_the_passwords(tmp_path: Path) -> None:
+    stored = start(tmp_path, b"a")
+    assert stored.update_source(b"a\n", (b"a",)) == (b"a\n", b"a")
+    assert stored.update_source(b"a", (b"a\n", b"a")) == (b"a", b"a\n")
+    stored.keep([b"by hand"])
+    assert start(tmp_path, b"").update_source(b"a", (b"by hand",)) == (b"by hand",)
+    assert start(tmp_path, b"b").current() == (b"b", b"by hand")
+
+
+def test_encryption_outlasts_the_secret_unless_it_was_made_optional(tmp_path: Path) -> None:
+    start(tmp_path, b"a")
+    assert [start(tmp_path, b"").current() for _ in range(2)] == [(b"a",), (b"a",)]
+    assert start(tmp_path, b"", optional=True).current() == (b"a",)
+    assert start(tmp_path, b"").current() == ()
+
+
+def test_first_password_is_optional_only_after_an_unencrypted_router(tmp_path: Path) -> None:
+    for name in ("new", "upgraded", "followed"):
+        (tmp_path / name).mkdir()
+    assert start(tmp_path / "new", b"a").current() == (b"a",)
+    assert start(tmp_path / "upgraded", b"a", cleartext=True).current() == (b"a", b"")
+    start(tmp_path / "followed", b"")
+    assert [start(tmp_path / "followed", b"a").current() for _ in range(2)] == [(b"a", b""), (b"a", b"")]
+    assert PasswordFile(str(tmp_path / "followed/data.sqlite"), [b"a"]).current() == (b"a",)

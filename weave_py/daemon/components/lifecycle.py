@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 from weave_py import systemd
 from weave_py.daemon.component import Component, Detail, Report
@@ -16,11 +16,8 @@ class Lifecycle(Component):
 
     name = "watchdog"
 
-    def __init__(
-        self, store: Store, remarks: Sequence[str], has_failed: Callable[[], bool], log: logging.Logger
-    ) -> None:
+    def __init__(self, store: Store, has_failed: Callable[[], bool], log: logging.Logger) -> None:
         self._store = store
-        self._remarks = remarks
         self._has_failed = has_failed
         self._log = log
         self._started = False
@@ -52,7 +49,6 @@ class Lifecycle(Component):
                 "WeaveNetWrote": store.weave_net_wrote,
             },
             "Log": {"LeftOut": count_suppressed(self._log)},
-            "Remarks": list(self._remarks),
         }
 
     def _set_restart_marker(self, present: bool) -> None:

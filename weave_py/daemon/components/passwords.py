@@ -2,12 +2,14 @@
 
 import os
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 
 from mesh.base.names import PeerName
 from mesh.password_rotation import PasswordRotation
 from mesh.router import Router
+from weave_py.config.settings import Settings
 from weave_py.daemon.api import password
-from weave_py.daemon.component import Component, OpenChannel
+from weave_py.daemon.component import Component, Detail, OpenChannel, Report
 from weave_py.http.messages import Routes
 from weave_py.store.passwords import PasswordFile
 
@@ -19,19 +21,29 @@ class Passwords(Component):
         self,
         router: Router,
         stored: PasswordFile,
+        settings: Settings,
         rekey: Callable[[Sequence[bytes]], None],
         list_members: Callable[[], Mapping[PeerName, str]],
     ) -> None:
         def change_passwords(passwords: Sequence[bytes]) -> None:
             stored.keep(passwords)
             rekey(passwords)
+            if not router.passwords:
+                settings.set_passwords(tuple(passwords))
+                router.config = replace(router.config, min_protocol_version=settings.min_protocol_version)
 
-        self._router = router
-        self._rotation = PasswordRotation(router, change_passwords, os.urandom, list_members)
+        self.router = router
+        self.stored = stored
+        # Lines about a password that is valid but probably a mistake.
+        self.remarks = settings.remarks
+        self.rotation = PasswordRotation(router, change_passwords, os.urandom, list_members)
         rekey(router.passwords)
 
     def open_channels(self, open_channel: OpenChannel) -> None:
-        self._rotation.start(open_channel(PasswordRotation.CHANNEL, self._rotation))
+        self.rotation.start(open_channel(PasswordRotation.CHANNEL, self.rotation))
 
     def add_routes(self, routes: Routes) -> None:
-        password.add_routes(routes, self._router, self._rotation)
+        password.add_routes(routes, self.router, self.rotation)
+
+    def report(self, detail: Detail) -> Report:
+        return {"Remarks": list(self.remarks)}

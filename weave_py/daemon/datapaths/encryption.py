@@ -4,18 +4,23 @@ import logging
 from ipaddress import ip_address
 
 from fastdp import ipsec
+from fastdp.inherited import find_inherited
 from fastdp.ipsec import EncryptionPlan, IpsecError
 from linux.errors import HostError
 from linux.nft import readback
 from linux.nft.wire import NftError
+from mesh.base.passwords import NO_PASSWORD
 from weave_py.config.settings import Settings
+from weave_py.host.vxlan.external import PREFIX
 
 
 def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
     """Decide whether the kernel encrypts frames. If it does not, remove the previous router's IPsec state."""
 
+    is_optional = settings.password_optional or NO_PASSWORD in settings.passwords
+
     def is_trusted(address: str) -> bool:
-        return settings.password_optional or any(ip_address(address) in subnet for subnet in settings.trusted_subnets)
+        return is_optional or any(ip_address(address) in subnet for subnet in settings.trusted_subnets)
 
     if settings.passwords and settings.fastdp:
         return EncryptionPlan(True, ipsec.find_esp_problem(), is_trusted)
@@ -33,6 +38,13 @@ def has_ipsec_state() -> bool:
         return ipsec.TABLE in readback.list_tables()
     except (NftError, OSError) as error:
         raise HostError(f"unable to list the packet rules: {error}") from error
+
+
+def forwards_cleartext(settings: Settings) -> bool:
+    """Return whether the kernel's state shows that the previous router had no password. Raises HostError."""
+    # With trusted subnets, a router that has a password forwards cleartext too.
+    has_peers = not settings.trusted_subnets and find_inherited(f"{PREFIX}{settings.port + 1}") is not None
+    return has_peers and not has_ipsec_state()
 
 
 def remove_encryption() -> list[str]:

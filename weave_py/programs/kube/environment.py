@@ -5,12 +5,15 @@ that are set here take precedence.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Network, IPv6Network
 
 from weave_py.arguments.parser import Other, Syntax, scan_arguments
 from weave_py.cli.address_arguments import AddressRequest, parse_address_request
 from weave_py.cli.client import CliError
 from weave_py.config.flags import Flags
+from weave_py.kube import FROM_CLUSTER
+from weave_py.kube.password_secret import SecretKey
 
 _DEFAULT_RANGE = "10.32.0.0/12"
 _PODS_DNS_PORT = 6785
@@ -19,8 +22,6 @@ _OPTIONAL_FLAGS = {
     "WEAVE_STATUS_ADDR": Flags.status_address.name,
     "WEAVE_MTU": Flags.mtu.name,
     "WEAVE_READY_PATIENCE": Flags.ready_patience.name,
-    "IPALLOC_RANGE6": Flags.ipalloc_range6.name,
-    "WEAVE_IP_FAMILIES": Flags.family_order.name,
 }
 
 
@@ -30,16 +31,17 @@ class KubeEnvironmentError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class KubeEnvironment:
-    """The parsed variables. `flags` are the router's, except those that depend on other nodes.
+    """The parsed variables. `flags` are the router's, except those that depend on the cluster.
 
     `peers` is None if the cluster is to be asked for them. `ring_init` says how to create the first ring, if given.
     `expose` has this host's addresses, as for `weave expose`. `status_address` is for readiness probes.
-    `api_server_url` and `token_file` replace the API server's URL and the token that a pod gets.
+    `api_server_url` replaces the URL that a pod gets. `range` and `range6` may be `FROM_CLUSTER`.
     """
 
     node: str
     range: str
     range6: str
+    families: str
     bridge: str
     flags: tuple[str, ...]
     peers: tuple[str, ...] | None
@@ -50,15 +52,35 @@ class KubeEnvironment:
     prepares_node: bool
     registers_pod_names: bool
     status_address: str
+    password_secret: SecretKey | None
     api_server_url: str
-    token_file: str
 
     def build_arguments(self, peers: Sequence[str], count: int, more: Sequence[str] = ()) -> list[str]:
         """The router's command line in a cluster of `count` nodes, including this one, with the `peers` to dial.
 
         The count must not be too small, or two halves of a new cluster would each create a ring (split brain).
         """
-        return [*self.flags, "--ipalloc-init", self.ring_init or f"consensus={count}", *more, *peers]
+        ranges = {Flags.ipalloc_range.name: _DEFAULT_RANGE if self.range == FROM_CLUSTER else self.range}
+        if self.range6 != FROM_CLUSTER and (self.range6 or self.range != FROM_CLUSTER):
+            ranges |= {Flags.ipalloc_range6.name: self.range6, Flags.family_order.name: self.families}
+        flags = [*self.flags, *(word for flag, value in ranges.items() if value for word in (flag, value))]
+        return [*flags, "--ipalloc-init", self.ring_init or f"consensus={count}", *more, *peers]
+
+    @property
+    def needs_pod_subnet(self) -> bool:
+        """Whether a range is still `cluster`. Until it is known, the command line has a placeholder."""
+        return FROM_CLUSTER in (self.range, self.range6)
+
+    def with_pod_subnets(self, subnets: Sequence[IPv4Network | IPv6Network]) -> "KubeEnvironment":
+        """Replace `cluster` by the cluster's networks, whose order is the default order of the families.
+
+        IPv6 addresses are derived from IPv4 addresses, so a cluster without IPv4 gets the default range.
+        """
+        cidrs = {subnet.version: str(subnet) for subnet in subnets}
+        resolved = replace(self, range=cidrs.get(4, _DEFAULT_RANGE)) if self.range == FROM_CLUSTER else self
+        if 6 in cidrs and (self.range6 or self.range) == FROM_CLUSTER:
+            return replace(resolved, range6=cidrs[6], families=self.families or ",".join(map(str, cidrs)))
+        return resolved
 
 
 def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
@@ -85,8 +107,7 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
         Flags.socket_path.name: environment.get("WEAVE_SOCKET", "/run/weave/weaver.sock"),
         Flags.http_users.name: get_variable("WEAVE_HTTP_USERS", "root"),
         Flags.http_names.name: get_variable("WEAVE_HTTP_NAMES"),
-        Flags.metrics_address.name: get_variable("WEAVE_METRICS_ADDR", "0.0.0.0:6782"),
-        Flags.ipalloc_range.name: get_variable("IPALLOC_RANGE", _DEFAULT_RANGE),
+        Flags.metrics_address.name: get_variable("WEAVE_METRICS_ADDR", ":6782"),
         Flags.conn_limit.name: get_variable("CONN_LIMIT", "200"),
         **{flag: get_variable(name) for name, flag in _OPTIONAL_FLAGS.items() if get_variable(name)},
     }
@@ -108,6 +129,7 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
         node=node,
         range=get_variable("IPALLOC_RANGE", _DEFAULT_RANGE),
         range6=get_variable("IPALLOC_RANGE6"),
+        families=get_variable("WEAVE_IP_FAMILIES"),
         bridge=(bridges and bridges[-1]) or str(Flags.bridge.default),
         flags=tuple(flags),
         peers=tuple(get_variable("KUBE_PEERS").split()) if get_variable("KUBE_PEERS") else None,
@@ -117,9 +139,9 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
         host_root=host_root,
         prepares_node=get_variable("INIT_CONTAINER") != "true",
         registers_pod_names=names,
+        password_secret=_parse_secret(get_variable("WEAVE_PASSWORD_SECRET")),
         status_address=get_variable("WEAVE_STATUS_ADDR"),
         api_server_url=get_variable("WEAVE_KUBE_API"),
-        token_file=get_variable("WEAVE_KUBE_TOKEN_FILE"),
     )
 
 
@@ -128,3 +150,10 @@ def _parse_exposed_addresses(text: str) -> tuple[AddressRequest, ...]:
         return tuple(map(parse_address_request, text.split()))
     except CliError as error:
         raise KubeEnvironmentError(f"WEAVE_EXPOSE_IP: {error}") from None
+
+
+def _parse_secret(text: str) -> SecretKey | None:
+    try:
+        return SecretKey.parse(text) if text else None
+    except ValueError as error:
+        raise KubeEnvironmentError(f"WEAVE_PASSWORD_SECRET: {error}") from None

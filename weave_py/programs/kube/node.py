@@ -7,12 +7,9 @@ a second ring.
 """
 
 import asyncio
-import contextlib
-import itertools
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from random import Random
 
 from linux.netlink.links import list_host_addresses
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
@@ -22,18 +19,24 @@ from weave_py.daemon.errors import ExposeError
 from weave_py.daemon.timing import TIMING
 from weave_py.host.containers.discovery import EXPOSED
 from weave_py.ipam.interfaces import IpamError
-from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.membership import Membership
+from weave_py.kube.node_status import Problem
 from weave_py.kube.peers import kubelet_is_alive, name_of, peer_addresses, trim_node
 from weave_py.kube.reclaim import PeerRegistry
 from weave_py.kube.registry import RegistryEntry
 from weave_py.kube.resource import NODES
+from weave_py.kube.retry import retry_request
 from weave_py.programs.kube.environment import KubeEnvironment
+from weave_py.programs.kube.health import NodeHealth
+from weave_py.programs.kube.journal_events import JournalEvents
 from weave_py.programs.kube.names import sync_pod_records
+from weave_py.programs.kube.port_names import name_existing_ports
+from weave_py.programs.kube.secret_follower import SecretFollower
+from weave_py.store.passwords import SecretPasswordFile
 from weave_py.store.store import Store
 
 # Stored once the cluster has listed our peer. If it is missing from the list after that, another node removed it.
@@ -50,9 +53,6 @@ class Node:
         self._config = config
         self._own_entry = RegistryEntry(format_peer_name(name), environment.node)
         self._log = log
-        self._rng = Random()
-        # Why the API server could not be used; empty if unknown.
-        self._api_error = ""
 
     async def join(self, store: Store) -> tuple[list[str], int]:
         """Return the addresses to dial, and the number of nodes for the first ring. Raises KubeError, StoreError."""
@@ -62,7 +62,7 @@ class Node:
         if self._config is None:
             peers = list(self._environment.peers or ())
             return peers, len(set(peers) - local_ips) + 1
-        self._api_error = "it does not answer"
+        api_error = "it does not answer"
         async with KubeClient(self._config) as api:
             query = partial(
                 self._query_cluster, PeerRegistry(api, self._own_entry, log=self._log), api, store, local_ips
@@ -71,27 +71,14 @@ class Node:
                 try:
                     return await asyncio.wait_for(query(), TIMING.kube_api_timeout_with_ring)
                 except (TimeoutError, KubeError) as error:
-                    self._api_error = str(error) or self._api_error
+                    api_error = str(error) or api_error
             # The attempt may have discarded the ring.
             if store.ring() is None:
-                return await self._retry_query(query)
+                return await retry_request(query, "get peers", TIMING.kube_api_timeout, self._log)
         peers = list(store.direct_peers() if self._environment.peers is None else self._environment.peers)
         text = "The API server cannot be used (%s): continuing with the stored peers: %s"
-        self._log.error(text, self._api_error, " ".join(peers))
+        self._log.error(text, api_error, " ".join(peers))
         return peers, 1
-
-    async def _retry_query(self, query: Callable[[], Awaitable[tuple[list[str], int]]]) -> tuple[list[str], int]:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TIMING.kube_api_timeout):
-                for failures in itertools.count(1):
-                    try:
-                        return await query()
-                    except KubeError as error:
-                        self._api_error = str(error)
-                        if failures == 1:
-                            self._log.error("Failed to get peers: %s; trying again", error)
-                    await asyncio.sleep(retry_delay(failures, self._rng))
-        raise KubeError(f"Failed to get peers: {self._api_error}")
 
     async def _query_cluster(
         self, registry: PeerRegistry, api: KubeClient, store: Store, local_ips: frozenset[str]
@@ -133,28 +120,49 @@ class ClusterMember(Component):
         self._ipam = core.ipam
         self._log = log
         self._membership: Membership | None = None
-        self.events = EventRecorder(environment.node, log)
+        self._events = EventRecorder(environment.node, log)
+        self._health = NodeHealth(environment.node, core.ipam, core.readiness)
+        core.journal.on_event = JournalEvents(self._events, core.monitor.find_nickname).on_entry
+        self._secret = None
+        if environment.password_secret and isinstance(stored := core.passwords.stored, SecretPasswordFile):
+            self._secret = SecretFollower(environment.password_secret, core.passwords, stored, self._events, log)
 
     def list_tasks(self) -> Tasks:
         tasks: dict[str, Callable[[], Awaitable[None]]] = {"kube-expose": self._expose_host}
         if self._config is not None:
             tasks["kube-nodes"] = partial(self._watch_nodes, self._config)
-            tasks["kube-events"] = partial(self.events.run, self._config)
+            tasks["kube-events"] = partial(self._events.run, self._config)
+            tasks["kube-waiting-pods"] = partial(
+                self._health.notify_waiting_pods, self._config, self._events, self._log
+            )
+            tasks["kube-port-names"] = partial(
+                name_existing_ports, self._config, self._environment.node, self._core.exposure.bridge
+            )
+            if self._secret is not None:
+                tasks["kube-secret"] = partial(self._secret.watch_secret, self._config)
+                tasks["kube-password"] = self._secret.converge
             if self._environment.registers_pod_names and self._core.dns is not None:
                 node, universe = self._environment.node, str(self._ipam.universe)
                 tasks["kube-pod-names"] = partial(
-                    sync_pod_records, self._config, node, self._core.dns, universe, self._log
+                    sync_pod_records, self._config, node, self._core.dns, universe, self._log, self._events
                 )
         return tasks
 
     def report(self, detail: Detail) -> Report:
-        return {} if self._membership is None else {"Cluster": {"Problem": self._membership.last_error}}
+        if self._membership is None:
+            return {}
+        report: Report = {"Cluster": {"Problem": self._membership.last_error}}
+        if self._secret is not None:
+            report["Cluster"]["Secret"] = self._secret.report()
+        return report
 
     async def _watch_nodes(self, config: ApiConfig) -> None:
         async with KubeClient(config) as api:
             registry = PeerRegistry(api, self._own_entry, reachable=self._is_reachable, log=self._log)
             local_ips, discover = await asyncio.to_thread(list_host_addresses), self._environment.peers is None
-            self._membership = Membership(api, registry, self, local_ips, follow_nodes=discover, log=self._log)
+            self._membership = Membership(
+                api, registry, self, local_ips, follow_nodes=discover, events=self._events, log=self._log
+            )
             await self._membership.run()
 
     async def _expose_host(self) -> None:
@@ -193,17 +201,19 @@ class ClusterMember(Component):
         if not self.has_ring():
             # Without a ring the router would take over nothing, but the peer would be removed from the list.
             raise KubeError("there is no ring yet")
+        label = self._core.monitor.find_nickname(peer) or peer
         try:
             count = await self._ipam.take_over(peer)
         except IpamError as error:
             raise KubeError(str(error)) from error
         self._log.info("[kube] %d IPs taken over from %s", count, peer)
+        text = f"took over {count} addresses of {label}, whose Node was deleted"
+        self._events.record_node_event("AddressesReclaimed", text, warning=False)
 
-    def connectivity_problem(self) -> str:
-        """Return why pods have no connectivity. A lone router is no problem if no other node is alive."""
+    def find_problem(self) -> Problem | None:
         nodes = () if self._membership is None else self._membership.nodes.objects.values()
         has_others = any(name_of(node) != self._environment.node and kubelet_is_alive(node) for node in nodes)
-        return self._core.readiness.find_unready_reason() if has_others or not self.has_ring() else ""
+        return self._health.find_problem(has_others=has_others)
 
     def has_ring(self) -> bool:
         return self._ipam.ready

@@ -20,7 +20,7 @@ def test_empty_environment_gives_weave_nets_defaults() -> None:
     assert str(parsed.ipalloc_range) == "10.32.0.0/12"
     assert (parsed.http_address, parsed.metrics_address, parsed.status_address) == (
         "127.0.0.1:6784",
-        "0.0.0.0:6782",
+        ":6782",
         "",
     )
     assert (parsed.db_prefix, parsed.host_root, parsed.conn_limit) == ("/weavedb/weave-net", "/host", 200)
@@ -102,3 +102,5 @@ def test_invalid_variable_is_refused() -> None:
         parse_environment({})
     with pytest.raises(KubeEnvironmentError, match="WEAVE_EXPOSE_IP: invalid address"):
         read_environment(WEAVE_EXPOSE_IP="10.32.0.9")
+    with pytest.raises(KubeEnvironmentError, match="WEAVE_PASSWORD_SECRET: 'a/b/c' does not name a Secret"):
+        read_environment(WEAVE_PASSWORD_SECRET="a/b/c")

@@ -3,7 +3,6 @@
 import logging
 import shutil
 from pathlib import Path
-from random import Random
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,7 +21,6 @@ async def test_refused_certificate_is_reported_as_the_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(module, "TIMING", module.TIMING._replace(kube_api_timeout_with_ring=1.0, kube_api_timeout=1.0))
-    monkeypatch.setattr(module, "Random", lambda: Random(1))
     _, context = self_signed(tmp_path)
     other, _ = signed_by(tmp_path, "plain")
     ring: list[object] = []

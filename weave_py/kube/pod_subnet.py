@@ -1,0 +1,55 @@
+"""Reads the pod network that a cluster states: `networking.podSubnet` in kubeadm's ClusterConfiguration.
+
+Kubernetes itself has no field for it. Source: kubeadm Configuration (v1beta4).
+"""
+
+import re
+from http import HTTPStatus
+from ipaddress import IPv4Network, IPv6Network, ip_network
+
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import ApiError, ConfigError
+from weave_py.kube.resource import CONFIG_MAPS
+
+PodSubnets = tuple[IPv4Network | IPv6Network, ...]
+
+_NAME, _NAMESPACE = "kubeadm-config", "kube-system"
+_REMEDY = "set IPALLOC_RANGE to a network such as 10.32.0.0/12"
+_COMMENT = re.compile(r"(?:^|\s)#.*")
+_CIDR = r"[^\s,\"'{}]+"
+# In YAML's block style and in its flow style, which includes JSON.
+_POD_SUBNET = re.compile(rf"""(?:^|[\s{{,])["']?podSubnet["']?[ \t]*:[ \t]*["']?({_CIDR}(?:,[ \t]*{_CIDR}/\d+)*)""")
+
+
+def parse_pod_subnets(text: str) -> PodSubnets:
+    """Parse comma-separated networks, at most one of each family. Raises ConfigError."""
+    try:
+        subnets = tuple(ip_network(cidr.strip(), strict=False) for cidr in text.split(","))
+    except ValueError:
+        subnets = ()
+    if not subnets or len({subnet.version for subnet in subnets}) < len(subnets):
+        raise ConfigError(f"the cluster's podSubnet {text!r} is not one network for each family: {_REMEDY}")
+    return subnets
+
+
+def find_pod_subnets(configuration: str) -> PodSubnets:
+    """The networks in the text of a ClusterConfiguration, the primary family first. Raises ConfigError."""
+    match = _POD_SUBNET.search(_COMMENT.sub("", "\n".join(configuration.splitlines())))
+    if match is None:
+        raise ConfigError(f"the cluster does not state its pod network: {_NAME} has no podSubnet; {_REMEDY}")
+    return parse_pod_subnets(match[1])
+
+
+async def read_pod_subnets(client: KubeClient) -> PodSubnets:
+    """Ask the cluster. Raises ConfigError if it does not tell, and KubeError if another attempt may succeed."""
+    try:
+        config_map = await client.get(CONFIG_MAPS, _NAME, _NAMESPACE)
+    except ApiError as error:
+        if error.status == HTTPStatus.NOT_FOUND:
+            text = f"the cluster does not state its pod network: there is no ConfigMap {_NAMESPACE}/{_NAME}; {_REMEDY}"
+            raise ConfigError(text) from None
+        if error.status == HTTPStatus.FORBIDDEN:
+            text = f"the ConfigMap {_NAMESPACE}/{_NAME} may not be read: allow get in the Role, or {_REMEDY}"
+            raise ConfigError(text) from None
+        raise
+    return find_pod_subnets(str((config_map.get("data") or {}).get("ClusterConfiguration", "")))
