@@ -17,12 +17,11 @@ from weave_py.config.flags import Flags
 from weave_py.kube.client import KubeClient
 from weave_py.kube.corefile import Corefile, CorefileError, Edit
 from weave_py.kube.registry import NAMESPACE
-from weave_py.kube.resource import CONFIG_MAPS, Object, Resource
+from weave_py.kube.resource import CONFIG_MAPS, SERVICES, Object
 from weave_py.log import configure_logging
 from weave_py.programs.kube.names import is_host_name
 from weave_py.programs.kube.subcommand import find_object, parse_subcommand, run_with_retries
 
-SERVICES = Resource("", "v1", "services")
 _SERVICE = "weave-dns"
 _SERVICE_SPEC = {
     "selector": {"name": "weave-net"},
@@ -134,7 +133,7 @@ class StubDomain:
                 # A file that we cannot parse must not prevent an uninstallation.
                 self._log.warning("%s; a block for %s was not removed", error, self._domain)
         if service is not None:
-            await client._request_object("DELETE", SERVICES.path(NAMESPACE, _SERVICE))
+            await client.delete(SERVICES, _SERVICE, NAMESPACE)
             self._log.info("Deleted the Service %s/%s", NAMESPACE, _SERVICE)
 
     async def _remove_blocks(self, client: KubeClient, main: Object, address: str) -> None:
@@ -177,7 +176,7 @@ class StubDomain:
             else:
                 stored = await client.update(CONFIG_MAPS, stored)
             if not files and not config_map.get("binaryData") and meta.get("labels") == _LABELS:
-                await client._request_object("DELETE", CONFIG_MAPS.path(NAMESPACE, meta["name"]))
+                await client.delete(CONFIG_MAPS, meta["name"], NAMESPACE)
             self._log.info("Changed %s; CoreDNS reloads it within about two minutes", _describe_file(config_map, key))
         for note in edit.notes:
             self._log.warning("%s: %s", _describe_file(config_map, key), note)
