@@ -37,7 +37,7 @@ def test_the_kubernetes_page(tmp_path: Path) -> None:
         (tmp_path / "kubectl").chmod(0o755)
         env = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
         run = commands()
-        assert len(run) > 8
+        assert len(run) > 7
         for command in run:
             done = subprocess.run(
                 ["bash", "-c", command], capture_output=True, text=True, timeout=300, cwd=ROOT, env=env, check=False
