@@ -53,8 +53,8 @@ def read_annotations(document: Document) -> Annotations:
     mac = parse_mac(texts.get(MAC, "").strip())
     if MAC in texts and mac is None:
         raise unparsed.refuse(MAC, "is not a unicast MAC address: write it like 02:00:00:00:00:05")
-    addresses = _parse_families(unparsed, IP, ip_address, "an IP address: write it like 10.40.0.5, without a prefix")
-    subnets = _parse_families(unparsed, SUBNET, ip_network, "a network: write it like 10.40.0.0/24, without host bits")
+    addresses = _parse_families(unparsed, IP, ip_address, "an IP address: write it like 10.45.9.5, without a prefix")
+    subnets = _parse_families(unparsed, SUBNET, ip_network, "a network: write it like 10.45.9.0/24, without host bits")
     return Annotations(texts, addresses, subnets, mac)
 
 

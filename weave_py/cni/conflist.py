@@ -30,7 +30,7 @@ def read_permissions(environment: Mapping[str, str]) -> Permissions:
     permissions = {}
     for key, variable in _VARIABLES.items():
         text = environment.get(variable, "").strip() or "{}"
-        remedy = 'write a JSON object of namespaces and lists, like {"web": ["10.40.0.0/24"]}'
+        remedy = 'write a JSON object of namespaces and lists, like {"web": ["10.45.200.0/24"]}'
         try:
             table = json.loads(text)
             read_reservations({key: table}, "")
