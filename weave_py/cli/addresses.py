@@ -283,7 +283,8 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
     rows = [(_shorten_id(container.ident), container.mac, " ".join(container.cidrs)) for container in selected]
     if sys.stdout.isatty() and not as_json:
         if rows:
-            print_table(("CONTAINER", "MAC", "ADDRESSES"), rows)
+            named = [(container.pod or row[0], *row[1:]) for container, row in zip(selected, rows, strict=True)]
+            print_table(("CONTAINER", "MAC", "ADDRESSES"), named)
         else:
             print_hint(f"no containers on bridge {BRIDGE}; 'weave attach <target>' connects one")
         return 0
@@ -295,6 +296,7 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
             "Port": sanitise_text(container.port),
             "MAC": container.mac,
             "Addresses": list(container.cidrs),
+            **({"Pod": container.pod} if container.pod else {}),
         }
         for container in selected
     ]
@@ -302,11 +304,11 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
 
 
 def _find_container(containers: "Sequence[AttachedContainer]", target: str) -> "list[AttachedContainer]":
-    """Find a container by its identifier, by a prefix of its ID, or as a target. Raises CliError.
+    """Find a container by its identifier or NAMESPACE/NAME, by a prefix of its ID, or as a target. Raises CliError.
 
     A container has one entry for each of its Docker networks.
     """
-    matches = [entry for entry in containers if entry.ident == target] or [
+    matches = [entry for entry in containers if target in (entry.ident, entry.pod or None)] or [
         entry for entry in containers if _is_container_id(entry.ident) and entry.ident.startswith(target)
     ]
     if not matches:

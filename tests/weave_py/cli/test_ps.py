@@ -1,0 +1,27 @@
+"""How `weave ps` shows Kubernetes pods."""
+
+import json
+import sys
+
+import pytest
+
+from weave_py.cli import main
+from weave_py.host.containers import discovery
+from weave_py.host.containers.discovery import AttachedContainer
+
+POD = AttachedContainer(
+    "ab" * 32, "vethwepl1", "", None, "eth0", "02:00:00:00:00:01", ("10.32.0.1/12",), pod="shop/web"
+)
+
+
+def test_pod_is_named_for_people_and_keeps_its_id_for_scripts(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(discovery, "scan_bridge", lambda bridge: [POD, POD._replace(ident="other", pod="")])
+    assert main.run(["ps", "shop/web"]) == 0
+    assert capsys.readouterr().out == "abababababab 02:00:00:00:00:01 10.32.0.1/12\n"
+    assert main.run(["ps", "--json"]) == 0
+    assert [entry.get("Pod") for entry in json.loads(capsys.readouterr().out)] == ["shop/web", None]
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert main.run(["ps"]) == 0
+    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]] == ["shop/web", "other"]
