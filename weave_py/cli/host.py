@@ -1,7 +1,6 @@
 """`weave setup, reset, bridge-type, docker-bridge-ip, attach-bridge`: prepare, inspect and clean up this host."""
 
 import contextlib
-import glob
 import os
 import shutil
 import sys
@@ -107,24 +106,15 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
 
 def _remove_state(db_prefix: str) -> None:
     """Remove the state file with its log, lock and copies, Weave Net's files, and the directories if they are empty."""
-    from weave_py.cni.spool import DIRECTORY, Spool
+    from weave_py.daemon.state_files import remove_state_files
 
-    files = glob.glob(f"{glob.escape(db_prefix)}data.sqlite*")
-    for path in (
-        *files,
-        f"{db_prefix}data.lock",
-        f"{db_prefix}data.db",
-        f"{db_prefix}data.db.before",
-        *_WEAVE_NET_STATE_FILES,
-    ):
-        try:
-            os.unlink(path)
-        except FileNotFoundError:
-            continue
-        except OSError as error:
-            raise CliError(f"unable to remove {path}: {error.strerror}") from error
+    try:
+        remove_state_files(db_prefix)
+        for path in _WEAVE_NET_STATE_FILES:
+            Path(path).unlink(missing_ok=True)
+    except OSError as error:
+        raise CliError(f"unable to remove {error.filename}: {error.strerror}") from error
     # Files of other programs stay, and so does their directory.
-    Spool(Path(db_prefix).parent / DIRECTORY).clear()
     for directory in (launch.get_run_dir(), Path(db_prefix).parent):
         with contextlib.suppress(OSError):
             (directory / launch.SOCKET_NAME).unlink(missing_ok=True)
