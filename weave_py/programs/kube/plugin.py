@@ -27,6 +27,7 @@ _SECRET_ASSIGNMENT = re.compile(r"\bWEAVE_PASSWORD\b")
 _ROUTER_REMEDIES = {
     "NoPod": "check the DaemonSet's node selector and tolerations: kubectl -n kube-system describe daemonset weave-net",
     "NodeUnreachable": "start the node and its kubelet; if it is gone permanently: kubectl delete node NODE",
+    "Terminating": "wait until the pod is replaced: kubectl -n kube-system rollout status daemonset weave-net",
     "Cleaned": "finish the removal: kubectl weave uninstall",
 }
 _DEFAULT_ROUTER_REMEDY = (

@@ -96,7 +96,7 @@ def _build_pod_spec(node: str, image: str, router_pod: Object) -> Object:
         "command": ["weave-kube", "check", "serve"],
         "readinessProbe": {"tcpSocket": {"port": OPEN_PORT}, "periodSeconds": 1, "timeoutSeconds": 5},
         # A pod that names its node is rejected if its requests do not fit, so they are small.
-        "resources": {"requests": {"cpu": "20m", "memory": "32Mi"}, "limits": {"memory": "128Mi"}},
+        "resources": {"requests": {"cpu": "50m", "memory": "32Mi"}, "limits": {"memory": "128Mi"}},
         "securityContext": {
             "allowPrivilegeEscalation": False,
             "readOnlyRootFilesystem": True,

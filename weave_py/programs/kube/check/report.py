@@ -21,7 +21,8 @@ _REMEDIES = {
     "that port 6785 of the nodes is open; enabling WeaveDNS again restores the block",
     "mtu": "raise the MTU of the nodes' network; or set the Helm value mtu or the variable WEAVE_MTU to {mtu} or less, "
     "and recreate the pods",
-    "policy": "run 'kubectl weave npc status --node NODE' for the second node of each path",
+    "policy": "run 'kubectl weave npc status --node NODE' for the second node of each path; check that it reaches "
+    "the API server",
 }
 
 
