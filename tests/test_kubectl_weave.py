@@ -1,0 +1,168 @@
+"""The script deploy/kubectl-weave, with a mock of kubectl. tests/kubernetes runs it in a real cluster."""
+
+import os
+import shutil
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+PLUGIN = Path(__file__).parents[1] / "deploy/kubectl-weave"
+# The pods are sorted by age. Only n1 and n2 have a running router, and n2 is in an update that overlaps.
+MOCK = r"""#!/bin/sh
+printf '%s\n' "$(printf '%s|' "$@")" >>"${0%/*}/calls"
+case "$*" in
+    *"pods --selector=name=weave-net"*) printf 'pod %s\n' "n2 old Ready" "n1 one Ready" "n2 new NotReady" \
+        "n3 three CrashLoopBackOff" "n4 four Ready" ;;
+    *"get nodes --selector"*) printf 'node %s\n' "n1 True" "n2 True" "n3 True" "n4 Unknown" "n5 False" ;;
+    *"get pod "*" -- web") echo "shop/web n2 " ;;
+    *"get pod "*" -- db") echo "shop/db n1 " ;;
+    *"get pod "*" -- pending") echo "shop/pending  " ;;
+    *release-name*) echo my-release ;;
+    *"containers[0].image"*) echo weave-py:test ;;
+    *"test -e"*) exit "${IMAGE_TEST:-0}" ;;
+    *"-- weave status agree") echo differs; printf '%s\n' reason "command terminated with exit code 7" >&2; exit 7 ;;
+    *"check manifest"*) cat >/dev/null ;;
+    *"wait "*) kill -TERM "$PPID" ;;
+esac
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Plugin:
+    """The plugin under one shell, and the directory of the mock."""
+
+    shell: str
+    directory: Path
+
+    def run(self, *arguments: str, **variables: str) -> tuple[int, str, str]:
+        path = f"{self.directory}:{os.environ['PATH']}"
+        done = subprocess.run(
+            [*self.shell.split(), PLUGIN, *arguments],
+            env={"PATH": path, "TMPDIR": str(self.directory / "work files"), **variables},
+            cwd=self.directory,
+            input="y\n",
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+        return done.returncode, done.stdout, done.stderr
+
+    @property
+    def calls(self) -> list[list[str]]:
+        return [call.split("|") for call in (self.directory / "calls").read_text().split("|\n")[:-1]]
+
+    @property
+    def last_exec(self) -> tuple[str, list[str]]:
+        """The pod and the command."""
+        call = self.calls[-1]
+        return call[call.index("exec") + 2], call[call.index("--") + 1 :]
+
+
+@pytest.fixture(params=["dash", "bash --posix"])
+def plugin(request: pytest.FixtureRequest, tmp_path: Path) -> Plugin:
+    (tmp_path / "kubectl").write_text(MOCK)
+    (tmp_path / "kubectl").chmod(0o755)
+    (tmp_path / "calls").touch()
+    (tmp_path / "work files").mkdir()
+    return Plugin(request.param, tmp_path)
+
+
+@pytest.mark.skipif(shutil.which("shellcheck") is None, reason="shellcheck is not installed")
+def test_script_passes_shellcheck() -> None:
+    assert subprocess.run(["shellcheck", PLUGIN], capture_output=True, text=True, check=False).stdout == ""
+
+
+def test_connection_options_reach_every_call_and_arguments_stay_text(plugin: Plugin) -> None:
+    template = '{{printf "%s *" .Version}} $(id) `id`'
+    assert plugin.run("--context", "my *", "report", "--kubeconfig=a b", "-f", template, "-nshop")[0] == 0
+    assert {tuple(call[:2]) for call in plugin.calls} == {("--context=my *", "--kubeconfig=a b")}
+    assert plugin.last_exec == ("one", ["weave", "report", "-f", template])
+
+
+def test_status_names_nodes_without_a_router_and_keeps_output_and_exit_code(plugin: Plugin) -> None:
+    code, output, errors = plugin.run("status", "agree")
+    assert (code, output) == (7, "differs\n")
+    assert errors.splitlines() == [
+        "On node n1 (--node selects another):",
+        "no router runs on n3: CrashLoopBackOff",
+        "no router runs on n4: NodeUnreachable",
+        "no router runs on n5: NoPod",
+        "reason",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("line", "pod", "command"),
+    [
+        ("ps --node n2", "old", "ps"),
+        ("ping web db --json", "old", "ping --json shop/db"),
+        ("ping n2 10.32.0.9", "old", "ping 10.32.0.9"),
+        ("ping pod/db node:n2", "one", "ping n2"),
+        ("npc explain --why-not n1 shop/web 53/udp", "old", "npc explain --why-not node:n1 shop/web 53/udp"),
+        ("events --node n3 --node=n4 -f", "one", "events -f --node=n3 --node=n4"),
+        ("dns-add 192.0.2.7 -h printer", "one", "dns-add 192.0.2.7 -h printer"),
+        ("rmpeer -h", "one", "help rmpeer"),
+    ],
+)
+def test_command_runs_in_the_right_pod(plugin: Plugin, line: str, pod: str, command: str) -> None:
+    assert plugin.run(*line.split())[0] == 0
+    assert plugin.last_exec == (pod, ["weave", *command.split()])
+
+
+@pytest.mark.parametrize(("line", "option"), [("web", []), ("web -n x", ["x"]), ("y/web --namespace=x", ["y"])])
+def test_pod_is_looked_up_in_its_namespace(plugin: Plugin, line: str, option: list[str]) -> None:
+    plugin.run("ping", *line.split())
+    assert [word.partition("=")[2] for word in plugin.calls[2] if word.startswith("--namespace")] == option
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("status --node n9", "the cluster has no node 'n9'"),
+        ("status --node n3", "no router runs on n3: CrashLoopBackOff"),
+        ("status --node n1 --node n2", "status takes one --node only"),
+        ("status --context", "--context needs a value"),
+        ("expose", "name it with --node"),
+        ("ping absent", "there is no pod or node 'absent'"),
+        ("ping pending", "the pod shop/pending is not scheduled"),
+        ("ping 10.32.0.9 web", "<from> must be a pod or a node"),
+        ("check --timeout 5", "--timeout: expected a duration"),
+        ("ui --port http", "--port: expected a port number"),
+        ("report --bundle -o calls", "calls exists"),
+        ("dns enable", "helm upgrade my-release"),
+        ("uninstall --yes --contxt=test", "uninstall does not take '--contxt=test'"),
+        ("uninstall --yes --node n1", "uninstall does not take '--node'"),
+        ("uninstall", "nothing was changed"),
+    ],
+)
+def test_bad_input_is_refused_and_changes_nothing(plugin: Plugin, line: str, message: str) -> None:
+    code, output, errors = plugin.run(*line.split())
+    assert (code, output) == (1, "")
+    assert message in errors.splitlines()[-1]
+    assert [call for call in plugin.calls if call[0] not in ("get", "config") and "sh" not in call] == []
+
+
+@pytest.mark.parametrize("line", ["doctor", "check", "dns disable", "uninstall --yes"])
+def test_earlier_image_is_refused(plugin: Plugin, line: str) -> None:
+    code, _, errors = plugin.run(*line.split(), IMAGE_TEST="99")
+    assert (code, plugin.last_exec[1][0]) == (1, "sh")
+    assert "needs a newer image" in errors
+
+
+def test_terminated_check_deletes_its_namespace_and_files(plugin: Plugin) -> None:
+    assert plugin.run("check")[0] == 143
+    *_, waiting, deletion = plugin.calls
+    assert deletion[:2] == ["delete", waiting[1].replace("--namespace=", "namespace/")]
+    assert list((plugin.directory / "work files").iterdir()) == []
+
+
+def test_uninstall_names_nodes_that_are_not_clean_and_deletes_only_with_force(plugin: Plugin) -> None:
+    code, _, errors = plugin.run("uninstall", "--yes")
+    assert code == 1
+    assert "node/n4 NOT cleaned: the node is unreachable\n" in errors
+    assert [call for call in plugin.calls if call[0] == "delete"] == []
+    assert plugin.run("uninstall", "--yes", "--force")[0] == 1
+    assert plugin.calls[-1][:3] == ["delete", "--namespace=kube-system", "daemonset/weave-net"]

@@ -1,0 +1,40 @@
+"""Paths of requests, and what a 404 tells the user."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.weave_py.cli.fake_router import FakeRouter, served
+from weave_py.cli import main
+from weave_py.cli.client import NotServedError, build_path, call_router
+
+
+@pytest.fixture
+def router(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeRouter]:
+    router = FakeRouter()
+    with served(router, tmp_path / "api.sock") as address:
+        monkeypatch.setenv("WEAVE_HTTP_ADDR", address)
+        yield router
+
+
+def test_slash_in_an_argument_stays_in_its_segment() -> None:
+    assert build_path("ping", "default/web") == "/ping/default%2Fweb"
+
+
+@pytest.mark.usefixtures("router")
+@pytest.mark.parametrize(
+    ("line", "request_line"),
+    [("ping a/b/c", "POST /ping/a%2Fb%2Fc"), ("events", "GET /events"), ("password", "GET /password")],
+)
+def test_unknown_route_is_named(line: str, request_line: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main.run(line.split()) == 4
+    output, errors = capsys.readouterr()
+    assert output == ""
+    assert errors.startswith(f"the router does not serve {request_line}: ")
+
+
+def test_reason_of_the_router_is_kept(router: FakeRouter) -> None:
+    router.kept_for_dns.add("10.32.0.1")
+    with pytest.raises(NotServedError, match=r"^it is not exposed$"):
+        call_router("DELETE", "/expose/10.32.0.1/12")
