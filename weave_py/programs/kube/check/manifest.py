@@ -11,7 +11,8 @@ OPEN_PORT, DENIED_PORT = 8080, 8081
 # Each pod probes all others, so the work grows with the square of this number.
 MAX_NODES = 6
 # Annotations of the test pods, if WeaveDNS is on: its domain, and the seconds that CoreDNS may still need to load it.
-DOMAIN_ANNOTATION, RELOAD_ANNOTATION = "weave.works/check-domain", "weave.works/check-reload"
+# The CNI plugin refuses unknown annotations with the prefix weave.works/.
+DOMAIN_ANNOTATION, RELOAD_ANNOTATION = "check.weave.works/domain", "check.weave.works/reload"
 _RUN_LABEL, _POD_LABEL, _ISOLATED_LABEL = "weave.works/check", "weave.works/check-pod", "weave.works/check-isolated"
 # The kubelet updates a ConfigMap's files within 90 s, and CoreDNS looks for changes every 45 s at most.
 _COREDNS_RELOAD_S = 150
