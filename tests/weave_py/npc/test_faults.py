@@ -28,17 +28,12 @@ MANY = 10_000
 OUTAGE = 600.0
 # weave-npc with timeouts of seconds instead of minutes.
 _IMPATIENT = """
-from weave_py.kube.timing import TIMING as kube
-from weave_py.npc.timing import TIMING as npc
+from weave_py.kube import timing as kube
+from weave_py.npc import timing as npc
+kube.TIMING = kube.TIMING._replace(watch_timeout=(2, 2), watch_grace=2.0)
+retry = npc.TIMING.commit_retry._replace(maximum=1.0)
+npc.TIMING = npc.TIMING._replace(api_unreachable_after=3.0, api_check_interval=0.2, commit_retry=retry)
 from weave_py.programs.npc import main
-for timing, field, value in (
-    (kube, "watch_timeout", (2, 2)),
-    (kube, "watch_grace", 2.0),
-    (npc, "api_unreachable_after", 3.0),
-    (npc, "api_check_interval", 0.2),
-    (npc, "commit_retry", npc.commit_retry._replace(maximum=1.0)),
-):
-    object.__setattr__(timing, field, value)
 main()
 """
 # weave-npc in which one of the periodic tasks crashes. An OSError must not pass for a failure to start.
