@@ -2,12 +2,13 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterable
-from typing import cast
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from typing import TypeVar, cast
 
 from mesh.base.names import PeerName
 from weave_py.daemon.component import Component, Detail, OpenChannel, Report
 from weave_py.daemon.supervisor import Supervisor
+from weave_py.daemon.timing import TIMING
 from weave_py.http.messages import Routes
 from weave_py.status.agreement import SubjectDigest
 from weave_py.status.metrics import Family
@@ -17,11 +18,16 @@ SECTION_ORDER = (
     *("Ready", "Version", "VersionCheck", "Router", "IPAM", "DNS", "Exposure", "Agreement", "Multicast", "Bindings"),
     *("State", "HTTP", "Problems", "Log", "Findings", "Bridge", "Remarks", "CNI", "Plugin", "Cluster"),
 )
+T = TypeVar("T")
 
 
 def merge_reports(components: Iterable[Component | None], detail: Detail) -> Report:
     """Return a report with the sections of these components."""
-    sections = {key: value for component in filter(None, components) for key, value in component.report(detail).items()}
+    return _order_sections(component.report(detail) for component in filter(None, components))
+
+
+def _order_sections(parts: Iterable[Mapping[str, object]]) -> Report:
+    sections = {key: value for part in parts for key, value in part.items()}
     return cast(Report, {key: sections[key] for key in SECTION_ORDER if key in sections} | sections)
 
 
@@ -42,7 +48,7 @@ class Daemon:
         """Start the components and their tasks, and stop them when the context ends. Raises StartError."""
         async with contextlib.AsyncExitStack() as cleanup:
             for component in self._components:
-                cleanup.push_async_callback(component.stop)
+                cleanup.push_async_callback(self._stop_component, component)
                 component.open_channels(self._open_channel)
             cleanup.push_async_callback(self._supervisor.cancel_tasks)
             # Concurrently, because containers on other hosts are unreachable until the mesh has started.
@@ -53,6 +59,17 @@ class Daemon:
                 self._supervisor.start_tasks(component.list_tasks())
             yield
 
+    async def _stop_component(self, component: Component) -> None:
+        with self._supervisor.isolate_failure("stop", component):
+            async with asyncio.timeout(TIMING.component_stop_timeout):
+                await component.stop()
+
+    def _collect_parts(self, step: str, read: Callable[[Component], T]) -> Iterator[T]:
+        """Yield each component's part. One that raises is left out, so that the rest can report its failure."""
+        for component in self._components:
+            with self._supervisor.isolate_failure(step, component):
+                yield read(component)
+
     def add_routes(self, routes: Routes, read_only: bool) -> None:
         """Add the routes of all components to one HTTP listener."""
         for component in self._components:
@@ -61,10 +78,11 @@ class Daemon:
                 component.add_routes(routes)
 
     def report(self, detail: Detail) -> Report:
-        return merge_reports(self._components, detail)
+        return _order_sections(self._collect_parts("report", lambda component: component.report(detail)))
 
     def metrics(self) -> list[Family]:
-        return [family for component in self._components for family in component.metrics()]
+        parts = self._collect_parts("metrics", lambda component: list(component.metrics()))
+        return [family for part in parts for family in part]
 
     def digests(self) -> dict[str, SubjectDigest]:
         return {subject: digest for component in self._components for subject, digest in component.digests().items()}

@@ -12,11 +12,12 @@ router. They log the traceback, and a filter on the log records the failure.
 """
 
 import asyncio
+import contextlib
 import logging
 import math
 import time
 from collections import Counter
-from collections.abc import Awaitable, Callable, Generator, Iterable
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from typing import Any
 
 from mesh.base.text import sanitise_text
@@ -110,6 +111,14 @@ class Supervisor(Component):
         self._log.critical("%s; stopping the router", self.fatal_failures[-1])
         await self._sleep(TIMING.unready_before_exit)
         self._stop_router()
+
+    @contextlib.contextmanager
+    def isolate_failure(self, step: str, component: Component) -> Iterator[None]:
+        """Record an exception in one component's step, so that the caller can continue with the others."""
+        try:
+            yield
+        except Exception:
+            self._log.exception("the %s of component %s failed", step, type(component).__name__)
 
     def _record_failure(self, name: str, error: BaseException | None, *, restarting: bool = False) -> None:
         outcome, memory = ("; the router restarts it", TIMING.task_problem_memory) if restarting else ("", math.inf)

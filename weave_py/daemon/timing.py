@@ -23,6 +23,7 @@ class Timing(NamedTuple):
     takeover_poll: float = 0.005  # for the previous router's lock and port; it adds to the outage
     port_release_timeout: float = 1.0
     old_rules_retry: float = 1.0  # between attempts to remove Weave Net's packet rules
+    component_stop_timeout: float = 12.0  # then the next component stops; `weave stop` waits for 15 s
     http_stop_timeout: float = 2.0
     cni_stop_timeout: float = 5.0
 

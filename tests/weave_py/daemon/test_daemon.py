@@ -14,6 +14,7 @@ from weave_py.daemon.component import Component, Detail
 from weave_py.daemon.daemon import SECTION_ORDER, Daemon, merge_reports
 from weave_py.daemon.errors import StartError
 from weave_py.daemon.supervisor import Supervisor
+from weave_py.daemon.timing import TIMING
 from weave_py.http.messages import Routes
 from weave_py.status.report_types import Report
 
@@ -63,6 +64,28 @@ def make_daemon(*components):
     daemon = Daemon(None, Supervisor(lambda: None, logging.getLogger("test")))
     daemon.add(*components)
     return daemon
+
+
+class Broken(Component):
+    async def stop(self):
+        await asyncio.Event().wait()
+
+    def report(self, detail):
+        raise KeyError("x")
+
+    def metrics(self):
+        raise KeyError("x")
+
+
+async def test_broken_component_prevents_neither_the_report_nor_the_stop(monkeypatch, caplog):
+    monkeypatch.setattr("weave_py.daemon.daemon.TIMING", TIMING._replace(component_stop_timeout=0.01))
+    calls = []
+    daemon = make_daemon(Recorder("a", calls), Broken(), Supervisor(lambda: None, logging.getLogger("test")))
+    async with daemon.running():
+        assert daemon.report(Detail.OVERVIEW) == {"Problems": []}
+        assert len(daemon.metrics()) == 1
+    assert calls[-1] == "stop a"
+    assert caplog.messages == [f"the {step} of component Broken failed" for step in ("report", "metrics", "stop")]
 
 
 async def test_components_load_before_any_starts_and_stop_in_reverse():
@@ -118,6 +141,7 @@ def test_report_has_the_declared_order_and_new_sections_last():
 GREETINGS = """
 from weave_py.daemon.component import Component
 from weave_py.daemon.daemon import Daemon
+from weave_py.daemon.timing import TIMING
 from weave_py.http.messages import Response
 from weave_py.status.metrics import counter
 
