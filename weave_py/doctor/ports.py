@@ -1,36 +1,51 @@
 """Checks whether another program uses the router's ports."""
 
+import contextlib
 import glob
 import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from linux.netlink.links import link_exists
 from mesh.base.text import sanitise_text
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error
+from weave_py.host.vxlan import external
 
 # The states of a listening socket in /proc/net.
 _LISTEN = {"tcp": "0A", "udp": "07"}
+_ROUTER_PROGRAMS = {b"weave_py.programs.weaver", b"weave_py.weaver", b"weaver", b"weave-kube"}
 
 
 def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
     """Ports that the router needs but that are in use. The check is skipped while a router runs."""
     if host.report is not None:
         return
-    needed = [("tcp", host.port), ("udp", host.port), ("udp", host.port + 1)]
+    needed = [("tcp", host.port), ("udp", host.port)]
+    # A stopped router leaves its VXLAN device, so that the kernel keeps forwarding.
+    if not link_exists(f"{external.PREFIX}{host.port + 1}"):
+        needed.append(("udp", host.port + 1))
     if not host.control.startswith("/"):
         needed.append(("tcp", int(host.control.rpartition(":")[2])))
     for protocol, number in needed:
         inode = _find_listener(protocol, number)
-        if inode is not None:
+        if inode is None:
+            continue
+        pid = _find_owner(inode)
+        if _is_router(pid):
             yield error(
-                f"{protocol} port {number} is in use by {_describe_owner(inode)}",
-                "stop that program, or launch with another --port (the same on all hosts)",
+                f"a router (pid {pid}) holds {protocol} port {number}, but does not answer at {host.control}",
+                "read its log; check WEAVE_HTTP_ADDR; if it is suspended or hangs, continue or restart it",
             )
+            return
+        yield error(
+            f"{protocol} port {number} is in use by {_describe_owner(pid)}",
+            "stop that program, or launch with another --port (the same on all hosts)",
+        )
 
 
 def _find_listener(protocol: str, number: int) -> int | None:
-    """The inode of the socket that uses a port, which is 0 for a socket of the kernel."""
+    """The inode of the socket that uses a port."""
     for family in ("", "6"):
         try:
             rows = Path(f"/proc/net/{protocol}{family}").read_text().splitlines()[1:]
@@ -43,16 +58,26 @@ def _find_listener(protocol: str, number: int) -> int | None:
     return None
 
 
-def _describe_owner(inode: int) -> str:
-    """Describe the process that has the socket open."""
-    if inode:
-        for path in glob.iglob("/proc/[0-9]*/fd/*"):
-            try:
-                if os.readlink(path) == f"socket:[{inode}]":
-                    pid = path.split("/")[2]
-                    name = Path("/proc", pid, "comm").read_bytes().strip().decode(errors="surrogateescape")
-                    return f"{sanitise_text(name)} (pid {pid})"
-            except OSError:
-                continue
-        return "a process of another namespace"
-    return "the kernel (a VXLAN or other tunnel device)"
+def _find_owner(inode: int) -> str:
+    """Return the pid of the process that has the socket open; empty if none is visible."""
+    for path in glob.iglob("/proc/[0-9]*/fd/*"):
+        with contextlib.suppress(OSError):
+            if os.readlink(path) == f"socket:[{inode}]":
+                return path.split("/")[2]
+    return ""
+
+
+def _read_process_file(pid: str, name: str) -> bytes:
+    with contextlib.suppress(OSError):
+        return Path("/proc", pid, name).read_bytes() if pid else b""
+    return b""
+
+
+def _is_router(pid: str) -> bool:
+    arguments = _read_process_file(pid, "cmdline").split(b"\0")[:4]
+    return not _ROUTER_PROGRAMS.isdisjoint(map(os.path.basename, arguments))
+
+
+def _describe_owner(pid: str) -> str:
+    name = sanitise_text(_read_process_file(pid, "comm").strip().decode(errors="surrogateescape"))
+    return f"{name} (pid {pid})" if pid else "the kernel (a VXLAN or other tunnel device) or a process in a container"

@@ -20,7 +20,7 @@ from linux.errors import HostError
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.iptables import NATIVE, iptables, works
 from tests.weave_py.status import captures
-from weave_py.doctor import bridge, cluster, firewall, kernel, mesh, policy, state
+from weave_py.doctor import bridge, cluster, firewall, kernel, mesh, policy, ports, state
 from weave_py.doctor.check import Check, CheckedHost
 from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.examine import CheckResult, apply_fixes, build_document, format_document, run_checks
@@ -502,6 +502,14 @@ def test_doctor_on_a_real_host_reports_a_used_port_and_a_damaged_file(tmp_path: 
         what = document["Findings"][0]["What"]
         assert what.startswith("udp port 6783 is in use by ") and what.endswith(f" (pid {process.pid})")
         assert os.listdir(tmp_path) == ["weavedata.sqlite.damaged-20260101T000000Z"]
+
+
+def test_silent_router_is_not_taken_for_another_program(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ports, "_find_listener", lambda protocol, number: 7)
+    monkeypatch.setattr(ports, "_find_owner", lambda inode: "42")
+    monkeypatch.setattr(ports, "_read_process_file", lambda pid, name: b"python3\0/opt/weave/bin/weaver\0")
+    (finding,) = ports.find_used_ports(CheckedHost())
+    assert finding.what == "a router (pid 42) holds tcp port 6783, but does not answer at 127.0.0.1:6784"
 
 
 def test_unknown_option_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
