@@ -128,4 +128,5 @@ def _remove_state(db_prefix: str) -> None:
     for directory in (launch.get_run_dir(), Path(db_prefix).parent):
         with contextlib.suppress(OSError):
             (directory / launch.SOCKET_NAME).unlink(missing_ok=True)
+            (directory / launch.LOCK_NAME).unlink(missing_ok=True)
             directory.rmdir()

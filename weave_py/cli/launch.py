@@ -1,6 +1,7 @@
 """Starts and stops a router in the background, with its pid and log in files: `weave launch` and `weave stop`."""
 
 import contextlib
+import fcntl
 import os
 import re
 import signal
@@ -10,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from ipaddress import IPv4Interface
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import IO, TYPE_CHECKING
 
 from linux.files import open_private
 from weave_py.cli.client import DEFAULT_ADDRESS, CliError, build_path, call_router, find_api_address, is_router_running
@@ -22,7 +23,7 @@ from weave_py.log import FILE_VARIABLE
 if TYPE_CHECKING:
     from weave_py.config.flags import Flags
 
-SOCKET_NAME = "weaver.sock"
+SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
 DEFAULT_PORT = 6783
 _EXIT_ALREADY_RUNNING = 3
 _SYSTEMD_RUN_DIR = Path("/run/systemd/system")
@@ -46,8 +47,6 @@ def launch(
     no_restart: bool = False,
 ) -> int:
     """`weave launch`: check the router's flags, start it, and wait for its first response. Raises CliError."""
-    from weave_py.store.store import default_prefix
-
     environment = dict(os.environ)
     if password is not None:
         # The router gets the password in its environment, because `ps` shows arguments.
@@ -55,16 +54,43 @@ def launch(
     if password:
         hide_argument(password)
     address = http_address or os.environ.get("WEAVE_HTTP_ADDR") or DEFAULT_ADDRESS
-    previous_pid = _read_router_pid()
-    replacing = is_router_running(address) or previous_pid is not None
-    if replacing and not replace:
-        raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
     # `--iprange` is the name of `--ipalloc-range` before Weave Net 1.1.
     given = [re.sub(r"^--iprange(?==|\Z)", "--ipalloc-range", argument) for argument in arguments]
     router_arguments = [*_build_default_flags(address), *given]
     flags = _check_flags(router_arguments, environment)
+    with _lock_run_dir():
+        return _start_router(router_arguments, given, flags, environment, log_file, replace)
+
+
+def _lock_run_dir() -> IO[bytes]:
+    """Serialise launches until the file is closed, or one that fails would remove the pid file of another."""
+    try:
+        get_run_dir().mkdir(parents=True, exist_ok=True)
+        lock = open(get_run_dir() / LOCK_NAME, "wb", opener=open_private)  # noqa: SIM115
+    except OSError as error:
+        raise CliError(f"unable to write {error.filename}: {error.strerror}") from error
+    fcntl.flock(lock, fcntl.LOCK_EX)
+    return lock
+
+
+def _start_router(
+    router_arguments: list[str],
+    given: list[str],
+    flags: "Flags",
+    environment: dict[str, str],
+    log_file: str,
+    replace: bool,
+) -> int:
+    from weave_py.store.store import default_prefix
+
+    address = flags.http_address
+    previous_pid = _read_router_pid()
+    replacing = is_router_running(address) or previous_pid is not None
+    if replacing and not replace:
+        raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
     _check_route_overlap(flags, given)
     db_prefix = flags.db_prefix or default_prefix()
+    previous_settings = _query_settings(address) if replacing else {}
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
         router_arguments += [] if flags.operands else ["--resume"]
@@ -79,11 +105,17 @@ def launch(
 
     try:
         _await_start(process, has_started, log_path, log_offset)
-    except CliError:
+    except CliError as error:
         if process.poll() is not None:
-            # The router that was to be replaced keeps running, and 'weave stop' must find it.
+            # The router that was to be replaced may still run, and 'weave stop' must find it.
             _record_pid(previous_pid if previous_pid and _is_alive(previous_pid) else None)
+            if replacing and _read_router_pid() is None and not is_router_running(address):
+                raise CliError(f"{error}\nThe previous router has stopped: launch again, with --resume.") from None
         raise
+    for name, value in (_query_settings(address) if previous_settings else {}).items():
+        if value != previous_settings[name]:
+            change = f"{name} was {previous_settings[name]} and is now {value}"
+            print(f"WARNING: {change}. --replace keeps neither flags nor variables: give them again.", file=sys.stderr)
     for feature in flags.missing:
         print(f"not available in this version, going on without: {feature}", file=sys.stderr)
     print(process.pid, flush=True)
@@ -91,15 +123,27 @@ def launch(
     return 0
 
 
+def _query_settings(address: str) -> dict[str, str]:
+    """Return the running router's settings that a user would not want to change by mistake; none if it is silent."""
+    template = "{{if .Router.Encryption}}on{{else}}off{{end}} {{if .IPAM}}{{.IPAM.Range}}{{else}}none{{end}}"
+    try:
+        text = call_router("GET", build_path("report", format=template), address=address, timeout=TIMING.probe_timeout)
+    except CliError:
+        return {}
+    return dict(zip(("encryption", "the address range"), text.strip().partition(" ")[::2], strict=True))
+
+
 def _build_default_flags(http_address: str) -> list[str]:
     """The flags that `launch` adds. The user's flags follow them and so take precedence."""
-    from weave_py.config.flags import Flags
+    from weave_py.config.flags import FLAGS, Flags
 
     defaults = [Flags.http_address.name, http_address, Flags.socket_path.name, str(get_run_dir() / SOCKET_NAME)]
     for flag in (Flags.status_address, Flags.resolv_conf, Flags.ipalloc_range):
         defaults += [flag.name, os.environ.get(flag.variable, flag.launch_default)]
-    for option in (Flags.port, Flags.mtu, Flags.fastdp, Flags.no_bridged_fastdp):
-        if value := os.environ.get(option.variable):
+    # The router itself reads the variables of the password and of Docker's bridge.
+    for option in FLAGS:
+        handled = option.name in defaults or option in (Flags.password, Flags.docker_bridge)
+        if not handled and (value := os.environ.get(option.variable)):
             defaults += [option.name, value] if option.value else [option.name]
     return [*defaults, Flags.detect_docker.name]
 
@@ -161,7 +205,6 @@ def _spawn_router(
 ) -> "tuple[subprocess.Popen[bytes], int]":
     """Start the router in a session of its own. Returns the process and the offset at which its log begins."""
     try:
-        get_run_dir().mkdir(parents=True, exist_ok=True)
         log_path.parent.mkdir(parents=True, exist_ok=True)
         with open(log_path, "ab", opener=open_private) as log:
             log_offset = log.tell()
@@ -207,7 +250,8 @@ def _holds_state_lock(pid: int, db_prefix: str) -> bool:
 
 def extract_exit_reason(log: str) -> str:
     """Why a router exited: its fatal line and any output that is no log line, otherwise its last log lines."""
-    lines = log.splitlines()
+    # A replaced router writes its last line to the same log.
+    lines = [line for line in log.splitlines() if line != "*** exiting"]
     reasons = [line for line in lines if not _LOG_PREFIX.match(line) or line.startswith("FATA")] or lines
     return "\n".join(_LOG_PREFIX.sub("", line) for line in reasons[-_MAX_REASON_LINES:]) or "its log is empty"
 

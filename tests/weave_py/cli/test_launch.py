@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -138,6 +139,24 @@ def test_router_stays_stoppable_after_a_failed_replacement(site: Site) -> None:
     assert launch._is_alive(pid)
     assert site.weave("stop") == (0, "", "")
     assert not launch._is_alive(pid)
+
+
+def test_simultaneous_launches_leave_one_stoppable_router(site: Site) -> None:
+    with ThreadPoolExecutor(2) as threads:
+        winner, loser = sorted(threads.map(lambda _: site.launch(), range(2)))
+    assert (winner[0], loser[0]) == (0, 3)
+    assert site.weave("stop") == (0, "", "")
+    assert not launch._is_alive(int(winner[1]))
+
+
+def test_replacement_reports_lost_settings_and_a_stopped_router(site: Site) -> None:
+    assert site.launch("--ipalloc-range", "10.50.0.0/16", WEAVE_PASSWORD="a long enough password")[0] == 0
+    code, _, errors = site.launch("--replace")
+    assert code == 0 and "encryption was on and is now off" in errors and "range was 10.50.0.0" in errors
+    code, _, errors = site.launch("--replace", "--status-addr", "192.0.2.77:6782")
+    assert code == 1 and "The previous router has stopped" in errors and "***" not in errors
+    # The retained VXLAN device holds UDP port 6784.
+    assert "is in use" not in site.weave("doctor", "--db-prefix", str(site.directory / "weave"))[1]
 
 
 _FIRST_THREAD_ENDS_FIRST = """
