@@ -51,5 +51,6 @@ def test_nodes_are_restored_and_their_pods_can_be_deleted(start_cluster: Callabl
     wait_until("a new pod is told why it does not start", is_refused, TIMEOUT_S, 0.5)
     cluster.kubectl("scale", "deployment/coredns", "-n", SYSTEM, "--replicas=0")
     cluster.kubectl("delete", "pods", "--all", "--all-namespaces")
+    wait_until("CoreDNS has no pod", lambda: not cluster.list_objects("pods"), TIMEOUT_S, 0.5)
     cluster.kubectl("weave", "uninstall", "--yes", f"--image={image}")
     assert [describe_node(cluster, node) for node in cluster.nodes] == before
