@@ -22,6 +22,7 @@ from mesh.base.names import PeerName
 from tests.fuzz.target import Target
 from tests.mesh.sim import Clock
 from tests.vectors import ROOT as VECTORS
+from weave_py.programs.kube.names import parse_requested_names
 
 _HEADER = b"\x12\x34\1\0\0\1\0\0\0\0\0\0"
 _SCOPE = make_scope([ip_network("10.40.0.0/24")])
@@ -137,6 +138,10 @@ _QUERIES = [bytes.fromhex(case["query_hex"]) for case in _CASES]
 _REPLIES = [bytes.fromhex(case["response_hex"]) for case in _CASES]
 
 TARGETS = {
+    "annotation": Target(
+        lambda text: parse_requested_names(text.decode(errors="replace"), "shop", "weave.local."),
+        seeds=[b"db, v2.api.shop.weave.local."],
+    ),
     "gossip": Target(_receive_gossip, seeds=[bytes.fromhex(message["payload_hex"]) for message in _GOSSIP[:5]]),
     "query": Target(_answer_query, (MessageError,), _QUERIES, fixed_steps=3000, steps_per_byte=20),
     "reply": Target(
