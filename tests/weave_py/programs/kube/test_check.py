@@ -147,6 +147,13 @@ def test_mtu_probe_finds_the_largest_packet_that_passes(pair: Pair) -> None:
     }
 
 
+def test_unlimited_mtu_passes_only_if_the_known_path_mtu_does(pair: Pair, tmp_path: Path) -> None:
+    (tmp_path / "mtu").write_text("65521\n")
+    assert pair.find_errors() == set()
+    pair.drop("meta nfproto ipv4 meta length > 1333")
+    assert pair.find_errors() == {("mtu", "the pods' MTU is 65521, but only packets of up to 1333 bytes pass")}
+
+
 def test_faults_of_one_protocol_and_of_a_service_are_told_apart(pair: Pair) -> None:
     pair.drop("ip protocol udp")
     pair.drop("ip daddr 10.96.0.2")

@@ -24,6 +24,9 @@ _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE = 10, 23, 3
 # The IP and UDP headers.
 _HEADER_BYTES = {socket.AF_INET: 28, socket.AF_INET6: 48}
 _SMALL_PACKET_BYTES = 64
+_IP_MTU, _IPV6_MTU = 14, 24
+# A router that uses only sleeve gives pods an MTU near 64 KiB, and relies on path MTU discovery.
+_UNLIMITED_MTU = 65000
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,12 +181,27 @@ def _probe_mtu(address: str) -> int:
     mtu = int(_MTU_FILE.read_text())
     if _send_datagram(address, mtu):
         return mtu
+    if mtu >= _UNLIMITED_MTU:
+        path_mtu = _read_path_mtu(address)
+        if path_mtu < mtu and _send_datagram(address, path_mtu):
+            return path_mtu
     passes, fails = _SMALL_PACKET_BYTES, mtu
     while fails - passes > 1:
         size = (passes + fails) // 2
         passes, fails = (size, fails) if _send_datagram(address, size) else (passes, size)
     family = "IPv6 packets" if ":" in address else "packets"
     raise ProbeError(f"the pods' MTU is {mtu}, but only {family} of up to {passes} bytes pass", passes)
+
+
+def _read_path_mtu(address: str) -> int:
+    """The path MTU that the kernel has learnt from ICMP errors. Raises ProbeError."""
+    option = (socket.IPPROTO_IPV6, _IPV6_MTU) if ":" in address else (socket.IPPROTO_IP, _IP_MTU)
+    try:
+        with socket.socket(_find_family(address), socket.SOCK_DGRAM) as sock:
+            sock.connect((address, OPEN_PORT))
+            return sock.getsockopt(*option)
+    except OSError as error:
+        raise ProbeError(f"{_describe_protocol('UDP', address)}: {_describe_error(error)}") from error
 
 
 def _send_datagram(address: str, packet_size: int) -> bool:
