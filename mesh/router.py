@@ -239,9 +239,9 @@ class Router:
         config = self.config
         passwords = tuple(filter(None, self.passwords))
         optional = self._accepts_unencrypted()
-        if optional and outbound and self.connection_maker.is_connected(address_text(remote)):
-            # A second connection is only worth having if it is encrypted.
-            optional = False
+        if optional and outbound:
+            # A second connection to an address is only worth having if it is encrypted.
+            optional = all(other.remote != remote for other in self.connections.values())
         replaced = self.connection_maker.lost_connection(address_text(remote)) if outbound else LostConnection()
         if passwords and outbound:
             # Each attempt begins with another of the valid passwords, since the last one may have been refused.

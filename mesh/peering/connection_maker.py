@@ -159,8 +159,8 @@ class ConnectionMaker:
             attempt = target.attempts = target.attempts + 1
         self._dial(address, attempt)
 
-    def is_connected(self, address: str) -> bool:
-        """Whether a connection that we dialled at this address is part of the mesh."""
+    def _is_connected(self, address: str) -> bool:
+        """Whether the target at this address has a connection that is part of the mesh."""
         target = self._targets.get(address)
         connection = None if target is None or target.name is None else self._router.connections.get(target.name)
         return connection is not None and connection.outbound and connection.address == address
@@ -196,7 +196,7 @@ class ConnectionMaker:
 
     def on_dial_failed(self, address: str, error: Exception) -> None:
         """An address did not answer."""
-        if self.is_connected(address):
+        if self._is_connected(address):
             return
         target = self._targets.get(address)
         level = logging.DEBUG if target is not None and target.quiet else logging.INFO
@@ -211,7 +211,7 @@ class ConnectionMaker:
 
     def on_closed(self, connection: Connection, error: Exception, *, permanent: bool) -> None:
         """A connection ended, in whatever state. After a `permanent` error its address is not dialled again."""
-        if (target := self._target_of(connection)) is not None and not self.is_connected(target.address):
+        if (target := self._target_of(connection)) is not None and not self._is_connected(target.address):
             target.state, target.last_error = TargetState.WAITING, str(error)
             if permanent:
                 target.try_after = None

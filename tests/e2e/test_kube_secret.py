@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from lab.net import run
-from lab.router import RANGE, Router, wait_until
+from lab.router import RANGE, Router, peer_name, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
 from tests.kube_nodes import Kube, kubernetes, node
@@ -75,6 +75,12 @@ def test_secret_turns_encryption_on_rotates_it_and_never_turns_it_off(kube: Kube
     report = first.report()["Router"]
     assert (report["Encryption"], report["ProtocolMinVersion"]) == (True, 2)
     assert [row["Info"].split()[0] for row in report["Connections"]] == ["encrypted"]
+
+    def is_on_best_path() -> bool:
+        attributes = first.report()["Router"]["Connections"][0]["Attrs"] or {}
+        return attributes.get("name") == "fastdp" or "without ESP: unable to" in attributes.get("reason", "")
+
+    wait_until("the kernel encrypts, if it has ESP", is_on_best_path, TIMEOUT_S)
     assert "ends with a line break" in first.report()["Remarks"][0]
     wait_until("pods reach each other", lambda: ping(one, address), TIMEOUT_S)
 
@@ -97,6 +103,30 @@ def test_secret_turns_encryption_on_rotates_it_and_never_turns_it_off(kube: Kube
     await_state(kube, "missing", 1, 2)
     assert second.report()["Router"]["Encryption"]
     assert "hunter" not in first.log + second.log + str(kube.api.objects.all("events"))
+
+
+@pytest.mark.slow
+def test_update_that_brings_the_first_password_keeps_the_mesh_and_can_be_undone(kube: Kube) -> None:
+    testbed = kube.testbed
+
+    def update(password: str, *flags: str) -> None:
+        for number in (1, 2):
+            testbed.routers[number].stop()
+            start(
+                kube, number, password, WEAVE_NO_FASTDP="", EXTRA_ARGS=" ".join(("--name", peer_name(number), *flags))
+            )
+            testbed.await_links(mesh_links(2))
+
+    for number in (1, 2):
+        kube.start(number, WEAVE_NO_FASTDP="")
+    await_one_ring(testbed)
+    write_secret(kube, "first")
+    update("first")
+    await_state(kube, "in use", 1, 2)
+    update("first", "--password-optional")
+    kube.api.objects.remove("secrets", "weave-passwd", "kube-system")
+    update("")
+    assert not any(router.report()["Router"]["Encryption"] for router in testbed.routers.values())
 
 
 @pytest.mark.slow

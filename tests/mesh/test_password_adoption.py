@@ -71,14 +71,16 @@ def test_unencrypted_peer_is_refused_once_all_members_have_the_password() -> Non
     assert not stranger.router.connections
 
 
-def test_failed_attempts_to_encrypt_leave_the_connection_alone() -> None:
-    made = unencrypted_mesh(2)
-    router = made.network.nodes[2].router
-    (before,) = router.connections.values()
-    adopt(made, 2, b"a")
-    settle(made)
-    assert [*router.connections.values()] == [before]
-    assert [row.state for row in router.overview(str).connections] == ["established"]
+@pytest.mark.parametrize("number", [1, 2, 3])
+def test_failed_attempts_to_encrypt_leave_the_connections_alone(number: int) -> None:
+    made = unencrypted_mesh(3)
+    router = made.network.nodes[number].router
+    before = dict(router.connections)
+    adopt(made, number, b"a")
+    for _ in range(3):
+        settle(made)
+    assert router.connections == before
+    assert [row.state for row in router.overview(str).connections] == ["established"] * 2
 
 
 def test_old_password_stays_for_an_absent_member_and_for_weave_net() -> None:

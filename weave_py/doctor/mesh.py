@@ -109,8 +109,9 @@ def explain_failed_connections(rows: Iterable[tuple[str, str, str]]) -> str:
 
 def find_suspect_settings(host: CheckedHost) -> Iterator[Finding]:
     """Settings that are valid but probably a mistake."""
+    where = "in the Secret" if "Secret" in host.sections.get("Cluster", {}) else "on all hosts"
     for remark in host.sections.get("Remarks") or ():
-        yield warning(remark, "rewrite the password without it, on all hosts: printf %s 'PASSWORD' > FILE")
+        yield warning(remark, f"rewrite the password without it, {where}: printf %s 'PASSWORD' > FILE")
 
 
 def find_collision_errors(host: CheckedHost) -> Iterator[Finding]:

@@ -34,7 +34,8 @@ class NodeHealth:
         if not self._ipam.ready:
             cause = self._explain_connections()
             text = f"no addresses are available yet: {cause or self._ipam.explain_missing_ring()}"
-            return Problem(DOWN if cause else STARTING, text, certain=True)
+            # In a new cluster, some routers always start before others listen.
+            return Problem(DOWN if cause and "connection refused" not in cause else STARTING, text, certain=True)
         reachable, unreachable = self._ipam.count_free_addresses()
         subnet = self._ipam.default_subnet
         if reachable:
