@@ -16,6 +16,7 @@ from selenium.webdriver.chrome.webdriver import WebDriver
 from selenium.webdriver.common.by import By
 
 from lab.forward import start
+from lab.net import inside
 
 PROGRAM, DRIVER = shutil.which("chromium"), shutil.which("chromedriver")
 # `script/bootstrap --dev` puts it there.
@@ -110,7 +111,7 @@ def browser() -> Iterator[Page]:
 @contextlib.contextmanager
 def forwarded(namespace: str, port: int = 6784) -> Iterator[int]:
     """A port of this machine's loopback that leads to one of a host's."""
-    process, here = start(namespace, port)
+    process, here = start(inside(namespace), port)
     try:
         yield here
     finally:
