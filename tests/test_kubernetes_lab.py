@@ -118,6 +118,13 @@ def test_build_context_has_the_source_without_build_products() -> None:
     assert not [name for name in files if name.endswith((".pyc", ".so", "/cni_shim")) or name.startswith("tests/")]
 
 
+def test_bytecode_is_no_part_of_a_context_without_dockerignore(tmp_path: Path) -> None:
+    (tmp_path / "__pycache__").mkdir()
+    for name in ("server.py", "__pycache__/server.pyc"):
+        (tmp_path / name).touch()
+    assert list(list_context(tmp_path)) == [tmp_path / "server.py"]
+
+
 def test_missing_micromamba_is_reported_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "/nonexistent")
     missing, _, remedy = artifacts.find_missing_prerequisite().partition(": ")

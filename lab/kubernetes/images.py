@@ -73,7 +73,7 @@ def build_image(description: str, source: Path, base: str, dockerfile: str = "Do
 def list_context(source: Path) -> Iterator[Path]:
     """Yield the files of a build context. Its .dockerignore, if any, is `*` followed by exceptions and exclusions."""
     ignore = source / ".dockerignore"
-    rules = [line.strip() for line in ignore.read_text().splitlines()] if ignore.exists() else ["!*"]
+    rules = [line.strip() for line in ignore.read_text().splitlines()] if ignore.exists() else ["!*", "**/__pycache__"]
     excluded = [rule.removeprefix("**/") for rule in rules if rule not in ("", "*") and rule[0] not in "!#"]
     for top in (path for rule in rules if rule.startswith("!") for path in source.glob(rule[1:])):
         for path in (top, *top.rglob("*")):
