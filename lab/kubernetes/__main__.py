@@ -9,12 +9,13 @@ import sys
 from pathlib import Path
 
 from lab import forward
+from lab.environment import reset_environment
 from lab.kubernetes import cgroups
 from lab.kubernetes.artifacts import CHECKOUT, find_missing_prerequisite, prepare_artifacts
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
 from lab.kubernetes.enclosure import remove_enclosure
-from lab.kubernetes.product import install_manifest
+from lab.kubernetes.product import CHART, install_chart
 from lab.kubernetes.programs import DEFAULT_VERSION
 from lab.kubernetes.settings import API_PORT, MAX_NODES, Settings
 from lab.net import LabError, require_root
@@ -26,7 +27,11 @@ The cluster is running. In your shell:
 Then try:
   kubectl get pods --all-namespaces --output wide
   kubectl exec web-node1 -- curl -s web
-  kubectl -n kube-system exec daemonset/weave-net -c weave -- weave status
+  kubectl exec web-node1 -- curl -s web-node1.default.weave.local:8080
+  kubectl weave status
+  kubectl weave check
+  kubectl weave ui
+  helm -n kube-system upgrade weave-net {chart} --reuse-values --set encryption.enabled=true
 Logs of the control plane and the nodes:  {logs}
 Stop and remove:                          sudo script/demo --kubernetes --down"""
 
@@ -50,11 +55,13 @@ def _parse_options() -> argparse.Namespace:
 def _run_cluster(version: str, settings: Settings, *, keep: bool) -> None:
     print("Preparing programs and images; three minutes at the first time", flush=True)
     artifacts = prepare_artifacts(version)
+    # Only now, since downloads may need the caller's proxy.
+    reset_environment()
     print(f"Starting Kubernetes {version} with {settings.nodes} nodes", flush=True)
     cluster = Cluster(_NAME, artifacts, settings)
     try:
         print("Installing weave_py", flush=True)
-        install_manifest(cluster, *(["IPALLOC_RANGE6=auto"] if settings.dual_stack else []))
+        install_chart(cluster, "dns.enabled=true", *(["ipam.range6=auto"] if settings.dual_stack else []))
         ways = await_connectivity(cluster, start_web_pods(cluster, "default"))
         print(cluster.kubectl("get", "nodes"), end="")
         print(f"All {ways} ways between pods, nodes and a Service work", flush=True)
@@ -62,7 +69,8 @@ def _run_cluster(version: str, settings: Settings, *, keep: bool) -> None:
             kubeconfig = shlex.quote(str(_expose_api_server(cluster)))
             path = shlex.quote(f"{artifacts.programs}:{CHECKOUT}/deploy")
             cluster.enclosure.detach()
-            print(_NEXT_STEPS.format(kubeconfig=kubeconfig, path=path, logs=cluster.enclosure.directory / "log"))
+            chart, logs = shlex.quote(str(CHECKOUT / CHART)), cluster.enclosure.directory / "log"
+            print(_NEXT_STEPS.format(kubeconfig=kubeconfig, path=path, chart=chart, logs=logs))
             return
     except BaseException as error:
         if isinstance(error, LabError):
