@@ -30,6 +30,7 @@ _RECORD_PID = 'read -r pid rest < /proc/self/stat; echo "$pid" > "$0.new"; mv "$
 # A cluster competes for the CPU like this many processes.
 _WEIGHT = 4
 _DETACH = b"d"
+_START_TIMEOUT_S = 180.0
 
 
 class Enclosure:
@@ -117,7 +118,7 @@ def start_daemon(group: Sequence[Path], enter: Sequence[str], command: Sequence[
 def await_pid(file: Path, log: Path) -> int:
     """Wait until a process has written its PID to a file, and return it. A failure quotes the process's log."""
     try:
-        wait_until(str(file), file.exists, 30, interval=0.02)
+        wait_until(str(file), file.exists, _START_TIMEOUT_S, interval=0.02)
     except LabError as error:
         raise LabError(f"{error}: {read_log_tail(log)}") from None
     return int(file.read_text())

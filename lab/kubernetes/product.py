@@ -30,6 +30,11 @@ def install_manifest(cluster: Cluster, *variables: str) -> None:
     await_network(cluster)
 
 
+def list_adoption_options(cluster: Cluster) -> list[str]:
+    """Return what the cluster's Helm needs beside `--take-ownership` to adopt an installation."""
+    return ["--server-side=false"] if "--server-side" in cluster.helm("install", "--help") else []
+
+
 def await_network(cluster: Cluster) -> None:
     """Wait until every node has an up-to-date, ready router and takes pods, and CoreDNS is ready."""
     cluster.await_nodes()

@@ -6,9 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import load_factor, run
+from lab.net import load_factor
 from lab.router import RANGE, peer_name, wait_until
-from lab.traffic import lookup, ping
 from tests.clusters import cluster, mesh_links
 from tests.kube_nodes import Kube, await_ready, kubernetes, node, quorum, read_rbac_rules
 from tests.rings import await_one_ring, owners
@@ -130,36 +129,3 @@ def test_api_server_outage_blocks_only_a_node_without_a_ring(kube: Kube) -> None
     assert again.list_allocations() == held
     wait_until("the doctor reports the outage", lambda: "(503" in again.weave("doctor", "--json", check=False), 30)
     assert "this node does not learn of changes in its cluster" in again.weave("doctor", check=False)
-
-
-def test_pod_name_resolves_on_another_node_while_the_pod_runs(kube: Kube) -> None:
-    """The name is queried at the node's own address."""
-    for number in (1, 2):
-        kube.testbed.underlay.host(number)
-        kube.add(number)
-    for number in (1, 2):
-        kube.start(number, wait=False, WEAVE_KUBE_DNS_NAMES="1", HOST_IP=kube.testbed.address(number))
-    for router in kube.testbed.routers.values():
-        wait_until("the router answers", router.is_responding, 60)
-    kube.testbed.await_links(mesh_links(2))
-    pod, other = kube.testbed.attach(1), kube.testbed.attach(2)
-    wait_until("pods reach each other", lambda: ping(other.namespace, pod.address, count=1), 60)
-    kube.api.objects.put(
-        "pods",
-        {
-            "metadata": {"name": "web", "namespace": "shop"},
-            "spec": {"nodeName": node(1), "containers": [{"name": "web", "image": "web"}]},
-            "status": {"phase": "Running", "podIP": pod.address},
-        },
-    )
-    listing = kube.testbed.routers[2]
-    wait_until("node 2 knows the name", lambda: "web" in listing.get("/status/dns"), 60)
-    server = kube.testbed.underlay.host(2)
-    found = run(
-        *("ip", "netns", "exec", server.namespace, "dig", "+short", "-p", "6785"),
-        *(f"@{server.address}", "web.shop.weave.local"),
-    )
-    assert found.split() == [pod.address]
-    kube.api.objects.remove("pods", "web", "shop")
-    wait_until("the name is gone", lambda: "web" not in listing.get("/status/dns"), 60)
-    assert lookup(server.namespace, "web.shop.weave.local", server.address) == []

@@ -10,7 +10,7 @@ from lab.kubernetes.artifacts import IMAGE, PREVIOUS_COMMIT, PREVIOUS_IMAGE, Art
 from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
 from lab.kubernetes.pods import Pod
-from lab.kubernetes.product import CHART, MANIFEST, await_network
+from lab.kubernetes.product import CHART, MANIFEST, await_network, list_adoption_options
 from tests.kubernetes.traffic import expect_undisturbed_traffic, start_isolated_pod
 
 
@@ -80,9 +80,8 @@ def test_helm_adopts_the_installation_without_replacing_a_pod(site: Site) -> Non
     cluster = site.cluster
     apply_current_manifest(cluster)
     routers = site.list_router_images()
-    force = ["--force-conflicts"] if "--force-conflicts" in cluster.helm("install", "--help") else []
     with site.expect_undisturbed_traffic():
-        cluster.helm("install", "weave-net", CHART, "--take-ownership", *force)
+        cluster.helm("install", "weave-net", CHART, "--take-ownership", *list_adoption_options(cluster))
         await_network(cluster)
     annotations = cluster.get_object("daemonset", "weave-net")["metadata"]["annotations"]
     assert annotations["meta.helm.sh/release-name"] == "weave-net"

@@ -1,0 +1,106 @@
+"""Runs the commands of the Kubernetes pages as written.
+
+A command is a line of an indented block that begins with kubectl, helm, sed or cp. REGISTRY, NODE and POD stand for the
+lab's registry name, a node, and its router's pod.
+"""
+
+import re
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+from lab.kubernetes.artifacts import CHECKOUT, REGISTRY
+from lab.kubernetes.cluster import TIMEOUT_S, Cluster
+from lab.kubernetes.pods import create_namespace, define_pod, start_pods
+from lab.kubernetes.product import await_network, find_router_pod, list_adoption_options, run_weave
+from lab.router import wait_until
+
+MAIN_PAGE, DNS_PAGE, MIGRATION_PAGE = "kubernetes.md", "kubernetes-dns.md", "kubernetes-migration.md"
+OLD_CLUSTERS = "With the manifest, before Kubernetes 1.30"
+_BLOCK_COMMAND = re.compile(r"(?m)^ {4,}((?:kubectl|helm|sed|cp) .*)$")
+_INLINE_HELM_COMMAND = re.compile(r"`(helm \w+ weave-net [^`]*)`")
+
+
+def read_sections(page: str) -> dict[str, str]:
+    """Return the text below each heading of a page, with continued lines joined."""
+    parts = re.split(r"(?m)^#+ (.*)$", (CHECKOUT / "docs" / page).read_text().replace("\\\n", " "))
+    return dict(zip(parts[1::2], parts[2::2], strict=True))
+
+
+class Reader:
+    """Follows the pages in a directory with a copy of deploy/, since some commands write files."""
+
+    def __init__(self, cluster: Cluster, directory: Path) -> None:
+        self._cluster = cluster
+        self._directory = directory
+        shutil.copytree(CHECKOUT / "deploy", directory / "deploy")
+
+    def follow_section(self, page: str, heading: str, pattern: re.Pattern[str] = _BLOCK_COMMAND) -> None:
+        """Run the commands of a section, which must have some."""
+        commands = pattern.findall(read_sections(page)[heading])
+        assert commands, f"{page}, {heading}: no command"
+        # These apply manifests for earlier versions of Kubernetes.
+        may_warn = heading == OLD_CLUSTERS or (page, heading) == (MIGRATION_PAGE, "Rollback")
+        for command in commands:
+            messages = self._run_command(command)
+            assert "Warning:" not in messages or may_warn, f"{command}\n{messages}"
+
+    def follow_page(self, page: str, *, without: tuple[str, ...] = ()) -> None:
+        """Run the commands of all sections of a page, except those with the given headings."""
+        for heading, text in read_sections(page).items():
+            if heading not in without and _BLOCK_COMMAND.search(text):
+                self.follow_section(page, heading)
+
+    def _run_command(self, command: str) -> str:
+        node = self._cluster.nodes[0]
+        command = re.sub(r"\bNODE\b", node.name, command.replace("REGISTRY", REGISTRY))
+        if " exec " in command:
+            await_network(self._cluster)
+        if re.search(r"\bPOD\b", command):
+            command = re.sub(r"\bPOD\b", find_router_pod(self._cluster, node)["metadata"]["name"], command)
+        if "--take-ownership" in command:
+            command = " ".join([command, *list_adoption_options(self._cluster)])
+        shell = ("env", f"--chdir={self._directory}", "bash", "-o", "pipefail", "-c", command)
+        done = self._cluster.run(*shell, stdin="yes\n")
+        assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
+        return done.stderr
+
+
+def test_one_helm_install_gives_a_working_network(start_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    """Nodes become Ready, links are encrypted, pods have names, and the network check passes."""
+    cluster = start_cluster(nodes=2)
+    reader = Reader(cluster, tmp_path)
+    reader.follow_section(MAIN_PAGE, "With Helm")
+    await_network(cluster)
+    assert re.search(r"established +encrypted", run_weave(cluster, cluster.nodes[0], "status", "connections"))
+
+    create_namespace(cluster, "shop")
+    near, far = cluster.nodes
+    web, database = start_pods(cluster, define_pod("shop", "web", near), define_pod("shop", "db-0", far))
+    reader.follow_page(DNS_PAGE)
+    for name in ("db-0.shop.weave.local", "db.shop.weave.local"):
+        wait_until(f"{name} answers", lambda name=name: web.fetch(name).startswith(database.name), TIMEOUT_S, 0.5)
+    checked = cluster.run("kubectl", "weave", "check", f"--timeout={TIMEOUT_S:.0f}s", timeout=2 * TIMEOUT_S)
+    assert checked.returncode == 0, checked.stdout + checked.stderr
+    (cluster.enclosure.directory / "home/.local/bin").mkdir(parents=True)
+    reader.follow_page("kubectl-weave.md")
+
+    reader.follow_section(MAIN_PAGE, "Values")
+    reader.follow_section(MAIN_PAGE, "Upgrade", _INLINE_HELM_COMMAND)
+    reader.follow_section(MAIN_PAGE, "Remove it")
+    assert not cluster.helm("list", "--short")
+    assert not cluster.list_objects("daemonsets")
+
+
+def test_installation_by_manifest_takes_all_changes(start_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
+    cluster = start_cluster(nodes=1)
+    reader = Reader(cluster, tmp_path)
+    reader.follow_section(MAIN_PAGE, "With the manifest")
+    for page in sorted(path.name for path in CHECKOUT.glob("docs/kubernetes-*.md")):
+        if page not in (DNS_PAGE, MIGRATION_PAGE):
+            reader.follow_page(page)
+    reader.follow_page(MAIN_PAGE, without=("With the manifest", "With Helm", "Values", "Remove it", OLD_CLUSTERS))
+    reader.follow_section(MAIN_PAGE, OLD_CLUSTERS)
+    await_network(cluster)
+    # The DaemonSet stands in for that of Weave Net, of which there is no image.
+    reader.follow_page(MIGRATION_PAGE)
