@@ -12,6 +12,8 @@ from tests.mesh.faults import Mesh, Shape
 
 FORMED_WITHIN_S = 15.0
 REACTS_WITHIN_S = 5.0
+# Coverage tracing would triple their time.
+_SLOW = [pytest.mark.slow, pytest.mark.no_cover, pytest.mark.timeout(1800)]
 _LONG = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 
@@ -35,7 +37,7 @@ def fail_link(mesh: Mesh, one: int, other: int) -> None:
     [
         5,
         20,
-        *(pytest.param(size, marks=pytest.mark.slow) for size in (52, 104)),
+        *(pytest.param(size, marks=_SLOW) for size in (52, 104)),
         *(pytest.param(size, marks=_LONG) for size in (49, 99, 150, 200)),
     ],
 )

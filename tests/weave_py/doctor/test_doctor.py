@@ -86,7 +86,7 @@ def test_text_ends_with_the_number_of_findings(count: int, total: str) -> None:
 
 def test_checks_without_router_or_root_are_listed_as_not_checked() -> None:
     output = format_document(build_document(run_checks(CheckedHost(root=False))))
-    subjects = "bridge, mtu, clock, names, connections, settings, agreement, ring, cluster, docker"
+    subjects = "bridge, mtu, clock, names, connections, settings, agreement, ring, cluster, password, docker"
     assert f"not checked: {subjects} (no router answers)\n" in output
     assert "not checked: kernel, ports, forwarding" in output and " (needs root: run it with sudo)\n" in output
 
