@@ -53,10 +53,11 @@ class BridgeWatch(Component):
                     async with asyncio.timeout(TIMING.bridge_repair_retry if self._failures else until_check):
                         while not events.damaged:
                             await _read_batch(events)
+                await asyncio.sleep(TIMING.bridge_settle)
                 # A repair must know which ports are still being created, so notifications are now read at once.
+                events.read_events()
+                events.changed = events.damaged = False
                 with watch_readable(events.fileno(), events.read_events):
-                    await asyncio.sleep(TIMING.bridge_settle)
-                    events.changed = events.damaged = False
                     await self._repair_objects()
 
     async def _repair_objects(self) -> None:
