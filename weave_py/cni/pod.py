@@ -32,16 +32,21 @@ class VethSettings:
     mac: str = ""
 
 
-def check_preconditions(netns_fd: int, bridge: str, mtu: int | None) -> None:
-    """Check the namespace, the bridge and the MTU before anything is changed. Raises CniError."""
+def check_namespace(netns_fd: int) -> None:
+    """Check that a descriptor is a container's network namespace. This does not block. Raises CniError."""
     try:
-        with netns.open_namespace(netns_fd), Rtnetlink() as host:
-            link = host.get_link(bridge)
+        with netns.open_namespace(netns_fd):
+            return
     except HostError as error:
         text = str(error)
         if "own network namespace" in text:
             text = "can not specify host network namespace as network namespace to which container should be added"
         raise CniError(f"{text} (CNI_NETNS)", INVALID_VARIABLE) from error
+
+
+def check_bridge(bridge: str, mtu: int | None) -> None:
+    """Check that a configured bridge exists and accepts the MTU. Raises CniError."""
+    link = get_link(bridge)
     if link is None:
         raise CniError(f'Failed to get netdev for "{bridge}" bridge: Link not found', INVALID_CONFIGURATION)
     try:
@@ -76,6 +81,8 @@ def attach_pod(
         # A bridge without a fixed MAC address may have adopted that of the new port.
         master = get_link(settings.bridge)
     except (HostError, OSError) as error:
+        if not link_exists(settings.bridge):
+            raise CniError(f"bridge {settings.bridge} is missing at the moment", TRY_AGAIN_LATER) from error
         raise CniError(str(error)) from error
     if master is None:
         raise CniError(f"bridge {settings.bridge} was removed while a pod was being attached", TRY_AGAIN_LATER)

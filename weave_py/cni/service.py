@@ -172,7 +172,10 @@ class CniService:
             if network.delegate:
                 text = f'ipam type "{network.delegate}" is not supported: the router allocates addresses itself; '
                 raise CniError(f'{text}remove ipam.type, or set it to "weave-ipam"', UNSUPPORTED_FIELD)
-            await self._run_in_thread(pod.check_preconditions, _require_netns(request), network.bridge, network.mtu)
+            pod.check_namespace(_require_netns(request))
+            # The router restores its own bridge, so only a configured bridge or MTU can be wrong.
+            if network.bridge != self._bridge or network.mtu is not None:
+                await self._run_in_thread(pod.check_bridge, network.bridge, network.mtu)
         # A spooled release of the same interface must complete first, or it would remove the new interface.
         await self._releaser.complete_spooled(derive_file_name(request))
         owned, candidates = addresses.owned(), list_identifiers(request)
