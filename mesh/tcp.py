@@ -6,6 +6,7 @@ which discards unsent bytes. Source: docs/protocol/handshake.md.
 
 import asyncio
 import contextlib
+import errno
 import logging
 import os
 import resource
@@ -18,13 +19,13 @@ from ipaddress import ip_address
 from random import Random
 from typing import Any, cast
 
-from mesh.address_watch import AddressWatch
 from mesh.base.config import LIMITS, Limits, MeshConfig
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import address_text
 from mesh.base.rate_limit import TokenBucket
 from mesh.base.status import MeshStatus
+from mesh.base.timers import CoalescedCall
 from mesh.base.timing import TIMING, Timing
 from mesh.gossip.channels import GossipChannel
 from mesh.peering.connection_maker import DirectPeer
@@ -199,7 +200,7 @@ class MeshService:
         self._started = self._loop.time()
         self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
-        self._watch: AddressWatch | None = None
+        self._address_check = CoalescedCall(LoopScheduler(self._loop), timing.address_settle, self._check_addresses)
         self._unflushed_streams: list[_TcpStream] = []
         limits = _limit_to_descriptors(limits)
         # A batch is small enough that none of its connections is evicted by the next ones before it can send.
@@ -235,16 +236,10 @@ class MeshService:
         if accept:
             self._start_task(self.accept_connections(), "accepting connections")
         self.router.start(phase=self._loop.time() - time.time())
-        self._watch = AddressWatch(
-            lambda: {connection.local[0] for connection in self.router.all_connections()},
-            self.router.on_addresses_changed,
-            self.timing.address_settle,
-        )
 
     async def stop(self) -> None:
         """Close the listener and all connections."""
-        if self._watch is not None:
-            self._watch.close()
+        self._address_check.cancel()
         self.router.stop()
         for task in list(self._tasks):
             task.cancel()
@@ -263,6 +258,14 @@ class MeshService:
     def forget(self, peers: Sequence[str]) -> None:
         """Stop dialling these direct peers."""
         self.router.connection_maker.remove_direct_peers(peers)
+
+    def on_address_changed(self) -> None:
+        """Soon close the connections from addresses that this host has lost; TCP would take a minute to notice."""
+        self._address_check.request()
+
+    def _check_addresses(self) -> None:
+        used = {connection.local[0] for connection in self.router.all_connections()}
+        self.router.on_addresses_changed({address for address in used if not is_local_address(address)})
 
     def flush_soon(self, stream: _TcpStream) -> None:
         """Have a stream send its batch at the end of this iteration of the event loop."""
@@ -453,6 +456,16 @@ def is_address(host: str) -> bool:
         return "%" not in host and bool(ip_address(host))
     except ValueError:
         return False
+
+
+def is_local_address(address: str) -> bool:
+    """Whether a socket can be bound to an address. True if unknown (an IPv6 address without its scope)."""
+    with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((address, 0))
+        except OSError as error:
+            return error.errno != errno.EADDRNOTAVAIL
+    return True
 
 
 def _socket_address(raw: Sequence[object]) -> tuple[str, int]:

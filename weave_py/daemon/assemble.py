@@ -170,7 +170,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         GroupGossip(router),
         anti_entropy,
         passwords,
-        BridgeWatch(datapaths.bridge_shape, exposure, restorers, log),
+        BridgeWatch(datapaths.bridge_shape, exposure, restorers, service.on_address_changed, log),
         OldRulesCleanup(bridge, settings.expect_npc, log),
         MonitorComponent(monitor),
         doctor,

@@ -8,13 +8,14 @@ bridge was moved there on purpose, and is left alone.
 
 import contextlib
 import errno
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Address, Link, Rtnetlink, events
+from linux.netlink.rtnetlink.address import RTM_DELADDR, RTM_NEWADDR
 from weave_py.host.bridge import tap
 from weave_py.host.bridge.device import JOINT_PREFIXES, ensure_bridge
 from weave_py.host.bridge.expose import add_address, list_bridge_addresses, list_bridge_addresses6
@@ -178,9 +179,16 @@ class BridgeEvents:
     """Watches for changes that may call for a repair. Its descriptor is readable when notifications are waiting.
 
     Any notification sets `changed`; one that may call for a repair also sets `damaged`. The caller resets both.
+    `on_address_changed` is called when any interface of the host may have gained or lost an address.
     """
 
-    def __init__(self, shape: BridgeSpec, history: PortHistory | None = None) -> None:
+    def __init__(
+        self,
+        shape: BridgeSpec,
+        history: PortHistory | None = None,
+        on_address_changed: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_address_changed = on_address_changed
         self._shape = shape
         self._history = history or PortHistory()
         self._session = events.watch_interfaces(events.RTNLGRP_TC)
@@ -200,6 +208,8 @@ class BridgeEvents:
         shape, damaged = self._shape, False
         for event in self._session.read_notifications():
             self.changed = True
+            if event.kind in (RTM_NEWADDR, RTM_DELADDR, NLMSG_OVERRUN):
+                self._on_address_changed()
             if link := events.parse_link_event(event):
                 damaged |= self._history.record_event(link)
                 if link.name == shape.bridge and not link.from_bridge:

@@ -11,7 +11,7 @@ from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_u32,
 from linux.netlink.session import NETLINK_GET_STRICT_CHK, Session
 
 Address = IPv4Interface | IPv6Interface
-_RTM_NEWADDR, RTM_DELADDR, _RTM_GETADDR = 20, 21, 22
+RTM_NEWADDR, RTM_DELADDR, _RTM_GETADDR = 20, 21, 22
 # Family, prefix length, flags, scope, index.
 IFADDRMSG = struct.Struct("=BBBBi")
 _IFA_ADDRESS, _IFA_LOCAL, IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 8, 10
@@ -77,7 +77,7 @@ class AddressRequests(Session):
         elif address.network.prefixlen < 31:
             payload += attribute(_IFA_BROADCAST, address.network.broadcast_address.packed)
         try:
-            self.execute(_RTM_NEWADDR, payload, NLM_F_CREATE | NLM_F_EXCL)
+            self.execute(RTM_NEWADDR, payload, NLM_F_CREATE | NLM_F_EXCL)
         except FileExistsError:
             return False
         return True

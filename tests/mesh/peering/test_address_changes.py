@@ -2,8 +2,8 @@
 
 import pytest
 
-from mesh.address_watch import is_local_address
 from mesh.base.names import PeerName
+from mesh.tcp import is_local_address
 from tests.mesh.session.handshakes import run, side
 from tests.mesh.sim import Network, Node
 

@@ -137,6 +137,17 @@ def test_a_port_that_is_being_attached_is_left_alone(host: str) -> None:
         assert run_repair(host, guard) == []
 
 
+def test_address_changes_of_any_interface_are_passed_on(host: str) -> None:
+    run("ip", "-n", host, "link", "add", "x", "type", "bridge")
+    calls: list[None] = []
+    with closing(within(host, lambda: BridgeEvents(SHAPE, None, lambda: calls.append(None)))) as events:
+        for change in ("add 10.1.1.1/24", "del 10.1.1.1/24", "add fd00::1/64", "del fd00::1/64"):
+            run("ip", "-n", host, "addr", *change.split(), "dev", "x")
+            events.read_events()
+            assert calls, change
+            calls.clear()
+
+
 def test_damage_to_the_bridge_is_noticed_by_notification(host: str) -> None:
     events = within(host, lambda: BridgeEvents(SHAPE))
     try:

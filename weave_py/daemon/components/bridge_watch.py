@@ -10,7 +10,7 @@ import contextlib
 import logging
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
 from fastdp.kernel import KernelError
@@ -28,22 +28,33 @@ _MAX_REPORTED_REPAIRS = 10
 
 
 class BridgeWatch(Component):
-    """Restores the bridge to its `shape` and to the addresses of `exposure`, then runs the `restorers`."""
+    """Restores the bridge to its `shape` and to the addresses of `exposure`, then runs the `restorers`.
+
+    Its subscription covers all addresses of the host, so it also calls the mesh's `on_address_changed`.
+    """
 
     name = "bridge-repair"
 
     def __init__(
-        self, shape: BridgeSpec, exposure: Exposure, restorers: Sequence[Restorer], log: logging.Logger
+        self,
+        shape: BridgeSpec,
+        exposure: Exposure,
+        restorers: Sequence[Restorer],
+        on_address_changed: Callable[[], None],
+        log: logging.Logger,
     ) -> None:
         self._bridge = BridgeReconciler(shape)
         self._exposure = exposure
         self._restorers = restorers
+        self._on_address_changed = on_address_changed
         self._log = log
         self._repairs: deque[tuple[float, str]] = deque(maxlen=_MAX_REPORTED_REPAIRS)
         self._failures: list[str] = []
 
     async def run(self) -> None:
-        events = BridgeEvents(self._bridge.spec, self._bridge.history)
+        events = BridgeEvents(self._bridge.spec, self._bridge.history, self._on_address_changed)
+        # The mesh has had connections since before this subscription.
+        self._on_address_changed()
         with contextlib.closing(events):
             while True:
                 if not (events.changed or self._failures):
