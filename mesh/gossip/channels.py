@@ -6,7 +6,7 @@ until the end of the event loop's iteration, or for as long as the connection is
 Source: docs/protocol/gossip.md, "Channels".
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from mesh.base.context import Context
@@ -15,11 +15,11 @@ from mesh.base.errors import MeshError, ProtocolError
 from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import CoalescedCall
+from mesh.gossip.isolation import isolate_channel
 from mesh.gossip.membership import MIXED_CHANNEL, MeshMembership
 from mesh.gossip.surrogate import Surrogate
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast, encode_gossip, encode_gossip_unicast
-from mesh.session.outbox import PendingGossip
 from mesh.topology.gossip import TOPOLOGY_CHANNEL, TopologyGossip
 from mesh.topology.local_router import LocalRouter
 
@@ -104,9 +104,9 @@ class Channels:
         if name == TOPOLOGY_CHANNEL:
             self._topology_gossip.on_gossip(connection, data)
         else:
-            update = self._gossiper_of(name).on_gossip(data)
-            if update is not None:
-                self.gossip_to_neighbours(name, update, exclude=sender)
+            with isolate_channel(name, self._log, receiving=True):
+                if (update := self._gossiper_of(name).on_gossip(data)) is not None:
+                    self.gossip_to_neighbours(name, update, exclude=sender)
         if self.listener is not None and not (name == TOPOLOGY_CHANNEL and connection.supports_digests):
             self.listener(connection.name, name, data)
 
@@ -115,9 +115,9 @@ class Channels:
         if name == TOPOLOGY_CHANNEL:
             self._topology_gossip.on_broadcast(connection, source, data)
             return
-        update = self._gossiper_of(name).on_broadcast(source, data)
-        if update is not None:
-            self._relay_broadcast(name, source, update)
+        with isolate_channel(name, self._log, receiving=True):
+            if (update := self._gossiper_of(name).on_broadcast(source, data)) is not None:
+                self._relay_broadcast(name, source, update)
 
     def _on_unicast(self, connection: Connection, payload: bytes) -> None:
         name, origin, destination, data = decode_gossip_unicast(payload)
@@ -132,7 +132,8 @@ class Channels:
             return
         if name == TOPOLOGY_CHANNEL:
             raise GossipError(f"unexpected topology gossip unicast from {format_peer_name(origin)}")
-        self._gossiper_of(name).on_unicast(origin, data)
+        with isolate_channel(name, self._log, receiving=True):
+            self._gossiper_of(name).on_unicast(origin, data)
 
     def _gossiper_of(self, name: str) -> Gossiper:
         gossiper = self._gossipers.get(name) or self._surrogates.get(name)
@@ -162,9 +163,10 @@ class Channels:
 
     def gossip_periodically(self) -> None:
         """Anti-entropy: send every channel's full state to random neighbours."""
-        self._topology_gossip.gossip_periodically()
-        for name, gossiper in self._gossipers.items():
-            if name in self._digest_channels or gossiper.gossip() is None:
+        with isolate_channel(TOPOLOGY_CHANNEL, self._log):
+            self._topology_gossip.gossip_periodically()
+        for name in self._gossipers:
+            if name in self._digest_channels or not self._encode_state(name):
                 continue
             for connection in self._random_neighbours(None):
                 connection.outbox.add_full_state(name)
@@ -202,18 +204,18 @@ class Channels:
             return
         gossip, broadcasts = connection.outbox.take()
         for name, pending in gossip.items():
-            for message in self._encode_pending(name, pending):
+            for message in self._encode_state(name) if pending.full_state else pending.messages:
                 connection.send(Tag.GOSSIP, encode_gossip(name, self._ourself, message))
         for (name, source), pending in broadcasts.items():
             for message in pending.messages:
                 connection.send(Tag.GOSSIP_BROADCAST, encode_gossip(name, source, message))
 
-    def _encode_pending(self, name: str, pending: PendingGossip) -> list[bytes]:
-        if not pending.full_state:
-            return pending.messages
-        gossiper = self._gossipers.get(name)
-        state = gossiper.gossip() if gossiper is not None else None
-        return [] if state is None else [state] if isinstance(state, bytes) else list(state)
+    def _encode_state(self, name: str) -> Sequence[bytes]:
+        """The messages with a channel's full state; none if its gossiper fails."""
+        with isolate_channel(name, self._log):
+            if name in self._gossipers and (state := self._gossipers[name].gossip()) is not None:
+                return [state] if isinstance(state, bytes) else state
+        return ()
 
     def _flush_waiting(self) -> None:
         waiting, self._waiting = self._waiting, set()

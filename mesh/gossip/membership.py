@@ -12,6 +12,7 @@ from typing import Protocol
 from mesh.base.context import Context
 from mesh.base.names import PeerName
 from mesh.base.timers import CoalescedCall
+from mesh.gossip.isolation import isolate_channel
 from mesh.session.features import has_extension
 from mesh.topology.local_router import LocalRouter
 
@@ -38,16 +39,17 @@ class MeshMembership:
         self.ourself = router.config.name
         self._router, self._topology = router, router.topology
         self._broadcast = broadcast
-        self._subscribers: list[Subscriber] = []
+        self._log = context.log
+        self._subscribers: list[tuple[str, Subscriber]] = []
         # The UIDs of the other peers at the last refresh.
         self._incarnations: dict[PeerName, int] = {}
         self._mixed_until = -math.inf
         self._notice = CoalescedCall(self.scheduler, self.timing.convergence_time.base, self._broadcast_notice)
 
-    def subscribe(self, subscriber: Subscriber) -> None:
-        """Add a subscriber, for which all known peers appear now."""
+    def subscribe(self, channel: str, subscriber: Subscriber) -> None:
+        """Add a channel's subscriber, for which all known peers appear now."""
         self.refresh()
-        self._subscribers.append(subscriber)
+        self._subscribers.append((channel, subscriber))
         subscriber.on_peers(list(self._incarnations), ())
         self._notice.request()
 
@@ -80,8 +82,7 @@ class MeshMembership:
         previous, self._incarnations = self._incarnations, incarnations
         appeared = [name for name, uid in incarnations.items() if previous.get(name) != uid]
         ended = [name for name, uid in previous.items() if incarnations.get(name) != uid]
-        for subscriber in self._subscribers:
-            subscriber.on_peers(appeared, ended)
+        self._notify_subscribers(lambda subscriber: subscriber.on_peers(appeared, ended))
         if appeared and self._subscribers:
             self._notice.request(self.convergence_time)
 
@@ -90,8 +91,12 @@ class MeshMembership:
         if self._subscribers:
             self.refresh()
             self._broadcast_notice()
-            for subscriber in self._subscribers:
-                subscriber.on_heartbeat()
+            self._notify_subscribers(lambda subscriber: subscriber.on_heartbeat())
+
+    def _notify_subscribers(self, notify: Callable[[Subscriber], None]) -> None:
+        for channel, subscriber in self._subscribers:
+            with isolate_channel(channel, self._log):
+                notify(subscriber)
 
     def _broadcast_notice(self) -> None:
         neighbours = (connection.features for connection in self._router.connections.values())
@@ -102,8 +107,7 @@ class MeshMembership:
     def _become_mixed(self) -> None:
         was_mixed, self._mixed_until = self.mixed, self.scheduler.now() + self.timing.mixed_lifetime
         if not was_mixed:
-            for subscriber in self._subscribers:
-                subscriber.on_peers((), ())
+            self._notify_subscribers(lambda subscriber: subscriber.on_peers((), ()))
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
         self._become_mixed()

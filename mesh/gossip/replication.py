@@ -120,7 +120,7 @@ class Advertiser:
         # The notice that the mesh is mixed may come after the peers, so they are kept until a heartbeat.
         self._appeared: dict[PeerName, float] = {}
         self._push = CoalescedCall(self._membership.scheduler, 0.0, self._push_state)
-        self._membership.subscribe(self)
+        self._membership.subscribe(channel.name, self)
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         self._appeared |= dict.fromkeys(appeared, self._membership.scheduler.now())
@@ -181,7 +181,7 @@ class Replica(Generic[Content]):
         self._next_request = CoalescedCall(membership.scheduler, 0.0, self._send_next_request)
         self._digest_delay = membership.timing.digest_delay
         self._next_digest = CoalescedCall(membership.scheduler, self._digest_delay, self._send_digest)
-        membership.subscribe(self)
+        membership.subscribe(name, self)
         Advertiser(self.channel, self._encode_own_state, self._make_beacon)
 
     @property

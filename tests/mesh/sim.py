@@ -378,6 +378,13 @@ class Node:
 _Node = TypeVar("_Node", bound=Node)
 
 
+def raise_logged_error(record: logging.LogRecord) -> bool:
+    """A filter of the log that fails the test on an exception that a router would survive."""
+    if record.exc_info and record.exc_info[1]:
+        raise record.exc_info[1]
+    return True
+
+
 def address_of(number: int) -> str:
     """Where a node listens."""
     return f"10.{number >> 16}.{number >> 8 & 255}.{number & 255}:6783"
@@ -409,6 +416,7 @@ class Network:
         self.loss = 0.0
         self.bytes = self.messages = 0
         self.log = logging.getLogger("sim")
+        self.log.addFilter(raise_logged_error)
         self._uids = itertools.count(1)
 
     def add(self, number: int, **changes: object) -> Node:

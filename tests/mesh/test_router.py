@@ -1,6 +1,7 @@
 """The whole mesh on virtual time: it forms, recovers, forgets peers, and leaks no connection."""
 
 import itertools
+import logging
 import struct
 from ipaddress import ip_network
 from random import Random
@@ -334,6 +335,41 @@ class Listener:
 
     def gossip(self) -> bytes | None:
         return None
+
+
+class Faulty:
+    """A gossiper and subscriber that raises whenever it is called."""
+
+    def fail(self, *arguments: object) -> None:
+        raise KeyError("a bug")
+
+    on_unicast = on_broadcast = on_gossip = gossip = on_heartbeat = fail
+
+    def on_peers(self, appeared: object, ended: object) -> None:
+        if appeared:
+            self.fail()
+
+
+def test_failing_channel_is_named_and_affects_no_other(caplog: pytest.LogCaptureFixture) -> None:
+    network = Network(4)
+    network.log = logging.getLogger("test")
+    one, two = network.add(1), network.add(2)
+    faulty, sender, receiver = Faulty(), Listener(), Listener()
+    one.router.open_channel("faulty", faulty).membership.subscribe("faulty", faulty)
+    one.router.open_channel("later", sender)
+    two.router.open_channel("later", receiver)
+    channel = two.router.open_channel("faulty", Listener())
+    two.connect([one])
+    assert network.clock.run(10, network.agree)
+    link = one.router.connections[PeerName(2)]
+    sender.gossip = lambda: b"state"
+    channel.unicast(PeerName(1), b"x")
+    channel.broadcast(b"x")
+    channel.send_to_neighbours(b"x")
+    network.clock.run(2 * TIMING.periodic_gossip)
+    assert receiver.gossiped == {b"state"}
+    assert link.active
+    assert {record.getMessage() for record in caplog.records if record.exc_info} == {"gossip channel faulty failed"}
 
 
 def test_routers_relay_channels_that_they_do_not_use() -> None:

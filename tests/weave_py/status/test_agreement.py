@@ -216,7 +216,7 @@ class Wire:
     def __init__(self, ourself: PeerName, others: list[tuple[PeerName, AgreementGossip]]) -> None:
         self.ourself = ourself
         self.others = others
-        self.membership = SimpleNamespace(subscribe=lambda subscriber: None)
+        self.membership = SimpleNamespace(subscribe=lambda channel, subscriber: None)
         self.loses_broadcasts = False
         self.states: list[tuple[str, PeerName]] = []
 

@@ -111,7 +111,7 @@ class AgreementGossip:
         """Begin to send on this channel."""
         self._channel = channel
         self._compare_digests()
-        channel.membership.subscribe(self)
+        channel.membership.subscribe(CHANNEL, self)
 
     def stop(self) -> None:
         """Stop sending."""
