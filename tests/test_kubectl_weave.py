@@ -19,7 +19,11 @@ case "$*" in
     *"get pod "*" -- web") echo "shop/web n2 " ;;
     *"get pod "*" -- db") echo "shop/db n1 " ;;
     *"get pod "*" -- pending") echo "shop/pending  " ;;
-    *release-name*) echo my-release ;;
+    *release-name*) echo "${RELEASE-my-release}" ;;
+    *coredns-configmap*) echo "${RECORDED-}" ;;
+    *"get "*"configmap/"*go-template*) [ -n "${COREFILE-}" ] && printf '7\n%s\n' "$COREFILE" ;;
+    *"corefile "*) cat; echo changed ;;
+    version) kill -TERM "$PPID" ;;
     *"containers[0].image"*) echo weave-py:test ;;
     *"test -e"*) exit "${IMAGE_TEST:-0}" ;;
     *"-- weave status agree") echo differs; printf '%s\n' reason "command terminated with exit code 7" >&2; exit 7 ;;
@@ -126,6 +130,12 @@ def test_pod_is_looked_up_in_its_namespace(plugin: Plugin, line: str, option: li
         ("status --node n1 --node n2", "status takes one --node only"),
         ("status --context", "--context needs a value"),
         ("expose", "name it with --node"),
+        ("npc --json clear", "name it with --node"),
+        ("reset --force --node n1", "use 'kubectl weave uninstall'"),
+        ("stop", "the DaemonSet does the work of 'stop'"),
+        ("report --bundle -o absent/file", "absent/file cannot be created"),
+        ('dns disable --configmap=a"b', "is not a valid name"),
+        ("dns disable", "the ConfigMap coredns cannot be read"),
         ("ping absent", "there is no pod or node 'absent'"),
         ("ping pending", "the pod shop/pending is not scheduled"),
         ("ping 10.32.0.9 web", "<from> must be a pod or a node"),
@@ -157,6 +167,18 @@ def test_terminated_check_deletes_its_namespace_and_files(plugin: Plugin) -> Non
     *_, waiting, deletion = plugin.calls
     assert deletion[:2] == ["delete", waiting[1].replace("--namespace=", "namespace/")]
     assert list((plugin.directory / "work files").iterdir()) == []
+
+
+def test_terminated_bundle_leaves_no_file(plugin: Plugin) -> None:
+    assert plugin.run("report", "--bundle", "-o", "bundle.tar.gz")[0] == 143
+    assert not (plugin.directory / "bundle.tar.gz").exists()
+    assert list((plugin.directory / "work files").iterdir()) == []
+
+
+@pytest.mark.parametrize(("line", "recorded"), [("dns enable --configmap other", ""), ("dns disable", "other")])
+def test_dns_changes_the_given_or_recorded_config_map(plugin: Plugin, line: str, recorded: str) -> None:
+    assert plugin.run(*line.split(), RELEASE="", RECORDED=recorded, COREFILE=". {}")[0] == 0
+    assert next(call[2] for call in plugin.calls if call[0] == "patch") == "configmap/other"
 
 
 def test_uninstall_names_nodes_that_are_not_clean_and_deletes_only_with_force(plugin: Plugin) -> None:

@@ -30,7 +30,9 @@ _SERVICE_SPEC = {
         {"name": "dns-tcp", "protocol": "TCP", "port": 53, "targetPort": 6785},
     ],
 }
-_LABELS = {"name": "weave-net"}
+_SERVICE_LABELS = {"name": "weave-net"}
+# Not the labels by which uninstallation deletes objects: others may add their files to this ConfigMap.
+_CUSTOM_MAP_LABELS = {"app.kubernetes.io/managed-by": "weave-kube"}
 _COREFILE_KEY = "Corefile"
 _CUSTOM_MAP, _CUSTOM_KEY = "coredns-custom", "weave.server"
 _EXIT_MANAGED = 3
@@ -116,7 +118,8 @@ class StubDomain:
             if await self._edit_file(client, main, _COREFILE_KEY, add_block) and _is_reconciled(main):
                 self._log.warning("The platform may undo changes of this ConfigMap: in its settings, %s", remedy)
             return
-        custom = await find_object(client, CONFIG_MAPS, _CUSTOM_MAP, NAMESPACE) or _build_object(_CUSTOM_MAP)
+        custom = await find_object(client, CONFIG_MAPS, _CUSTOM_MAP, NAMESPACE)
+        custom = custom or _build_object(_CUSTOM_MAP, _CUSTOM_MAP_LABELS)
         servers = (key for key in _get_files(custom) if key.endswith(".server"))
         key = next((key for key in servers if _parse_file(custom, key).serves(self._domain)), _CUSTOM_KEY)
         await self._edit_file(client, custom, key, add_block)
@@ -150,7 +153,8 @@ class StubDomain:
         """Create the Service unless it exists, and return its address."""
         service = await find_object(client, SERVICES, _SERVICE, NAMESPACE)
         if service is None:
-            service = await client.create(SERVICES, _build_object(_SERVICE) | {"spec": _SERVICE_SPEC}, NAMESPACE)
+            document = _build_object(_SERVICE, _SERVICE_LABELS) | {"spec": _SERVICE_SPEC}
+            service = await client.create(SERVICES, document, NAMESPACE)
             self._log.info("Created the Service %s/%s", NAMESPACE, _SERVICE)
         try:
             return str(ip_address(service["spec"].get("clusterIP", "")))
@@ -175,7 +179,7 @@ class StubDomain:
                 stored = await client.create(CONFIG_MAPS, stored, NAMESPACE)
             else:
                 stored = await client.update(CONFIG_MAPS, stored)
-            if not files and not config_map.get("binaryData") and meta.get("labels") == _LABELS:
+            if not files and not config_map.get("binaryData") and meta.get("labels") == _CUSTOM_MAP_LABELS:
                 await client.delete(CONFIG_MAPS, meta["name"], NAMESPACE)
             self._log.info("Changed %s; CoreDNS reloads it within about two minutes", _describe_file(config_map, key))
         for note in edit.notes:
@@ -183,8 +187,8 @@ class StubDomain:
         return stored
 
 
-def _build_object(name: str) -> Object:
-    return {"metadata": {"name": name, "namespace": NAMESPACE, "labels": _LABELS}}
+def _build_object(name: str, labels: dict[str, str]) -> Object:
+    return {"metadata": {"name": name, "namespace": NAMESPACE, "labels": labels}}
 
 
 def _get_files(config_map: Object) -> dict[str, str]:

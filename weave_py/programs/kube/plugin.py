@@ -24,6 +24,7 @@ _REDACTED = "<redacted>"
 _SECRET_NAME = re.compile(r"PASS|TOKEN|SECRET|KEY|CREDENTIAL|PROXY", re.IGNORECASE)
 _SECRET_FLAG = re.compile(r"(?<![\w-])--?(?:password|token)(?![\w-])")
 _SECRET_ASSIGNMENT = re.compile(r"\bWEAVE_PASSWORD\b")
+_URL_CREDENTIALS = re.compile(r"(?<=://)[^\s/]+(?=@)")
 _ROUTER_REMEDIES = {
     "NoPod": "check the DaemonSet's node selector and tolerations: kubectl -n kube-system describe daemonset weave-net",
     "NodeUnreachable": "start the node and its kubelet; if it is gone permanently: kubectl delete node NODE",
@@ -139,7 +140,7 @@ def format_diagnosis(diagnosis: ClusterDiagnosis) -> str:
 
 
 def redact_secrets(value: Any) -> Any:
-    """A copy of Kubernetes objects without the passwords and tokens in variables, arguments and annotations.
+    """A copy of Kubernetes objects without the passwords and tokens in variables, arguments, URLs and annotations.
 
     Secrets are found by their position. Replacing the text of a password would reveal one that is a common word.
     """
@@ -162,5 +163,6 @@ def redact_secrets(value: Any) -> Any:
 
 def _redact_text(text: str) -> str:
     """Cut a text at its first secret, whose end is unknown, since it may be quoted in any way."""
+    text = _URL_CREDENTIALS.sub(_REDACTED, text)
     ends = [match.end() for pattern in (_SECRET_FLAG, _SECRET_ASSIGNMENT) if (match := pattern.search(text))]
     return f"{text[: min(ends)]} {_REDACTED}" if ends and text[min(ends) :] else text

@@ -68,6 +68,11 @@ def test_existing_namespace_is_not_created_and_policy_follows_the_installation()
     }
 
 
+def test_pods_in_a_new_namespace_do_not_depend_on_its_default_account() -> None:
+    _, account, *_, pod = start_objects(define_daemonset())
+    assert (account["kind"], account["metadata"]["name"]) == ("ServiceAccount", pod["spec"]["serviceAccountName"])
+
+
 def test_probes_wait_for_coredns_if_weavedns_was_just_enabled() -> None:
     assert start_objects(define_daemonset(), DNS_SERVICE)[-1]["metadata"]["annotations"][RELOAD_ANNOTATION] == "90"
 

@@ -63,6 +63,8 @@ async def test_managed_coredns_gets_the_block_in_its_custom_config_map(server: A
         put(server, "configmaps", name, data=files)
     await run("add")
     assert read_files(server) == before | {"coredns-custom": others.get("coredns-custom", {}) | {"weave.server": BLOCK}}
+    labels = server.objects.get("configmaps", "coredns-custom", "kube-system")["metadata"]["labels"]
+    assert "weave-net" not in labels.values(), "uninstallation would delete it with the files of others"
     await run("remove")
     assert read_files(server) == before
 

@@ -71,6 +71,7 @@ def test_doctor_names_a_node_without_a_working_router(
         {"env": [{"name": "HTTPS_PROXY", "value": f"http://user:{SECRET}@proxy"}]},
         {"env": [{"name": "EXTRA_ARGS", "value": f"--mtu 1300 --password {SECRET}"}]},
         {"env": [{"name": "EXTRA_ARGS", "value": f"-password={SECRET}"}]},
+        {"env": [{"name": "WEAVE_KUBE_API", "value": f"https://user:{SECRET}@api:6443"}]},
         {"args": ["--password", SECRET]},
         {"args": [f"--token={SECRET}"]},
         {"command": ["sh", "-c", f"WEAVE_PASSWORD='two words {SECRET}' weave-kube"]},

@@ -11,7 +11,7 @@ OPEN_PORT, DENIED_PORT = 8080, 8081
 # Each pod probes all others, so the work grows with the square of this number.
 MAX_NODES = 6
 # Annotations of the test pods, if WeaveDNS is on: its domain, and the seconds that CoreDNS may still need to load it.
-# The CNI plugin refuses unknown annotations with the prefix weave.works/.
+# Routers warn of unknown annotations with the prefix weave.works/.
 DOMAIN_ANNOTATION, RELOAD_ANNOTATION = "check.weave.works/domain", "check.weave.works/reload"
 _RUN_LABEL, _POD_LABEL, _ISOLATED_LABEL = "weave.works/check", "weave.works/check-pod", "weave.works/check-isolated"
 # The kubelet updates a ConfigMap's files within 90 s, and CoreDNS looks for changes every 45 s at most.
@@ -55,7 +55,7 @@ def build_manifest(
         metadata = {"name": name, "namespace": namespace, "labels": {_RUN_LABEL: run}}
         return {"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec}
 
-    items = [_build_namespace(run)] if namespace == run else []
+    items = _build_namespace(run) if namespace == run else []
     variables = {variable["name"]: variable.get("value") for variable in containers["weave"].get("env", ())}
     if variables.get("EXPECT_NPC") != "0":
         items.append(build_object("networking.k8s.io/v1", "NetworkPolicy", run, _build_policy_spec(run)))
@@ -64,6 +64,8 @@ def build_manifest(
         pod = build_object("v1", "Pod", name, _build_pod_spec(node, containers["weave"]["image"], router_pod))
         pod["metadata"]["labels"][_POD_LABEL] = name
         pod["metadata"]["annotations"] = annotations
+        if namespace == run:
+            pod["spec"]["serviceAccountName"] = run
         # A Service for each pod, since one with several endpoints would test a random path.
         service_spec = {
             "selector": {_POD_LABEL: name},
@@ -74,9 +76,13 @@ def build_manifest(
     return {"apiVersion": "v1", "kind": "List", "items": items}
 
 
-def _build_namespace(run: str) -> Object:
+def _build_namespace(run: str) -> list[Object]:
+    """The Namespace, and an account for the pods, which are refused until a controller has created `default`."""
     labels = {_RUN_LABEL: run, "pod-security.kubernetes.io/enforce": "restricted"}
-    return {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": run, "labels": labels}}
+    return [
+        {"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": run, "labels": labels}},
+        {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": run, "namespace": run}},
+    ]
 
 
 def _build_policy_spec(run: str) -> Object:
