@@ -52,7 +52,7 @@ CHANGED_VALUES: Object = {
     "mtu": 8950,
     "encryption": {"enabled": True, "optional": True},
     "dns": {"enabled": True, "domain": "mesh.internal", "configMap": "rke2-coredns"},
-    "antiSpoofing": {"annotationSources": {"*": ["192.168.7.0/24", "fd00::1"], "vms": ["any"]}},
+    "antiSpoofing": {"annotationSources": {"*": ["192.168.7.0/24", "fd00::1", "fd00::a:0/112"], "vms": ["any"]}},
     "cni": {"binDir": "/opt/my, cni", "confDir": "/etc/my", "detectDirectories": False, "replace": True},
     "updates": {"nodesAtOnce": "10%", "overlap": True},
     "monitoring": {"podMonitor": True, "prometheusRule": True, "dashboard": True, "labels": {"release": "p"}},
@@ -70,7 +70,7 @@ CHANGED_VALUES: Object = {
     },
     "init": {"extraEnv": [{"name": "HAIRPIN_MODE", "value": "false"}], "resources": {"limits": {"cpu": "1"}}},
     "nodeSelector": {"pool": "a"},
-    "tolerations": [{"operator": "Exists"}],
+    "tolerations": [{"operator": "Exists"}, {"key": "dedicated", "operator": "Exists"}],
     "podAnnotations": {"note": _TEXT},
     "seLinuxOptions": {"type": "spc_t"},
 }
@@ -208,11 +208,24 @@ def test_encryption_renders_no_password_and_restarts_no_pod() -> None:
     assert [rule["verbs"] for rule in objects["Role", "weave-net-secret"]["rules"]] == [["create"]]
 
 
-def test_jobs_need_no_pod_network_and_are_not_taken_for_routers(changed: dict[tuple[str, str], Object]) -> None:
+def is_tolerated(spec: Object, key: str, effect: str) -> bool:
+    """Whether a pod tolerates a taint without a value."""
+    return any(
+        one.get("key", key) == key and one.get("effect", effect) == effect and not one.get("value")
+        for one in spec["tolerations"]
+    )
+
+
+def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict[tuple[str, str], Object]) -> None:
     pods = [one["spec"]["template"] for (kind, _), one in changed.items() if kind == "Job"]
     assert len(pods) == 3
     for pod in pods:
-        assert pod["spec"]["hostNetwork"] and pod["spec"]["tolerations"] == CHANGED_VALUES["tolerations"]
+        spec = pod["spec"]
+        assert spec["hostNetwork"]
+        assert is_tolerated(spec, "node.kubernetes.io/not-ready", "NoSchedule")
+        assert is_tolerated(spec, "node.kubernetes.io/not-ready", "NoExecute")
+        assert is_tolerated(spec, "dedicated", "NoExecute")
+        assert not is_tolerated(spec, "node.kubernetes.io/unreachable", "NoExecute")
         assert "name" not in pod["metadata"]["labels"]
     # `kubectl weave uninstall` finds objects by this label.
     assert all(one["metadata"]["labels"]["name"] == "weave-net" for one in changed.values())
@@ -229,6 +242,11 @@ def test_jobs_need_no_pod_network_and_are_not_taken_for_routers(changed: dict[tu
         ("image.repository=registry.example/weave:1", "image.repository", "image.tag"),
         ("ipam.range=10.32.0.0", "ipam.range", "10.32.0.0/12"),
         ("ipam.range=10.320.0.0/12", "ipam.range", "10.32.0.0/12"),
+        ("ipam.range=10.33.0.0/12", "ipam.range", "to zero"),
+        ("ipam.range6=fd00::1:0:0:0/64", "ipam.range6", "to zero"),
+        ("ipam.range6=fe80::/64", "ipam.range6", "fd12"),
+        ("antiSpoofing.annotationSources.vpn={192.168.7.1/24}", "antiSpoofing.annotationSources.vpn", "to zero"),
+        ("dns.domain=cluster.local", "dns.domain", "weave.local"),
         ("ipam.range6=fd00::/112", "ipam.range6", "48 to 96"),
         ("ipam.families={IPv6}", "ipam.families", "ipam.range6"),
         ("ipam.reservedAddresses.db={any}", "ipam.reservedAddresses.db", "IPv4 network"),

@@ -33,6 +33,17 @@ spec:
       serviceAccountName: {{ .name }}
       restartPolicy: Never
       {{- include "weave-net.placement" .root | nindent 6 }}
+      # Any node but an unreachable one, where the pod would never start.
+      tolerations:
+        - {effect: NoSchedule, operator: Exists}
+        - {key: node.kubernetes.io/not-ready, effect: NoExecute, operator: Exists}
+        # This matches no taint. Without it, the API server adds a toleration that does.
+        - {key: node.kubernetes.io/unreachable, effect: NoExecute, value: never}
+        {{- range .root.Values.tolerations }}
+        {{- if and .key (ne .key "node.kubernetes.io/unreachable") }}
+        - {{ toJson . }}
+        {{- end }}
+        {{- end }}
       # CoreDNS does not run before the pod network does.
       dnsPolicy: Default
       securityContext:
@@ -65,6 +76,7 @@ metadata:
     helm.sh/hook: {{ (first .).events }}
     helm.sh/hook-weight: {{ last . | quote }}
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+    helm.sh/hook-output-log-policy: hook-failed
 {{- end }}
 
 {{/* A hook that runs `weave-kube coredns VERB`. Arguments: a map with root, name, events, verb and block. */}}

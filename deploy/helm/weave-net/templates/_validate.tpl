@@ -5,6 +5,27 @@
 {{- end }}
 {{- end }}
 
+{{/* Fails if `value` is a network with host bits, which the programs refuse. Arguments: field, value. */}}
+{{- define "weave-net.expectNetwork" -}}
+{{- $parts := splitList "/" (index . 1) }}
+{{- if eq (len $parts) 2 }}
+{{- $bits := "" }}
+{{- if contains "." (first $parts) }}
+{{- range splitList "." (first $parts) }}
+{{- $bits = printf "%s%08b" $bits (atoi .) }}
+{{- end }}
+{{- else }}
+{{- $omitted := repeat (int (max 0 (sub 8 (len (compact (splitList ":" (first $parts))))))) "0:" }}
+{{- range compact (splitList ":" (replace "::" (print ":" $omitted) (first $parts))) }}
+{{- $bits = printf "%s%016b" $bits (int (print "0x" .)) }}
+{{- end }}
+{{- end }}
+{{- if or (gt (len $bits) 128) (contains "1" (substr (atoi (last $parts)) (len $bits) $bits)) }}
+{{- fail (printf "%s: %q is not a network; set the bits after its prefix to zero" (index . 0) (index . 1)) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* Checks formats and combinations of values. values.schema.json has checked names and types. */}}
 {{- define "weave-net.validateValues" -}}
 {{- $octet := `(25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)` }}
@@ -12,7 +33,7 @@
 {{- $group := `[[:xdigit:]]{1,4}` }}
 {{- $groups := printf `(%s(:%s){0,6})?` $group $group }}
 {{- $ipv6 := printf `(%s(:%s){7}|%s::%s)` $group $group $groups $groups }}
-{{- $mac := `[[:xdigit:]]{2}(:[[:xdigit:]]{2}){5}` }}
+{{- $mac := `[[:xdigit:]][02468aceACE](:[[:xdigit:]]{2}){5}` }}
 {{- $label := `[a-z0-9]([a-z0-9-]*[a-z0-9])?` }}
 {{- $name := printf `%s(\.%s)*` $label $label }}
 {{- with .Values }}
@@ -25,6 +46,11 @@
       "give an IPv4 network such as 10.32.0.0/12, or cluster") }}
 {{- include "weave-net.expect" (list "ipam.range6" .ipam.range6 (printf `|auto|cluster|%s/(4[89]|[5-8]\d|9[0-6])` $ipv6)
       "give an IPv6 prefix of 48 to 96 bits such as fd12:3456:789a::/64, auto, or cluster") }}
+{{- include "weave-net.expectNetwork" (list "ipam.range" .ipam.range) }}
+{{- include "weave-net.expectNetwork" (list "ipam.range6" .ipam.range6) }}
+{{- if regexMatch `(?i)^(::|(ff[[:xdigit:]]|fe[89ab])[[:xdigit:]]:)` .ipam.range6 }}
+{{- fail (printf "ipam.range6: %q is reserved; give a prefix such as fd12:3456:789a::/64, or auto" .ipam.range6) }}
+{{- end }}
 {{- $families := join "," .ipam.families }}
 {{- include "weave-net.expect" (list "ipam.families" $families `|IPv4|IPv6|IPv4,IPv6|IPv6,IPv4` "list each family once") }}
 {{- if and (contains "IPv6" $families) (not .ipam.range6) (ne .ipam.range "cluster") }}
@@ -46,7 +72,8 @@
 {{- range $sources }}
 {{- include "weave-net.expect" (list (printf "antiSpoofing.annotationSources.%s" $namespace) .
       (printf `any|%s|%s(/([12]?\d|3[0-2]))?|%s(/(\d\d?|1[01]\d|12[0-8]))?` $mac $ipv4 $ipv6)
-      "give an IP address, a network, a MAC address, or any") }}
+      "give an IP address, a network, a unicast MAC address, or any") }}
+{{- include "weave-net.expectNetwork" (list (printf "antiSpoofing.annotationSources.%s" $namespace) .) }}
 {{- end }}
 {{- end }}
 {{- range $namespace, $addresses := .ipam.reservedAddresses }}
@@ -54,11 +81,15 @@
       "a key is the name of a namespace, or * for all") }}
 {{- range $addresses }}
 {{- include "weave-net.expect" (list (printf "ipam.reservedAddresses.%s" $namespace) .
-      (printf `%s|%s(/([12]?\d|3[0-2]))?` $mac $ipv4) "give an IPv4 address, an IPv4 network or a MAC address") }}
+      (printf `%s|%s(/([12]?\d|3[0-2]))?` $mac $ipv4) "give an IPv4 address, an IPv4 network or a unicast MAC address") }}
+{{- include "weave-net.expectNetwork" (list (printf "ipam.reservedAddresses.%s" $namespace) .) }}
 {{- end }}
 {{- end }}
 
 {{- include "weave-net.expect" (list "dns.domain" .dns.domain (print $name `\.?`) "give a domain such as weave.local") }}
+{{- if regexMatch `^(local|cluster\.local|(.*\.)?(svc|pod)\.cluster\.local)\.?$` .dns.domain }}
+{{- fail (printf "dns.domain: %q would hide the cluster's names; give a domain such as weave.local" .dns.domain) }}
+{{- end }}
 {{- include "weave-net.expect" (list "dns.configMap" .dns.configMap (print "|" $name) "give the name of CoreDNS's ConfigMap") }}
 {{- include "weave-net.expect" (list "cni.binDir" .cni.binDir `/.+` "give an absolute path such as /opt/cni/bin") }}
 {{- include "weave-net.expect" (list "cni.confDir" .cni.confDir `/.+` "give an absolute path such as /etc/cni/net.d") }}

@@ -38,6 +38,10 @@ spec:
     spec:
       serviceAccountName: weave-net
       {{- include "weave-net.placement" . | nindent 6 }}
+      {{- with .Values.tolerations }}
+      tolerations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
       dnsPolicy: ClusterFirstWithHostNet
       restartPolicy: Always
       terminationGracePeriodSeconds: 30
