@@ -2,7 +2,7 @@
 
 Whoever may create a pod can set them, so they are untrusted. This module checks their form; `placement` and
 `exemptions` check what they may request. Every error is one line with the annotation and a remedy, which the kubelet
-shows as an Event of the pod.
+shows as an Event of the pod. Unknown keys are no error, since pods had them before the plugin read any.
 """
 
 from collections.abc import Callable, Mapping
@@ -14,9 +14,10 @@ from weave_py.cni.fields import POD_ANNOTATIONS, Document, invalid_field, parse_
 
 _DOMAIN = "weave.works"
 IP, SUBNET, MAC, ALLOWED_SOURCES = (f"{_DOMAIN}/{name}" for name in ("ip", "subnet", "mac", "allowed-sources"))
-# The router reads the last one from the API server.
-_KNOWN = (IP, SUBNET, MAC, ALLOWED_SOURCES, f"{_DOMAIN}/dns-names")
-_KNOWN_NAMES = frozenset(key.partition("/")[2] for key in _KNOWN)
+# The router reads this one from the API server.
+DNS_NAMES = f"{_DOMAIN}/dns-names"
+KNOWN_KEYS = (IP, SUBNET, MAC, ALLOWED_SOURCES, DNS_NAMES)
+_KNOWN_NAMES = frozenset(key.partition("/")[2] for key in KNOWN_KEYS)
 BANDWIDTH = {direction: f"kubernetes.io/{direction}-bandwidth" for direction in ("ingress", "egress")}
 # How similar a prefix must be to ours to count as a misspelling. "weaveworks" does, "flux.weave.works" does not.
 _MISSPELT_RATIO = 0.85
@@ -43,12 +44,10 @@ def read_annotations(document: Document) -> Annotations:
     """Read and parse a pod's annotations. Raises CniError."""
     texts = {}
     for key, text in read_object(read_object(document, "runtimeConfig"), POD_ANNOTATIONS).items():
-        if key not in _KNOWN and key not in BANDWIDTH.values():
-            _refuse_misspelt_key(key)
-        elif isinstance(text, str):
+        if key in KNOWN_KEYS or key in BANDWIDTH.values():
+            if not isinstance(text, str):
+                raise invalid_field(key, text, "a string")
             texts[key] = text
-        else:
-            raise invalid_field(key, text, "a string")
     unparsed = Annotations(texts)
     mac = parse_mac(texts.get(MAC, "").strip())
     if MAC in texts and mac is None:
@@ -78,14 +77,15 @@ def _parse_families(annotations: Annotations, key: str, parse: Callable[[str], T
     return values
 
 
-def _refuse_misspelt_key(key: str) -> None:
+def suggest_key(key: str) -> str:
+    """Return the remedy for an unknown key that is in our prefix or resembles one of ours; empty for any other."""
     prefix, _, name = key.lower().rpartition("/")
-    if prefix != _DOMAIN and name not in _KNOWN_NAMES:
-        return
+    if prefix != _DOMAIN and (name not in _KNOWN_NAMES or len(prefix) > 2 * len(_DOMAIN)):
+        return ""
     # Imported late, because hardly any pod gets here.
     import difflib
 
-    if difflib.SequenceMatcher(None, prefix, _DOMAIN).ratio() >= _MISSPELT_RATIO:
-        similar = difflib.get_close_matches(name, _KNOWN_NAMES, n=1, cutoff=0.4)
-        remedy = f"write {_DOMAIN}/{similar[0]}" if similar else f"use one of {', '.join(_KNOWN)}"
-        raise CniError(f"annotation {quote_value(key)} is unknown: {remedy}, or remove it", INVALID_CONFIGURATION)
+    if difflib.SequenceMatcher(None, prefix, _DOMAIN).ratio() < _MISSPELT_RATIO:
+        return ""
+    similar = difflib.get_close_matches(name, _KNOWN_NAMES, n=1, cutoff=0.4)
+    return f"write {_DOMAIN}/{similar[0]}" if similar else f"use one of {', '.join(KNOWN_KEYS)}"

@@ -54,7 +54,7 @@ _ARGUMENTS = frozenset(
 )
 # The kernel's token bucket filter (TBF) takes a 32-bit rate in bytes per second. Its bucket holds at most four seconds
 # of traffic, so below the minimum rate large frames would never pass.
-_MIN_RATE_BITS_PER_S, _MAX_RATE_BITS_PER_S, _MAX_BURST_BITS = 64_000, 8 * 0xFFFFFFFF, (1 << 64) - 1
+MIN_RATE_BITS_PER_S, MAX_RATE_BITS_PER_S, _MAX_BURST_BITS = 64_000, 8 * 0xFFFFFFFF, (1 << 64) - 1
 
 
 class BandwidthLimit(NamedTuple):
@@ -159,14 +159,15 @@ def _read_mac(document: Document, cni_args: Mapping[str, str]) -> bytes | None:
 
 
 def _read_limit(bandwidth: Document, direction: str, annotations: Annotations) -> BandwidthLimit | None:
-    # The runtime has parsed the annotation. Its author knows the rate by that name only.
-    key, given = BANDWIDTH[direction], bandwidth.get(f"{direction}Rate")
-    if key in annotations.texts and type(given) is int and not _MIN_RATE_BITS_PER_S <= given <= _MAX_RATE_BITS_PER_S:
-        raise annotations.refuse(key, "is out of range: give 64k to 34G bits a second, or remove it")
-    rate = read_number(bandwidth, f"{direction}Rate", _MAX_RATE_BITS_PER_S)
+    rate = bandwidth.get(f"{direction}Rate")
+    if BANDWIDTH[direction] in annotations.texts and type(rate) is int and rate > 0:
+        # Kubernetes accepts 1k to 1P, and such pods started before limits were applied. The router gives an Event.
+        rate = min(max(rate, MIN_RATE_BITS_PER_S), MAX_RATE_BITS_PER_S)
+    else:
+        rate = read_number(bandwidth, f"{direction}Rate", MAX_RATE_BITS_PER_S)
     burst = read_number(bandwidth, f"{direction}Burst", _MAX_BURST_BITS)
-    if rate and rate < _MIN_RATE_BITS_PER_S:
-        raise invalid_field(f"{direction}Rate", rate, f"at least {_MIN_RATE_BITS_PER_S} bits a second")
+    if rate and rate < MIN_RATE_BITS_PER_S:
+        raise invalid_field(f"{direction}Rate", rate, f"at least {MIN_RATE_BITS_PER_S} bits a second")
     return BandwidthLimit(rate, burst or 0) if rate else None
 
 

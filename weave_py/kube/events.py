@@ -81,6 +81,11 @@ class EventRecorder:
                     retry_after = error.retry_after if isinstance(error, ApiError) else None
                     await asyncio.sleep(retry_delay(failures, self._rng, retry_after))
 
+    async def flush(self, client: KubeClient) -> None:
+        """Write the Events that are due, for a process that ends without `run`. Raises KubeError."""
+        while (due := self._queue.find_next(self._clock())) and not due[1]:
+            await self._write_or_drop(client, due[0])
+
     async def _await_due_series(self) -> Series:
         while True:
             self._recorded.clear()

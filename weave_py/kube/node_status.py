@@ -19,6 +19,7 @@ UP = "WeaveIsUp"
 STARTING = "WeaveIsStarting"
 DOWN = "WeaveHasNoConnectivity"
 EXHAUSTED = "WeaveHasNoAddresses"
+FAILED = "WeaveHasFailed"
 # A number that is no part of an address or a name.
 _QUANTITY = re.compile(r"(?<![\w.:/-])\d+(?:\.\d+)?(?![\w.:/-])")
 

@@ -61,10 +61,6 @@ def test_subnet_of_either_family_selects_one_pool(text: str) -> None:
         (MAC, "00:00:5e:00:01:08", "virtual routers"),
         ("weave.works/allowed-sources", "all", "is invalid: list"),
         ("weave.works/allowed-sources", "10.44.0.5", "is not permitted"),
-        ("weave.works/ips", "10.40.0.5", "write weave.works/ip,"),
-        ("weave.works/MAC", "", "write weave.works/mac,"),
-        ("weave.work/subnet", "", "write weave.works/subnet,"),
-        ("weave.works/xyz", "", "use one of weave.works/ip"),
     ],
 )
 def test_wrong_annotation_gets_one_line_with_its_key_and_a_remedy(key: str, text: str, reason: str) -> None:
@@ -83,11 +79,11 @@ def test_address_must_fit_the_subnet_and_the_families() -> None:
 def test_reserved_addresses_serve_their_namespace_and_are_avoided_by_others() -> None:
     assert str(place({IP: "10.44.0.5", MAC: "02:00:00:00:00:db"}, "db").address) == "10.44.0.5"
     assert str(place({IP: "10.44.1.5"}).address) == "10.44.1.5"
-    others = {"flux.weave.works/ip": "x", "example.com/mac": "x", "ip": "x", "weave.works/dns-names": "shop"}
+    others = {"flux.weave.works/ip": "x", "weave.works/ips": "x", "ip": "x", "weave.works/dns-names": "shop"}
     assert set(place(others).avoid) == {Subnet.parse(n).range for n in ("10.44.0.0/24", "10.44.0.0/16", "10.45.0.0/28")}
 
 
-def test_bandwidth_out_of_range_is_reported_by_its_annotation() -> None:
-    runtime = {"bandwidth": {"egressRate": 1000}, POD_ANNOTATIONS: {"kubernetes.io/egress-bandwidth": "1k"}}
-    with pytest.raises(CniError, match=r'annotation kubernetes\.io/egress-bandwidth "1k" is out of range: give 64k'):
-        read_options("1.0.0", {"runtimeConfig": runtime}, "")
+@pytest.mark.parametrize(("rate", "applied"), [(1000, 64_000), (10**11, 8 * 0xFFFFFFFF)])
+def test_annotated_bandwidth_out_of_range_gets_the_nearest_limit(rate: int, applied: int) -> None:
+    runtime = {"bandwidth": {"egressRate": rate}, POD_ANNOTATIONS: {"kubernetes.io/egress-bandwidth": str(rate)}}
+    assert read_options("1.0.0", {"runtimeConfig": runtime}, "").egress == (applied, 0)

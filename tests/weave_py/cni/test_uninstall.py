@@ -41,6 +41,12 @@ def test_placeholder_stays_until_the_last_pod_is_gone(root: Path) -> None:
     assert list_configurations(root) == []
 
 
+def test_new_installation_removes_the_placeholder(root: Path) -> None:
+    uninstall(root)
+    install_all(find_cni_directories(root), "0.1.0", None)
+    assert list_configurations(root) == ["10-weave.conflist"]
+
+
 @pytest.mark.parametrize("name", ["05-next.conflist.weave-aside", "99-next.conf"])
 def test_no_placeholder_stays_beside_another_network(root: Path, name: str) -> None:
     (root / "etc/cni/net.d" / name).write_text('{"name": "next", "type": "bridge"}')

@@ -4,6 +4,7 @@
 """
 
 import importlib
+import logging
 import os
 import signal
 import sys
@@ -61,28 +62,52 @@ def _run_command(arguments: Sequence[str]) -> int:
         usage = ["Usage: weave-kube [--<router flag>=<value> ...] [<peer> ...]", "       weave-kube <command> [--help]"]
         rows = [(name, subcommand.help) for name, subcommand in _SUBCOMMANDS.items()]
         commands = format_rows([("init", "prepare the node: kernel modules, sysctls, CNI plugin"), *rows])
-        notes = ["The router's flags: weaver --help. Environment variables: docs/kubernetes.md."]
+        notes = ["The router's flags: weaver --help. Variables: docs/kubernetes-reference.md."]
         print_help(format_help("weave-kube", "the router of this Kubernetes node", usage, commands, notes))
         return 0
+    from weave_py.programs.kube.start_status import report_failure
+
+    last_error = _LastFatalError()
+    log.addFilter(last_error)
+    code = _run_container(arguments, log, last_error)
+    if code and last_error.text:
+        report_failure(os.environ, last_error.text, log)
+    return code
+
+
+class _LastFatalError(logging.Filter):
+    """Keeps the text of the last critical line of the log, with which every part of the router gives up."""
+
+    text = ""
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        if record.levelno >= logging.CRITICAL:
+            self.text = record.getMessage()
+        return True
+
+
+def _run_container(arguments: Sequence[str], log: logging.Logger, last_error: _LastFatalError) -> int:
+    """Prepare the node, run the router, or both."""
     from linux.errors import HostError
     from weave_py.kube.errors import KubeError
-    from weave_py.programs.kube import first_start, init
+    from weave_py.programs.kube import init, start_status
     from weave_py.store.store import StoreError
 
     try:
         if list(arguments) == ["init"]:
-            first_start.mark_new_node(os.environ, log)
+            start_status.mark_new_node(os.environ, log)
             init.prepare_node(os.environ, log)
             return 0
         environment = parse_environment(os.environ)
         if environment.prepares_node:
-            first_start.mark_new_node(os.environ, log)
+            start_status.mark_new_node(os.environ, log)
             init.prepare_node(os.environ, log)
         from weave_py.programs.kube.router import run_router
 
         return run_router(environment, _locate_api_server(environment), arguments, log)
     except FlagError as error:
         print(f"{error}\nSee 'weave-kube --help'.", file=sys.stderr)
+        last_error.text = f"{error}; correct EXTRA_ARGS, or the Helm value router.extraArgs"
         return EXIT_USAGE
     except (KubeEnvironmentError, SettingsError, HostError, StoreError, KubeError) as error:
         log.critical("%s", error)

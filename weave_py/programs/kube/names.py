@@ -14,6 +14,7 @@ from ipaddress import IPv4Network, IPv6Address, ip_address
 from typing import Any, NamedTuple
 
 from dns.service import NameService
+from weave_py.cni.annotations import DNS_NAMES, split_list
 from weave_py.ipam.inet6 import extract_ipv4
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -21,7 +22,6 @@ from weave_py.kube.events import EventRecorder
 from weave_py.kube.resource import PODS
 from weave_py.kube.watch import Applied, Deleted, Synced, watch
 
-ANNOTATION = "weave.works/dns-names"
 # Every router of the mesh stores every name.
 _MAX_REQUESTED_NAMES = 32
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
@@ -56,7 +56,7 @@ def parse_requested_names(text: str, namespace: str, domain: str) -> RequestedNa
     suffix = f".{namespace}.{domain.lower().removesuffix('.')}"
     hostnames: dict[str, None] = {}
     problems = []
-    for entry in text.replace(",", " ").split():
+    for entry in split_list(text):
         name = entry.lower().removesuffix(".") if "." in entry else entry.lower() + suffix
         quoted = ascii(entry[:_MAX_QUOTED_CHARACTERS])
         if not entry.isascii() or not is_host_name(name):
@@ -73,7 +73,7 @@ def parse_requested_names(text: str, namespace: str, domain: str) -> RequestedNa
 def trim_pod(pod: Mapping[str, Any]) -> dict[str, Any] | None:
     """Reduce a Pod to the fields that are needed; None if it has neither an address of its own nor the annotation."""
     meta, spec, status = pod["metadata"], pod.get("spec", {}), pod.get("status", {})
-    requested = (meta.get("annotations") or {}).get(ANNOTATION)
+    requested = (meta.get("annotations") or {}).get(DNS_NAMES)
     if (
         not status.get("podIP")
         or status.get("phase") in _FINISHED_PHASES
@@ -127,7 +127,7 @@ class PodNames:
             problem = f"the pod has no address in {self.universe}: remove the annotation, or hostNetwork"
         current = pod["metadata"].get("uid", ""), problem
         previous, self._problems[_pod_key(pod)] = self._problems.get(_pod_key(pod)), current
-        return f"annotation {ANNOTATION}: {problem}" if problem and current != previous else ""
+        return f"annotation {DNS_NAMES}: {problem}" if problem and current != previous else ""
 
     def find_stale(self, names: Iterable[tuple[str, str, str]]) -> list[PodRecord]:
         """After a complete list, find the records that a previous process registered for pods that no longer exist."""

@@ -30,6 +30,7 @@ from weave_py.kube.reclaim import PeerRegistry
 from weave_py.kube.registry import RegistryEntry
 from weave_py.kube.resource import NODES
 from weave_py.kube.retry import retry_request
+from weave_py.programs.kube.annotation_events import report_unapplied_annotations
 from weave_py.programs.kube.environment import KubeEnvironment
 from weave_py.programs.kube.health import NodeHealth
 from weave_py.programs.kube.journal_events import JournalEvents
@@ -137,6 +138,13 @@ class ClusterMember(Component):
             )
             tasks["kube-port-names"] = partial(
                 name_existing_ports, self._config, self._environment.node, self._core.exposure.bridge
+            )
+            tasks["kube-annotations"] = partial(
+                report_unapplied_annotations,
+                self._config,
+                self._environment.node,
+                self._events,
+                has_dns=self._environment.registers_pod_names,
             )
             if self._secret is not None:
                 tasks["kube-secret"] = partial(self._secret.watch_secret, self._config)

@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from weave_py.programs.kube.names import ANNOTATION, PodNames, PodRecord, parse_requested_names, trim_pod
+from weave_py.cni.annotations import DNS_NAMES
+from weave_py.programs.kube.names import PodNames, PodRecord, parse_requested_names, trim_pod
 
 
 def pod(name: str = "web", address: str = "10.32.0.5", **more: Any) -> dict[str, Any]:
@@ -85,7 +86,7 @@ DB = WEB._replace(hostname="db.shop.weave.local.")
 
 def annotated(text: str, *, ready: bool = True, terminating: bool = False, host: bool = False) -> dict[str, Any]:
     document = pod(host=host)
-    document["metadata"]["annotations"] = {ANNOTATION: text}
+    document["metadata"]["annotations"] = {DNS_NAMES: text}
     document["status"]["conditions"] = [{"type": "Ready", "status": str(ready)}]
     if terminating:
         document["metadata"]["deletionTimestamp"] = "2026-01-01T00:00:00Z"
@@ -136,7 +137,7 @@ def test_number_of_requested_names_is_limited() -> None:
 
 def test_wrong_annotation_is_reported_once_until_it_changes() -> None:
     made = names()
-    assert made.take_new_problem(annotated("a_b", ready=False)).startswith(f"annotation {ANNOTATION}: 'a_b' is not")
+    assert made.take_new_problem(annotated("a_b", ready=False)).startswith(f"annotation {DNS_NAMES}: 'a_b' is not")
     assert made.take_new_problem(annotated("a_b")) == ""
     assert made.take_new_problem(annotated("db")) == ""
     assert "'a_b'" in made.take_new_problem(annotated("a_b"))
