@@ -86,7 +86,7 @@ class Router:
         # Look-ups for each forwarded frame (`mesh.overlay.interfaces.ForwardingTopology`).
         self.knows, self.names = self.topology.knows, self.topology.names
         self.nickname, self.short_id = self.topology.nickname, self.topology.short_id
-        self.broadcast, self.upstream = self.routes.broadcast, self.routes.upstream
+        self.broadcast = self.routes.broadcast
         # Connections that are part of the mesh, by peer.
         self.connections: dict[PeerName, Connection] = {}
         self._handshaking: set[Connection] = set()
@@ -155,7 +155,19 @@ class Router:
     # --- look-ups ---
 
     def unicast(self, destination: PeerName) -> PeerName | None:
-        return self.routes.unicast.get(destination)
+        hop = self.routes.unicast.get(destination)
+        return self._find_unannounced(destination) if hop is None else hop
+
+    def upstream(self, source: PeerName) -> PeerName | None:
+        return self.routes.upstream(source) or self._find_unannounced(source)
+
+    def _find_unannounced(self, name: PeerName) -> PeerName | None:
+        """The peer itself, if its link works but its entry may not say so yet: Weave Net defers that by a second.
+
+        Floods must wait for the entry. Until then each such neighbour would relay them to the others, in a loop.
+        """
+        connection = self.connections.get(name)
+        return name if connection and connection.established and not connection.supports_digests else None
 
     def all_connections(self) -> Iterable[Connection]:
         """Connections in every state, the handshake included."""

@@ -337,6 +337,23 @@ class Listener:
         return None
 
 
+@pytest.mark.parametrize("weave_net", [False, True])
+def test_unannounced_link_of_weave_net_carries_unicast_but_no_floods(weave_net: bool) -> None:
+    network = Network(1)
+    ours, late = network.add(1), network.add(2)
+    late.router.on_established = lambda connection: None
+    ours.connect([late])
+    router, name = ours.router, PeerName(2)
+    assert network.clock.run(5, lambda: name in router.connections, check=0.0001)
+    link = router.connections[name]
+    link.supports_digests = not weave_net
+    assert (link.established, router.unicast(name), router.upstream(name)) == (False, None, None)
+    network.clock.run(1)
+    assert link.established
+    assert router.unicast(name) == router.upstream(name) == (name if weave_net else None)
+    assert router.broadcast(PeerName(1)) == router.broadcast(name) == ()
+
+
 class Faulty:
     """A gossiper and subscriber that raises whenever it is called."""
 

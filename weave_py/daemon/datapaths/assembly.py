@@ -132,7 +132,7 @@ class DataPaths:
         return {
             connection.remote[0]
             for connection in router.connections.values()
-            if connection.established and router.unicast(connection.name) == connection.name
+            if connection.established and router.routes.unicast.get(connection.name) == connection.name
         }
 
     # --- statistics ---
