@@ -18,6 +18,7 @@ from weave_py.cli.client import DEFAULT_ADDRESS, CliError, build_path, call_rout
 from weave_py.cli.terminal import print_hint
 from weave_py.cli.timing import TIMING
 from weave_py.config.hide_argv import hide_argument
+from weave_py.host.router_process import is_router_process
 from weave_py.log import FILE_VARIABLE
 
 if TYPE_CHECKING:
@@ -61,10 +62,13 @@ def launch(
     address = http_address or os.environ.get("WEAVE_HTTP_ADDR") or DEFAULT_ADDRESS
     # `--iprange` is the name of `--ipalloc-range` before Weave Net 1.1.
     given = [re.sub(r"^--iprange(?==|\Z)", "--ipalloc-range", argument) for argument in arguments]
-    router_arguments = [*_build_default_flags(address), *given]
-    flags = _check_flags(router_arguments, environment)
+    flags = _check_flags([*_build_default_flags(address), *given], environment)
     with _lock_run_dir():
-        return _start_router(router_arguments, given, flags, environment, log_file, replace)
+        is_running = is_router_running(flags.http_address) or _read_router_pid() is not None
+        if is_running and not replace:
+            raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
+        _check_route_overlap(flags, given)
+        return _start_router(flags, environment, Path(log_file or find_default_log()), replacing=is_running)
 
 
 def _lock_run_dir() -> IO[bytes]:
@@ -78,31 +82,18 @@ def _lock_run_dir() -> IO[bytes]:
     return lock
 
 
-def _start_router(
-    router_arguments: list[str],
-    given: list[str],
-    flags: "Flags",
-    environment: dict[str, str],
-    log_file: str,
-    replace: bool,
-) -> int:
+def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *, replacing: bool) -> int:
     from weave_py.store.store import default_prefix
 
-    address = flags.http_address
-    previous_pid = _read_router_pid()
-    replacing = is_router_running(address) or previous_pid is not None
-    if replacing and not replace:
-        raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
-    _check_route_overlap(flags, given)
+    address, previous_pid = flags.http_address, _read_router_pid()
     db_prefix = flags.db_prefix or default_prefix()
     previous_settings = _query_settings(address) if replacing else {}
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
-        router_arguments += [] if flags.operands else ["--resume"]
     else:
         _forget_previous_peers(db_prefix)
-    log_path = Path(log_file) if log_file else find_default_log()
-    process, log_offset = _spawn_router(router_arguments, environment, log_path)
+    resume = ["--resume"] if replacing and not flags.operands else []
+    process, log_offset = _spawn_router([*flags.arguments, *resume], environment, log_path)
 
     def has_started() -> bool:
         # The router that is being replaced answers too, until the new one has taken over the state.
@@ -358,9 +349,6 @@ def _read_router_pid() -> int | None:
     """The pid of the router that `launch` started, if it still runs."""
     try:
         pid = int((get_run_dir() / "weaver.pid").read_text())
-        command = Path(f"/proc/{pid}/cmdline").read_bytes()
     except (OSError, ValueError):
         return None
-    # Routers of earlier releases run as the module `weave_py.weaver`.
-    is_router = not {b"weave_py.programs.weaver", b"weave_py.weaver"}.isdisjoint(command.split(b"\0"))
-    return pid if is_router and _is_alive(pid) else None
+    return pid if is_router_process(pid) and _is_alive(pid) else None

@@ -218,6 +218,7 @@ class Flags(MeshFlags, FrameFlags, AddressFlags, DnsFlags, ApiFlags, DockerFlags
     """A router's command line with valid syntax. `Settings` also validates the values. Raises FlagError."""
 
     def __init__(self, arguments: Sequence[str]) -> None:
+        self.arguments = tuple(arguments)
         self.texts = {}
         self.operands: list[str] = []
         try:

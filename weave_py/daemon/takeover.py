@@ -18,7 +18,6 @@ import socket
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_interface
-from pathlib import Path
 
 from linux.errors import HostError
 from linux.netlink.links import list_bridge_ports
@@ -30,6 +29,7 @@ from weave_py.host.bridge.device import JOINT_PREFIXES
 from weave_py.host.containers.discovery import AttachedContainer
 from weave_py.host.firewall.iptables import exempt_from_masquerade, list_weave_net_chains, remove_weave_net_rules
 from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
+from weave_py.host.router_process import is_router_process
 from weave_py.store.weave_net import OwnedCidrs
 
 
@@ -101,7 +101,8 @@ def await_previous_router(
         if not logged:
             log.info("Waiting for the router that holds %s to end", path)
             logged = True
-            if terminate and _is_router(holder):
+            # The pid of a router in a container belongs to another namespace, and may be any process here.
+            if terminate and is_router_process(holder):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(int(holder), signal.SIGTERM)
         time.sleep(TIMING.takeover_poll)
@@ -116,14 +117,6 @@ def _find_lock_holder(path: str) -> str | None:
         except BlockingIOError:
             return file.read(20).strip()
     return None
-
-
-def _is_router(pid: str) -> bool:
-    """The pid of a router in a container belongs to another namespace, and may be any process here."""
-    try:
-        return pid.isdecimal() and b"weave" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    except OSError:
-        return False
 
 
 @contextlib.contextmanager

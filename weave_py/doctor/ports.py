@@ -10,11 +10,11 @@ from linux.netlink.links import link_exists
 from mesh.base.text import sanitise_text
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error
+from weave_py.host.router_process import is_router_process
 from weave_py.host.vxlan import external
 
 # The states of a listening socket in /proc/net.
 _LISTEN = {"tcp": "0A", "udp": "07"}
-_ROUTER_PROGRAMS = {b"weave_py.programs.weaver", b"weave_py.weaver", b"weaver", b"weave-kube"}
 
 
 def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
@@ -32,7 +32,7 @@ def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
         if inode is None:
             continue
         pid = _find_owner(inode)
-        if _is_router(pid):
+        if is_router_process(pid):
             yield error(
                 f"a router (pid {pid}) holds {protocol} port {number}, but does not answer at {host.control}",
                 "read its log; check WEAVE_HTTP_ADDR; if it is suspended or hangs, continue or restart it",
@@ -67,17 +67,9 @@ def _find_owner(inode: int) -> str:
     return ""
 
 
-def _read_process_file(pid: str, name: str) -> bytes:
-    with contextlib.suppress(OSError):
-        return Path("/proc", pid, name).read_bytes() if pid else b""
-    return b""
-
-
-def _is_router(pid: str) -> bool:
-    arguments = _read_process_file(pid, "cmdline").split(b"\0")[:4]
-    return not _ROUTER_PROGRAMS.isdisjoint(map(os.path.basename, arguments))
-
-
 def _describe_owner(pid: str) -> str:
-    name = sanitise_text(_read_process_file(pid, "comm").strip().decode(errors="surrogateescape"))
-    return f"{name} (pid {pid})" if pid else "the kernel (a VXLAN or other tunnel device) or a process in a container"
+    if not pid:
+        return "the kernel (a VXLAN or other tunnel device) or a process in a container"
+    with contextlib.suppress(OSError):
+        return f"{sanitise_text(os.fsdecode(Path('/proc', pid, 'comm').read_bytes().strip()))} (pid {pid})"
+    return f"pid {pid}"

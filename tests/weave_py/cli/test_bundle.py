@@ -4,24 +4,14 @@ import base64
 import io
 import json
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.namespaces import namespace
-from tests.weave_py.cli.test_launch import Site
+from tests.weave_py.cli.launch_site import Site
 from weave_py.cli import bundle, main
 
 FIRST, ROTATED = "hunter2-first", "hunter2-rotated"
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    with namespace() as host:
-        site = Site(host, tmp_path)
-        yield site
-        site.weave("stop")
 
 
 def read_members(content: bytes) -> dict[str, bytes]:

@@ -4,46 +4,17 @@ import fcntl
 import os
 import subprocess
 import sys
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 
 from lab.router import wait_until
 from tests.namespaces import namespace, run
+from tests.weave_py.cli.launch_site import Site
 from tests.weave_py.host.views import links, ruleset
 from weave_py.cli import launch
 from weave_py.cli.client import CliError
-
-
-@dataclass(frozen=True, slots=True)
-class Site:
-    """A host, and the directory for its router's files."""
-
-    host: str
-    directory: Path
-
-    def weave(self, *arguments: str, **environment: str) -> tuple[int, str, str]:
-        """(exit code, output, errors) of a command on the host."""
-        command = ["ip", "netns", "exec", self.host, sys.executable, "-m", "weave_py.cli", *arguments]
-        own = {"WEAVE_RUN_DIR": str(self.directory / "run"), "WEAVE_LOG_DIR": str(self.directory / "log")}
-        env = {**os.environ, **own, **environment}
-        process = subprocess.run(command, capture_output=True, text=True, timeout=300, env=env, check=False)
-        return process.returncode, process.stdout, process.stderr
-
-    def launch(self, *arguments: str, **environment: str) -> tuple[int, str, str]:
-        state = ("--db-prefix", str(self.directory / "weave"), "--name", "::1", "--no-dns")
-        return self.weave("launch", *state, *arguments, **environment)
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[Site]:
-    with namespace() as host:
-        site = Site(host, tmp_path)
-        yield site
-        site.weave("stop")
 
 
 def test_launch_stop_and_reset(site: Site) -> None:

@@ -507,7 +507,7 @@ def test_doctor_on_a_real_host_reports_a_used_port_and_a_damaged_file(tmp_path: 
 def test_silent_router_is_not_taken_for_another_program(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "_find_listener", lambda protocol, number: 7)
     monkeypatch.setattr(ports, "_find_owner", lambda inode: "42")
-    monkeypatch.setattr(ports, "_read_process_file", lambda pid, name: b"python3\0/opt/weave/bin/weaver\0")
+    monkeypatch.setattr(ports, "is_router_process", lambda pid: pid == "42")
     (finding,) = ports.find_used_ports(CheckedHost())
     assert finding.what == "a router (pid 42) holds tcp port 6783, but does not answer at 127.0.0.1:6784"
 
