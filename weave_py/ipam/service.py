@@ -84,7 +84,8 @@ class Ipam:
         self._committing: asyncio.Future[None] | None = None
         self._commit_handle: asyncio.Handle | None = None
         self._tick_timer: asyncio.TimerHandle | None = None
-        self._last_error = ""
+        # Why the last commit failed; empty if it did not.
+        self.commit_error = ""
         self._encoded: tuple[int, Ring, bytes] | None = None
         self._make_allocator = partial(
             Allocator, ElectorId(name, uid), nickname, universe, init or BootstrapMode(),
@@ -301,7 +302,7 @@ class Ipam:
 
     def explain_missing_ring(self) -> str:
         """Explain in one line why there is no ring yet."""
-        return status.explain_missing_ring(self._allocator)
+        return self.commit_error or status.explain_missing_ring(self._allocator)
 
     def report(self) -> "IpamReport":
         """The report's `IPAM` object."""
@@ -370,7 +371,7 @@ class Ipam:
             effects = self._roll_back(effects, f"unexpected error: {error}")
         else:
             self._allocator.ledger.commit(transaction)
-            self._last_error = ""
+            self.commit_error = ""
             if transaction.change.ring is not None:
                 self._update_owners()
             if transaction.change.released:
@@ -387,8 +388,8 @@ class Ipam:
                 self._loop.call_soon(self._peer_removed, name)
 
     def _roll_back(self, effects: list[Effect], reason: str) -> list[Effect]:
-        if reason != self._last_error:
-            self._last_error = reason
+        if reason != self.commit_error:
+            self.commit_error = reason
             self._log.error("%s; no address is allocated until this is resolved", reason)
         return self._allocator.roll_back(effects, reason)
 

@@ -278,7 +278,7 @@ def _describe_error(error: BaseException) -> str:
         # The WAL index is created first, so it is the first thing that a full disk prevents.
         no_index = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE
         if no_index or _primary_code(error) == sqlite3.SQLITE_FULL:
-            return "no space left on the disk; nothing was changed; free some space"
+            return "no space left on the disk; free some space"
         if _primary_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             return f"{error}; the next start of the router moves the file aside"
     return str(error)

@@ -1,10 +1,12 @@
 """The end of every lease is reported with its commit, and claims of used addresses survive a failed commit."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from tests.weave_py.ipam.hub import hub, until
+from weave_py.daemon.components.ipam import IpamComponent
 from weave_py.ipam.interfaces import Unavailable
 
 
@@ -30,6 +32,20 @@ async def test_release_that_was_rolled_back_is_not_reported() -> None:
         journal.trouble = None
         await ipam.allocate("c2")
         assert made.released == []
+
+
+async def test_first_ring_that_cannot_be_stored_is_the_reason_for_being_unready() -> None:
+    async with hub("consensus=1") as made:
+        ipam, journal = made.peers[1], made.journals[1]
+        component = SimpleNamespace(service=ipam)
+        journal.trouble = "no space left on the disk"
+        with pytest.raises(Unavailable):
+            await ipam.allocate("early")
+        assert ipam.explain_missing_ring() == journal.trouble
+        assert IpamComponent.list_failures(component) == [f"no addresses are available yet: {journal.trouble}"]
+        journal.trouble = None
+        await ipam.allocate("late")
+        assert IpamComponent.list_failures(component) == []
 
 
 async def test_addresses_found_at_a_start_with_a_full_disk_are_not_allocated_later() -> None:

@@ -245,6 +245,7 @@ def test_full_disk_fails_writes_and_keeps_the_state(tmp_path: Path) -> None:
     assert lines.pop().startswith(f"unable to open {tmp_path}/cut/weavedata.sqlite: no space left on the disk")
     for line in lines:
         assert line.startswith(f"unable to write {tmp_path}/weavedata.sqlite: no space left on the disk"), line
+        assert "nothing was changed" not in line, "a change of names takes effect all the same"
 
 
 def test_unwritable_file_is_reported(tmp_path: Path) -> None:

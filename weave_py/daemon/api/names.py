@@ -81,7 +81,7 @@ class _DnsHandlers:
     async def _await_stored(self) -> Response:
         problem = await self._names.flush_journal()
         if problem is not None:
-            raise HttpError(500, f"done, but it will be lost after a restart: {problem}")
+            raise HttpError(500, f"done, but a restart would undo it until the router can store it: {problem}")
         return Response(status=204)
 
 

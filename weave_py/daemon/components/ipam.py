@@ -104,6 +104,10 @@ class IpamComponent(Component):
     async def stop(self) -> None:
         await self.service.stop()
 
+    def list_failures(self) -> list[str]:
+        error = self.service.commit_error
+        return [f"no addresses are available yet: {error}"] if error and not self.service.ready else []
+
     def on_peer_gone(self, name: PeerName) -> None:
         self.service.peer_gone(name)
 
