@@ -2,7 +2,8 @@
 
 import re
 import socket
-from ipaddress import IPv4Interface, IPv4Network
+from collections.abc import Container
+from ipaddress import IPv4Interface, IPv4Network, ip_interface
 from typing import NamedTuple
 
 from linux.netlink.rtnetlink import Rtnetlink
@@ -19,12 +20,14 @@ class RouteOverlap(NamedTuple):
     """A requested network or address for which this host already has routes. `network` is that of the first route.
 
     `routes` are all of them, as `ip route` shows them; another overlay may have left one for each of its hosts.
+    `is_underlay`: one of them leads to the network that this host itself is in, so it must not be removed.
     """
 
     requested: IPv4Interface
     network: IPv4Network
     routes: tuple[str, ...]
     suggestion: str = ""
+    is_underlay: bool = False
 
     def __str__(self) -> str:
         """Return the message that Weave Net prints."""
@@ -34,6 +37,8 @@ class RouteOverlap(NamedTuple):
     @property
     def remedy(self) -> str:
         example = f", as in --ipalloc-range={self.suggestion}" if self.suggestion else ""
+        if self.is_underlay:
+            return f"choose another range on all hosts{example}, since this host's own address is in that network"
         routes = "the route" if len(self.routes) == 1 else f"these {len(self.routes)} routes"
         return f"choose another range on all hosts{example}, or, if nobody needs {routes}: {self.removal}"
 
@@ -48,12 +53,31 @@ def find_route_overlap(cidr: IPv4Interface, bridge: str) -> RouteOverlap | None:
 
     The default route is ignored, and so are routes through the bridge, which are the overlay's own.
     """
-    routes = _list_foreign_routes(bridge)
-    colliding = [(network, text) for network, text in routes if _collides_with(cidr, network)]
-    if not colliding:
-        return None
+    with Rtnetlink() as host:
+        link, entries = host.get_link(bridge), host.list_routes()
+        routes = [
+            (IPv4Network(entry.route.destination), entry)
+            for entry in entries
+            if entry.route.destination.prefixlen >= _MIN_PREFIX_BITS
+            # A blackhole or unreachable route has no interface.
+            and (link is None or entry.index != link.index)
+        ]
+        colliding = [(network, entry) for network, entry in routes if _collides_with(cidr, network)]
+        if not colliding:
+            return None
+        uplinks = {entry.index or entry.first_hop_index for entry in entries if not entry.route.destination.prefixlen}
+        is_underlay = any(_is_underlay_route(host, entry, uplinks) for _, entry in colliding)
     free = (candidate for candidate in _SUGGESTIONS if not any(_collides_with(candidate, used) for used, _ in routes))
-    return RouteOverlap(cidr, colliding[0][0], tuple(text for _, text in colliding), str(next(free, "")))
+    texts = tuple(_format_route(entry) for _, entry in colliding)
+    return RouteOverlap(cidr, colliding[0][0], texts, str(next(free, "")), is_underlay)
+
+
+def _is_underlay_route(host: Rtnetlink, entry: RouteEntry, uplinks: Container[int | None]) -> bool:
+    """Whether a route covers an address of its interface. Other overlays have such routes too, on bridges and VXLAN."""
+    link = None if entry.index is None else host.get_link_by_index(entry.index)
+    if link is None or (link.kind in ("bridge", "vxlan") and link.index not in uplinks):
+        return False
+    return any(ip_interface(cidr).ip in entry.route.destination for cidr in host.list_addresses(link.index))
 
 
 def _format_removal(route: str) -> str:
@@ -67,19 +91,6 @@ def _is_network(cidr: IPv4Interface) -> bool:
 
 def _collides_with(cidr: IPv4Interface, network: IPv4Network) -> bool:
     return cidr.network.overlaps(network) if _is_network(cidr) else cidr.ip in network
-
-
-def _list_foreign_routes(bridge: str) -> list[tuple[IPv4Network, str]]:
-    """Return destination and text of each route that does not use the bridge."""
-    with Rtnetlink() as host:
-        link = host.get_link(bridge)
-        return [
-            (IPv4Network(entry.route.destination), _format_route(entry))
-            for entry in host.list_routes()
-            if entry.route.destination.prefixlen >= _MIN_PREFIX_BITS
-            # A blackhole or unreachable route has no interface.
-            and (link is None or entry.index != link.index)
-        ]
 
 
 def _format_route(entry: RouteEntry) -> str:

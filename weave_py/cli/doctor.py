@@ -35,6 +35,7 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
                 prefix=db_prefix,
                 files=Path(os.environ.get("HOST_ROOT") or "/"),
                 root=is_root,
+                status=os.environ.get("WEAVE_STATUS_ADDR", CheckedHost().status),
             )
         )
 

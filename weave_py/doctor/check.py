@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 class CheckedHost(NamedTuple):
     """The host to check, and its router's report (None if no router answers).
 
-    `control` is the HTTP API's `host:port` or socket, `prefix` the path prefix of the state files, and `files` the
-    host's root directory.
+    `control` is the HTTP API's `host:port` or socket, `status` that of the status listener, `prefix` the path prefix of
+    the state files, and `files` the host's root directory.
     """
 
     report: "Report | None" = None
@@ -24,6 +24,7 @@ class CheckedHost(NamedTuple):
     prefix: str = ""
     files: Path = Path("/")
     root: bool = True
+    status: str = "127.0.0.1:6782"
 
     @property
     def sections(self) -> "Report":

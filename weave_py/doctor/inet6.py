@@ -26,7 +26,9 @@ def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
             "order removes this host's default route",
             fix=_enable_forwarding,
         )
-    if host.sections.get("CNI", {}).get("Calls", {}).get("ADD") and not has_default_route6():
+    # Only Kubernetes has service addresses, which need a route; podman uses CNI too.
+    is_node = "Cluster" in host.sections or (host.files / "var/lib/kubelet").is_dir()
+    if is_node and host.sections.get("CNI", {}).get("Calls", {}).get("ADD") and not has_default_route6():
         yield warning(
             "this host has no IPv6 default route: its pods reach IPv6 services, but the host itself does not",
             "ip -6 route add SERVICE_RANGE dev lo, with the API server's --service-cluster-ip-range",

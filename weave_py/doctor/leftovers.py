@@ -121,4 +121,5 @@ def find_overlapping_routes(host: CheckedHost) -> Iterator[Finding]:
     if host.report is None:
         yield warning(f"{conflict}: 'weave launch' refuses its default range", conflict.remedy)
     else:
-        yield error(f"{conflict}: this host cannot reach containers in that network", conflict.removal)
+        remedy = conflict.remedy if conflict.is_underlay else conflict.removal
+        yield error(f"{conflict}: this host cannot reach containers in that network", remedy)

@@ -21,13 +21,15 @@ def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
     """Ports that the router needs but that are in use. The check is skipped while a router runs."""
     if host.report is not None:
         return
-    needed = [("tcp", host.port), ("udp", host.port)]
+    mesh_flag = "--port (the same on all hosts)"
+    needed = [("tcp", host.port, mesh_flag), ("udp", host.port, mesh_flag)]
     # A stopped router leaves its VXLAN device, so that the kernel keeps forwarding.
     if not link_exists(f"{external.PREFIX}{host.port + 1}"):
-        needed.append(("udp", host.port + 1))
-    if not host.control.startswith("/"):
-        needed.append(("tcp", int(host.control.rpartition(":")[2])))
-    for protocol, number in needed:
+        needed.append(("udp", host.port + 1, mesh_flag))
+    for address, variable in ((host.control, "WEAVE_HTTP_ADDR"), (host.status, "WEAVE_STATUS_ADDR")):
+        if (port := address.rpartition(":")[2]).isdecimal():
+            needed.append(("tcp", int(port), variable))
+    for protocol, number, setting in needed:
         inode = _find_listener(protocol, number)
         if inode is None:
             continue
@@ -40,7 +42,7 @@ def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
             return
         yield error(
             f"{protocol} port {number} is in use by {_describe_owner(pid)}",
-            "stop that program, or launch with another --port (the same on all hosts)",
+            f"stop that program, or launch with another {setting}",
         )
 
 

@@ -15,7 +15,7 @@ _WEAVE_NET_DEVICES = {DATAPATH: "openvswitch", "vethwe-datapath": "veth"}
 
 
 def find_disk_problems(host: CheckedHost) -> Iterator[Finding]:
-    """Damaged state files that were moved aside, and a full disk."""
+    """Damaged state files that were moved aside, and a disk that is full or read-only."""
     state = Path(f"{host.prefix}data.sqlite")
     for path in sorted(glob.glob(f"{glob.escape(str(state))}.damaged-*")):
         if not path.endswith("-wal"):
@@ -23,10 +23,16 @@ def find_disk_problems(host: CheckedHost) -> Iterator[Finding]:
                 f"a damaged state file is kept as {path}",
                 "remove it once this host's containers have the right addresses",
             )
-    usages = (os.statvfs(directory) for directory in state.parents if directory.is_dir())
-    free = next((usage.f_bavail * usage.f_frsize for usage in usages), None)
-    if free is not None:
-        yield from find_low_space(str(state), free)
+    directory = next(filter(Path.is_dir, state.absolute().parents))
+    usage = os.statvfs(directory)
+    if not (usage.f_flag & os.ST_RDONLY or (host.root and not os.access(directory, os.W_OK))):
+        yield from find_low_space(str(state), usage.f_bavail * usage.f_frsize)
+    # A running router whose directory is missing here has other mounts than we do.
+    elif host.report is None or state.parent.is_dir():
+        yield error(
+            f"{directory} is read-only: the router cannot write {state}",
+            "make it writable, or launch with another --db-prefix",
+        )
 
 
 def find_low_space(path: str, free: int) -> Iterator[Finding]:

@@ -20,7 +20,7 @@ from linux.errors import HostError
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.iptables import NATIVE, iptables, works
 from tests.weave_py.status import captures
-from weave_py.doctor import bridge, cluster, firewall, kernel, mesh, policy, ports, state
+from weave_py.doctor import bridge, cluster, firewall, inet6, kernel, mesh, policy, ports, state
 from weave_py.doctor.check import Check, CheckedHost
 from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.examine import CheckResult, apply_fixes, build_document, format_document, run_checks
@@ -510,6 +510,36 @@ def test_silent_router_is_not_taken_for_another_program(monkeypatch: pytest.Monk
     monkeypatch.setattr(ports, "is_router_process", lambda pid: pid == "42")
     (finding,) = ports.find_used_ports(CheckedHost())
     assert finding.what == "a router (pid 42) holds tcp port 6783, but does not answer at 127.0.0.1:6784"
+
+
+def test_taken_status_port_is_reported_with_its_own_setting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ports, "_find_listener", lambda protocol, number: 7 if number == 6782 else None)
+    monkeypatch.setattr(ports, "_find_owner", lambda inode: str(os.getpid()))
+    (finding,) = ports.find_used_ports(CheckedHost())
+    assert finding.what.startswith("tcp port 6782 is in use by ")
+    assert finding.remedy.endswith("another WEAVE_STATUS_ADDR")
+    assert not list(ports.find_used_ports(CheckedHost(status="")))
+
+
+def test_read_only_state_directory_is_reported(tmp_path: Path) -> None:
+    run("mount", "-t", "tmpfs", "-o", "ro", "state", str(tmp_path))
+    try:
+        for prefix in (f"{tmp_path}/weave", f"{tmp_path}/missing/weave"):
+            (finding,) = state.find_disk_problems(CheckedHost(prefix=prefix))
+            assert finding.what == f"{tmp_path} is read-only: the router cannot write {prefix}data.sqlite"
+        assert not list(state.find_disk_problems(CheckedHost(report(), prefix=prefix))), "a router in a container"
+    finally:
+        run("umount", str(tmp_path))
+
+
+@pytest.mark.parametrize("kubernetes", [False, True])
+def test_missing_ipv6_default_route_matters_only_on_kubernetes(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kubernetes: bool
+) -> None:
+    monkeypatch.setattr(inet6, "has_default_route6", lambda: False)
+    monkeypatch.setattr(inet6, "_FORWARDING", tmp_path / "missing")
+    sections = {"Exposure": {"IPv6": True}, "CNI": {"Calls": {"ADD": 1}}} | ({"Cluster": {}} if kubernetes else {})
+    assert len(list(inet6.find_missing_egress(CheckedHost(sections, files=tmp_path)))) == kubernetes
 
 
 def test_unknown_option_is_refused(capsys: pytest.CaptureFixture[str]) -> None:

@@ -114,6 +114,17 @@ def test_leftover_chains_of_legacy_iptables_are_found(host: str, tmp_path: Path)
     assert found(host, tmp_path) == []
 
 
+@pytest.mark.parametrize("report", [None, {"IPAM": {"Range": "10.32.0.0/12"}}])
+@pytest.mark.parametrize(("device", "removed"), [("eth1", False), ("br0", False), ("cni0", True)])
+def test_remedy_never_removes_the_route_to_the_underlay(host: str, report: object, device: str, removed: bool) -> None:
+    run("ip", "-n", host, "link", "add", "name", device, "up", "type", "veth" if device == "eth1" else "bridge")
+    run("ip", "-n", host, "addr", "add", "10.40.0.5/16", "dev", device)
+    if device == "br0":
+        run("ip", "-n", host, "route", "replace", "default", "via", "10.40.0.1")
+    (finding,) = within(host, lambda: [*leftovers.find_overlapping_routes(CheckedHost(report))])
+    assert ("ip route del" in finding.remedy, "host's own address" in finding.remedy) == (removed, not removed)
+
+
 def test_foreign_route_in_the_range_is_reported(host: str) -> None:
     run("ip", "-n", host, "route", "add", "10.40.0.0/16", "dev", "eth0")
     report = {"IPAM": {"Range": "10.40.0.0/13"}}
