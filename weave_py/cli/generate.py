@@ -23,6 +23,9 @@ Flags of the router, `weaver`. Give them to
 
 `--flag value` and `--flag=value` are the same. Durations have a unit: `90s`, `1h30m`. The flags of `weave-npc` are in
 [network-policy.md](network-policy.md#flags), options of commands in `weave COMMAND --help`.
+
+`weaver`, and so the systemd unit, does not read `WEAVE_PORT`, `WEAVE_MTU`, `WEAVE_NO_FASTDP` and `WEAVE_STATUS_ADDR`,
+and logs a warning if one is set. Any value of `WEAVE_NO_FASTDP` turns fastdp off, even `false`, as in Weave Net.
 """
 
 

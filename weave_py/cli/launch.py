@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
 DEFAULT_PORT = 6783
+_MAX_PORT = 65535
 _EXIT_ALREADY_RUNNING = 3
 SYSTEMD_RUN_DIR = Path("/run/systemd/system")
 UNIT = "weave.service"
@@ -141,12 +142,14 @@ def _build_default_flags(http_address: str) -> list[str]:
         handled = option.name in defaults or option in (Flags.password, Flags.docker_bridge)
         if not handled and (value := os.environ.get(option.variable)):
             defaults += [option.name, value] if option.value else [option.name]
+            if option is Flags.fastdp and value.lower() in ("0", "false", "no", "off"):
+                print(f"WARNING: {option.variable}={value} turns fastdp off like any value: unset it.", file=sys.stderr)
     return [*defaults, Flags.detect_docker.name]
 
 
 def _check_flags(arguments: Sequence[str], environment: Mapping[str, str]) -> "Flags":
     """Validate the flags as the router will, so that a mistake starts no process. Raises CliError."""
-    from weave_py.config.flags import FlagError, Flags
+    from weave_py.config.flags import FLAGS, FlagError, Flags
     from weave_py.config.settings import Settings, SettingsError
 
     try:
@@ -156,10 +159,16 @@ def _check_flags(arguments: Sequence[str], environment: Mapping[str, str]) -> "F
         is_readable_twice = not os.path.exists(password_file) or os.path.isfile(password_file)
         Settings(arguments, environment, password_file=str(password_file) if is_readable_twice else "")
     except FlagError as error:
-        raise CliError(error.describe("weave launch", plain=True)) from None
+        message = error.describe("weave launch", plain=True)
     except SettingsError as error:
-        raise CliError(f"weave launch: {error}\n{error.advice}".removesuffix("\n")) from None
-    return flags
+        message = f"weave launch: {error}\n{error.advice}".removesuffix("\n")
+    else:
+        return flags
+    for flag in FLAGS:
+        # A value that came from a variable is reported under that name.
+        if flag.variable in environment and f", got {environment[flag.variable]!r}" in message:
+            message = message.replace(f" {flag.name}: ", f" {flag.variable}: ", 1)
+    raise CliError(message)
 
 
 def _check_route_overlap(flags: "Flags", given: Sequence[str]) -> None:
@@ -269,6 +278,9 @@ def stop_router() -> None:
     # Imported first, because containers on other hosts are unreachable until the next router has started.
     from linux.netlink.conntrack import delete_udp_entries
 
+    port = os.environ.get("WEAVE_PORT") or str(DEFAULT_PORT)
+    if not re.fullmatch(r"\+?[0-9]{1,5}", port) or int(port) > _MAX_PORT:
+        raise CliError(f"WEAVE_PORT: expected a port number, got {port!r}")
     if (pid := _read_router_pid()) is not None:
         _terminate_process(pid)
     elif _is_unit_active():
@@ -277,7 +289,7 @@ def stop_router() -> None:
         check_stoppable()
         print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
         return
-    delete_udp_entries(int(os.environ.get("WEAVE_PORT") or DEFAULT_PORT))
+    delete_udp_entries(int(port))
 
 
 def _terminate_process(pid: int) -> None:

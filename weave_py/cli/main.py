@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
-from weave_py.cli.client import CliError, NoRouterError, SynopsisError
+from weave_py.cli.client import CliError, NoRouterError, SynopsisError, find_api_address
 from weave_py.cli.commands import COMMANDS, Command
 
 _REMOVED_IN_2_0 = {"run", "start", "restart"}
@@ -53,7 +53,8 @@ def run(arguments: list[str]) -> int:
         if str(error):
             print(error, file=sys.stderr)
         if isinstance(error, NoRouterError):
-            print_hint("No router runs on this host: 'weave launch' starts one.")
+            remedy = "'weave launch' or 'systemctl start weave' starts one, and WEAVE_HTTP_ADDR selects another address"
+            print_hint(f"No router runs on this host at {find_api_address()}: {remedy}.")
         return error.code
 
 

@@ -124,6 +124,7 @@ async def test_status_on_a_terminal_has_headings_or_a_hint() -> None:
 def test_missing_router_gives_a_hint_on_a_terminal() -> None:
     output = run_on_terminal("status")
     assert output.startswith("weave container is not present. Have you launched it?\nNo router runs on this host")
+    assert "on this host at 127.0.0.1:" in output
 
 
 def test_setup_reports_its_checks_on_a_terminal() -> None:

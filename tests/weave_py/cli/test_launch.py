@@ -13,7 +13,7 @@ from lab.router import wait_until
 from tests.namespaces import namespace, run
 from tests.weave_py.cli.launch_site import Site
 from tests.weave_py.host.views import links, ruleset
-from weave_py.cli import launch
+from weave_py.cli import launch, main
 from weave_py.cli.client import CliError
 
 
@@ -84,6 +84,40 @@ def test_launch_serves_dns_on_dockers_bridge(site: Site) -> None:
 def test_invalid_flag_is_refused_before_a_router_starts(site: Site, flag: str, message: str) -> None:
     assert site.launch("--no-restart", flag) == (1, "", f"weave launch: {message}")
     assert not list(site.directory.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("variables", "flag", "message"),
+    [
+        ({"WEAVE_PORT": "x"}, "--no-dns", "weave launch: WEAVE_PORT: expected a whole number, got 'x'"),
+        ({"WEAVE_MTU": "x"}, "--no-dns", "weave launch: WEAVE_MTU: expected a number or 'auto', got 'x'"),
+        ({"WEAVE_PORT": "7783"}, "--port=0", "weave launch: --port: expected a port from 1"),
+        ({"WEAVE_NO_FASTDP": "false"}, "--port=0", "WARNING: WEAVE_NO_FASTDP=false turns fastdp off"),
+    ],
+)
+def test_launch_names_the_variable_that_is_wrong(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    variables: dict[str, str],
+    flag: str,
+    message: str,
+) -> None:
+    for name, value in variables.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(launch, "_lock_run_dir", lambda: pytest.fail("the flags were accepted"))
+    assert main.run(["launch", flag]) == 1
+    assert capsys.readouterr().err.startswith(message)
+
+
+def test_stop_refuses_an_invalid_port(site: Site) -> None:
+    assert site.weave("stop", WEAVE_PORT="x") == (1, "", "WEAVE_PORT: expected a port number, got 'x'\n")
+
+
+def test_router_warns_of_a_variable_that_only_launch_reads() -> None:
+    variables = ("env", "WEAVE_MTU=1300", "WEAVE_PORT=7783")
+    weaver = (sys.executable, "-m", "weave_py.programs.weaver", "--print-peer-name", "--name=::1", "--port=7783")
+    (line,) = subprocess.run([*variables, *weaver], capture_output=True, text=True, check=True).stderr.splitlines()
+    assert line.endswith("WEAVE_MTU has no effect, since only 'weave launch' reads it: use --mtu")
 
 
 def test_password_from_a_pipe_is_left_for_the_router(site: Site) -> None:
