@@ -27,7 +27,7 @@ _RESERVED_PREFIX = "weave:"
 class NameRegistry:
     """The names of this host and of the mesh, and the `Gossiper` of `nameserver`. Use it on the event loop only.
 
-    `known` tells whether a peer is in the mesh, and `clock` returns Unix time in seconds. `on_change` is called with
+    `known` returns whether a peer is in the mesh, and `clock` returns Unix time in seconds. `on_change` is called with
     the name, the address and the address's `size` for every change of a live entry.
     """
 

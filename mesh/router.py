@@ -162,7 +162,7 @@ class Router:
         return self.routes.upstream(source) or self._find_unannounced(source)
 
     def _find_unannounced(self, name: PeerName) -> PeerName | None:
-        """The peer itself, if its link works but its entry may not say so yet: Weave Net defers that by a second.
+        """The peer itself, if its link works but its entry may not list it yet: Weave Net defers that by a second.
 
         Floods must wait for the entry. Until then each such neighbour would relay them to the others, in a loop.
         """

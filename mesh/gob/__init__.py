@@ -1,4 +1,4 @@
-"""The part of Go's gob encoding that Weave Net speaks: a tolerant decoder, a minimal encoder.
+"""The part of Go's gob encoding that Weave Net uses: a tolerant decoder, a minimal encoder.
 
 Kinds and declared records are in `types`, reading in `decoder`, writing in `encoder`, and integers and lengths in
 `wire`; users need only this module. A stream carries its own type descriptors, with any ids and in any

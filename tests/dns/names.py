@@ -144,13 +144,13 @@ class FakeHost:
 
     def __init__(self, *always: str) -> None:
         self.now = 100.0
-        self.looks = 0
+        self.scans = 0
         self.networks = ["172.17.0.0/16", "fd00::/64"]
         self.counts: Counter[str] = Counter()
-        self.clients = ClientPolicy(self.look, parse_networks(always), lambda: self.now, self.counts)
+        self.clients = ClientPolicy(self.scan_networks, parse_networks(always), lambda: self.now, self.counts)
 
-    def look(self) -> HostNetworks:
-        self.looks += 1
+    def scan_networks(self) -> HostNetworks:
+        self.scans += 1
         own = frozenset(ip_address(text).packed for text in ("192.0.2.1", "::1"))
         return HostNetworks(own, tuple(map(ip_network, self.networks)))
 

@@ -68,7 +68,7 @@ def check(case: dict[str, Any], query: bytes, raw: bytes) -> None:
         assert str(reply.q.qname) == str(DNSRecord.parse(query).q.qname)
     # OPT is answered with OPT (RFC 6891), and only so.
     assert [rr.rtype for rr in reply.ar] == [QTYPE.OPT] * (query[11] > 0)
-    # Whatever is not there says for how long (RFC 2308), where it is ours to say.
+    # A negative response in our own zone has a TTL (RFC 2308).
     negative = ours and not answers
     assert [rr.rtype for rr in reply.auth] == [QTYPE.SOA] * negative
 
@@ -239,7 +239,7 @@ async def test_burst_of_mixed_queries_is_answered() -> None:
 
 @pytest.mark.parametrize("length", [20, 100, 180])
 async def test_names_in_a_long_domain_are_answered(length: int) -> None:
-    """What was said of its SOA may be too much for a datagram."""
+    """Its SOA record may be too large for a datagram."""
     domain = ".".join("d" * 40 for _ in range(length // 40 + 1))[:length].rstrip(".") + "."
     async with serving(NameSettings(domain=domain)) as node:
         node.service.add(f"web.{domain}", "c1", "10.32.0.1")
@@ -251,7 +251,7 @@ async def test_names_in_a_long_domain_are_answered(length: int) -> None:
 
 
 async def test_fast_path_ignores_a_name_with_an_early_root_label() -> None:
-    """What follows only looks like a name of ours; the kept answers see that as the whole parser does."""
+    """These only resemble a name of ours; the response cache treats them as the full parser does."""
     async with serving() as node:
         junk = b"\x03sub\0\0\0\0\0\0\0\0\0\x04zone\x05weave\x05local\0\0\1\0\1"
         query = b"\x12\x34\1\0\0\1\0\0\0\0\0\0" + junk

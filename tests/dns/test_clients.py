@@ -41,11 +41,11 @@ def test_refused_clients_trigger_at_most_one_scan_a_second() -> None:
     fake_host.admits("172.17.0.2")
     for number in range(1000):
         fake_host.admits(f"8.8.{number // 250}.{number % 250}")
-    assert fake_host.looks == 1
+    assert fake_host.scans == 1
     fake_host.networks.append("172.20.0.0/16")
     fake_host.now += 1.5
     assert fake_host.admits("172.20.0.2")
-    assert fake_host.looks == 2
+    assert fake_host.scans == 2
     assert len(fake_host.clients.refused_clients()) == 8
     fake_host.networks.clear()
     fake_host.now += 31
@@ -99,7 +99,7 @@ def in_a_host(work: Callable[[], None]) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
 def test_scan_finds_the_container_networks_of_a_host() -> None:
-    def look() -> None:
+    def check_networks() -> None:
         found = scan_client_networks("weave", Subnet.parse("10.32.0.0/12"))
         assert {str(network) for network in found.networks} == {
             "172.17.0.0/16", "fd00:5::/64", "10.40.1.0/24", "10.32.0.0/12"
@@ -107,14 +107,14 @@ def test_scan_finds_the_container_networks_of_a_host() -> None:
         own = {str(ip_address(packed)) for packed in found.own}
         assert {"127.0.0.1", "192.0.2.1", "172.17.0.1", "198.51.100.1", "fd00:5::1"} <= own
 
-    in_a_host(look)
+    in_a_host(check_networks)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="makes network namespaces: needs root")
 @pytest.mark.parametrize("host", ["0.0.0.0", "127.0.0.1"])
 def test_client_outside_the_served_networks_gets_no_response(host: str) -> None:
     async def scenario() -> None:
-        # The service is told of no address of the host's: any but the loopback's is a stranger's.
+        # The service knows no address of the host, so only the loopback address is an allowed client.
         for clients, served in (((), False), (("192.0.2.0/24",), True)):
             async with serving(NameSettings(clients=clients), host=host) as node:
                 node.service.add("web.weave.local", "c", "10.32.0.1")
@@ -124,7 +124,7 @@ def test_client_outside_the_served_networks_gets_no_response(host: str) -> None:
                     sock.bind(("192.0.2.1", 0))
                     sock.setblocking(False)
                     sock.sendto(make_query("web.weave.local"), target)
-                    # Answered in turn: the stranger's question was read before this one's answer came.
+                    # Queries are handled in order, so the refused client's was read before this response came.
                     await send_query(node, make_query("web.weave.local"))
                     if served:
                         assert len(await asyncio.get_running_loop().sock_recv(sock, 2000)) > 12

@@ -48,7 +48,7 @@ class Site:
     def reached(self, source: int, mac: str) -> set[int]:
         """Send a frame to a group, and return the other hosts that receive it."""
         header = bytes.fromhex(mac) + b"\x02\xdd\xdd\xdd\0" + bytes((source,)) + ETHERTYPE.to_bytes(2, "big")
-        # The sequence number tells a duplicate from a late frame of a previous call.
+        # The sequence number distinguishes a duplicate from a late frame of a previous call.
         frame = header + next(self._sequence).to_bytes(50, "big")
         self.sockets[source].send(frame)
         time.sleep(0.15 * load_factor())

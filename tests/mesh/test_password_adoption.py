@@ -65,10 +65,10 @@ def test_unencrypted_peer_is_refused_once_all_members_have_the_password() -> Non
     adopt(made, 1, b"a")
     adopt(made, 2, b"a")
     settle(made)
-    stranger = made.add(3, password=b"")
-    stranger.connect([made.network.nodes[1]])
+    unauthenticated = made.add(3, password=b"")
+    unauthenticated.connect([made.network.nodes[1]])
     made.network.clock.run(10)
-    assert not stranger.router.connections
+    assert not unauthenticated.router.connections
 
 
 @pytest.mark.parametrize("number", [1, 2, 3])

@@ -16,7 +16,7 @@ class AddressRequest:
     subnet: str = ""
 
 
-def looks_like_address(argument: str) -> bool:
+def resembles_address(argument: str) -> bool:
     """Whether an argument is meant as an address, even if it is invalid."""
     address, slash, _ = argument.partition("/")
     numbers = address.split(".")

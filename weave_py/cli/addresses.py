@@ -13,7 +13,7 @@ from ipaddress import IPv4Interface
 from typing import TYPE_CHECKING, TypeVar
 
 from weave_py.arguments.parser import UsageError
-from weave_py.cli.address_arguments import AddressRequest, looks_like_address, parse_address_request
+from weave_py.cli.address_arguments import AddressRequest, parse_address_request, resembles_address
 from weave_py.cli.client import (
     CliError,
     NoRouterError,
@@ -173,13 +173,13 @@ def delete_names(container_id: str, cidrs: Sequence[str], **query: str) -> None:
 
 def _parse_requests(arguments: Sequence[str]) -> list[AddressRequest]:
     for argument in arguments:
-        if not looks_like_address(argument):
+        if not resembles_address(argument):
             raise UsageError(f"{argument!r} is not an address")
     return list(map(parse_address_request, arguments))
 
 
 def _parse_requests_and_target(operands: Sequence[str]) -> tuple[list[AddressRequest], str]:
-    if all(map(looks_like_address, operands)):
+    if all(map(resembles_address, operands)):
         raise SynopsisError("missing argument <target>")
     return _parse_requests(operands[:-1]), operands[-1]
 

@@ -52,7 +52,7 @@ def print_table(headings: Row, rows: Iterable[Row]) -> None:
 
 
 def print_status_table(subcommand: str, report: "Report", text: str) -> bool:
-    """Print a part of the status as a table. Returns False if it has no rows; if `text` is empty, a hint says why."""
+    """Print a part of the status as a table. Returns False if it has no rows; if `text` is empty, a hint explains it."""
     if subcommand in _TABLES:
         headings, list_rows = _TABLES[subcommand]
         if rows := list(list_rows(report)):
@@ -67,7 +67,7 @@ def _list_connections(report: "Report") -> Iterable[Row]:
     for connection in report["Router"]["Connections"] or ():
         attributes = dict(connection["Attrs"] or {})
         reason = str(attributes.pop("reason", ""))
-        # The column before the details names the data path and says whether it is encrypted.
+        # The column before the details names the data path and shows whether it is encrypted.
         for key in ("name", "encrypted"):
             attributes.pop(key, None)
         details = [f"{key} {_format_value(value)}" for key, value in sorted(attributes.items())]

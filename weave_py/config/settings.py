@@ -36,7 +36,7 @@ class SettingsError(Exception):
 class DockerSettings(NamedTuple):
     """Settings for Docker. `engine` is the path of its socket, or empty; `sockets` are those of the network plugin.
 
-    `attach` says which containers on Docker's own bridge get an overlay address: marked, all or none.
+    `attach` selects which containers on Docker's own bridge get an overlay address: marked, all or none.
     """
 
     engine: str

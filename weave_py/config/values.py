@@ -25,7 +25,7 @@ def parse_switch(text: str) -> bool:
 
 
 def parse_negated_switch(text: str) -> bool:
-    """For a flag `--no-x` whose field says whether x is on."""
+    """For a flag `--no-x` whose field is true while x is on."""
     return not BOOLEANS[text]
 
 

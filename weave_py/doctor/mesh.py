@@ -96,15 +96,15 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
 
 
 def explain_failed_connections(rows: Iterable[tuple[str, str, str]]) -> str:
-    """One line on the most telling failure among connections (address, state, text); empty if none has failed."""
+    """One line on the most cause failure among connections (address, state, text); empty if none has failed."""
     findings = [
         _describe_failure(address, info)
         for address, state, info in rows
         if state in _FAILED and not any(text in info for text in _HARMLESS)
     ]
-    # A peer that answers and refuses says more about this router than one that is down.
-    telling = min(findings, key=lambda found: ("dial tcp" in found.what, found.remedy == _DEFAULT_REMEDY), default=None)
-    return "" if telling is None else f"{telling.what}; {telling.remedy}"
+    # A peer that answers and refuses reveals more about this router than one that is down.
+    cause = min(findings, key=lambda found: ("dial tcp" in found.what, found.remedy == _DEFAULT_REMEDY), default=None)
+    return "" if cause is None else f"{cause.what}; {cause.remedy}"
 
 
 def find_suspect_settings(host: CheckedHost) -> Iterator[Finding]:

@@ -43,7 +43,7 @@ class TokenEntry(NamedTuple):
 
 
 class Ring(NamedTuple):
-    """Entries in the order of their tokens. `seeds`: the peers of the first division, which tell clusters apart."""
+    """Entries in the order of their tokens. `seeds`: the peers of the first division, which identify the cluster."""
 
     universe: Subnet
     entries: tuple[TokenEntry, ...] = ()

@@ -62,7 +62,7 @@ Operand = Constant | FieldChain | FunctionCall
 class Pipeline:
     """Commands of which each gets the value of the previous one as its last operand.
 
-    The final value is assigned to the `variables`. `declares` tells whether they are new (`:=`) or exist (`=`).
+    The final value is assigned to the `variables`. `declares` is whether they are new (`:=`) or exist (`=`).
     """
 
     variables: tuple[str, ...]

@@ -1,7 +1,7 @@
 """Stores the passwords that a running router received, beside its state and readable only by root.
 
-`begun` in the file is a hash of the password from which the stored ones descend. It tells a password that the operator
-has changed from one that is only stale, because the mesh has rotated since.
+`begun` in the file is a hash of the password from which the stored ones descend. It distinguishes a password that the
+operator has changed from one that is only stale, because the mesh has rotated since.
 """
 
 import hashlib

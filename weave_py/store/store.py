@@ -53,7 +53,7 @@ class Store:
 
     `imported` is the Weave Net file that this start imported, or None. `weave_net_wrote` is a Weave Net file that was
     written after the import, without a hand-back; it is then unknown which of the two files is current.
-    `lost` tells what happened to an unreadable file, or is None. Until it is cleared, used addresses may be unknown
+    `lost` describes what happened to an unreadable file, or is None. Until it is cleared, used addresses may be unknown
     here. Methods may be called from any thread. Calls are serialized, and writes are durable on return.
     """
 

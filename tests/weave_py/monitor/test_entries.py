@@ -36,9 +36,9 @@ def test_statistics_are_delayed_and_state_changes_are_not() -> None:
     node.set_own_fields({"link:a": ("established",), "rate:a": (2.0,)})
     assert node.take_due_update(HOUR + 2, len(node.others)) is None
     node.set_own_fields({"link:a": ("pending",), "rate:a": (2.0,)})
-    news = node.take_due_update(HOUR + 2, len(node.others))
-    assert news is not None
-    assert news.changed == {"link:a": ("pending",), "rate:a": (2.0,)}
+    update = node.take_due_update(HOUR + 2, len(node.others))
+    assert update is not None
+    assert update.changed == {"link:a": ("pending",), "rate:a": (2.0,)}
 
 
 def test_round_trip_times_alone_wait_longer() -> None:

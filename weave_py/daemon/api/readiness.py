@@ -16,7 +16,7 @@ class Readiness:
     def find_unready_reason(self, known: int, established: int, *, addresses: bool, now: float) -> str:
         """The reason why the node is not ready, or empty if it is.
 
-        `known` counts the peers that are dialled or connected, and `established` the connected ones. `addresses` tells
+        `known` counts the peers that are dialled or connected, and `established` the connected ones. `addresses` is
         whether there is a ring. `now` is a monotonic time in seconds.
         """
         if established or not known:

@@ -14,7 +14,7 @@ _OURSELF = "cannot connect to ourself"
 class ReadinessProbe(NamedTuple):
     """Gathers the inputs of `Readiness`.
 
-    `ring` tells whether IPAM is ready or disabled, and `failures` lists the kernel objects that cannot be restored.
+    `ring` returns whether IPAM is ready or disabled, and `failures` lists the kernel objects that cannot be restored.
     """
 
     readiness: Readiness

@@ -14,7 +14,7 @@ _HOST_PREFIX = "weave:"
 def group_leases(owned: Mapping[str, Lease]) -> tuple[list[Cidr], dict[str, list[Cidr]]]:
     """Return the host's own addresses, and those of each container. Anonymous reservations are neither.
 
-    `Lease.is_container` does not decide: it says that the lease ends with the container, and a pod's ends by DEL.
+    `Lease.is_container` does not decide: it means that the lease ends with the container, and a pod's ends by DEL.
     """
     host: list[Cidr] = []
     containers: dict[str, list[Cidr]] = {}
