@@ -52,7 +52,7 @@ def print_table(headings: Row, rows: Iterable[Row]) -> None:
 
 
 def print_status_table(subcommand: str, report: "Report", text: str) -> bool:
-    """Print a part of the status as a table. Returns False if it has no rows; if `text` is empty, a hint explains it."""
+    """Print a part of the status as a table. Returns False if it has no rows; if `text` is empty, a hint shows why."""
     if subcommand in _TABLES:
         headings, list_rows = _TABLES[subcommand]
         if rows := list(list_rows(report)):

@@ -91,8 +91,8 @@ def list_lease_mismatches(owned: Mapping[str, OwnedCidrs], attached: Iterable[At
 
 def await_previous_router(
     prefix: str, log: logging.Logger, *, terminate: bool, timeout: float = TIMING.takeover_timeout
-) -> bool:
-    """Wait until no weave_py router holds the state at this prefix, and return whether one did. Raises HostError."""
+) -> None:
+    """Wait until no weave_py router holds the state at this prefix. Raises HostError."""
     path = f"{prefix}data.lock"
     deadline, logged = time.monotonic() + timeout, False
     while (holder := _find_lock_holder(path)) is not None:
@@ -106,7 +106,6 @@ def await_previous_router(
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(int(holder), signal.SIGTERM)
         time.sleep(TIMING.takeover_poll)
-    return logged
 
 
 def _find_lock_holder(path: str) -> str | None:
