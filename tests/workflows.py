@@ -54,7 +54,8 @@ def w01_interactive(testbed: Cluster, count: int) -> None:
     for number in range(1, count + 1):
         testbed.start(number, range(1, number))
         testbed.routers[number].await_ring()
-        assert ipam_status(testbed.routers[number]) == "ready"
+        # The router may still be waiting for the address of its DNS server.
+        await_each(testbed, "IPAM is ready", lambda router: ipam_status(router) == "ready", among=[number])
     testbed.await_links(mesh_links(count))
     await_one_ring(testbed)
     await_full_connectivity(testbed, attach_everywhere(testbed))
