@@ -1,7 +1,9 @@
 """Isolates the run from the machine, selects the tests, and reports which tests did not run and why."""
 
+import gc
 import os
 from collections import Counter
+from collections.abc import Generator
 from typing import Any
 
 import hypothesis
@@ -55,6 +57,17 @@ def pytest_sessionstart(session: pytest.Session) -> None:
         reset_environment()
         os.umask(0o022)
         session.config.add_cleanup(enter_sandbox())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from scanning the modules and test items, which live until the end of the run."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
