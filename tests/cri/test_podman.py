@@ -125,6 +125,7 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
                 found("rm", "-a", "-f", "-t", "1")
 
 
+@pytest.mark.slow
 def test_started_containers_can_be_attached(podman: Podman) -> None:
     router, addresses = podman.made.routers[1], []
     for name in ("first", "second"):
@@ -216,6 +217,7 @@ def test_podman_passes_network_options_to_the_netavark_plugin(podman: Podman) ->
     wait_until("their names are gone", lambda: not router.weave("status", "dns").strip(), 30)
 
 
+@pytest.mark.slow
 def test_fixture_uses_private_podman_storage(podman: Podman) -> None:
     assert str(podman.directory) in podman("info", "-f", "{{.Store.GraphRoot}}")
     assert os.path.exists(podman.directory / "graph")

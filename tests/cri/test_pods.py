@@ -86,6 +86,7 @@ def test_pod_connection_survives_a_router_restart(nodes: Nodes, pods: tuple[Sand
     wait_until("only the first pod holds an address", lambda: nodes.held(1) == {one.ident}, 20)
 
 
+@pytest.mark.slow
 @once
 def test_pods_removed_without_a_router_are_released_later(nodes: Nodes) -> None:
     made = nodes.cluster
@@ -102,6 +103,7 @@ def test_pods_removed_without_a_router_are_released_later(nodes: Nodes) -> None:
     wait_until("no release waits", lambda: not os.listdir(made.directory / "h1/cni"), 20)
 
 
+@pytest.mark.slow
 @once
 def test_a_pod_does_not_start_without_a_router(nodes: Nodes) -> None:
     import grpc

@@ -115,6 +115,7 @@ def test_containers_keep_connectivity_while_a_router_is_absent(how, chain, secon
         assert len(copies) > 12 and not {key: count for key, count in copies.items() if count != 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("broadcast", [True, False], ids=["broadcast", "unicast"])
 @pytest.mark.parametrize("fast", [True, False], ids=["beside fastdp", "sleeve alone"])
 def test_restart_of_a_sleeve_router_duplicates_no_frame(fast, broadcast):
@@ -140,6 +141,7 @@ def test_restart_of_a_sleeve_router_duplicates_no_frame(fast, broadcast):
         assert max(copies.values()) == 1
 
 
+@pytest.mark.slow
 def test_a_restart_without_fastdp_duplicates_no_flood():
     """Host 3 does not link to the new router, and retains the previous one's data path."""
     with cluster(fastdp=True) as testbed:

@@ -111,6 +111,7 @@ def test_dns_and_exposed_hosts_work_in_both_families() -> None:
         assert one.namespace not in testbed.routers[1].list_allocations()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["fastdp", "sleeve"])
 def test_ipv6_only_containers_communicate_over_an_ipv6_only_underlay(path: str) -> None:
     with cluster(ipam=RANGE, dns=True, fastdp=path == "fastdp") as testbed:
@@ -148,6 +149,7 @@ def test_ipv6_only_containers_communicate_over_an_ipv6_only_underlay(path: str) 
         assert testbed.routers[1].weave("detach", one.namespace).split() == one.addresses
 
 
+@pytest.mark.slow
 def test_enabling_ipv6_on_one_host_is_reported_and_reversible() -> None:
     with cluster(ipam=RANGE) as testbed:
         start_pair(testbed)

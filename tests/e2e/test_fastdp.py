@@ -27,6 +27,7 @@ from tests.frames import assert_floods_arrive_once
 from tests.traffic import assert_all_traffic_passes
 
 
+@pytest.mark.slow
 def test_full_mesh_carries_and_counts_all_traffic_in_the_kernel() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 3)
@@ -73,6 +74,7 @@ def test_chain_relays_frames_in_the_kernel() -> None:
         assert counts.get("to-daemon", 0) < 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow", [1, 3], ids=["sleeve first", "sleeve last"])
 def test_chain_of_fastdp_and_sleeve_links_carries_all_traffic(slow: int) -> None:
     with cluster(fastdp=True) as testbed:
@@ -239,6 +241,7 @@ def test_killed_router_does_not_stall_flows(count: int, victim: int, ends: tuple
         assert talk.longest_gap < 2.0 * load_factor()
 
 
+@pytest.mark.slow
 def test_chain_over_an_ipv6_underlay_relays_in_the_kernel() -> None:
     with cluster(fastdp=True) as testbed:
         testbed.start(1, [], "--no-discovery")
@@ -253,6 +256,7 @@ def test_chain_over_an_ipv6_underlay_relays_in_the_kernel() -> None:
         assert fastdp(testbed, 2)["Counts"]["relayed"] > 100
 
 
+@pytest.mark.slow
 def test_dialer_adds_a_vxlan_device_for_the_acceptors_port() -> None:
     """The acceptor of a connection determines its VXLAN port."""
     with cluster(fastdp=True) as testbed:
@@ -337,6 +341,7 @@ def test_mesh_of_five_delivers_unicast_and_floods() -> None:
         assert_floods_arrive_once(attached)
 
 
+@pytest.mark.slow
 def test_chain_of_four_recovers_from_a_cut_link() -> None:
     with cluster(fastdp=True) as testbed:
         attached = started(testbed, 4, chain=True, within=20)

@@ -51,6 +51,7 @@ def test_per_peer_vxlan_carries_all_traffic_in_a_full_mesh(programs: tuple[int, 
         assert all_fast(testbed)
 
 
+@pytest.mark.slow
 def test_per_peer_vxlan_works_at_the_end_of_a_chain() -> None:
     """Frames to and from hosts beyond the neighbour use sleeve on the first hop."""
     with cluster(fastdp=True) as testbed:
@@ -65,6 +66,7 @@ def test_per_peer_vxlan_works_at_the_end_of_a_chain() -> None:
         assert all_fast(testbed)
 
 
+@pytest.mark.slow
 def test_relay_without_ebpf_uses_sleeve_while_it_relays() -> None:
     """Its link returns to fastdp when the third host stops."""
     with cluster(fastdp=True) as testbed:
@@ -82,6 +84,7 @@ def test_relay_without_ebpf_uses_sleeve_while_it_relays() -> None:
         assert ping(attached[1], "10.32.0.2")
 
 
+@pytest.mark.slow
 def test_blocked_vxlan_port_falls_back_to_sleeve_and_recovers() -> None:
     with cluster(fastdp=True) as testbed:
         for number in (1, 2):
@@ -101,6 +104,7 @@ def test_blocked_vxlan_port_falls_back_to_sleeve_and_recovers() -> None:
         assert_floods_arrive_once(attached)
 
 
+@pytest.mark.slow
 def test_flow_survives_a_killed_router() -> None:
     with cluster(fastdp=True) as testbed:
         for number in (1, 2):

@@ -44,6 +44,7 @@ def test_nodes_that_start_together_form_one_ring_and_become_ready(kube: Kube) ->
     assert not [line for one in kube.testbed.routers.values() for line in one.log.splitlines() if "unexpected" in line]
 
 
+@pytest.mark.slow
 def test_added_node_is_dialled_and_deleted_node_is_reclaimed(kube: Kube) -> None:
     """A deleted node that returns starts without its previous state."""
     for number in (1, 2):
@@ -105,6 +106,7 @@ def test_partitioned_nodes_do_not_create_separate_rings(kube: Kube) -> None:
         assert "different peers" not in router.log
 
 
+@pytest.mark.slow
 def test_api_server_outage_blocks_only_a_node_without_a_ring(kube: Kube) -> None:
     """A node that has a ring continues with its stored peers."""
     for number in (1, 2):

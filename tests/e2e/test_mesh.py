@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 HOLD_PORT = "import socket,time;s=socket.socket(2,2);s.bind(('',6783));print('held',flush=True);time.sleep(60)"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("password", [None, "secret"], ids=["plain", "encrypted"])
 def test_full_mesh_carries_all_traffic_over_sleeve(password: str | None) -> None:
     with cluster() as testbed:
@@ -179,6 +180,7 @@ def test_password_argument_is_hidden_from_cmdline_and_log() -> None:
         assert "visible" not in router.log
 
 
+@pytest.mark.slow
 def test_link_is_unencrypted_only_if_both_ends_trust_each_other() -> None:
     with cluster() as testbed:
         for number in (1, 2, 3):
@@ -213,6 +215,7 @@ def test_streams_pass_after_the_underlay_mtu_shrinks() -> None:
         wait_until("the smaller MTU is known", verified, 20)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_cut_host_is_detected_and_rejoins() -> None:
     with cluster() as testbed:
@@ -237,6 +240,7 @@ def test_demo_check_passes_and_removes_its_namespaces() -> None:
     assert PREFIX not in run("ip", "netns")
 
 
+@pytest.mark.slow
 def test_resume_restores_the_stored_peer_list() -> None:
     """The list includes the changes made by `weave connect` and `weave forget`."""
     with cluster() as testbed:

@@ -50,6 +50,7 @@ def test_stored_names_end_in_the_transaction_that_frees_the_address() -> None:
             assert state.execute("SELECT hostname FROM names").fetchall() == [("static.weave.local.",)]
 
 
+@pytest.mark.slow
 def test_addresses_on_the_bridge_override_a_stale_state_file() -> None:
     with cluster(ipam=RANGE, dns=True) as testbed:
         router = testbed.start(1, [], *FLAGS)

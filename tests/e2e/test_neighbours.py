@@ -94,6 +94,7 @@ def test_every_host_receives_an_arp_request_once(slow: tuple[int, ...]) -> None:
         )
 
 
+@pytest.mark.slow
 def test_arp_gets_no_answer_for_a_host_that_is_cut_off() -> None:
     with cluster(fastdp=True) as testbed:
         one, _, _ = start_three_hosts(testbed)
@@ -104,6 +105,7 @@ def test_arp_gets_no_answer_for_a_host_that_is_cut_off() -> None:
         assert "lladdr" not in cached(one, "10.32.0.2")
 
 
+@pytest.mark.slow
 @LAYOUTS
 def test_unannounced_address_move_updates_neighbour_caches(slow: tuple[int, ...]) -> None:
     with cluster(fastdp=True) as testbed:
@@ -154,6 +156,7 @@ def test_a_pod_cannot_have_its_host_claim_a_foreign_address() -> None:
         assert ping(one, "10.32.0.2", count=1)
 
 
+@pytest.mark.slow
 def test_a_router_without_the_capability_reports_it() -> None:
     with cluster(fastdp=True) as testbed:
         one, _, _ = start_three_hosts(testbed, unprivileged=(3,))
@@ -186,6 +189,7 @@ def test_lasting_duplicates_are_findings_and_are_not_announced() -> None:
         wait_until("the findings end", lambda: not doctor_findings(testbed, 3), 30)
 
 
+@pytest.mark.slow
 def test_an_address_that_its_container_does_not_answer_for_stays_with_its_owner() -> None:
     """A real server behind a direct-routing balancer; the balancer's host advertises no bindings."""
     with cluster(fastdp=True) as testbed:
@@ -218,6 +222,7 @@ def await_announcement(observer: str, container: str, address: str) -> None:
     wait_until(f"{address} is announced", lambda: mac_of(container) in cached(observer, address), 30)
 
 
+@pytest.mark.slow
 def test_a_lost_announcement_of_a_move_is_repeated() -> None:
     with cluster(fastdp=True) as testbed:
         one, two, other = start_three_hosts(testbed)
@@ -242,6 +247,7 @@ def test_a_lost_announcement_of_a_move_is_repeated() -> None:
         assert run(*inside(one, "nft", "list ruleset")).count("counter packets 1 ") == 2
 
 
+@pytest.mark.slow
 def test_interface_name_that_is_not_utf8_does_not_freeze_bindings() -> None:
     with cluster(fastdp=True) as testbed:
         _, two, _ = start_three_hosts(testbed)

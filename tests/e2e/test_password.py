@@ -19,6 +19,7 @@ def renewals(testbed: Cluster) -> list[int]:
     return [row["Counters"]["KeyRenewals"] for row in rows if row["State"] == "established"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hosts", [3, pytest.param(20, marks=[pytest.mark.long, pytest.mark.timeout(580)])])
 def test_three_changes_under_load_end_nothing(hosts: int) -> None:
     """Each container exchanges messages with the next one throughout, and a bulk stream runs as well."""
@@ -93,6 +94,7 @@ def test_rolling_update_adds_and_removes_a_password() -> None:
             assert ping(two, "10.32.0.1", count=2)
 
 
+@pytest.mark.slow
 def test_stopped_owner_is_not_locked_out() -> None:
     with cluster(ipam=RANGE) as testbed:
         testbed.start_all(2, password="first")
@@ -112,6 +114,7 @@ def test_stopped_owner_is_not_locked_out() -> None:
         assert "1 of 1 peers have the newest password. Accepted passwords: 1." in first.weave("password", "finish")
 
 
+@pytest.mark.slow
 def test_optional_password_is_rotated_through_a_relay_but_not_sent_to_a_peer_without_one() -> None:
     with cluster() as testbed:
         for number, password in enumerate(("first", "first", "first", None), 1):

@@ -165,6 +165,7 @@ def test_suspended_router_does_not_declare_its_peer_silent() -> None:
         assert "nothing is received" not in testbed.routers[2].log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fast", [False, True], ids=["sleeve", "fastdp"])
 def test_link_with_udp_in_one_direction_is_not_established(fast: bool) -> None:
     with cluster(fastdp=fast) as testbed:

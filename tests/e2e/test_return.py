@@ -56,17 +56,18 @@ def fast(testbed: Cluster) -> bool:
 _LONG = (pytest.mark.long, pytest.mark.timeout(600))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("cause", "seconds"),
     [
         (pull_the_cable, 20),
         (kill_router, 5),
         # The control connection survives these durations, but its next TCP retransmission is then far away.
-        pytest.param(lose_everything, 30, marks=pytest.mark.slow),
-        pytest.param(lose_everything, 45, marks=pytest.mark.slow),
-        pytest.param(lose_most, 30, marks=pytest.mark.slow),
+        (lose_everything, 30),
+        (lose_everything, 45),
+        (lose_most, 30),
         # These durations exceed the timeout of the control connection.
-        pytest.param(pull_the_cable, 75, marks=pytest.mark.slow),
+        (pull_the_cable, 75),
         pytest.param(kill_router, 120, marks=_LONG),
         pytest.param(pull_the_cable, 180, marks=_LONG),
         pytest.param(lose_everything, 180, marks=_LONG),

@@ -4,12 +4,15 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 from lab.net import inside
 from lab.router import RANGE, wait_until, weave
 from tests.clusters import chain_links, cluster, mesh_links
 from tests.rings import assert_unique_addresses, await_one_ring
 
 
+@pytest.mark.slow
 def test_only_a_killed_router_resumes_its_stored_peers() -> None:
     """After a clean stop, the router uses the peers on its command line."""
     with cluster() as testbed:

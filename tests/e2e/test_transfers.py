@@ -120,6 +120,7 @@ def test_bytes_arrive_as_sent(password: str | None, size: int) -> None:
             assert sleeve["Counts"].get("tap-malformed", 0) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("password", "size"),

@@ -60,6 +60,7 @@ def test_containers_on_two_hosts_keep_connectivity_and_names_across_restarts():
         wait_until("nothing left", lambda: list_leftovers(one) == [], 60)
 
 
+@pytest.mark.slow
 def test_mac_internal_and_ipv6_options_take_effect():
     with docker_hosts(1, "wn") as (host,):
         start(host, 1, "--ipalloc-range6", "fd12::/64")
@@ -143,7 +144,8 @@ def test_swarm_services_connect_through_the_managed_plugin():
         wait_until("no interface left", lambda: not any("vethwl" in line for line in list_leftovers(two)), 60)
 
 
-@pytest.mark.parametrize("first", ["engine", pytest.param("router", marks=pytest.mark.slow), "socket unit"])
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["engine", "router", "socket unit"])
 def test_containers_with_a_restart_policy_return_after_a_power_failure(first):
     """Containers with a restart policy return, also where the engine gave up on them because no router ran."""
     with docker_hosts(1, "wd") as (host,):

@@ -124,6 +124,7 @@ def impatient(place: Site, api: tuple[ApiServer, str], tmp_path: Any) -> Iterato
         nft(place, "delete table inet weave_npc")
 
 
+@pytest.mark.slow
 def test_stalled_watch_is_abandoned_and_resumed(place: Site, api: tuple[ApiServer, str], impatient: Daemon) -> None:
     """The watch is abandoned after its timeout, and the next one resumes at the same resourceVersion."""
     server, _ = api
@@ -287,6 +288,7 @@ def late(server: ApiServer, name: str) -> Document:
     return {"wait": ["10.32.1.30"], "namespace": "shop", "name": name, "uid": ""}
 
 
+@pytest.mark.slow
 def test_full_disk_does_not_delay_rules(place: Site, api: tuple[ApiServer, str], tmp_path: Path) -> None:
     """Rules are still committed, also for a starting pod. The failed write is reported and retried."""
     server, url = api
