@@ -81,6 +81,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if item.nodeid.startswith("tests/kubernetes/"):
             item.add_marker("kubernetes")
+        # Tracing doubles the cost of these tests, which repeat the lines that others cover.
+        if item.get_closest_marker("slow") or hypothesis.is_hypothesis_test(getattr(item, "obj", None)):
+            item.add_marker("no_cover")
         mark = next((mark for mark in _LEFT_OUT if not requested[mark] and item.get_closest_marker(mark)), None)
         if mark is None:
             selected.append(item)

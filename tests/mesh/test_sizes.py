@@ -12,8 +12,7 @@ from tests.mesh.faults import Mesh, Shape
 
 FORMED_WITHIN_S = 15.0
 REACTS_WITHIN_S = 5.0
-# Coverage tracing would triple their time.
-_SLOW = [pytest.mark.slow, pytest.mark.no_cover, pytest.mark.timeout(1800)]
+_SLOW = [pytest.mark.slow, pytest.mark.timeout(1800)]
 _LONG = [pytest.mark.long, pytest.mark.timeout(1800)]
 
 
