@@ -13,6 +13,8 @@ from lab.kubernetes.pods import create_namespace
 from lab.kubernetes.product import install_chart
 from lab.kubernetes.settings import Settings
 
+# The source address that pods in the namespace `vpn` of the shared cluster may request.
+FLOATING = "10.46.0.9"
 _NUMBERS = itertools.count(1)
 
 
@@ -69,15 +71,18 @@ def cluster(artifacts: Artifacts) -> Cluster:
     """The shared cluster: three nodes, dual stack, kube-proxy in nftables mode. A test leaves it as it found it."""
     if _SLOT.shared is None:
         started = _SLOT.start_cluster(artifacts, Settings(nodes=3, dual_stack=True, proxy_mode="nftables"))
-        install_chart(started, "ipam.range6=auto")
+        install_chart(started, "ipam.range6=auto", f"antiSpoofing.annotationSources.vpn={{{FLOATING}}}")
         _SLOT.shared = started
     return _SLOT.shared
 
 
 @pytest.fixture
-def namespace(cluster: Cluster) -> Iterator[str]:
-    """A new namespace in the shared cluster. Its pods and Services are gone before the next test."""
-    name = f"test-{next(_NUMBERS)}"
+def namespace(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[str]:
+    """A new namespace in the shared cluster. Its pods and Services are gone before the next test.
+
+    An indirect parameter gives its name.
+    """
+    name = getattr(request, "param", None) or f"test-{next(_NUMBERS)}"
     create_namespace(cluster, name)
     yield name
     if _SLOT.shared is cluster:

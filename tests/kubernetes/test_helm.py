@@ -1,14 +1,73 @@
-"""The chart's hooks and guards, which need a cluster, through the life of one release."""
+"""The life of one release: the chart's hooks and guards, and WeaveDNS for pods through CoreDNS."""
 
-import json
 from collections.abc import Callable
 
-from lab.kubernetes.cluster import SYSTEM, Cluster
-from lab.kubernetes.product import CHART, install_chart
+from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
+from lab.kubernetes.pods import Pod, create_namespace, define_pod, start_pods
+from lab.kubernetes.product import CHART, install_chart, run_weave
+from lab.router import wait_until
+
+ANNOTATION = "weave.works/dns-names"
+PROBE = {"exec": {"command": ["test", "!", "-e", "/tmp/unready"]}, "periodSeconds": 1, "timeoutSeconds": 30}
+CONNECT_40_TIMES = """
+import socket
+for _ in range(40):
+    print(socket.create_connection(("db.shop.weave.local.", 7000)).getpeername()[0])
+"""
 
 
-def test_hooks_follow_the_values_and_leave_nothing_behind(start_cluster: Callable[..., Cluster]) -> None:
-    cluster = start_cluster(nodes=1)
+def await_answer(client: Pod, label: str, *pods: Pod) -> None:
+    """Wait until a name of the namespace `shop` has exactly the addresses of these pods, of both families."""
+    name, expected = f"{label}.shop.weave.local", {address for pod in pods for address in pod.addresses}
+    query = ("dig", "+short", "+tries=1", name, "A", name, "AAAA", "+tcp")
+    wait_until(
+        f"{name} is {expected}", lambda: set(client.run(*query, check=False).split()) == expected, TIMEOUT_S, 0.5
+    )
+
+
+def assert_names_follow_the_pods(cluster: Cluster) -> None:
+    create_namespace(cluster, "shop")
+    near, far = cluster.nodes
+    shared = {ANNOTATION: "db", "weave.works/subnet": "10.32.201.0/24"}
+    client, one, two = start_pods(
+        cluster,
+        define_pod("shop", "client", near, annotations={ANNOTATION: "db.bank.weave.local"}),
+        define_pod("shop", "one", near, annotations=shared),
+        define_pod("shop", "two", far, annotations=shared, readinessProbe=PROBE),
+    )
+    await_answer(client, "db", one, two)
+
+    # Each response is shuffled, also from CoreDNS' cache. The same order 40 times has a probability of 2^-39.
+    answers = client.run("dig", "+short", *["db.shop.weave.local"] * 40).split()
+    assert set(answers[::2]) >= {one.addresses[0], two.addresses[0]}
+    # glibc sorts them, but pods in a subnet of their own are equally far from the client.
+    connections = client.run("python3", "-c", CONNECT_40_TIMES).split()
+    assert len(set(connections)) == 2
+    # WeaveDNS is not authoritative for this query, which must not return to CoreDNS.
+    assert "status: SERVFAIL" in client.run("dig", "weave.local", "DS")
+    assert "Upstream: none" in run_weave(cluster, near, "status")
+
+    def list_events() -> list[str]:
+        events = cluster.list_objects("events", "--field-selector=reason=InvalidDNSName", namespace="shop")
+        return [f"{event['involvedObject']['name']} {event['count']} {event['message']}" for event in events]
+
+    wait_until("the wrong name is reported", lambda: bool(list_events()), TIMEOUT_S, 0.5)
+    (event,) = list_events()
+    assert event.startswith(f"client 1 annotation {ANNOTATION}: 'db.bank.weave.local' is outside")
+    assert "status: NXDOMAIN" in client.run("dig", "db.bank.weave.local")
+
+    two.run("touch", "/tmp/unready")
+    await_answer(client, "db", one)
+    await_answer(client, "two", two)
+    cluster.kubectl("annotate", "--namespace=shop", "--overwrite", "pod/one", f"{ANNOTATION}=cache")
+    await_answer(client, "cache", one)
+    await_answer(client, "db")
+
+
+def test_values_give_names_and_a_password_and_the_hooks_leave_nothing_behind(
+    start_cluster: Callable[..., Cluster],
+) -> None:
+    cluster = start_cluster(nodes=2, dual_stack=True)
 
     def read_data(kind: str, name: str) -> object:
         return cluster.get_object(kind, name)["data"]
@@ -21,12 +80,11 @@ def test_hooks_follow_the_values_and_leave_nothing_behind(start_cluster: Callabl
         cluster.helm("upgrade", "weave-net", CHART, "--reuse-values", f"--set={value}")
 
     corefile = read_data("configmap", "coredns")
-    install_chart(cluster, "encryption.enabled=true", "dns.enabled=true", "ipam.range=10.32.0.0/16")
+    install_chart(cluster, "encryption.enabled=true", "dns.enabled=true", "ipam.range=10.32.0.0/16", "ipam.range6=auto")
     password = read_data("secret", "weave-passwd")
-    assert "weave.local" in json.dumps(read_data("configmap", "coredns"))
     assert list_names("jobs,roles,services") == {"Role/weave-net", "Service/weave-dns"}
+    assert_names_follow_the_pods(cluster)
 
-    cluster.await_rollout("daemonset/weave-net")
     refused = cluster.run("helm", "--namespace", SYSTEM, "upgrade", "weave-net", CHART, "--reset-values")
     assert refused.returncode != 0 and "set ipam.range=10.32.0.0/16" in refused.stderr
 

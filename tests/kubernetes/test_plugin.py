@@ -1,4 +1,4 @@
-"""`kubectl weave` in a real cluster. test_uninstall.py has its command `uninstall`."""
+"""`kubectl weave` in a real cluster. test_uninstall.py has `dns`, `report --bundle` and `uninstall`."""
 
 import json
 import re
