@@ -250,6 +250,7 @@ def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict
         ("ipam.range6=fd00::/112", "ipam.range6", "48 to 96"),
         ("ipam.families={IPv6}", "ipam.families", "ipam.range6"),
         ("ipam.reservedAddresses.db={any}", "ipam.reservedAddresses.db", "IPv4 network"),
+        ("ipam.reservedAddresses.db={10.48.0.0/24}", "ipam.reservedAddresses.db", "from 10.32.0.0/12"),
         ("mtu=big", "mtu", "576 to 65521"),
         ("mtu=1200,ipam.range6=auto", "mtu", "1280"),
         ("antiSpoofing.annotationSources.vms={all}", "antiSpoofing.annotationSources.vms", "or any"),

@@ -139,6 +139,8 @@ def test_pod_is_looked_up_in_its_namespace(plugin: Plugin, line: str, option: li
         ("ping absent", "there is no pod or node 'absent'"),
         ("ping pending", "the pod shop/pending is not scheduled"),
         ("ping 10.32.0.9 web", "<from> must be a pod or a node"),
+        ("npc explain web db", "<from> <to> <port>"),
+        ("check -n absent", "there is no namespace 'absent'"),
         ("check --timeout 5", "--timeout: expected a duration"),
         ("ui --port http", "--port: expected a port number"),
         ("report --bundle -o calls", "calls exists"),

@@ -24,7 +24,8 @@ ipam:
   #   databases: [10.32.200.0/24]
   reservedAddresses: {}
 
-# The MTU of pods: 576 to 65521, or `auto` for the largest that the nodes' network allows. Empty: 1376.
+# The MTU of pods: 576 to 65521, or `auto` for the largest that the nodes' network allows. Empty: 1376,
+# or 65521 with path MTU discovery on a node that has only sleeve, as with encryption on a kernel without ESP.
 mtu: ""
 
 encryption:

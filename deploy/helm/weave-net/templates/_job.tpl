@@ -24,7 +24,8 @@ apiVersion: batch/v1
 kind: Job
 {{ include "weave-net.hookMetadata" (list . 2) }}
 spec:
-  backoffLimit: 3
+  # The command repeats what can succeed later, so its own errors are final.
+  backoffLimit: 0
   template:
     metadata:
       labels:

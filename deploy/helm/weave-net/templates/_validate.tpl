@@ -5,22 +5,22 @@
 {{- end }}
 {{- end }}
 
+{{/* The address of an IP address or a network, in binary digits. */}}
+{{- define "weave-net.bits" -}}
+{{- $address := first (splitList "/" .) }}
+{{- if contains "." $address }}
+{{- range splitList "." $address }}{{ printf "%08b" (atoi .) }}{{ end }}
+{{- else }}
+{{- $omitted := repeat (int (max 0 (sub 8 (len (compact (splitList ":" $address)))))) "0:" }}
+{{- range compact (splitList ":" (replace "::" (print ":" $omitted) $address)) }}{{ printf "%016b" (int (print "0x" .)) }}{{ end }}
+{{- end }}
+{{- end }}
+
 {{/* Fails if `value` is a network with host bits, which the programs refuse. Arguments: field, value. */}}
 {{- define "weave-net.expectNetwork" -}}
-{{- $parts := splitList "/" (index . 1) }}
-{{- if eq (len $parts) 2 }}
-{{- $bits := "" }}
-{{- if contains "." (first $parts) }}
-{{- range splitList "." (first $parts) }}
-{{- $bits = printf "%s%08b" $bits (atoi .) }}
-{{- end }}
-{{- else }}
-{{- $omitted := repeat (int (max 0 (sub 8 (len (compact (splitList ":" (first $parts))))))) "0:" }}
-{{- range compact (splitList ":" (replace "::" (print ":" $omitted) (first $parts))) }}
-{{- $bits = printf "%s%016b" $bits (int (print "0x" .)) }}
-{{- end }}
-{{- end }}
-{{- if or (gt (len $bits) 128) (contains "1" (substr (atoi (last $parts)) (len $bits) $bits)) }}
+{{- if contains "/" (index . 1) }}
+{{- $bits := include "weave-net.bits" (index . 1) }}
+{{- if or (gt (len $bits) 128) (contains "1" (substr (atoi (base (index . 1))) (len $bits) $bits)) }}
 {{- fail (printf "%s: %q is not a network; set the bits after its prefix to zero" (index . 0) (index . 1)) }}
 {{- end }}
 {{- end }}
@@ -83,6 +83,11 @@
 {{- include "weave-net.expect" (list (printf "ipam.reservedAddresses.%s" $namespace) .
       (printf `%s|%s(/([12]?\d|3[0-2]))?` $mac $ipv4) "give an IPv4 address, an IPv4 network or a unicast MAC address") }}
 {{- include "weave-net.expectNetwork" (list (printf "ipam.reservedAddresses.%s" $namespace) .) }}
+{{- $range := $.Values.ipam.range | default "10.32.0.0/12" }}
+{{- if and (contains "." .) (ne $range "cluster")
+      (not (hasPrefix (trunc (atoi (base $range)) (include "weave-net.bits" $range)) (include "weave-net.bits" .))) }}
+{{- fail (printf "ipam.reservedAddresses.%s: %q is outside ipam.range; choose from %s" $namespace . $range) }}
+{{- end }}
 {{- end }}
 {{- end }}
 
