@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, warning
-from weave_py.kube.password_secret import SecretState
+from weave_py.kube.password_secret import SecretKey, SecretState
 
 _REMEDIES = (
     ("the cluster has no node", "set HOSTNAME from spec.nodeName, as deploy/weave-daemonset.yaml does"),
@@ -13,7 +13,7 @@ _REMEDIES = (
     ("(403", "restore the RBAC rules of the manifest: kubectl apply -f deploy/weave-daemonset.yaml"),
 )
 _DEFAULT_REMEDY = "check the API server and the node's connection to it: kubectl get --raw /readyz"
-_MAX_NAMED_PEERS = 5
+_MAX_NAMES = 5
 
 
 def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
@@ -24,6 +24,20 @@ def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
         yield error(f"this node does not learn of changes in its cluster: {problem}", remedy, key="cluster")
 
 
+def find_detached_pods(host: CheckedHost) -> Iterator[Finding]:
+    """Pods that Kubernetes shows as running have no port on the bridge."""
+    if pods := host.sections.get("Cluster", {}).get("DetachedPods"):
+        yield error(
+            f"running pods have had no network since an uninstallation: {_abbreviate_names(pods)}",
+            "delete them, so that they are created again; until then other pods may get their addresses",
+            key="detached",
+        )
+
+
+def _abbreviate_names(names: list[str]) -> str:
+    return ", ".join(names[:_MAX_NAMES]) + (" and more" if len(names) > _MAX_NAMES else "")
+
+
 def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
     """The router's passwords are not just the one in the Secret that it follows."""
     cluster = host.sections.get("Cluster")
@@ -31,7 +45,7 @@ def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
         return
     secret = cluster["Secret"]
     name, waiting = secret["Name"], secret["Waiting"]
-    peers = ", ".join(waiting[:_MAX_NAMED_PEERS]) + (" and more" if len(waiting) > _MAX_NAMED_PEERS else "")
+    peers = _abbreviate_names(waiting)
     remedy = "start or restart their routers, delete Nodes that are gone, or run 'weave password finish --force'"
     match secret["State"]:
         case SecretState.STALE:
@@ -41,8 +55,9 @@ def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
             )
         case SecretState.MISSING:
             yield warning(
-                f"the Secret {name} is missing or empty: this node stays encrypted, but new nodes cannot join",
-                "create it again, with any password; to turn encryption off, see docs/kubernetes-encryption.md",
+                f"the Secret {name} or its key is missing: this node stays encrypted, but new nodes cannot join",
+                f"create it again, with any password in its key {SecretKey.parse(name).key}; "
+                "to turn encryption off, see docs/kubernetes-encryption.md",
             )
         case SecretState.ROTATING if waiting:
             yield warning(f"an old password is still accepted for {peers}", remedy, key="rotating")

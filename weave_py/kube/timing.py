@@ -38,6 +38,8 @@ class Timing(NamedTuple):
     condition_update: float = 10.0
     # Repetitions of an Event are counted, and written at most once in this time.
     event_repeat: float = 30.0
+    # A running pod without a port is examined again at this interval, and reported if it still has none.
+    detached_pods: float = 30.0
 
 
 TIMING = Timing()

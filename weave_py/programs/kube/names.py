@@ -1,32 +1,26 @@
-"""Registers the DNS names of this node's pods.
+"""Decides which DNS records this node's pods have. Sans-IO.
 
 A pod has the name POD.NAMESPACE.DOMAIN while it runs and has an address. While it is ready, it also has the names in
 its annotation, which are all below NAMESPACE.DOMAIN, so that no pod can take a name of another namespace. Only records
-that this module registered, in this process or a previous one, are changed.
+that were registered for pods, in this process or a previous one, are changed.
 """
 
-import contextlib
-import logging
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Address, ip_address
 from typing import Any, NamedTuple
 
-from dns.service import NameService
 from weave_py.cni.annotations import DNS_NAMES, split_list
 from weave_py.ipam.inet6 import extract_ipv4
-from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
-from weave_py.kube.events import EventRecorder
-from weave_py.kube.resource import PODS
-from weave_py.kube.watch import Applied, Deleted, Synced, watch
 
 # Every router of the mesh stores every name.
 _MAX_REQUESTED_NAMES = 32
+# As many as fit into one Event.
+_MAX_PROBLEMS = 4
 _LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _MAX_NAME_CHARACTERS, _MAX_QUOTED_CHARACTERS = 253, 80
-_FINISHED_PHASES = ("Succeeded", "Failed")
+FINISHED_PHASES = ("Succeeded", "Failed")
 # Unlike `weave:`, this prefix lets DNS remove a record when its address is gone, which covers missed pod deletions.
 _HOLDER = "pod:"
 
@@ -40,7 +34,7 @@ class PodRecord(NamedTuple):
 
 
 class RequestedNames(NamedTuple):
-    """The valid names of an annotation with their final dot, and the first fault with its remedy, if any."""
+    """The valid names of an annotation with their final dot, and its faults with their remedies, if any."""
 
     hostnames: tuple[str, ...]
     problem: str
@@ -67,18 +61,14 @@ def parse_requested_names(text: str, namespace: str, domain: str) -> RequestedNa
             hostnames[f"{name}."] = None
     if len(hostnames) > _MAX_REQUESTED_NAMES:
         problems.append(f"only the first {_MAX_REQUESTED_NAMES} of {len(hostnames)} names are used: remove the others")
-    return RequestedNames(tuple(hostnames)[:_MAX_REQUESTED_NAMES], next(iter(problems), ""))
+    return RequestedNames(tuple(hostnames)[:_MAX_REQUESTED_NAMES], "; ".join(problems[:_MAX_PROBLEMS]))
 
 
 def trim_pod(pod: Mapping[str, Any]) -> dict[str, Any] | None:
     """Reduce a Pod to the fields that are needed; None if it has neither an address of its own nor the annotation."""
     meta, spec, status = pod["metadata"], pod.get("spec", {}), pod.get("status", {})
     requested = (meta.get("annotations") or {}).get(DNS_NAMES)
-    if (
-        not status.get("podIP")
-        or status.get("phase") in _FINISHED_PHASES
-        or (spec.get("hostNetwork") and not requested)
-    ):
+    if not status.get("podIP") or status.get("phase") in FINISHED_PHASES or (spec.get("hostNetwork") and not requested):
         return None
     metadata = {key: meta[key] for key in ("name", "namespace", "uid") if key in meta}
     addresses = [entry["ip"] for entry in status.get("podIPs") or () if entry.get("ip")]
@@ -123,7 +113,7 @@ class PodNames:
     def take_new_problem(self, pod: Mapping[str, Any]) -> str:
         """Return what is wrong with a pod's annotation; empty if nothing is, or if the previous call returned it."""
         hostnames, problem = self._parse_annotation(pod)
-        if hostnames and not self._list_addresses(pod):
+        if hostnames and not list_ring_addresses(pod, self.universe):
             problem = f"the pod has no address in {self.universe}: remove the annotation, or hostNetwork"
         current = pod["metadata"].get("uid", ""), problem
         previous, self._problems[_pod_key(pod)] = self._problems.get(_pod_key(pod)), current
@@ -144,59 +134,20 @@ class PodNames:
         own, holder = f"{name}.{namespace}.{self.domain}", f"{_HOLDER}{pod['metadata'].get('uid', name)}"
         requested = self._parse_annotation(pod).hostnames if pod["status"].get("ready") else ()
         for hostname in (own, *(other for other in requested if other != own.lower())):
-            yield from (PodRecord(hostname, holder, address) for address in self._list_addresses(pod))
+            yield from (PodRecord(hostname, holder, address) for address in list_ring_addresses(pod, self.universe))
 
     def _parse_annotation(self, pod: Mapping[str, Any]) -> RequestedNames:
         return parse_requested_names(pod["status"].get("requested", ""), pod["metadata"]["namespace"], self.domain)
 
-    def _list_addresses(self, pod: Mapping[str, Any]) -> list[str]:
-        """List a pod's addresses that come from the IPAM ring."""
-        return [
-            str(address)
-            for address in map(ip_address, pod["status"]["addresses"])
-            if (extract_ipv4(address) if isinstance(address, IPv6Address) else address) in self.universe
-        ]
+
+def list_ring_addresses(pod: Mapping[str, Any], universe: IPv4Network) -> list[str]:
+    """List a trimmed pod's addresses that come from the IPAM ring."""
+    return [
+        str(address)
+        for address in map(ip_address, pod["status"]["addresses"])
+        if (extract_ipv4(address) if isinstance(address, IPv6Address) else address) in universe
+    ]
 
 
 def _pod_key(pod: Mapping[str, Any]) -> tuple[str, str]:
     return pod["metadata"]["namespace"], pod["metadata"]["name"]
-
-
-async def sync_pod_records(
-    config: ApiConfig,
-    node: str,
-    service: NameService,
-    universe: str,
-    log: logging.Logger,
-    events: EventRecorder | None = None,
-) -> None:
-    """Keep the names of a node's pods registered, until cancelled."""
-    names = PodNames(IPv4Network(universe), service.domain)
-    query = {"fieldSelector": f"spec.nodeName={node}"}
-    async with KubeClient(config) as client, contextlib.aclosing(watch(client, PODS, trim_pod, query=query)) as updates:
-        async for event in updates:
-            changes = []
-            match event:
-                case Applied(pod):
-                    changes = list(names.on_applied(pod))
-                    if (problem := names.take_new_problem(pod)) and events is not None:
-                        events.record_pod_event(
-                            *_pod_key(pod), pod["metadata"].get("uid", ""), "InvalidDNSName", problem
-                        )
-                case Deleted(pod):
-                    changes = list(names.on_deleted(pod))
-                case Synced():
-                    changes = [(False, record) for record in names.find_stale(service.own_names())]
-            for registers, record in changes:
-                _apply_change(service, registers, record, log)
-
-
-def _apply_change(service: NameService, registers: bool, record: PodRecord, log: logging.Logger) -> None:
-    try:
-        if registers:
-            service.add(*record)
-        else:
-            service.delete(hostname=record.hostname, container=record.holder, address=record.address)
-    except ValueError as error:
-        # A pod's name may be too long for a DNS label.
-        log.info("unable to register a pod's DNS name: %s", error)

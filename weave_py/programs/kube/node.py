@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from ipaddress import IPv4Network
 
 from linux.netlink.links import list_host_addresses
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
@@ -17,7 +18,7 @@ from weave_py.daemon.assemble import Core
 from weave_py.daemon.component import Component, Detail, Report, Tasks
 from weave_py.daemon.errors import ExposeError
 from weave_py.daemon.timing import TIMING
-from weave_py.host.containers.discovery import EXPOSED
+from weave_py.host.containers.discovery import EXPOSED, scan_bridge
 from weave_py.ipam.interfaces import IpamError
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -30,11 +31,11 @@ from weave_py.kube.reclaim import PeerRegistry
 from weave_py.kube.registry import RegistryEntry
 from weave_py.kube.resource import NODES
 from weave_py.kube.retry import retry_request
-from weave_py.programs.kube.annotation_events import report_unapplied_annotations
+from weave_py.programs.kube.detached import map_holders
 from weave_py.programs.kube.environment import KubeEnvironment
 from weave_py.programs.kube.health import NodeHealth
 from weave_py.programs.kube.journal_events import JournalEvents
-from weave_py.programs.kube.names import sync_pod_records
+from weave_py.programs.kube.pods import LocalPods
 from weave_py.programs.kube.port_names import name_existing_ports
 from weave_py.programs.kube.secret_follower import SecretFollower
 from weave_py.store.passwords import SecretPasswordFile
@@ -124,6 +125,8 @@ class ClusterMember(Component):
         self._events = EventRecorder(environment.node, log)
         self._health = NodeHealth(environment.node, core.ipam, core.readiness)
         core.journal.on_event = JournalEvents(self._events, core.monitor.find_nickname).on_entry
+        universe, dns = IPv4Network(str(core.ipam.universe)), core.dns if environment.registers_pod_names else None
+        self._pods = LocalPods(environment.node, universe, dns, self._find_holders, self._events, log)
         self._secret = None
         if environment.password_secret and isinstance(stored := core.passwords.stored, SecretPasswordFile):
             self._secret = SecretFollower(environment.password_secret, core.passwords, stored, self._events, log)
@@ -139,21 +142,10 @@ class ClusterMember(Component):
             tasks["kube-port-names"] = partial(
                 name_existing_ports, self._config, self._environment.node, self._core.exposure.bridge
             )
-            tasks["kube-annotations"] = partial(
-                report_unapplied_annotations,
-                self._config,
-                self._environment.node,
-                self._events,
-                has_dns=self._environment.registers_pod_names,
-            )
+            tasks["kube-pods"] = partial(self._pods.run, self._config)
             if self._secret is not None:
                 tasks["kube-secret"] = partial(self._secret.watch_secret, self._config)
                 tasks["kube-password"] = self._secret.converge
-            if self._environment.registers_pod_names and self._core.dns is not None:
-                node, universe = self._environment.node, str(self._ipam.universe)
-                tasks["kube-pod-names"] = partial(
-                    sync_pod_records, self._config, node, self._core.dns, universe, self._log, self._events
-                )
         return tasks
 
     def report(self, detail: Detail) -> Report:
@@ -162,7 +154,15 @@ class ClusterMember(Component):
         report: Report = {"Cluster": {"Problem": self._membership.last_error}}
         if self._secret is not None:
             report["Cluster"]["Secret"] = self._secret.report()
+        if self._pods.detached.confirmed:
+            report["Cluster"]["DetachedPods"] = sorted(self._pods.detached.confirmed)
         return report
+
+    async def _find_holders(self) -> dict[str, str]:
+        leased = [
+            str(cidr.addr) for ident, lease in self._ipam.owned().items() if ident != EXPOSED for cidr in lease.cidrs
+        ]
+        return map_holders(await asyncio.to_thread(scan_bridge, self._core.exposure.bridge), leased)
 
     async def _watch_nodes(self, config: ApiConfig) -> None:
         async with KubeClient(config) as api:

@@ -14,8 +14,8 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.resource import PODS
 from weave_py.kube.watch import Applied, Deleted, Synced, watch
+from weave_py.programs.kube.names import FINISHED_PHASES
 
-_FINISHED_PHASES = ("Succeeded", "Failed")
 # A pod's status shows its address some seconds after its start. A port that is unnamed after this is not a pod's.
 _STATUS_TIMEOUT_S = 120.0
 
@@ -51,7 +51,7 @@ async def name_existing_ports(config: ApiConfig, node: str, bridge: str) -> None
 
 def _trim_pod(pod: Mapping[str, Any]) -> dict[str, Any] | None:
     status = pod.get("status", {})
-    if pod.get("spec", {}).get("hostNetwork") or status.get("phase") in _FINISHED_PHASES:
+    if pod.get("spec", {}).get("hostNetwork") or status.get("phase") in FINISHED_PHASES:
         return None
     addresses = [entry.get("ip") for entry in status.get("podIPs") or ()] or [status.get("podIP")]
     return {"metadata": {key: pod["metadata"][key] for key in ("name", "namespace")}, "addresses": addresses}

@@ -81,7 +81,8 @@ class SecretFollower:
         self._is_source |= bool(password)
         self._changed.set()
         if self._find_state() is SecretState.MISSING:
-            text = f"the Secret {self._secret} is missing or empty: this node keeps its password and stays encrypted"
+            name, key = self._secret
+            text = f"the Secret {name} or its key {key} is missing or empty: this node stays encrypted"
             self._log.warning("[kube] %s", text)
             self._events.record_node_event("PasswordSecretMissing", text)
 

@@ -206,7 +206,7 @@ def test_table_is_followed_by_problems_and_remedies() -> None:
         "network policy  passed   2 of 2 paths",
         "",
         "links:",
-        "  a <-> b: nothing is received on UDP port 6784",
+        "  a <-> b: poor: nothing is received on UDP port 6784",
         "  remedy: kubectl weave doctor",
         "",
         "MTU:",

@@ -130,6 +130,11 @@ def test_invalid_name_is_refused(name: str) -> None:
     assert problem.isprintable()
 
 
+def test_several_wrong_names_are_all_reported() -> None:
+    problem = parse_requested_names("db.bank db a_b", "shop", "weave.local.").problem
+    assert "'db.bank' is outside" in problem and "'a_b' is not" in problem
+
+
 def test_number_of_requested_names_is_limited() -> None:
     hostnames, problem = parse_requested_names(" ".join(f"n{n}" for n in range(33)), "shop", "weave.local.")
     assert (len(hostnames), problem) == (32, "only the first 32 of 33 names are used: remove the others")

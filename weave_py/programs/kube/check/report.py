@@ -110,7 +110,10 @@ def _evaluate_links(mesh: Object | None, nodes: set[str]) -> Check:
     if not links:
         return Check("links", Verdict.SKIPPED, "none between the tested nodes")
     problems = [
-        (" <-> ".join(sorted((nicknames[link["One"]], nicknames[link["Other"]]))), link["Reason"] or link["State"])
+        (
+            " <-> ".join(sorted((nicknames[link["One"]], nicknames[link["Other"]]))),
+            ": ".join(filter(None, (link["State"], link["Reason"]))),
+        )
         for link in links
         if link["State"] != "well"
     ]

@@ -1,57 +1,33 @@
-"""Records an Event on each pod of this node that runs although an annotation is not applied as written.
+"""Finds the annotations that are not applied as written although their pod runs. Sans-IO.
 
 The CNI plugin can only refuse a pod. It must not do so for annotations with which pods started under Weave Net and
 earlier releases, and it is not called for pods with hostNetwork or for later changes.
 """
 
-import contextlib
 import itertools
 import re
 from collections.abc import Iterator, Mapping
-from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Any
 
 from weave_py.cni.annotations import BANDWIDTH, DNS_NAMES, IP, KNOWN_KEYS, SUBNET, split_list, suggest_key
 from weave_py.cni.fields import quote_value
 from weave_py.cni.options import MAX_RATE_BITS_PER_S, MIN_RATE_BITS_PER_S
-from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
-from weave_py.kube.events import EventRecorder
-from weave_py.kube.resource import PODS, Object
-from weave_py.kube.watch import Applied, watch
+from weave_py.programs.kube.names import FINISHED_PHASES
 
 _MAX_EVENTS_PER_POD = 8
 # Source: Kubernetes API reference, "Quantity".
 _QUANTITY = re.compile(r"\+?((?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?)(?:([kKMGTPE])(i?))?", re.ASCII)
 
 
-async def report_unapplied_annotations(config: ApiConfig, node: str, events: EventRecorder, *, has_dns: bool) -> None:
-    """Watch the node's pods until cancelled. `has_dns` tells whether the router registers their names."""
-    trim, query = partial(_trim_pod, has_dns=has_dns), {"fieldSelector": f"spec.nodeName={node}"}
-    async with KubeClient(config) as client, contextlib.aclosing(watch(client, PODS, trim, query=query)) as updates:
-        async for update in updates:
-            match update:
-                case Applied({"metadata": meta, "problems": problems}):
-                    for text in problems:
-                        events.record_pod_event(
-                            meta["namespace"], meta["name"], meta["uid"], "AnnotationNotApplied", text
-                        )
+def list_unapplied_annotations(pod: Mapping[str, Any], *, has_dns: bool) -> list[str]:
+    """List a line with the key and the remedy for each. `has_dns` tells whether the router registers pods' names."""
+    if pod.get("status", {}).get("phase") in FINISHED_PHASES:
+        return []
+    return list(itertools.islice(_describe_annotations(pod, has_dns=has_dns), _MAX_EVENTS_PER_POD))
 
 
-def _trim_pod(pod: Mapping[str, Any], *, has_dns: bool) -> Object | None:
-    """Reduce a Pod to its identity and problems, so that the watch reports it only when those change."""
-    problems = list(itertools.islice(find_unapplied_annotations(pod, has_dns=has_dns), _MAX_EVENTS_PER_POD))
-    if not problems or pod.get("status", {}).get("phase") in ("Succeeded", "Failed"):
-        return None
-    return {
-        "metadata": {key: pod["metadata"].get(key, "") for key in ("name", "namespace", "uid")},
-        "problems": problems,
-    }
-
-
-def find_unapplied_annotations(pod: Mapping[str, Any], *, has_dns: bool) -> Iterator[str]:
-    """Yield a line with the key and the remedy for each such annotation."""
+def _describe_annotations(pod: Mapping[str, Any], *, has_dns: bool) -> Iterator[str]:
     is_on_host = pod.get("spec", {}).get("hostNetwork")
     for key, text in sorted((pod["metadata"].get("annotations") or {}).items()):
         if key == DNS_NAMES:
