@@ -98,3 +98,6 @@ def test_values_give_names_and_a_password_and_the_hooks_leave_nothing_behind(
     assert read_data("configmap", "coredns") == corefile
     assert list_names("jobs,roles,rolebindings,serviceaccounts,services,daemonsets") == set()
     assert read_data("secret", "weave-passwd") == password
+    refused = cluster.run("helm", "--namespace", SYSTEM, "install", "weave-net", CHART, "--set=ipam.range=cluster")
+    assert refused.returncode != 0 and "set ipam.range=10.32.0.0/16" in refused.stderr
+    cluster.helm("install", "weave-net", CHART, "--dry-run=server", "--set=ipam.range=10.32.0.0/16")

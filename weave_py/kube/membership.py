@@ -44,8 +44,8 @@ class RouterControl(Protocol):
     def find_problem(self) -> Problem | None:
         """Why new pods would not work on this node; None if they would."""
 
-    def has_ring(self) -> bool:
-        """Whether the address ring exists."""
+    def get_ring_range(self) -> str:
+        """The range of the address ring; empty while there is no ring."""
 
 
 class Membership:
@@ -174,9 +174,11 @@ class Membership:
 
     async def _record_ring(self) -> None:
         """Record in the cluster that a ring exists, as soon as there is one."""
-        while not self._router.has_ring():
+        while not (address_range := self._router.get_ring_range()):
             await self._sleep(TIMING.health_interval)
-        await self._retry_operation("recording that there is a ring", self._registry.mark_founded)
+        await self._retry_operation(
+            "recording that there is a ring", lambda: self._registry.mark_founded(address_range)
+        )
 
     async def _retry_operation(self, description: str, operation: Callable[[], Awaitable[_T]]) -> _T:
         """Repeat an operation with backoff until it raises no KubeError."""

@@ -5,7 +5,7 @@
     await registry.consensus(nodes)                   the N of `consensus=N` for a router without a ring
     await registry.add()                              register our peer
     await registry.reclaim(remove_peer)               take over from departed nodes; True if nothing is left to do
-    await registry.mark_founded()                     record that a ring exists
+    await registry.mark_founded("10.32.0.0/12")       record that a ring exists
 
 Removing a peer needs a lock, an annotation that Weave Net 2.8 respects too. Changes use optimistic concurrency: each
 is a PUT of the ConfigMap as it was read, with one edit, and after a conflict (409) the ConfigMap is read again. A
@@ -73,12 +73,13 @@ class PeerRegistry:
 
         return registry.consensus(await self._edit_config_map(record), nodes)
 
-    async def mark_founded(self) -> None:
-        """Record that a ring exists, so that no node creates another one."""
+    async def mark_founded(self, address_range: str) -> None:
+        """Record that a ring of this range exists, so that no node creates another one."""
 
         def record(document: Object) -> Object | None:
             ring = registry.ring(document) or RingRecord(0, founded=False)
-            return None if ring.founded else registry.with_ring(document, RingRecord(ring.nodes, founded=True))
+            founded = None if ring.founded else registry.with_ring(document, RingRecord(ring.nodes, founded=True))
+            return registry.with_range(founded or document, address_range) or founded
 
         await self._edit_config_map(record)
 

@@ -1,8 +1,8 @@
 """The format of the ConfigMap that lists a cluster's peers and holds the locks for their removal. Sans-IO.
 
 `kube-system/weave-net` has only annotations. Weave Net 2.8 reads and writes them too, so their values must match byte
-for byte. One annotation is ours, and 2.8 preserves it unread: the number of nodes when the first ring was created, and
-whether a ring exists.
+for byte. Two annotations are ours, and 2.8 preserves them unread. One has the number of nodes when the first ring was
+created, and whether a ring exists. The other has the ring's range, which the Helm chart compares with its value.
 """
 
 import json
@@ -17,7 +17,7 @@ from weave_py.kube.resource import Object
 NAMESPACE, NAME = "kube-system", "weave-net"
 MANAGER = "kube-peers.weave.works"
 _PEERS_ANNOTATION = f"{MANAGER}/peers"
-_RING_ANNOTATION = "weave-py/ring"
+_RING_ANNOTATION, _RANGE_ANNOTATION = "weave-py/ring", "weave-py/range"
 _INVALID_KEY_CHARACTERS = re.compile(r"[^A-Za-z0-9\-_./]")
 
 
@@ -119,6 +119,14 @@ def ring(document: Object) -> RingRecord | None:
 def with_ring(document: Object, recorded: RingRecord) -> Object:
     text = json.dumps({"Nodes": recorded.nodes, "Founded": recorded.founded}, separators=(",", ":"))
     return _with_annotations(document, {**_get_annotations(document), _RING_ANNOTATION: text})
+
+
+def with_range(document: Object, address_range: str) -> Object | None:
+    """The document with the ring's range; None if it has that already."""
+    annotations = _get_annotations(document)
+    if annotations.get(_RANGE_ANNOTATION) == address_range:
+        return None
+    return _with_annotations(document, {**annotations, _RANGE_ANNOTATION: address_range})
 
 
 def is_first_peer(document: Object, own: RegistryEntry) -> bool:

@@ -35,8 +35,8 @@ class Router:
     def find_problem(self) -> Problem | None:
         return Problem(DOWN, self.problem) if self.problem else None
 
-    def has_ring(self) -> bool:
-        return self.ring
+    def get_ring_range(self) -> str:
+        return "10.32.0.0/12" if self.ring else ""
 
 
 def put(server: ApiServer, number: int) -> None:

@@ -61,7 +61,7 @@ async def test_two_joining_nodes_that_meet_first_create_no_second_ring(founded: 
     nodes.register(1)
     inits = [await nodes.start(1)]
     if founded:
-        await nodes.registry(1).mark_founded()
+        await nodes.registry(1).mark_founded("10.32.0.0/12")
     nodes.register(2, 3)
     inits += await asyncio.gather(nodes.start(2), nodes.start(3))
     for wise in (True, False):
@@ -96,7 +96,7 @@ async def test_growing_cluster_keeps_one_ring(seed: int) -> None:
     nodes = Nodes(seed)
     nodes.register(1)
     inits = [await nodes.start(1)]
-    await nodes.registry(1).mark_founded()
+    await nodes.registry(1).mark_founded("10.32.0.0/12")
     batches = [range(1, 2)]
     while len(inits) < 7:
         batches.append(range(len(inits) + 1, len(inits) + 1 + nodes.rng.randint(1, 3)))

@@ -158,7 +158,7 @@ async def test_peer_with_an_unknown_node_name_is_not_registered(caplog: pytest.L
 
 async def test_unexpected_error_of_one_task_ends_the_membership() -> None:
     class BrokenRouter(Router):
-        def has_ring(self) -> bool:
+        def get_ring_range(self) -> str:
             raise RuntimeError("injected fault")
 
     async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:

@@ -160,14 +160,15 @@ async def test_first_peer_records_the_node_count() -> None:
         await first.register_own_peer()
         assert await first.choose_consensus_size(cluster(1)) == 1
         assert await PeerRegistry(client, B).choose_consensus_size(cluster(1, 2, 3)) == 4
-        await first.mark_founded()
+        await first.mark_founded("10.32.0.0/12")
         await PeerRegistry(client, B).register_own_peer()
         assert await PeerRegistry(client, D).choose_consensus_size(cluster(1, 2, 3)) == 4
         written = len([request for request in server.requests if request.method == "PUT"])
-        await PeerRegistry(client, D).mark_founded()
+        await PeerRegistry(client, D).mark_founded("10.32.0.0/12")
         assert len([request for request in server.requests if request.method == "PUT"]) == written
         annotations = server.objects.get("configmaps", "weave-net", "kube-system")["metadata"]["annotations"]
         assert annotations["weave-py/ring"] == '{"Nodes":1,"Founded":true}'
+        assert annotations["weave-py/range"] == "10.32.0.0/12"
 
 
 async def test_node_count_is_not_recorded_if_weave_net_was_first() -> None:

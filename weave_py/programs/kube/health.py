@@ -44,7 +44,8 @@ class NodeHealth:
             # For a moment after each start, all peers are unreachable.
             text = f"the free addresses of {subnet} belong to unreachable nodes: start them, or delete their Nodes"
             return Problem(EXHAUSTED, text)
-        return Problem(EXHAUSTED, f"the range {subnet} is exhausted: delete pods, or use a larger range", certain=True)
+        text = f"the range {subnet} is exhausted: delete pods, or uninstall and install again with a larger range"
+        return Problem(EXHAUSTED, text, certain=True)
 
     def _explain_connections(self) -> str:
         rows = self._readiness.status().connections

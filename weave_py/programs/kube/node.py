@@ -206,7 +206,7 @@ class ClusterMember(Component):
             self._log.error("%s", line)
 
     async def remove_peer(self, peer: str) -> None:
-        if not self.has_ring():
+        if not self._ipam.ready:
             # Without a ring the router would take over nothing, but the peer would be removed from the list.
             raise KubeError("there is no ring yet")
         label = self._core.monitor.find_nickname(peer) or peer
@@ -223,5 +223,5 @@ class ClusterMember(Component):
         has_others = any(name_of(node) != self._environment.node and kubelet_is_alive(node) for node in nodes)
         return self._health.find_problem(has_others=has_others)
 
-    def has_ring(self) -> bool:
-        return self._ipam.ready
+    def get_ring_range(self) -> str:
+        return str(self._ipam.universe) if self._ipam.ready else ""

@@ -164,5 +164,16 @@
       (not (lookup "v1" "Secret" "kube-system" "weave-passwd")) }}
 {{- fail "encryption.enabled: the running routers would be cut off; install without it, and set it after the rollout" }}
 {{- end }}
+{{- else }}
+{{- /* Pods keep their addresses while no router runs, as after `helm uninstall`. */}}
+{{- $recorded := dig "metadata" "annotations" "weave-py/range" "" (lookup "v1" "ConfigMap" "kube-system" "weave-net") }}
+{{- $range := .Values.ipam.range }}
+{{- if eq $range "cluster" }}
+{{- $configuration := dig "data" "ClusterConfiguration" "" (lookup "v1" "ConfigMap" "kube-system" "kubeadm-config") }}
+{{- $range = regexFind `podSubnet:.*` $configuration | regexFind `\d+(\.\d+){3}/\d+` }}
+{{- end }}
+{{- if and $recorded (ne $recorded ($range | default "10.32.0.0/12")) }}
+{{- fail (printf "ipam.range: pods have addresses from another range; set ipam.range=%s, or first run 'kubectl weave uninstall'" $recorded) }}
+{{- end }}
 {{- end }}
 {{- end }}
