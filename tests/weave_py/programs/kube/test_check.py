@@ -77,6 +77,10 @@ def test_probes_wait_for_coredns_if_weavedns_was_just_enabled() -> None:
     assert start_objects(define_daemonset(), DNS_SERVICE)[-1]["metadata"]["annotations"][RELOAD_ANNOTATION] == "90"
 
 
+def test_names_are_probed_if_their_service_was_deleted() -> None:
+    assert RELOAD_ANNOTATION in start_objects(define_daemonset(WEAVE_KUBE_DNS_NAMES="1"))[-1]["metadata"]["annotations"]
+
+
 # --- probes ---
 
 

@@ -45,7 +45,11 @@ def build_manifest(
     containers = {container["name"]: container for container in router_pod["containers"]}
     if "weave" not in containers:
         raise PluginInputError("the DaemonSet is being removed; finish with 'kubectl weave uninstall'")
+    variables = {variable["name"]: variable.get("value") for variable in containers["weave"].get("env", ())}
     annotations = {}
+    # Routers that serve names are probed also if their Service has been deleted.
+    if variables.get("WEAVE_KUBE_DNS_NAMES") == "1":
+        annotations = {DOMAIN_ANNOTATION: domain.strip("."), RELOAD_ANNOTATION: "0"}
     for service in given.select_objects("Service"):
         age = now - datetime.fromisoformat(service["metadata"]["creationTimestamp"]).timestamp()
         reload = min(_COREDNS_RELOAD_S, max(0, round(_COREDNS_RELOAD_S - age)))
@@ -56,7 +60,6 @@ def build_manifest(
         return {"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec}
 
     items = _build_namespace(run) if namespace == run else []
-    variables = {variable["name"]: variable.get("value") for variable in containers["weave"].get("env", ())}
     if variables.get("EXPECT_NPC") != "0":
         items.append(build_object("networking.k8s.io/v1", "NetworkPolicy", run, _build_policy_spec(run)))
     for number, node in enumerate(nodes, 1):

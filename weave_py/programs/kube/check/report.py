@@ -18,7 +18,7 @@ _REMEDIES = {
     "dns": "check that CoreDNS runs and that its nodes are reachable: kubectl -n kube-system get pods -o wide "
     "-l k8s-app=kube-dns",
     "weavedns": "check that 'kubectl weave status dns' lists pods, that the Corefile has a block for the domain, and "
-    "that port 6785 of the nodes is open; enabling WeaveDNS again restores the block",
+    "that port 6785 of the nodes is open; enabling WeaveDNS again restores the block and the Service",
     "mtu": "raise the MTU of the nodes' network; or set the Helm value mtu or the variable WEAVE_MTU to {mtu} or less, "
     "and recreate the pods",
     "policy": "run 'kubectl weave npc status --node NODE' for the second node of each path; check that it reaches "
