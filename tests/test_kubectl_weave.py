@@ -23,8 +23,11 @@ case "$*" in
     *coredns-configmap*) echo "${RECORDED-}" ;;
     *"get "*"configmap/"*go-template*) [ -n "${COREFILE-}" ] && printf '7\n%s\n' "$COREFILE" ;;
     *"corefile "*) cat; echo changed ;;
-    version) kill -TERM "$PPID" ;;
+    version) [ -z "${INTERRUPTS-}" ] || kill -TERM "$PPID" ;;
     *"containers[0].image"*) echo weave-py:test ;;
+    *"old "*"weave doctor"* | *"old "*"weave report --bundle"*) exec sleep 600 ;;
+    *summarise-doctor*) cat ;;
+    *" one "*"test -e"*) exit "${IMAGE_TEST:-${NEWEST_ROUTER_TEST:-0}}" ;;
     *"test -e"*) exit "${IMAGE_TEST:-0}" ;;
     *"-- weave status agree") echo differs; printf '%s\n' reason "command terminated with exit code 7" >&2; exit 7 ;;
     *"check manifest"*) cat >/dev/null ;;
@@ -171,8 +174,19 @@ def test_terminated_check_deletes_its_namespace_and_files(plugin: Plugin) -> Non
     assert list((plugin.directory / "work files").iterdir()) == []
 
 
+def test_node_that_hangs_is_named_and_the_command_ends(plugin: Plugin) -> None:
+    assert "@node n2 Ready\nno answer within 1s" in plugin.run("doctor", "--timeout=1s")[1]
+    code, _, errors = plugin.run("report", "--bundle", "--timeout=1s", "--node=n2")
+    assert code == 0 and "nodes/n2 is incomplete: it did not answer" in errors
+
+
+def test_another_router_summarises_if_the_first_does_not_answer(plugin: Plugin) -> None:
+    assert plugin.run("doctor", "--node=n1", NEWEST_ROUTER_TEST="1")[0] == 0
+    assert plugin.last_exec[0] == "old"
+
+
 def test_terminated_bundle_leaves_no_file(plugin: Plugin) -> None:
-    assert plugin.run("report", "--bundle", "-o", "bundle.tar.gz")[0] == 143
+    assert plugin.run("report", "--bundle", "-o", "bundle.tar.gz", INTERRUPTS="1")[0] == 143
     assert not (plugin.directory / "bundle.tar.gz").exists()
     assert list((plugin.directory / "work files").iterdir()) == []
 

@@ -23,7 +23,7 @@ def test_commands_find_their_pods(cluster: Cluster, namespace: str) -> None:
     assert f"({third.name})" in cluster.kubectl("weave", "status", "--node", third.name)
     assert "came back" in cluster.kubectl("weave", "ping", "-n", namespace, "a", "b")
     assert cluster.kubectl("weave", "npc", "explain", "-n", namespace, "a", "b", "80").startswith("allow: ")
-    diagnosis = json.loads(cluster.run("kubectl", "weave", "doctor", "--json").stdout)
+    diagnosis = json.loads(cluster.run("kubectl", "weave", "doctor", "--json", f"--timeout={TIMEOUT_S:.0f}s").stdout)
     assert diagnosis["Checked"] == [node.name for node in cluster.nodes]
     copy = cluster.kubectl("exec", "-n", SYSTEM, DAEMONSET, "-c", "weave", "--", "cat", "/usr/local/bin/kubectl-weave")
     assert copy.strip() == (CHECKOUT / "deploy/kubectl-weave").read_text().strip()

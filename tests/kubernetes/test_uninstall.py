@@ -29,7 +29,7 @@ def describe_node(cluster: Cluster, node: Node) -> set[str]:
 
 
 def assert_bundle_is_complete_and_has_no_password(cluster: Cluster, path: Path) -> None:
-    cluster.kubectl("weave", "report", "--bundle", "-o", str(path))
+    cluster.kubectl("weave", "report", "--bundle", f"--timeout={TIMEOUT_S:.0f}s", "-o", str(path))
     with tarfile.open(path) as archive:
         files = {member.name.partition("/")[2]: archive.extractfile(member) for member in archive}
         members = {name: file.read().decode() for name, file in files.items() if file}
