@@ -4,7 +4,7 @@ import pytest
 
 from dns.entries import NameEntry
 from dns.resolv_conf import UpstreamServer, parse_resolv_conf, parse_servers
-from dns.settings import NameSettings
+from dns.settings import NameSettings, parse_listen_address
 from dns.table import NameTable
 from mesh.base.names import PeerName
 from tests.dns.messages import make_response, texts
@@ -22,6 +22,12 @@ def test_ttl_is_accepted_up_to_each_end_of_its_range(valid: int, invalid: int) -
 def test_upstream_with_invalid_port_is_refused(port: str) -> None:
     with pytest.raises(ValueError, match="invalid DNS upstream"):
         parse_servers([f"192.0.2.1:{port}"])
+
+
+def test_listen_address_takes_ports_up_to_65535() -> None:
+    assert parse_listen_address("127.0.0.1:65535") == ("127.0.0.1", 65535)
+    with pytest.raises(ValueError, match="port 65536"):
+        parse_listen_address("127.0.0.1:65536")
 
 
 def test_resolv_conf_yields_only_addresses_of_other_name_servers() -> None:

@@ -78,3 +78,16 @@ def test_additional_record_of_an_upstream_response_is_dropped_without_truncation
     _, flags, *counts = message.HEADER.unpack_from(encoded)
     assert not flags & message.TRUNCATED
     assert (counts, encoded[12:]) == ([1, 1, 0, 0], QUESTION + answer)
+
+
+@pytest.mark.parametrize(("excess", "answers", "truncated"), [(0, 1, False), (0, 2, True), (1, 1, True)])
+def test_upstream_answer_that_fills_512_bytes_is_kept(excess: int, answers: int, truncated: bool) -> None:
+    """It is followed by an additional record or by a second answer."""
+    query = parse_query(header(1, 0, 0, 0) + QUESTION)
+    assert query is not None
+    start = header(1, answers, 0, 2 - answers) + QUESTION
+    first = encode_record(b"\xc0\x0c", 16, 60, bytes(512 - len(start) - 12 + excess))
+    second = encode_record(b"\xc0\x0c", message.A, 60, bytes(4))
+    encoded = parse_response(start + first + second, len(start)).encode_for(query, tcp=False)
+    assert encoded[len(start) :] == (b"" if excess else first)
+    assert bool(message.HEADER.unpack_from(encoded)[1] & message.TRUNCATED) == truncated

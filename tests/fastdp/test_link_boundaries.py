@@ -21,3 +21,14 @@ def test_first_heartbeat_is_answered_unless_ours_was_acknowledged(acknowledged: 
     link.on_heartbeat(encode_heartbeat(UID, MTU, None), 0.002)
     link.tick(0.002)
     assert effects.send_heartbeat.call_count == heartbeats
+
+
+def test_only_the_first_heartbeat_is_answered_at_once() -> None:
+    """Otherwise two links whose acknowledgements are delayed would answer each other without a pause."""
+    effects = Mock(**{"send_heartbeat.return_value": None})
+    link = FastLink(effects, UID, MTU, weave_py=False, port=6784, esp_overhead=None)
+    link.confirm(0.0)
+    for now in (0.001, 0.002, 0.003):
+        link.on_heartbeat(encode_heartbeat(UID, MTU, None), now)
+        link.tick(now)
+    assert effects.send_heartbeat.call_count == 2, "one on confirmation, and one answer"

@@ -5,7 +5,7 @@ import pytest
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.base.passwords import MAX_PASSWORDS
-from mesh.password_rotation import PasswordChange, PasswordRotation, decode_change, encode_change
+from mesh.password_rotation import MAX_PASSWORD_BYTES, PasswordChange, PasswordRotation, decode_change, encode_change
 from tests.mesh.sim import Network
 
 PASSWORDS = tuple(b"password %d" % number for number in range(MAX_PASSWORDS + 1))
@@ -30,6 +30,14 @@ def test_change_with_the_most_passwords_is_decoded() -> None:
 def test_malformed_change_is_refused(body: bytes) -> None:
     with pytest.raises(ProtocolError, match="malformed password change"):
         decode_change(body)
+
+
+def test_change_carries_only_passwords_of_one_byte_up_to_the_limit() -> None:
+    valid = (b"x", bytes(MAX_PASSWORD_BYTES))
+    assert decode_change(encode_body(valid)).passwords == valid
+    for invalid in (b"", bytes(MAX_PASSWORD_BYTES + 1)):
+        with pytest.raises(ProtocolError, match="password change"):
+            decode_change(encode_body((invalid,)))
 
 
 @pytest.mark.parametrize(("before", "after"), [((), ()), ((b"old",), (b"new", b"old"))])

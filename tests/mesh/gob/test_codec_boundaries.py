@@ -28,3 +28,15 @@ def test_stream_is_refused_if_one_definition_exceeds_the_size_of_all() -> None:
     kind = struct_of("R" * decoder.MAX_DEFINITIONS_BYTES, Record, Number=gob.UINT)
     with pytest.raises(gob.GobError, match="too many types"):
         gob.decode(gob.encode(kind, Record(1)), RECORD)
+
+
+@pytest.mark.parametrize("encoded", [b"\xfe\1", b"\xf7" + bytes(9), b"\x80"], ids=["truncated", "9 bytes", "128 bytes"])
+def test_malformed_integer_is_refused(encoded: bytes) -> None:
+    with pytest.raises(gob.GobError, match="invalid integer"):
+        gob.Cursor(encoded).uint()
+
+
+def test_second_definition_of_a_type_is_refused() -> None:
+    stream = gob.encode(RECORD, Record(1))
+    with pytest.raises(gob.GobError, match="duplicate type"):
+        gob.decode(stream[: 1 + stream[0]] + stream, RECORD)

@@ -1,15 +1,16 @@
-"""Which requests a container's death cancels, which ranges are returned, and the limits of IPv6 prefixes."""
+"""When requests are cancelled or passed on, which ranges are returned, and the limits of IPv6 prefixes."""
 
+from ipaddress import ip_address, ip_interface
 from random import Random
 
 import pytest
 
 from mesh.base.names import PeerName
 from tests.weave_py.ipam.world import UNIVERSE, World
-from weave_py.ipam.inet6 import parse_prefix
+from weave_py.ipam.inet6 import Families, FamilyConfig, parse_prefix
 from weave_py.ipam.interfaces import IpamError
-from weave_py.ipam.operations import Allocate
-from weave_py.ipam.ranges import Range
+from weave_py.ipam.operations import Allocate, Unicast
+from weave_py.ipam.ranges import Range, RangeSet
 from weave_py.ipam.rebalance import Rebalancer
 from weave_py.ipam.ring import Ring, TokenEntry
 from weave_py.ipam.space import AddressSpace
@@ -28,6 +29,27 @@ def test_death_of_a_container_leaves_requests_of_others_pending() -> None:
     assert [operation.ident for operation in allocator.allocates] == ["running"]
 
 
+def test_denied_request_for_space_goes_to_another_peer_at_once() -> None:
+    world = World(Random(1), ["seed=::2,::3"] * 3)
+    world.settle()
+    allocator = world.core(world.peers[1])
+    allocator.allocate(Allocate("c1", UNIVERSE, True))
+    allocator.on_request_denied(UNIVERSE.range, allocator.effects[0].peer)
+    assert sorted(effect.peer for effect in allocator.effects if isinstance(effect, Unicast)) == [2, 3]
+
+
+def test_periodic_gossip_of_an_idle_observer_starts_no_consensus() -> None:
+    world = World(Random(1), ["consensus=1", "observer"])
+    world.gossip(world.peers[2], world.peers[1])
+    world.flush()
+    assert not world.core(world.peers[1]).ledger.ring
+
+
+def test_range_sets_are_equal_only_with_the_same_starts_and_ends() -> None:
+    others = [RangeSet([Range(*ends)]) for ends in ((1, 5), (2, 5), (1, 6))]
+    assert [other == RangeSet([Range(1, 5)]) for other in others] == [True, False, False]
+
+
 def test_empty_range_is_returned_to_the_owner_of_the_first_range() -> None:
     start = UNIVERSE.start
     owners = {0: OTHER, 20: OURSELF, 24: PeerName(3), 26: OURSELF}
@@ -44,3 +66,15 @@ def test_ipv6_prefix_is_accepted_up_to_each_end_of_its_lengths(valid: int, inval
     assert parse_prefix(f"fd00::/{valid}").prefixlen == valid
     with pytest.raises(IpamError, match="its length is 48 to 96"):
         parse_prefix(f"fd00::/{invalid}")
+
+
+@pytest.mark.parametrize(("length", "bits"), [(96, 12), (97, 1)])
+def test_ipv6_address_with_the_length_of_the_prefix_gets_the_default_subnet(length: int, bits: int) -> None:
+    families = Families(parse_prefix("fd00::/96"), (4, 6))
+    assert str(families.ring_interface(ip_interface(f"fd00::a20:1/{length}"), 12)) == f"10.32.0.1/{bits}"
+
+
+def test_ipv4_as_the_only_family_turns_a_configured_prefix_off() -> None:
+    families = FamilyConfig.parse("fd00::/96", "4").resolve_families(UNIVERSE, None)
+    assert families.derive_ipv6(ip_interface("10.32.0.1/12")) is None
+    assert families.ring_address(ip_address("fd00::a20:1")) == ip_address("fd00::a20:1")

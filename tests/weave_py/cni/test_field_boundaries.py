@@ -1,0 +1,45 @@
+"""The limits and types of a configuration's fields, and which source of an option counts."""
+
+import pytest
+
+from weave_py.cni.errors import CniError
+from weave_py.cni.fields import read_list, read_number, read_text
+from weave_py.cni.options import BandwidthLimit, read_options
+
+MAC = "02:00:00:00:00:01"
+
+
+@pytest.mark.parametrize(("valid", "invalid"), [(0, -1), (9, 10), (1, True), (1, "1")])
+def test_number_is_an_integer_from_zero_to_its_limit(valid: int, invalid: object) -> None:
+    assert read_number({"mtu": valid}, "mtu", 9) == valid
+    with pytest.raises(CniError, match="not a number from 0 to 9"):
+        read_number({"mtu": invalid}, "mtu", 9)
+
+
+def test_text_with_a_control_character_and_list_of_another_type_are_refused() -> None:
+    with pytest.raises(CniError, match="not a string"):
+        read_text({"name": "a\n"}, "name")
+    with pytest.raises(CniError, match="not a list of strings"):
+        read_list({"search": [1]}, "search", str)
+
+
+def test_bandwidth_limit_begins_at_64_kilobits_and_keeps_its_burst() -> None:
+    bandwidth = {"egressRate": 64_000, "egressBurst": 5}
+    assert read_options("1.0.0", {"runtimeConfig": {"bandwidth": bandwidth}}, "").egress == BandwidthLimit(64_000, 5)
+    with pytest.raises(CniError, match="at least 64000"):
+        read_options("1.0.0", {"runtimeConfig": {"bandwidth": {"egressRate": 63_999}}}, "")
+
+
+@pytest.mark.parametrize(
+    ("document", "arguments"),
+    [({"runtimeConfig": {"mac": MAC}}, ""), ({"args": {"cni": {"mac": MAC}}}, ""), ({}, f"MAC={MAC}")],
+)
+def test_mac_address_is_taken_from_each_of_its_sources(document: dict, arguments: str) -> None:
+    assert read_options("1.0.0", document, arguments).mac.hex(":") == MAC
+
+
+@pytest.mark.parametrize(
+    ("arguments", "warnings"), [("", 0), ("IgnoreUnknown=0", 0), ("OTHER=1", 1), ("OTHER=1;IgnoreUnknown=1", 0)]
+)
+def test_only_an_unknown_key_that_is_not_ignored_causes_a_warning(arguments: str, warnings: int) -> None:
+    assert len(read_options("0.2.0", {"name": "weave", "cni.dev/other": 1}, arguments).warnings) == warnings
