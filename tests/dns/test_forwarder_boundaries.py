@@ -3,7 +3,7 @@
 import pytest
 from dnslib import RR, DNSRecord
 
-from dns.message import SERVFAIL
+from dns.message import NOERROR, NXDOMAIN, SERVFAIL
 from dns.resolv_conf import UpstreamServer
 from tests.dns.messages import make_query, make_response, texts
 from tests.dns.upstreams import ONE, TWO, ForwarderHarness
@@ -49,3 +49,16 @@ def test_additional_record_before_the_opt_record_reaches_the_client() -> None:
     response.ar[:0] = RR.fromZone("ns.example.com 60 A 10.1.2.9")
     harness.receive(bytes(response.pack()))
     assert [str(record.rdata) for record in client.reply.ar] == ["10.1.2.9"]
+
+
+@pytest.mark.parametrize(
+    ("rcode", "authority", "cached_s"),
+    [(NXDOMAIN, [], 0), (NOERROR, ["!example.com 60 SOA ns.example.com. h.example.com. 1 2 3 4 5"], 5)],
+    ids=["NXDOMAIN without SOA", "NODATA"],
+)
+def test_negative_response_behind_an_alias_is_cached_only_for_the_negative_ttl(rcode, authority, cached_s) -> None:
+    harness = ForwarderHarness(ONE)
+    harness.ask()
+    harness.answer("a.example.com 60 CNAME b.example.com.", *authority, rcode=rcode)
+    harness.clock.run(cached_s)
+    assert harness.ask().replies == []

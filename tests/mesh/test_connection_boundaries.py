@@ -1,13 +1,16 @@
 """What a connection sends and queues while it is slow, and which events change nothing."""
 
+from random import Random
 from unittest.mock import Mock
 
 import pytest
 
 from mesh.base.config import LIMITS
+from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.base.timing import TIMING
 from mesh.session.outbox import Outbox
+from mesh.session.rekeying import Rekeying
 from tests.mesh.peering.test_redial_boundaries import start_pair
 from tests.mesh.sim import Network
 
@@ -70,3 +73,26 @@ def test_second_established_data_path_is_not_announced() -> None:
 def test_only_an_encrypted_connection_is_rekeyed(passwords: tuple[bytes, ...]) -> None:
     _, node, _ = start_pair(passwords=passwords)
     assert (node.router.connections[PeerName(2)].rekeying is not None) == bool(passwords)
+
+
+def test_dialler_refuses_a_rekeying_offer() -> None:
+    dialler, other = (Rekeying(bytes(32), outbound=True, entropy=Random(seed).randbytes, now=0.0) for seed in (1, 2))
+    with pytest.raises(ProtocolError, match="unexpected rekeying message"):
+        dialler.on_message(other.make_offer(), 0.0)
+
+
+def test_end_of_an_accepted_connection_is_not_counted_as_a_refused_handshake() -> None:
+    network, dialler, acceptor = start_pair()
+    dialler.die()
+    network.clock.run(1)
+    assert not acceptor.router.connections and not any(acceptor.router.refusals.values())
+
+
+def test_listener_gets_the_state_of_a_channel_but_no_topology_from_a_peer_with_digests() -> None:
+    network, channels = Network(), set()
+    sender, receiver = network.add(1), network.add(2)
+    sender.router.open_channel("test", Mock(**{"gossip.return_value": b"state", "on_gossip.return_value": None}))
+    receiver.router.set_state_listener(lambda neighbour, channel, message: channels.add(channel))
+    sender.connect([receiver])
+    assert network.clock.run(30, network.agree)
+    assert channels == {"test"}

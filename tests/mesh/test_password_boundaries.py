@@ -5,7 +5,14 @@ import pytest
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.base.passwords import MAX_PASSWORDS
-from mesh.password_rotation import MAX_PASSWORD_BYTES, PasswordChange, PasswordRotation, decode_change, encode_change
+from mesh.password_rotation import (
+    MAX_PASSWORD_BYTES,
+    PasswordChange,
+    PasswordRotation,
+    RotationError,
+    decode_change,
+    encode_change,
+)
 from tests.mesh.sim import Network
 
 PASSWORDS = tuple(b"password %d" % number for number in range(MAX_PASSWORDS + 1))
@@ -62,3 +69,25 @@ def test_response_with_another_nonce_is_ignored() -> None:
     rotations[0].on_unicast(PeerName(2), b"\1" + bytes(16) + bytes(4))
     assert not rotations[0].all_responded()
     assert network.clock.run(1, rotations[0].all_responded)
+
+
+@pytest.mark.parametrize(("optional", "connected"), [(False, set()), (True, {2, 3})])
+def test_router_with_a_password_dials_peers_without_one_only_if_it_is_optional(optional: bool, connected: set) -> None:
+    network = Network()
+    dialler = network.add(1, passwords=(b"secret",), password_optional=optional)
+    for number in (2, 3):
+        dialler.connect([network.add(number, discovery=False)])
+        network.clock.run(5)
+    assert set(dialler.router.connections) == connected
+
+
+@pytest.mark.parametrize(("valid", "invalid"), [(1, 0), (MAX_PASSWORD_BYTES, MAX_PASSWORD_BYTES + 1)])
+def test_rotation_takes_a_password_of_one_byte_up_to_the_limit(valid: int, invalid: int) -> None:
+    network = Network()
+    router = network.add(1, passwords=(b"old",)).router
+    rotation = PasswordRotation(router, lambda passwords: None, network.rng.randbytes)
+    rotation.start(router.open_channel(rotation.CHANNEL, rotation))
+    with pytest.raises(RotationError, match="a password has 1 to"):
+        rotation.rotate(b"x" * invalid)
+    rotation.rotate(b"x" * valid)
+    assert router.passwords == (b"x" * valid, b"old")

@@ -1,8 +1,11 @@
-"""Late events of a data path, and the frames that the frame router counts as faults."""
+"""Late events of a data path, and the frames and messages that count as faults."""
 
 import pytest
 
+from mesh.base.errors import ProtocolError
+from mesh.overlay.bindings_wire import BindingCodec
 from mesh.overlay.datapath_selection import DataPathSelection
+from mesh.session.messages import MAX_MESSAGE_BYTES
 from tests.mesh.overlay.fakes import LOG, FakePath, Recorder, ip, params
 from tests.mesh.overlay.test_forwarding import NEAR, NEAR_MAC, OUR_MAC, US, Bench
 
@@ -27,3 +30,8 @@ def test_only_a_frame_with_our_name_as_its_source_counts_as_a_loop(source: int, 
     router = Bench().router
     router.on_received(source, US, ip(OUR_MAC, NEAR_MAC), NEAR)
     assert router.counts["from-ourself"] == count
+
+
+def test_oversized_bindings_are_refused_before_they_are_parsed() -> None:
+    with pytest.raises(ProtocolError, match="larger than all bindings"):
+        BindingCodec().decode(NEAR, b"\1\1".ljust(MAX_MESSAGE_BYTES, b"\0"))

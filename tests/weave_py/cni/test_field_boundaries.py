@@ -3,8 +3,11 @@
 import pytest
 
 from weave_py.cni.errors import CniError
-from weave_py.cni.fields import read_list, read_number, read_text
+from weave_py.cni.fields import POD_ANNOTATIONS, read_list, read_number, read_text
 from weave_py.cni.options import BandwidthLimit, read_options
+from weave_py.cni.placement import plan_placement
+from weave_py.ipam.inet6 import Families
+from weave_py.ipam.ranges import Subnet
 
 MAC = "02:00:00:00:00:01"
 
@@ -43,3 +46,14 @@ def test_mac_address_is_taken_from_each_of_its_sources(document: dict, arguments
 )
 def test_only_an_unknown_key_that_is_not_ignored_causes_a_warning(arguments: str, warnings: int) -> None:
     assert len(read_options("0.2.0", {"name": "weave", "cni.dev/other": 1}, arguments).warnings) == warnings
+
+
+def test_reserved_address_and_annotated_mac_are_given_to_their_own_namespace() -> None:
+    annotations = {"weave.works/ip": "10.44.0.5", "weave.works/mac": MAC}
+    document = {
+        "reservedAddresses": {"db": ["10.44.0.0/24"], "web": ["10.44.0.0/16"]},
+        "runtimeConfig": {POD_ANNOTATIONS: annotations},
+    }
+    options = read_options("1.0.0", document, "K8S_POD_NAMESPACE=db")
+    placement = plan_placement(options.annotations, options.reservations, Subnet.parse("10.32.0.0/12"), Families())
+    assert (str(placement.address), options.mac.hex(":")) == ("10.44.0.5", MAC)

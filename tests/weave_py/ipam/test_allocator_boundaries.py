@@ -7,13 +7,15 @@ import pytest
 
 from mesh.base.names import PeerName
 from tests.weave_py.ipam.world import UNIVERSE, World
+from weave_py.ipam.gossip import receive_state
 from weave_py.ipam.inet6 import Families, FamilyConfig, parse_prefix
 from weave_py.ipam.interfaces import IpamError
-from weave_py.ipam.operations import Allocate, Unicast
+from weave_py.ipam.operations import Allocate, Broadcast, Unicast
 from weave_py.ipam.ranges import Range, RangeSet
 from weave_py.ipam.rebalance import Rebalancer
 from weave_py.ipam.ring import Ring, TokenEntry
 from weave_py.ipam.space import AddressSpace
+from weave_py.ipam.status import count_free_addresses
 from weave_py.ipam.timing import TIMING
 
 OURSELF, OTHER = PeerName(1), PeerName(2)
@@ -36,6 +38,26 @@ def test_denied_request_for_space_goes_to_another_peer_at_once() -> None:
     allocator.allocate(Allocate("c1", UNIVERSE, True))
     allocator.on_request_denied(UNIVERSE.range, allocator.effects[0].peer)
     assert sorted(effect.peer for effect in allocator.effects if isinstance(effect, Unicast)) == [2, 3]
+
+
+def test_free_addresses_are_counted_apart_for_reachable_and_unreachable_peers() -> None:
+    world = World(Random(1), ["seed=::1,::2"] * 2)
+    world.settle()
+    allocator = world.core(world.peers[1])
+    assert count_free_addresses(allocator, UNIVERSE) == (62, 0)
+    world.die(world.peers[2])
+    assert count_free_addresses(allocator, UNIVERSE) == (31, 31)
+
+
+def test_pending_request_asks_for_the_ring_again_after_it_could_not_be_stored() -> None:
+    world = World(Random(1), ["observer", "seed=::2"])
+    world.commit(world.peers[2])
+    allocator = world.core(world.peers[1])
+    allocator.allocate(Allocate("c1", UNIVERSE, True))
+    receive_state(allocator, OTHER, world.core(world.peers[2]).encode_state(0))
+    allocator.roll_back(allocator.take_changes()[1], "no space left on device")
+    allocator.tick(1.0)
+    assert allocator.effects == [Broadcast()]
 
 
 def test_periodic_gossip_of_an_idle_observer_starts_no_consensus() -> None:

@@ -1,9 +1,14 @@
-"""The ports that a query may have, and what a denial names as its reason and its remedy."""
+"""The ports that a query may have, what a denial names as its reason and remedy, and the modes of weave-npc."""
+
+from ipaddress import ip_address, ip_network
 
 import pytest
 
 from tests.weave_py.npc.test_explain import app, explain, explain_lines, ingress, shop
+from tests.weave_py.npc.test_planner import Shop
+from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.explain.query import QueryError
+from weave_py.npc.settings import parse_settings
 
 
 @pytest.mark.parametrize(("valid", "invalid"), [("1", "0"), ("65535", "65536")])
@@ -23,3 +28,17 @@ def test_denial_by_invalid_policies_only_has_no_proposal() -> None:
     model = shop(ingress("bad", app("db"), {"ports": [{"protocol": "GRE"}]}))
     query = model, "shop/cart", "shop/db", "80"
     assert explain_lines(*query, proposals=True) == explain_lines(*query)
+
+
+def test_closed_network_denies_unknown_addresses_but_not_a_pod_or_a_node() -> None:
+    site = Shop(options=Options(closed=(ip_network("0.0.0.0/0"),)))
+    node = next(address for address in site.model.nodes["n1"] if len(address) == 4)
+    assert [site.passes("10.32.1.2", destination) for destination in ("10.32.1.3", "10.32.9.9")] == [True, False]
+    (to_node,) = explain(site.model, "shop/cart", str(ip_address(node)), "80", closed=(ip_network("0.0.0.0/0"),))
+    assert to_node.allowed
+
+
+@pytest.mark.parametrize(("startup", "established", "expected"), [("closed", "keep", True), ("open", "cut", False)])
+def test_startup_and_established_flags_select_their_modes(startup: str, established: str, expected: bool) -> None:
+    settings = parse_settings([f"--startup={startup}", f"--established={established}"], {"HOSTNAME": "n1"})
+    assert settings.startup_closed == settings.keep_established == expected
