@@ -9,7 +9,7 @@ from typing import Any
 from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster
 from lab.kubernetes.node import Node
 from lab.kubernetes.pods import HTTP_PORT, create_namespace, define_pod, start_pods
-from lab.kubernetes.product import DAEMONSET, MANIFEST, install_manifest
+from lab.kubernetes.product import DAEMONSET, install_manifest
 from lab.router import wait_until
 
 PASSWORD, LITERAL_PASSWORD = "hunter2-in-the-secret", "hunter2-in-a-variable"
@@ -49,8 +49,9 @@ def assert_manifest_undoes_a_failed_removal(cluster: Cluster) -> None:
 
     installed = cluster.get_object("daemonset", "weave-net")
     assert cluster.run("kubectl", "weave", "uninstall", "--yes", "--image=absent:1", "--timeout=1s").returncode == 1
-    applied = json.loads(cluster.kubectl("apply", "-f", MANIFEST, "--dry-run=server", "--output=json"))
-    assert list_commands(applied["items"][-1]) == list_commands(installed)
+    manifest = installed["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"]
+    applied = json.loads(cluster.kubectl("apply", "-f", "-", "--dry-run=server", "--output=json", stdin=manifest))
+    assert list_commands(applied) == list_commands(installed)
 
 
 def test_nodes_are_restored_and_their_pods_can_be_deleted(
