@@ -48,7 +48,10 @@ def assert_manifest_undoes_a_failed_removal(cluster: Cluster) -> None:
         return [[one.get(field) for field in ("name", "image", "command", "args")] for one in containers]
 
     installed = cluster.get_object("daemonset", "weave-net")
-    assert cluster.run("kubectl", "weave", "uninstall", "--yes", "--image=absent:1", "--timeout=1s").returncode == 1
+    assert (
+        cluster.run("kubectl", "weave", "uninstall", "--yes", "--image=localhost/absent:1", "--timeout=1s").returncode
+        == 1
+    )
     manifest = installed["metadata"]["annotations"]["kubectl.kubernetes.io/last-applied-configuration"]
     applied = json.loads(cluster.kubectl("apply", "-f", "-", "--dry-run=server", "--output=json", stdin=manifest))
     assert list_commands(applied) == list_commands(installed)
