@@ -96,3 +96,15 @@ def test_listener_gets_the_state_of_a_channel_but_no_topology_from_a_peer_with_d
     sender.connect([receiver])
     assert network.clock.run(30, network.agree)
     assert channels == {"test"}
+
+
+def test_own_broadcast_reaches_a_neighbour_before_routes_are_recalculated() -> None:
+    network, received = Network(), Mock(**{"gossip.return_value": None, "on_broadcast.return_value": None})
+    sender, receiver = network.add(1), network.add(2)
+    receiver.router.open_channel("test", received)
+    channel = sender.router.open_channel("test", Mock(**{"gossip.return_value": None}))
+    sender.connect([receiver])
+    assert network.clock.run(5, lambda: bool(sender.router.connections), check=0.0)
+    channel.broadcast(b"update")
+    network.clock.run(1)
+    received.on_broadcast.assert_called_once_with(1, b"update")

@@ -1,11 +1,16 @@
-"""The limits and types of a configuration's fields, and which source of an option counts."""
+"""The limits and types of what the plugin reads, and which source of an option counts."""
+
+import struct
 
 import pytest
 
+from weave_py.cni.config import parse_config
 from weave_py.cni.errors import CniError
 from weave_py.cni.fields import POD_ANNOTATIONS, read_list, read_number, read_text
 from weave_py.cni.options import BandwidthLimit, read_options
 from weave_py.cni.placement import plan_placement
+from weave_py.cni.wire import MAGIC, MAX_INPUT_BYTES, ShimProtocolError, ShimRole, parse_request_size
+from weave_py.host.containers.pod_port import parse_pod_alias
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ranges import Subnet
 
@@ -57,3 +62,21 @@ def test_reserved_address_and_annotated_mac_are_given_to_their_own_namespace() -
     options = read_options("1.0.0", document, "K8S_POD_NAMESPACE=db")
     placement = plan_placement(options.annotations, options.reservations, Subnet.parse("10.32.0.0/12"), Families())
     assert (str(placement.address), options.mac.hex(":")) == ("10.44.0.5", MAC)
+
+
+def test_configured_bridge_earlier_result_and_name_servers_of_the_runtime_are_used() -> None:
+    document = {"bridge": "other", "prevResult": {"ips": []}, "runtimeConfig": {"dns": {"servers": ["10.32.0.1"]}}}
+    network = parse_config("1.0.0", document, "", "weave")
+    assert (network.bridge, network.prev_result, network.dns) == ("other", {"ips": []}, {"nameservers": ["10.32.0.1"]})
+
+
+def test_alias_of_five_words_that_an_administrator_gave_names_no_pod() -> None:
+    assert parse_pod_alias("uplink to core switch 1") is None
+
+
+@pytest.mark.parametrize(
+    ("version", "size", "reason"), [(2, 0, "not of version 1"), (1, MAX_INPUT_BYTES + 1, "too long")]
+)
+def test_shim_request_of_another_version_or_beyond_the_limit_is_refused(version: int, size: int, reason: str) -> None:
+    with pytest.raises(ShimProtocolError, match=reason):
+        parse_request_size(struct.pack("=4sHHiII", MAGIC, version, ShimRole.NET, 0, 0, size))
