@@ -37,9 +37,6 @@ class Outbox:
         # The bytes added since the last `take`.
         self._size = 0
 
-    def __bool__(self) -> bool:
-        return bool(self.names or self.notices or self.gossip or self.broadcasts)
-
     def add_gossip(self, channel: str, message: bytes) -> None:
         """Queue a message, unless an equal message or the full state is queued already."""
         pending = self.gossip.setdefault(channel, PendingGossip())

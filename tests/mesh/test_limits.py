@@ -146,7 +146,7 @@ def test_slow_neighbour_gets_full_states_instead_of_queued_broadcasts() -> None:
     assert sum(pending.size for pending in slow.outbox.broadcasts.values()) <= 1 << 20
     assert slow.outbox.gossip["names"].full_state
     slow.resume()
-    assert not slow.outbox
+    assert slow.outbox.take() == ({}, {})
     assert one.connections[PeerName(3)] is slow
 
 

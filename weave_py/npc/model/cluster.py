@@ -29,9 +29,6 @@ class DirtyKeys:
     policies: set[PolicyKey] = field(default_factory=set)
     nodes: set[str] = field(default_factory=set)
 
-    def __bool__(self) -> bool:
-        return bool(self.pods or self.namespaces or self.policies or self.nodes)
-
 
 class Model:
     """Namespaces, pods, policies and nodes, with the indexes that selectors need."""
