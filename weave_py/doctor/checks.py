@@ -76,6 +76,7 @@ CHECKS: tuple[Check, ...] = (
     Check("ring", mesh.find_duplicate_addresses, router=True),
     Check("pods", cni.find_cni_conflicts),
     Check("cluster", cluster.find_failed_watch, router=True),
+    Check("cluster", cluster.find_detached_pods, router=True),
     Check("password", cluster.find_secret_problems, router=True),
     Check("policy", policy.find_unenforced_policy),
     Check("docker", docker.find_plugin_problems, router=True),

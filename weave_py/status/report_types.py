@@ -287,6 +287,7 @@ class SecretReport(TypedDict):
 class ClusterReport(TypedDict):
     Problem: str
     Secret: NotRequired[SecretReport]
+    DetachedPods: NotRequired[list[str]]  # running pods without a port, as NAMESPACE/NAME
 
 
 class Report(TypedDict, total=False):
