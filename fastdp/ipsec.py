@@ -8,6 +8,7 @@ of an ended link stay until the kernel's table has dropped the peer. Source: doc
 
 import contextlib
 import logging
+import os
 import secrets
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -170,7 +171,10 @@ def find_esp_problem() -> str:
             finally:
                 xfrm.delete_sa(state)
             xfrm.list_policies()
-    except (XfrmError, OSError) as error:
+    except XfrmError as error:
+        # Without the probe's random SPI, the text is the same on all hosts.
+        return f"unable to create an association: {os.strerror(error.errno)}"
+    except OSError as error:
         return str(error)
     return ""
 

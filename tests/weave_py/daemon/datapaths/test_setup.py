@@ -187,4 +187,4 @@ def test_encrypted_mesh_without_esp_logs_why_it_uses_sleeve(caplog: pytest.LogCa
     with caplog.at_level("WARNING"):
         result, _ = set_up(password="secret")
     assert "frames are carried over sleeve only: encrypted without ESP: " in caplog.text
-    assert result.problem.startswith("encrypted without ESP: ")
+    assert result.problem == f"encrypted without ESP: {find_esp_problem()}", "each probe gives the same text"
