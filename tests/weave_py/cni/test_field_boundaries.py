@@ -4,11 +4,13 @@ import struct
 
 import pytest
 
+from weave_py.cni.annotations import Annotations
 from weave_py.cni.config import parse_config
 from weave_py.cni.errors import CniError
+from weave_py.cni.exemptions import Exemption
 from weave_py.cni.fields import POD_ANNOTATIONS, read_list, read_number, read_text
 from weave_py.cni.options import BandwidthLimit, read_options
-from weave_py.cni.placement import plan_placement
+from weave_py.cni.placement import Reservations, check_mac, plan_placement
 from weave_py.cni.wire import MAGIC, MAX_INPUT_BYTES, ShimProtocolError, ShimRole, parse_request_size
 from weave_py.host.containers.pod_port import parse_pod_alias
 from weave_py.ipam.inet6 import Families
@@ -80,3 +82,12 @@ def test_alias_of_five_words_that_an_administrator_gave_names_no_pod() -> None:
 def test_shim_request_of_another_version_or_beyond_the_limit_is_refused(version: int, size: int, reason: str) -> None:
     with pytest.raises(ShimProtocolError, match=reason):
         parse_request_size(struct.pack("=4sHHiII", MAGIC, version, ShimRole.NET, 0, 0, size))
+
+
+def test_reserved_mac_address_is_admitted_for_its_namespace_or_by_an_exemption() -> None:
+    mac = bytes.fromhex("00005e000101")
+    annotations, sources = Annotations({"weave.works/mac": mac.hex(":")}, mac=mac), frozenset({mac})
+    check_mac(annotations, Reservations(own=sources), Exemption())
+    check_mac(annotations, Reservations(foreign=sources), Exemption(sources))
+    with pytest.raises(CniError, match="reserved for another namespace"):
+        check_mac(annotations, Reservations(foreign=sources), Exemption())

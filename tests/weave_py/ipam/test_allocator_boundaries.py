@@ -100,3 +100,14 @@ def test_ipv4_as_the_only_family_turns_a_configured_prefix_off() -> None:
     families = FamilyConfig.parse("fd00::/96", "4").resolve_families(UNIVERSE, None)
     assert families.derive_ipv6(ip_interface("10.32.0.1/12")) is None
     assert families.ring_address(ip_address("fd00::a20:1")) == ip_address("fd00::a20:1")
+
+
+def test_idle_peer_starts_no_consensus_after_a_received_ring_could_not_be_stored() -> None:
+    world = World(Random(1), ["consensus=2", "seed=::2"])
+    world.commit(world.peers[2])
+    allocator = world.core(world.peers[1])
+    receive_state(allocator, OTHER, world.core(world.peers[2]).encode_state(0))
+    allocator.roll_back(allocator.take_changes()[1], "no space left on device")
+    allocator.tick(1.0)
+    assert not allocator.bootstrap.waiting
+    assert allocator.effects == []

@@ -155,3 +155,8 @@ def test_domain_that_would_hide_the_clusters_names_is_refused(domain: str) -> No
 def test_corefile_that_no_block_can_follow_is_refused(text: str, message: str) -> None:
     with pytest.raises(CorefileError, match=message):
         Corefile(text)
+
+
+def test_block_gets_the_port_of_the_server_that_imports_the_kubernetes_plugin() -> None:
+    text = "(cluster) {\n    kubernetes cluster.local\n}\n.:53 {\n    errors\n}\n.:1053 {\n    import cluster\n}\n"
+    assert f"{DOMAIN}:1053 {{" in Corefile(text).add_block(DOMAIN, ADDRESS).text
