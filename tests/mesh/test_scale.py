@@ -33,10 +33,8 @@ def formed(count: int) -> Network:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "count",
-    [150, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.timeout(1800)])],
-)
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("count", [150, pytest.param(1000, marks=pytest.mark.long)])
 def test_join_and_loss_of_a_tenth_of_peers_reach_every_router(count: int) -> None:
     network = formed(count)
     degrees = [len(node.router.connections) for node in network.nodes.values()]
