@@ -96,7 +96,7 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
 
 
 def explain_failed_connections(rows: Iterable[tuple[str, str, str]]) -> str:
-    """One line on the most cause failure among connections (address, state, text); empty if none has failed."""
+    """One line on the most informative failure among connections (address, state, text); empty if none has failed."""
     findings = [
         _describe_failure(address, info)
         for address, state, info in rows
