@@ -161,6 +161,9 @@ def test_every_value_has_an_effect(changed: dict[tuple[str, str], Object], secti
     del (values[section] if key else values)[key or section]
     if key == "range6":
         values["ipam"]["range6"] = "auto"
+    elif key == "range":
+        # The reserved addresses must stay inside the range.
+        values["ipam"]["range"] = "10.64.0.0/17"
     assert render(values) != changed
 
 
