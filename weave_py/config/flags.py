@@ -52,6 +52,12 @@ class MeshFlags(FlagSet):
 class FrameFlags(FlagSet):
     fastdp = Flag("--no-fastdp", parse_negated_switch, "forward frames in user space (sleeve), never in the kernel",
         variable="WEAVE_NO_FASTDP")
+    flow_cache = Flag("--flow-cache", one_of("auto", "on", "off"),
+        "let known flows skip the bridge: auto, on (also changes the host's conntrack settings), off", "mode",
+        default="auto", example="on", variable="WEAVE_FLOW_CACHE")
+    direct_routing = Flag("--direct-routing", one_of("auto", "routed", "off"),
+        "send without encapsulation: auto (on one segment), routed (also through routers), off", "mode",
+        default="auto", example="off", variable="WEAVE_DIRECT_ROUTING")
     mtu = Flag("--mtu", values.parse_mtu, "MTU of the bridge and of containers; auto: the largest the underlay allows",
         "bytes", default="0", example="8950", default_text="1376; 65521 over sleeve only", variable="WEAVE_MTU")
     bridge = Flag("--weave-bridge", values.parse_interface_name, "name of the bridge", "name",
@@ -64,6 +70,12 @@ class FrameFlags(FlagSet):
         example="docker0", default_text="none; docker0 with --detect-docker", variable="DOCKER_BRIDGE")
     expect_npc = Flag("--expect-npc", parse_switch, "weave-npc decides which container traffic is accepted")
     no_masq_local = Flag("--no-masq-local", parse_switch, "keep the source address of traffic to local containers")
+    no_masq_to = Flag("--no-masq-to", values.parse_networks,
+        "keep containers' source addresses in traffic to these networks, comma-separated", "networks",
+        example="10.1.0.0/16,fd00:1::/48")
+    export_routes = Flag("--export-routes", values.parse_route_table,
+        "list this host's container addresses in this routing table, for a BGP daemon", "table",
+        example="200", default_text="no export")
 
 
 class AddressFlags(FlagSet):

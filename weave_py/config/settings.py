@@ -153,7 +153,13 @@ class Settings(Flags):
             raise SettingsError(f"Unable to start dns server: {error}") from None
 
 
-_NEED_IPALLOC_RANGE = (Flags.ipalloc_init, Flags.ipalloc_default_subnet, Flags.ipalloc_range6, Flags.ipalloc_reclaim)
+_NEED_IPALLOC_RANGE = (
+    Flags.ipalloc_init,
+    Flags.ipalloc_default_subnet,
+    Flags.ipalloc_range6,
+    Flags.ipalloc_reclaim,
+    Flags.export_routes,
+)
 
 
 def normalize_peers(arguments: Sequence[str]) -> list[str]:

@@ -16,6 +16,8 @@ BOOLEANS = dict.fromkeys(("1", "t", "T", "TRUE", "true", "True"), True)
 BOOLEANS |= dict.fromkeys(("0", "f", "F", "FALSE", "false", "False"), False)
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error", "fatal", "panic")
 _MAX_INTERFACE_NAME_BYTES = 15
+# RT_TABLE_UNSPEC, _COMPAT, _DEFAULT, _MAIN and _LOCAL.
+_RESERVED_ROUTE_TABLES = (0, 252, 253, 254, 255)
 _SECONDS_PER_UNIT = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 _DURATION_TERM = rf"([0-9]*\.?[0-9]+)({'|'.join(_SECONDS_PER_UNIT)})"
 
@@ -98,6 +100,22 @@ def parse_trusted_subnets(text: str) -> tuple[IPv4Network | IPv6Network, ...]:
         except ValueError:
             raise InvalidValueError(f"Unable to parse trusted subnets: invalid CIDR address: {cidr}") from None
     return tuple(subnets)
+
+
+def parse_networks(text: str) -> tuple[IPv4Network | IPv6Network, ...]:
+    try:
+        return tuple(dict.fromkeys(ip_network(cidr.strip(), strict=False) for cidr in parse_list(text)))
+    except ValueError:
+        raise ExpectedError("networks such as 10.1.0.0/16, comma-separated") from None
+
+
+def parse_route_table(text: str) -> int | None:
+    """The number of a routing table that the kernel does not use by default; None if the text is empty."""
+    if not text:
+        return None
+    if not re.fullmatch(r"[0-9]{1,10}", text) or int(text) in _RESERVED_ROUTE_TABLES or int(text) >= 1 << 32:
+        raise ExpectedError("the number of an unused routing table, such as 200")
+    return int(text)
 
 
 def parse_mtu(text: str) -> int:
