@@ -342,7 +342,8 @@ class Controller:
         await self._all_listed.wait()
         while True:
             try:
-                await asyncio.wait_for(self._audit_due.wait(), TIMING.audit_interval)
+                async with asyncio.timeout(TIMING.audit_interval):
+                    await self._audit_due.wait()
                 await asyncio.sleep(TIMING.audit_debounce)
             except TimeoutError:
                 # The kernel may accept now what it refused before.
