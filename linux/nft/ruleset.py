@@ -144,9 +144,13 @@ class Transaction:
 
     # --- rules ---
 
-    def add_rule(self, chain: str, *expressions: Expression, comment: str = "", first: bool = False) -> None:
-        """Append a rule to a chain, or with `first` insert it at the top."""
+    def add_rule(
+        self, chain: str, *expressions: Expression, comment: str = "", first: bool = False, after: int | None = None
+    ) -> None:
+        """Append a rule to a chain; or insert it at the top (`first`), or else `after` the rule with that handle."""
         body = string(2, chain) + nested(4, *expressions) + encode_comment(7, comment)
+        if after is not None:
+            body += be64(6, after)
         flags = NLM_F_CREATE | (0 if first else NLM_F_APPEND)
         self._add_message(NEWRULE, flags, body, self._describe_object("a rule of chain", chain))
 
