@@ -24,9 +24,8 @@ def kube(tmp_path: Path) -> Iterator[Kube]:
             testbed.underlay.host(number)
             kube_cluster.add(number)
         yield kube_cluster
-        assert not [
-            line for router in testbed.routers.values() for line in router.log.splitlines() if "Traceback" in line
-        ]
+        for router in testbed.routers.values():
+            assert "Traceback" not in router.log, router.log
 
 
 def write_secret(kube: Kube, password: str) -> None:

@@ -93,7 +93,8 @@ class EventRecorder:
             if series is not None and not delay:
                 return series
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._recorded.wait(), delay)
+                async with asyncio.timeout(delay):
+                    await self._recorded.wait()
 
     async def _write_or_drop(self, client: KubeClient, series: Series) -> None:
         """Write a series, or drop it if the server refuses it. Raises KubeError if another attempt may succeed."""

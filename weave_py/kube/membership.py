@@ -123,7 +123,8 @@ class Membership:
                 await self._update_targets(dropping=not self._departed.is_set())
             with contextlib.suppress(TimeoutError):
                 retry = TIMING.reclaim_retry * (1 + self._rng.random()) if incomplete else None
-                await asyncio.wait_for(self._departed.wait(), retry)
+                async with asyncio.timeout(retry):
+                    await self._departed.wait()
                 await self._sleep(TIMING.max_reclaim_delay * self._rng.random())
 
     async def _register_peer(self) -> None:

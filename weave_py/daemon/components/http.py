@@ -76,7 +76,8 @@ class HttpApi(Component):
     async def stop(self) -> None:
         for listener in self._servers:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(listener.cleanup(), TIMING.http_stop_timeout)
+                async with asyncio.timeout(TIMING.http_stop_timeout):
+                    await listener.cleanup()
 
     def add_status_routes(self, routes: Routes) -> None:
         routes.add("GET", "/ready", self._readiness.show_readiness)
