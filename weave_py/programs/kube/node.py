@@ -71,7 +71,8 @@ class Node:
             )
             if store.ring() is not None:
                 try:
-                    return await asyncio.wait_for(query(), TIMING.kube_api_timeout_with_ring)
+                    async with asyncio.timeout(TIMING.kube_api_timeout_with_ring):
+                        return await query()
                 except (TimeoutError, KubeError) as error:
                     api_error = str(error) or api_error
             # The attempt may have discarded the ring.

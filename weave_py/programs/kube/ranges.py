@@ -71,7 +71,8 @@ async def _ask_cluster(config: ApiConfig, log: logging.Logger, *, has_ring: bool
                 lambda: read_pod_subnets(api), "read the podSubnet", TIMING.kube_api_timeout, log
             )
         try:
-            return await asyncio.wait_for(read_pod_subnets(api), TIMING.kube_api_timeout_with_ring)
+            async with asyncio.timeout(TIMING.kube_api_timeout_with_ring):
+                return await read_pod_subnets(api)
         except TimeoutError:
             raise KubeError("Failed to read the podSubnet: the API server does not answer") from None
 

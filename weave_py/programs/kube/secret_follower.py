@@ -101,7 +101,8 @@ class SecretFollower:
                     self._log.error("[kube] unable to store the passwords in %s: %s", self._stored.path, error.strerror)
                 self._store_error = str(error.strerror)
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._changed.wait(), TIMING.kube_password_round.delay(rounds))
+                async with asyncio.timeout(TIMING.kube_password_round.delay(rounds)):
+                    await self._changed.wait()
 
     def _adopt_password(self) -> None:
         """Store the passwords, and use the Secret's if it has changed. Raises OSError."""
