@@ -306,9 +306,8 @@ class MeshService:
         if is_address(host):
             return DirectPeer(peer, (address_text((str(ip_address(host)), dial_port)),), port is not None)
         try:
-            results = await asyncio.wait_for(
-                self._loop.getaddrinfo(host, None, type=socket.SOCK_STREAM), self.timing.resolve_timeout
-            )
+            async with asyncio.timeout(self.timing.resolve_timeout):
+                results = await self._loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
         except TimeoutError:
             return f"lookup {host}: i/o timeout"
         except UnicodeError:

@@ -140,7 +140,8 @@ class MeshMonitor:
         """Wait until `serial` differs from `since`, at most `timeout` seconds. Returns whether it differs."""
         with contextlib.suppress(TimeoutError):
             if self.serial == since:
-                await asyncio.wait_for(self._changed.wait(), timeout)
+                async with asyncio.timeout(timeout):
+                    await self._changed.wait()
             return True
         return False
 
@@ -310,7 +311,8 @@ class MeshMonitor:
         try:
             if not self._send_message(name, wire.Query(number, kind, arguments)):
                 raise TimeoutError("no route to the node")
-            message, received_at = await asyncio.wait_for(reply, timeout)
+            async with asyncio.timeout(timeout):
+                message, received_at = await reply
         finally:
             del self._replies[number]
         return message.answer, message.clock - (sent_at + received_at) / 2
