@@ -214,7 +214,9 @@ class KernelTable:
         for short_id in self._routes.keys() - desired.keys():
             self._write_route(short_id, NO_ROUTE)
         for short_id, route in desired.items():
-            if route != self._routes.get(short_id):
+            if route != (previous := self._routes.get(short_id)):
+                if previous is not None and not route.is_neighbour and route.next_hop != previous.next_hop:
+                    self._remove_from_trees(short_id)
                 self._write_route(short_id, route)
         self._routes = desired
         self._ended.clear()
@@ -277,6 +279,12 @@ class KernelTable:
         self._write_tree(
             short_id, FloodTree(tuple(served), not {self._short_ids.get(hop) for hop in hops} <= set(served))
         )
+
+    def _remove_from_trees(self, hop: int) -> None:
+        """Stop flooding to a peer before a relay becomes its next hop, since the relay sends it a copy of its own."""
+        for source in _find_trees_with(hop, self._trees):
+            tree = self._trees[source]
+            self._write_tree(source, tree._replace(hops=tuple(other for other in tree.hops if other != hop)))
 
     def _write_tree(self, short_id: int, tree: FloodTree) -> None:
         previous = self._trees.get(short_id)

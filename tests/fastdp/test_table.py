@@ -574,3 +574,19 @@ def test_inherited_routes_keep_only_transmit_devices_that_exist(world: World) ->
     world.table = world.start()
     world.write({})
     assert world.peer(ONE) == route(ONE)._replace(tx_ifindex=40) and world.peer(TWO) == route(TWO)
+
+
+def test_former_neighbour_leaves_the_flood_trees_before_it_is_routed_through_a_relay(monkeypatch) -> None:
+    world = World()
+    world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
+    world.flood(US, world.links[ONE], world.links[TWO])
+    write_route, hops_at_write = world.maps["peers"].set, []
+
+    def record_tree(key: bytes, value: bytes) -> None:
+        hops_at_write.append(FloodTree.unpack(world.maps["trees"].get(KEY.pack(SHORTS[US]))).hops)
+        write_route(key, value)
+
+    monkeypatch.setattr(world.maps["peers"], "set", record_tree)
+    world.write({ONE: world.links[TWO], TWO: world.links[TWO]})
+    assert world.peer(ONE).next_hop == world.peer(TWO).next_hop
+    assert hops_at_write == [(SHORTS[TWO],)]
