@@ -224,5 +224,9 @@ class ClusterMember(Component):
         has_others = any(name_of(node) != self._environment.node and kubelet_is_alive(node) for node in nodes)
         return self._health.find_problem(has_others=has_others)
 
+    def list_nicknames(self) -> list[str]:
+        topology = self._core.router.topology
+        return [topology.nickname(name) for name in topology.names()]
+
     def get_ring_range(self) -> str:
         return str(self._ipam.universe) if self._ipam.ready else ""
