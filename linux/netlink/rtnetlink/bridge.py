@@ -26,8 +26,12 @@ class BridgeRequests(link.LinkRequests):
         self._configure_bridge(index, *(u8(option, 1) for option in _BR_NF_CALL))
 
     def is_netfilter_enabled(self, index: int) -> bool:
+        return all(self.get_netfilter_options(index))
+
+    def get_netfilter_options(self, index: int) -> list[bool]:
+        """Return a bridge's options nf_call_iptables and nf_call_ip6tables."""
         options = self._query_linkinfo(index, link.IFLA_INFO_DATA)
-        return all(options.get(option) == b"\1" for option in _BR_NF_CALL)
+        return [options.get(option) == b"\1" for option in _BR_NF_CALL]
 
     def get_port_state(self, index: int) -> int | None:
         """Return the spanning tree state of a port; None if the interface is not a port or does not exist."""
