@@ -10,7 +10,7 @@ import socket
 import struct
 from collections.abc import Iterator
 from enum import IntEnum
-from ipaddress import IPv4Address, ip_address
+from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address, ip_network
 from typing import NamedTuple
 
 from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_be, parse_attributes
@@ -21,6 +21,7 @@ _NETLINK_XFRM = 6
 _NEWSA, _DELSA, _GETSA, _NEWPOLICY, _DELPOLICY, _GETPOLICY, _ALLOCSPI = range(0x10, 0x17)
 _UPDPOLICY, _UPDSA = 0x19, 0x1A
 _XFRMA_TMPL, _XFRMA_ALG_AEAD, _XFRMA_MARK, _XFRMA_REPLAY_ESN_VAL = 5, 18, 21, 23
+_XFRMA_IF_ID = 31
 _ESP, _UDP = socket.IPPROTO_ESP, socket.IPPROTO_UDP
 _MODE_TRANSPORT, _STATE_ESN = 0, 128
 _REPLAY_WINDOW_PACKETS = 256
@@ -150,6 +151,11 @@ class Xfrm(Session):
         with _as_xfrm_error("unable to read the policies"):
             return [policy for policy in map(_parse_policy, self.dump(_GETPOLICY, b"")) if policy is not None]
 
+    def list_outbound_selectors(self) -> list[tuple[IPv4Network | IPv6Network, IPv4Network | IPv6Network]]:
+        """Return source and target of the policies, of any program, that may transform or block outgoing UDP."""
+        with _as_xfrm_error("unable to read the policies"):
+            return list(filter(None, map(_parse_outbound_selector, self.dump(_GETPOLICY, b""))))
+
 
 @contextlib.contextmanager
 def _as_xfrm_error(message: str, *, missing_ok: bool = False) -> Iterator[None]:
@@ -233,4 +239,19 @@ def _parse_policy(payload: bytes) -> XfrmPolicy | None:
     addresses = _decode_address(source, family), _decode_address(target, family)
     return XfrmPolicy(
         XfrmDirection(direction), *addresses, _PORTS.unpack(ports)[0], decode_be(spi), reqid, (mark, mask)
+    )
+
+
+def _parse_outbound_selector(payload: bytes) -> tuple[IPv4Network | IPv6Network, IPv4Network | IPv6Network] | None:
+    selector, _lifetime, _priority, _index, direction, action, _flags, _share = _POLICY.unpack_from(payload)
+    target, source, _, family, target_length, source_length, protocol, _, _ = _SELECTOR.unpack(selector)
+    attributes = parse_attributes(payload, _POLICY.size)
+    # A policy with an interface ID applies only to packets that are routed into that XFRM interface.
+    if direction != XfrmDirection.OUT or protocol not in (0, _UDP) or _XFRMA_IF_ID in attributes:
+        return None
+    if not action and _XFRMA_TMPL not in attributes:
+        return None
+    return (
+        ip_network((_decode_address(source, family), source_length), strict=False),
+        ip_network((_decode_address(target, family), target_length), strict=False),
     )
