@@ -4,6 +4,7 @@ from lab.kubernetes.cluster import TIMEOUT_S, Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
 from lab.kubernetes.pods import HTTP_PORT, Pod, define_pod, start_pods
 from lab.router import wait_until
+from tests.kubernetes.traffic import await_refusal_without_endpoints
 
 
 def test_every_way_works_in_dual_stack_with_nftables(cluster: Cluster, namespace: str) -> None:
@@ -14,6 +15,7 @@ def test_every_way_works_in_dual_stack_with_nftables(cluster: Cluster, namespace
     client, server = pods[:2]
     for source, target in zip(client.addresses, server.addresses, strict=True):
         assert client.fetch(target) == f"{server.name} {source}", "there is no NAT between pods"
+    await_refusal_without_endpoints(cluster, [client])
 
 
 def test_policy_admits_only_selected_pods_in_both_families(cluster: Cluster, namespace: str) -> None:

@@ -11,7 +11,7 @@ from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
 from lab.kubernetes.pods import Pod
 from lab.kubernetes.product import CHART, MANIFEST, await_network, list_adoption_options
-from tests.kubernetes.traffic import expect_undisturbed_traffic, start_isolated_pod
+from tests.kubernetes.traffic import await_refusal_without_endpoints, expect_undisturbed_traffic, start_isolated_pod
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +74,7 @@ def test_every_way_works_in_ipv4_with_iptables(site: Site) -> None:
     assert [len(pod.addresses) for pod in site.pods] == [1, 1]
     await_connectivity(site.cluster, site.pods)
     assert "KUBE-SVC-" in site.cluster.nodes[0].run("iptables-save")
+    await_refusal_without_endpoints(site.cluster, site.pods)
 
 
 def test_helm_adopts_the_installation_without_replacing_a_pod(site: Site) -> None:

@@ -1,9 +1,11 @@
-"""Traffic between pods that continues during a change, and what it lost."""
+"""Traffic of pods: what is lost while it continues during a change, and what is refused."""
 
 import contextlib
+import errno
 import socket
 import threading
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from lab.kubernetes.cluster import TIMEOUT_S, Cluster
@@ -100,5 +102,22 @@ def _assert_no_loss(flow: Flow) -> None:
     assert not lost, f"{flow.name} lost {len(lost)} of {count} datagrams, from number {lost[0]} to {lost[-1]}"
 
 
-def _open_socket(pod: Pod, kind: socket.SocketKind) -> socket.socket:
-    return run_in_namespace(f"/proc/{pod.pid}/ns/net", lambda: socket.socket(socket.AF_INET, kind))
+def await_refusal_without_endpoints(cluster: Cluster, clients: Sequence[Pod]) -> None:
+    """Create a Service without endpoints, and wait until calls to each of its addresses are refused."""
+    name, namespace = "no-endpoints", clients[0].namespace
+    spec = {"ipFamilyPolicy": "PreferDualStack", "selector": {"app": name}, "ports": [{"port": 80}]}
+    metadata = {"namespace": namespace, "name": name}
+    cluster.apply({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec})
+    for address in cluster.get_object("service", name, namespace)["spec"]["clusterIPs"]:
+        for client in clients:
+            wait_until(f"{address} refuses {client.name}", partial(_is_refused, client, address, 80), TIMEOUT_S)
+
+
+def _is_refused(client: Pod, address: str, port: int) -> bool:
+    with _open_socket(client, socket.SOCK_STREAM, socket.AF_INET6 if ":" in address else socket.AF_INET) as connection:
+        connection.settimeout(2)
+        return connection.connect_ex((address, port)) == errno.ECONNREFUSED
+
+
+def _open_socket(pod: Pod, kind: socket.SocketKind, family: socket.AddressFamily = socket.AF_INET) -> socket.socket:
+    return run_in_namespace(f"/proc/{pod.pid}/ns/net", lambda: socket.socket(family, kind))

@@ -1,14 +1,18 @@
 """Adds accept rules to the FORWARD chain of iptables, in which Docker or ufw drop packets.
 
-An accept in our own table does not overrule that chain. So our rules go to the top of `ip filter FORWARD`: for
-iptables-nft over netlink, in a form that iptables can still list and change, and for legacy iptables with the program
-`iptables-legacy`. A comment marks each of them. No other rule is touched, and no chain is created.
+An accept in our own table does not overrule that chain. So our rules go into `filter FORWARD` of each family: for
+iptables-nft over netlink, in a form that iptables can still list and change, and for legacy iptables with its programs.
+A comment marks each of them. No other rule is touched, and no chain is created.
+
+They go to the top, or behind the last jump to a chain of kube-proxy, which must see a packet before we accept it: it
+rejects calls to a Service without endpoints. kube-proxy inserts at the top, so it also comes first if it starts later.
 """
 
 import errno
 import shlex
 import subprocess
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,6 +28,9 @@ from weave_py.host.timing import TIMING
 TABLE, CHAIN = "filter", "FORWARD"
 COMMENT_PREFIX = "weave: "
 LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
+_LEGACY_TABLES6 = Path("/proc/thread-self/net/ip6_tables_names")
+_PROGRAMS = {Family.IP: "iptables", Family.IP6: "ip6tables"}
+_KUBE_PROXY_PREFIX = "KUBE-"
 _ATTEMPTS = 3
 WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
 
@@ -76,35 +83,52 @@ class AcceptRule(NamedTuple):
         return [*arguments, "-m", "comment", "--comment", self.comment, "-j", "ACCEPT"]
 
 
-def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False) -> bool:
-    """Put the rules, in this order, at the top of each foreign FORWARD chain; return whether any was missing.
+class _InstalledRule(NamedTuple):
+    """A rule of the chain, ours or another program's. `target` is the chain that it jumps to, if any."""
 
-    They are not moved as long as all exist in this order. `ipv6` includes the chain of ip6tables. Raises HostError.
+    comment: str
+    target: str
+
+    @property
+    def is_ours(self) -> bool:
+        return self.comment.startswith(COMMENT_PREFIX)
+
+
+def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False) -> bool:
+    """Put the rules, in this order, into each foreign FORWARD chain; return whether any was missing or misplaced.
+
+    They are not moved as long as all exist in this order behind kube-proxy's jumps. A chain is changed atomically.
+    `ipv6` includes the chains of ip6tables. Raises HostError.
     """
     written = False
     for family, version in ((Family.IP, 4), (Family.IP6, 6)):
         of_family = [rule for rule in accepts if rule.version in (0, version)] if version == 4 or ipv6 else []
-        comments = [rule.comment for rule in of_family]
-        if _has_nft_chain(family) and [rule.comment for rule in _list_nft_rules(family)] != comments:
-            _write_nft(of_family, family)
-            written = True
-    accepts = [rule for rule in accepts if rule.version in (0, 4)]
-    comments = [rule.comment for rule in accepts]
-    program = _find_active_legacy_program()
-    if program is not None and [_extract_comment(arguments) for arguments in _list_legacy_rules(program)] != comments:
-        _write_legacy(program, accepts)
-        written = True
+        if _has_nft_chain(family):
+            written |= _ensure_nft_rules(of_family, family)
+        if (program := _find_active_legacy_program(family)) is not None:
+            written |= _ensure_legacy_rules(of_family, program)
     return written
+
+
+def _count_preceding(rules: Sequence[_InstalledRule]) -> int:
+    """Return the number of rules up to and including the last jump to a chain of kube-proxy."""
+    jumps = (number for number, rule in enumerate(rules, 1) if rule.target.startswith(_KUBE_PROXY_PREFIX))
+    return max(jumps, default=0)
+
+
+def _are_in_place(accepts: Sequence[AcceptRule], rules: Sequence[_InstalledRule]) -> bool:
+    is_early = any(rule.is_ours for rule in rules[: _count_preceding(rules)])
+    return not is_early and [rule.comment for rule in rules if rule.is_ours] == [rule.comment for rule in accepts]
 
 
 def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bool = False) -> list[str]:
     """Describe, with a remedy, each other chain that drops packets between containers and this host."""
-    problems = []
-    if is_legacy_in_use() and _find_active_legacy_program() is None:
-        problems.append(
-            "this host filters with legacy iptables and has no iptables-legacy: install it, or accept packets "
-            f"in the FORWARD chain that enter or leave by {bridge}"
-        )
+    problems = [
+        f"this host filters with legacy {name} and has no {name}-legacy: install it, or accept packets "
+        f"in the FORWARD chain that enter or leave by {bridge}"
+        for family, name in _PROGRAMS.items()
+        if (ipv6 or family is Family.IP) and _has_legacy_table(family) and find_legacy_iptables(family) is None
+    ]
     for chain in readback.list_base_chains(Hook.FORWARD):
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
         ours = chain.table in own_tables or handled
@@ -123,47 +147,57 @@ def _has_nft_chain(family: Family) -> bool:
     return CHAIN in readback.list_chains(TABLE, family)
 
 
-def _list_nft_rules(family: Family) -> list[readback.RuleSummary]:
-    return [rule for rule in readback.list_rules(TABLE, CHAIN, family) if rule.comment.startswith(COMMENT_PREFIX)]
-
-
-def _write_nft(accepts: Sequence[AcceptRule], family: Family) -> None:
+def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family) -> bool:
     for attempt in range(_ATTEMPTS):
+        listed = readback.list_rules(TABLE, CHAIN, family)
+        rules = [_InstalledRule(rule.comment, rule.verdict) for rule in listed]
+        if _are_in_place(accepts, rules):
+            return False
+        preceding = _count_preceding(rules)
+        after = listed[preceding - 1].handle if preceding else None
         try:
             with Transaction(TABLE, family) as change:
-                for installed in _list_nft_rules(family):
-                    change.delete_rule(CHAIN, installed.handle)
-                for rule in reversed(accepts):
-                    change.add_rule(CHAIN, *rule.expressions(), comment=rule.comment, first=True)
-            return
+                for summary, rule in zip(listed, rules, strict=True):
+                    if rule.is_ours:
+                        change.delete_rule(CHAIN, summary.handle)
+                for accept in reversed(accepts):
+                    expressions = accept.expressions()
+                    change.add_rule(CHAIN, *expressions, comment=accept.comment, first=not preceding, after=after)
+            break
         except NftError as error:
             # ENOENT: another program changed the chain between our read and our write.
             if error.errno != errno.ENOENT or attempt == _ATTEMPTS - 1:
                 raise HostError(str(error)) from error
             if not _has_nft_chain(family):
-                return
+                break
+    return True
 
 
 # --- legacy iptables ---
 
 
 def is_legacy_in_use() -> bool:
-    """Return whether the legacy filter table exists. Running iptables to find out would create it."""
+    """Return whether a legacy filter table exists, of either family."""
+    return any(map(_has_legacy_table, _PROGRAMS))
+
+
+def _has_legacy_table(family: Family) -> bool:
+    """Running iptables to find out would create the table."""
     try:
-        with open(LEGACY_TABLES, "rb", buffering=0) as names:
+        with open(LEGACY_TABLES if family is Family.IP else _LEGACY_TABLES6, "rb", buffering=0) as names:
             return TABLE.encode() in names.read().split()
     except OSError:
         return False
 
 
-def _find_active_legacy_program() -> str | None:
+def _find_active_legacy_program(family: Family) -> str | None:
     """Return the program for legacy tables, if it is installed and the table exists."""
-    return find_legacy_iptables() if is_legacy_in_use() else None
+    return find_legacy_iptables(family) if _has_legacy_table(family) else None
 
 
-def find_legacy_iptables() -> str | None:
-    """Find `iptables-legacy`, or an `iptables` that uses the legacy backend."""
-    legacy, default = find_program("iptables-legacy"), find_program("iptables")
+def find_legacy_iptables(family: Family = Family.IP) -> str | None:
+    """Find `iptables-legacy`, or an `iptables` that uses the legacy backend; for IPv6 their counterparts."""
+    legacy, default = find_program(f"{_PROGRAMS[family]}-legacy"), find_program(_PROGRAMS[family])
     if legacy is None and default is not None and "nf_tables" not in run_iptables(default, "--version"):
         return default
     return legacy
@@ -189,33 +223,30 @@ def run_iptables(program: str, *arguments: str, stdin: str = "") -> str:
     return result.stdout
 
 
-def _list_legacy_rules(program: str) -> list[list[str]]:
-    """Return our rules in the chain, each as its arguments."""
-    lines = run_iptables(program, *WAIT_FOR_LOCK, "-S", CHAIN).splitlines()
-    return [
-        arguments for arguments in map(shlex.split, lines) if _extract_comment(arguments).startswith(COMMENT_PREFIX)
-    ]
-
-
-def _extract_comment(arguments: Sequence[str]) -> str:
-    return arguments[arguments.index("--comment") + 1] if "--comment" in arguments else ""
-
-
-def _write_legacy(program: str, accepts: Sequence[AcceptRule]) -> None:
-    inserts = [
-        quote_arguments(["-I", CHAIN, str(position), *rule.format_arguments()])
-        for position, rule in enumerate(accepts, 1)
-    ]
+def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str) -> bool:
     for attempt in range(_ATTEMPTS):
-        deletes = [quote_arguments(["-D", *arguments[1:]]) for arguments in _list_legacy_rules(program)]
-        script = "\n".join([f"*{TABLE}", *deletes, *inserts, "COMMIT", ""])
+        lines = map(shlex.split, run_iptables(program, *WAIT_FOR_LOCK, "-S", CHAIN).splitlines())
+        listed = [arguments for arguments in lines if arguments[:1] == ["-A"]]
+        rules = list(map(_parse_legacy_rule, listed))
+        if _are_in_place(accepts, rules):
+            return False
+        commands = [["-D", *arguments[1:]] for arguments, rule in zip(listed, rules, strict=True) if rule.is_ours]
+        first = _count_preceding([rule for rule in rules if not rule.is_ours]) + 1
+        commands += [["-I", CHAIN, str(number), *rule.format_arguments()] for number, rule in enumerate(accepts, first)]
+        script = "\n".join([f"*{TABLE}", *map(quote_arguments, commands), "COMMIT", ""])
         try:
             run_iptables(f"{program}-restore", *WAIT_FOR_LOCK, "--noflush", stdin=script)
-            return
+            break
         except HostError:
             # Another program may have changed the chain between our read and our write.
             if attempt == _ATTEMPTS - 1:
                 raise
+    return True
+
+
+def _parse_legacy_rule(arguments: Sequence[str]) -> _InstalledRule:
+    values = dict(pairwise(arguments))
+    return _InstalledRule(values.get("--comment", ""), values.get("-j", ""))
 
 
 def quote_arguments(arguments: Sequence[str]) -> str:

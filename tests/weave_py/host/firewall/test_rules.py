@@ -3,7 +3,7 @@
 import socket
 import subprocess
 from collections.abc import Iterator
-from ipaddress import IPv4Interface, IPv4Network
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, ip_interface
 from pathlib import Path
 
 import pytest
@@ -16,13 +16,14 @@ from tests.vectors import ROOT
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.host.views import ruleset
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.bridge.expose import expose_address, hide_address
+from weave_py.host.bridge.expose import add_address, expose_address, hide_address
 from weave_py.host.containers.attach import attach
 from weave_py.host.firewall.iptables import exempt_from_masquerade, remove_weave_net_rules
 from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan, remove_rules
 
 MAC = "0a:00:00:00:00:01"
 ONE, OTHER = IPv4Interface("10.32.0.2/12"), IPv4Interface("10.33.7.1/24")
+ONE6 = IPv6Interface("fd32::a20:2/108")
 OUTSIDE = IPv4Interface("192.168.200.1/24")
 
 
@@ -212,6 +213,65 @@ def test_with_network_policy_its_own_table_decides(host: str, program: str) -> N
     iptables(host, program, "-P", "FORWARD", "DROP")
     applied(host, FirewallPlan("weave", expect_npc=True, exposed={ONE: True}))
     assert accepted(host, program) == ["-A FORWARD -o weave", FORWARD[2], FORWARD[3]]
+
+
+# --- kube-proxy's chains ---
+
+KUBE_JUMPS = ["-A FORWARD -j KUBE-FORWARD", "-A FORWARD -m conntrack --ctstate NEW -j KUBE-SERVICES"]
+DUAL_STACK = FirewallPlan("weave", expect_npc=True, exposed={ONE: True}, exposed6={ONE6: True})
+WITH_POLICY = ["-A FORWARD -o weave", FORWARD[2], FORWARD[3]]
+
+
+@pytest.fixture(params=[NATIVE, LEGACY, "ip6tables-nft", "ip6tables-legacy"])
+def any_program(request: pytest.FixtureRequest, host: str) -> str:
+    works(host, request.param)
+    iptables(host, request.param, "-P", "FORWARD", "DROP")
+    return str(request.param)
+
+
+def add_kube_proxy_jumps(host: str, program: str, command: str = "-I") -> None:
+    """kube-proxy inserts each jump at the top."""
+    for jump in KUBE_JUMPS[:: -1 if command == "-I" else 1]:
+        iptables(host, program, "-N", jump.split()[-1])
+        iptables(host, program, command, *jump.split()[1:])
+
+
+@pytest.mark.parametrize("kube_proxy", ["starts before", "starts after", "is behind an earlier release"])
+def test_accepts_follow_kube_proxy_and_precede_later_rules(host: str, any_program: str, kube_proxy: str) -> None:
+    if kube_proxy == "starts before":
+        add_kube_proxy_jumps(host, any_program)
+    rules = applied(host, DUAL_STACK)
+    if kube_proxy != "starts before":
+        add_kube_proxy_jumps(host, any_program, "-I" if kube_proxy == "starts after" else "-A")
+    iptables(host, any_program, "-A", "FORWARD", "-j", "DROP")
+    assert bool(within(host, rules.restore_missing)) == (kube_proxy == "is behind an earlier release")
+    assert accepted(host, any_program) == [*KUBE_JUMPS, *WITH_POLICY, "-A FORWARD -j DROP"]
+    # Docker inserts its jumps at the top when it starts.
+    iptables(host, any_program, "-I", "FORWARD", "-i", "docker0", "-j", "ACCEPT")
+    assert within(host, rules.restore_missing) == ()
+    within(host, lambda: rules.update_plan(expect_npc=False, exposed={}, exposed6={ONE6: True}))
+    assert accepted(host, any_program)[:4] == ["-A FORWARD -i docker0", *KUBE_JUMPS, FORWARD[0]]
+    within(host, remove_rules)
+    assert accepted(host, any_program) == ["-A FORWARD -i docker0", *KUBE_JUMPS, "-A FORWARD -j DROP"]
+
+
+def test_call_to_a_service_without_endpoints_is_refused(host: str, any_program: str) -> None:
+    gateway, pod, service = (
+        (ONE6, "fd32::a20:9/108", "fd96::1") if "6" in any_program else (ONE, "10.32.0.9/12", "10.96.0.1")
+    )
+    add_kube_proxy_jumps(host, any_program)
+    iptables(host, any_program, "-A", "KUBE-SERVICES", "-d", service, "-j", "REJECT")
+    with namespace() as container:
+        run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+        run("ip", "-n", host, "link", "add", "out", "up", "type", "veth", "peer", "name", "nowhere")
+        run("ip", "-n", host, "link", "set", "nowhere", "up")
+        run("ip", "-n", host, "route", "add", service, "dev", "out")
+        within(host, lambda: add_address("weave", gateway))
+        within(host, lambda: attach(container, [ip_interface(pod)]))
+        run("ip", "-n", container, "route", "add", "default", "via", str(gateway.ip))
+        applied(host, DUAL_STACK)
+        with pytest.raises(ConnectionRefusedError):
+            within(container, lambda: socket.create_connection((service, 80), timeout=60))
 
 
 def test_no_foreign_chain_is_made(host: str) -> None:
