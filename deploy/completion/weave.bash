@@ -18,6 +18,7 @@ _weave() {
         ps) words="--json $(ip netns list 2>/dev/null | cut -d' ' -f1)" ;;
         expose) words="-h --without-masquerade --json $(echo net:default)" ;;
         hide) words="--json $(echo net:default)" ;;
+        bgp-config) words="--as --peer --table --router-id" ;;
         bridge-type) words="--json" ;;
         dns-add) words="-h $(ip netns list 2>/dev/null | cut -d' ' -f1)" ;;
         dns-remove) words="-h $(ip netns list 2>/dev/null | cut -d' ' -f1)" ;;
@@ -29,10 +30,10 @@ _weave() {
         report) words="-f --bundle --output" ;;
         npc) words="status list drops explain check clear --json -f --why-not" ;;
         completion) words="bash zsh fish" ;;
-        help) words="$(printf '%s\n' launch stop reset hand-back setup setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
+        help) words="$(printf '%s\n' launch stop reset hand-back setup setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help)" ;;
     esac
     if [ "$COMP_CWORD" = 1 ]; then
-        words="launch stop reset hand-back setup setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help --help --version"
+        words="launch stop reset hand-back setup setup-cni setup-podman setup-swarm version connect forget rmpeer password prime rejoin attach detach ps expose hide bgp-config attach-bridge bridge-type docker-bridge-ip dns-add dns-remove dns-lookup dns-args status events ping ui doctor report npc completion help --help --version"
     fi
     mapfile -t COMPREPLY < <(compgen -W "$words" -- "$word")
 }

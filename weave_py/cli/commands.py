@@ -221,6 +221,17 @@ _CONTAINERS = (
         examples=("weave hide",),
     ),
     Command(
+        "bgp-config", "print a configuration for BIRD that announces this host's containers by BGP", "bgp:print_config",
+        options=(
+            CommandOption("--as", "this host's AS number; required", "n", keyword="local_as"),
+            CommandOption("--peer", "a BGP router and its AS number; required, and can be repeated", "address=n",
+                          repeated=True, keyword="peers"),
+            CommandOption("--table", "the routing table of --export-routes", "n", "the running router's"),
+            CommandOption("--router-id", "the BGP identifier", "ip", "this host's address"),
+        ),
+        examples=("weave bgp-config --as 64512 --peer 192.168.1.1=64513",),
+    ),
+    Command(
         "attach-bridge", "connect another bridge to the mesh at layer 2", "host:attach_bridge", "[<bridge>]",
         examples=("weave attach-bridge docker0",),
         notes=("Without an argument: docker0, or the bridge in DOCKER_BRIDGE.",),

@@ -69,6 +69,7 @@ def launch(
         if is_running and not replace:
             raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
         _check_route_overlap(flags, given)
+        _check_export_table(flags)
         return _start_router(flags, environment, Path(log_file or find_default_log()), replacing=is_running)
 
 
@@ -190,6 +191,19 @@ def _check_route_overlap(flags: "Flags", given: Sequence[str]) -> None:
                 summary = f"ERROR: Default --ipalloc-range {flags.ipalloc_range} overlaps with existing route on host."
                 raise CliError(f"{conflict}\n{summary}\nRemedy: {conflict.remedy}")
             print(f"WARNING: {conflict}\nUnless this is meant: {conflict.remedy}", file=sys.stderr)
+
+
+def _check_export_table(flags: "Flags") -> None:
+    """Raise CliError for a table that the router would refuse only after it has stopped the one that it replaces."""
+    if flags.export_routes is None:
+        return
+    from linux.errors import HostError
+    from weave_py.host.exported_routes import check_table
+
+    try:
+        check_table(flags.export_routes)
+    except HostError as error:
+        raise CliError(f"weave launch: {error}") from error
 
 
 def _forget_previous_peers(db_prefix: str) -> None:

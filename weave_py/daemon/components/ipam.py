@@ -20,6 +20,7 @@ from weave_py.host.containers.discovery import EXPOSED
 from weave_py.http.messages import Request, Response, Routes
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
+from weave_py.ipam.ring import Ring
 from weave_py.ipam.service import CHANNEL, Ipam
 from weave_py.log import create_prefixed_logger
 from weave_py.status.agreement import SubjectDigest, compute_digest, compute_ring_digest, digest_gossiped_ring
@@ -122,6 +123,9 @@ class IpamComponent(Component):
     def families(self) -> Families:
         """The address families of containers, with the IPv6 prefix, which may depend on the ring."""
         return self._family_config.resolve_families(self.service.universe, self.service.seeds)
+
+    def get_ring(self) -> Ring:
+        return self.service.ring
 
     def list_owners(self) -> dict[PeerName, str]:
         """Return the nickname of each peer that owns a part of the ring, reachable or not."""

@@ -15,6 +15,7 @@ finds the exceptions.
 import threading
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, collapse_addresses
+from itertools import product
 from typing import NamedTuple
 
 from linux.errors import HostError
@@ -75,7 +76,8 @@ class FirewallPlan(NamedTuple):
     `dns_only`: an address of the bridge that is not exposed; containers reach only the DNS server there.
     `mesh_port`: the mesh's port for TCP and sleeve, followed by that for VXLAN; both are closed to all bridges except
     the `underlay`. `local`, with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP
-    port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason.
+    port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
+    networks that route to containers, so that packets to them keep their source address.
     """
 
     bridge: str
@@ -93,6 +95,7 @@ class FirewallPlan(NamedTuple):
     # The IPv6 counterparts of `exposed` and `local`, if containers have IPv6.
     exposed6: Mapping[IPv6Interface, bool] | None = None
     local6: tuple[IPv6Network, ...] = ()
+    no_masq_to: tuple[IPv4Network | IPv6Network, ...] = ()
 
     def list_networks(self) -> tuple[IPv4Network, ...]:
         """Return the exposed networks, in order and without duplicates."""
@@ -233,6 +236,10 @@ def _build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule("to local containers", (nf.destination_in(_LOCAL, 4), nf.return_to_caller()))
     if plan.list_networks6(masqueraded=True) and plan.no_masq_local:
         yield PlannedRule("to local containers, IPv6", (nf.destination_in(_LOCAL6, 6), nf.return_to_caller()))
+    for source, target in product(networks, plan.no_masq_to):
+        if source.version == target.version:
+            matches = (nf.ip_source(str(source)), nf.ip_destination(str(target)))
+            yield PlannedRule(f"{source} to {target}", (*matches, nf.return_to_caller()))
     for version, net in ((network.version, str(network)) for network in networks):
         yield PlannedRule(
             f"{net} multicast",

@@ -3,7 +3,7 @@
 import socket
 import subprocess
 from collections.abc import Iterator
-from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, ip_interface
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_interface
 from pathlib import Path
 
 import pytest
@@ -88,6 +88,16 @@ def test_local_containers_are_not_masqueraded(host: str) -> None:
     assert "elements = { 10.32.0.0/14, 10.40.0.0/14 }" in ruleset(host)
     within(host, lambda: rules.update_plan(local=()))
     assert "elements" not in ruleset(host)
+
+
+def test_listed_networks_are_exempt_only_from_outbound_nat(host: str) -> None:
+    networks = (IPv4Network("10.1.0.0/16"), IPv6Network("fd00:1::/48"))
+    applied(host, FirewallPlan("weave", exposed={ONE: True}, exposed6={ONE6: True}, no_masq_to=networks))
+    assert listed(host, "postrouting")[:3] == [
+        "ip saddr 10.32.0.0/12 ip daddr 10.1.0.0/16 return",
+        "ip6 saddr fd32::a20:0/108 ip6 daddr fd00:1::/48 return",
+        "ip saddr 10.32.0.0/12 ip daddr 224.0.0.0/4 return",
+    ]
 
 
 def test_the_control_port_is_for_this_host_only(host: str) -> None:
