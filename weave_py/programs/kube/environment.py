@@ -22,6 +22,10 @@ _OPTIONAL_FLAGS = {
     "WEAVE_STATUS_ADDR": Flags.status_address.name,
     "WEAVE_MTU": Flags.mtu.name,
     "WEAVE_READY_PATIENCE": Flags.ready_patience.name,
+    "WEAVE_FLOW_CACHE": Flags.flow_cache.name,
+    "WEAVE_DIRECT_ROUTING": Flags.direct_routing.name,
+    "WEAVE_EXPORT_ROUTES": Flags.export_routes.name,
+    "WEAVE_NO_MASQ_TO": Flags.no_masq_to.name,
 }
 
 

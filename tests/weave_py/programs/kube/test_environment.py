@@ -1,5 +1,7 @@
 """The environment variables of Weave Net's manifests, translated into flags."""
 
+from ipaddress import IPv4Network
+
 import pytest
 
 from weave_py.config.settings import Settings
@@ -45,6 +47,10 @@ def test_consensus_count_includes_this_node() -> None:
         ("IPALLOC_RANGE", "10.40.0.0/16", "ipalloc_range", "10.40.0.0/16"),
         ("WEAVE_PASSWORD", "secret", "passwords", (b"secret",)),
         ("WEAVE_MTU", "1337", "mtu", 1337),
+        ("WEAVE_FLOW_CACHE", "on", "flow_cache", "on"),
+        ("WEAVE_DIRECT_ROUTING", "routed", "direct_routing", "routed"),
+        ("WEAVE_EXPORT_ROUTES", "200", "export_routes", 200),
+        ("WEAVE_NO_MASQ_TO", "10.1.0.0/16", "no_masq_to", (IPv4Network("10.1.0.0/16"),)),
         ("WEAVE_NO_FASTDP", "1", "fastdp", False),
         ("WEAVE_NO_FASTDP", "", "fastdp", True),
         ("WEAVE_HTTP_ADDR", "127.0.0.1:7000", "http_address", "127.0.0.1:7000"),
