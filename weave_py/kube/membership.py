@@ -15,6 +15,7 @@ from random import Random
 from typing import Protocol, TypeVar
 
 from weave_py.kube import node_status
+from weave_py.kube.absent_routers import AbsentRouters
 from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
@@ -46,6 +47,9 @@ class RouterControl(Protocol):
 
     def get_ring_range(self) -> str:
         """The range of the address ring; empty while there is no ring."""
+
+    def list_nicknames(self) -> Collection[str]:
+        """The nicknames of the peers in the mesh, which are the names of their nodes."""
 
 
 class Membership:
@@ -93,6 +97,7 @@ class Membership:
             tasks.create_task(self._reclaim_addresses())
             tasks.create_task(self._maintain_condition())
             tasks.create_task(self._record_ring())
+            tasks.create_task(self._check_absent_routers())
 
     async def _watch_nodes(self) -> None:
         """Watch the nodes: dial new ones at once, and signal deletions to `_reclaim_addresses`."""
@@ -172,6 +177,15 @@ class Membership:
             self._events.record_node_event(condition.reason, f"this node takes no new pods{cause}")
         elif previous is not None and previous.unavailable and previous.reason != STARTING:
             self._events.record_node_event(condition.reason, "this node takes new pods again", warning=False)
+
+    async def _check_absent_routers(self) -> None:
+        absent = AbsentRouters(self._client, self._registry.own.node, self._rng, self._log)
+        while True:
+            await self._sleep(TIMING.unavailable_after)
+            try:
+                await absent.check_nodes(self.nodes.objects.values(), self._router.list_nicknames())
+            except KubeError as error:
+                self._log.debug("[kube] checking the nodes whose routers are absent: %s", error)
 
     async def _record_ring(self) -> None:
         """Record in the cluster that a ring exists, as soon as there is one."""

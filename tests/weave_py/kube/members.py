@@ -38,6 +38,9 @@ class Router:
     def get_ring_range(self) -> str:
         return "10.32.0.0/12" if self.ring else ""
 
+    def list_nicknames(self) -> list[str]:
+        return [OWN.node]
+
 
 def put(server: ApiServer, number: int) -> None:
     server.objects.put("nodes", node(f"n{number}", ("InternalIP", f"10.0.0.{number}")))

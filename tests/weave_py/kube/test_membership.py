@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import AsyncIterator
 from random import Random
 
@@ -11,10 +12,12 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import OTHER, OWN, Router, put, until
 from tests.weave_py.kube.nodes import node
 from tests.weave_py.kube.resources import StatusError
+from weave_py.kube.absent_routers import AbsentRouters
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.membership import Membership
-from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
+from weave_py.kube.node_status import AVAILABLE, patch_condition
+from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of, name_of
 from weave_py.kube.reclaim import PeerRegistry
 
 
@@ -120,6 +123,38 @@ async def test_node_condition_follows_the_routers_health() -> None:
             server.objects.remove("nodes", "n1")
             put(server, 1)
             await until(lambda: status() == "False")
+
+
+async def test_node_whose_router_cannot_start_takes_no_pods() -> None:
+    """The routers of n2 to n4 are not in the mesh: one waits for its image, one is partitioned, one has no pod."""
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        for number in (1, 2, 3, 4):
+            put(server, number)
+            await patch_condition(client, f"n{number}", AVAILABLE, lambda: 0)
+        waiting = {"name": "weave-init", "state": {"waiting": {"reason": "ImagePullBackOff"}}}
+        running = {"name": "weave", "state": {"running": {}}}
+        for name, routers in {"n2": [], "n3": [running]}.items():
+            metadata = {"name": f"weave-net-{name}", "namespace": "kube-system", "labels": {"name": "weave-net"}}
+            status = {"initContainerStatuses": [waiting], "containerStatuses": routers}
+            server.objects.put("pods", {"metadata": metadata, "spec": {"nodeName": name}, "status": status})
+
+        def list_unavailable() -> dict[str, str]:
+            found = {name_of(one): condition_of(one, NETWORK_UNAVAILABLE) for one in server.objects.all("nodes")}
+            return {name: one["message"] for name, one in found.items() if one["status"] == "True"}
+
+        # One check finds the nodes absent and the next one acts, but only on the node with the lowest name.
+        for own_node, checks in (("n1", 1), ("n4", 2)):
+            absent = AbsentRouters(client, own_node, Random(1), logging.getLogger("test"))
+            for _ in range(checks):
+                await absent.check_nodes(server.objects.all("nodes"), ["n1"])
+        assert not list_unavailable()
+        async with member(server, Router()):
+            await until(list_unavailable)
+        # The member may have been stopped before it had queried all three nodes.
+        absent = AbsentRouters(client, "n1", Random(1), logging.getLogger("test"))
+        for _ in range(2):
+            await absent.check_nodes(server.objects.all("nodes"), ["n1"])
+        assert list(list_unavailable()) == ["n2"] and "weave-init: ImagePullBackOff" in list_unavailable()["n2"]
 
 
 async def test_ring_is_recorded_once_it_exists() -> None:
