@@ -36,6 +36,7 @@ from weave_py.daemon.components.lifecycle import Lifecycle
 from weave_py.daemon.components.mesh import MeshComponent, explain_bind_error
 from weave_py.daemon.components.monitor import MonitorComponent
 from weave_py.daemon.components.passwords import Passwords
+from weave_py.daemon.components.route_export import RouteExport, WithoutRouteExport
 from weave_py.daemon.daemon import Daemon, merge_reports
 from weave_py.daemon.datapaths.assembly import UdpBindError, build_datapaths
 from weave_py.daemon.datapaths.setup import HostDatapath
@@ -142,7 +143,10 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         lambda: allocator is None or allocator.ready,
         daemon.list_failures,
     )
-    overview = partial(merge_reports, (mesh, ipam, dns), Detail.OVERVIEW)
+    route_export: Component = WithoutRouteExport(log)
+    if ipam is not None and settings.export_routes is not None:
+        route_export = RouteExport(settings.export_routes, router.ourself, ipam.get_ring, ipam.families, log)
+    overview = partial(merge_reports, (mesh, ipam, dns, route_export), Detail.OVERVIEW)
     backend = ApiBackend(peers, overview, daemon.report, daemon.metrics)
     api = HttpApi(backend, daemon.add_routes, readiness, policy, settings, log)
     list_members = dict if ipam is None else ipam.list_owners
@@ -166,6 +170,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         ipam or WithoutIpam(datapaths.drop_peer),
         dns,
         LocalContainers(bridge, settings.proc_path, store, ipam, names, log),
+        route_export,
         bindings,
         GroupGossip(router),
         anti_entropy,
@@ -194,6 +199,7 @@ def plan_rules(settings: Settings) -> FirewallPlan:
         mesh_port=settings.port,
         expect_npc=settings.expect_npc,
         no_masq_local=settings.no_masq_local,
+        no_masq_to=settings.no_masq_to,
         vxlan_port=settings.port + 1 if settings.fastdp else None,
     )
 

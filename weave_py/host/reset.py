@@ -1,4 +1,4 @@
-"""Removes all interfaces and firewall rules of weave_py and of Weave Net 2.8 from a host.
+"""Removes all interfaces, exported routes and firewall rules of weave_py and of Weave Net 2.8 from a host.
 
 Containers lose their interfaces. The multicast filters in their namespaces are removed first, while the ports still
 lead to those namespaces.
@@ -12,6 +12,7 @@ from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
+from weave_py.host import exported_routes
 from weave_py.host.bridge.device import DATAPATH
 from weave_py.host.containers import multicast_filter
 from weave_py.host.containers.discovery import list_containers
@@ -34,7 +35,7 @@ def reset_host(bridge: str) -> list[str]:
         # The bridge goes last: after an interruption, only its ports show which VXLAN devices are ours.
         links = sorted(host.list_links(), key=lambda link: link.index == index)
         removed = [link.name for link in links if _is_ours(link, bridge, index) and _delete_link(host, link)]
-        return removed + rules.remove_rules() + remove_weave_net_rules(bridge)
+        return removed + exported_routes.remove_routes() + rules.remove_rules() + remove_weave_net_rules(bridge)
 
 
 def _is_ours(link: Link, bridge: str, bridge_index: int | None) -> bool:

@@ -126,6 +126,11 @@ class Ipam:
         return self._gossip is not None and bool(self._allocator.ledger.ring)
 
     @property
+    def ring(self) -> Ring:
+        """The committed ring, which peers know too; empty if there is none. Only after `start`."""
+        return self._allocator.ledger.committed
+
+    @property
     def seeds(self) -> tuple[PeerName, ...] | None:
         """The peers among which the first ring was divided, equal on all its peers; None without a ring."""
         return self._allocator.ledger.ring.seeds if self.ready else None

@@ -195,6 +195,12 @@ class ExposureReport(TypedDict):
     Drops: dict[str, int]
 
 
+class RouteExportReport(TypedDict):
+    Table: int
+    Prefixes: list[str]
+    Problem: str  # why the table lacks this host's prefixes; otherwise empty
+
+
 class BridgeRepair(TypedDict):
     Time: str
     What: str
@@ -313,3 +319,4 @@ class Report(TypedDict, total=False):
     CNI: CniReport
     Plugin: PluginReport
     Cluster: ClusterReport
+    RouteExport: RouteExportReport

@@ -36,6 +36,9 @@ def format_overview(report: "Report") -> str:
         parts.append(_summarize_ipam(report["IPAM"]))
     if report.get("DNS"):
         parts.append(_summarize_dns(report["DNS"]))
+    if export := report.get("RouteExport"):
+        rows = (("Status", export["Problem"] or "ready"), ("Table", export["Table"]))
+        parts.append(format_section(("Service", "route export"), *rows, ("Prefixes", len(export["Prefixes"]))))
     return "".join(parts)
 
 
