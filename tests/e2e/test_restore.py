@@ -172,5 +172,8 @@ def test_anti_spoofing_filter_of_a_pod_is_restored() -> None:
         router = testbed.start(1, [], "--socket", str(socket))
         Plugin(testbed.directory, socket, testbed.directory / "h1/cni").add("guarded", pod)
         (row,) = router.report()["CNI"]["Guards"]["Ports"]
+        multicast_filter = execute(router, f"tc filter show dev {row['Port']} egress")
+        assert "bytecode" in multicast_filter and not run(*inside(pod, "nft", "list", "tables"))
         damage(router, f"tc qdisc del dev {row['Port']} clsact", f"{row['Port']} had lost its anti-spoofing program")
         assert "source" in execute(router, f"tc filter show dev {row['Port']} ingress")
+        assert execute(router, f"tc filter show dev {row['Port']} egress") == multicast_filter

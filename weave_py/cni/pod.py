@@ -24,12 +24,16 @@ _PORT_PREFIX = "vethwepl"
 
 @dataclass(frozen=True, slots=True)
 class VethSettings:
-    """The settings of a new veth pair. `mtu` is in bytes, or None for the bridge's MTU."""
+    """The settings of a new veth pair. `mtu` is in bytes, or None for the bridge's MTU.
+
+    `on_own_bridge`: the bridge is the router's. On any other, the port's ingress qdisc is left to chained plugins.
+    """
 
     bridge: str
     mtu: int | None
     hairpin: bool
     mac: str = ""
+    on_own_bridge: bool = False
 
 
 def check_namespace(netns_fd: int) -> None:
@@ -77,6 +81,7 @@ def attach_pod(
             alias=port.alias(),
             routes=routes,
             mac=settings.mac,
+            filter_at_port=settings.on_own_bridge,
         )
         # A bridge without a fixed MAC address may have adopted that of the new port.
         master = get_link(settings.bridge)

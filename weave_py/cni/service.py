@@ -211,7 +211,8 @@ class CniService:
         addresses = dual_stack.pair_with_gateways(families, address, gateway_by_family)
         routes = dual_stack.plan_routes(network.routes, addresses)
         port = PodPort(network.name, request.getenv("CONTAINERID"), request.getenv("IFNAME"), str(cidr))
-        settings = pod.VethSettings(network.bridge, network.mtu, network.hairpin, (options.mac or b"").hex(":"))
+        mac = (options.mac or b"").hex(":")
+        settings = pod.VethSettings(network.bridge, network.mtu, network.hairpin, mac, is_own_bridge)
         netns_fd, sandbox = _require_netns(request), request.getenv("NETNS")
         cidrs = [ip.address for ip in addresses]
         attaching = self._run_in_thread(pod.attach_pod, netns_fd, sandbox, port, settings, cidrs, routes)

@@ -22,10 +22,12 @@ from fastdp.anti_spoofing import SourceOrigin
 from fastdp.kernel import KernelError, interface_exists
 from linux.bpf.loader import LoadedObject
 from linux.netlink.rtnetlink import Link, Rtnetlink
+from linux.netlink.traffic_control import TrafficControl
 from weave_py.cni.exemptions import Exemption
 from weave_py.cni.pod import list_pod_ports
 from weave_py.daemon.monitor.pods import PodNameCache
 from weave_py.daemon.timing import TIMING
+from weave_py.host.containers.multicast_filter import restore_port_filter
 from weave_py.host.containers.pod_names import read_port_names
 from weave_py.host.containers.pod_port import parse_pod_alias
 from weave_py.ipam.inet6 import Families
@@ -85,11 +87,14 @@ class PodFilters:
     def restore(self) -> Iterator[str]:
         """Reattach the filters that other programs removed (a `Restorer`). Raises KernelError."""
         repairs, failures = [], []
-        with self._ports_lock:
+        with self._ports_lock, TrafficControl() as host:
             for port, port_filter, _ in self._ports.values():
                 try:
                     if interface_exists(port.index) and port_filter.restore(port.index):
                         repairs.append(f"{port.name} had lost its anti-spoofing program")
+                    # The multicast filter shares the qdisc, and is lost with it.
+                    if pod := parse_pod_alias(port.alias):
+                        restore_port_filter(host, port.index, [pod.cidr])
                 except OSError as error:
                     if interface_exists(port.index):
                         failures.append(f"{port.name} lacks its anti-spoofing program: {error.strerror}")

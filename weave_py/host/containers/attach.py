@@ -16,8 +16,9 @@ from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
 from linux.netlink.rtnetlink.bridge import BR_STATE_FORWARDING
+from linux.netlink.traffic_control import TrafficControl
 from linux.nft.wire import NftError
-from linux.sysctl import disable_accept_ra
+from linux.sysctl import accepts_advertisements, disable_accept_ra
 from weave_py.host import inet6
 from weave_py.host.containers import multicast_filter
 from weave_py.host.containers.gratuitous_arp import announce_addresses
@@ -65,24 +66,28 @@ def attach(
     alias: str = "",
     routes: Sequence[Route] = (),
     mac: str = "",
+    filter_at_port: bool = False,
 ) -> Attachment:
     """Attach a container, given by name or by the descriptor of its namespace. Blocks for milliseconds.
 
     `mtu` defaults to the bridge's. `identity` names the port on the host, and defaults to that of the target. `alias`
-    is stored with the port. `mac` is the address of a new interface, by default a random one. Raises HostError.
+    is stored with the port. `mac` is the address of a new interface, by default a random one. `filter_at_port`
+    moves the multicast filter out of the container if possible, which takes the port's clsact qdisc. Raises HostError.
     """
     all_routes = [*routes, Route(IPv4Network(multicast_filter.MULTICAST_RANGE))] if multicast_route else routes
     with (
         netns.open_namespace(target) as namespace,
         netns.lock_namespace(namespace),
         Rtnetlink() as host,
+        TrafficControl() if filter_at_port else contextlib.nullcontext() as port_filters,
         as_host_error(f"unable to attach {_describe_target(target)}", NftError),
     ):
         master = host.get_link(bridge)
         if master is None:
             raise HostError(f"bridge {bridge} does not exist: is the router running?")
         check_mtu(master, mtu)
-        setup = _VethSetup(host, namespace, identity or namespace.identity, master, interface, hairpin, alias, mac)
+        identity = identity or namespace.identity
+        setup = _VethSetup(host, namespace, identity, master, interface, hairpin, alias, mac, port_filters)
         attachment = netns.run_in_namespace(
             namespace.descriptor, lambda: setup.run(mtu or master.mtu, addresses, all_routes)
         )
@@ -149,6 +154,7 @@ class _VethSetup(NamedTuple):
     hairpin: bool
     alias: str
     mac: str
+    port_filters: TrafficControl | None
 
     def run(self, mtu: int, addresses: Sequence[Address], routes: Sequence[Route]) -> Attachment:
         """Perform all steps. If one fails, the new addresses and a new interface are removed again."""
@@ -170,7 +176,7 @@ class _VethSetup(NamedTuple):
                 if cidr not in previous and guest.add_address(link.index, address):
                     added.append(cidr)
             current = (*previous, *added)
-            multicast_filter.apply_filter(self.interface, current)
+            self._filter_multicast(port, current)
             guest.set_up(link.index)
             _await_forwarding(self.host, port.index)
             announce_addresses(self.interface, link.mac, addresses)
@@ -179,6 +185,14 @@ class _VethSetup(NamedTuple):
         return Attachment(
             port.name, self.interface, link.mac, link.mtu, current, tuple(added), existing is None, port.mac
         )
+
+    def _filter_multicast(self, port: Link, addresses: Sequence[str]) -> None:
+        # Only the rules in the container drop router advertisements, and only they work without cls_bpf.
+        if self.port_filters is not None and not accepts_advertisements(self.interface):
+            with contextlib.suppress(OSError):
+                multicast_filter.apply_port_filter(self.port_filters, port.index, addresses)
+                return
+        multicast_filter.apply_filter(self.interface, addresses)
 
     def _create_veth(self, guest: Rtnetlink, mtu: int) -> Link:
         name = self._choose_port_name(guest)

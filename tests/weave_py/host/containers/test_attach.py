@@ -159,9 +159,11 @@ def test_multicast_rules_follow_the_subnets(pair: Pair) -> None:
     assert accepted[1] not in pair.rules()
 
 
-def test_multicast_is_received_only_from_the_own_subnet(pair: Pair) -> None:
+@pytest.mark.parametrize("at_port", [False, True], ids=["in-container", "at-port"])
+def test_multicast_is_received_only_from_the_own_subnet(pair: Pair, at_port: bool) -> None:
     with namespace() as sender:
-        pair.attach(ip_interface("10.32.0.5/24"))
+        pair.attach(ip_interface("10.31.0.5/24"), SIX, ip_interface("10.32.0.5/24"), filter_at_port=at_port)
+        assert bool(pair.rules()) != at_port
         within(pair.host, lambda: attach(sender, [ip_interface("10.32.0.6/24"), ip_interface("10.33.0.6/24")]))
 
         def listen() -> socket.socket:
@@ -178,11 +180,24 @@ def test_multicast_is_received_only_from_the_own_subnet(pair: Pair) -> None:
                 sock.sendto(text, ("239.1.1.1", 7000))
 
         run("ip", "netns", "exec", pair.container, "sysctl", "-qw", "net.ipv4.conf.ethwe.rp_filter=0")
+        run("ip", "-n", pair.container, "route", "add", "10.33.0.0/24", "dev", "ethwe")
         with within(pair.container, listen) as sock:
             sock.settimeout(60)
             within(sender, lambda: send("10.33.0.6", b"foreign"))
             within(sender, lambda: send("10.32.0.6", b"own"))
             assert sock.recv(100) == b"own"
+            with within(sender, lambda: socket.socket(type=socket.SOCK_DGRAM)) as unicast:
+                unicast.bind(("10.33.0.6", 0))
+                unicast.sendto(b"unicast", ("10.32.0.5", 7000))
+            assert sock.recv(100) == b"unicast"
+
+
+def test_multicast_filter_stays_in_the_container_if_the_port_has_a_filter_in_its_place(pair: Pair) -> None:
+    port = pair.attach(ONE, filter_at_port=True).host_interface
+    run("tc", "-n", pair.host, "filter", "del", "dev", port, "egress")
+    run("tc", "-n", pair.host, *f"filter add dev {port} egress prio 1 protocol all u32 match u32 0 0".split())
+    pair.attach(ONE, filter_at_port=True)
+    assert "224.0.0.0/4 drop" in pair.rules()
 
 
 def test_containers_reach_each_other_and_themselves(pair: Pair) -> None:
