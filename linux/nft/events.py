@@ -18,7 +18,10 @@ _NFNLGRP_NFTABLES, _NEWGEN = 7, 15
 _TABLE_NAME = 1
 _BUFFER_BYTES = 1 << 20
 _NLMSG_PID_OFFSET = 12
+# After the headers of message, netfilter and attribute.
+_TABLE_NAME_OFFSET = 24
 _LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_DROP, _ACCEPT = (_RETURN, 0, 0, 0), (_RETURN, 0, 0, 0xFFFFFFFF)
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +29,19 @@ class TableChange:
     """A table was changed. An empty name means that notifications were lost, so any table may have been."""
 
     table: str
+
+
+def watch_tables(prefix: str) -> Session:
+    """Open a session that is notified of transactions on the tables whose names begin with these four characters.
+
+    Other programs' changes, of which kube-proxy makes thousands at a time, cause no wake-up. The kernel bundles
+    notifications, and only the first of a bundle is examined. Raises OSError.
+    """
+    session = Session(NETLINK_NETFILTER)
+    comparison = (_JUMP_IF_EQUAL, 0, 1, int.from_bytes(prefix.encode()[:4], "big"))
+    socket_filter.attach(session.socket, ((_LOAD_WORD, 0, 0, _TABLE_NAME_OFFSET), comparison, _ACCEPT, _DROP))
+    session.subscribe(_NFNLGRP_NFTABLES)
+    return session
 
 
 class RulesetMonitor(Session):
@@ -37,8 +53,7 @@ class RulesetMonitor(Session):
         self.reserve_buffers(_BUFFER_BYTES)
         # The filter loads words in network byte order, while the header is in host byte order.
         port = int.from_bytes(own_port.to_bytes(4, sys.byteorder), "big")
-        drop, accept = (_RETURN, 0, 0, 0), (_RETURN, 0, 0, 0xFFFFFFFF)
-        program = ((_LOAD_WORD, 0, 0, _NLMSG_PID_OFFSET), (_JUMP_IF_EQUAL, 0, 1, port), drop, accept)
+        program = ((_LOAD_WORD, 0, 0, _NLMSG_PID_OFFSET), (_JUMP_IF_EQUAL, 0, 1, port), _DROP, _ACCEPT)
         socket_filter.attach(self.socket, program)
         self.subscribe(_NFNLGRP_NFTABLES)
 

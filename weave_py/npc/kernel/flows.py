@@ -84,7 +84,10 @@ def terminate_flows(denied: Collection[TrackedFlow]) -> int:
     """Terminate connections; return how many of their conntrack entries still existed. Raises NftError, OSError."""
     _block_replies(tracked.reply_tuple for tracked in denied)
     with as_nft_error("unable to delete a tracked connection"), Conntrack() as conntrack:
-        return sum(conntrack.delete_entry(tracked.entry) for tracked in denied)
+        deleted = sum(conntrack.delete_entry(tracked.entry) for tracked in denied)
+    # The router empties its flow cache at every change of our tables. Until now, these connections could re-enter it.
+    _block_replies(())
+    return deleted
 
 
 def _block_replies(replies: Iterable[FiveTuple]) -> None:
