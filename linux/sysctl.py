@@ -49,9 +49,7 @@ def read(setting: str) -> str:
 def write(setting: str, value: str) -> None:
     """Write a sysctl by its path below /proc/sys/net."""
     try:
-        # A starting pod waits for several of these writes, and an unbuffered binary file takes a third of the time.
-        with open(f"{_ROOT}/{setting}", "wb", buffering=0) as file:
-            file.write(value.encode())
+        write_or_raise(setting, value)
     except FileNotFoundError:
         pass
     except OSError as error:
@@ -59,3 +57,10 @@ def write(setting: str, value: str) -> None:
         if name not in _logged_failures:
             _logged_failures.add(name)
             log.warning("unable to set %s/%s to %s: %s", _ROOT, setting, value, error.strerror)
+
+
+def write_or_raise(setting: str, value: str) -> None:
+    """Write a sysctl that the caller depends on. Raises OSError."""
+    # A starting pod waits for several of these writes, and an unbuffered binary file takes a third of the time.
+    with open(f"{_ROOT}/{setting}", "wb", buffering=0) as file:
+        file.write(value.encode())

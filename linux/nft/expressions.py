@@ -18,7 +18,7 @@ Expression = bytes
 
 _IFNAMSIZ = 16
 _REGISTER = 1
-_META_MARK, _META_IIFNAME, _META_OIFNAME = 3, 6, 7
+_META_PRIORITY, _META_MARK, _META_IIFNAME, _META_OIFNAME = 2, 3, 6, 7
 _META_NFPROTO, _META_L4PROTO, _META_SECPATH = 15, 16, 25
 _META_IIFKIND, _META_OIFKIND = 26, 27
 _RT_XFRM = 4
@@ -39,8 +39,9 @@ _LOOKUP_INVERTED = 1
 _VERDICT_REGISTER = 0
 # A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
-_COUNTER_OBJECT = 1
-_CT_STATE = 0
+COUNTER_OBJECT, CT_TIMEOUT_OBJECT = 1, 7
+_CT_STATE, _CT_STATUS, _CT_LABELS = 0, 2, 13
+_CT_CONFIRMED = 0x8
 
 
 class TransportProtocol(IntEnum):
@@ -191,6 +192,18 @@ def ct_state(states: ConntrackState) -> Expression:
     return load + _mask_register(_pack_native(states)) + _compare_register(bytes(4), negate=True)
 
 
+def ct_unconfirmed() -> Expression:
+    """Packets whose conntrack entry is being created."""
+    load = _encode_expression("ct", be32(1, _REGISTER), be32(2, _CT_STATUS))
+    return load + _mask_register(_pack_native(_CT_CONFIRMED)) + _compare_register(bytes(4))
+
+
+def ct_label(bit: int, *, negate: bool = False) -> Expression:
+    """Packets whose connection has this label (0 to 127). Untracked packets match neither way."""
+    load = _encode_expression("ct", be32(1, _REGISTER), be32(2, _CT_LABELS))
+    return load + _mask_register(_pack_label(bit)) + _compare_register(bytes(_REGISTER_SIZE), not negate)
+
+
 def protocol(number: int) -> Expression:
     """Packets of this IP protocol, also after IPv6 extension headers."""
     return _load_meta(_META_L4PROTO) + _compare_register(bytes((number,)))
@@ -261,7 +274,22 @@ def counter() -> Expression:
 
 def named_counter(name: str) -> Expression:
     """Count packets and bytes in a named counter of the table."""
-    return _encode_expression("objref", be32(1, _COUNTER_OBJECT), string(2, name))
+    return _encode_expression("objref", be32(1, COUNTER_OBJECT), string(2, name))
+
+
+def set_ct_timeouts(name: str) -> Expression:
+    """Give a connection the table's timeout policy `name`. This works only while its entry is being created."""
+    return _encode_expression("objref", be32(1, CT_TIMEOUT_OBJECT), string(2, name))
+
+
+def add_ct_label(bit: int) -> Expression:
+    """Give the connection this label, and keep its others."""
+    return _load_value(_pack_label(bit)) + _encode_expression("ct", be32(2, _CT_LABELS), be32(4, _REGISTER))
+
+
+def set_priority(value: int) -> Expression:
+    """Set the packet's tc priority."""
+    return _load_value(_pack_native(value)) + _encode_expression("meta", be32(2, _META_PRIORITY), be32(3, _REGISTER))
 
 
 def limit(per_second: int, burst: int) -> Expression:
@@ -286,8 +314,7 @@ def masquerade() -> Expression:
 
 def redirect(port: int) -> Expression:
     """Destination-NAT the packet to this port of the local host; only in chains of type nat."""
-    load = _encode_expression("immediate", be32(1, _REGISTER), nested(2, be16(1, port)))
-    return load + _encode_expression("redir", be32(1, _REGISTER))
+    return _load_value(port.to_bytes(2, "big")) + _encode_expression("redir", be32(1, _REGISTER))
 
 
 # --- encoding ---
@@ -300,6 +327,14 @@ def _encode_expression(name: str, *attributes: bytes) -> Expression:
 def _pack_native(value: int) -> bytes:
     """Encode a number in host byte order, in which the kernel keeps marks, states and address types."""
     return value.to_bytes(4, sys.byteorder)
+
+
+def _pack_label(bit: int) -> bytes:
+    return (1 << bit).to_bytes(_REGISTER_SIZE, sys.byteorder)
+
+
+def _load_value(value: bytes) -> Expression:
+    return _encode_expression("immediate", be32(1, _REGISTER), nested(2, attribute(1, value)))
 
 
 def _load_meta(key: int, register: int = _REGISTER) -> Expression:

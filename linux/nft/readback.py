@@ -15,6 +15,7 @@ from linux.nft.wire import NftError, NftSession, dump
 
 GETTABLE, GETCHAIN, GETRULE, GETSET, GETELEMENT, GETOBJ = 1, 4, 7, 10, 13, 19
 _USERDATA_COMMENT = 0
+_BRIDGE_FAMILY = 7
 _VERDICTS = {0: "drop", 1: "accept", -5: "return"}
 # The `payload` expression that loads the destination port: base (transport header), offset and size.
 _DESTINATION_PORT = [2, 2, 2]
@@ -70,6 +71,11 @@ def list_tables(family: Family = Family.INET, channel: NftSession | None = None)
     """Return the names of a family's tables, in the namespace of `channel` or of the calling thread."""
     dump_objects = dump if channel is None else channel.dump
     return tuple(decode_string(table[1]) for table in dump_objects(GETTABLE, family, b"", "the tables"))
+
+
+def has_bridge_tables() -> bool:
+    """Return whether a table of the family `bridge` exists."""
+    return bool(dump(GETTABLE, _BRIDGE_FAMILY, b"", "the tables"))
 
 
 def list_chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:
