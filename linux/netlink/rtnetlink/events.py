@@ -9,10 +9,10 @@ from linux.netlink.rtnetlink.bridge import parse_port_flags
 from linux.netlink.rtnetlink.link import IFF_UP, IFINFOMSG, IFLA_IFNAME, IFLA_MTU, RTM_DELLINK, RTM_NEWLINK
 from linux.netlink.session import Notification, Session
 
-RTNLGRP_LINK, RTNLGRP_TC, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 4, 5, 9
+RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_TC, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 4, 5, 9
 # The groups for the routes and policy routing rules of both families.
 ROUTE_GROUPS = (7, 8, 11, 19)
-RTM_DELQDISC, RTM_DELTFILTER = 37, 45
+RTM_NEWRULE, RTM_DELRULE, RTM_DELQDISC, RTM_DELTFILTER = 32, 33, 37, 45
 # When an interface is created, the mask of changed flags has all bits set.
 _ALL_FLAGS = 0xFFFFFFFF
 

@@ -17,7 +17,7 @@ IFLA_IFNAME, IFLA_MTU, IFLA_LINKINFO, IFLA_INFO_KIND, IFLA_INFO_DATA = 3, 4, 18,
 _IFLA_ADDRESS, _IFLA_LINK, _IFLA_MASTER, _IFLA_TXQLEN, _IFLA_OPERSTATE, _IFLA_IFALIAS = 1, 5, 10, 13, 16, 20
 _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID = 28, 29, 37, 46
 _SKIP_STATISTICS = codec.u32(_IFLA_EXT_MASK, 1 << 3)
-_IF_OPER_UP, _VETH_INFO_PEER = 6, 1
+_IF_OPER_UP, _VETH_INFO_PEER, _ARPHRD_ETHER = 6, 1, 1
 _VXLAN_ID, _VXLAN_LOCAL, _VXLAN_TTL, _VXLAN_LEARNING, _VXLAN_PORT = 1, 4, 5, 7, 15
 _VXLAN_LOCAL6, _VXLAN_UDP_CSUM, _VXLAN_COLLECT_METADATA, _VXLAN_DF = 17, 18, 25, 29
 _OUTER_TTL = 64
@@ -44,6 +44,7 @@ class Link(NamedTuple):
     up: bool = True
     answers_arp: bool = True
     altnames: tuple[str, ...] = ()
+    is_ethernet: bool = True
 
 
 class LinkRequests(Session):
@@ -187,7 +188,7 @@ def _encode_mac(mac: str) -> bytes:
 
 
 def _parse_link(payload: bytes) -> Link:
-    _, _, index, flags, _ = IFINFOMSG.unpack_from(payload)
+    _, device_type, index, flags, _ = IFINFOMSG.unpack_from(payload)
     attributes = codec.parse_attributes(payload, IFINFOMSG.size)
     kind = codec.decode_string(codec.parse_attributes(attributes.get(IFLA_LINKINFO, b"")).get(IFLA_INFO_KIND, b""))
     return Link(
@@ -203,6 +204,7 @@ def _parse_link(payload: bytes) -> Link:
         up=bool(flags & IFF_UP),
         answers_arp=not flags & _IFF_NOARP,
         altnames=_parse_altnames(attributes[_IFLA_PROP_LIST]) if _IFLA_PROP_LIST in attributes else (),
+        is_ethernet=device_type == _ARPHRD_ETHER,
     )
 
 

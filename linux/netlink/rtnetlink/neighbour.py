@@ -1,12 +1,12 @@
-"""Changes forwarding databases (FDB) and the ARP and ND caches, as `bridge fdb` and `ip ntable` do."""
+"""Forwarding databases (FDB) and the ARP and ND caches, as in `bridge fdb`, `ip neighbour` and `ip ntable`."""
 
 import contextlib
 import socket
 import struct
 from ipaddress import IPv4Address, IPv6Address
 
-from linux.netlink.codec import NLM_F_APPEND, NLM_F_CREATE, attribute, be16, nested, string, u32
-from linux.netlink.session import Session
+from linux.netlink.codec import NLM_F_APPEND, NLM_F_CREATE, attribute, be16, nested, parse_attributes, string, u32
+from linux.netlink.session import Notification, Session
 
 _RTM_NEWNEIGH, _RTM_DELNEIGH, _RTM_GETNEIGH, _RTM_SETNEIGHTBL = 28, 29, 30, 67
 # Family, index, state, flags, type.
@@ -42,6 +42,15 @@ class NeighbourRequests(Session):
         except FileNotFoundError:
             return None
 
+    def find_neighbour_mac(self, index: int, address: bytes) -> bytes:
+        """Look up a packed IP address in an interface's ARP or ND cache; return its MAC address, or b"" if unknown."""
+        family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
+        try:
+            reply = self.query(_RTM_GETNEIGH, _NDMSG.pack(family, index, 0, 0, 0) + attribute(_NDA_DST, address))
+        except FileNotFoundError:
+            return b""
+        return parse_attributes(reply, _NDMSG.size).get(_NDA_LLADDR, b"")
+
     def tune_neighbours(self, index: int) -> None:
         """Shorten the ARP and ND timers of an interface, so that an address that has moved is found within seconds.
 
@@ -54,3 +63,12 @@ class NeighbourRequests(Session):
         # The kernel may lack IPv6, and so does an interface with an MTU below 1280.
         with contextlib.suppress(FileNotFoundError):
             self.execute(_RTM_SETNEIGHTBL, _NDTMSG.pack(socket.AF_INET6) + string(_NDTA_NAME, "ndisc_cache") + options)
+
+
+def parse_neighbour_event(event: Notification) -> tuple[int, bytes, bytes] | None:
+    """Return the interface, IP address and MAC address of a resolved neighbour; None for any other notification."""
+    if event.kind != _RTM_NEWNEIGH:
+        return None
+    family, index, *_ = _NDMSG.unpack_from(event.payload)
+    attributes = {} if family == socket.AF_BRIDGE else parse_attributes(event.payload, _NDMSG.size)
+    return (index, attributes[_NDA_DST], attributes[_NDA_LLADDR]) if _NDA_LLADDR in attributes else None

@@ -18,7 +18,7 @@ from linux.netlink.codec import (
     u32,
 )
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION, RT_SCOPE_LINK
-from linux.netlink.session import Session
+from linux.netlink.session import Notification, Session
 
 RT_TABLE_DEFAULT, RT_TABLE_MAIN, RT_TABLE_LOCAL = 253, 254, 255
 # The route types that do not forward packets, by their names in ip-route(8).
@@ -27,6 +27,7 @@ _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE, _RTM_GETRULE = 24, 25, 26, 34
 # Family, prefix lengths of destination and source, TOS, table, protocol, scope, type, flags.
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_METRICS, _RTA_MULTIPATH, _RTA_TABLE = 1, 4, 5, 6, 8, 9, 15
+_RTA_SRC, _RTA_VIA, _RTA_ENCAP = 2, 18, 22
 _RTAX_MTU, _RTAX_ADVMSS = 2, 8
 _RTPROT_ANY, _RTPROT_BOOT, _RTPROT_STATIC, _RTN_UNICAST = 0, 3, 4, 1
 _FRA_PRIORITY, _FRA_TABLE = 6, 15
@@ -59,6 +60,17 @@ class RouteEntry(NamedTuple):
     first_hop_index: int | None
 
 
+class ResolvedRoute(NamedTuple):
+    """Where the kernel sends a packet: its interface, and its packed gateway address, which is empty on-link.
+
+    `is_plain` is False for local delivery and for a route that adds a header (`encap` in ip-route(8)).
+    """
+
+    ifindex: int
+    gateway: bytes
+    is_plain: bool
+
+
 class RouteRequests(Session):
     def list_routes(self, family: int = socket.AF_INET, *, all_tables: bool = False) -> list[RouteEntry]:
         """Return the routes of the main table, or of all tables."""
@@ -87,18 +99,31 @@ class RouteRequests(Session):
 
     def find_output_interface(self, address: IPv4Address | IPv6Address) -> int | None:
         """Return the index of the interface that leads to an address, as `ip route get` does; None without a route."""
-        header = _encode_rtmsg(FAMILY_BY_VERSION[address.version], address.max_prefixlen)
+        route = self.resolve_route(address)
+        return None if route is None else route.ifindex
+
+    def resolve_route(
+        self, address: IPv4Address | IPv6Address, source: IPv4Address | IPv6Address | None = None
+    ) -> ResolvedRoute | None:
+        """Return the route of this host's packets to an address, as `ip route get` does; None if there is none."""
+        family, bits = FAMILY_BY_VERSION[address.version], address.max_prefixlen
+        request = _RTMSG.pack(family, bits, 0 if source is None else bits, 0, 0, 0, 0, 0, 0)
+        request += attribute(_RTA_DST, address.packed) + (b"" if source is None else attribute(_RTA_SRC, source.packed))
         try:
-            reply = self.query(_RTM_GETROUTE, header + attribute(_RTA_DST, address.packed))
+            reply = self.query(_RTM_GETROUTE, request)
         except OSError as error:
             # There is no route, or one of type unreachable, blackhole or prohibit.
             if error.errno not in (errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EINVAL, errno.EACCES):
                 raise
             return None
         # For IPv6 the kernel returns such a route, through the loopback interface, instead of an error.
-        if _RTMSG.unpack_from(reply)[7] in REJECT_TYPES:
+        if (kind := _RTMSG.unpack_from(reply)[7]) in REJECT_TYPES:
             return None
-        return decode_u32(parse_attributes(reply, _RTMSG.size)[_RTA_OIF])
+        attributes = parse_attributes(reply, _RTMSG.size)
+        # RTA_VIA has a gateway of the other family, after two bytes that name the family.
+        gateway = attributes.get(_RTA_GATEWAY) or attributes.get(_RTA_VIA, b"")[2:]
+        is_plain = kind == _RTN_UNICAST and _RTA_ENCAP not in attributes
+        return ResolvedRoute(decode_u32(attributes[_RTA_OIF]), gateway, is_plain)
 
     def add_route(self, index: int, route: Route, *, append: bool = False, static: bool = False) -> bool:
         """Add a route through an interface, with `proto static` or `proto boot`; return whether it is new.
@@ -124,8 +149,17 @@ class RouteRequests(Session):
         return [(decode_u32(rule.get(_FRA_PRIORITY, b"")), decode_u32(rule.get(_FRA_TABLE, b""))) for rule in rules]
 
 
-def _encode_rtmsg(family: int, prefixlen: int = 0) -> bytes:
-    return _RTMSG.pack(family, prefixlen, 0, 0, 0, 0, 0, 0, 0)
+def parse_route_event(event: Notification) -> IPv4Network | IPv6Network | None:
+    """Return the destination of a route that was added or deleted; None for any other notification."""
+    if event.kind not in (_RTM_NEWROUTE, _RTM_DELROUTE):
+        return None
+    family, prefixlen, *_ = _RTMSG.unpack_from(event.payload)
+    network = IPv4Network if family == socket.AF_INET else IPv6Network
+    return network((parse_attributes(event.payload, _RTMSG.size).get(_RTA_DST, 0), prefixlen), strict=False)
+
+
+def _encode_rtmsg(family: int) -> bytes:
+    return _RTMSG.pack(family, 0, 0, 0, 0, 0, 0, 0, 0)
 
 
 def _encode_route(index: int, route: Route, protocol: int) -> bytes:
