@@ -29,6 +29,15 @@ class Timing(NamedTuple):
     lost_tx_device_retry: float = 1.0
     # Inherited transmit devices are kept this long even if unused: their neighbours may connect over sleeve first.
     inherited_tx_device: float = 30.0
+    # Direct routing: the interval of rounds on a link in use, and how long a round lets the kernel send directly. The
+    # lease bounds the loss when a filter appears.
+    direct_round: float = 1.0
+    direct_lease: float = 2.5
+    # The longest wait after a failed round, and how long after its last packet a link counts as in use.
+    direct_retry: float = 8.0
+    direct_idle: float = 30.0
+    # Direct packets are accepted this long after their link has ended, since the peer's lease may still run.
+    direct_linger: float = 5.0
 
 
 TIMING = Timing()

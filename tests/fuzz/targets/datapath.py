@@ -1,7 +1,8 @@
-"""Fuzz targets for the datagrams of sleeve and the control messages of fastdp."""
+"""Fuzz targets for the datagrams of sleeve and the control messages and probes of fastdp."""
 
 import json
 
+from fastdp.direct_codec import parse_direct_reply
 from fastdp.esp import KeyMessageError, unpack_key_message
 from mesh.base.names import PeerName
 from mesh.overlay.frames import parse_ipv4_header
@@ -26,5 +27,6 @@ _DATAGRAMS = json.loads((VECTORS / "overlay" / "sleeve-plain.json").read_text())
 
 TARGETS = {
     "sleeve": Target(_parse_datagram, (DatagramError,), [bytes.fromhex(case["datagram"]) for case in _DATAGRAMS]),
+    "direct": Target(parse_direct_reply, (), [bytes(78) + b"weavedrp\0\0\0\1" + bytes(16) + b"\6\0"]),
     "esp": Target(unpack_key_message, (KeyMessageError,)),
 }
