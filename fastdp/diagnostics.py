@@ -27,6 +27,7 @@ def describe_path(path: VxlanDataPath, mode: str, problem: str, ports: list[int]
         "MTU": path.mtu,
         "Adopted": adopted,
         "Links": [_describe_link(link) for link in path.links()] or None,
+        "DirectRouting": None,
         "Peers": None,
         "MACs": None,
         "Transmit": None,

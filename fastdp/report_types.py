@@ -31,6 +31,20 @@ class FastdpLink(TypedDict):
     Counts: dict[str, int]
 
 
+class DirectReport(TypedDict):
+    """Direct routing on one link. `Reason` is why some or all IP packets are encapsulated."""
+
+    Peer: str
+    InUse: bool
+    Reason: str
+    Interface: str
+    NextHop: str  # a MAC address
+    Encapsulates: bool  # whether eBPF may write the VXLAN header of cached flows
+    Fallbacks: int
+    Sent: int  # packets without encapsulation
+    Received: int
+
+
 class FastdpPeer(TypedDict):
     ShortID: int
     Name: str
@@ -60,6 +74,7 @@ class FastdpReport(TypedDict):
     MTU: int
     Adopted: bool
     Links: list[FastdpLink] | None
+    DirectRouting: list[DirectReport] | None
     Peers: list[FastdpPeer] | None
     MACs: list[FastdpMac] | None
     Transmit: TransmitReport | None

@@ -35,7 +35,8 @@ class Health(IntEnum):
 class LinkState(NamedTuple):
     """The properties of a link as one end reports them. Many links have the same ones.
 
-    `reason` explains why no better data path is in use, or none at all.
+    `reason` explains why no better data path is in use, or none at all. `direct_reason` explains why packets are
+    encapsulated; that is normal in many networks, and does not affect `health`.
     """
 
     health: Health
@@ -43,6 +44,12 @@ class LinkState(NamedTuple):
     reason: str = ""
     mtu: int = 0
     encryption: str = ""
+    direct: bool = False
+    direct_reason: str = ""
+
+    def describe_path(self) -> str:
+        """The data path with its qualifier, such as `fastdp direct` or `fastdp IPsec`."""
+        return " ".join(filter(None, (self.path, "direct" if self.direct else "", self.encryption)))
 
 
 class LinkStatistics(NamedTuple):
@@ -147,7 +154,7 @@ def list_node_links(node: Node) -> Iterator[tuple[PeerName, LinkState, LinkStati
         rate = fields.get(f"rate:{name}")
         statistics = _IDLE if rate is None else _parse_statistics(rate[:4])
         # The address is omitted, since it differs between links and would defeat the cache.
-        state = _parse_link_state(reported[:5])
+        state = _parse_link_state(reported[:5] + reported[6:8])
         if state.health is Health.WELL and statistics.loss >= _LOSSY:
             state = state._replace(health=Health.POOR)
         yield peer, state, statistics
@@ -161,10 +168,11 @@ def _parse_statistics(reported: FieldValue) -> LinkStatistics:
 
 @lru_cache(maxsize=1024)
 def _parse_link_state(reported: FieldValue) -> LinkState:
-    phase, path, reason, mtu, encryption = coerce_values(reported, "", "", "", 0, "")
+    phase, path, reason, mtu, encryption, direct, direct_reason = coerce_values(reported, "", "", "", 0, "", 0, "")
     if phase != "established":
         return LinkState(Health.BROKEN, "none", str(reason) or UNESTABLISHED.reason)
-    return LinkState(Health.POOR if reason else Health.WELL, str(path), str(reason), int(mtu), str(encryption))
+    health = Health.POOR if reason else Health.WELL
+    return LinkState(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), str(direct_reason))
 
 
 def list_failed_dials(node: Node, peers_by_host: Mapping[str, PeerName]) -> Iterator[tuple[PeerName, LinkState]]:
@@ -221,7 +229,7 @@ def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
         if before is not None:
             # Of two equally healthy states, prefer the one with more detail.
             if state is not before[0]:
-                state = max(before[0], state, key=lambda end: (end.health, bool(end.reason), bool(end.path)))
+                state = max(before[0], state, key=_rank_end)
             statistics = _merge_statistics(before[1], statistics)
         merged[pair] = state, statistics
 
@@ -239,6 +247,10 @@ def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
         key=lambda link: (-link.state.health, -(link.statistics.received + link.statistics.sent), link.one.label)
     )
     return links
+
+
+def _rank_end(end: LinkState) -> tuple[int, ...]:
+    return end.health, bool(end.reason), bool(end.path), bool(end.direct_reason)
 
 
 @lru_cache(maxsize=4096)

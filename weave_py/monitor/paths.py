@@ -91,11 +91,13 @@ def describe_route(nodes: Mapping[PeerName, Node], route: Sequence[PeerName], ta
                 lines.append(f"  {nodes[here].label} -> {nodes[there].label}: connected; it sends no details")
                 continue
             rtt, loss, _ = format_statistics(statistics)
-            details = [STATES[state.health], " ".join(filter(None, (state.path, state.encryption))), f"MTU {state.mtu}"]
+            details = [STATES[state.health], state.describe_path(), f"MTU {state.mtu}"]
             details += [f"round trip {rtt}", f"lost {loss}", f"sends {format_quantity(statistics.sent)} bytes/s"]
             lines.append(f"  {nodes[here].label} -> {nodes[there].label}: {', '.join(details)}")
             if state.reason:
                 lines.append(f"      why not better: {state.reason}")
+            if state.direct_reason:
+                lines.append(f"      no direct routing: {state.direct_reason}")
     return "".join(f"{escape_unprintable(line)}\n" for line in lines)
 
 

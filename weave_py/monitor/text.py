@@ -29,6 +29,8 @@ def build_document(nodes: Mapping[PeerName, Node], ourself: PeerName, now: float
                 "Reason": link.state.reason,
                 "MTU": link.state.mtu or None,
                 "Encryption": link.state.encryption or None,
+                "Direct": link.state.direct,
+                "DirectReason": link.state.direct_reason,
                 "RoundTripSeconds": link.statistics.round_trip or None,
                 "LossPerMille": link.statistics.loss,
                 "BytesPerSecondToOne": link.statistics.received,
@@ -123,7 +125,7 @@ def format_overview(nodes: Mapping[PeerName, Node], now: float) -> str:
 
 def _format_link(link: MergedLink) -> tuple[str, ...]:
     state, statistics = link.state, link.statistics
-    path = " ".join(filter(None, (state.path, state.encryption))) or "-"
+    path = state.describe_path() or "-"
     return (f"{link.one.label} - {link.other.label}", STATES[state.health], path, str(state.mtu or "-"),
             *format_statistics(statistics), state.reason)  # fmt: skip
 

@@ -6,7 +6,7 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from weave_py.monitor.changes import diff_states
-from weave_py.monitor.mesh import Health, Node, build_node, coerce_values, list_links
+from weave_py.monitor.mesh import Health, LinkState, Node, build_node, coerce_values, list_links
 from weave_py.monitor.paths import describe_route, trace_route
 
 ONE, TWO, THREE = map(PeerName, (1, 2, 3))
@@ -47,6 +47,17 @@ def test_link_is_poor_from_one_percent_of_loss_and_broken_until_established(phas
     fields = {f"link:{peer}": (phase, *LINK[1:]), f"rate:{peer}": (0.0, loss)}
     (link,) = list_links(index_nodes(make_node(ONE, TWO, fields=fields), make_node(TWO, ONE)))
     assert link.state.health is health
+
+
+def test_link_is_direct_only_if_both_ends_say_so_and_is_well_either_way() -> None:
+    def merge(*details: object) -> LinkState:
+        one = make_node(ONE, TWO, fields={f"link:{format_peer_name(TWO)}": (*LINK, "10.0.0.2:6783", 1, "")})
+        two = make_node(TWO, ONE, fields={f"link:{format_peer_name(ONE)}": (*LINK, "10.0.0.1:6783", *details)})
+        return list_links(index_nodes(one, two))[0].state
+
+    assert merge(1, "").describe_path() == "fastdp direct"
+    state = merge(0, "probes are lost")
+    assert (state.describe_path(), state.direct_reason, state.health) == ("fastdp", "probes are lost", Health.WELL)
 
 
 def test_failed_dial_is_a_broken_link_only_to_a_peer_that_is_no_neighbour() -> None:

@@ -3,7 +3,8 @@
 about           version, kernel, start time, machine
 space           the IPAM range, addresses owned, addresses in use, problems
 policy          state, problems, repairs
-link:PEER       state, data path, the reason why no better one is used, MTU, encryption, address
+link:PEER       state, data path, the reason why no better one is used, MTU, encryption, address; on fastdp also
+                whether it routes directly (1 or 0), and why not
 rate:PEER       round-trip time in seconds, lost segments per thousand, bytes a second received and sent
 call:ADDRESS    state, and the reason why this target is not connected
 pod:IDENT       the pod's addresses; `exposed` has those of the host
@@ -270,7 +271,10 @@ def _describe_link(connection: Connection, cipher: str) -> FieldValue:
     path = str(attrs.get("name", "none"))
     encryption = cipher or "encrypted" if connection.encrypted_overlay else ""
     state = "established" if connection.established else "pending"
-    return state, path, _strip_spi(str(attrs.get("reason", ""))), attrs.get("mtu", 0), encryption, connection.address
+    link = state, path, _strip_spi(str(attrs.get("reason", ""))), attrs.get("mtu", 0), encryption, connection.address
+    if "direct" not in attrs:
+        return link
+    return *link, int(attrs["direct"]), truncate_text(str(attrs.get("direct-reason", "")))
 
 
 @lru_cache(maxsize=256)

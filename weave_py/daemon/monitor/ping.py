@@ -2,13 +2,14 @@
 
 import asyncio
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Protocol, TypeVar
 
 from linux.netlink.links import list_links
+from mesh.base.interfaces import AttrValue
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.interfaces import Forwarder
 from weave_py.daemon.monitor import probe
@@ -195,7 +196,17 @@ async def _ping_node(
             )
         lines.append(text + (" (in use)" if trial.name == active_path else ""))
         works = works and (bool(returned) or trial.name != active_path)
+    if active_path in forwarders:
+        lines.extend(_describe_direct_routing(forwarders[active_path].attrs()))
     return works
+
+
+def _describe_direct_routing(attrs: Mapping[str, AttrValue]) -> Iterator[str]:
+    """Test frames are not IP packets and are always encapsulated, so this reports the result of the link's probes."""
+    if attrs.get("direct"):
+        yield "  direct routing: in use for containers' IP packets"
+    if reason := attrs.get("direct-reason"):
+        yield f"  no direct routing: {reason}"
 
 
 def _read_bridge_mtu(bridge: str) -> int:

@@ -24,8 +24,8 @@ export class Mesh {
   apply(update) {
     this.now = update.now;
     this.self = update.self ?? this.self;
-    this.linkStates.push(...(update.ways ?? []).map(([health, path, reason, mtu, encryption]) =>
-      ({ health, path, reason, mtu, encryption })));
+    this.linkStates.push(...(update.ways ?? []).map(([health, path, reason, mtu, encryption, direct, directReason]) =>
+      ({ health, path, reason, mtu, encryption, direct, directReason })));
     if (update.ring) this.ring = update.ring;
     for (const gone of update.gone ?? []) {
       this.nodes.delete(gone);
@@ -73,7 +73,8 @@ export class Mesh {
   link(one, other) {
     const there = this.reportedLink(one, other), back = this.reportedLink(other, one);
     if (!there && !back) return null;
-    const rank = (report) => (report ? report.health * 4 + (report.reason ? 2 : 0) + (report.path ? 1 : 0) : -1);
+    const rank = (report) =>
+      (report ? report.health * 8 + (report.reason ? 4 : 0) + (report.path ? 2 : 0) + (report.directReason ? 1 : 0) : -1);
     const worse = rank(back) > rank(there) ? back : there;
     const trips = [there?.trip, back?.trip].filter(Boolean);
     return {

@@ -27,7 +27,8 @@ export function renderLinks(mesh, select) {
         key: `${one}-${other}`, action: () => select({ link: [one, other] }),
         cells: [
           `${mesh.label(one)} – ${mesh.label(other)}`, renderBadge(link.health, HEALTH[link.health]),
-          link.reason ? create("span", { class: "long" }, link.reason) : "–", link.path || "not reported",
+          link.reason ? create("span", { class: "long" }, link.reason) : "–",
+          link.direct ? `${link.path} direct` : link.path || "not reported",
           formatRtt(link.trip), link.loss ? `${(link.loss / 10).toFixed(1)} %` : "–", formatRate(link.in + link.out),
         ],
       };
