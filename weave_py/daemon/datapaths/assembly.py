@@ -15,6 +15,7 @@ from functools import partial
 from fastdp.inherited import stop_flooding
 from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import Pacer, until_aligned_tick
+from mesh.overlay.bindings import BindingTable
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic
@@ -95,6 +96,11 @@ class DataPaths:
     def bridge_shape(self) -> BridgeSpec:
         """The configuration of the bridge that these data paths need."""
         return _describe_bridge(self._context)
+
+    def set_bindings(self, bindings: BindingTable) -> None:
+        """Let the data paths read the mesh's IP-to-MAC bindings."""
+        for read_bindings in self._context.binding_readers:
+            read_bindings(bindings)
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
         """Accept these passwords from now on."""
@@ -184,7 +190,7 @@ def build_datapaths(
         raise UdpBindError(*error.args) from error
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    context = BuildContext(loop, settings, host, service.router, packets, [], log)
+    context = BuildContext(loop, settings, host, service.router, packets, [], [], log)
     tap, tap_index = packets.open_port(host.tap), socket.if_nametoindex(TAP_NAME)
     context.restorers.append(partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host.tap, tap_index))
     paths = [path for build in builders if (path := build(context)) is not None]

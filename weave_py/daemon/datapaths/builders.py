@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from fastdp.datapath import EbpfDataPath
 from fastdp.per_peer import PerPeerDataPath
+from mesh.overlay.bindings import BindingTable
 from mesh.overlay.interfaces import DataPath, ForwardingTopology
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
@@ -22,7 +23,11 @@ from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
 
 
 class BuildContext(NamedTuple):
-    """What a builder may use. It appends to `restorers` the functions that repair its kernel objects."""
+    """What a builder may use.
+
+    It appends to `restorers` the functions that repair its kernel objects, and to `binding_readers` those that want the
+    mesh's bindings, which are created later.
+    """
 
     loop: asyncio.AbstractEventLoop
     settings: Settings
@@ -30,6 +35,7 @@ class BuildContext(NamedTuple):
     topology: ForwardingTopology
     packets: PacketPath
     restorers: list[Restorer]
+    binding_readers: list[Callable[[BindingTable], None]]
     log: logging.Logger
 
 
