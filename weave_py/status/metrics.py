@@ -71,6 +71,7 @@ def list_families(report: "Report", contributed: Iterable[Family]) -> Iterator[F
     yield counter("weave_mesh_guards", "Refused calls and messages of peers.", router.get("Guards") or {}, "guard")
     if fastdp := router.get("Fastdp"):
         yield from _count_fastdp_events(fastdp)
+        yield from _count_direct_routing(fastdp)
     yield counter("weave_frames", "Frames in user space, by event.", router.get("Frames") or {}, "event")
     yield _count_sleeve_events(router)
     yield _count_container_drops(report)
@@ -149,6 +150,18 @@ def _count_fastdp_events(fastdp: "FastdpReport") -> Iterator[Family]:
     for link in fastdp["Links"] or ():
         failovers[link["Peer"]] += link["Changes"]
     yield counter("weave_fastdp_changes", "Changes of a link from fastdp to sleeve or back.", failovers, "peer")
+
+
+def _count_direct_routing(fastdp: "FastdpReport") -> Iterator[Family]:
+    links = fastdp.get("DirectRouting") or ()
+    states = Counter(("yes" if link["InUse"] else "no", link["Reason"]) for link in links)
+    help_text = "Links on fastdp, by whether they route directly, and by the reason why not."
+    yield gauge("weave_direct_routing_links", help_text, states, "direct", "reason")
+    packets = {(link["Peer"], "in"): link["Received"] for link in links}
+    packets |= {(link["Peer"], "out"): link["Sent"] for link in links}
+    yield counter("weave_direct_routing_packets", "Packets without encapsulation.", packets, "peer", "direction")
+    fallbacks = {link["Peer"]: link["Fallbacks"] for link in links}
+    yield counter("weave_direct_routing_fallbacks", "Returns to VXLAN after lost probes.", fallbacks, "peer")
 
 
 def _count_sleeve_events(router: "RouterReport") -> Family:

@@ -130,9 +130,9 @@ def format_connections(report: "Report") -> str:
     lines = []
     for row in report["Router"]["Connections"] or ():
         attrs = row["Attrs"] or {}
-        attributes = "".join(
-            f"{key}={_format_attribute(attrs[key])}" for key in sorted(attrs) if key not in ("name", "reason")
-        )
+        # Scripts read the end of this line, so direct routing is left to `format_fastdp`.
+        keys = attrs.keys() - {"name", "reason", "direct", "direct-reason"}
+        attributes = "".join(f"{key}={_format_attribute(attrs[key])}" for key in sorted(keys))
         # The reason comes last, after the fields that scripts read.
         reason = f" ({escape_unprintable(str(attrs['reason']))})" if "reason" in attrs else ""
         arrow = "->" if row["Outbound"] else "<-"
@@ -217,6 +217,12 @@ def format_fastdp(report: "Report") -> str:
     for link in fastdp["Links"] or ():
         state = escape_unprintable(link["Reason"]) or ("works, encrypted" if link["ESP"] else "works")
         lines.append(f"   {names.get(link['Peer'], link['Peer']):<37} {link['Address']:<15} {state}\n")
+    if direct_links := fastdp.get("DirectRouting"):
+        lines.append("direct routing:\n")
+        for direct in direct_links:
+            states = ("in use" if direct["InUse"] else "", direct["Reason"] and f"not used: {direct['Reason']}")
+            state = escape_unprintable("; ".join(filter(None, states)))
+            lines.append(f"   {names.get(direct['Peer'], direct['Peer']):<37} {state}\n")
     lines.append("peers:\n")
     for peer in fastdp["Peers"] or ():
         via = f"via {peer['Hop']}" if peer["Hop"] else ""
