@@ -19,225 +19,12 @@
 // (reverse path forwarding, RPF), and each relay decrements the outer TTL.
 //
 // Heartbeats, and frames that need a decision, go to the daemon's control TAP as upcalls. Frames for sleeve links go to
-// sleeve's TAP. A per-CPU cache of one flow in each direction saves most map look-ups. Source: docs/protocol/vxlan.md.
-#include <linux/bpf.h>
-#include <linux/pkt_cls.h>
-
-// Type information (BTF) is emitted for functions only, not for variables.
-#define SECTION(name) __attribute__((section(name), used))
-#define DATA(name) SECTION(name) __attribute__((nodebug))
-#define INLINE static inline __attribute__((always_inline))
-// With BTF, the kernel verifies a global function once, on its own. For kernels that refuse BTF it is inlined.
-#ifdef WITH_BTF
-#define GLOBAL __attribute__((noinline))
-#else
-#define GLOBAL INLINE
-#endif
-
-static void *(*map_lookup)(void *, const void *) = (void *)BPF_FUNC_map_lookup_elem;
-static long (*map_update)(void *, const void *, const void *, __u64) = (void *)BPF_FUNC_map_update_elem;
-static long (*map_delete)(void *, const void *) = (void *)BPF_FUNC_map_delete_elem;
-static long (*map_push)(void *, const void *, __u64) = (void *)BPF_FUNC_map_push_elem;
-static __u64 (*now_ns)(void) = (void *)BPF_FUNC_ktime_get_ns;
-static __u64 (*jiffies)(void) = (void *)BPF_FUNC_jiffies64;
-static long (*skb_get_tunnel_key)(void *, struct bpf_tunnel_key *, __u32, __u64) = (void *)BPF_FUNC_skb_get_tunnel_key;
-static long (*skb_set_tunnel_key)(void *, struct bpf_tunnel_key *, __u32, __u64) = (void *)BPF_FUNC_skb_set_tunnel_key;
-static long (*redirect)(__u32, __u64) = (void *)BPF_FUNC_redirect;
-static long (*clone_redirect)(void *, __u32, __u64) = (void *)BPF_FUNC_clone_redirect;
-static long (*change_head)(void *, __u32, __u64) = (void *)BPF_FUNC_skb_change_head;
-static long (*load_bytes)(const void *, __u32, void *, __u32) = (void *)BPF_FUNC_skb_load_bytes;
-static long (*store_bytes)(void *, __u32, const void *, __u32, __u64) = (void *)BPF_FUNC_skb_store_bytes;
-static long (*redirect_peer)(__u32, __u64) = (void *)BPF_FUNC_redirect_peer;
-static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
-
-#define MAX_HOPS 256
-#define MAX_LINKS 512
-#define SECOND 1000000000ULL
-#define REFLECTION_WINDOW (SECOND / 2)
-#define ORIGIN_TTL 64             // the same as Weave Net's
-#define RELAY_TTL 255             // set by the first relay: all further relays and the underlay's routers share it
-#define FLOOD_TTL 128             // the first TTL of flooded unicast; any TTL in (ORIGIN_TTL, FLOOD_TTL] marks it
-#define ROUTER_AWAY (3 * SECOND / 2)  // the daemon refreshes `alive` once a second, and is away after this time
-#define RETAINED 0x8000           // a flag in `upstream`: the peer's router is away
-#define ETHERNET 14
-#define SHORT_MASK 0xfff
-#define GROUP 1                   // the multicast (I/G) bit of a MAC address, as `mac_to_u64` returns it
-#define HOST 0                    // PACKET_HOST
-#define NO_SHORT 0xffff           // the peer has no short id of its own, so sleeve carries its frames
-#define STP 0x0000c28001ULL       // 01:80:c2:00:00:00, as `mac_to_u64` returns it
-#define OLD_KEY_SIZE __builtin_offsetof(struct bpf_tunnel_key, local_ipv4)
-#define HAS_KEY 0x7ea7            // in `tc_index`: one of our programs has set the frame's tunnel key
-#define OTHER_FAMILY -71          // EPROTO: the outer header is IPv6
-#define OTHER_SIZE -22            // EINVAL: this kernel's bpf_tunnel_key has fewer fields
-
-enum kind { NONE, FAST, SLEEVE };
-enum probe_kind { NO_PROBE, REQUEST, REPLY };
-enum reason { HEARTBEAT = 1, RELAY = 2, FLOOD_SLEEVE = 3, FLOOD_ALL = 4 };
-// fastdp/maps.py has the names of these counters, in the same order.
-enum count {
-    OUT_UNICAST, OUT_FLOOD, OUT_TO_SLEEVE, IN_UNICAST, IN_FLOOD, RELAYED, FLOODED_ON, TO_DAEMON, HEARTBEATS, MOVED,
-    NEW_REMOTE, NEW_LOCAL, LOCAL, STP_DROPPED, MALFORMED, REFLECTED, NO_ROUTE, BAD_SOURCE, UNKNOWN_PEER, FROM_OURSELF,
-    HAIRPIN, LOCAL_FULL, EVENT_LOST, NO_KEY, REFUSED, BYPASSED, DUPLICATE, REVERSE_PATH, TTL_EXPIRED, COUNTS
-};
-
-struct map { __u32 type, key_size, value_size, max_entries, flags; };
-// Our short id, that of the previous incarnation, and the indexes of sleeve's TAP, the control TAP and the VXLAN device.
-struct config { __u32 ourself, previous, sleeve_ifindex, control_ifindex, vxlan_ifindex, spare[3]; };
-// An underlay address as in bpf_tunnel_key: IPv6, or IPv4 as a number followed by zeros.
-struct host { __u32 word[4]; };
-// The route to a peer; `Route` in fastdp/maps.py describes the fields. `flags` are those of bpf_skb_set_tunnel_key.
-struct peer {
-    struct host next_hop, local;
-    __u32 device, flags, tx_ifindex;
-    __u8 kind, per_peer, leaf, is_neighbour;
-    __u16 link, upstream;
-};
-// The next hops for the floods of one source. `sleeve` is set if there are further next hops, which use sleeve.
-struct tree { __u16 count, sleeve; __u16 hops[MAX_HOPS]; };
-// An FDB entry. `port` is the host's interface of the container with this MAC if it bypasses the bridge, else 0.
-struct address { __u64 seen; __u16 peer, spare; __u32 port; };
-struct learned { __u8 mac[6]; __u16 peer; };
-// Frames are counted as on the wire, and bytes as seen here: the headers of a GSO frame count once.
-struct traffic { __u64 frames_out, bytes_out, frames_in, bytes_in; };
-// The last frame's flow and the decision for it, valid for the current jiffy (1 to 10 ms). `input` is the ingress interface
-// or, with `remote`, the VNI. `device` is the output interface, or 0 for the bridge.
-struct flow_cache { __u64 tick, destination, source; struct host remote; __u32 input, device, link, spare; };
-// All per-CPU data in one value, so that a frame needs one look-up. The daemon reads `counts` and `links`.
-struct cpu { __u64 counts[32]; struct flow_cache out, in; struct traffic links[MAX_LINKS]; };
-// The daemon's liveness: `alive` is when it last ran. `passwords` is a hash that only the next daemon reads.
-struct router { __u64 alive, passwords; __u8 name[6]; __u16 spare; };
-// A kernel probe after its Ethernet header. The zeros make it an invalid heartbeat, which other releases ignore.
-struct probe { __u16 zeros[5]; __u8 kind, away, name[6]; };
-struct upcall { __u8 reason, spare[3]; __u32 vni; struct host remote; };
-
-struct map DATA("maps") config = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct config), 1, 0 };
-struct map DATA("maps") router = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct router), 1, 0 };
-struct map DATA("maps") peers = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct peer), 4096, 0 };
-struct map DATA("maps") trees = { BPF_MAP_TYPE_HASH, 4, sizeof(struct tree), 4096, BPF_F_NO_PREALLOC };
-// Permitted senders, with the index of their traffic counters.
-struct map DATA("maps") sources = { BPF_MAP_TYPE_HASH, sizeof(struct host), 4, 8192, BPF_F_NO_PREALLOC };
-struct map DATA("maps") remotes = { BPF_MAP_TYPE_LRU_HASH, 8, sizeof(struct address), 65536, 0 };
-struct map DATA("maps") locals = { BPF_MAP_TYPE_HASH, 8, sizeof(struct address), 16384, BPF_F_NO_PREALLOC };
-struct map DATA("maps") events = { BPF_MAP_TYPE_QUEUE, 0, sizeof(struct learned), 4096, 0 };
-struct map DATA("maps") cpus = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct cpu), 1, 0 };
-
-char licence[] DATA("license") = "Dual MIT/GPL";
-
-INLINE struct config *get_config(void)
-{
-    __u32 zero = 0;
-    return map_lookup(&config, &zero);
-}
-
-INLINE struct cpu *this_cpu(void)
-{
-    __u32 zero = 0;
-    return map_lookup(&cpus, &zero);
-}
-
-INLINE void increment(__u32 counter)
-{
-    struct cpu *cpu = this_cpu();
-    if (cpu)
-        cpu->counts[counter]++;
-}
-
-// Returns the number of frames on the wire; a GSO frame is still to be segmented.
-INLINE __u32 count_segments(const struct __sk_buff *skb)
-{
-    return skb->gso_segs ? skb->gso_segs : 1;
-}
-
-INLINE void add_sent(struct cpu *cpu, __u32 link, __u32 frames, __u32 bytes)
-{
-    struct traffic *traffic = &cpu->links[link % MAX_LINKS];
-    traffic->frames_out += frames;
-    traffic->bytes_out += bytes;
-}
-
-INLINE void count_received(const struct __sk_buff *skb, struct cpu *cpu, __u32 link)
-{
-    struct traffic *traffic = &cpu->links[link % MAX_LINKS];
-    traffic->frames_in += count_segments(skb);
-    traffic->bytes_in += skb->len;
-}
-
-INLINE int drop(__u32 counter)
-{
-    increment(counter);
-    return TC_ACT_SHOT;
-}
-
-// Returns a MAC address as a number, first byte lowest. This is the key of `locals` and `remotes`.
-INLINE __u64 mac_to_u64(const __u16 *bytes)
-{
-    return (__u64)bytes[0] | (__u64)bytes[1] << 16 | (__u64)bytes[2] << 32;
-}
-
-// Reads both MAC addresses of a frame. Returns non-zero if the frame is too short.
-INLINE long read_macs(struct __sk_buff *skb, __u64 *destination, __u64 *source)
-{
-    const __u16 *header = (void *)(long)skb->data;
-    if ((void *)(header + 7) > (void *)(long)skb->data_end)
-        return -1;
-    *destination = mac_to_u64(header);
-    *source = mac_to_u64(header + 3);
-    return 0;
-}
-
-INLINE void report_mac(__u64 address, __u16 peer)
-{
-    struct learned event = { .peer = peer };
-    __builtin_memcpy(event.mac, &address, 6);
-    if (map_push(&events, &event, 0))
-        increment(EVENT_LOST);
-}
-
-// Reads a frame's tunnel key, for IPv4 or IPv6. Returns non-zero if it has none.
-INLINE long read_tunnel_key(struct __sk_buff *skb, struct bpf_tunnel_key *key, struct host *remote)
-{
-    __u64 family = 0;
-    long error = skb_get_tunnel_key(skb, key, sizeof(*key), family);
-    if (error == OTHER_FAMILY) {
-        family = BPF_F_TUNINFO_IPV6;
-        error = skb_get_tunnel_key(skb, key, sizeof(*key), family);
-    }
-    if (error == OTHER_SIZE)  // Kernels before 6.0.
-        error = skb_get_tunnel_key(skb, key, OLD_KEY_SIZE, family);
-    __builtin_memcpy(remote, key->remote_ipv6, sizeof(*remote));
-    return error;
-}
-
-INLINE int has_tunnel_key(struct __sk_buff *skb)
-{
-    struct bpf_tunnel_key key;
-    long error = skb_get_tunnel_key(skb, &key, OLD_KEY_SIZE, 0);
-    return !error || error == OTHER_FAMILY;
-}
-
-INLINE int same_host(const struct host *left, const struct host *right)
-{
-    return left->word[3] == right->word[3] && left->word[2] == right->word[2] && left->word[1] == right->word[1] &&
-           left->word[0] == right->word[0];
-}
-
-// Sets the outer header that takes a frame to a next hop.
-INLINE long set_tunnel_key(struct __sk_buff *skb, const struct peer *route, __u32 vni, __u32 ttl)
-{
-    struct bpf_tunnel_key key = { 0 };
-    key.tunnel_ttl = ttl;
-    key.tunnel_id = vni;
-    __builtin_memcpy(key.remote_ipv6, &route->next_hop, sizeof(route->next_hop));
-    __builtin_memcpy(key.local_ipv6, &route->local, sizeof(route->local));
-    skb->tc_index = HAS_KEY;
-    long error = skb_set_tunnel_key(skb, &key, sizeof(key), route->flags);
-    if (error)  // Kernels before 6.0 choose the source address by the route.
-        error = skb_set_tunnel_key(skb, &key, OLD_KEY_SIZE, route->flags);
-    return error;
-}
+// sleeve's TAP. A per-CPU cache of the last decision in each direction saves most map look-ups. The maps are in
+// include/forwarding.h. Source: docs/protocol/vxlan.md.
+#include "include/forwarding.h"
 
 // Returns whether the cached decision applies to this frame. A miss replaces the flow; `cache_store` makes it valid.
-INLINE int cache_hit(struct flow_cache *cache, __u64 destination, __u64 source, __u32 input, const struct host *remote)
+INLINE int cache_hit(struct last_frame *cache, __u64 destination, __u64 source, __u32 input, const struct host *remote)
 {
     if (cache->destination == destination && cache->source == source && cache->input == input && cache->tick == jiffies() &&
         (!remote || same_host(&cache->remote, remote)))
@@ -251,18 +38,11 @@ INLINE int cache_hit(struct flow_cache *cache, __u64 destination, __u64 source, 
     return 0;
 }
 
-INLINE void cache_store(struct flow_cache *cache, __u32 device, __u32 link)
+INLINE void cache_store(struct last_frame *cache, __u32 device, __u32 link)
 {
     cache->device = device;
     cache->link = link;
     cache->tick = jiffies();
-}
-
-// Counts a frame that is sent over one link.
-INLINE void count_sent(struct __sk_buff *skb, struct cpu *cpu, __u32 link, __u32 counter)
-{
-    add_sent(cpu, link, count_segments(skb), skb->len);
-    cpu->counts[counter]++;
 }
 
 // Sends through the cached transmit device. It caches its route, while a tunnel key costs a route look-up per frame.
@@ -321,25 +101,6 @@ INLINE int flood_tree(struct __sk_buff *skb, struct cpu *cpu, const struct tree 
     return tree->sleeve;
 }
 
-// Returns whether a unicast frame with this outer TTL is a copy of a flood. No other header shows that.
-INLINE int marks_flood(__u32 ttl)
-{
-    return ttl > ORIGIN_TTL && ttl <= FLOOD_TTL;
-}
-
-// Passes a frame to the daemon, prefixed with the reason. The caller must not use the frame afterwards.
-INLINE int send_upcall(struct __sk_buff *skb, const struct config *settings, __u8 reason, __u32 vni,
-                       const struct host *remote)
-{
-    struct upcall header = { .reason = reason };
-    header.vni = __builtin_bswap32(vni);
-    header.remote = *remote;
-    if (change_head(skb, sizeof(header), 0) || store_bytes(skb, 0, &header, sizeof(header), 0))
-        return drop(MALFORMED);
-    increment(reason == HEARTBEAT ? HEARTBEATS : TO_DAEMON);
-    return redirect(settings->control_ifindex, 0);
-}
-
 // Learns the source MAC of a frame from the local bridge. Returns 0, or the counter under which to drop the frame.
 INLINE int learn_local(__u64 source, __u32 port)
 {
@@ -368,24 +129,6 @@ INLINE int learn_local(__u64 source, __u32 port)
         report_mac(source, NO_SHORT);
     }
     return 0;
-}
-
-INLINE void learn_remote(__u64 source, __u16 peer)
-{
-    __u64 now = now_ns();
-    struct address *entry = map_lookup(&remotes, &source);
-    if (entry && entry->peer == peer) {
-        if (now - entry->seen > SECOND / 4)
-            entry->seen = now;
-        return;
-    }
-    struct address fresh = { .seen = now, .peer = peer };
-    if (entry || !map_delete(&locals, &source))
-        increment(MOVED);
-    else
-        increment(NEW_REMOTE);
-    map_update(&remotes, &source, &fresh, BPF_ANY);
-    report_mac(source, peer);
 }
 
 SECTION("egress") int frame_out(struct __sk_buff *skb)

@@ -12,20 +12,20 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from pathlib import Path
 
 from fastdp.anti_spoofing import program_name
+from fastdp.errors import KernelError as KernelError
+from fastdp.errors import translate_errors
 from fastdp.maps import KEY, LinkCounters, ProgramConfig, unpack_counts, unpack_learned
+from fastdp.offload import OFFLOAD_MAPS, Offload
+from fastdp.offload_filters import FILTER_NAME
 from linux.bpf import tc
-from linux.bpf.elf import BpfObject, ObjectError, parse_object
+from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import LoadedObject, check_bpf_support, load_object, open_program_maps
-from linux.bpf.syscall import BpfError, BpfMap, get_program_info
+from linux.bpf.syscall import BpfMap, get_program_info
 from linux.netlink.links import get_link_by_index
 from linux.netlink.rtnetlink import Rtnetlink
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
 _REFUSE, _BYPASS, _INGRESS_BYPASS = "refuse", "bypass", "ingress_bypass"
-
-
-class KernelError(Exception):
-    """The kernel does not support the data path. The message is one line for people."""
 
 
 def interface_name(index: int) -> str:
@@ -100,12 +100,13 @@ class AttachedPrograms:
         self._failures: dict[int, str] = {}
         # Only one thread at a time changes the programs on devices.
         self._lock = threading.Lock()
-        with self._translate_errors():
+        with translate_errors():
             # Check first: if loading is impossible, an existing data path must stay unchanged.
             check_bpf_support()
             index = create_device(port)
             self.adopted = bool(tc.list_program_ids(index))
             inherited_maps = open_program_maps(tc.list_program_ids(index))
+            offload_maps = {name: inherited_maps.pop(name) for name in OFFLOAD_MAPS if name in inherited_maps}
             self.loaded = LoadedPrograms(inherited_maps) if inherited_maps or preloaded is None else preloaded
             self._programs: Mapping[str, int] = {name: self.loaded.forwarding[name] for name in tc.PARENTS}
             self._refuse = self.loaded.forwarding[_REFUSE]
@@ -113,6 +114,7 @@ class AttachedPrograms:
             self._bypass_ports: set[int] = set()
             self._tx_devices: set[int] = set()
             self.maps = self.loaded.maps
+            self.offload = Offload(self.maps, offload_maps, self._list_devices)
             # The device of the router's own UDP port, which is the bridge's flooding port.
             self.vxlan_ifindex = index
             self.sleeve_ifindex = socket.if_nametoindex(sleeve_name)
@@ -123,23 +125,28 @@ class AttachedPrograms:
             self._attach_programs(index)
             self._devices[port] = index
 
+    def _list_devices(self) -> list[int]:
+        return [index for index in tuple(self._devices.values()) if interface_exists(index)]
+
     def _attach_programs(self, device: int) -> None:
-        """Attach the programs as the second tc filter, and remove the first.
+        """Attach the programs as the second tc filter, and remove the first unless it is that of `offload`.
 
         Earlier releases put their data path or ARP suppression first, and replace ours after a rollback.
         """
         tc.attach(device, self._programs, tc.SECOND_PRIORITY)
         for direction in tc.PARENTS:
-            if tc.get_program_id(device, direction, tc.FIRST_PRIORITY) is not None:
+            filters = tc.list_filters(device, direction)
+            if any(entry.priority == tc.FIRST_PRIORITY and entry.name != FILTER_NAME for entry in filters):
                 tc.detach(device, direction, tc.FIRST_PRIORITY)
 
     def ensure_device(self, port: int) -> int:
         """Return the ifindex of a UDP port's VXLAN device, with the programs attached. Raises KernelError."""
         if port not in self._devices:
             # This blocks the event loop for some milliseconds, once for each port.
-            with self._lock, self._translate_errors():
+            with self._lock, translate_errors():
                 index = self._create_device(port)
                 self._attach_programs(index)
+                self.offload.attach_tunnel(index)
                 self._devices[port] = index
         return self._devices[port]
 
@@ -163,7 +170,7 @@ class AttachedPrograms:
 
     def activate_tx_device(self, index: int) -> None:
         """Make a transmit device drop all incoming packets, and set it up. Raises KernelError."""
-        with self._translate_errors():
+        with translate_errors():
             tc.attach(index, {"ingress": self._refuse})
             try:
                 _set_link_up(index)
@@ -198,9 +205,9 @@ class AttachedPrograms:
                     continue
                 try:
                     repairs += [f"{name} {fault}" for fault in self._restore_interface(index, programs, position)]
-                except OSError as error:
+                except (KernelError, OSError) as error:
                     if interface_exists(index):
-                        failures.append(f"{name} lacks its BPF program: {error.strerror}")
+                        failures.append(f"{name} lacks its BPF program: {getattr(error, 'strerror', error)}")
         yield from repairs
         if failures:
             raise KernelError("; ".join(failures))
@@ -215,6 +222,8 @@ class AttachedPrograms:
                     tc.delete_qdisc(index)
                 tc.attach(index, programs, position)
             yield f"had lost its BPF program for {' and '.join(missing)}"
+        if index in self._devices.values() and self.offload.attach_tunnel(index) and not missing:
+            yield "had lost a BPF program of the flow cache and direct routing"
         if index in self._tx_devices and not ((link := get_link_by_index(index)) and link.up):
             _set_link_up(index)
             yield "was down"
@@ -224,7 +233,7 @@ class AttachedPrograms:
 
         It needs Linux 5.10 or later. Do not call it on the event loop's thread.
         """
-        with self._lock, self._translate_errors():
+        with self._lock, translate_errors():
             if self._bypass is None:
                 programs = load_programs((_BYPASS, _INGRESS_BYPASS), self.maps).programs
                 os.close(self._programs["ingress"])
@@ -265,18 +274,8 @@ class AttachedPrograms:
 
     def close(self) -> None:
         """Close our descriptors; the programs keep running."""
+        self.offload.close()
         self.loaded.close()
         if self._bypass is not None:
             os.close(self._bypass)
         os.close(self.control_fd)
-
-    @contextlib.contextmanager
-    def _translate_errors(self) -> Iterator[None]:
-        try:
-            yield
-        except tc.AttachError as error:
-            raise KernelError(f"the kernel cannot attach a program to an interface: {error.strerror}") from error
-        except BpfError as error:
-            raise KernelError(f"no BPF: {error.strerror}") from error
-        except (ObjectError, OSError) as error:
-            raise KernelError(str(error)) from error

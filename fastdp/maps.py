@@ -1,4 +1,4 @@
-"""Encodes and decodes the values of the eBPF maps, which fastdp.bpf.c declares in the same order.
+"""Encodes and decodes the values of the eBPF maps, which include/forwarding.h declares in the same order.
 
 Numbers are in host byte order. A host's address has 16 bytes: IPv6, or IPv4 as a number followed by zeros.
 """
@@ -14,10 +14,12 @@ MAX_HOPS = 256
 # The number of links with counters of their own. All further links share those of link 0.
 MAX_LINKS = 512
 NO_LINK = 0x7FFF
+# Enables the programs of offload.bpf.c that have the same number. Earlier releases write 0, which makes them inert.
+OFFLOAD_LAYOUT = 1
 # A flag in `upstream` of `struct peer`.
 _RETAINED = 0x8000
 KEY = struct.Struct("=I")
-_CONFIG = struct.Struct("=5I12x")
+_CONFIG = struct.Struct("=6I8x")
 _PEER = struct.Struct("=16s16sIIIBBBBHH")
 _HOST_V4 = struct.Struct("=I12x")
 # <linux/bpf.h>: BPF_F_TUNINFO_IPV6, BPF_F_ZERO_CSUM_TX, BPF_F_DONT_FRAGMENT.
@@ -28,7 +30,7 @@ _LEARNED = struct.Struct("=6sH")
 # `struct router`: when the daemon last ran, in nanoseconds; a hash of its passwords; its name.
 ROUTER = struct.Struct("=Q8s6s2x")
 _TRAFFIC = struct.Struct("=4Q")
-# `struct cpu`: the counters, two flow caches, then the traffic of every link.
+# `struct cpu`: the counters, the last two frames, then the traffic of every link.
 _COUNTS = struct.Struct("=32Q")
 _LINKS = _COUNTS.size + 2 * 56
 _UPCALL = struct.Struct(">B3xI16s")
@@ -65,6 +67,7 @@ class UpcallReason(IntEnum):
     RELAY = 2
     FLOOD_SLEEVE = 3
     FLOOD_ALL = 4
+    PROBE_REPLY = 5
 
 
 class ProgramConfig(NamedTuple):
@@ -75,6 +78,7 @@ class ProgramConfig(NamedTuple):
     sleeve_ifindex: int
     control_ifindex: int
     vxlan_ifindex: int
+    offload_layout: int = OFFLOAD_LAYOUT
 
     def pack(self) -> bytes:
         return _CONFIG.pack(*self)

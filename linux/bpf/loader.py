@@ -72,14 +72,20 @@ def _load_programs(
     return programs
 
 
+def _describe_map(spec: MapSpec) -> syscall.MapInfo:
+    return syscall.MapInfo(spec.kind, spec.key_size, spec.value_size, spec.max_entries, spec.flags, spec.name[:15])
+
+
+def fits_map(spec: MapSpec, existing: syscall.BpfMap) -> bool:
+    """Return whether an existing map has the parameters that an object declares."""
+    return existing.info == _describe_map(spec)
+
+
 def _ensure_map(spec: MapSpec, existing: syscall.BpfMap | None) -> syscall.BpfMap:
-    parameters = syscall.MapInfo(
-        spec.kind, spec.key_size, spec.value_size, spec.max_entries, spec.flags, spec.name[:15]
-    )
-    if existing is not None and existing.info == parameters:
+    if existing is not None and fits_map(spec, existing):
         return existing
     try:
-        return syscall.BpfMap.create(parameters)
+        return syscall.BpfMap.create(_describe_map(spec))
     except syscall.BpfError as error:
         raise syscall.BpfError(error.errno, f"map {spec.name}: {error.strerror}") from error
 

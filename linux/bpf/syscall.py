@@ -19,6 +19,7 @@ _MAP_CREATE = struct.Struct("=IIIII II 16s")
 _ELEMENT = struct.Struct("=I4xQQQ")
 _BATCH = struct.Struct("=QQQQIIQQ")
 _PROG_LOAD = struct.Struct("=IIQQIIQII 16s IIIIQI4x")
+_TEST_RUN = struct.Struct("=IIIIQQII")
 _BTF_LOAD = struct.Struct("=QQIII4x")
 _FUNCTION = struct.Struct("=II")
 _INFO_BY_FD = struct.Struct("=IIQ")
@@ -42,6 +43,7 @@ class _Command(IntEnum):
     DELETE = 3
     NEXT_KEY = 4
     PROG_LOAD = 5
+    PROG_TEST_RUN = 10
     PROG_FD_BY_ID = 13
     MAP_FD_BY_ID = 14
     INFO_BY_FD = 15
@@ -269,6 +271,25 @@ def load_program(kind: int, name: str, instructions: bytes, licence: str, types:
         raise BpfError(
             first_error.errno, f"program {name}: {first_error.strerror}; the verifier: {' | '.join(log_tail)}"
         ) from first_error
+
+
+class RunResult(NamedTuple):
+    """What a program returned, and the frame as it left it."""
+
+    verdict: int
+    frame: bytes
+
+
+def run_program(descriptor: int, frame: bytes) -> RunResult:
+    """Run a program once on a frame that is not sent anywhere. Raises BpfError."""
+    given, result = ctypes.create_string_buffer(frame, len(frame)), ctypes.create_string_buffer(len(frame) + 256)
+    request = _TEST_RUN.pack(
+        descriptor, 0, len(given), len(result), ctypes.addressof(given), ctypes.addressof(result), 1, 0
+    )
+    attributes = ctypes.create_string_buffer(request, len(request))
+    _call(_Command.PROG_TEST_RUN, attributes)
+    _, verdict, _, size, *_ = _TEST_RUN.unpack(attributes.raw)
+    return RunResult(verdict, result.raw[:size])
 
 
 def count_possible_cpus() -> int:

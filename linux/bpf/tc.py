@@ -1,11 +1,12 @@
 """Attaches eBPF programs to an interface as tc filters, in the directions `ingress` and `egress` of a clsact qdisc.
 
 A filter is replaced atomically, so no packet passes unfiltered. It outlives the process that attached it, and the next
-process finds its program by ID. We use two priorities in each direction; the first program may pass a packet on to the
-second. Errors are raised as OSError. Source: tc-bpf(8), linux/pkt_cls.h, rtnetlink(7).
+process finds its program by ID. A program may pass a packet on to the filter with the next higher priority number.
+Errors are raised as OSError. Source: tc-bpf(8), linux/pkt_cls.h, rtnetlink(7).
 """
 
 import contextlib
+import errno
 import socket
 import struct
 from collections.abc import Mapping
@@ -39,6 +40,23 @@ class BpfFilter(NamedTuple):
     name: str
 
 
+def _encode_clsact(index: int) -> bytes:
+    return _TCMSG.pack(0, index, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + codec.string(_TCA_KIND, "clsact")
+
+
+def ensure_clsact(index: int) -> None:
+    """Give an interface a clsact qdisc. Raises AttachError.
+
+    An ingress qdisc takes its place, and would run the filters that are meant for the egress at the ingress.
+    """
+    try:
+        with Rtnetlink() as netlink:
+            netlink.execute(_RTM_NEWQDISC, _encode_clsact(index), codec.NLM_F_CREATE)
+    except OSError as error:
+        reason = "it has an ingress qdisc" if error.errno == errno.EINVAL else error.strerror
+        raise AttachError(error.errno, reason) from error
+
+
 def attach(index: int, programs: Mapping[str, int], priority: int = FIRST_PRIORITY, name: str = "") -> None:
     """Attach programs (descriptors by direction), replacing those with this priority. Raises AttachError.
 
@@ -46,9 +64,8 @@ def attach(index: int, programs: Mapping[str, int], priority: int = FIRST_PRIORI
     """
     try:
         with Rtnetlink() as netlink:
-            qdisc = _TCMSG.pack(0, index, _CLSACT_HANDLE, _TC_H_CLSACT, 0) + codec.string(_TCA_KIND, "clsact")
             with contextlib.suppress(FileExistsError):
-                netlink.execute(_RTM_NEWQDISC, qdisc, codec.NLM_F_CREATE | codec.NLM_F_EXCL)
+                netlink.execute(_RTM_NEWQDISC, _encode_clsact(index), codec.NLM_F_CREATE | codec.NLM_F_EXCL)
             for direction, descriptor in programs.items():
                 options = codec.u32(_TCA_BPF_CLASSID, 1) + codec.u32(_TCA_BPF_FD, descriptor)
                 options += codec.string(_TCA_BPF_NAME, name or direction) + codec.u32(_TCA_BPF_FLAGS, _DIRECT_ACTION)
@@ -59,11 +76,19 @@ def attach(index: int, programs: Mapping[str, int], priority: int = FIRST_PRIORI
         raise AttachError(error.errno, error.strerror) from error
 
 
-def list_filters(index: int, direction: str) -> list[BpfFilter]:
+def _dump_filters(index: int, direction: str) -> list[bytes]:
     with Rtnetlink() as netlink:
-        replies = netlink.dump(_RTM_GETTFILTER, _TCMSG.pack(0, index, 0, PARENTS[direction], 0))
+        return netlink.dump(_RTM_GETTFILTER, _TCMSG.pack(0, index, 0, PARENTS[direction], 0))
+
+
+def has_filters(index: int) -> bool:
+    """Return whether an interface has a filter of any kind, in either direction."""
+    return any(_dump_filters(index, direction) for direction in PARENTS)
+
+
+def list_filters(index: int, direction: str) -> list[BpfFilter]:
     filters = []
-    for reply in replies:
+    for reply in _dump_filters(index, direction):
         attributes = codec.parse_attributes(reply, _TCMSG.size)
         is_bpf = codec.decode_string(attributes.get(_TCA_KIND, b"")) == "bpf"
         options = codec.parse_attributes(attributes.get(_TCA_OPTIONS, b"")) if is_bpf else {}

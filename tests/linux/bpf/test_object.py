@@ -22,10 +22,11 @@ from fastdp.maps import (
 from linux.bpf.elf import ObjectError, parse_object
 
 ROOT = Path(__file__).parents[3]
-SOURCE = ROOT / "fastdp/fastdp.bpf.c"
+SOURCE = ROOT / "fastdp/include/forwarding.h"
 OBJECT = ROOT / "fastdp/fastdp.bpf.o"
 PLAIN = ROOT / "fastdp/fastdp-plain.bpf.o"
 GUARD = ROOT / "fastdp/anti_spoofing.bpf.o"
+OFFLOAD = ROOT / "fastdp/offload.bpf.o"
 CLANG = "14"
 
 
@@ -42,7 +43,7 @@ def test_committed_object_equals_the_compiled_source(tmp_path: Path) -> None:
     if version != CLANG:
         pytest.skip(f"no clang {CLANG}, which made the objects: apt-get install clang llvm (Debian 12)")
     subprocess.run([ROOT / "script/build-bpf", tmp_path], check=True, timeout=300)
-    for path in (OBJECT, PLAIN, GUARD):
+    for path in (OBJECT, PLAIN, GUARD, OFFLOAD):
         assert (tmp_path / path.name).read_bytes() == path.read_bytes(), "run script/build-bpf, commit what it made"
 
 

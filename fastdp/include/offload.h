@@ -1,0 +1,134 @@
+// The maps of offload.bpf.c, and the tags that its programs pass to each other. fastdp/offload_maps.py encodes the values.
+#pragma once
+#include "packet.h"
+
+// Raise this with every change to the maps or tags, here and in fastdp/maps.py. Programs with another number are inert.
+#define OFFLOAD_LAYOUT 1
+#define NEXT TC_ACT_UNSPEC
+#define THIS_HOST 0                     // as the `host` of a binding
+#define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from a MAC address, and from THIS_HOST
+
+// Tags in `tc_index`, which packet rules cannot change.
+#define RENEWAL 0x7ea8                  // a copy that renews a lease, and must not be delivered
+#define DIRECT_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a directly routed packet
+#define RENEWAL_FROM 0xe000             // the same for a copy of a packet from that peer
+// The tag in `priority`, which a veth clears, so no container can set it. The lowest bits would select a qdisc's band.
+#define TRACED 0x7e500000
+#define SERIAL_MASK 0x000ffff0
+#define SERIAL_STEP 0x10
+
+// fastdp/offload_maps.py has the names of these counters, in the same order.
+enum offload_count {
+    HITS, MISSES, LEARNED, RENEWALS, DIRECT_OUT, DIRECT_IN, ENCAPSULATED, DECAPSULATED, STRANGERS, PROBES, OFFLOAD_COUNTS
+};
+
+// Times are in nanoseconds of the monotonic clock. The UDP source ports of VXLAN are `port_count` from `first_port`.
+struct settings {
+    __u64 encapsulate_until, reflect_until, accept_until;
+    __u32 generation;
+    __u16 first_port, port_count;
+    __u8 cache_tcp, cache_udp, decapsulate_gso, spare[5];
+};
+// The underlay's path to a neighbour on an unencrypted link; `KernelLink` in fastdp/offload_maps.py describes it.
+// `macs` are those of a frame to the neighbour, and `udp_port` and `token` are in network order.
+struct link {
+    __u8 encapsulate, accept, routed, spare;
+    __u32 ifindex;
+    __u64 direct_until[2], name, token;
+    struct host remote, local;
+    struct macs macs;
+    __u16 mtu, udp_port;
+};
+// `host` is THIS_HOST or a peer's name with NAME_FLAG. `port` is the ifindex of a local container's bridge port.
+struct binding { __u64 mac, host; __u32 port, spare; };
+// What the full path did with a packet. It came from `from_peer` or the key's port, and left for `to_peer` or `port`.
+// `routable` means that the receiver can restore the MAC addresses from its bindings.
+struct action {
+    struct macs macs_before, macs_after;
+    __u32 port;
+    __u16 from_peer, to_peer;
+    __u32 ports;
+    __u8 translated, routable, spare[2];
+    struct ip_pair addresses;
+} __attribute__((aligned(8)));
+// `renewing` is set once the copy has been sent, and `closing` by a FIN or RST.
+struct flow { __u64 expires; __u32 generation, sum_difference; __u8 renewing, closing, spare[6]; struct action action; };
+// The packet that this CPU last sent along the full path, as it was before the bridge.
+struct trace { struct packet packet; __u32 tag, generation, mark, from_peer; };
+// `missed` counts frames that could have been routed directly, had the path been proven.
+struct direct_traffic { __u64 sent, received, missed; };
+// All per-CPU data. The daemon reads `counts` and `links`. `now` is the time at the first packet of jiffy `tick`.
+struct offload_cpu {
+    __u64 counts[16];
+    __u64 tick, now, next_id;
+    struct trace trace;
+    struct direct_traffic links[MAX_LINKS];
+};
+
+struct map DATA("maps") settings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct settings), 1, 0 };
+struct map DATA("maps") links = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct link), 4096, 0 };
+// The short ids of the links that accept direct routing, by the peer's name and by the MAC address of its host.
+struct map DATA("maps") senders = { BPF_MAP_TYPE_HASH, 8, 4, 8192, BPF_F_NO_PREALLOC };
+struct map DATA("maps") bindings = { BPF_MAP_TYPE_HASH, sizeof(struct ip), sizeof(struct binding), 65536, BPF_F_NO_PREALLOC };
+struct map DATA("maps") flows = { BPF_MAP_TYPE_LRU_HASH, sizeof(struct flow_key), sizeof(struct flow), 32768, 0 };
+struct map DATA("maps") offload_cpus = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct offload_cpu), 1, 0 };
+
+// What every program needs.
+struct context { const struct config *config; const struct settings *settings; struct offload_cpu *cpu; };
+
+// Returns 0 if the programs must be inert, since a router of another release has taken over.
+INLINE int load_context(struct context *context)
+{
+    __u32 zero = 0;
+    const struct config *shared = context->config = get_config();
+    if (!shared || shared->offload_layout != OFFLOAD_LAYOUT || !(context->settings = map_lookup(&settings, &zero)))
+        return 0;
+    struct offload_cpu *cpu = context->cpu = map_lookup(&offload_cpus, &zero);
+    if (!cpu)
+        return 0;
+    // Reading the clock costs more than a map look-up, and a jiffy is precise enough.
+    __u64 tick = jiffies();
+    if (cpu->tick != tick)
+        cpu->tick = tick, cpu->now = now_ns();
+    return 1;
+}
+
+// Returns the route to a peer if the kernel carries its frames.
+INLINE const struct peer *find_route(__u32 short_id)
+{
+    const struct peer *route = map_lookup(&peers, &short_id);
+    return route && route->kind == FAST ? route : 0;
+}
+
+// Returns the link to a peer if its route leads over that link.
+INLINE const struct link *find_link(__u32 short_id, const struct peer *route)
+{
+    const struct link *link = map_lookup(&links, &short_id);
+    return link && link->ifindex && route->is_neighbour && same_host(&link->remote, &route->next_hop) ? link : 0;
+}
+
+// Counts a unicast frame in the counters of fastdp.bpf.c, whose programs do not see it.
+INLINE void count_frame_out(struct __sk_buff *skb, const struct peer *route)
+{
+    struct cpu *cpu = this_cpu();
+    if (cpu)
+        count_sent(skb, cpu, route->link, OUT_UNICAST);
+}
+
+INLINE void count_frame_in(struct __sk_buff *skb, const struct peer *route)
+{
+    struct cpu *cpu = this_cpu();
+    if (cpu) {
+        count_received(skb, cpu, route->link);
+        cpu->counts[IN_UNICAST]++;
+    }
+}
+
+// Puts a frame into a container's namespace, past the host's end of its veth.
+INLINE int redirect_to_container(struct __sk_buff *skb, __u32 port)
+{
+    if (READ_CONTEXT(skb, pkt_type) != HOST)
+        change_type(skb, HOST);
+    skb->mark = 0;
+    return redirect_peer(port, 0);
+}

@@ -1,0 +1,165 @@
+// Reads and rewrites the headers of IPv4 and IPv6 packets in Ethernet frames.
+#pragma once
+#include "forwarding.h"
+
+#define NET16(number) __builtin_bswap16(number)
+#define NET32(number) __builtin_bswap32(number)
+#define TYPE_IPV4 NET16(0x0800)
+#define TYPE_IPV6 NET16(0x86dd)
+#define IPV4_HEADER 20
+#define IPV6_HEADER 40
+#define UDP_HEADER 8
+#define TCP_FLAGS_END 14
+#define NO_OPTIONS 0x45                 // IPv4's version and header length
+#define IS_FRAGMENT NET16(0x3fff)       // the flag MF and the fragment offset
+#define FIRST_LINK_LOCAL_TYPE 130       // ICMPv6 types from here on are MLD and neighbour discovery
+#define ECN_MASK 3
+
+// Reads a field of the context in one instruction. The compiler might otherwise compute its address, or keep a packet
+// pointer across a call, and the verifier refuses both.
+#define READ_CONTEXT(skb, field) ({                                                                                    \
+    __u64 value;                                                                                                       \
+    asm volatile("%0 = *(u32 *)(%1 + %2)"                                                                              \
+                 : "=r"(value) : "r"(skb), "i"(__builtin_offsetof(struct __sk_buff, field)) : "memory");               \
+    value;                                                                                                             \
+})
+#define FRAME(skb) ((__u8 *)READ_CONTEXT(skb, data))
+#define FRAME_END(skb) ((__u8 *)READ_CONTEXT(skb, data_end))
+
+enum protocol { ICMP = 1, TCP = 6, UDP = 17, ICMPV6 = 58 };
+enum tcp_flag { FIN = 1, SYN = 2, RST = 4, ACK = 16 };
+
+// An IPv6 address, or an IPv4-mapped one (RFC 4291, section 2.5.5.2).
+struct ip { __u32 word[4]; };
+struct ip_pair { struct ip source, destination; };
+// The destination and the source of a frame.
+struct macs { __u32 word[3]; };
+// `port` is the ifindex of the bridge port on which the flow enters, or 0 if it comes from another host.
+struct flow_key { struct ip_pair addresses; __u32 ports, port; __u8 protocol, is_ipv6; __u16 spare; };
+// `fingerprint` has the fields of the IP header that NAT leaves alone, among them TOS, length and TTL.
+// `header_size` is that of the IP and transport headers.
+struct packet {
+    struct flow_key key;
+    struct macs macs;
+    __u64 fingerprint;
+    __u8 ttl, ecn, tcp_flags, header_size;
+};
+
+INLINE int same_macs(const struct macs *left, const struct macs *right)
+{
+    return !((left->word[0] ^ right->word[0]) | (left->word[1] ^ right->word[1]) | (left->word[2] ^ right->word[2]));
+}
+
+INLINE __u64 get_destination_mac(const struct macs *macs)
+{
+    return macs->word[0] | (__u64)(macs->word[1] & 0xffff) << 32;
+}
+
+INLINE __u64 get_source_mac(const struct macs *macs)
+{
+    return macs->word[1] >> 16 | (__u64)macs->word[2] << 16;
+}
+
+INLINE struct macs join_macs(__u64 destination, __u64 source)
+{
+    return (struct macs){ { destination, destination >> 32 | source << 16, source >> 16 } };
+}
+
+// Returns non-zero if the frame is too short.
+INLINE long write_macs(struct __sk_buff *skb, const struct macs *macs)
+{
+    __u8 *frame = FRAME(skb);
+    if (frame + ETHERNET > FRAME_END(skb))
+        return -1;
+    *(struct macs *)frame = *macs;
+    return 0;
+}
+
+INLINE void map_ipv4(struct ip *address, __u32 ipv4)
+{
+    address->word[0] = 0, address->word[1] = 0, address->word[2] = NET32(0xffff), address->word[3] = ipv4;
+}
+
+INLINE int parse_transport(const __u8 *header, const __u8 *end, __u8 protocol, int is_ipv6, struct packet *packet)
+{
+    __u8 size = UDP_HEADER, flags = 0;
+    if (protocol == TCP) {
+        if (header + TCP_FLAGS_END > end)
+            return 0;
+        size = header[12] >> 4 << 2, flags = header[13];
+    } else if (protocol != UDP && (is_ipv6 ? protocol != ICMPV6 || header[0] >= FIRST_LINK_LOCAL_TYPE : protocol != ICMP)) {
+        return 0;
+    }
+    packet->key.ports = *(const __u32 *)header;
+    packet->key.port = 0;
+    packet->key.protocol = protocol, packet->key.is_ipv6 = is_ipv6, packet->key.spare = 0;
+    packet->tcp_flags = flags;
+    packet->header_size = size + (is_ipv6 ? IPV6_HEADER : IPV4_HEADER);
+    return 1;
+}
+
+// Reads the frame that begins at `offset`. Returns whether it has a TCP, UDP or ICMP packet that is no fragment and has
+// neither options nor extension headers.
+INLINE int parse_packet(struct __sk_buff *skb, const int offset, struct packet *packet)
+{
+    const __u8 *frame = FRAME(skb) + offset, *end = FRAME_END(skb), *ip = frame + ETHERNET;
+    if (ip + IPV4_HEADER + UDP_HEADER > end)
+        return 0;
+    __u16 type = *(const __u16 *)(frame + 12);
+    packet->macs = *(const struct macs *)frame;
+    if (type == TYPE_IPV4) {
+        if (ip[0] != NO_OPTIONS || *(const __u16 *)(ip + 6) & IS_FRAGMENT)
+            return 0;
+        map_ipv4(&packet->key.addresses.source, *(const __u32 *)(ip + 12));
+        map_ipv4(&packet->key.addresses.destination, *(const __u32 *)(ip + 16));
+        packet->fingerprint = *(const __u32 *)ip | (__u64)*(const __u16 *)(ip + 4) << 32 | (__u64)ip[8] << 48;
+        packet->ttl = ip[8], packet->ecn = ip[1] & ECN_MASK;
+        return parse_transport(ip + IPV4_HEADER, end, ip[9], 0, packet);
+    }
+    if (type != TYPE_IPV6 || ip + IPV6_HEADER + UDP_HEADER > end)
+        return 0;
+    packet->key.addresses = *(const struct ip_pair *)(ip + 8);
+    packet->fingerprint = *(const __u32 *)ip | (__u64)*(const __u32 *)(ip + 4) << 32;
+    packet->ttl = ip[7], packet->ecn = ip[1] >> 4 & ECN_MASK;
+    return parse_transport(ip + IPV6_HEADER, end, ip[6], 1, packet);
+}
+
+// Moves the headers that `parse_packet` reads into the linear part of the buffer. Some drivers leave them in a page.
+INLINE void pull_headers(struct __sk_buff *skb)
+{
+    __u32 size = ETHERNET + (skb->protocol == TYPE_IPV6 ? IPV6_HEADER : IPV4_HEADER) + TCP_FLAGS_END, length = skb->len;
+    if (size > length)
+        size = length;
+    if (FRAME_END(skb) - FRAME(skb) < size)
+        pull_data(skb, size);
+}
+
+// Returns the size of the largest IP packet that the frame becomes on the wire.
+INLINE __u32 get_wire_size(const struct __sk_buff *skb, const struct packet *packet)
+{
+    __u32 payload = READ_CONTEXT(skb, gso_size);
+    return payload ? payload + packet->header_size : READ_CONTEXT(skb, len) - ETHERNET;
+}
+
+// Replaces the addresses and ports of a TCP or UDP packet. `difference` is the change in the sum of the addresses.
+// Returns non-zero on failure.
+INLINE long translate_packet(struct __sk_buff *skb, const struct flow_key *old, const struct ip_pair *addresses,
+                             __u32 ports, __u32 difference)
+{
+    __u32 transport = ETHERNET + (old->is_ipv6 ? IPV6_HEADER : IPV4_HEADER);
+    __u32 checksum = transport + (old->protocol == UDP ? 6 : 16);
+    // A UDP checksum of 0 means that there is none.
+    __u64 flags = old->protocol == UDP ? BPF_F_MARK_MANGLED_0 : 0;
+    long error;
+    if (old->is_ipv6) {
+        // For CHECKSUM_COMPLETE, the kernel expects a checksum in the IP header to cancel the change. IPv6 has none.
+        error = store_bytes(skb, ETHERNET + 8, addresses, sizeof(*addresses), BPF_F_RECOMPUTE_CSUM);
+    } else {
+        __u32 both[2] = { addresses->source.word[3], addresses->destination.word[3] };
+        error = store_bytes(skb, ETHERNET + 12, both, sizeof(both), 0);
+        error |= l3_csum_replace(skb, ETHERNET + 10, 0, difference, 0);
+    }
+    error |= l4_csum_replace(skb, checksum, 0, difference, flags | BPF_F_PSEUDO_HDR);
+    error |= l4_csum_replace(skb, checksum, old->ports, ports, flags | sizeof(ports));
+    return error | store_bytes(skb, transport, &ports, sizeof(ports), 0);
+}

@@ -1,0 +1,118 @@
+// Adds and removes the VXLAN header over IPv4 without a VXLAN device. The packets are the same as a device's.
+//
+// Whatever is unusual is left to the device, as is a packet for which the kernel refuses `adjust_room`.
+// Source: RFC 7348, RFC 6040, docs/protocol/vxlan.md.
+#pragma once
+#include "offload.h"
+
+#define VXLAN_OVERHEAD 50
+#define HAS_VNI NET32(0x08000000)
+#define DONT_FRAGMENT NET16(0x4000)
+#define MAX_IP_LENGTH 0xffff
+#define ECT_0 2
+#define CE 3
+// Flags of `adjust_room` that Debian 12's headers lack.
+#define DECAP_L3_IPV6 (1ULL << 8)
+#define DECAP_L4_UDP (1ULL << 10)
+
+// A kernel without BPF_F_ADJ_ROOM_ENCAP_L2_ETH (Linux 5.13) could not segment the packet.
+#define ENCAP_FLAGS (BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 | BPF_F_ADJ_ROOM_ENCAP_L4_UDP | \
+                     BPF_F_ADJ_ROOM_ENCAP_L2_ETH | BPF_F_ADJ_ROOM_ENCAP_L2(ETHERNET))
+#define DECAP_FLAGS (BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_NO_CSUM_RESET)
+
+// What follows the outer Ethernet header.
+struct outer {
+    __u8 version, tos; __u16 length, id, fragment; __u8 ttl, protocol; __u16 checksum; __u32 source, destination;
+    __u16 source_port, destination_port, udp_length, udp_checksum;
+    __u32 flags, vni;
+    struct macs inner_macs;
+    __u16 inner_type;
+};
+
+// Returns the one's complement sum of the IP header.
+INLINE __u16 sum_ip_header(const struct outer *outer)
+{
+    const __u32 *word = (const __u32 *)outer;
+    __u64 sum = (__u64)word[0] + word[1] + word[2] + word[3] + word[4];
+    sum = (sum & 0xffff) + (sum >> 16);
+    sum = (sum & 0xffff) + (sum >> 16);
+    return sum + (sum >> 16);
+}
+
+// Returns the verdict for a frame with these MAC addresses, or NEXT if it is unchanged and a device must send it.
+INLINE int encapsulate(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                       const struct macs *macs, const struct link *link, __u32 vni)
+{
+    const struct settings *options = context->settings;
+    __u32 length = READ_CONTEXT(skb, len) - ETHERNET + VXLAN_OVERHEAD;
+    if (!link->encapsulate || context->cpu->now >= options->encapsulate_until || length > MAX_IP_LENGTH ||
+        get_wire_size(skb, packet) + VXLAN_OVERHEAD > link->mtu)
+        return NEXT;
+    __u32 hash = get_hash(skb), id = context->cpu->next_id;
+    context->cpu->next_id += count_segments(skb);
+    if (adjust_room(skb, VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, ENCAP_FLAGS))
+        return NEXT;
+    __u8 *frame = FRAME(skb);
+    if (frame + ETHERNET + VXLAN_OVERHEAD > FRAME_END(skb))
+        return TC_ACT_SHOT;
+    *(struct macs *)frame = link->macs;
+    *(__u16 *)(frame + 12) = TYPE_IPV4;
+    struct outer *outer = (void *)(frame + ETHERNET);
+    outer->version = NO_OPTIONS, outer->tos = packet->ecn == CE ? ECT_0 : packet->ecn;
+    outer->length = NET16(length), outer->id = NET16(id), outer->fragment = DONT_FRAGMENT;
+    outer->ttl = ORIGIN_TTL, outer->protocol = UDP, outer->checksum = 0;
+    outer->source = NET32(link->local.word[0]), outer->destination = NET32(link->remote.word[0]);
+    outer->checksum = ~sum_ip_header(outer);
+    // The device derives its source port in the same way, so a flow keeps its path through the underlay.
+    outer->source_port = NET16(options->first_port + ((__u64)(hash ^ hash << 16) * options->port_count >> 32));
+    outer->destination_port = link->udp_port, outer->udp_length = NET16(length - IPV4_HEADER), outer->udp_checksum = 0;
+    outer->flags = HAS_VNI, outer->vni = NET32(vni << 8);
+    outer->inner_macs = *macs, outer->inner_type = packet->key.is_ipv6 ? TYPE_IPV6 : TYPE_IPV4;
+    context->cpu->counts[ENCAPSULATED]++;
+    return redirect(link->ifindex, 0);
+}
+
+// Returns the headers of an IPv4 packet that may be VXLAN for this host, or 0.
+INLINE const struct outer *find_outer(struct __sk_buff *skb, const struct context *context)
+{
+    const __u8 *frame = FRAME(skb);
+    const struct outer *outer = (const void *)(frame + ETHERNET);
+    if (frame + ETHERNET + VXLAN_OVERHEAD > FRAME_END(skb) || *(const __u16 *)(frame + 12) != TYPE_IPV4 ||
+        outer->protocol != UDP || outer->flags != HAS_VNI || outer->version != NO_OPTIONS || outer->fragment & IS_FRAGMENT)
+        return 0;
+    return NET32(outer->vni) >> 20 == context->config->ourself ? outer : 0;
+}
+
+INLINE int is_from_link(const struct outer *outer, const struct link *link)
+{
+    return link->encapsulate && outer->source == NET32(link->remote.word[0]) &&
+           outer->destination == NET32(link->local.word[0]) && outer->destination_port == link->udp_port;
+}
+
+// Returns whether the outer headers are valid, and hold nothing that the device would check or pass on.
+INLINE int is_plain(struct __sk_buff *skb, const struct outer *outer, const struct packet *inner)
+{
+    __u32 length = READ_CONTEXT(skb, len) - ETHERNET, ecn = outer->tos & ECN_MASK;
+    return NET16(outer->length) == length && NET16(outer->udp_length) == length - IPV4_HEADER && !outer->udp_checksum &&
+           !(outer->vni >> 24) && (!ecn || ecn == inner->ecn) && sum_ip_header(outer) == 0xffff;
+}
+
+// Removes the outer headers, and leaves the MAC addresses to the caller. Returns non-zero if a device must do it.
+INLINE long decapsulate(struct __sk_buff *skb, const struct context *context, const struct packet *inner)
+{
+    __u64 flags = DECAP_FLAGS | (inner->key.is_ipv6 ? DECAP_L3_IPV6 : 0);
+    // Without this flag a GSO packet would remain marked as a tunnel's. To take only the other packets would reorder TCP.
+    if (context->settings->decapsulate_gso)
+        flags |= DECAP_L4_UDP;
+    else if (inner->key.protocol == TCP || READ_CONTEXT(skb, gso_size))
+        return -1;
+    if (adjust_room(skb, -VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags))
+        return -1;
+    // The first checksum that the NIC has verified is the outer one.
+    csum_level(skb, BPF_CSUM_LEVEL_DEC);
+    __u8 *frame = FRAME(skb);
+    if (frame + ETHERNET <= FRAME_END(skb))
+        *(__u16 *)(frame + 12) = inner->key.is_ipv6 ? TYPE_IPV6 : TYPE_IPV4;
+    context->cpu->counts[DECAPSULATED]++;
+    return 0;
+}

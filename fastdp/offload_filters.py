@@ -1,0 +1,66 @@
+"""Attaches, finds and removes the tc filters of offload.bpf.c on interfaces that others may use too.
+
+A foreign filter or qdisc is never replaced. Finding and removing need no loaded programs. All functions raise OSError.
+"""
+
+import errno
+
+from fastdp.anti_spoofing import program_name
+from linux.bpf import tc
+from linux.bpf.syscall import get_program_info
+from linux.netlink.links import list_links
+
+FILTER_NAME = "weave-offload"
+# At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
+# renews a lease.
+PRIORITIES = {"ingress": 0xFFF0, "egress": 3}
+UNDERLAY_PROGRAM = "underlay_in"
+
+
+def ensure_filter(index: int, direction: str, program: int, priority: int) -> bool:
+    """Attach a program, in place of an earlier one of ours. Return False if it was there already."""
+    present = [entry for entry in tc.list_filters(index, direction) if entry.priority == priority]
+    if any(entry.name != FILTER_NAME for entry in present):
+        raise tc.AttachError(errno.EEXIST, f"another tc filter has priority {priority} at its {direction}")
+    if present and present[0].program_id == get_program_info(program).id:
+        return False
+    if direction == "egress":
+        tc.ensure_clsact(index)
+    tc.attach(index, {direction: program}, priority, FILTER_NAME)
+    return True
+
+
+def remove_filter(index: int, direction: str) -> bool:
+    """Remove our filter from one direction. Return whether there was one."""
+    ours = [entry for entry in tc.list_filters(index, direction) if entry.name == FILTER_NAME]
+    for entry in ours:
+        tc.detach(index, direction, entry.priority)
+    return bool(ours)
+
+
+def detach_offload(index: int) -> bool:
+    """Remove our filters from an interface, and the qdisc if no other filter uses it. Return whether it had any."""
+    try:
+        removed = [direction for direction in tc.PARENTS if remove_filter(index, direction)]
+        if removed and not tc.has_filters(index):
+            tc.delete_qdisc(index)
+    except OSError as error:
+        # The interface, its qdisc or the filter has just been removed.
+        if error.errno not in (errno.EINVAL, errno.ENOENT, errno.ENODEV):
+            raise
+        return False
+    return bool(removed)
+
+
+def has_offload(index: int) -> bool:
+    return any(entry.name == FILTER_NAME for direction in tc.PARENTS for entry in tc.list_filters(index, direction))
+
+
+def list_underlays() -> list[int]:
+    """Return the interfaces that have the underlay's program."""
+    return [link.index for link in list_links() if not link.master and _runs_underlay_program(link.index)]
+
+
+def _runs_underlay_program(index: int) -> bool:
+    ours = [entry.program_id for entry in tc.list_filters(index, "ingress") if entry.name == FILTER_NAME]
+    return any(program_name(program_id) == UNDERLAY_PROGRAM for program_id in ours)

@@ -1,0 +1,158 @@
+"""Encodes and decodes the values of the maps that include/offload.h declares. Sans-IO.
+
+Numbers are in host byte order. Times are seconds of the monotonic clock here, and nanoseconds in the maps.
+"""
+
+import struct
+from collections import Counter
+from enum import IntFlag
+from typing import NamedTuple
+
+from fastdp.maps import MAX_LINKS, pack_host
+from mesh.base.names import PeerName
+
+# A probe of direct routing has these bytes at this offset of its frame: the magic, the state, four bytes that the
+# kernel does not read, and the link's token. Both states have the same Internet checksum.
+PROBE_OFFSET, PROBE_MAGIC = 78, b"weavedrp"
+PROBE_REQUEST, PROBE_REPLY = b"\0\1\0\0", b"\0\0\0\1"
+
+# Names of the counters, in the order of `enum offload_count`.
+OFFLOAD_COUNTS = (
+    "hits", "misses", "learned", "renewals", "direct-out", "direct-in", "encapsulated", "decapsulated", "strangers",
+    "probes",
+)  # fmt: skip
+
+_SETTINGS = struct.Struct("=3QI2H3?5x")
+_LINK = struct.Struct("=3?xI2Q8s8s16s16s6s6sH2s")
+_BINDING = struct.Struct("=6s2x8sI4x")
+_COUNTS = struct.Struct("=16Q")
+_DIRECT = struct.Struct("=3Q")
+# `struct offload_cpu`: the counters, the clock and the trace, then the traffic of every link.
+_DIRECT_OFFSET = _COUNTS.size + 112
+OFFLOAD_CPU_SIZE = _DIRECT_OFFSET + MAX_LINKS * _DIRECT.size
+NO_KERNEL_LINK = bytes(_LINK.size)
+_THIS_HOST = bytes(8)
+_IPV4_MAPPED = bytes(10) + b"\xff\xff"
+
+
+class KernelFeature(IntFlag):
+    """What the kernel's helpers can do with VXLAN headers (`enum feature`)."""
+
+    ENCAPSULATE = 1
+    DECAPSULATE_GSO = 2
+    DECAPSULATE_IPV6 = 4
+
+
+class OffloadSettings(NamedTuple):
+    """`struct settings`. Its deadlines are in nanoseconds."""
+
+    encapsulate_until: int
+    reflect_until: int
+    accept_until: int
+    generation: int
+    first_port: int
+    port_count: int
+    cache_tcp: bool
+    cache_udp: bool
+    decapsulate_gso: bool
+
+    def pack(self) -> bytes:
+        return _SETTINGS.pack(*self)
+
+    @classmethod
+    def unpack(cls, value: bytes | None) -> "OffloadSettings":
+        """Decode the map's value. A missing one gives zeros."""
+        return cls(*_SETTINGS.unpack(value or bytes(_SETTINGS.size)))
+
+
+class KernelLink(NamedTuple):
+    """The underlay's path to a neighbour (`struct link`). Packets on it bypass IPsec, so an encrypted link has none."""
+
+    name: PeerName
+    ifindex: int  # the underlay's interface, which has Ethernet headers
+    mtu: int  # the path's; larger packets are left to the VXLAN device
+    local_mac: bytes
+    next_hop_mac: bytes
+    local: str  # the outer addresses and the UDP port
+    remote: str
+    port: int
+    token: int = 0  # what the probes of this link carry
+    encapsulate: bool = False  # the programs add and remove the VXLAN headers of cached flows, over IPv4 only
+    accept: bool = False  # directly routed packets are accepted
+    routed: bool = False  # the next hop is a gateway
+    direct_until: tuple[float, float] = (0, 0)  # until when IPv4 and IPv6 packets are routed directly
+
+    def pack(self) -> bytes:
+        return _LINK.pack(
+            self.encapsulate and ":" not in self.remote, self.accept, self.routed, self.ifindex,
+            *(int(deadline * 1e9) for deadline in self.direct_until),
+            _pack_name(self.name), self.token.to_bytes(8, "big"), pack_host(self.remote), pack_host(self.local),
+            self.next_hop_mac, self.local_mac, min(self.mtu, 0xFFFF), self.port.to_bytes(2, "big"),
+        )  # fmt: skip
+
+
+def restrict_to_accepting(link: bytes) -> bytes:
+    """Return a packed link with which nothing is sent or decapsulated."""
+    _, accept, routed, ifindex, _, _, *rest = _LINK.unpack(link)
+    return _LINK.pack(False, accept, routed, ifindex, 0, 0, *rest) if accept else NO_KERNEL_LINK
+
+
+def list_sender_keys(link: bytes) -> tuple[bytes, ...]:
+    """Return the keys under which the map `senders` has a packed link."""
+    _, accept, routed, _, _, _, name, _, _, _, next_hop_mac, *_ = _LINK.unpack(link)
+    if not accept:
+        return ()
+    return (name,) if routed else (name, next_hop_mac + bytes(2))
+
+
+class KernelBinding(NamedTuple):
+    """The MAC address and the host of an IP address (`struct binding`)."""
+
+    mac: bytes
+    host: PeerName | None  # None for this host
+    port: int = 0  # the ifindex of a local container's bridge port
+
+    def pack(self) -> bytes:
+        return _BINDING.pack(self.mac, _THIS_HOST if self.host is None else _pack_name(self.host), self.port)
+
+    @classmethod
+    def unpack(cls, value: bytes) -> "KernelBinding":
+        mac, host, port = _BINDING.unpack(value)
+        return cls(mac, None if host == _THIS_HOST else PeerName(int.from_bytes(host[:6], "big")), port)
+
+
+def pack_binding_key(address: bytes) -> bytes:
+    """Return `struct ip` for a packed address of either family."""
+    return _IPV4_MAPPED + address if len(address) == 4 else address
+
+
+def unpack_binding_key(key: bytes) -> bytes:
+    return key.removeprefix(_IPV4_MAPPED)
+
+
+def _pack_name(name: PeerName) -> bytes:
+    return name.to_bytes(6, "big") + b"\1\0"
+
+
+class DirectCounters(NamedTuple):
+    """The directly routed frames of a link. `missed` ones went in VXLAN only because the path was not proven."""
+
+    sent: int = 0
+    received: int = 0
+    missed: int = 0
+
+
+def unpack_offload_counts(values: bytes) -> Counter[str]:
+    """Return the programs' counters, summed over the per-CPU `values`."""
+    per_cpu = [_COUNTS.unpack_from(values, offset) for offset in range(0, len(values), OFFLOAD_CPU_SIZE)]
+    return Counter(dict(zip(OFFLOAD_COUNTS, map(sum, zip(*per_cpu, strict=True)), strict=False)))
+
+
+def unpack_direct_counters(values: bytes) -> dict[int, DirectCounters]:
+    """Return the counters that are not all zero by the links' indexes, summed over the per-CPU `values`."""
+    # Added as one long number for each CPU, since no counter overflows into the next.
+    size = MAX_LINKS * _DIRECT.size
+    starts = range(_DIRECT_OFFSET, len(values), OFFLOAD_CPU_SIZE)
+    total = sum(int.from_bytes(values[start : start + size], "little") for start in starts)
+    rows = _DIRECT.iter_unpack(total.to_bytes(size, "little"))
+    return {link: DirectCounters(*row) for link, row in enumerate(rows) if any(row)}
