@@ -26,10 +26,11 @@ LABEL org.opencontainers.image.title="weave_py" \
       org.opencontainers.image.version="${VERSION}" \
       org.opencontainers.image.revision="${REVISION}"
 # iptables and ipset only to remove what Weave Net left, and where another program's FORWARD chain is a legacy one; kmod
-# to load what a kernel has as modules; nftables for bug reports; iproute2 for people. The base image has no compiled
-# standard library: each command would compile what it imports, which takes several times as long as its work.
+# to load what a kernel has as modules; nftables for bug reports; iproute2 for people; bird2 for the chart's optional
+# container. The base image has no compiled standard library: each command would compile what it imports, which takes
+# several times as long as its work.
 RUN apt-get update \
-    && apt-get install -y --no-install-recommends iproute2 ipset iptables kmod libsodium23 nftables \
+    && apt-get install -y --no-install-recommends bird2 iproute2 ipset iptables kmod libsodium23 nftables \
     && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /var/log/* /usr/share/doc/* /usr/share/man/* \
     && rm -rf /usr/local/lib/python3.*/ensurepip /usr/local/lib/python3.*/idlelib /usr/local/lib/python3.*/tkinter \
               /usr/local/lib/python3.*/site-packages/* /usr/local/bin/pip* /usr/local/bin/idle* \
@@ -40,8 +41,8 @@ RUN apt-get update \
     && printf '#!/bin/sh\nexec weave "$@"\n' > /home/weave/weave \
     && chmod 755 /home/weave/*
 COPY --from=build /opt/weave /opt/weave
-# For users to copy to their machines (docs/kubectl-weave.md).
-COPY deploy/kubectl-weave /usr/local/bin/
+# kubectl-weave is for users to copy to their machines (docs/kubectl-weave.md).
+COPY deploy/kubectl-weave deploy/weave-bird /usr/local/bin/
 ENV PATH=/opt/weave/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin \
     PYTHONSAFEPATH=1 PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 WORKDIR /

@@ -188,6 +188,7 @@ spec:
             - name: WEAVE_PASSWORD
               valueFrom: {secretKeyRef: {name: weave-passwd, key: weave-passwd, optional: true}}
             - {name: WEAVE_PASSWORD_SECRET, value: weave-passwd}
+            - {name: WEAVE_FLOW_CACHE, value: "on"}
           ports:
             - {name: metrics, containerPort: 6782, protocol: TCP}
           startupProbe:

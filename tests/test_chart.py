@@ -15,6 +15,7 @@ import pytest
 import yaml
 
 from weave_py import __version__
+from weave_py.cli import main
 from weave_py.config.settings import Settings
 from weave_py.npc.settings import parse_settings
 from weave_py.programs.kube.environment import parse_environment
@@ -50,6 +51,16 @@ CHANGED_VALUES: Object = {
         "reservedAddresses": {"db": ["10.64.1.0/24", "02:00:00:00:00:01"]},
     },
     "mtu": 8950,
+    "flowCache": "auto",
+    "directRouting": "routed",
+    "noMasqueradeTo": ["10.1.0.0/16", "fd00:1::/48"],
+    "bgp": {
+        "enabled": True,
+        "table": 4000000000,
+        "peers": [{"address": "192.0.2.1", "as": 4200000001}, {"address": "fd00::1", "as": 64513}],
+        "localAs": 4200000000,
+        "resources": {"limits": {"memory": "64Mi"}},
+    },
     "encryption": {"enabled": True, "optional": True},
     "dns": {"enabled": True, "domain": "mesh.internal", "configMap": "rke2-coredns"},
     "antiSpoofing": {"annotationSources": {"*": ["192.168.7.0/24", "fd00::1", "fd00::a:0/112"], "vms": ["any"]}},
@@ -104,6 +115,10 @@ def get_container(objects: dict[tuple[str, str], Object], name: str) -> Object:
 def get_variables(objects: dict[tuple[str, str], Object], container: str) -> dict[str, str]:
     literals = {one["name"]: one["value"] for one in get_container(objects, container)["env"] if "value" in one}
     return {"HOSTNAME": "n1", **literals}
+
+
+def list_host_paths(pod: Object) -> list[str]:
+    return [volume["hostPath"]["path"] for volume in pod["spec"]["volumes"] if "hostPath" in volume]
 
 
 def split_values(values: Object) -> Iterator[Any]:
@@ -164,6 +179,10 @@ def test_every_value_has_an_effect(changed: dict[tuple[str, str], Object], secti
     elif key == "range":
         # The reserved addresses must stay inside the range.
         values["ipam"]["range"] = "10.64.0.0/17"
+    elif (section, key) == ("bgp", "enabled"):
+        # Peers need it.
+        del values["bgp"]["peers"]
+        changed = render({**values, "bgp": {**values["bgp"], "enabled": True}})
     assert render(values) != changed
 
 
@@ -172,6 +191,8 @@ def test_values_reach_the_settings_of_the_programs(changed: dict[tuple[str, str]
     assert (str(router.ipalloc_range), str(router.ipalloc_range6)) == ("10.64.0.0/16", "fd12:3456::/64")
     assert (router.mtu, router.mesh_degree, router.conn_limit, router.family_order) == (8950, 16, 400, "6,4")
     assert router.password_optional and not router.no_dns and router.dns_domain.startswith("mesh.internal")
+    assert (router.flow_cache, router.direct_routing, router.export_routes) == ("auto", "routed", 4000000000)
+    assert list(map(str, router.no_masq_to)) == CHANGED_VALUES["noMasqueradeTo"]
     policy = parse_settings(get_container(changed, "weave-npc")["args"], get_variables(changed, "weave-npc"))
     assert list(map(str, policy.closed_networks)) == ["10.64.0.0/16", "fd12:3456::/64"]
     init = get_variables(changed, "weave-init")
@@ -179,14 +200,33 @@ def test_values_reach_the_settings_of_the_programs(changed: dict[tuple[str, str]
     assert json.loads(init["WEAVE_RESERVED_ADDRESSES"]) == CHANGED_VALUES["ipam"]["reservedAddresses"]
 
 
+@pytest.mark.parametrize(
+    ("values", "modes"),
+    [({}, ("on", "auto")), ({"flowCache": False, "directRouting": False}, ("off", "off"))],
+    ids=["defaults", "off without quotes"],
+)
+def test_modes_reach_the_router(values: Object, modes: tuple[str, str]) -> None:
+    router = Settings(parse_environment(get_variables(render(values), "weave")).build_arguments((), 1))
+    assert (router.flow_cache, router.direct_routing, router.export_routes) == (*modes, None)
+
+
+def test_bgp_values_reach_the_configuration_of_bird(
+    changed: dict[tuple[str, str], Object], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main.run(["bgp-config", *get_container(changed, "bird")["args"], "--router-id=192.0.2.11"]) == 0
+    config = capsys.readouterr().out
+    for line in ("table 4000000000;", "local as 4200000000;", "192.0.2.1 as 4200000001;", "fd00::1 as 64513;"):
+        assert line in config
+
+
 def test_text_in_values_stays_text(changed: dict[tuple[str, str], Object]) -> None:
     pod = get_pod(changed)
     assert get_variables(changed, "weave")["NOTE"] == pod["metadata"]["annotations"]["note"] == _TEXT
-    assert "/opt/my, cni" in [volume["hostPath"]["path"] for volume in pod["spec"]["volumes"]]
+    assert "/opt/my, cni" in list_host_paths(pod)
 
 
 def test_without_detection_of_directories_the_root_is_not_mounted(changed: dict[tuple[str, str], Object]) -> None:
-    assert "/" not in [volume["hostPath"]["path"] for volume in get_pod(changed)["spec"]["volumes"]]
+    assert "/" not in list_host_paths(get_pod(changed))
 
 
 def test_overlapping_pods_reserve_no_ports(changed: dict[tuple[str, str], Object]) -> None:
@@ -257,6 +297,14 @@ def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict
         ("mtu=big", "mtu", "576 to 65521"),
         ("mtu=1200,ipam.range6=auto", "mtu", "1280"),
         ("antiSpoofing.annotationSources.vms={all}", "antiSpoofing.annotationSources.vms", "or any"),
+        ("flowCache=yes", "flowCache", "on, auto or off"),
+        ("directRouting=true", "directRouting", "auto, routed or off"),
+        ("noMasqueradeTo={all}", "noMasqueradeTo", "10.1.0.0/16"),
+        ("bgp.table=254", "bgp.table", "unused routing table"),
+        ("bgp.localAs=0", "bgp.localAs", "64512"),
+        ("bgp.peers[0].address=192.0.2.1,bgp.peers[0].as=1", "bgp.peers", "bgp.enabled=true"),
+        ("bgp.enabled=true,bgp.peers[0].address=fe80::1,bgp.peers[0].as=1", "bgp.peers", "not link-local"),
+        ("router.extraArgs={--flow-cache=off}", "router.extraArgs", "flowCache"),
         ("cni.binDir=bin", "cni.binDir", "absolute"),
         ("updates.strategy=OnDelete,updates.overlap=true", "updates.strategy", "RollingUpdate"),
         ("router.resources.limits.memory=1GB", "router.resources.limits.memory", "100Mi"),

@@ -28,6 +28,32 @@ ipam:
 # or 65521 with path MTU discovery on a node that has only sleeve, as with encryption on a kernel without ESP.
 mtu: ""
 
+# Lets the packets of known flows skip the bridge and netfilter. `on` also changes the node's conntrack settings, which
+# TCP needs for that; `auto` changes none; `off`.
+flowCache: "on"
+
+# Sends pods' packets without encapsulation on unencrypted links: `auto` between nodes on one segment; `routed` also
+# through routers that know the pods' addresses, as from BGP; `off`.
+directRouting: auto
+
+# Networks that have routes to the pods, and that pods therefore reach with their own source address instead of their
+# node's. For example: [10.1.0.0/16]
+noMasqueradeTo: []
+
+# Announces each node's pod addresses to your routers (docs/bgp.md).
+bgp:
+  # Keep the node's prefixes in the routing table `table`, which nothing else on the node may use.
+  enabled: false
+  table: 6783
+  # The routers of all racks; each node connects to those on its own subnets. With peers the pod gets the container
+  # `bird`; without, your own BGP daemon reads the table. For example: [{address: 192.168.1.1, as: 64513}]
+  peers: []
+  # The AS number of the nodes.
+  localAs: 64512
+  # Those of the container `bird`.
+  resources:
+    requests: {cpu: 10m, memory: 20Mi}
+
 encryption:
   # Links are encrypted once the Secret weave-passwd exists (docs/kubernetes-encryption.md). true: create it with a
   # random password if it is missing. The chart never changes or deletes it, so false does not turn encryption off.

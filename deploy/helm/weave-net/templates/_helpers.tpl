@@ -22,6 +22,11 @@ image: {{ printf "%s:%s" .Values.image.repository (.Values.image.tag | default .
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 {{- end }}
 
+{{/* A mode as text. YAML reads on and off without quotes as booleans. */}}
+{{- define "weave-net.mode" -}}
+{{ if kindIs "bool" . }}{{ ternary "on" "off" . }}{{ else }}{{ . }}{{ end }}
+{{- end }}
+
 {{/* What the routers' pods and the Jobs' pods share: both must start on a node that has no pod network yet. */}}
 {{- define "weave-net.placement" -}}
 hostNetwork: true

@@ -26,6 +26,14 @@
 {{- end }}
 {{- end }}
 
+{{/* Fails unless `value` is an AS number. Arguments: field, value. */}}
+{{- define "weave-net.expectAs" -}}
+{{- $number := int64 (index . 1) }}
+{{- if or (lt $number 1) (gt $number 4294967294) (eq $number 23456) }}
+{{- fail (printf "%s: %d is not valid; give an AS number such as 64512" (index . 0) $number) }}
+{{- end }}
+{{- end }}
+
 {{/* Checks formats and combinations of values. values.schema.json has checked names and types. */}}
 {{- define "weave-net.validateValues" -}}
 {{- $octet := `(25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)` }}
@@ -66,6 +74,35 @@
 {{- fail (printf "mtu: %s is too small for IPv6; give at least 1280, or remove ipam.range6" $mtu) }}
 {{- end }}
 
+{{- include "weave-net.expect" (list "flowCache" (include "weave-net.mode" .flowCache) `on|auto|off` "give on, auto or off") }}
+{{- include "weave-net.expect" (list "directRouting" (include "weave-net.mode" .directRouting) `auto|routed|off`
+      "give auto, routed or off") }}
+{{- range .noMasqueradeTo }}
+{{- include "weave-net.expect" (list "noMasqueradeTo" . (printf `%s(/([12]?\d|3[0-2]))?|%s(/(\d\d?|1[01]\d|12[0-8]))?` $ipv4 $ipv6)
+      "give networks such as 10.1.0.0/16") }}
+{{- include "weave-net.expectNetwork" (list "noMasqueradeTo" .) }}
+{{- end }}
+{{- $table := int64 .bgp.table }}
+{{- if or (lt $table 1) (gt $table 4294967295) (and (ge $table 252) (le $table 255)) }}
+{{- fail (printf "bgp.table: %d is not valid; give the number of an unused routing table, such as 6783" $table) }}
+{{- else if and .bgp.peers (not .bgp.enabled) }}
+{{- fail "bgp.peers: there would be no routes to announce; set bgp.enabled=true, or remove the peers" }}
+{{- end }}
+{{- include "weave-net.expectAs" (list "bgp.localAs" .bgp.localAs) }}
+{{- $peers := dict }}
+{{- range .bgp.peers }}
+{{- include "weave-net.expect" (list "bgp.peers" .address (print $ipv4 "|" $ipv6) "give a router's IP address") }}
+{{- include "weave-net.expectAs" (list "bgp.peers" .as) }}
+{{- $bits := include "weave-net.bits" .address }}
+{{- /* Unspecified, loopback and multicast addresses, and in IPv6 link-local ones. */}}
+{{- if regexMatch (ternary `^(0+$|01111111|1110)` `^(0+1?$|11111111|1111111010)` (contains "." .address)) $bits }}
+{{- fail (printf "bgp.peers: %q is not valid; give a router's unicast address, in IPv6 not link-local" .address) }}
+{{- else if hasKey $peers $bits }}
+{{- fail (printf "bgp.peers: %q is given twice; remove one" .address) }}
+{{- end }}
+{{- $_ := set $peers $bits true }}
+{{- end }}
+
 {{- range $namespace, $sources := .antiSpoofing.annotationSources }}
 {{- include "weave-net.expect" (list "antiSpoofing.annotationSources" $namespace (print `\*|` $label)
       "a key is the name of a namespace, or * for all") }}
@@ -104,7 +141,7 @@
 {{- fail "updates.strategy: OnDelete excludes updates.overlap and updates.nodesAtOnce; choose RollingUpdate, or remove them" }}
 {{- end }}
 
-{{- range $field := list "router" "networkPolicy" "init" }}
+{{- range $field := list "router" "networkPolicy" "init" "bgp" }}
 {{- $container := get $.Values $field }}
 {{- range $kind, $quantities := $container.resources }}
 {{- range $resource, $quantity := $quantities }}
@@ -115,7 +152,7 @@
 {{- /* Variables that other parts of the chart depend on. */}}
 {{- $values := dict "IPALLOC_RANGE" "ipam.range" "IPALLOC_RANGE6" "ipam.range6" "EXPECT_NPC" "networkPolicy.enabled"
       "WEAVE_PASSWORD" "the Secret weave-passwd" "WEAVE_PASSWORD_SECRET" "the Secret weave-passwd"
-      "EXTRA_ARGS" "extraArgs" "NODE_ROOT" "cni.detectDirectories" }}
+      "EXTRA_ARGS" "extraArgs" "NODE_ROOT" "cni.detectDirectories" "WEAVE_FLOW_CACHE" "flowCache" }}
 {{- range $container.extraEnv }}
 {{- if hasKey $values .name }}
 {{- fail (printf "%s.extraEnv: %s cannot be set here; use %s" $field .name (get $values .name)) }}
@@ -129,7 +166,8 @@
 {{- $values := dict "ipalloc-range" "ipam.range" "ipalloc-range6" "ipam.range6" "ip-families" "ipam.families" "mtu" "mtu"
       "password" "the Secret weave-passwd" "dns-domain" "dns.domain" "conn-limit" "CONN_LIMIT in router.extraEnv"
       "ipalloc-init" "IPALLOC_INIT in router.extraEnv" "http-addr" "WEAVE_HTTP_ADDR in router.extraEnv"
-      "metrics-addr" "WEAVE_METRICS_ADDR in router.extraEnv" }}
+      "metrics-addr" "WEAVE_METRICS_ADDR in router.extraEnv" "flow-cache" "flowCache" "direct-routing" "directRouting"
+      "export-routes" "bgp.enabled" "no-masq-to" "noMasqueradeTo" }}
 {{- range regexFindAll `(^|\s)--?[\w-]+` (join " " .router.extraArgs) -1 }}
 {{- $flag := trim . | trimAll "-" }}
 {{- if hasKey $values $flag }}

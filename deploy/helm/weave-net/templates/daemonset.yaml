@@ -3,6 +3,8 @@
 {{- $overlap := .Values.updates.overlap }}
 {{- $policy := .Values.networkPolicy }}
 {{- $families := join "," .Values.ipam.families | replace "IPv" "" }}
+{{- $directRouting := include "weave-net.mode" .Values.directRouting }}
+{{- $bgp := .Values.bgp }}
 {{- $cni := .Values.cni -}}
 apiVersion: apps/v1
 kind: DaemonSet
@@ -106,6 +108,10 @@ spec:
                   "IPALLOC_RANGE6" .Values.ipam.range6
                   "WEAVE_IP_FAMILIES" (and (contains "6" $families) $families)
                   "WEAVE_MTU" .Values.mtu
+                  "WEAVE_FLOW_CACHE" (include "weave-net.mode" .Values.flowCache)
+                  "WEAVE_DIRECT_ROUTING" (and (ne $directRouting "auto") $directRouting)
+                  "WEAVE_EXPORT_ROUTES" (and $bgp.enabled (int64 $bgp.table))
+                  "WEAVE_NO_MASQ_TO" (join "," .Values.noMasqueradeTo)
                   "WEAVE_KUBE_DNS_NAMES" (ternary "1" "" .Values.dns.enabled)
                   "WEAVE_STATUS_ADDR" (ternary "127.0.0.1:6786" "" $overlap)
                   "EXPECT_NPC" (ternary "" "0" $policy.enabled)
@@ -181,7 +187,33 @@ spec:
           volumeMounts:
             - {name: weave-run, mountPath: /run/weave}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
+        {{- if $bgp.peers }}
+        # It has no readiness probe: a router that is down must not stop a rolling update.
+        - name: bird
+          {{- include "weave-net.image" . | nindent 10 }}
+          command: [weave-bird]
+          args:
+            - --table={{ int64 $bgp.table }}
+            - --as={{ int64 $bgp.localAs }}
+            {{- range $bgp.peers }}
+            - {{ printf "--peer=%s=%d" .address (int64 .as) | quote }}
+            {{- end }}
+          terminationMessagePolicy: FallbackToLogsOnError
+          resources:
+            {{- $bgp.resources | default dict | toYaml | nindent 12 }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+              add: [NET_BIND_SERVICE]
+          volumeMounts:
+            - {name: bird-run, mountPath: /run/bird}
+        {{- end }}
       volumes:
+        {{- if $bgp.peers }}
+        - {name: bird-run, emptyDir: {}}
+        {{- end }}
         - {name: weavedb, hostPath: {path: /var/lib/weave, type: DirectoryOrCreate}}
         - {name: weave-run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
         - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
