@@ -68,9 +68,11 @@ def _list_connections(report: "Report") -> Iterable[Row]:
         attributes = dict(connection["Attrs"] or {})
         reason = str(attributes.pop("reason", ""))
         # The column before the details names the data path and shows whether it is encrypted.
-        for key in ("name", "encrypted"):
+        # Why a link does not use direct routing is in `weave status fastdp`.
+        for key in ("name", "encrypted", "direct-reason"):
             attributes.pop(key, None)
-        details = [f"{key} {_format_value(value)}" for key, value in sorted(attributes.items())]
+        details = ["direct routing"] if attributes.pop("direct", False) else []
+        details += [f"{key} {_format_value(value)}" for key, value in sorted(attributes.items())]
         direction = "out" if connection["Outbound"] else "in"
         description = " ".join(connection["Info"].split())
         yield (

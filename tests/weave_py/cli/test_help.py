@@ -16,6 +16,7 @@ from weave_py.cli import help as help_text
 from weave_py.cli import main
 from weave_py.cli.commands import COMMANDS
 from weave_py.cli.launch import extract_exit_reason
+from weave_py.cli.terminal import print_status_table
 from weave_py.config import flags
 
 
@@ -119,6 +120,16 @@ async def test_status_on_a_terminal_has_headings_or_a_hint() -> None:
     async with served(Captured("idle-single")) as address:
         output = await asyncio.to_thread(run_on_terminal, "status", "connections", WEAVE_HTTP_ADDR=address)
         assert output.startswith("no connections: no peers were given")
+
+
+@pytest.mark.parametrize(("direct", "details"), [(True, "direct routing, mtu 1376"), (False, "mtu 1376")])
+def test_table_of_connections_names_direct_routing(
+    direct: bool, details: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    attributes = {"name": "fastdp", "mtu": 1376, "direct": direct, "direct-reason": "" if direct else "no answer"}
+    row = {"Address": "192.0.2.2:6783", "Outbound": True, "State": "established", "Info": "fastdp", "Attrs": attributes}
+    print_status_table("connections", {"Router": {"Connections": [row]}}, "")
+    assert capsys.readouterr().out.partition("fastdp")[2].strip() == details
 
 
 def test_missing_router_gives_a_hint_on_a_terminal() -> None:
