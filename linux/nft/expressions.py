@@ -42,6 +42,8 @@ _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 COUNTER_OBJECT, CT_TIMEOUT_OBJECT = 1, 7
 _CT_STATE, _CT_STATUS, _CT_LABELS = 0, 2, 13
 _CT_CONFIRMED = 0x8
+_UDP_HEADER_BYTES = 8
+_UPDATE_TRANSPORT_CHECKSUM = 1
 
 
 class TransportProtocol(IntEnum):
@@ -214,6 +216,11 @@ def port(number: int) -> Expression:
     return _load_payload(_TRANSPORT_HEADER, 2, 2) + _compare_register(number.to_bytes(2, "big"))
 
 
+def udp_payload_starts_with(prefix: bytes) -> Expression:
+    """Datagrams whose payload begins with these bytes. The rule must already have matched UDP."""
+    return _load_payload(_TRANSPORT_HEADER, _UDP_HEADER_BYTES, len(prefix)) + _compare_register(prefix)
+
+
 def icmpv6(kind: int) -> Expression:
     """ICMPv6 messages of this type."""
     return protocol(_ICMPV6) + _load_payload(_TRANSPORT_HEADER, 0, 1) + _compare_register(bytes((kind,)))
@@ -305,6 +312,13 @@ def log(prefix: str, group: int, snaplen: int) -> Expression:
 def notrack() -> Expression:
     """Exclude the packet from connection tracking; only in chains with a priority of -300 (`raw`) or lower."""
     return _encode_expression("notrack")
+
+
+def set_udp_port(port: int) -> Expression:
+    """Rewrite a datagram's destination port without conntrack. Its checksum is corrected, unless it has none."""
+    load = _encode_expression("immediate", be32(1, _REGISTER), nested(2, be16(1, port)))
+    field = (be32(2, _TRANSPORT_HEADER), be32(3, 2), be32(4, 2))
+    return load + _encode_expression("payload", be32(5, _REGISTER), *field, be32(8, _UPDATE_TRANSPORT_CHECKSUM))
 
 
 def masquerade() -> Expression:
