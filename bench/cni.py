@@ -8,19 +8,18 @@ plugin and all its children; the router's CPU time for the call has a separate c
 """
 
 import argparse
-import contextlib
-import ctypes
 import json
 import os
 import resource
 import statistics
 import subprocess
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from bench.namespaces import enter_namespace
 from lab.net import NETNS, require_root, run
 from lab.router import RANGE, Router
 from tests.clusters import Cluster, cluster
@@ -93,7 +92,7 @@ def _measure_plugins(contenders: list[Contender], pods: int) -> dict[tuple[str, 
             pod = f"bench-pod-{os.getpid()}"
             run("ip", "netns", "add", pod)
             try:
-                with _enter_namespace(contender.namespace):
+                with enter_namespace(contender.namespace):
                     for command in ("ADD", "DEL"):
                         row = contender.call(command, number, pod)
                         # The first ADD also exposes the node, which happens only once, so it is not counted.
@@ -103,22 +102,6 @@ def _measure_plugins(contenders: list[Contender], pods: int) -> dict[tuple[str, 
             finally:
                 run("ip", "netns", "del", pod)
     return timings
-
-
-@contextlib.contextmanager
-def _enter_namespace(namespace: str) -> Iterator[None]:
-    """Move this thread into a node's namespace within the `with` block. Child processes inherit the namespace."""
-    with Path("/proc/self/ns/net").open("rb") as home, (NETNS / namespace).open("rb") as node:
-        _setns(node.fileno())
-        try:
-            yield
-        finally:
-            _setns(home.fileno())
-
-
-def _setns(descriptor: int) -> None:
-    if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0):
-        raise SystemExit("unable to enter a namespace")
 
 
 def _prepare_contenders(lab: Cluster) -> list[Contender]:

@@ -20,14 +20,63 @@ from collections.abc import Callable
 from pathlib import Path
 
 from bench import flows
-from bench.fastdp import create_wired, enable_bypass, set_netfilter
 from bench.tunnels import Tunnel, create_mesh
-from lab.net import require_root, run
+from lab.net import Underlay, inside, require_root, run
 from lab.router import Router, wait_until
+from lab.traffic import ping
+from weave_py.host.bridge import bypass
 
 METRICS = ("64 B kpps", "TCP Mbit/s", "echo us")
 _FLOOD_S, _TCP_S, _ECHO_S = 0.2, 1.0, 0.2
 _WIRED, _WEAVE_NET = "wired", "Weave Net 2.8"
+_MTU = "1376"
+_ELSEWHERE = ("-s", "10.99.77.0/24")
+
+
+def create_wired(prefix: str) -> Tunnel:
+    """Create the baseline: two hosts, each with a container on a bridge with a VXLAN port."""
+    underlay = Underlay(prefix)
+    ends = []
+    for number in (1, 2):
+        host, other = underlay.host(number), underlay.host(3 - number)
+        ip = ("ip", "-n", host.namespace)
+        run(*ip, "link", "add", "weave", "mtu", _MTU, "type", "bridge", "forward_delay", "0")
+        vxlan = ("vxlan", "id", "42", "dstport", "6784", "remote", other.address, "local", host.address)
+        run(*ip, "link", "add", "vx0", "mtu", _MTU, "type", *vxlan, "ttl", "64", "df", "set", "noudpcsum")
+        container = underlay.container(number)
+        peer = ("peer", "name", "ethwe", "mtu", _MTU, "netns", container)
+        run(*ip, "link", "add", "port", "mtu", _MTU, "type", "veth", *peer)
+        for link in ("vx0", "port"):
+            run(*ip, "link", "set", link, "master", "weave", "up")
+        run(*ip, "link", "set", "weave", "up")
+        run("ip", "-n", container, "addr", "add", f"10.32.0.{number}/12", "dev", "ethwe")
+        run("ip", "-n", container, "link", "set", "ethwe", "up")
+        ends.append(container)
+    tunnel = Tunnel("wired", underlay, (ends[0], ends[1]), "10.32.0.2")
+    wait_until("a ping", lambda: ping(ends[0], tunnel.address), 30)
+    return tunnel
+
+
+def enable_bypass(tunnel: Tunnel) -> Tunnel:
+    """Make the containers of a tunnel bypass the bridge."""
+    for router in tunnel.routers:
+        host = router.host
+        run("ip", "-n", host.namespace, "link", "set", f"vethwepl{host.number}", "alias", bypass.MARK)
+        router.post("/bypass")
+    return tunnel
+
+
+def set_netfilter(tunnel: Tunnel, *, on: bool) -> None:
+    """Set whether bridged frames pass iptables. Turning it on adds rules that enable conntrack.
+
+    Measure with it off first: once a host has had these rules, it tracks all connections, including those of VXLAN.
+    """
+    for host in tunnel.underlay.hosts.values():
+        command = inside(host.namespace, "sh", "-c", f"echo {int(on)} > /proc/sys/net/bridge/bridge-nf-call-iptables")
+        run(*command)
+        if on:
+            run(*inside(host.namespace, "iptables", "-t", "nat", "-A", "POSTROUTING", *_ELSEWHERE, "-j", "MASQUERADE"))
+            run(*inside(host.namespace, "iptables", "-A", "FORWARD", *_ELSEWHERE, "-j", "DROP"))
 
 
 def make_factory(name: str, directory: Path, foreign: str | None, password: str | None) -> Callable[[str], Tunnel]:

@@ -1,0 +1,132 @@
+"""Measures one cell of the table, a load on a network, and verifies the path that its packets take."""
+
+import contextlib
+import resource
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from bench.peers.evidence import capture_formats, count_forwarded, count_vxlan_packets
+from bench.peers.loads import Column, Load
+from bench.peers.rows import Row
+from bench.peers.testbed import Testbed
+
+_MAX_ATTEMPTS = 20
+# Heartbeats and the renewal of cached flows are the packets that may take another path.
+_TOLERANCE = 0.1
+_WARM_UP_BATCHES = 8
+_CPU_CLOCK = 2
+
+
+class Cell:
+    """`samples` has the nanoseconds for an operation, one for each round. `faults` says why they are not to be trusted.
+
+    Methods raise OSError if packets do not arrive.
+    """
+
+    def __init__(self, row: Row, column: Column, testbed: Testbed, cleanup: contextlib.ExitStack) -> None:
+        self.row, self.column, self._testbed = row, column, testbed
+        self.samples: list[float] = []
+        self.faults: list[str] = []
+        self.interrupted_rounds = 0
+        # The packets that VXLAN devices sent and received, for each operation.
+        self.vxlan_packets = (0.0, 0.0)
+        self._operations = 0
+        self._load = Load(testbed, column, cleanup)
+
+    def warm_up(self) -> None:
+        """Let TCP's window open, and the flow be cached."""
+        with self._load.enter_client():
+            self._run_operations(_WARM_UP_BATCHES * self.column.batch_size)
+
+    def measure_round(self) -> None:
+        """Add a sample."""
+        count = self.column.batch_size
+        with self._load.enter_client():
+            elapsed = self._time_all_tasks(count) if self.row.is_encrypted else self._time_this_thread(count)
+        self.samples.append(elapsed / count)
+
+    def _time_this_thread(self, count: int) -> float:
+        """Repeat a batch that lost the CPU: another task has emptied the caches, or done part of the work."""
+        for _ in range(_MAX_ATTEMPTS):
+            switches = _count_context_switches()
+            self._refill_cpu_caches()
+            elapsed = self._run_operations(count)
+            if _count_context_switches() == switches:
+                return elapsed
+        self.interrupted_rounds += 1
+        return elapsed
+
+    def _time_all_tasks(self, count: int) -> float:
+        """Add the time of the routers and of kernel threads, in which sleeve and WireGuard encrypt."""
+        pids = [*(router.pid for router in self._testbed.routers), *_list_kernel_threads()]
+        self._refill_cpu_caches()
+        before = _read_cpu_times(pids)
+        elapsed = self._run_operations(count)
+        return elapsed + sum(after - before[pid] for pid, after in _read_cpu_times(list(before)).items())
+
+    def _refill_cpu_caches(self) -> None:
+        self._run_operations(self.column.batch_size // 4 + 1)
+
+    def _run_operations(self, count: int) -> int:
+        self._operations += count
+        return self._load.time_operations(count)
+
+    def find_wire_fault(self) -> str:
+        """Capture a batch, and describe its packets on the cable unless they have the row's format."""
+        count = max(self.column.batch_size, 20)
+        with capture_formats(self._testbed) as formats, self._load.enter_client():
+            self._run_operations(count)
+        if self.column.same_node:
+            as_expected = formats.total() < count / 2
+        else:
+            as_expected = formats[self.row.wire_format] >= max(count, (1 - _TOLERANCE) * formats.total())
+        seen = ", ".join(f"{number} packets of {wire_format}" for wire_format, number in formats.most_common())
+        return "" if as_expected else f"the cable carried {seen or 'nothing'} for {count} operations"
+
+    @contextlib.contextmanager
+    def verify_path(self) -> Iterator[None]:
+        """Check the nodes' counters over the rounds within the block, and capture a batch before and after them."""
+        nodes = self._testbed.nodes[: 1 if self.column.same_node else 2]
+        wire_fault = self.find_wire_fault()
+        forwarded, vxlan_packets = [count_forwarded(node) for node in nodes], count_vxlan_packets(self._testbed)
+        self._operations = 0
+        yield
+        for node, before in zip(nodes, forwarded, strict=True):
+            self._check_forwarded(node.number, (count_forwarded(node) - before) / self._operations)
+        sent, received = count_vxlan_packets(self._testbed)
+        self.vxlan_packets = (
+            (sent - vxlan_packets[0]) / self._operations,
+            (received - vxlan_packets[1]) / self._operations,
+        )
+        if wire_fault := wire_fault or self.find_wire_fault():
+            self.faults.append(wire_fault)
+
+    def _check_forwarded(self, node: int, per_operation: float) -> None:
+        if not self.row.bypasses_stack and per_operation < 1 - _TOLERANCE:
+            self.faults.append(f"packets bypassed the stack of node {node}")
+        # The flow cache leaves the handshake and the close of a connection to netfilter.
+        if self.row.bypasses_stack and per_operation > _TOLERANCE and not self.column.opens_connections:
+            self.faults.append(f"packets passed the stack of node {node} (counted {per_operation:.2f} per operation)")
+
+
+def _count_context_switches() -> int:
+    usage = resource.getrusage(resource.RUSAGE_THREAD)
+    return usage.ru_nvcsw + usage.ru_nivcsw
+
+
+def _list_kernel_threads() -> list[int]:
+    """Return the children of kthreadd. A PID namespace, as in a container, does not show them."""
+    with contextlib.suppress(FileNotFoundError):
+        if Path("/proc/2/comm").read_text() == "kthreadd\n":
+            return [int(pid) for pid in Path("/proc/2/task/2/children").read_text().split()]
+    return []
+
+
+def _read_cpu_times(pids: list[int]) -> dict[int, int]:
+    """Return the nanoseconds of CPU time of those processes that still exist. Source: clock_getcpuclockid(3)."""
+    times = {}
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            times[pid] = time.clock_gettime_ns(~pid << 3 | _CPU_CLOCK)
+    return times

@@ -1,0 +1,104 @@
+// The loads of the benchmark. One thread holds the sockets of both ends, and the kernel carries a packet over veths
+// within the sender's system call, so the thread's CPU time covers both ends and the path between them.
+//
+// Each exported function repeats one operation, and returns the nanoseconds of CPU time, or a negative errno.
+#include <errno.h>
+#include <netinet/in.h>
+#include <stdbool.h>
+#include <sys/socket.h>
+#include <time.h>
+#include <unistd.h>
+
+#define DATAGRAM_SIZE 64
+#define BLOCK_SIZE (256 * 1024)
+
+static char payload[BLOCK_SIZE];
+static struct sockaddr_in listener_address;
+static struct timeval timeout;
+
+static long read_cpu_ns(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_THREAD_CPUTIME_ID, &now);
+    return now.tv_sec * 1000000000L + now.tv_nsec;
+}
+
+static long time_operation(bool (*operation)(int, int), int client, int server, int count)
+{
+    errno = 0;
+    long started = read_cpu_ns();
+    while (count--)
+        if (!operation(client, server))
+            return errno ? -errno : -ECONNRESET;
+    return read_cpu_ns() - started;
+}
+
+static bool transfer(int sender, int receiver, ssize_t size)
+{
+    return send(sender, payload, size, MSG_NOSIGNAL) == size && recv(receiver, payload, size, 0) == size;
+}
+
+static bool transfer_datagram(int client, int server)
+{
+    return transfer(client, server, DATAGRAM_SIZE);
+}
+
+static bool exchange_byte(int client, int server)
+{
+    return transfer(client, server, 1) && transfer(server, client, 1);
+}
+
+static bool transfer_block(int client, int server)
+{
+    ssize_t unsent = BLOCK_SIZE, missing = BLOCK_SIZE;
+    while (missing) {
+        // Sending must not block, since only this thread can empty the receiver's buffer.
+        ssize_t size = unsent ? send(client, payload, unsent, MSG_DONTWAIT | MSG_NOSIGNAL) : 0;
+        if (size < 0 && errno != EAGAIN)
+            return false;
+        unsent -= size < 0 ? 0 : size;
+        if ((size = recv(server, payload, missing, 0)) <= 0)
+            return false;
+        missing -= size;
+    }
+    return true;
+}
+
+static bool exchange_on_new_connection(int unused, int listener)
+{
+    (void)unused;
+    int client = socket(AF_INET, SOCK_STREAM, 0), server = -1;
+    bool done = !setsockopt(client, SOL_SOCKET, SO_SNDTIMEO, &timeout, sizeof(timeout))
+        && !setsockopt(client, SOL_SOCKET, SO_RCVTIMEO, &timeout, sizeof(timeout))
+        && !connect(client, (struct sockaddr *)&listener_address, sizeof(listener_address))
+        && (server = accept(listener, NULL, NULL)) >= 0 && exchange_byte(client, server);
+    if (server >= 0)
+        close(server);
+    close(client);
+    return done;
+}
+
+long time_datagrams(int client, int server, int count)
+{
+    return time_operation(transfer_datagram, client, server, count);
+}
+
+long time_exchanges(int client, int server, int count)
+{
+    return time_operation(exchange_byte, client, server, count);
+}
+
+long time_blocks(int client, int server, int count)
+{
+    return time_operation(transfer_block, client, server, count);
+}
+
+// The calling thread must be in the client's network namespace. The clients get the listener's timeout.
+long time_connections(int unused, int listener, int count)
+{
+    socklen_t address_size = sizeof(listener_address), timeout_size = sizeof(timeout);
+    if (getsockname(listener, (struct sockaddr *)&listener_address, &address_size)
+        || getsockopt(listener, SOL_SOCKET, SO_RCVTIMEO, &timeout, &timeout_size))
+        return -errno;
+    return time_operation(exchange_on_new_connection, unused, listener, count);
+}

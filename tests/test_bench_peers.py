@@ -1,0 +1,67 @@
+"""The benchmark `peers`: its statistics, and that it notices when packets take another path than a row names."""
+
+import contextlib
+import dataclasses
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from bench.peers import testbed
+from bench.peers.cell import Cell
+from bench.peers.evidence import WireFormat
+from bench.peers.loads import COLUMNS
+from bench.peers.rows import ROWS, Row
+from bench.peers.table import estimate_median, format_ratio
+
+
+@pytest.mark.parametrize(("count", "rank"), [(6, 1), (8, 1), (9, 2), (20, 6), (100, 40)])
+def test_interval_of_the_median_has_the_ranks_of_the_sign_test(count: int, rank: int) -> None:
+    median = (count + 1) / 2
+    assert estimate_median(range(count, 0, -1)) == (median, median - rank)
+
+
+def test_ratio_is_unaffected_by_rounds_that_slow_both_rows() -> None:
+    reference = [100, 400, 100, 900, 200, 100]
+    assert format_ratio([time / 2 for time in reference], reference, 2) == "0.50 ± 0.00"
+
+
+def list_faults(row: Row, network: testbed.Testbed) -> str:
+    with contextlib.ExitStack() as sockets:
+        cell = Cell(row, COLUMNS["rr"], network, sockets)
+        with cell.verify_path():
+            cell.measure_round()
+    return "\n".join(cell.faults)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("name", "false_format", "faults"),
+    [
+        ("flannel-vxlan", WireFormat.PLAIN, ["packets of VXLAN", "passed the stack of node 1"]),
+        ("host", WireFormat.VXLAN, ["packets of plain IP", "bypassed the stack of node 2"]),
+    ],
+)
+def test_row_that_names_another_path_has_faults(
+    name: str, false_format: WireFormat, faults: list[str], tmp_path: Path
+) -> None:
+    row = ROWS[name]
+    false_row = dataclasses.replace(row, wire_format=false_format, bypasses_stack=not row.bypasses_stack)
+    with contextlib.ExitStack() as cleanup:
+        network = testbed.Testbed(f"peers{os.getpid()}", tmp_path, cleanup)
+        row.set_up(network)
+        assert not list_faults(row, network)
+        found = list_faults(false_row, network)
+    assert [fault for fault in faults if fault not in found] == []
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not shutil.which("clang"), reason="needs clang")
+def test_short_run_fills_every_cell_on_the_named_paths() -> None:
+    command = [sys.executable, "-m", "bench.peers", "--rows", "calico,cilium,off", "--rounds", "6"]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=Path(__file__).parents[1], check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.count(" ± ") == 4 * len(COLUMNS)
