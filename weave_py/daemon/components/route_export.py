@@ -104,7 +104,7 @@ class RouteExport(Component):
         return {"RouteExport": {"Table": self._table, "Prefixes": list(map(str, prefixes)), "Problem": self._problem}}
 
     def metrics(self) -> Iterable[Family]:
-        versions = [prefix.version for prefix in self._exported]
+        versions: list[int] = [prefix.version for prefix in self._exported]
         counts = {f"ipv{version}": versions.count(version) for version in self._get_families().order}
         return [gauge("weave_exported_routes", "Number of prefixes exported for BGP.", counts, "family")]
 
