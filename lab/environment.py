@@ -16,6 +16,11 @@ _PRESERVED = re.compile(r"WEAVE_((TEST|NET|INTEROP)_.*|(MATRIX|GUEST).*|SANITIZE
 _FIXED = {"LANG": "C.UTF-8", "no_proxy": "*", "NO_PROXY": "*"}
 
 
+def uses_offload() -> bool:
+    """Return whether routers keep the flow cache and direct routing, which `WEAVE_TEST_OFFLOAD=off` turns off."""
+    return os.environ.get("WEAVE_TEST_OFFLOAD") != "off"
+
+
 def reset_environment() -> None:
     """Reset the environment of this process, which all programs that it starts inherit."""
     for name in list(os.environ):

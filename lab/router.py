@@ -22,6 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from lab.environment import uses_offload
 from lab.net import Host, LabError, inside, load_factor, run
 
 _HTTP_ADDRESS = "127.0.0.1:6784"
@@ -130,6 +131,8 @@ class Router:
         flags = ["--name", peer_name(self.host.number), "--nickname", f"host{self.host.number}"]
         flags += ["--http-addr", _HTTP_ADDRESS, "--db-prefix", str(self.directory / "weave")]
         flags += [] if self.fastdp else ["--no-fastdp"]
+        if self.foreign is None and self.build is None and not uses_offload():
+            flags += ["--flow-cache=off", "--direct-routing=off"]
         flags += ["--ipalloc-range", self.ipam] if self.ipam else []
         return flags if self.dns else [*flags, "--no-dns"]
 

@@ -3,6 +3,7 @@
 import json
 from typing import Any
 
+from lab.environment import uses_offload
 from lab.kubernetes.artifacts import CHECKOUT
 from lab.kubernetes.cluster import SYSTEM, TIMEOUT_S, Cluster, is_ready
 from lab.kubernetes.node import Node
@@ -16,6 +17,7 @@ DAEMONSET = "daemonset/weave-net"
 
 def install_chart(cluster: Cluster, *values: str) -> None:
     """Install the chart or upgrade its release, with values such as `dns.enabled=true`, and wait for the network."""
+    values += () if uses_offload() else ("flowCache=off", "directRouting=off")
     cluster.helm("upgrade", "--install", "weave-net", CHART, *(f"--set={value}" for value in values))
     await_network(cluster)
 
