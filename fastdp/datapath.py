@@ -20,6 +20,7 @@ from fastdp.probes import KernelProbes
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
 from fastdp.transmit_devices import TransmitBackend, TransmitPool
+from fastdp.underlay import UnderlayLinks, UnderlayOptions
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink
@@ -40,12 +41,16 @@ class EbpfDataPath(VxlanDataPath):
         mtu: int,
         encryption: EncryptionPlan,
         tx_backend: TransmitBackend,
+        underlay: UnderlayOptions,
         log: logging.Logger,
     ) -> None:
         super().__init__(loop, topology.ourself, port, mtu, log)
         self.kernel = kernel
         self._lost_events = 0
         self._encryption = encryption
+        if encryption.required:
+            kernel.offload.clear_links()
+        self.underlay = UnderlayLinks(loop, kernel.offload, underlay, self.ourself, self.short_id, mtu, log)
         self._ipsec, self._ipsec_problem = self._start_ipsec()
         self.tx_devices = TransmitPool(
             loop, tx_backend, kernel.activate_tx_device, lambda: self.table.on_tx_devices_changed(), log
@@ -79,8 +84,10 @@ class EbpfDataPath(VxlanDataPath):
     def _may_inherit(self, next_hop: bytes) -> bool:
         """Return whether the previous router's entries for a host may stay: they must not bypass encryption."""
         remote = format_host(next_hop)
-        encrypted = self._ipsec is not None and self._ipsec.protects(remote)
-        return encrypted or not self._encryption.required or self._encryption.is_trusted(remote)
+        return (self._ipsec is not None and self._ipsec.protects(remote)) or self._allows_cleartext(remote)
+
+    def _allows_cleartext(self, remote: str) -> bool:
+        return not self._encryption.required or self._encryption.is_trusted(remote)
 
     def _find_tx_ifindex(self, forwarder: Forwarder, vni: int) -> int:
         tunnel = forwarder.describe_tunnel(vni) if isinstance(forwarder, FastForwarder) else None
@@ -88,11 +95,15 @@ class EbpfDataPath(VxlanDataPath):
 
     # --- the interface of a data path ---
 
+    def features(self) -> Mapping[str, str]:
+        return {**super().features(), **self.underlay.features()}
+
     def attach(self, sink: KernelSink) -> None:
         self._sink = sink
         self.loop.add_reader(self.kernel.control_fd, self.read_upcalls)
         self._lost_events = self.kernel.read_counts()["event-lost"]
         self.table.on_outdated, self.table.on_relearned = sink.rewrite_tables, sink.on_mac_learned
+        self.table.on_owner_changed = self.kernel.offload.invalidate_flows
         # The kernel reports an address only once, and may have reported it to the previous router.
         self._learn_map("locals")
         self._poll_kernel()
@@ -126,16 +137,19 @@ class EbpfDataPath(VxlanDataPath):
     def report(self) -> Mapping[str, object]:
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
         describe_programs(section, self, self.kernel, self.table, self.tx_devices, encrypted=self._ipsec is not None)
+        section["DirectRouting"] = self.underlay.describe_links() or None
         return {"Fastdp": section}
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
         if passwords and not self._encryption.required:
+            self.underlay.stop_cleartext()
             # Unencrypted links continue until the mesh replaces their connections.
             self._encryption = self._encryption._replace(required=True, problem=find_esp_problem())
             self._ipsec, self._ipsec_problem = self._start_ipsec()
         self._probes.set_passwords(passwords)
 
     def drop_peer(self, name: PeerName) -> None:
+        self.underlay.drop_lingering()
         self.table.retention.revoke(name)
         self.table.on_outdated()
 
@@ -144,6 +158,7 @@ class EbpfDataPath(VxlanDataPath):
             self._timer.cancel()
         self.loop.remove_reader(self.kernel.control_fd)
         self._probes.stop()
+        self.underlay.close()
         self.tx_devices.close()
         self.kernel.close()
 
@@ -154,11 +169,13 @@ class EbpfDataPath(VxlanDataPath):
 
     def register(self, forwarder: FastForwarder) -> int:
         self._links[forwarder.peer] = forwarder
+        self.underlay.add_link(forwarder)
         return self.table.admit_source(forwarder.route.next_hop, forwarder.peer)
 
     def unregister(self, forwarder: FastForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
+        self.underlay.remove_link(forwarder, linger=self._allows_cleartext(format_host(forwarder.route.next_hop)))
         self.table.release_source(forwarder.route.next_hop)
 
     def read_link_counters(self, index: int) -> LinkCounters:
@@ -187,6 +204,8 @@ class EbpfDataPath(VxlanDataPath):
             link = self._links.get(source)
             if link is None or link.route.next_hop != sender or not link.on_heartbeat(frame):
                 self.counts["foreign-heartbeat"] += 1
+        elif reason == UpcallReason.PROBE_REPLY:
+            self.underlay.on_reply(source, frame)
         elif reason == UpcallReason.RELAY and destination is not None:
             self._sink.on_received(source, destination, frame)
         elif reason in (UpcallReason.FLOOD_SLEEVE, UpcallReason.FLOOD_ALL):
@@ -198,6 +217,7 @@ class EbpfDataPath(VxlanDataPath):
         for port in self.kernel.list_lost_ports():
             self._recreate_device(port)
         self._reconcile_tx_devices()
+        self.underlay.tick()
         learned = list(self.kernel.pop_learned_macs())
         for mac, short_id in learned:
             self._learn_mac(mac, short_id)

@@ -52,7 +52,7 @@ class VxlanDataPath(ABC):
 
     @property
     def revision(self) -> object:
-        return [link.reason for link in self._links.values()]
+        return [(link.reason, link.direct, link.direct_reason) for link in self._links.values()]
 
     def features(self) -> Mapping[str, str]:
         return {HEALTH_FEATURE: "1"}
@@ -100,12 +100,15 @@ class FastForwarder:
         self._v6 = ":" in remote
         self._endpoint = address_text((remote, port))
         self._label = peer_label(params.remote, params.remote_nickname)
-        self._uid = params.connection_uid
+        self.connection_uid = params.connection_uid
+        self.features = params.features
+        # Whether containers' IP packets leave without encapsulation, and why some or all do not (`fastdp.underlay`).
+        self.direct, self.direct_reason = False, "this host has no eBPF"
         self.esp = esp
         self.cipher = "" if esp is None else "IPsec"
         self._esp_overhead = None if esp is None else packet_overhead(path.mtu)
         self.link = FastLink(
-            self, self._uid, path.mtu, weave_py=is_weave_py(params), port=port, v6=self._v6,
+            self, self.connection_uid, path.mtu, weave_py=is_weave_py(params), port=port, v6=self._v6,
             esp_overhead=self._esp_overhead,
         )  # fmt: skip
         self.counts: Counter[str] = Counter()
@@ -191,7 +194,9 @@ class FastForwarder:
             self.counts["over-path-mtu"] += 1
 
     def attrs(self) -> Mapping[str, AttrValue]:
-        attrs: dict[str, AttrValue] = {"name": self._path.name, "mtu": self._path.mtu}
+        attrs: dict[str, AttrValue] = {"name": self._path.name, "mtu": self._path.mtu, "direct": self.direct}
+        if self.direct_reason:
+            attrs["direct-reason"] = self.direct_reason
         return attrs if self.esp is None else {**attrs, "encrypted": True}
 
     @property
@@ -235,10 +240,12 @@ class FastForwarder:
         if own_id is None or peer_id is None:
             self.counts["no-short-id"] += 1
             return None
-        return self._send_packet(encode_packet(own_id, peer_id, encode_heartbeat(self._uid, self._path.mtu, receiving)))
+        return self._send_packet(
+            encode_packet(own_id, peer_id, encode_heartbeat(self.connection_uid, self._path.mtu, receiving))
+        )
 
     def on_health_changed(self, healthy: bool) -> None:
-        self._log_event("works again" if healthy else f"on hold: {self.link.reason}")
+        self.log_event("works again" if healthy else f"on hold: {self.link.reason}")
         self._events.on_health_changed(healthy)
 
     def on_mtu_recovered(self) -> None:
@@ -253,7 +260,7 @@ class FastForwarder:
         try:
             self._events.send_control(ControlTag.INIT_SA_REMOTE, self.esp.create_inbound_key())
         except IpsecError as error:
-            self._log_event(str(error))
+            self.log_event(str(error))
 
     # --- socket ---
 
@@ -276,7 +283,7 @@ class FastForwarder:
         """Return the path MTU in bytes of the outer IP packet. The kernel's value excludes what ESP adds."""
         return udp.read_path_mtu(self._socket) + (self._esp_overhead or 0)
 
-    def _log_event(self, text: str) -> None:
+    def log_event(self, text: str) -> None:
         self._path.log.info("fastdp ->[%s|%s]: %s", self._endpoint, self._label, text)
 
 

@@ -4,6 +4,8 @@ import socket
 from typing import NamedTuple
 
 from fastdp.maps import KEY, NO_LINK, ROUTER, KernelRoute, ProgramConfig, format_host
+from fastdp.offload_filters import FILTER_NAME
+from fastdp.offload_maps import NO_KERNEL_LINK
 from linux.bpf import tc
 from linux.bpf.loader import open_program_maps
 
@@ -49,6 +51,19 @@ def stop_flooding(device: str) -> None:
         # Peers must prefer their routes to the new router, so probe replies no longer report it as away.
         if "router" in maps and (record := maps["router"].get(KEY.pack(0))) is not None:
             maps["router"].set(KEY.pack(0), ROUTER.pack(_FOREVER_NS, *ROUTER.unpack(record)[1:]))
+    finally:
+        for bpf_map in maps.values():
+            bpf_map.close()
+
+
+def clear_underlay_links(index: int) -> None:
+    """Stop all programs that share maps with the one on this underlay interface from sending on it. Raises OSError."""
+    filters = tc.list_filters(index, "ingress")
+    maps = open_program_maps([entry.program_id for entry in filters if entry.name == FILTER_NAME])
+    try:
+        for short_id, link in enumerate(maps["links"].values() if "links" in maps else ()):
+            if link != NO_KERNEL_LINK:
+                maps["links"].set(KEY.pack(short_id), NO_KERNEL_LINK)
     finally:
         for bpf_map in maps.values():
             bpf_map.close()

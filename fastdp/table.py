@@ -80,6 +80,8 @@ class KernelTable:
         # Called when `routes` must be called again, and for each MAC in the kernel's table whose peer has come back.
         self.on_outdated: Callable[[], None] = lambda: None
         self.on_relearned: Callable[[bytes, PeerName], None] = lambda mac, owner: None
+        # Called after a MAC address has moved to another peer, or a peer's short id has changed.
+        self.on_owner_changed: Callable[[], None] = lambda: None
         self._adopt_entries(may_inherit)
 
     def _adopt_entries(self, may_inherit: Callable[[bytes], bool]) -> None:
@@ -262,6 +264,8 @@ class KernelTable:
             for mac, name in self._mac_owners.items():
                 if name in changed and name != self._topology.ourself:
                     self._write_remote(mac, name)
+        if not changed.isdisjoint(before):
+            self.on_owner_changed()
 
     def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
         short_id = self._short_ids.get(source)
@@ -385,13 +389,15 @@ class KernelTable:
                 for name in ("remotes", "locals"):
                     self._maps[name].delete(mac_key(mac))
             return
-        self._mac_owners[mac] = owner
+        moved, self._mac_owners[mac] = self._mac_owners.get(mac, owner) != owner, owner
         if owner == self._topology.ourself:
             self._maps["locals"].set(mac_key(mac), maps.pack_address(self._clock(), NO_SHORT_ID))
             self._maps["remotes"].delete(mac_key(mac))
         else:
             self._write_remote(mac, owner)
             self._maps["locals"].delete(mac_key(mac))
+        if moved:
+            self.on_owner_changed()
 
     def _write_remote(self, mac: bytes, owner: PeerName) -> None:
         short_id = self._short_ids.get(owner, NO_SHORT_ID)

@@ -590,3 +590,12 @@ def test_former_neighbour_leaves_the_flood_trees_before_it_is_routed_through_a_r
     world.write({ONE: world.links[TWO], TWO: world.links[TWO]})
     assert world.peer(ONE).next_hop == world.peer(TWO).next_hop
     assert hops_at_write == [(SHORTS[TWO],)]
+
+
+def test_moved_mac_address_is_reported_but_a_new_or_refreshed_one_is_not() -> None:
+    world, changes = World(), []
+    world.write({ONE: world.links[ONE], TWO: world.links[TWO]})
+    world.table.on_owner_changed = lambda: changes.append(owner)
+    for owner in (ONE, ONE, TWO, US):
+        world.table.set_mac_owner(b"\2mac..", owner)
+    assert changes == [TWO, US]

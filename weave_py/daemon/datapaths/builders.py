@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from fastdp.datapath import EbpfDataPath
 from fastdp.per_peer import PerPeerDataPath
+from fastdp.underlay import UnderlayOptions
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.interfaces import DataPath, ForwardingTopology
 from sleeve.datapath import SleeveDataPath
@@ -47,14 +48,18 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     host, kernel = context.host, context.host.kernel
     if kernel is None:
         return None
+    settings = context.settings
+    underlay = UnderlayOptions(settings.direct_routing, encapsulate=settings.flow_cache != "off")
     path = EbpfDataPath(
-        context.loop, context.topology, kernel, port=context.settings.port, mtu=host.mtu, encryption=host.encryption,
-        log=context.log, tx_backend=TransmitDevices(host.mtu),
+        context.loop, context.topology, kernel, port=settings.port, mtu=host.mtu, encryption=host.encryption,
+        log=context.log, tx_backend=TransmitDevices(host.mtu), underlay=underlay,
     )  # fmt: skip
     restore_tap = partial(restore_control_tap, path)
     context.restorers.extend(
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)
     )
+    context.restorers.append(path.underlay.restore_programs)
+    context.binding_readers.append(path.underlay.set_bindings)
     return path
 
 

@@ -1,0 +1,288 @@
+"""Which links get an entry for direct routing and encapsulation, and how often they are probed. In memory."""
+
+import logging
+from collections import Counter
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+import pytest
+
+from fastdp import underlay
+from fastdp.direct_codec import FEATURE, ON_LINK, ROUTED
+from fastdp.kernel import KernelError
+from fastdp.maps import KernelRoute, PathKind, pack_host
+from fastdp.next_hops import NextHop
+from fastdp.offload_maps import DirectCounters
+from fastdp.timing import TIMING
+from fastdp.underlay import UnderlayLinks, UnderlayOptions
+from mesh.base.names import PeerName
+from mesh.gossip.replication import Update, Version
+from mesh.overlay.bindings import BindingTable
+from tests.fastdp.test_direct_link import reflect
+
+US = PeerName(1)
+
+
+def make_hop(number: int, ifindex: int = 2, **changes: object) -> NextHop:
+    mac = bytes((2, 0, 0, 0, 0, number))
+    return NextHop("", ifindex, "eth0", bytes(6), bytes((10, 99, 0, number)), mac)._replace(**changes)
+
+
+class Host:
+    """`UnderlayLinks` with its event loop, kernel and network. Peer N has the short id N and the counters N."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, mode: str = "auto", *, encapsulate: bool = True) -> None:
+        self.now, self.renewed_at = 100.0, 0.0
+        # An entry and a program of the previous router.
+        self.entries, self.programs = {4000: None}, {77}
+        self.counters, self.hops, self.outdated, self.short_ids = {}, {}, set(), {}
+        self.probes, self.in_flight, self.passes = Counter(), [], lambda frame: True
+        self.attach_error = ""
+        watch = SimpleNamespace(read_outdated=self._read_outdated)
+        monkeypatch.setattr(underlay, "NextHopWatch", lambda: watch)
+        monkeypatch.setattr(underlay, "_open_packet_socket", lambda: self)
+        monkeypatch.setattr(underlay, "resolve_next_hops", self._resolve)
+        monkeypatch.setattr(underlay, "list_underlays", lambda: list(self.programs))
+        monkeypatch.setattr(underlay, "detach_offload", self.programs.remove)
+        self.set_link, self.delete_link = self.entries.__setitem__, self.entries.pop
+        self.list_links, self.read_direct_counters = self.entries.keys, self.counters.copy
+        options, log = UnderlayOptions(mode, encapsulate), logging.getLogger()
+        self.links = UnderlayLinks(self, self, options, US, lambda name: self.short_ids.get(name, name), 1376, log)
+        self.bindings = BindingTable(US)
+        self.bindings.set_own({bytes((10, 32, 0, 1)): b"own..."})
+        self.links.set_bindings(self.bindings)
+
+    def time(self) -> float:
+        return self.now
+
+    def run_in_executor(self, executor, call, *arguments) -> Future:
+        future = Future()
+        future.set_result(call(*arguments))
+        return future
+
+    def renew(self, now: float) -> None:
+        self.renewed_at = now
+
+    def attach_underlay(self, ifindex: int) -> bool:
+        if self.attach_error:
+            raise KernelError(self.attach_error)
+        missing = ifindex not in self.programs
+        self.programs.add(ifindex)
+        return missing
+
+    def sendto(self, frame: bytes, address: object) -> None:
+        self.probes[frame[5]] += 1
+        self.in_flight.append(frame)
+
+    def _read_outdated(self, hops: dict) -> set:
+        outdated, self.outdated = self.outdated, set()
+        return {ends for ends in hops if ends.remote.packed[3] in outdated}
+
+    def _resolve(self, outdated: dict) -> dict:
+        return {ends: self.hops.get(number := ends.remote.packed[3]) or make_hop(number) for ends in outdated}
+
+    def connect(self, number: int, *, feature: str | None = ON_LINK, esp: object = None) -> SimpleNamespace:
+        route = KernelRoute(PathKind.FAST, pack_host(f"10.99.0.{number}"), pack_host("10.99.0.1"), link=number)
+        link = SimpleNamespace(
+            peer=PeerName(number), route=route, port=6784, connection_uid=7, esp=esp, reason="", log_event=print,
+            features={FEATURE: feature} if feature else {}, link=SimpleNamespace(required_mtu=1426),
+        )  # fmt: skip
+        self.advertise(number, bytes((10, 32, 0, number)))
+        self.links.add_link(link)
+        return link
+
+    def advertise(self, number: int, *addresses: bytes) -> None:
+        self.bindings.apply(Update(Version(PeerName(number), 1, 1), 0, dict.fromkeys(addresses, b"remote")))
+
+    def run(self, seconds: float) -> None:
+        for _ in range(round(seconds / TIMING.kernel_poll)):
+            self.now += TIMING.kernel_poll
+            self.links.tick()
+            frames, self.in_flight = self.in_flight, []
+            for frame in filter(self.passes, frames):
+                self.links.on_reply(PeerName(frame[5]), reflect(frame))
+
+    def sends_directly(self, short_id: int, family: int = 0) -> bool:
+        return short_id in self.entries and self.entries[short_id].direct_until[family] > self.now
+
+
+@pytest.fixture
+def host(monkeypatch: pytest.MonkeyPatch) -> Host:
+    return Host(monkeypatch)
+
+
+def test_link_routes_directly_only_while_its_probes_pass(host: Host) -> None:
+    host.passes, link = lambda frame: frame[23] != 6, host.connect(2)
+    host.run(5)
+    assert host.entries[2].accept and host.entries[2].encapsulate and not host.sends_directly(2)
+    assert (link.direct, link.direct_reason) == (False, "IPv4 probes are lost (TCP)")
+    host.passes = lambda frame: True
+    host.run(10)
+    assert host.sends_directly(2) and (link.direct, link.direct_reason) == (True, "")
+    assert host.now - host.renewed_at < 1 and host.entries[2].direct_until[1] == 0
+    host.passes = lambda frame: False
+    host.run(3)
+    assert not host.sends_directly(2) and not link.direct
+    assert host.links.describe_links()[0]["Fallbacks"] == 1
+
+
+def test_each_ip_family_is_proven_on_its_own(host: Host) -> None:
+    host.passes, link = lambda frame: frame[12] == 8, host.connect(2)
+    host.bindings.set_own({**host.bindings.own(), b"\xfd" * 16: b"own..."})
+    host.advertise(2, bytes((10, 32, 0, 2)), b"\xfc" * 16)
+    host.run(5)
+    assert host.sends_directly(2) and not host.sends_directly(2, family=1)
+    assert (link.direct, link.direct_reason) == (True, "IPv6 probes are lost (ICMP, TCP, UDP)")
+
+
+@pytest.mark.parametrize(
+    ("mode", "feature", "gateway", "reason"),
+    [
+        ("off", ON_LINK, False, "--direct-routing off"),
+        ("auto", None, False, "the peer does not offer it"),
+        ("auto", "a later value", False, "the peer does not offer it"),
+        ("auto", ROUTED, True, "the peer is behind a gateway"),
+        ("routed", ON_LINK, True, "the peer lacks --direct-routing routed"),
+        ("routed", ON_LINK, False, ""),
+        ("routed", ROUTED, True, ""),
+    ],
+)
+def test_both_ends_must_offer_the_kind_of_path_or_the_link_only_encapsulates(
+    monkeypatch, mode, feature, gateway, reason
+) -> None:
+    host = Host(monkeypatch, mode)
+    host.hops[2], link = make_hop(2, is_gateway=gateway), host.connect(2, feature=feature)
+    host.run(5)
+    entry = host.entries[2]
+    assert (link.direct_reason, entry.encapsulate, entry.routed) == (reason, True, gateway)
+    assert link.direct == entry.accept == host.sends_directly(2) == bool(host.probes) == (not reason)
+    assert host.links.features().get(FEATURE) == {"auto": ON_LINK, "routed": ROUTED}.get(mode)
+
+
+def test_mac_address_that_answers_for_several_peers_is_a_gateway(host: Host) -> None:
+    host.hops[3], links = make_hop(3, mac=make_hop(2).mac), [host.connect(2), host.connect(3)]
+    host.run(5)
+    assert [link.direct_reason for link in links] == ["the peer is behind a gateway"] * 2
+    assert not host.entries[2].accept
+
+
+def test_encrypted_link_removes_the_entry_of_its_predecessor_and_gets_none(host: Host) -> None:
+    old = host.connect(2)
+    host.run(5)
+    new = host.connect(2, esp=object())
+    assert not host.entries
+    host.links.remove_link(old, linger=True)
+    host.probes.clear()
+    host.run(5)
+    assert not host.entries and not host.probes and new.direct_reason == "the link is encrypted"
+
+
+def test_password_stops_sending_on_existing_links_at_once_and_for_good(host: Host) -> None:
+    link = host.connect(2)
+    host.run(5)
+    host.links.stop_cleartext()
+    for _ in range(2):
+        assert not host.sends_directly(2) and not host.entries[2].encapsulate and not link.direct
+        host.probes.clear()
+        host.run(5)
+    assert not host.probes
+
+
+def test_link_on_hold_stops_routing_directly_and_is_proven_again(host: Host) -> None:
+    link = host.connect(2)
+    host.run(5)
+    link.reason = "nothing is received"
+    host.run(1)
+    assert not host.sends_directly(2) and not host.entries[2].encapsulate
+    assert (link.direct, link.direct_reason) == (False, "fastdp does not work")
+    link.reason = ""
+    host.run(2)
+    assert host.sends_directly(2)
+
+
+def test_ended_link_only_accepts_until_the_peers_lease_is_over(host: Host) -> None:
+    links = host.connect(2), host.connect(3)
+    host.run(6)
+    host.links.remove_link(links[0], linger=True)
+    host.links.remove_link(links[1], linger=False)
+    host.run(TIMING.direct_lease)
+    (entry,) = host.entries.values()
+    assert (entry.name, entry.accept, entry.token, entry.encapsulate, entry.direct_until) == (2, True, 0, False, (0, 0))
+    host.run(TIMING.direct_linger)
+    assert not host.entries
+
+
+def test_new_next_hop_is_proven_before_use_and_the_old_interface_loses_the_program(host: Host) -> None:
+    host.connect(2)
+    host.run(6)
+    host.hops[2], host.outdated, host.passes = make_hop(2, ifindex=3), {2}, lambda frame: False
+    host.run(TIMING.kernel_poll)
+    assert host.entries[2].ifindex == 3 and not host.sends_directly(2)
+    host.run(6)
+    assert host.programs == {3}
+
+
+def test_entry_follows_the_short_id_also_when_another_peer_takes_the_old_one(host: Host) -> None:
+    host.connect(2), host.connect(3)
+    host.run(6)
+    host.short_ids = {2: 3, 3: 9}
+    host.run(2)
+    assert {short_id: entry.name for short_id, entry in host.entries.items()} == {3: 2, 9: 3}
+
+
+def test_interface_that_takes_no_program_leaves_the_link_to_the_vxlan_device(host: Host) -> None:
+    host.attach_error, link = "no clsact", host.connect(2)
+    host.run(6)
+    assert not host.entries and link.direct_reason.endswith("takes no eBPF program: no clsact")
+
+
+def test_removed_program_is_restored(host: Host) -> None:
+    host.connect(2)
+    host.run(6)
+    assert not list(host.links.restore_programs())
+    host.programs.clear()
+    assert len(list(host.links.restore_programs())) == 1 and host.programs == {2}
+
+
+@pytest.mark.parametrize("containers", [True, False], ids=["both features off", "no containers"])
+def test_router_that_needs_no_program_removes_what_it_inherited_after_a_while(monkeypatch, containers: bool) -> None:
+    host = Host(monkeypatch, "off", encapsulate=False) if containers else Host(monkeypatch)
+    if not containers:
+        host.bindings.set_own({})
+    host.connect(2)
+    host.run(TIMING.direct_lease)
+    assert (list(host.entries), host.programs) == ([4000], {77})
+    host.run(TIMING.direct_linger)
+    assert not (host.entries or host.programs or host.probes or host.renewed_at)
+
+
+def test_idle_links_share_four_rounds_a_second_and_traffic_brings_one_back(host: Host) -> None:
+    links = [host.connect(number) for number in range(2, 101)]
+    host.run(3)
+    assert all(link.direct for link in links)
+    host.probes.clear()
+    host.run(25)
+    assert host.probes.total() == 25 * 4 * 3 and len(host.probes) == 99
+    idle = next(number for number in range(2, 101) if not host.sends_directly(number))
+    host.counters[idle] = DirectCounters(sent=0, received=0, missed=1)
+    host.run(2)
+    for _ in range(100):
+        assert host.sends_directly(idle)
+        host.run(TIMING.kernel_poll)
+    host.run(10)
+    host.probes.clear()
+    host.run(10)
+    assert host.probes.total() == 10 * 4 * 3 and all(link.direct for link in links)
+
+
+@pytest.mark.parametrize("count", [1, 3, 9])
+def test_idle_links_of_a_small_mesh_keep_their_leases(host: Host, count: int) -> None:
+    numbers = range(2, 2 + count)
+    for number in numbers:
+        host.connect(number)
+    host.run(10)
+    host.probes.clear()
+    for _ in range(40):
+        host.run(TIMING.kernel_poll)
+        assert all(map(host.sends_directly, numbers))
+    assert max(host.probes.values()) <= 10 * 3
