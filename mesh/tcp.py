@@ -79,6 +79,15 @@ class _TcpStream(asyncio.Protocol):
         self._abandoned = self._transport is None
         return self._abandoned
 
+    @contextlib.contextmanager
+    def drop_if_cancelled(self) -> Iterator[None]:
+        """Enclose the stream's creation: if that is cancelled, uvloop closes the transport without `is_closing`."""
+        try:
+            yield
+        except asyncio.CancelledError:
+            self._abandoned, self._transport = True, None
+            raise
+
     # --- asyncio's protocol ---
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -334,12 +343,13 @@ class MeshService:
                     self._loop.create_connection(lambda: stream, host, int(port), local_addr=local)
                 )
                 try:
-                    for wait in (self.timing.dial_timeout, self.timing.dial_recheck):
-                        if not dial.done():
-                            await asyncio.wait({dial}, timeout=wait)
-                    if not dial.done() and stream.abandon():
-                        raise TimeoutError
-                    await dial
+                    with stream.drop_if_cancelled():
+                        for wait in (self.timing.dial_timeout, self.timing.dial_recheck):
+                            if not dial.done():
+                                await asyncio.wait({dial}, timeout=wait)
+                        if not dial.done() and stream.abandon():
+                            raise TimeoutError
+                        await dial
                 finally:
                     dial.cancel()
         except (OSError, ValueError) as error:
@@ -375,8 +385,10 @@ class MeshService:
         if not self.router.may_accept(host):
             accepted.close()
             return
+        stream = _TcpStream(self, 0)
         try:
-            await self._loop.connect_accepted_socket(lambda: _TcpStream(self, 0), accepted)
+            with stream.drop_if_cancelled():
+                await self._loop.connect_accepted_socket(lambda: stream, accepted)
         except OSError:
             accepted.close()
 
