@@ -18,7 +18,7 @@ from weave_py.host.containers import multicast_filter
 from weave_py.host.containers.discovery import list_containers
 from weave_py.host.firewall import rules
 from weave_py.host.firewall.iptables import remove_weave_net_rules
-from weave_py.host.vxlan import external, per_peer
+from weave_py.host.vxlan import external, per_peer, underlay
 
 _PREFIX = "vethwe"
 
@@ -35,6 +35,7 @@ def reset_host(bridge: str) -> list[str]:
         # The bridge goes last: after an interruption, only its ports show which VXLAN devices are ours.
         links = sorted(host.list_links(), key=lambda link: link.index == index)
         removed = [link.name for link in links if _is_ours(link, bridge, index) and _delete_link(host, link)]
+        removed += underlay.remove_programs(bridge)
         return removed + exported_routes.remove_routes() + rules.remove_rules() + remove_weave_net_rules(bridge)
 
 

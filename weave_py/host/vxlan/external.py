@@ -12,7 +12,7 @@ from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.sysctl import disable_accept_ra, disable_ipv6
 from weave_py.host.bridge import bypass
 from weave_py.host.bridge.tap import make_port_flags
-from weave_py.host.vxlan import plain, transmit
+from weave_py.host.vxlan import plain, transmit, underlay
 
 PREFIX = "vxlan-"
 
@@ -72,13 +72,14 @@ def remove_vxlan(port: int) -> None:
 
 
 def remove_vxlans(bridge: str) -> list[str]:
-    """Delete all such devices of a bridge and all transmit devices; return their names. Raises HostError.
+    """Delete all such devices of a bridge, all transmit devices and the underlay's program; return their names.
 
-    The kernel then forwards nothing between hosts. Containers that bypassed the bridge use it again.
+    The kernel then forwards nothing between hosts. Containers that bypassed the bridge use it again. Raises HostError.
     """
+    programs = underlay.remove_programs(bridge)
     with as_host_error(f"unable to remove VXLAN devices of {bridge}"), Rtnetlink() as host:
         bypass.remove_programs(bridge)
         devices = [port for port in list_bridge_ports(bridge) if is_external_vxlan(port)]
         for device in devices:
             host.delete_link(device.index)
-        return [*(device.name for device in devices), *transmit.remove_all()]
+        return [*(device.name for device in devices), *transmit.remove_all(), *programs]
