@@ -1,6 +1,7 @@
 """The data paths of other networks, wired by hand: their devices, routes and rules, without their programs."""
 
 import base64
+import ctypes
 import json
 import os
 import socket
@@ -24,6 +25,7 @@ FLANNEL_VXLAN_PORT, WIREGUARD_PORT = 8472, 51820
 _CLUSTER_CIDR = "10.244.0.0/16"
 _PORT_MAC = "ee:ee:ee:ee:ee:ee"
 _POD_IDENTITY = 1000
+_BPF_TCX_INGRESS = 46
 
 # What flanneld writes with --ip-masq.
 _FLANNEL_RULES = """\
@@ -195,7 +197,10 @@ def wire_cilium_bound(testbed: Testbed) -> None:
 
 
 def _attach_ingress(interface: str, program: int) -> None:
-    tc.attach(socket.if_nametoindex(interface), {"ingress": program})
+    """Attach by tcx, which is cheaper than a tc filter, where the kernel has it (Linux 6.6). `ip` needs libbpf too."""
+    index = socket.if_nametoindex(interface)
+    if ctypes.CDLL("libbpf.so.1").bpf_prog_attach(program, index, _BPF_TCX_INGRESS, 0):
+        tc.attach(index, {"ingress": program})
 
 
 def _wire_routed_pods(testbed: Testbed, prefix: str) -> list[tuple[Pod, str]]:
