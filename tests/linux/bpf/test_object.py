@@ -10,6 +10,7 @@ import pytest
 from fastdp.maps import (
     COUNTS,
     CPU_SIZE,
+    OFFLOAD_LAYOUT,
     ROUTER,
     TREE_SIZE,
     UPCALL_SIZE,
@@ -19,6 +20,8 @@ from fastdp.maps import (
     ProgramConfig,
     pack_address,
 )
+from fastdp.offload import OFFLOAD_MAPS
+from fastdp.offload_maps import NO_KERNEL_LINK, OFFLOAD_COUNTS, OFFLOAD_CPU_SIZE, KernelBinding, OffloadSettings
 from linux.bpf.elf import ObjectError, parse_object
 
 ROOT = Path(__file__).parents[3]
@@ -66,6 +69,22 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
     }
     assert len(FloodTree((1,), False).pack()) == TREE_SIZE
     assert all(name in match.maps for program in match.programs.values() for _, name in program.references)
+
+
+def test_offload_object_matches_its_python_definitions() -> None:
+    offload, text = parse_object(OFFLOAD.read_bytes()), (ROOT / "fastdp/include/offload.h").read_text()
+    shared = {name: spec for name, spec in offload.maps.items() if name not in OFFLOAD_MAPS}
+    assert shared == parse_object(OBJECT.read_bytes()).maps
+    assert [offload.maps[name].value_size for name in ("settings", "links", "bindings", "offload_cpus")] == [
+        len(OffloadSettings.unpack(None).pack()),
+        len(NO_KERNEL_LINK),
+        len(KernelBinding(bytes(6), None).pack()),
+        OFFLOAD_CPU_SIZE,
+    ]
+    names = re.search(r"enum offload_count \{(.*?)OFFLOAD_COUNTS", text, re.S)
+    assert names is not None
+    assert re.findall(r"[\w-]+", names[1].lower().replace("_", "-")) == list(OFFLOAD_COUNTS)
+    assert f"#define OFFLOAD_LAYOUT {OFFLOAD_LAYOUT}\n" in text
 
 
 def test_called_functions_are_appended_to_the_program() -> None:

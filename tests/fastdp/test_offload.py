@@ -1,0 +1,588 @@
+"""The programs of the flow cache, direct routing and VXLAN encapsulation, with real packets between two hosts."""
+
+import os
+import random
+import select
+import socket
+import struct
+import threading
+import time
+from ipaddress import ip_address
+
+import pytest
+
+from fastdp.codec import encode_packet, make_vni
+from fastdp.errors import KernelError
+from fastdp.maps import (
+    UPCALL_SIZE,
+    PathKind,
+    UpcallReason,
+    mac_key,
+    pack_address,
+    pack_host,
+    unpack_address,
+    unpack_upcall,
+)
+from fastdp.offload_filters import detach_offload, has_offload, list_underlays
+from fastdp.offload_maps import PROBE_MAGIC, PROBE_OFFSET, PROBE_REPLY, PROBE_REQUEST, KernelBinding, KernelFeature
+from lab.net import inside, run
+from linux.bpf import tc
+from tests.fastdp.offload_lab import (
+    FOREVER,
+    PATIENCE_S,
+    PORT,
+    SERVICES,
+    TOKEN,
+    address_of,
+    build_udp,
+    exchange,
+    mac_of,
+    name_of,
+    open_offload_lab,
+    read_until,
+    repeat_until,
+    short_id_of,
+    sum_words,
+    underlay_mac,
+)
+from tests.namespaces import within
+
+UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
+PATHS = ("tunnel key", "transmit device", "encapsulation", "direct")
+FORWARD = "chain forward {{ type filter hook forward priority 0; {}; }}"
+DROP_UDP = FORWARD.format("meta l4proto udp drop")
+DIRECT = {"accept": True, "direct_until": (FOREVER, FOREVER)}
+both_families = pytest.mark.parametrize("version", [4, 6])
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with open_offload_lab() as lab:
+        yield lab
+
+
+@pytest.fixture
+def lab(hosts):
+    hosts.reset()
+    return hosts
+
+
+def has_feature(lab, feature):
+    return feature in lab.nodes[1].offload._find_features()
+
+
+def set_offloads(lab, state):
+    """Without them, the underlay carries single segments whose checksums the receiver verifies."""
+    for node in lab.nodes.values():
+        run(*inside(node.namespace, "ethtool", "-K", "eth0", "tx", state, "rx", state))
+
+
+def transfer(sender, receiver, size):
+    content, received = random.Random(size).randbytes(size), bytearray()
+    thread = threading.Thread(target=sender.sendall, args=(content,))
+    thread.start()
+    while len(received) < size:
+        received += receiver.recv(1 << 20)
+    thread.join()
+    assert received == content
+
+
+def send_and_capture(lab, client, server, message=b"captured"):
+    """The frame that carries a message on the underlay."""
+    capture = lab.capture(lab.nodes[2].namespace)
+    client.send(message)
+    assert server.recv(2000) == message
+    return read_until(capture, message)[-1]
+
+
+def is_vxlan(frame):
+    return frame[12:14] == b"\x08\x00" and frame[36:38] == PORT.to_bytes(2, "big")
+
+
+def force_renewal(lab, host, send):
+    """Send packets until one finds its lease half over."""
+    offload = lab.nodes[host].offload
+    before = offload.read_counts()["renewals"]
+
+    def step():
+        lab.nodes[host].set_leases(0.49)
+        send()
+
+    repeat_until(step, lambda: offload.read_counts()["renewals"] > before)
+
+
+# --- the flow cache ---
+
+
+@both_families
+@pytest.mark.parametrize("path", [*PATHS, "same host"])
+def test_cached_flows_to_a_service_skip_the_rules_and_keep_valid_checksums(lab, path, version):
+    lab.choose_path(path)
+    target = 3 if path == "same host" else 2
+    connections = []
+    for kind in (UDP, TCP):
+        run(*inside(lab.nodes[1].namespace, "nft", "flush chain inet test services"), check=False)
+        connections.append(lab.connect(kind, target, version, by_service=True))
+    for node in lab.nodes.values():
+        node.set_rules(FORWARD.format("meta l4proto { tcp, udp } drop"))
+    for offloads in ("off", "on"):
+        set_offloads(lab, offloads)
+        run(*inside(lab.containers[1], "ethtool", "-K", "eth0", "tx", offloads, "rx", offloads))
+        for client, server in connections:
+            exchange(client, server)
+        transfer(*connections[1], 200_000)
+        transfer(*reversed(connections[1]), 200_000)
+
+
+@both_families
+@pytest.mark.parametrize("path", PATHS)
+def test_each_path_is_used_and_counts_in_the_links_traffic(lab, path, version):
+    lab.choose_path(path)
+    client, server = lab.connect(UDP, version=version)
+    before = [node.kernel.read_link_counters(1) for node in lab.nodes.values()]
+    with lab.count(1) as sender, lab.count(2) as receiver:
+        for _ in range(50):
+            frame = send_and_capture(lab, client, server, bytes(1000))
+    assert sender["hits"] == receiver["hits"] == 50
+    assert is_vxlan(frame) == (path != "direct")
+    assert sender["direct-out"] == receiver["direct-in"] == 50 * (path == "direct")
+    in_bpf = 50 * (path == "encapsulation")
+    assert sender["encapsulated"] == in_bpf * has_feature(lab, KernelFeature.ENCAPSULATE)
+    assert receiver["decapsulated"] == in_bpf * (version == 4 or has_feature(lab, KernelFeature.DECAPSULATE_IPV6))
+    sent, received = (node.kernel.read_link_counters(1).since(before[node.number - 1]) for node in lab.nodes.values())
+    # The containers also send a few frames of ARP, neighbour discovery and MLD.
+    for frames, size in ((sent.frames_out, sent.bytes_out), (received.frames_in, received.bytes_in)):
+        assert 50 <= frames < 75 and 50 * 1042 <= size < 55 * 1062
+
+
+def test_segments_that_the_underlay_splits_and_merges_arrive_intact(lab):
+    lab.choose_path("encapsulation")
+    client, server = lab.connect(TCP)
+    sender, receiver = (inside(node.namespace, "ethtool", "-K", "eth0") for node in lab.nodes.values())
+    switch = inside(lab.underlay.switch, "ethtool", "-K", "p2")
+    for command in ((*sender, "tx-udp_tnl-segmentation", "off"), (*switch, "tso", "off"), (*receiver, "gro", "on")):
+        run(*command)
+    with lab.count(2) as counts:
+        transfer(client, server, 1_000_000)
+    for command in ((*sender, "tx-udp_tnl-segmentation", "on"), (*switch, "tso", "on"), (*receiver, "gro", "off")):
+        run(*command)
+    assert bool(counts["decapsulated"]) == has_feature(lab, KernelFeature.DECAPSULATE_GSO)
+
+
+def test_udp_without_a_checksum_is_translated_without_one(lab):
+    client, server = lab.connect(UDP, by_service=True)
+    client.setsockopt(socket.SOL_SOCKET, 11, 1)  # SO_NO_CHECK
+    assert send_and_capture(lab, client, server)[50 + 40 : 50 + 42] == b"\0\0"
+
+
+@pytest.mark.parametrize("end", ["invalidation", "expiry", "switch", "rollback"])
+@pytest.mark.parametrize("host", [1, 2])
+def test_rules_apply_again_when_a_lease_ends(lab, end, host):
+    client, server = lab.connect(UDP)
+    node = lab.nodes[host]
+    node.set_rules(FORWARD.format("udp length 15 drop"))
+    exchange(client, server, b"7 bytes")
+    match end:
+        case "invalidation":
+            node.offload.invalidate_flows()
+        case "expiry":
+            node.set_leases(-1)
+        case "switch":
+            node.offload.configure_cache(tcp=True, udp=False)
+        case "rollback":
+            node.write_config(offload_layout=0)
+    client.send(b"7 bytes")
+    client.send(b"the next one")
+    assert server.recv(100) == b"the next one"
+
+
+def test_tcp_is_not_cached_without_its_switch(lab):
+    lab.nodes[1].offload.configure_cache(tcp=False, udp=True)
+    with lab.count(1) as counts:
+        exchange(*lab.connect(TCP, 3))
+    assert not counts["learned"]
+
+
+@pytest.mark.parametrize("change", ["meta mark set 1", "ip dscp set af11", "ip ttl set 9", "meta priority set 65537"])
+def test_flow_is_not_learned_if_a_rule_changes_more_than_addresses(lab, change):
+    lab.nodes[1].set_rules(FORWARD.format(change))
+    with lab.count(1) as counts:
+        for target in (2, 3):
+            lab.connect(UDP, target)
+    assert counts["misses"] and not counts["learned"]
+
+
+def test_flow_is_learned_only_for_the_port_that_its_binding_names(lab):
+    node = lab.nodes[1]
+    node.offload.set_binding(ip_address(address_of(3)).packed, KernelBinding(mac_of(3), None, node.indexes["port1"]))
+    client, server = lab.connect(UDP, 3)
+    with lab.count(1) as counts:
+        exchange(client, server)
+    assert (counts["misses"], counts["hits"]) == (1, 1), "only the reply is cached"
+
+
+def test_frames_with_other_macs_or_a_vlan_tag_do_not_match_a_flow(lab):
+    client, server = lab.connect(UDP, 3)
+    ports = client.getsockname()[1], server.getsockname()[1]
+    packet = build_udp(address_of(1), address_of(3), b"raw", ports=ports)
+    raw = lab.capture(lab.containers[1])
+    with lab.count(1) as counts:
+        for header in (mac_of(3) + mac_of(1), mac_of(3) + mac_of(1) + b"\x81\0\0\5", mac_of(9) + mac_of(1)):
+            raw.send(header + packet)
+        exchange(server, client, b"raw")
+    assert counts["hits"] == 3
+
+
+def test_both_fins_and_the_last_ack_take_the_full_path(lab):
+    client, server = lab.connect(TCP, 3)
+    offload = lab.nodes[1].offload
+    before = offload.read_counts()["misses"]
+    for end, other in ((client, server), (server, client)):
+        end.shutdown(socket.SHUT_WR)
+        assert other.recv(1) == b""
+    repeat_until(lambda: None, lambda: offload.read_counts()["misses"] >= before + 3)
+
+
+def test_syn_with_the_ports_of_a_cached_flow_ends_its_lease(lab):
+    client, server = lab.connect(TCP, 3)
+    syn = bytearray(build_udp(address_of(1), address_of(3), bytes(12)))
+    syn[11], syn[12:14] = socket.IPPROTO_TCP, bytes(2)
+    syn[12:14] = struct.pack("!H", 0xFFFF - sum_words(bytes(syn[2:22])))
+    syn[22:] = struct.pack("!2H8x2B6x", client.getsockname()[1], server.getsockname()[1], 0x50, 2)
+    with lab.count(1) as counts:
+        lab.capture(lab.containers[1]).send(mac_of(3) + mac_of(1) + syn)
+        exchange(client, server)
+    assert counts["misses"] >= 2 and counts["learned"]
+
+
+@pytest.mark.parametrize("host", [1, 2])
+@pytest.mark.parametrize("path", PATHS)
+def test_copy_renews_the_lease_and_the_mac_address_but_is_not_delivered(lab, path, host):
+    lab.choose_path(path)
+    client, server = lab.connect(UDP, by_service=True)
+    node, sent = lab.nodes[host], []
+    fdb, key = node.kernel.maps["locals" if host == 1 else "remotes"], mac_key(mac_of(1))
+    fdb.set(key, pack_address(0, unpack_address(fdb.get(key))[1]))
+
+    def send():
+        sent.append(b"number %d" % len(sent))
+        client.send(sent[-1])
+        assert server.recv(100) == sent[-1]
+
+    learned = node.offload.read_counts()["learned"]
+    force_renewal(lab, host, send)
+    repeat_until(lambda: None, lambda: node.offload.read_counts()["learned"] > learned)
+    send()
+    assert unpack_address(fdb.get(key))[0] > 0
+
+
+def test_lease_is_not_renewed_if_a_rule_drops_the_copy(lab):
+    client, _ = lab.connect(UDP, 3)
+    lab.nodes[1].set_rules(DROP_UDP)
+    with lab.count(1) as counts:
+        force_renewal(lab, 1, lambda: client.send(b"message"))
+    assert not counts["learned"]
+
+
+@pytest.mark.parametrize("target", ["host", "uncached port"])
+def test_copy_that_the_rules_send_elsewhere_is_dropped(lab, target):
+    client, _ = lab.connect(UDP, by_service=True)
+    node = lab.nodes[1]
+    namespace, address = (node.namespace, address_of(101)) if target == "host" else (lab.containers[3], address_of(3))
+    listener = lab.open_socket(namespace, UDP)
+    listener.bind((address, 0))
+    other = lab.open_socket(lab.containers[1], UDP)
+    other.sendto(b"resolves the address", listener.getsockname())
+    listener.recv(100)
+    within(node.namespace, lambda: node.offload.attach_sink(node.indexes["port3"]))
+    rule = f"ip daddr {SERVICES[4]} meta l4proto udp counter dnat to {address}:{listener.getsockname()[1]}"
+    node.set_rules(f"chain moved {{ type nat hook prerouting priority -150; {rule}; }}")
+    # In another zone, the flow is a new connection.
+    node.set_rules("chain zone { type filter hook prerouting priority -300; ct zone set 1; }")
+    with lab.count(1) as counts:
+        force_renewal(lab, 1, lambda: client.send(b"copied"))
+    other.sendto(b"last", listener.getsockname())
+    # On a loaded machine, a packet may miss its lease and take the full path itself.
+    assert len(read_until(listener, b"last")) == 1 + counts["misses"]
+    assert "packets 1 " in run(*inside(node.namespace, "nft", "list chain inet test moved"))
+    node.attach_programs()
+
+
+def test_tag_of_a_traced_packet_does_not_reach_the_host_or_the_underlay(lab):
+    hooks = {"input": "input", "output": "postrouting"}
+    rules = [f"chain {name} {{ type filter hook {hook} priority 0; {{}} }}" for name, hook in hooks.items()]
+    drop = 'oifname != "weave" meta priority > 0:ffff drop;'
+    lab.nodes[1].set_rules("\n".join(rule.replace("{}", drop) for rule in rules))
+    lab.connect(UDP)
+    listener = lab.open_socket(lab.nodes[1].namespace, UDP)
+    listener.bind((address_of(101), 0))
+    lab.open_socket(lab.containers[1], UDP).sendto(b"for the host", listener.getsockname())
+    assert listener.recv(100) == b"for the host"
+
+
+# --- the choice of the path ---
+
+
+@pytest.mark.parametrize("path", ["encapsulation", "direct"])
+@pytest.mark.parametrize("change", ["deleted", "expired", "other next hop", "relayed", "mtu", "rollback", "restart"])
+def test_cached_flow_returns_to_the_device_with_its_next_packet(lab, path, change):
+    """Only the device's packets meet IPsec."""
+    lab.choose_path(path)
+    client, server = lab.connect(UDP)
+    node = lab.nodes[1]
+    settings = DIRECT if path == "direct" else {"encapsulate": True}
+    match change:
+        case "deleted":
+            node.offload.delete_link(short_id_of(2))
+        case "expired":
+            node.write_link(**settings | {"direct_until": (time.monotonic() - 1, FOREVER)})
+            node.offload.renew(time.monotonic() - 4)
+        case "other next hop":
+            node.write_link(**settings, remote="10.99.0.9")
+        case "relayed":
+            node.write_route(is_neighbour=False)
+        case "mtu":
+            node.write_link(**settings, mtu=1000)
+        case "rollback":
+            node.write_config(offload_layout=0)
+        case "restart":
+            node.stop()
+            node.start()
+    with lab.count(1) as counts:
+        assert is_vxlan(send_and_capture(lab, client, server, bytes(1000)))
+    assert not counts["encapsulated"] and counts["hits"] == (change != "rollback")
+    node.attach_programs()
+
+
+def test_cached_flow_follows_its_peer_to_sleeve(lab):
+    lab.choose_path("direct")
+    client, _ = lab.connect(UDP)
+    node = lab.nodes[1]
+    node.write_route(kind=PathKind.SLEEVE)
+    client.send(b"for sleeve")
+    repeat_until(
+        lambda: select.select([node.tap], [], [], PATIENCE_S), lambda: b"for sleeve" in os.read(node.tap, 2000)
+    )
+
+
+def test_next_router_keeps_flows_and_bindings_and_accepts_direct_routing(lab):
+    lab.choose_path("direct")
+    client, server = lab.connect(UDP)
+    node = lab.nodes[2]
+    node.set_rules(DROP_UDP)
+    bindings = node.offload.list_bindings()
+    node.stop()
+    exchange(client, server)
+    node.start()
+    node.attach_programs()
+    assert node.offload.list_bindings() == bindings and node.offload.list_links() == [short_id_of(1)]
+    assert not is_vxlan(send_and_capture(lab, client, server))
+
+
+# --- VXLAN ---
+
+
+@both_families
+@pytest.mark.parametrize("tos", [0, 0xB9, 3])
+def test_encapsulation_gives_the_same_bytes_as_the_device(lab, version, tos):
+    lab.choose_path("transmit device")
+    client, server = lab.connect(UDP, version=version)
+    option = (socket.IPPROTO_IP, socket.IP_TOS) if version == 4 else (socket.IPPROTO_IPV6, socket.IPV6_TCLASS)
+    client.setsockopt(*option, tos)
+    by_device = send_and_capture(lab, client, server)
+    lab.choose_path("encapsulation")
+    by_program = send_and_capture(lab, client, server)
+
+    def blank_varying(frame):
+        """The IDs of IPv4 with their checksums, and the source port."""
+        spans = [(18, 20), (24, 26), (34, 36), *([(68, 70), (74, 76)] if version == 4 else [])]
+        return bytes(0 if any(start <= at < end for start, end in spans) else byte for at, byte in enumerate(frame))
+
+    assert blank_varying(by_program) == blank_varying(by_device) and sum_words(by_program[14:34]) == 0xFFFF
+    # Kernels differ in whether the range of ports includes its end.
+    assert int.from_bytes(by_device[34:36], "big") - int.from_bytes(by_program[34:36], "big") in (0, 1)
+
+
+@pytest.mark.parametrize("fault", ["none", "congestion", "UDP checksum", "IP checksum", "source", "VNI", "no link"])
+def test_only_plain_vxlan_from_the_flows_link_is_decapsulated(lab, fault):
+    lab.choose_path("encapsulation")
+    client, server = lab.connect(UDP)
+    inner = build_udp(address_of(1), address_of(2), b"inner", ports=(client.getsockname()[1], server.getsockname()[1]))
+    payload = encode_packet(short_id_of(1) + 5 * (fault == "VNI"), short_id_of(2), mac_of(2) + mac_of(1) + inner)
+    outer = bytearray(
+        build_udp("10.99.0.9" if fault == "source" else "10.99.0.1", "10.99.0.2", payload, ports=(1, PORT))
+    )
+    if fault != "UDP checksum":
+        outer[28:30] = bytes(2)
+    outer[3], outer[12:14] = 3 * (fault == "congestion"), bytes(2)
+    outer[12:14] = struct.pack("!H", 0xFFFF - sum_words(bytes(outer[2:22])) ^ (fault == "IP checksum"))
+    if fault == "no link":
+        lab.nodes[2].offload.clear_links()
+    with lab.count(2) as counts:
+        lab.capture(lab.nodes[1].namespace).send(underlay_mac(2) + underlay_mac(1) + outer)
+        client.send(b"last")
+        received = read_until(server, b"last")
+    assert counts["decapsulated"] == {"none": 2, "no link": 0}.get(fault, 1)
+    assert b"inner" not in received or fault in ("none", "UDP checksum", "no link")
+
+
+# --- direct routing ---
+
+
+@pytest.fixture
+def uncached(lab):
+    lab.choose_path("direct")
+    for node in lab.nodes.values():
+        node.offload.configure_cache(tcp=False, udp=False)
+    return lab
+
+
+@both_families
+def test_direct_routing_replaces_only_the_mac_addresses(uncached, version):
+    client, server = uncached.connect(UDP, version=version)
+    ends = [uncached.capture(uncached.containers[end]) for end in (1, 2)]
+    on_wire = send_and_capture(uncached, client, server)
+    sent, received = (read_until(end, b"captured")[-1] for end in ends)
+    assert sent == received and on_wire == underlay_mac(2) + underlay_mac(1) + sent[12:]
+    assert uncached.nodes[2].offload.read_direct_counters()[1].received
+
+
+def test_directly_routed_packets_meet_the_receivers_rules(uncached):
+    client, server = uncached.connect(UDP)
+    uncached.nodes[2].set_rules(FORWARD.format('iifname "weave" udp length 15 drop'))
+    client.send(b"7 bytes")
+    assert not is_vxlan(send_and_capture(uncached, client, server))
+
+
+@pytest.mark.parametrize("reason", ["source", "destination", "fragment", "retained", "ttl 7", "ttl 255", "unproven"])
+def test_what_direct_routing_cannot_carry_stays_in_vxlan(uncached, reason):
+    client, server = uncached.connect(UDP)
+    node = uncached.nodes[1]
+    node.write_link(**DIRECT, routed=True)
+    client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 8)
+    assert not is_vxlan(send_and_capture(uncached, client, server))
+    missed = node.offload.read_direct_counters()[1].missed
+    match reason.split():
+        case ["source"]:
+            node.offload.delete_binding(ip_address(address_of(1)).packed)
+        case ["destination"]:
+            node.offload.set_binding(ip_address(address_of(2)).packed, KernelBinding(mac_of(2), name_of(7)))
+        case ["retained"]:
+            node.write_route(retained=True)
+        case ["ttl", ttl]:
+            client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, int(ttl))
+        case ["unproven"]:
+            node.write_link(accept=True, direct_until=(0, FOREVER))
+    capture = uncached.capture(node.namespace)
+    client.send(bytes(1500 * (reason == "fragment")) + b"captured")
+    server.recv(2000)
+    assert is_vxlan(read_until(capture, b"captured")[-1])
+    assert node.offload.read_direct_counters()[1].missed - missed == (reason == "unproven")
+
+
+@pytest.mark.parametrize("cached", [False, True])
+def test_containers_address_is_refused_from_another_mac_address(lab, cached):
+    lab.choose_path("direct")
+    client, server = lab.connect(UDP)
+    if not cached:
+        lab.nodes[2].offload.invalidate_flows()
+    packet = build_udp(
+        address_of(1), address_of(2), b"forged", ports=(client.getsockname()[1], server.getsockname()[1])
+    )
+    with lab.count(2) as counts:
+        lab.capture(lab.nodes[1].namespace).send(underlay_mac(2) + underlay_mac(9) + packet)
+        client.send(b"last")
+        assert read_until(server, b"last") == [b"last"]
+    assert counts["strangers"] == 1
+
+
+def test_source_without_a_binding_gets_the_mac_address_of_its_peer(uncached):
+    client, server = uncached.connect(UDP)
+    uncached.nodes[2].offload.delete_binding(ip_address(address_of(1)).packed)
+    capture = uncached.capture(uncached.containers[2])
+    assert not is_vxlan(send_and_capture(uncached, client, server))
+    assert read_until(capture, b"captured")[-1][6:12] == name_of(1).to_bytes(6, "big")
+
+
+@pytest.mark.parametrize("case", ["outside client", "not accepted", "expired", "rollback", "routed"])
+def test_other_packets_from_the_underlay_are_left_to_the_host(uncached, case):
+    node = uncached.nodes[2]
+    server = uncached.open_socket(uncached.containers[2], UDP)
+    server.bind((address_of(2), 4000))
+    server.setsockopt(socket.IPPROTO_IP, 12, 1)  # IP_RECVTTL
+    run(*inside(node.namespace, "sysctl", "-qw", "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.eth0.rp_filter=0"))
+    match case:
+        case "not accepted":
+            node.write_link(encapsulate=True)
+        case "expired":
+            node.offload.renew(time.monotonic() - 16)
+        case "rollback":
+            node.write_config(offload_layout=0)
+        case "routed":
+            node.write_link(**DIRECT, routed=True)
+    source = "192.0.2.1" if case == "outside client" else address_of(1)
+    sender = underlay_mac(9 if case in ("outside client", "routed") else 1)
+    frame = underlay_mac(2) + sender + build_udp(source, address_of(2), b"message")
+    uncached.capture(uncached.nodes[1].namespace).send(frame)
+    ((_, _, ttl),) = server.recvmsg(100, 100)[1]
+    assert ttl[0] == (64 if case == "routed" else 63)
+
+
+@both_families
+def test_probe_with_the_links_token_is_returned_and_reaches_the_daemon(uncached, version):
+    def build_probe(source, destination, state, token):
+        padding = bytes(PROBE_OFFSET - (42 if version == 4 else 62))
+        payload = padding + PROBE_MAGIC + state + bytes(4) + token.to_bytes(8, "big") + bytes(1000)
+        return build_udp(address_of(source, version), address_of(destination, version), payload)
+
+    control, upcalls = uncached.nodes[1].kernel.control_fd, []
+
+    def read_upcall():
+        select.select([control], [], [], PATIENCE_S)
+        upcalls.append(os.read(control, 2000))
+
+    raw = uncached.capture(uncached.nodes[1].namespace)
+    with uncached.count(2) as counts:
+        for token in (TOKEN + 1, TOKEN):
+            raw.send(underlay_mac(2) + underlay_mac(1) + build_probe(1, 2, PROBE_REQUEST, token))
+        repeat_until(read_upcall, lambda: PROBE_MAGIC in upcalls[-1])
+    vni = make_vni(short_id_of(2), short_id_of(1))
+    assert unpack_upcall(upcalls[-1]) == (UpcallReason.PROBE_REPLY, vni, pack_host("10.99.0.2"))
+    assert upcalls[-1][UPCALL_SIZE:] == underlay_mac(1) + underlay_mac(2) + build_probe(2, 1, PROBE_REPLY, TOKEN)
+    assert (counts["probes"], counts["direct-in"]) == (1, 0)
+
+
+# --- filters ---
+
+
+def test_foreign_qdisc_and_filters_are_left_alone(lab):
+    node = lab.nodes[1]
+
+    def check():
+        run("ip", "link", "add", "other0", "type", "veth", "peer", "name", "other1")
+        first, second = map(socket.if_nametoindex, ("other0", "other1"))
+        run("tc", "qdisc", "add", "dev", "other0", "ingress")
+        with pytest.raises(KernelError, match="it has an ingress qdisc"):
+            node.offload.attach_port(first)
+        assert not has_offload(first)
+        tc.attach(second, {"egress": node.kernel.loaded.forwarding["refuse"]}, 3, "foreign")
+        with pytest.raises(KernelError, match="another tc filter has priority 3"):
+            node.offload.attach_sink(second)
+        assert [node.offload.attach_underlay(second) for _ in range(2)] == [True, False]
+        assert list_underlays() == [node.indexes["eth0"], second]
+        assert [detach_offload(second) for _ in range(2)] == [True, False]
+        assert [entry.name for entry in tc.list_filters(second, "egress")] == ["foreign"]
+        tc.detach(second, "egress", 3)
+        assert node.offload.attach_underlay(second) and detach_offload(second)
+        assert "clsact" not in run("tc", "qdisc", "show", "dev", "other1")
+        run("ip", "link", "del", "other0")
+        assert not detach_offload(second)
+
+    within(node.namespace, check)
+
+
+def test_programs_of_the_vxlan_device_are_restored(lab):
+    node = lab.nodes[1]
+    within(node.namespace, lambda: tc.detach(node.kernel.vxlan_ifindex, "egress", tc.FIRST_PRIORITY))
+    repairs = [within(node.namespace, lambda: list(node.kernel.restore_programs())) for _ in range(2)]
+    assert repairs == [["vxlan-6784 had lost a BPF program of the flow cache and direct routing"], []]
