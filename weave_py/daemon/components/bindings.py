@@ -15,7 +15,7 @@ import logging
 import socket
 import time
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from ipaddress import ip_address, ip_interface
 from typing import Any, NamedTuple
@@ -74,6 +74,10 @@ class Bindings(Component):
         self._announcements: dict[bytes, tuple[float, int]] = {}
         self._scan_due, self._announcement_due = asyncio.Event(), asyncio.Event()
         self._problem = ""
+        # The port of each of this host's addresses; 0 for those of the bridge itself.
+        self.ports: dict[bytes, int] = {}
+        # Each is called with an address whose claims or port have changed.
+        self.observers: list[Callable[[bytes], None]] = []
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self.table)
@@ -148,6 +152,7 @@ class Bindings(Component):
     def _on_binding_changed(self, address: bytes) -> None:
         now, claims = self._loop.time(), self.table.claims(address)
         self._macs.update(address, [(host, self.table.full_state(host)[address]) for host in claims], time.monotonic())
+        self._notify_observers(address)
         if self._awaits_mac:
             self._scan_due.set()
         if len(claims) > 1 or address in self._local_duplicates:
@@ -162,6 +167,10 @@ class Bindings(Component):
             self._withdrawn[address] = now
             while now - self._withdrawn[oldest := next(iter(self._withdrawn))] > TIMING.move_window:
                 del self._withdrawn[oldest]
+
+    def _notify_observers(self, address: bytes) -> None:
+        for observer in self.observers:
+            observer(address)
 
     # --- advertising ---
 
@@ -193,7 +202,7 @@ class Bindings(Component):
                     await self._verify_claims(claims, addresses.index, announce=not first)
                 except OSError as error:
                     self._report_problem(error)
-                    self._publish_claims(set())
+                    self._publish_claims(set(), None)
                     interfaces, first, addresses.index = {}, True, None
                     await asyncio.sleep(TIMING.binding_retry)
                     continue
@@ -212,18 +221,22 @@ class Bindings(Component):
         }
         answered = await asyncio.to_thread(_probe_ports, self._bridge, probed) if probed else set()
         new, previous = answered - self._verified, set(self.table.own())
-        self._publish_claims((claims - probed) | answered)
+        self._publish_claims((claims - probed) | answered, bridge)
         for _, address, _ in new if announce else ():
             moved = address in previous or address in self._withdrawn
             self._plan_announcement(address, _ANNOUNCEMENTS if moved else 1)
 
-    def _publish_claims(self, verified: set[_Claim]) -> None:
+    def _publish_claims(self, verified: set[_Claim], bridge: int | None) -> None:
         owners = Counter(address for address, _ in {(claim.address, claim.mac) for claim in verified})
         duplicates = {address for address, count in owners.items() if count > 1}
         previous, self._local_duplicates = self._local_duplicates, duplicates
         self._verified = verified
         ports = Counter(mac for _, mac in {(claim.port, claim.mac) for claim in verified})
         self._macs.set_local_duplicates((mac for mac, count in ports.items() if count > 1), time.monotonic())
+        previous_ports = self.ports
+        self.ports = {claim.address: 0 if claim.port == bridge else claim.port for claim in sorted(verified)}
+        for address, _ in self.ports.items() - previous_ports.items():
+            self._notify_observers(address)
         if changes := self.table.set_own({claim.address: claim.mac for claim in sorted(verified)}):
             self._replica.publish(changes)
         for address in previous ^ self._local_duplicates:

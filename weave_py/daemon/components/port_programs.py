@@ -1,0 +1,92 @@
+"""Keeps the flow cache's programs on exactly those ports that may have them (`weave_py.host.bridge.cached_ports`)."""
+
+import contextlib
+import socket
+
+from fastdp.errors import KernelError
+from fastdp.kernel import interface_exists
+from fastdp.offload import Offload
+from fastdp.offload_filters import detach_offload
+from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.rtnetlink import Link, Rtnetlink
+from linux.netlink.rtnetlink.events import RTNLGRP_TC, parse_ifindex, watch_interfaces
+from linux.netlink.traffic_control import TrafficControl
+from weave_py.host.bridge.cached_ports import find_obstacle, leads_to_container
+from weave_py.host.bridge.tap import TAP_NAME
+
+_SHARED_BLOCK = 0xFFFFFFFF
+
+
+class PortPrograms:
+    """The programs on one bridge. Its descriptor is readable when interfaces, qdiscs or filters have changed."""
+
+    def __init__(self, bridge: str, offload: Offload) -> None:
+        self._bridge = bridge
+        self._offload = offload
+        self._notifications = watch_interfaces(RTNLGRP_TC)
+        # The index of the bridge; None while all ports must be examined again.
+        self._index: int | None = None
+        # By index, the name of each container's port and why it keeps the full path. Replaced, since others read it.
+        self.ports: dict[int, tuple[str, str]] = {}
+        # By index, why the kernel refused the programs.
+        self.failures: dict[int, str] = {}
+
+    def fileno(self) -> int:
+        return self._notifications.fileno()
+
+    def close(self) -> None:
+        self._notifications.close()
+
+    def reconcile(self) -> None:
+        """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError."""
+        events = list(self._notifications.read_notifications())
+        if not events and self._index is not None:
+            return
+        previous, self._index = self._index, None
+        with Rtnetlink() as host, TrafficControl() as filters:
+            bridge = host.get_link(self._bridge)
+            master = -1 if bridge is None else bridge.index
+            if master != previous or any(event.kind == NLMSG_OVERRUN for event in events):
+                stale = dict.fromkeys(self.ports) | {link.index: link for link in host.list_links()}
+            else:
+                # The filters of a shared block have no interface index.
+                indices = {parse_ifindex(event) for event in events} - {0, _SHARED_BLOCK}
+                stale = {index: host.get_link_by_index(index) for index in indices}
+            ports, qdiscs = dict(self.ports), filters.list_qdiscs()
+            self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
+            for index, link in stale.items():
+                if link is not None and leads_to_container(link, master):
+                    obstacle = find_obstacle(filters, link, qdiscs.get(index, set()))
+                    ports[index] = link.name, self._update_port(link, obstacle)
+                elif ports.pop(index, None) is not None:
+                    self._release_port(index)
+            if any(not obstacle for _, obstacle in ports.values()):
+                self._attach_sinks(master)
+        self.ports, self._index = ports, master
+
+    def _update_port(self, port: Link, obstacle: str) -> str:
+        """Attach or detach the programs. Return why the port keeps the full path, or ""."""
+        if not obstacle:
+            try:
+                self._offload.attach_port(port.index)
+                return ""
+            except KernelError as error:
+                obstacle = str(error)
+                if interface_exists(port.index):
+                    self.failures = self.failures | {port.index: obstacle}
+        if self.ports.get(port.index) != (port.name, obstacle):
+            self._release_port(port.index)
+        return obstacle
+
+    def _release_port(self, index: int) -> None:
+        # Without its programs the port would deliver the copies that renew leases, so the leases end first.
+        self._offload.invalidate_flows()
+        detach_offload(index)
+        self._offload.invalidate_flows()
+
+    def _attach_sinks(self, bridge: int) -> None:
+        """Keep the copies that renew leases from this host's stack and from sleeve, unless a qdisc is in the way."""
+        with contextlib.suppress(KernelError):
+            self._offload.attach_bridge(bridge)
+        with contextlib.suppress(KernelError, OSError):
+            self._offload.attach_sink(socket.if_nametoindex(TAP_NAME))

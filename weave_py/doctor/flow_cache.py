@@ -1,0 +1,27 @@
+"""Checks of the flow cache: the kernel refuses it, or TCP takes the full path."""
+
+from collections.abc import Iterator
+
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.finding import Finding, warning
+
+# With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
+_MIN_FRAMES = 1_000_000
+_FRAME_COUNTERS = ("out-unicast", "in-unicast")
+
+
+def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
+    """Flows take the full path although the flow cache is not turned off."""
+    cache, fastdp = host.sections.get("FlowCache"), host.sections.get("Router", {}).get("Fastdp")
+    if cache is None:
+        return
+    is_required = cache["Mode"] == "on"
+    # If there is no fastdp at all, that was chosen or is another check's finding.
+    if cache["Problem"] and fastdp and (is_required or cache["Protocols"]):
+        yield warning(
+            f"the flow cache cannot run, which costs CPU time: {cache['Problem']}",
+            "fix this and restart the router; or start it with --flow-cache off",
+        )
+    frames = sum(fastdp["Counts"].get(name, 0) for name in _FRAME_COUNTERS) if fastdp else 0
+    if cache.get("TCPProblem") and (is_required or frames >= _MIN_FRAMES):
+        yield warning(f"TCP is not cached, which costs CPU time: {cache['TCPProblem']}", cache["TCPRemedy"])

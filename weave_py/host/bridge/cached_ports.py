@@ -1,0 +1,55 @@
+"""Selects the bridge ports that the flow cache may serve, and removes its programs.
+
+A cached packet goes straight into the container. It passes neither the port's qdisc nor its egress filters, so a port
+on which another program shapes, mirrors or filters traffic keeps the full path.
+"""
+
+from collections.abc import Set
+
+from fastdp.anti_spoofing import PROGRAM as ANTI_SPOOFING
+from fastdp.offload_filters import FILTER_NAME, detach_offload
+from linux.errors import as_host_error
+from linux.netlink.links import list_links
+from linux.netlink.rtnetlink import Link
+from linux.netlink.traffic_control import EGRESS, INGRESS, TrafficControl
+from linux.nft.wire import NftError
+from weave_py.host import conntrack_settings
+from weave_py.host.bridge import bypass
+from weave_py.host.containers.multicast_filter import is_port_filter
+
+# The root qdisc of a veth, the same while it is down, and the qdisc of our filters.
+_OWN_QDISCS = frozenset(("noqueue", "noop", "clsact"))
+
+
+def leads_to_container(link: Link, bridge: int) -> bool:
+    """Return whether an interface is a port of the bridge with its veth peer in another namespace."""
+    return link.master == bridge and link.peer is not None and link.peer_nsid is not None
+
+
+def find_obstacle(host: TrafficControl, port: Link, qdiscs: Set[str]) -> str:
+    """Return why a container's port with these kinds of qdiscs keeps the full path, or "". Raises OSError."""
+    if port.alias == bypass.MARK:
+        return "it bypasses the bridge"
+    if not port.up:
+        return "it is down"
+    if foreign := sorted(qdiscs - _OWN_QDISCS):
+        return f"it has the qdisc {foreign[0]}"
+    for entry in (*host.list_filters(port.index, INGRESS), *host.list_filters(port.index, EGRESS)):
+        if entry.name not in (FILTER_NAME, ANTI_SPOOFING) and not is_port_filter(entry):
+            return f"it has the tc filter {entry.name or entry.kind}"
+    return ""
+
+
+def remove_flow_cache(bridge: str) -> list[str]:
+    """Remove the programs and rules, and return the names of the interfaces that had programs. Raises HostError.
+
+    The conntrack settings stay, since connections that were cached need them until they end.
+    """
+    with as_host_error("unable to remove the flow cache", NftError):
+        links = list_links()
+        master = next((link.index for link in links if link.name == bridge), -1)
+        # The programs on VXLAN devices also serve direct routing.
+        ours = [link for link in links if master in (link.index, link.master) and link.kind != "vxlan"]
+        names = [link.name for link in ours if detach_offload(link.index)]
+        conntrack_settings.remove_rules()
+    return names
