@@ -28,6 +28,7 @@ from weave_py.daemon.components.containers import LocalContainers
 from weave_py.daemon.components.direct_peers import DirectPeers
 from weave_py.daemon.components.doctor import Doctor
 from weave_py.daemon.components.exposure import Exposure
+from weave_py.daemon.components.flow_cache import create_flow_cache
 from weave_py.daemon.components.forwarding import Forwarding
 from weave_py.daemon.components.groups import GroupGossip
 from weave_py.daemon.components.http import ApiBackend, HttpApi
@@ -173,6 +174,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         LocalContainers(bridge, settings.proc_path, store, ipam, names, log),
         route_export,
         bindings,
+        *create_flow_cache(settings, prepared.host, bindings, router.knows, log),
         GroupGossip(router),
         anti_entropy,
         passwords,

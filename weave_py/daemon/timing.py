@@ -64,6 +64,12 @@ class Timing(NamedTuple):
     pod_startup_missed: float = 600.0  # for a younger pod, the previous router may have missed that change
     bindings_converge: float = 4.0  # a starting router has received the mesh's bindings by then
 
+    # --- flow cache ---
+    flow_cache_settle: float = 0.1  # a container's start causes dozens of notifications; also a rate limit
+    br_netfilter_poll: float = 1.0  # while TCP is cached only because conntrack does not see the bridge
+    binding_retention: float = 20.0  # longer than a kernel accepts directly routed packets without its router
+    dead_connection_period: float = 300.0  # conntrack's own timeout for unacknowledged data
+
     # --- DNS ---
     dns_retry: float = 10.0  # after an error of the host
     dns_scope_refresh: float = 5.0  # the host is not notified when an address changes inside a container

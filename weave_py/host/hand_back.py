@@ -20,6 +20,7 @@ from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.links import list_bridge_ports
 from weave_py.host import exported_routes
+from weave_py.host.bridge.cached_ports import remove_flow_cache
 from weave_py.host.bridge.device import BridgeType, get_bridge_type
 from weave_py.host.bridge.expose import remove_derived_addresses
 from weave_py.host.containers.discovery import is_container_port, list_containers, list_undiscovered_ports
@@ -47,8 +48,15 @@ def hand_back(bridge: str, proc: str = "/proc", before: OffloadResult | None = N
     `before` is the result of `disable_container_offloads`, if that was called. It is called again if there are new
     containers.
     """
+    cache = [f"the flow cache of {name}" for name in remove_flow_cache(bridge)]
     devices = *external.remove_vxlans(bridge), *per_peer.remove_all(bridge)
-    removed = *remove_derived_addresses(bridge), *devices, *exported_routes.remove_routes(), *rules.remove_rules()
+    removed = (
+        *remove_derived_addresses(bridge),
+        *cache,
+        *devices,
+        *exported_routes.remove_routes(),
+        *rules.remove_rules(),
+    )
     if before is None or not _list_container_ports(bridge) <= before.ports:
         before = disable_container_offloads(bridge, proc)
     return [*(f"removed {name}" for name in removed), *before.lines]

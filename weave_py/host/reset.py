@@ -14,6 +14,7 @@ from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
 from weave_py.host import exported_routes
 from weave_py.host.bridge.device import DATAPATH
+from weave_py.host.conntrack_settings import restore_settings
 from weave_py.host.containers import multicast_filter
 from weave_py.host.containers.discovery import list_containers
 from weave_py.host.firewall import rules
@@ -29,13 +30,15 @@ def reset_host(bridge: str) -> list[str]:
         # The container may exit meanwhile, and its rules then disappear with it.
         with contextlib.suppress(HostError, NftError, OSError):
             netns.run_in_namespace(container.namespace, partial(multicast_filter.apply_filter, container.interface, ()))
+    # The previous values are stored with the bridge.
+    restored = restore_settings(bridge)
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
         master = host.get_link(bridge)
         index = None if master is None else master.index
         # The bridge goes last: after an interruption, only its ports show which VXLAN devices are ours.
         links = sorted(host.list_links(), key=lambda link: link.index == index)
         removed = [link.name for link in links if _is_ours(link, bridge, index) and _delete_link(host, link)]
-        removed += underlay.remove_programs(bridge)
+        removed += underlay.remove_programs(bridge) + restored
         return removed + exported_routes.remove_routes() + rules.remove_rules() + remove_weave_net_rules(bridge)
 
 

@@ -222,6 +222,20 @@ class BindingsReport(TypedDict):
     Problems: list[str]
 
 
+class FlowCacheReport(TypedDict):
+    """The optional fields are present while the router has eBPF programs and the cache is not off."""
+
+    Mode: str
+    Protocols: list[str]
+    Problem: str
+    TCPProblem: NotRequired[str]
+    TCPRemedy: NotRequired[str]
+    Ports: NotRequired[list[str]]
+    UncachedPorts: NotRequired[dict[str, str]]  # with the reason
+    PreviousSysctls: NotRequired[dict[str, int]]  # what `weave reset` restores
+    Counts: NotRequired[dict[str, int]]
+
+
 class MulticastReport(TypedDict):
     Groups: None
     Unpruned: list[str]
@@ -319,4 +333,5 @@ class Report(TypedDict, total=False):
     CNI: CniReport
     Plugin: PluginReport
     Cluster: ClusterReport
+    FlowCache: FlowCacheReport
     RouteExport: RouteExportReport

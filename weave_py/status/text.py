@@ -239,3 +239,19 @@ def format_fastdp(report: "Report") -> str:
     drops = ", ".join(f"{name} {count}" for name, count in fastdp["Drops"].items() if count)
     lines.append(f"dropped: {drops or 'nothing'}\n")
     return "".join(line.rstrip() + "\n" for line in lines)
+
+
+def format_flow_cache(report: "Report") -> str:
+    """`/status/flow-cache`: what is cached, and why anything else is not."""
+    cache = report["FlowCache"]
+    rows: list[tuple[str, object]] = [("Mode", cache["Mode"]), ("Protocols", ", ".join(cache["Protocols"]) or "none")]
+    if cache["Problem"]:
+        rows.append(("Problem", cache["Problem"]))
+    if cache.get("TCPProblem"):
+        rows += [("Uncached TCP", cache["TCPProblem"]), ("Remedy", cache["TCPRemedy"])]
+    if "Ports" in cache:
+        rows.append(("Ports", len(cache["Ports"])))
+        rows += [("Uncached port", f"{name}: {reason}") for name, reason in cache["UncachedPorts"].items()]
+        rows += [("Changed sysctl", f"{name}, was {value}") for name, value in cache["PreviousSysctls"].items()]
+        rows.append(("Counters", ", ".join(f"{name} {count}" for name, count in cache["Counts"].items())))
+    return "".join(_format_line(label, value) for label, value in rows)

@@ -119,6 +119,7 @@ _STATUS_PAGES: "dict[str, tuple[Callable[[Report], str], Callable[[Report], obje
     "/peers": (status_text.format_peers, lambda report: report["Router"]["Peers"] or []),
     "/targets": (status_text.format_targets, lambda report: report["Router"]["Targets"] or []),
     "/fastdp": (status_text.format_fastdp, lambda report: report["Router"]["Fastdp"] or []),
+    "/flow-cache": (status_text.format_flow_cache, lambda report: report.get("FlowCache")),
     "/agree": (_format_agreement, lambda report: report.get("Agreement")),
     "/dns": (status_text.format_dns, lambda report: report.get("DNS")),
     "/ipam": (status_text.format_ipam, lambda report: report.get("IPAM")),

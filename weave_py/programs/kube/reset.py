@@ -1,7 +1,8 @@
 """`weave-kube reset`: removes everything that the DaemonSet left on a node. It runs in a privileged pod.
 
 The CNI configuration goes first, so that the runtime stops calling the plugin, and the Node's condition last, since
-only that needs the API server. Each step can be repeated. Sysctls and kernel modules stay: others may rely on them.
+only that needs the API server. Each step can be repeated. Kernel modules stay, and so do all sysctls but those of the
+flow cache: others may rely on them.
 """
 
 import asyncio
