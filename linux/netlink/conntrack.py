@@ -15,6 +15,7 @@ from linux.netlink.session import Session
 _COUNT_SYSCTL = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 _CT_GET, _CT_DELETE = 0x101, 0x102
 _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID = 1, 2, 12
+_CTA_MARK, _CTA_MARK_MASK = 8, 21
 _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 # The attributes that hold the source and the destination address, by family.
@@ -62,6 +63,11 @@ class Conntrack(Session):
         except FileNotFoundError:
             return False
         return True
+
+    def delete_marked(self, mark: int) -> None:
+        """Delete all entries with exactly this connection mark. The kernel scans its whole table."""
+        selector = codec.be32(_CTA_MARK, mark) + codec.be32(_CTA_MARK_MASK, 0xFFFFFFFF)
+        self.execute(_CT_DELETE, codec.encode_nfgenmsg(socket.AF_UNSPEC) + selector)
 
 
 def is_active() -> bool:
