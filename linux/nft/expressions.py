@@ -40,7 +40,8 @@ _VERDICT_REGISTER = 0
 # A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 COUNTER_OBJECT, CT_TIMEOUT_OBJECT = 1, 7
-_CT_STATE, _CT_STATUS, _CT_LABELS = 0, 2, 13
+_CT_STATE, _CT_STATUS, _CT_MARK, _CT_EXPIRATION, _CT_LABELS = 0, 2, 3, 5, 13
+_TCP_FLAGS_OFFSET = 13
 _CT_CONFIRMED = 0x8
 _UDP_HEADER_BYTES = 8
 _UPDATE_TRANSPORT_CHECKSUM = 1
@@ -58,6 +59,11 @@ class ConntrackState(IntFlag):
     ESTABLISHED = 0x2
     RELATED = 0x4
     NEW = 0x8
+
+
+class TcpFlag(IntEnum):
+    SYN = 0x2
+    RST = 0x4
 
 
 class NftVerdict(NamedTuple):
@@ -190,25 +196,41 @@ def destination_in(name: str, version: int, *, negate: bool = False) -> Expressi
 
 def ct_state(states: ConntrackState) -> Expression:
     """Packets in one of these conntrack states."""
-    load = _encode_expression("ct", be32(1, _REGISTER), be32(2, _CT_STATE))
-    return load + _mask_register(_pack_native(states)) + _compare_register(bytes(4), negate=True)
+    return _load_ct(_CT_STATE) + _mask_register(_pack_native(states)) + _compare_register(bytes(4), negate=True)
 
 
 def ct_unconfirmed() -> Expression:
     """Packets whose conntrack entry is being created."""
-    load = _encode_expression("ct", be32(1, _REGISTER), be32(2, _CT_STATUS))
-    return load + _mask_register(_pack_native(_CT_CONFIRMED)) + _compare_register(bytes(4))
+    return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_CT_CONFIRMED)) + _compare_register(bytes(4))
+
+
+def ct_mark(value: int) -> Expression:
+    """Packets whose connection has this mark."""
+    return _load_ct(_CT_MARK) + _compare_register(_pack_native(value))
+
+
+def ct_expires_after(milliseconds: int) -> Expression:
+    """Packets whose conntrack entry lasts at least this long, which must be a power of two."""
+    high_bits = _mask_register(_pack_native((1 << 32) - milliseconds))
+    return _load_ct(_CT_EXPIRATION) + high_bits + _compare_register(bytes(4), negate=True)
 
 
 def ct_label(bit: int, *, negate: bool = False) -> Expression:
     """Packets whose connection has this label (0 to 127). Untracked packets match neither way."""
-    load = _encode_expression("ct", be32(1, _REGISTER), be32(2, _CT_LABELS))
-    return load + _mask_register(_pack_label(bit)) + _compare_register(bytes(_REGISTER_SIZE), not negate)
+    return (
+        _load_ct(_CT_LABELS) + _mask_register(_pack_label(bit)) + _compare_register(bytes(_REGISTER_SIZE), not negate)
+    )
 
 
 def protocol(number: int) -> Expression:
     """Packets of this IP protocol, also after IPv6 extension headers."""
     return _load_meta(_META_L4PROTO) + _compare_register(bytes((number,)))
+
+
+def tcp_flag(flag: TcpFlag) -> Expression:
+    """TCP segments with this flag."""
+    load = protocol(TransportProtocol.TCP) + _load_payload(_TRANSPORT_HEADER, _TCP_FLAGS_OFFSET, 1)
+    return load + _mask_register(bytes((flag,))) + _compare_register(bytes(1), negate=True)
 
 
 def port(number: int) -> Expression:
@@ -294,6 +316,11 @@ def add_ct_label(bit: int) -> Expression:
     return _load_value(_pack_label(bit)) + _encode_expression("ct", be32(2, _CT_LABELS), be32(4, _REGISTER))
 
 
+def set_ct_mark(value: int) -> Expression:
+    """Replace the connection's mark."""
+    return _load_value(_pack_native(value)) + _encode_expression("ct", be32(2, _CT_MARK), be32(4, _REGISTER))
+
+
 def set_priority(value: int) -> Expression:
     """Set the packet's tc priority."""
     return _load_value(_pack_native(value)) + _encode_expression("meta", be32(2, _META_PRIORITY), be32(3, _REGISTER))
@@ -316,7 +343,7 @@ def notrack() -> Expression:
 
 def set_udp_port(port: int) -> Expression:
     """Rewrite a datagram's destination port without conntrack. Its checksum is corrected, unless it has none."""
-    load = _encode_expression("immediate", be32(1, _REGISTER), nested(2, be16(1, port)))
+    load = _load_value(port.to_bytes(2, "big"))
     field = (be32(2, _TRANSPORT_HEADER), be32(3, 2), be32(4, 2))
     return load + _encode_expression("payload", be32(5, _REGISTER), *field, be32(8, _UPDATE_TRANSPORT_CHECKSUM))
 
@@ -349,6 +376,10 @@ def _pack_label(bit: int) -> bytes:
 
 def _load_value(value: bytes) -> Expression:
     return _encode_expression("immediate", be32(1, _REGISTER), nested(2, attribute(1, value)))
+
+
+def _load_ct(key: int) -> Expression:
+    return _encode_expression("ct", be32(1, _REGISTER), be32(2, key))
 
 
 def _load_meta(key: int, register: int = _REGISTER) -> Expression:

@@ -15,6 +15,10 @@ The sysctls apply to the whole host. The timeouts are set for each connection on
 other connections still expire quickly. Only a new connection can get them. The rule therefore also labels it, and a
 second rule changes the tc priority of packets without that label, which keeps the flow cache from learning them.
 
+Conntrack cannot verify the sequence number of a cached connection's reset, so it keeps the entry. Recent kernels give
+it the timeout for unacknowledged data, which is now days. A rule marks such an entry until another packet follows, and
+the router deletes the marked ones.
+
 The previous values of sysctls are stored in the bridge's alias, which like them lasts until the host restarts.
 Source: Documentation/networking/nf_conntrack-sysctl.rst, net/netfilter/nf_conntrack_proto_tcp.c.
 """
@@ -28,14 +32,18 @@ from typing import NamedTuple
 
 from linux import sysctl
 from linux.errors import as_host_error
+from linux.netlink.conntrack import Conntrack
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import TCP_TIMEOUTS, Hook, Transaction
-from linux.nft.wire import NftError
+from linux.nft.wire import NftError, NftSession
 
 TABLE = "weave_flow_cache"
-_CHAIN = "timeouts"
+_CHAIN, _RESET_COUNTER = "forward", "resets"
+_RESET_MARK = 0x7EA7DEAD
+# Nine minutes, which is longer than any timeout of a closed connection.
+_LINGERING_MS = 1 << 19
 _LABEL = 119
 # No qdisc has this handle, and pfifo_fast reads only the lowest bits, so the packets are queued as before.
 _UNCACHED_PRIORITY = 0x7EA70000
@@ -63,6 +71,7 @@ class ConntrackSettings:
         self._log = log
         self._may_write = may_write
         self._has_timeout_policies = True
+        self._resets = 0
         # The previous values of the sysctls that this router or an earlier one has changed.
         self._saved: dict[str, str] = {}
         # Whether conntrack may see the bridge's packets.
@@ -97,10 +106,14 @@ class ConntrackSettings:
             timeouts = {state: int(sysctl.read(f"{_PREFIX}tcp_timeout_{state}") or 0) for state in TCP_TIMEOUTS}
             raised = dict.fromkeys(_SHORT_TIMEOUTS, timeouts["established"])
             needs_policy = any(timeouts[state] < value for state, value in raised.items())
-            if needs_policy and has_br_netfilter and self._ensure_rules(timeouts | raised):
+            if needs_policy and has_br_netfilter and self._try_timeout_policy(timeouts | raised):
                 return None
-            remove_rules()
-            return self._require_values(host, bridge, {f"tcp_timeout_{state}": raised[state] for state in raised})
+            obstacle = self._require_values(host, bridge, {f"tcp_timeout_{state}": raised[state] for state in raised})
+            if obstacle is None:
+                _ensure_rules(self._bridge, None)
+            else:
+                remove_rules()
+            return obstacle
 
     def _require_values(self, host: Rtnetlink, bridge: Link, minimums: Mapping[str, int]) -> Obstacle | None:
         """Raise sysctls to these values, or return why that is not possible."""
@@ -131,33 +144,56 @@ class ConntrackSettings:
             words = (f"was:{name}={value}" for name, value in sorted(self._saved.items()))
             host.set_alias(bridge.index, " ".join((_SAVED_VALUE.sub("", bridge.alias), *words)).strip())
 
-    def _ensure_rules(self, timeouts: Mapping[str, int]) -> bool:
+    def _try_timeout_policy(self, timeouts: Mapping[str, int]) -> bool:
         """Give new connections these timeouts. Return False if the kernel cannot do that. Raises NftError."""
+        try:
+            if self._has_timeout_policies:
+                _ensure_rules(self._bridge, timeouts)
+        except NftError as error:
+            if error.errno not in (errno.ENOENT, errno.EOPNOTSUPP):
+                raise
+            self._log.info("flow cache: the kernel has no conntrack timeouts or labels per connection: %s", error)
+            self._has_timeout_policies = False
+        return self._has_timeout_policies
+
+    def delete_reset_entries(self) -> None:
+        """Delete the entries that have outlived a reset, if there are new ones. Raises HostError."""
+        with as_host_error("unable to delete the conntrack entries of reset connections", NftError):
+            with NftSession() as channel:
+                resets = readback.read_counters(channel, TABLE).get(_RESET_COUNTER, (0, 0))[0]
+            if resets != self._resets:
+                with Conntrack() as conntrack:
+                    conntrack.delete_marked(_RESET_MARK)
+                self._resets = resets
+
+
+def _ensure_rules(bridge: str, timeouts: Mapping[str, int] | None) -> None:
+    """Write the rules unless they exist; with `timeouts`, also those for a timeout policy. Raises NftError."""
+    bridged = nf.in_interface(bridge) + nf.out_interface(bridge)
+    lingers = nf.tcp_flag(nf.TcpFlag.RST) + bridged + nf.ct_expires_after(_LINGERING_MS)
+    rules: dict[str, tuple[nf.Expression, ...]] = {
+        "goes on after a reset": (nf.ct_mark(_RESET_MARK), nf.set_ct_mark(0)),
+        "reset, to be deleted": (lingers, nf.set_ct_mark(_RESET_MARK), nf.named_counter(_RESET_COUNTER)),
+    }
+    if timeouts is not None:
         # A policy cannot be changed, and deleting it would take it from its connections. So new values get a new one.
         policy = f"tcp_{zlib.crc32(repr(sorted(timeouts.items())).encode()):08x}"
-        tcp, bridge = nf.protocol(nf.TransportProtocol.TCP), self._bridge
-        bridged = tcp + nf.in_interface(bridge) + nf.out_interface(bridge)
-        assign = nf.set_ct_timeouts(policy) + nf.add_ct_label(_LABEL)
-        rules = {
-            "has its timeouts": (nf.ct_label(_LABEL), nf.accept()),
-            f"new, gets {policy}": (bridged, nf.ct_unconfirmed(), assign, nf.accept()),
-            "older, is not cached": (bridged, nf.ct_label(_LABEL, negate=True), nf.set_priority(_UNCACHED_PRIORITY)),
-        }
-        if self._has_timeout_policies and [rule.comment for rule in readback.list_rules(TABLE, _CHAIN)] != [*rules]:
-            try:
-                with Transaction(TABLE) as change:
-                    change.ensure_table()
-                    change.add_tcp_timeouts(policy, timeouts)
-                    change.add_chain(_CHAIN, Hook.FORWARD)
-                    change.flush_chain(_CHAIN)
-                    for comment, expressions in rules.items():
-                        change.add_rule(_CHAIN, *expressions, comment=comment)
-            except NftError as error:
-                if error.errno not in (errno.ENOENT, errno.EOPNOTSUPP):
-                    raise
-                self._log.info("flow cache: the kernel has no conntrack timeouts or labels per connection: %s", error)
-                self._has_timeout_policies = False
-        return self._has_timeout_policies
+        opens = nf.tcp_flag(nf.TcpFlag.SYN) + bridged + nf.ct_unconfirmed()
+        unlabelled = nf.protocol(nf.TransportProtocol.TCP) + bridged + nf.ct_label(_LABEL, negate=True)
+        rules["has its timeouts"] = nf.ct_label(_LABEL), nf.accept()
+        rules[f"new, gets {policy}"] = opens, nf.set_ct_timeouts(policy), nf.add_ct_label(_LABEL), nf.accept()
+        rules["older, is not cached"] = unlabelled, nf.set_priority(_UNCACHED_PRIORITY)
+    if [rule.comment for rule in readback.list_rules(TABLE, _CHAIN)] == list(rules):
+        return
+    with Transaction(TABLE) as change:
+        change.ensure_table()
+        change.add_counter(_RESET_COUNTER)
+        if timeouts is not None:
+            change.add_tcp_timeouts(policy, timeouts)
+        change.add_chain(_CHAIN, Hook.FORWARD)
+        change.flush_chain(_CHAIN)
+        for comment, expressions in rules.items():
+            change.add_rule(_CHAIN, *expressions, comment=comment)
 
 
 def remove_rules() -> None:

@@ -16,7 +16,6 @@ from lab.router import socket_in
 from linux import sysctl
 from linux.netlink.links import get_link
 from linux.nft import ruleset
-from linux.nft.wire import NftError
 from tests.conntrack import read_timeouts
 from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
@@ -120,16 +119,15 @@ def test_on_logs_its_changes_and_reset_undoes_them_after_restarts(host: Host, ca
 def test_timeouts_are_raised_for_the_host_if_the_kernel_has_none_per_connection(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(messages: object) -> None:
-        raise NftError("unable to change ct timeout", errno.ENOENT)
-
-    monkeypatch.setattr(ruleset, "commit", refuse)
+    # The kernel refuses an unknown type of object as it does one that was not compiled in.
+    monkeypatch.setattr(ruleset, "CT_TIMEOUT_OBJECT", 99)
     host.set_sysctls(f"{LIBERAL}=1", f"{IGNORE_RST}=1", f"{TIMEOUT}established=86400")
     before = host.read_sysctls()
     obstacle = host.reconcile(may_write=False)
     assert obstacle is not None and f"{TIMEOUT}max_retrans is 300" in obstacle.reason
     assert host.reconcile() is None
     assert host.read_sysctls() - before == {f"{TIMEOUT}max_retrans = 86400", f"{TIMEOUT}unacknowledged = 86400"}
+    assert "ct mark set" in host.list_rules() and "ct label" not in host.list_rules()
     host.restore()
     assert host.read_sysctls() == before
 

@@ -142,7 +142,10 @@ class FlowCache(Component):
     async def _expire_connections(self) -> None:
         async def delete_due() -> None:
             addresses = self._abandoned.pop_due(time.monotonic())
-            if addresses and self._conntrack.has_long_timeouts:
+            if not self._conntrack.has_long_timeouts:
+                return
+            await asyncio.to_thread(self._conntrack.delete_reset_entries)
+            if addresses:
                 count = await asyncio.to_thread(delete_connections, self._bridge, addresses)
                 self._log.debug("flow cache: deleted %d conntrack entries of removed containers", count)
 

@@ -40,7 +40,7 @@ class PortPrograms:
     def reconcile(self) -> None:
         """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError."""
         events = list(self._notifications.read_notifications())
-        if not events and self._index is not None:
+        if not events and not self.failures and self._index is not None:
             return
         previous, self._index = self._index, None
         with Rtnetlink() as host, TrafficControl() as filters:
@@ -51,6 +51,8 @@ class PortPrograms:
             else:
                 # The filters of a shared block have no interface index.
                 indices = {parse_ifindex(event) for event in events} - {0, _SHARED_BLOCK}
+                # One attempt at a time, since each may run the verifier. A success causes the next call.
+                indices.update(list(self.failures)[:1])
                 stale = {index: host.get_link_by_index(index) for index in indices}
             ports, qdiscs = dict(self.ports), filters.list_qdiscs()
             self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
