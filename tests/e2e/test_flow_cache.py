@@ -1,0 +1,347 @@
+"""The flow cache between real routers: what it must keep, when it lets go of a flow, and its life cycle."""
+
+import contextlib
+import select
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from socket import SOCK_DGRAM, SOCK_STREAM
+from typing import NamedTuple
+
+import pytest
+
+from lab.net import inside, run
+from lab.router import wait_until
+from tests.conntrack import read_timeouts
+from tests.e2e.cached_flows import TIMEOUT_S, Container, Flow, Mesh, cached_mesh
+from tests.namespaces import within
+from tests.weave_py.cni.plugin import CONFLIST, Plugin
+from weave_py.host.containers.attach import detach
+from weave_py.npc.kernel import flows
+
+slow = pytest.mark.slow
+LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"
+TIMEOUT = "net.netfilter.nf_conntrack_tcp_timeout_"
+
+
+class Site(NamedTuple):
+    """`client` and `near` are on host 1, and `far` is on host 2."""
+
+    mesh: Mesh
+    client: Container
+    near: Container
+    far: Container
+
+
+@pytest.fixture(scope="module")
+def site() -> Iterator[Site]:
+    with cached_mesh() as mesh:
+        yield Site(mesh, mesh.add_container(1), mesh.add_container(1), mesh.add_container(2))
+
+
+def is_blocked(flow: Flow) -> bool:
+    """Return whether a burst of datagrams is lost. Repeated calls keep a cached flow in use."""
+    for _ in range(10):
+        flow.client.send(b"blocked?")
+    blocked = True
+    while select.select([flow.server], [], [], 0.05)[0]:
+        blocked = not flow.server.recv(100)
+    return blocked
+
+
+def transfer(sender: socket.socket, receiver: socket.socket, megabytes: int) -> None:
+    block, remaining = bytearray(1 << 20), megabytes << 20
+
+    def send_all() -> None:
+        zeros = bytes(1 << 20)
+        for _ in range(megabytes):
+            sender.sendall(zeros)
+
+    with ThreadPoolExecutor(1) as thread:
+        sent = thread.submit(send_all)
+        while remaining:
+            size = receiver.recv_into(block)
+            assert size
+            remaining -= size
+        sent.result()
+
+
+def reset(sock: socket.socket) -> None:
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    sock.close()
+
+
+def add_pod(mesh: Mesh, **capabilities: object) -> Container:
+    """Add a pod to host 1."""
+    directory, namespace = mesh.testbed.directory / "h1", mesh.testbed.underlay.container(next(mesh.numbers))
+    plugin = Plugin(directory, directory / "weaver.sock", directory / "cni")
+    result = plugin.add(namespace, namespace, configuration={**CONFLIST, "runtimeConfig": capabilities})
+    address = result["ips"][0]["address"].partition("/")[0]
+    return Container(1, namespace, result["interfaces"][1]["name"], {4: address})
+
+
+# --- what the cache keeps ---
+
+
+@pytest.mark.parametrize("version", [4, 6])
+@pytest.mark.parametrize("kind", [SOCK_STREAM, SOCK_DGRAM], ids=["tcp", "udp"])
+def test_service_with_port_translation_is_cached_with_correct_checksums(site: Site, kind: int, version: int) -> None:
+    mesh, client, *servers = site
+    # The sender computes the checksums and the receiver verifies them, so the cache has to update them.
+    for container in (client, *servers):
+        run(*inside(container.namespace, "ethtool", "-K", "ethwe", "tx", "off", "rx", "off"))
+    try:
+        for server in servers:
+            mesh.await_cached(mesh.connect(client, server, kind, version, nat=True))
+    finally:
+        for container in (client, *servers):
+            run(*inside(container.namespace, "ethtool", "-K", "ethwe", "tx", "on", "rx", "on"))
+
+
+@slow
+def test_renewals_neither_duplicate_nor_reorder_datagrams(site: Site) -> None:
+    mesh, client, *servers = site
+    streams = [mesh.connect(client, server, SOCK_DGRAM, nat=True) for server in servers]
+    for flow in streams:
+        mesh.await_cached(flow)
+
+    def stays_in_order() -> bool:
+        """A lease that runs out on a busy machine may reorder datagrams, but nothing may duplicate one."""
+        in_order, renewals = True, mesh.report(1)["Counts"]["renewals"]
+        while mesh.report(1)["Counts"]["renewals"] < renewals + 6:
+            for flow in streams * 50:
+                sent = [bytes([number]) for number in range(16)]
+                for datagram in sent:
+                    flow.client.send(datagram)
+                received = [flow.server.recv(9) for _ in sent]
+                assert sorted(received) == sent
+                in_order &= received == sent
+            assert time.monotonic() < deadline, "leases are not renewed"
+        return in_order
+
+    deadline = time.monotonic() + 10 * TIMEOUT_S
+    wait_until("datagrams stay in order through six renewals", stays_in_order, TIMEOUT_S)
+    assert not select.select([flow.server for flow in streams], [], [], 0)[0]
+
+
+@slow
+def test_pod_cannot_send_into_the_cached_flow_of_another(site: Site) -> None:
+    mesh, victim, intruder = site.mesh, add_pod(site.mesh), add_pod(site.mesh)
+    flow, own = (mesh.connect(pod, site.far, SOCK_DGRAM) for pod in (victim, intruder))
+    with intruder.open_socket(SOCK_DGRAM) as forger:
+        forger.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+        forger.bind(flow.client.getsockname())
+        mesh.await_cached(own)
+        mesh.await_cached(flow)
+        for _ in range(5):
+            forger.sendto(b"forged", flow.server.getsockname())
+            flow.echo()
+    ports = mesh.testbed.routers[1].report()["CNI"]["Guards"]["Ports"]
+    assert [port["Dropped"]["ipv4"] for port in ports if port["Port"] == intruder.port] == [5]
+
+
+# --- when the cache lets go ---
+
+
+@slow
+def test_foreign_drop_rule_stops_a_cached_flow(site: Site) -> None:
+    mesh = site.mesh
+    for server in (site.near, site.far):
+        flow = mesh.connect(site.client, server, SOCK_DGRAM)
+        mesh.await_cached(flow)
+        mesh.execute(server.host, "nft", f"add rule inet test foreign udp dport {flow.server.getsockname()[1]} drop")
+        wait_until("the rule takes effect", lambda: is_blocked(flow), TIMEOUT_S, 0)  # noqa: B023
+
+
+@slow
+def test_policy_change_invalidates_flows_and_ends_a_denied_one(site: Site) -> None:
+    mesh = site.mesh
+    flow = mesh.connect(site.client, site.far, SOCK_DGRAM)
+    mesh.await_cached(flow)
+    port, misses = flow.server.getsockname()[1], mesh.report(2)["Counts"]["misses"]
+    chain = f"chain ingress {{ type filter hook forward priority -4; ct state new udp dport {port} drop; }}"
+    mesh.execute(2, "nft", f"table inet weave_npc {{ {chain}; }}")
+
+    def has_missed() -> bool:
+        flow.echo()
+        return bool(mesh.report(2)["Counts"]["misses"] > misses)
+
+    # A flow in constant use is renewed by copies, and misses only if it is invalidated.
+    wait_until("the flow is examined again", has_missed, TIMEOUT_S, 0.02)
+    host = mesh.testbed.underlay.host(2).namespace
+    tracked = within(host, lambda: flows.list_tracked_flows([socket.inet_aton(site.far.addresses[4])]))
+    assert within(host, lambda: flows.terminate_flows([one for one in tracked if one.flow.port == port])) == 1
+    wait_until("the flow ends", lambda: is_blocked(flow), TIMEOUT_S, 0)
+
+
+@slow
+def test_flow_follows_an_address_to_another_container_and_host(site: Site) -> None:
+    mesh, first = site.mesh, site.mesh.add_container(1)
+    flow, address, owner = mesh.connect(site.client, first, SOCK_DGRAM), first.addresses[4], first
+    for successor in (site.near, site.far):
+        mesh.await_cached(flow)
+        run("ip", "-n", owner.namespace, "addr", "del", f"{address}/12", "dev", "ethwe")
+        run("ip", "-n", successor.namespace, "addr", "add", f"{address}/12", "dev", "ethwe")
+        server = mesh.sockets.enter_context(successor.open_socket(SOCK_DGRAM))
+        server.bind(flow.server.getsockname())
+        server.connect(flow.client.getsockname())
+        flow, owner = Flow(flow.client, server), successor
+        wait_until("datagrams reach the new owner", lambda: not is_blocked(flow), TIMEOUT_S, 0)  # noqa: B023
+    mesh.await_cached(flow)
+    within(mesh.testbed.underlay.host(1).namespace, lambda: detach(first.namespace))
+    wait_until("the removed port is forgotten", lambda: first.port not in mesh.report(1)["Ports"], TIMEOUT_S)
+
+
+@slow
+@pytest.mark.parametrize(
+    ("change", "undo", "reason"),
+    [
+        (
+            "tc qdisc add dev {} root tbf rate 1gbit burst 1m latency 1s",
+            "tc qdisc del dev {} root",
+            "it has the qdisc tbf",
+        ),
+        (
+            "tc filter add dev {} egress prio 9 protocol all u32 match u32 0 0",
+            "tc filter del dev {} egress prio 9",
+            "it has the tc filter u32",
+        ),
+        ("ip link set {} alias weave-bypass", "ip link set {} alias other", "it bypasses the bridge"),
+    ],
+    ids=["qdisc", "filter", "bypass"],
+)
+def test_port_keeps_the_full_path_while_it_has_an_obstacle(site: Site, change: str, undo: str, reason: str) -> None:
+    mesh, port = site.mesh, site.near.port
+    flow = mesh.connect(site.client, site.near, SOCK_DGRAM)
+    mesh.await_cached(flow)
+    mesh.execute(1, *change.format(port).split())
+    wait_until("the port is excluded", lambda: mesh.report(1)["UncachedPorts"].get(port) == reason, TIMEOUT_S)
+    assert mesh.count_full_path(flow, 1) >= 100
+    assert f"Uncached port: {port}: {reason}\n" in mesh.testbed.routers[1].get("/status/flow-cache")
+    mesh.execute(1, *undo.format(port).split())
+    mesh.await_cached(flow)
+
+
+@slow
+def test_pod_with_a_bandwidth_limit_keeps_the_full_path(site: Site) -> None:
+    mesh, pod = site.mesh, add_pod(site.mesh, bandwidth={"ingressRate": 100_000_000})
+    wait_until("the port is excluded", lambda: pod.port in mesh.report(1)["UncachedPorts"], TIMEOUT_S)
+    assert mesh.count_full_path(mesh.connect(site.far, pod, SOCK_DGRAM), 1) >= 100
+
+
+@slow
+def test_port_is_served_only_while_it_is_on_the_bridge_and_regains_its_programs(site: Site) -> None:
+    mesh, moved = site.mesh, site.mesh.add_container(1)
+    flow = mesh.connect(site.client, moved, SOCK_DGRAM)
+    mesh.await_cached(flow)
+    mesh.execute(1, "ip", "link", "add", "other", "type", "bridge")
+    mesh.execute(1, "ip", "link", "set", moved.port, "master", "other")
+    wait_until("the port is released", lambda: moved.port not in mesh.report(1)["Ports"], TIMEOUT_S)
+    assert not mesh.execute(1, "tc", "filter", "show", "dev", moved.port, "ingress") and is_blocked(flow)
+    mesh.execute(1, "ip", "link", "set", moved.port, "master", "weave")
+    mesh.await_cached(flow)
+    mesh.execute(1, "tc", "qdisc", "del", "dev", moved.port, "clsact")
+    mesh.await_cached(flow)
+
+
+# --- TCP under conntrack ---
+
+
+@slow
+def test_idle_connection_outlasts_the_timeout_for_unacknowledged_data(site: Site) -> None:
+    mesh = site.mesh
+    mesh.execute(1, "sysctl", "-qw", f"{TIMEOUT}unacknowledged=1", f"{TIMEOUT}max_retrans=1")
+    connections = [mesh.connect(site.client, site.far, SOCK_STREAM, nat=True) for _ in range(5)]
+    for flow in connections:
+        mesh.await_cached(flow)
+        transfer(flow.client, flow.server, 4)
+    time.sleep(2.5)
+    for flow in connections:
+        flow.echo()
+
+
+@slow
+def test_ended_connections_are_heard_and_their_entries_expire_soon(site: Site) -> None:
+    mesh, ports = site.mesh, []
+    idle = mesh.connect(site.client, site.far, SOCK_STREAM, nat=True)
+    for abort in (False, True):
+        for server_first in (False, True):
+            flow = mesh.connect(site.client, site.far, SOCK_STREAM, nat=True)
+            ports.append(flow.client.getsockname()[1])
+            mesh.await_cached(flow)
+            transfer(flow.client, flow.server, 4)
+            transfer(flow.server, flow.client, 4)
+            first, second = (flow.server, flow.client) if server_first else (flow.client, flow.server)
+            (reset if abort else socket.socket.close)(first)
+            with pytest.raises(ConnectionResetError) if abort else contextlib.nullcontext():
+                assert second.recv(1) == b""
+            second.close()
+
+    def expire_soon() -> bool:
+        timeouts = [read_timeouts(host.namespace) for host in mesh.testbed.underlay.hosts.values()]
+        return all(by_port.get(port, 0) <= 120 for by_port in timeouts for port in ports)
+
+    wait_until("no entry is kept for more than two minutes", expire_soon, TIMEOUT_S)
+    idle.echo()
+
+
+@pytest.mark.long
+def test_service_connection_carries_10_gb_and_its_reset_is_heard(site: Site) -> None:
+    flow = site.mesh.connect(site.client, site.far, SOCK_STREAM, nat=True)
+    site.mesh.await_cached(flow)
+    # The last sequence number is more than 2 GB ahead of the first, modulo 4 GB.
+    transfer(flow.server, flow.client, 11_000)
+    time.sleep(1.5)
+    flow.echo()
+    reset(flow.server)
+    with pytest.raises(ConnectionResetError):
+        flow.client.recv(1)
+
+
+# --- life cycle ---
+
+
+@slow
+def test_connections_survive_every_change_of_mode_and_reset_restores_the_host() -> None:
+    with cached_mesh("auto") as mesh:
+        client, server = mesh.add_container(1), mesh.add_container(2)
+
+        def restart(host: int, mode: str) -> None:
+            mesh.testbed.routers[host].stop()
+            mesh.start(host, mode)
+            mesh.await_links()
+
+        older, datagrams = (mesh.connect(client, server, kind, nat=True) for kind in (SOCK_STREAM, SOCK_DGRAM))
+        mesh.await_cached(datagrams)
+        assert mesh.count_full_path(older, 1) >= 100 and LIBERAL in mesh.report(1)["TCPProblem"]
+        assert 'weave_flow_cache_enabled{protocol="tcp"} 0.0' in mesh.testbed.routers[1].get("/metrics")
+
+        for host in (1, 2):
+            restart(host, "on")
+        wait_until("TCP is cached", lambda: all("tcp" in mesh.report(host)["Protocols"] for host in (1, 2)), TIMEOUT_S)
+        assert f"changed {LIBERAL} from 0 to 1" in mesh.testbed.routers[1].log
+        newer = mesh.connect(client, server, SOCK_STREAM, nat=True)
+        mesh.await_cached(newer)
+        assert mesh.count_full_path(older, 1) >= 100
+
+        mesh.testbed.routers[1].stop(kill=True)
+        time.sleep(1.5)
+        mesh.await_cached(newer)
+        mesh.start(1, "auto")
+        mesh.await_links()
+        mesh.await_cached(newer)
+        assert mesh.report(1)["PreviousSysctls"][LIBERAL] == 0
+
+        restart(1, "off")
+        for device in (client.port, "weave", "vethwe-sleeve"):
+            assert "clsact" not in mesh.execute(1, "tc", "qdisc", "show", "dev", device)
+        assert all(mesh.count_full_path(flow, 1) >= 100 for flow in (older, newer, datagrams))
+
+        router = mesh.testbed.routers[1]
+        router.stop()
+        router.weave("reset", "--force", "--db-prefix", str(router.directory / "weave"))
+        assert mesh.execute(1, "sysctl", "-n", LIBERAL) == "0\n" and "weave" not in mesh.execute(
+            1, "nft", "list tables"
+        )
