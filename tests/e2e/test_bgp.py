@@ -12,12 +12,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from lab.net import Host, inside, run
 from lab.router import socket_in, wait_until
+from lab.traffic import ping
 from tests.clusters import Attached, Cluster, cluster, mesh_links
 from tests.namespaces import namespace
 
@@ -32,8 +34,10 @@ RACKS, TABLE, TIMEOUT_S = (1, 2), 6783, 90
 # The networks are numbered: 1 and 2 are the racks, 3 is between them, and 4 is the client's.
 BETWEEN, OUTSIDE = 3, 4
 ROUTER, HOST = 1, 11
-# The first rack has the hosts' AS number, and so uses iBGP.
-HOST_AS, RACK_AS = 64512, {1: 64512, 2: 4200000002}
+# The first rack has the AS number of its host, and so uses iBGP.
+HOST_AS, RACK_AS = {1: 64512, 2: 64513}, {1: 64512, 2: 4200000002}
+# Matches for the pings of `await_pings`. Heartbeats and probes have other sizes.
+IN_VXLAN, UNENCAPSULATED = "udp dport 6784 udp length 900-1100", "meta l4proto { icmp, icmpv6 } meta length 900-1100"
 _RACK_CONFIG = """
 protocol kernel {{ ipv{version} {{ export all; }}; }}
 template bgp rack{version} {{
@@ -119,7 +123,7 @@ class DataCentre:
 
     def _start_rack_bird(self, rack: int) -> None:
         config, text = self.testbed.directory / f"rack{rack}.conf", f"router id 10.99.{rack}.1; protocol device {{}}"
-        numbers = {"own_as": RACK_AS[rack], "host_as": HOST_AS, "other_as": RACK_AS[3 - rack]}
+        numbers = {"own_as": RACK_AS[rack], "host_as": HOST_AS[rack], "other_as": RACK_AS[3 - rack]}
         neighbours = zip((4, 6), list_addresses(rack, HOST), list_addresses(BETWEEN, 3 - rack), strict=True)
         for version, host, other in neighbours:
             text += _RACK_CONFIG.format(version=version, host=host, other=other, **numbers)
@@ -137,7 +141,7 @@ class DataCentre:
         directory.mkdir(exist_ok=True)
         peers = [f"--peer={address}={RACK_AS[other]}" for other in RACKS for address in list_addresses(other, ROUTER)]
         confine = ("env", f"BIRD_DIR={directory}", "setpriv", "--bounding-set=-all,+net_bind_service")
-        command = (str(WEAVE_BIRD), f"--table={TABLE}", f"--as={HOST_AS}", *peers)
+        command = (str(WEAVE_BIRD), f"--table={TABLE}", f"--as={HOST_AS[rack]}", *peers)
         return self._spawn(*inside(self.testbed.underlay.host(rack).namespace, *confine, *command))
 
     def _spawn(self, *command: str) -> "subprocess.Popen[bytes]":
@@ -168,10 +172,23 @@ class DataCentre:
         listing = run("ip", "-n", self.racks[rack], "route", "show", "table", "all", "proto", "bird")
         return sorted(line.split()[0] for line in listing.splitlines())
 
+    def run_birdc(self, rack: int, command: str) -> str:
+        control = str(self.testbed.directory / f"rack{rack}.ctl")
+        return run("env", f"PATH={_PATH}", "birdc", "-s", control, *command.split())
+
     def read_session(self, rack: int) -> str:
         """Return BIRD's description of a rack's IPv4 session with its host."""
-        control = str(self.testbed.directory / f"rack{rack}.ctl")
-        return run("env", f"PATH={_PATH}", "birdc", "-s", control, "show", "protocols", "all", "host4")
+        return self.run_birdc(rack, "show protocols all host4")
+
+    def await_pings(self, what: str, source: Attached, target: Attached, *, dropped: str) -> None:
+        """Wait until pings of 940 bytes pass in both families, while the first rack drops the packets that match."""
+        script = "add table inet test\nflush table inet test\n"
+        script += "add chain inet test forward { type filter hook forward priority 0 ; }\n"
+        nft = inside(self.racks[1], "nft", "-f", "-")
+        run(*nft, stdin=f"{script}add rule inet test forward {dropped} drop\n")
+        for address in target.addresses:
+            wait_until(f"{what}: {address}", partial(ping, source.namespace, address, size=940, count=1), TIMEOUT_S)
+        run(*nft, stdin=script)
 
 
 @pytest.fixture
@@ -188,11 +205,14 @@ def test_client_reaches_containers_through_their_own_hosts(centre: DataCentre) -
     for container in (far, near):
         centre.await_own_sources(container)
     halves = ["10.32.0.0/13", "10.40.0.0/13", "fd32::a20:0/109", "fd32::a28:0/109"]
+    wait_until("both racks have all routes", lambda: centre.list_learned_routes(1) == halves, TIMEOUT_S)
     assert centre.list_learned_routes(2) == halves
     assert 'weave_exported_routes{family="ipv6"} 1.0' in testbed.routers[1].get("/metrics")
     to_rack = (far.namespace, centre.racks[1], list_addresses(1, ROUTER)[0])
     wait_until("other networks see the host's address", lambda: find_source(*to_rack) == testbed.address(1), TIMEOUT_S)
     assert "bird" not in run("ip", "-n", testbed.underlay.host(1).namespace, "route", "show", "table", "all")
+
+    centre.await_pings("containers are routed directly", far, near, dropped=IN_VXLAN)
 
     # An address moves to the other rack.
     testbed.routers[1].weave("detach", far.namespace)
@@ -218,6 +238,12 @@ def test_client_reaches_containers_through_their_own_hosts(centre: DataCentre) -
 
     wait_until("the new BIRD has announced its routes", has_recovered, TIMEOUT_S, interval=0.5)
     centre.await_own_sources(moved)
+
+    # BGP fails in the first rack.
+    other = centre.attach(1, container=4)
+    centre.await_pings("a moved address is routed directly", other, moved, dropped=IN_VXLAN)
+    centre.run_birdc(1, "disable all")
+    centre.await_pings("containers fall back to VXLAN", other, moved, dropped=UNENCAPSULATED)
 
 
 def test_bird_of_a_new_pod_waits_for_the_port_of_the_old_one(tmp_path: Path) -> None:
