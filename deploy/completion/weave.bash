@@ -23,7 +23,7 @@ _weave() {
         dns-add) words="-h $(ip netns list 2>/dev/null | cut -d' ' -f1)" ;;
         dns-remove) words="-h $(ip netns list 2>/dev/null | cut -d' ' -f1)" ;;
         dns-lookup) words="--json" ;;
-        status) words="connections peers targets dns ipam fastdp mesh agree --json --watch" ;;
+        status) words="connections peers targets dns ipam fastdp flow-cache mesh agree --json --watch" ;;
         events) words="--since --node -f --json" ;;
         ping) words="--json" ;;
         doctor) words="--fix --db-prefix --port --json" ;;

@@ -154,6 +154,7 @@ complete -c weave -n '__fish_seen_subcommand_from status' -a targets -d 'the pee
 complete -c weave -n '__fish_seen_subcommand_from status' -a dns -d 'DNS records'
 complete -c weave -n '__fish_seen_subcommand_from status' -a ipam -d 'which peer owns how many addresses'
 complete -c weave -n '__fish_seen_subcommand_from status' -a fastdp -d 'the kernel"s data path'
+complete -c weave -n '__fish_seen_subcommand_from status' -a flow-cache -d 'which flows skip the bridge, and why others do not'
 complete -c weave -n '__fish_seen_subcommand_from status' -a mesh -d 'all nodes and links of the mesh, the worst first; "mesh <node> <node>": the path between two'
 complete -c weave -n '__fish_seen_subcommand_from status' -a agree -d 'whether all peers have the same topology, addresses and names; exits with 1 if not'
 complete -c weave -n '__fish_seen_subcommand_from status' -l json -d 'print JSON, for programs'

@@ -281,6 +281,7 @@ _DIAGNOSIS = (
             "dns": "DNS records",
             "ipam": "which peer owns how many addresses",
             "fastdp": "the kernel's data path",
+            "flow-cache": "which flows skip the bridge, and why others do not",
             "mesh": "all nodes and links of the mesh, the worst first; 'mesh <node> <node>': the path between two",
             "agree": "whether all peers have the same topology, addresses and names; exits with 1 if not",
         },
