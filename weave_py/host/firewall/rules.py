@@ -151,9 +151,12 @@ def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator
 
 
 def _match_mesh_ports(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Each rule begins with its cheapest test, the port number, since every bridged packet meets it."""
     if plan.mesh_port is not None:
-        port = nf.in_set((nf.PacketField.PROTOCOL, nf.PacketField.DESTINATION_PORT), _MESH_PORTS)
-        yield PlannedRule("mesh ports, from bridges", (nf.in_interface_kind("bridge"), port, nf.jump(FROM_BRIDGES)))
+        in_set = nf.in_set((nf.PacketField.PROTOCOL, nf.PacketField.DESTINATION_PORT), _MESH_PORTS)
+        for port in (plan.mesh_port, plan.mesh_port + 1):
+            matches = (nf.port(port), nf.in_interface_kind("bridge"), in_set)
+            yield PlannedRule(f"mesh port {port}, from bridges", (*matches, nf.jump(FROM_BRIDGES)))
 
 
 def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
