@@ -12,6 +12,9 @@ from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import all_fast, fastdp, measure_stall, started
 from tests.traffic import assert_all_traffic_passes
 
+# Otherwise the programs put most packets on the underlay themselves.
+DEVICES_ONLY = ("--direct-routing", "off", "--flow-cache", "off")
+
 
 def devices(testbed: Cluster, number: int) -> dict[str, int]:
     """Return the interface index of each transmit device, by name."""
@@ -33,7 +36,7 @@ def sent(testbed: Cluster, number: int, device: str) -> int:
 @pytest.mark.slow
 def test_only_neighbours_have_a_transmit_device() -> None:
     with cluster(fastdp=True) as testbed:
-        attached = started(testbed, 3, chain=True, within=15)
+        attached = started(testbed, 3, *DEVICES_ONLY, chain=True, within=15)
         wait_until("devices", lambda: [len(used(testbed, number)) for number in (1, 2, 3)] == [1, 2, 1], 15)
         one = used(testbed, 1)
         assert set(one) == {testbed.address(2)} and set(used(testbed, 2)) == {testbed.address(1), testbed.address(3)}
@@ -55,7 +58,7 @@ def test_only_neighbours_have_a_transmit_device() -> None:
 @pytest.mark.slow
 def test_transmit_devices_survive_a_restart_but_not_reset_or_no_fastdp() -> None:
     with cluster(fastdp=True) as testbed:
-        attached = started(testbed, 2, within=15)
+        attached = started(testbed, 2, *DEVICES_ONLY, within=15)
         wait_until("devices", lambda: all(used(testbed, number) for number in (1, 2)), 15)
         before = devices(testbed, 1)
         sent_before = sent(testbed, 1, "vethwe-w0")
@@ -66,7 +69,7 @@ def test_transmit_devices_survive_a_restart_but_not_reset_or_no_fastdp() -> None
             assert devices(testbed, 1) == before
             # The kernel keeps sending without a router.
             assert sent(testbed, 1, "vethwe-w0") > sent_before
-            testbed.start(1, [2])
+            testbed.start(1, [2], *DEVICES_ONLY)
             wait_until("all links use fastdp again", lambda: testbed.neighbours(1) == {2} and all_fast(testbed), 20)
 
         assert measure_stall(testbed, restart) < 2.0 * load_factor()
@@ -86,7 +89,7 @@ def test_transmit_devices_survive_a_restart_but_not_reset_or_no_fastdp() -> None
 
 def test_deleted_transmit_device_is_recreated() -> None:
     with cluster(fastdp=True) as testbed:
-        started(testbed, 2, within=15)
+        started(testbed, 2, *DEVICES_ONLY, within=15)
         wait_until("a device", lambda: bool(used(testbed, 1) and used(testbed, 2)), 15)
         before = devices(testbed, 1)
 

@@ -1,0 +1,262 @@
+"""Direct routing between real routers: what crosses the underlay, fallback, restarts, removal, and passwords."""
+
+import contextlib
+import os
+import signal
+import socket
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.capture import PacketCounts, capture_packets
+from lab.environment import uses_offload
+from lab.net import inside, run
+from lab.router import RANGE, socket_in, wait_until
+from lab.traffic import EchoSession, ping, run_echo_session, send_tcp_stream
+from tests.clusters import Cluster, cluster, mesh_links
+from tests.e2e.fast_links import BACK, all_fast, filter_vxlan, none_fast, started
+from tests.e2e.test_kube_secret import await_event, write_secret
+from tests.kube_nodes import kubernetes, node
+from tests.rings import await_one_ring
+
+pytestmark = pytest.mark.skipif(not uses_offload(), reason="direct routing is off: unset WEAVE_TEST_OFFLOAD")
+TIMEOUT_S = 40
+PROBE_MARK = "weavedrp"
+
+
+def describe_link(testbed: Cluster, number: int) -> dict[str, Any]:
+    """Return the state of direct routing on a host's only link; empty without a link."""
+    return next(iter((testbed.routers[number].report()["Router"]["Fastdp"] or {}).get("DirectRouting") or ()), {})
+
+
+def await_direct(testbed: Cluster) -> None:
+    def is_direct(number: int) -> bool:
+        return bool((link := describe_link(testbed, number)) and link["InUse"] and not link["Reason"])
+
+    wait_until("both ends route directly", lambda: is_direct(1) and is_direct(2), TIMEOUT_S)
+
+
+def await_reason(testbed: Cluster, number: int, text: str) -> None:
+    wait_until(f"the reason is {text!r}", lambda: text in describe_link(testbed, number).get("Reason", ""), TIMEOUT_S)
+
+
+def await_exchanges(talk: EchoSession) -> None:
+    wanted = talk.exchanges + 5
+    wait_until("the connection goes on", lambda: talk.has_exchanged(wanted), TIMEOUT_S)
+
+
+def filter_switch(testbed: Cluster, *matches: str) -> None:
+    """Make the switch drop the packets that match. Without matches, everything passes."""
+    script = (
+        "add table bridge f\nflush table bridge f\nadd chain bridge f c { type filter hook forward priority 0 ; }\n"
+    )
+    script += "".join(f"add rule bridge f c {match} drop\n" for match in matches)
+    run(*inside(testbed.underlay.switch, "nft", "-f", "-"), stdin=script)
+
+
+def has_program(testbed: Cluster, number: int) -> bool:
+    command = inside(testbed.underlay.host(number).namespace, "tc", "filter", "show", "dev", "eth0", "ingress")
+    return "weave-offload" in run(*command)
+
+
+def await_unencapsulated(testbed: Cluster, source: str, address: str) -> None:
+    """Wait until pings pass both ways while the switch drops them in VXLAN. Heartbeats are longer, and pass."""
+    filter_switch(testbed, "udp dport 6784 udp length 900-1100")
+    wait_until("pings pass without VXLAN", lambda: ping(source, address, size=940, count=1), TIMEOUT_S)
+    filter_switch(testbed)
+
+
+def test_link_routes_directly_falls_back_under_a_filter_and_returns() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2)
+        router = testbed.routers[1]
+        for number, container in attached.items():
+            run("ip", "-n", container, "addr", "add", f"fd32::{number}/64", "dev", "ethwe", "nodad")
+        await_unencapsulated(testbed, attached[1], "10.32.0.2")
+        await_unencapsulated(testbed, attached[1], "fd32::2")
+        await_direct(testbed)
+        send_tcp_stream(attached[1], attached[2], "10.32.0.2", 5_000_000)
+        assert describe_link(testbed, 1)["Sent"] > 0 and describe_link(testbed, 2)["Received"] > 0
+        wait_until("status shows it", lambda: "in use" in router.get("/status/fastdp"), TIMEOUT_S)
+        assert router.get("/status/connections").endswith("(host2) mtu=1376\n")
+        assert 'weave_direct_routing_packets_total{direction="out",peer=' in router.get("/metrics")
+        wait_until("the monitor shows it", lambda: "fastdp direct" in router.get("/status/mesh"), TIMEOUT_S)
+
+        with run_echo_session(attached[1], attached[2], "10.32.0.2") as talk:
+            filter_switch(testbed, "ip saddr 10.32.0.0/12 ip protocol tcp")
+            await_reason(testbed, 1, "IPv4 probes are lost (TCP)")
+            await_exchanges(talk)
+            assert "no direct routing: IPv4 probes are lost (TCP)" in router.weave("ping", "host2")
+            assert all_fast(testbed) and describe_link(testbed, 1)["Fallbacks"] > 0
+            filter_switch(testbed)
+            await_direct(testbed)
+            await_unencapsulated(testbed, attached[1], "10.32.0.2")
+            await_exchanges(talk)
+
+
+@pytest.mark.slow
+def test_direct_routing_survives_changes_of_the_host_and_ends_with_fastdp() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2)
+        first, host = testbed.routers[1], testbed.underlay.host(1).namespace
+        await_direct(testbed)
+        with run_echo_session(attached[1], attached[2], "10.32.0.2") as talk:
+            run(*inside(host, "tc", "qdisc", "del", "dev", "eth0", "clsact"))
+            wait_until("the program is restored", lambda: has_program(testbed, 1), TIMEOUT_S)
+
+            run("ip", "-n", host, "link", "set", "eth0", "address", "02:00:00:99:99:99")
+            wait_until("the peer follows", lambda: describe_link(testbed, 2).get("NextHop", "").endswith(":99:99"), 60)
+            await_unencapsulated(testbed, attached[1], "10.32.0.2")
+
+            # Without its router, the kernel returns to VXLAN by itself.
+            os.kill(first.pid, signal.SIGSTOP)
+            filter_switch(testbed, "ip saddr 10.32.0.0/12")
+            wait_until("pings pass in VXLAN", lambda: ping(attached[1], "10.32.0.2", count=1), TIMEOUT_S)
+            await_exchanges(talk)
+            first.stop(kill=True)
+            testbed.start(1, [2])
+            await_unencapsulated(testbed, attached[1], "10.32.0.2")
+
+            filter_vxlan(testbed, 2, "drop")
+            wait_until("both ends leave fastdp", lambda: none_fast(testbed), 2 * BACK)
+            await_reason(testbed, 1, "fastdp does not work")
+            sent = describe_link(testbed, 1)["Sent"]
+            await_exchanges(talk)
+            assert describe_link(testbed, 1)["Sent"] == sent
+
+
+@pytest.mark.slow
+def test_flags_hand_back_and_reset_remove_the_program_from_the_underlay() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2)
+
+        def restart(*flags: str) -> None:
+            testbed.routers[1].stop()
+            testbed.start(1, [2], *flags)
+
+        def await_program(present: bool) -> None:
+            wait_until(f"the program's presence is {present}", lambda: has_program(testbed, 1) == present, TIMEOUT_S)
+
+        await_direct(testbed)
+        restart("--direct-routing", "off", "--flow-cache", "off")
+        await_program(False)
+        await_reason(testbed, 2, "the peer does not offer it")
+        assert ping(attached[1], "10.32.0.2")
+        restart()
+        await_program(True)
+        restart("--no-fastdp", "--mtu", "1376")
+        await_program(False)
+        restart()
+        await_program(True)
+        testbed.routers[1].stop()
+        assert has_program(testbed, 1)
+        testbed.routers[1].weave("stop", "--hand-back", "--db-prefix", str(testbed.routers[1].directory / "weave"))
+        assert not has_program(testbed, 1)
+        testbed.routers[2].stop()
+        assert has_program(testbed, 2)
+        testbed.routers[2].weave("reset", "--force")
+        assert not has_program(testbed, 2)
+
+
+class MarkedFlow:
+    """One UDP flow from a container, which the flow cache keeps. Its datagrams contain `mark`."""
+
+    def __init__(self, sender: socket.socket, receiver: socket.socket) -> None:
+        self._sender, self._receiver = sender, receiver
+        self.mark = self.arrived = "unprotected"
+        self.stop = threading.Event()
+
+    def run(self) -> None:
+        while not self.stop.wait(0.005):
+            with contextlib.suppress(OSError):
+                self._sender.send(self.mark.encode())
+            with contextlib.suppress(BlockingIOError):
+                while True:
+                    self.arrived = self._receiver.recv(100, socket.MSG_DONTWAIT).decode()
+
+    def await_arrival(self, mark: str) -> None:
+        self.mark = mark
+        wait_until(f"{mark} arrives", lambda: self.arrived == mark, TIMEOUT_S)
+
+
+@contextlib.contextmanager
+def run_marked_flow(source: str, target: str, address: str) -> Iterator[MarkedFlow]:
+    with socket_in(source, socket.SOCK_DGRAM) as sender, socket_in(target, socket.SOCK_DGRAM) as receiver:
+        receiver.bind((address, 5003))
+        sender.connect((address, 5003))
+        flow = MarkedFlow(sender, receiver)
+        thread = threading.Thread(target=flow.run)
+        thread.start()
+        try:
+            yield flow
+        finally:
+            flow.stop.set()
+            thread.join()
+
+
+def capture_marks(testbed: Cluster, *marks: str) -> contextlib.AbstractContextManager[PacketCounts]:
+    return capture_packets(testbed.underlay, 1, "confidential", *marks)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [(), ("--trusted-subnets", "10.98.0.0/24"), ("--no-fastdp",)], ids=" ".join)
+def test_restart_with_a_password_over_inherited_programs_sends_nothing_unencrypted(flags: tuple[str, ...]) -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2)
+        await_direct(testbed)
+        with run_marked_flow(attached[1], attached[2], "10.32.0.2") as flow:
+            # This shows that the capture would see the flow.
+            with capture_marks(testbed) as wire:
+                flow.await_arrival("not yet confidential")
+                flow.await_arrival("unprotected")
+            assert wire.marked
+            with capture_marks(testbed) as wire:
+                testbed.routers[1].stop(kill=True)
+                testbed.start(1, [2], *flags, password="first")
+                flow.mark = "confidential 1"
+                testbed.routers[2].stop(kill=True)
+                testbed.start(2, [1], *flags, password="first")
+                flow.await_arrival("confidential 2")
+            assert not wire.marked
+            with capture_marks(testbed, PROBE_MARK) as wire:
+                testbed.await_routes()
+                testbed.routers[1].weave("password", "rotate", "--finish")
+                flow.await_arrival("confidential 3")
+            assert not wire.marked
+
+
+@pytest.mark.slow
+def test_trusted_subnet_routes_directly_until_the_trust_is_withdrawn() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2, "--trusted-subnets", "10.99.0.0/24", password="first")
+        await_unencapsulated(testbed, attached[1], "10.32.0.2")
+        with run_marked_flow(attached[1], attached[2], "10.32.0.2") as flow, capture_marks(testbed) as wire:
+            flow.await_arrival("trusted")
+            testbed.routers[1].stop(kill=True)
+            testbed.start(1, [2], "--trusted-subnets", "10.98.0.0/24", password="first")
+            flow.await_arrival("confidential")
+        assert not wire.marked and not describe_link(testbed, 2).get("InUse")
+
+
+@pytest.mark.slow
+def test_password_added_at_run_time_ends_direct_routing(tmp_path: Path) -> None:
+    with cluster(ipam=RANGE) as testbed, kubernetes(testbed, tmp_path) as kube:
+        for number in (1, 2):
+            testbed.underlay.host(number)
+            kube.add(number)
+        for number in (1, 2):
+            kube.start(number, WEAVE_NO_FASTDP="", WEAVE_PASSWORD="", WEAVE_PASSWORD_SECRET="weave-passwd")
+        testbed.await_links(mesh_links(2))
+        await_one_ring(testbed)
+        one, two = testbed.attach(1), testbed.attach(2)
+        await_unencapsulated(testbed, one.namespace, two.address)
+
+        with run_marked_flow(one.namespace, two.namespace, two.address) as flow, capture_marks(testbed) as wire:
+            flow.await_arrival("before")
+            write_secret(kube, "first")
+            await_event(kube, node(1), "EncryptionEnabled")
+            flow.await_arrival("confidential")
+        assert not wire.marked
