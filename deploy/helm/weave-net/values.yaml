@@ -29,15 +29,15 @@ ipam:
 mtu: ""
 
 # Lets the packets of known flows skip the bridge and netfilter. `on` also changes the node's conntrack settings, which
-# TCP needs for that; `auto` changes none; `off`.
+# TCP needs for that; `auto` changes none; `off` (docs/flow-cache.md).
 flowCache: "on"
 
 # Sends pods' packets without encapsulation on unencrypted links: `auto` between nodes on one segment; `routed` also
-# through routers that know the pods' addresses, as from BGP; `off`.
+# through routers that know the pods' addresses, as from BGP; `off` (docs/direct-routing.md).
 directRouting: auto
 
 # Networks that have routes to the pods, and that pods therefore reach with their own source address instead of their
-# node's. For example: [10.1.0.0/16]
+# node's (docs/bgp.md). For example: [10.1.0.0/16]
 noMasqueradeTo: []
 
 # Announces each node's pod addresses to your routers (docs/bgp.md).

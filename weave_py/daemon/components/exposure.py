@@ -116,6 +116,7 @@ class Exposure(Component):
                 "Found": list(map(str, self.inherited)),
                 "IPv6": list(map(str, plan.exposed6 or {})),
                 "NamesAddress": str(plan.dns_only or ""),
+                "NoMasqueradeTo": list(map(str, plan.no_masq_to)),
                 "Obstacles": self._obstacles,
                 "OpenBridges": [
                     {"Name": sanitise_text(name), "Reason": reason.value, "HasContainers": containers}
