@@ -53,6 +53,7 @@ CHECKS: tuple[Check, ...] = (
     Check("routes", leftovers.find_overlapping_routes, kernel=True),
     Check("routes", inet6.find_missing_egress, router=True),
     Check("routes", route_export.find_export_problems, router=True),
+    Check("routes", route_export.find_strict_path_filters, router=True),
     Check("leftovers", leftovers.find_other_networks, root=True, kernel=True),
     Check("bridge", bridge.find_missing_objects, router=True),
     Check("bridge", bridge.find_interference, router=True),

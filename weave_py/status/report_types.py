@@ -189,6 +189,7 @@ class ExposureReport(TypedDict):
     Found: list[str]
     IPv6: list[str]
     NamesAddress: str
+    NoMasqueradeTo: list[str]
     Obstacles: list[str]
     OpenBridges: list[OpenBridge]
     BridgedPeers: list[BridgedPeer]
