@@ -33,11 +33,15 @@ class FiveTuple(NamedTuple):
 
 
 class ConntrackEntry(NamedTuple):
-    """A tracked connection: the tuple of its first packet, that of replies, and the payload that selects it."""
+    """A tracked connection: the tuple of its first packet, that of replies, and the payload that selects it.
+
+    `ident` is the entry's ID, as the expression `ct id` loads it.
+    """
 
     original: FiveTuple
     reply: FiveTuple
     selector: bytes
+    ident: bytes
 
 
 class Conntrack(Session):
@@ -54,7 +58,8 @@ class Conntrack(Session):
                 original, reply = attributes[_CTA_TUPLE_ORIG], attributes[_CTA_TUPLE_REPLY]
                 selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, original)
                 selector += codec.attribute(_CTA_ID, attributes[_CTA_ID]) if _CTA_ID in attributes else b""
-                yield ConntrackEntry(_parse_tuple(family, original), _parse_tuple(family, reply), selector)
+                tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
+                yield ConntrackEntry(*tuples, selector, attributes.get(_CTA_ID, b""))
 
     def delete_entry(self, entry: ConntrackEntry) -> bool:
         """Delete an entry; return whether it still existed."""
