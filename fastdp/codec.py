@@ -23,11 +23,13 @@ _PROBE_REQUEST, _PROBE_REPLY = 1, 2
 
 
 class ControlTag(IntEnum):
-    """The tags of private control messages. HEALTH is an extension, sent only to peers that announce it."""
+    """The tags of private control messages. Those after INIT_SA_REMOTE go only to peers that announce them."""
 
     HEARTBEAT_ACK = 0
     INIT_SA_REMOTE = 1
     HEALTH = 2
+    TRIAL_KEY = 3
+    TRIAL_SENT = 4
 
 
 class Reception(IntEnum):

@@ -22,6 +22,12 @@ _HEADER, _IV, _ICV, _TRAILER, _BLOCK = 8, 8, 16, 2, 4
 # The most bytes that ESP adds to a packet.
 MAX_OVERHEAD_BYTES = _HEADER + _IV + _BLOCK - 1 + _TRAILER + _ICV
 _UDP_AND_VXLAN = 8 + 8 + 14
+# The handshake feature of a peer that supports ESP in UDP, and the bytes that it adds to a packet.
+UDP_FEATURE = "FastdpEspInUdp"
+UDP_HEADER_BYTES = 8
+MAX_OVERHEAD_IN_UDP_BYTES = MAX_OVERHEAD_BYTES + UDP_HEADER_BYTES
+# Between such peers, the SPI selects the encapsulation. ESP in UDP thus begins with a zero byte, and VXLAN never does.
+UDP_SPIS, PLAIN_SPIS = range(0x100, 1 << 24), range(1 << 24, 1 << 32)
 
 
 class KeyMessageError(Exception):
@@ -44,7 +50,7 @@ def pack_key_message(nonce: bytes, spi: int) -> bytes:
 
 
 def unpack_key_message(payload: bytes) -> tuple[bytes, int]:
-    """Return nonce and SPI. Raises BodyError."""
+    """Return nonce and SPI. Raises KeyMessageError."""
     if len(payload) != _BODY.size:
         raise KeyMessageError(f"the peer's key message has {len(payload)} bytes instead of {_BODY.size}")
     nonce, spi = _BODY.unpack(payload)

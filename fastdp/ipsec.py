@@ -2,7 +2,7 @@
 
 For each pair of hosts and UDP port, a policy in each direction demands ESP before the first packet. Outgoing packets
 are dropped until the peer's key is known. The policies select by port, so unlike Weave Net 2.8's they need no mark and
-do not depend on packet rules. The rules, in table `inet weave_esp`, in turn work without the policies. The associations
+do not depend on packet rules. The rules (`fastdp.esp_rules`) in turn work without the policies. The associations
 of an ended link stay until the kernel's table has dropped the peer. Source: docs/protocol/vxlan.md, "ESP".
 """
 
@@ -10,36 +10,30 @@ import contextlib
 import logging
 import os
 import secrets
+import socket
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from typing import NamedTuple
 
-from fastdp import esp
+from fastdp import esp, udp
+from fastdp.esp_rules import TABLE, count_cleartext_drops, write_rules  # noqa: F401
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
-from linux.nft import expressions, readback
-from linux.nft.elements import Key
-from linux.nft.expressions import PacketField, TransportProtocol
-from linux.nft.ruleset import Hook, Transaction
+from linux.nft import readback
+from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError
 from mesh.base.names import PeerName
 
-TABLE = "weave_esp"
 # Identifies our associations and policies: "weav" as a number.
 REQID = 0x77656176
 # The mark of Weave Net 2.8's policies: value and mask.
 WEAVE_NET_MARK = (0x20000, 0x20000)
 # How long the associations of an ended link are kept at least, and the interval at which that is checked again.
 _LINGER_S = TIMING.grace + 1.0
-_PORTS, _PEERS = "ports", {4: "peers", 6: "peers6"}
-_KEYS = {4: Key.IPV4, 6: Key.IPV6}
-_PEER_FIELDS = {
-    Hook.INPUT: {4: PacketField.SOURCE4, 6: PacketField.SOURCE6},
-    Hook.OUTPUT: {4: PacketField.DESTINATION4, 6: PacketField.DESTINATION6},
-}
 _NOBODY = PeerName(0)
-_IS_CLEARTEXT = {Hook.INPUT: expressions.arrived_unencrypted(), Hook.OUTPUT: expressions.leaves_unencrypted()}
+# A trial survives some loss. Its packets begin with flags that neither VXLAN nor the rule for ESP in UDP accepts.
+_TRIAL_PACKETS, _TRIAL_FLAGS = 3, b"\x80"
 
 
 class IpsecError(Exception):
@@ -70,7 +64,7 @@ class EspSession:
     """The security associations of one connection; the latest inbound one is last. All methods raise IpsecError.
 
     Our keys are derived from `key`, the session key, and the peer's from `peer_key`. The two differ for a moment during
-    rekeying.
+    rekeying. `supports_udp`: the peer has announced ESP in UDP. `receives_in_udp`: our keys request it.
     """
 
     ipsec: "Ipsec"
@@ -79,8 +73,11 @@ class EspSession:
     peer_key: bytes = b""
     ourself: PeerName = _NOBODY
     peer: PeerName = _NOBODY
+    supports_udp: bool = False
+    receives_in_udp: bool = False
     inbound: list[XfrmState] = field(default_factory=list)
     outbound: XfrmState | None = None
+    trial: XfrmState | None = None
     ended: bool = False
 
     def open(self) -> bytes:
@@ -90,15 +87,28 @@ class EspSession:
 
     def create_inbound_key(self) -> bytes:
         """Create a key for incoming packets, and return the message for the peer. The current key stays valid."""
-        xfrm, selector, nonce = self.ipsec.xfrm, self.selector, secrets.token_bytes(esp.NONCE_BYTES)
         with _translate_errors():
-            xfrm.set_policy(selector.inbound())
-            spi = xfrm.allocate_spi(selector.remote, selector.local, REQID)
-            state = XfrmState(selector.remote, selector.local, spi, REQID)
+            self.ipsec.xfrm.set_policy(self.selector.inbound())
+            state, message = self._add_inbound(self.receives_in_udp)
             self.inbound.append(state)
-            xfrm.update_sa(state, esp.derive_key(self.key, nonce, self.ourself))
             self._prune_inbound()
-        return esp.pack_key_message(nonce, spi)
+        return message
+
+    def switch_encapsulation(self, in_udp: bool) -> bytes:
+        """Like `create_inbound_key`, for packets with this encapsulation from now on."""
+        self.receives_in_udp = in_udp
+        self.ipsec.after_linger(self._remove_old_inbound)
+        return self.create_inbound_key()
+
+    def _add_inbound(self, in_udp: bool) -> tuple[XfrmState, bytes]:
+        """Add an association for incoming packets. Return it, and the message that announces its key."""
+        xfrm, selector, nonce = self.ipsec.xfrm, self.selector, secrets.token_bytes(esp.NONCE_BYTES)
+        if in_udp:
+            self.ipsec.ensure_receiver(selector.local)
+        spi = xfrm.allocate_spi(selector.remote, selector.local, REQID, esp.UDP_SPIS if in_udp else esp.PLAIN_SPIS)
+        state = XfrmState(selector.remote, selector.local, spi, REQID, udp_port=selector.port if in_udp else 0)
+        xfrm.update_sa(state, esp.derive_key(self.key, nonce, self.ourself))
+        return state, esp.pack_key_message(nonce, spi)
 
     def _prune_inbound(self) -> None:
         """Keep the latest association and one older one: the last that received packets, or else the first.
@@ -119,15 +129,24 @@ class EspSession:
         return current is not None and current.packets > 0
 
     def install_outbound_key(self, payload: bytes) -> None:
-        """Use the key in the peer's message for outgoing packets. Also raises esp.BodyError."""
-        nonce, spi = esp.unpack_key_message(payload)
-        state, previous = XfrmState(self.selector.local, self.selector.remote, spi, REQID), self.outbound
+        """Use the key in the peer's message for outgoing packets. Also raises esp.KeyMessageError."""
+        previous = self.outbound
         with _translate_errors():
-            self.ipsec.xfrm.add_sa(state, esp.derive_key(self.peer_key, nonce, self.peer))
-            self.outbound = state
-            self.ipsec.set_outbound_spi(self.selector, spi)
+            self.outbound = self._add_outbound(payload)
+            self.ipsec.set_outbound_spi(self.selector, self.outbound.spi)
             if previous is not None:
                 self.ipsec.xfrm.delete_sa(previous)
+
+    def _add_outbound(self, payload: bytes) -> XfrmState:
+        nonce, spi = esp.unpack_key_message(payload)
+        udp_port = self.selector.port if self.supports_udp and spi in esp.UDP_SPIS else 0
+        state = XfrmState(self.selector.local, self.selector.remote, spi, REQID, udp_port=udp_port)
+        self.ipsec.xfrm.add_sa(state, esp.derive_key(self.peer_key, nonce, self.peer))
+        return state
+
+    @property
+    def sends_in_udp(self) -> bool:
+        return self.outbound is not None and self.outbound.udp_port != 0
 
     def use_key(self) -> None:
         """Finish rekeying: the peer has the new session key too. Packets under the old one arrive for a while."""
@@ -140,6 +159,33 @@ class EspSession:
             for state in older:
                 self.ipsec.xfrm.delete_sa(state)
             self.inbound = [latest]
+
+    def open_trial(self, in_udp: bool) -> bytes:
+        """Create a key for one trial of an encapsulation (`fastdp.esp_trials`), and return the message for the peer."""
+        with _translate_errors():
+            self.trial, message = self._add_inbound(in_udp)
+        return message
+
+    def send_trial(self, payload: bytes, size: int) -> None:
+        """Send datagrams of `size` bytes under the peer's trial key. Also raises esp.KeyMessageError."""
+        with _translate_errors():
+            state = self._add_outbound(payload)
+            # Packets that cannot be sent are lost, which is what the peer wants to find out.
+            policy = self.selector.outbound(state.spi)
+            with contextlib.suppress(OSError), udp.connect_socket(*self.selector, policy) as sock:
+                for _ in range(_TRIAL_PACKETS):
+                    sock.send(_TRIAL_FLAGS.ljust(size, b"\0"))
+            self.ipsec.xfrm.delete_sa(state)
+
+    def close_trial(self) -> bool:
+        """Remove the trial's key, and return whether a packet has arrived under it."""
+        state, self.trial = self.trial, None
+        if state is None:
+            return False
+        with _translate_errors():
+            has_arrived = self._has_received(state)
+            self.ipsec.xfrm.delete_sa(state)
+        return has_arrived
 
     def close(self) -> None:
         self.ipsec.end_session(self)
@@ -206,6 +252,8 @@ class Ipsec:
         self._log = log
         self._selectors: dict[Selector, _SelectorState] = {}
         self._ports: set[int] = set()
+        # The sockets for ESP in UDP, by IP version.
+        self._receivers: dict[int, socket.socket] = {}
         with _translate_errors():
             self.xfrm = Xfrm()
             _remove_weave_net_state(self.xfrm)
@@ -252,6 +300,15 @@ class Ipsec:
         for selector, entry in self._selectors.items():
             self.xfrm.set_policy(selector.inbound())
             self._retire_session(entry.sessions[0])
+            self._adopt_encapsulation(entry.sessions[0])
+
+    def _adopt_encapsulation(self, session: EspSession) -> None:
+        """Receive ESP in UDP again if the previous router did: its socket has ended with it."""
+        if any(state.udp_port for state in session.inbound):
+            # Without a socket, the next connection begins with plain ESP, and its trials report the error.
+            with contextlib.suppress(IpsecError):
+                self.ensure_receiver(session.selector.local)
+                session.receives_in_udp = True
 
     def _adopt_association(self, state: XfrmState) -> bool:
         """Assign an inherited association to its session. Return False if it belongs to none."""
@@ -276,11 +333,21 @@ class Ipsec:
             with _translate_errors():
                 self._write_rules()
 
+    def ensure_receiver(self, local: str) -> None:
+        """Accept ESP in UDP in the family of this address, until the router ends."""
+        version = ip_address(local).version
+        if version not in self._receivers:
+            with _translate_errors():
+                self._receivers[version] = udp.open_esp_socket(version)
+                self._write_rules()
+
     def add_session(self, session: EspSession) -> None:
         """Block cleartext from now on. Outgoing packets wait for a key, unless an earlier session left one."""
         selector = session.selector
         entry = self._selectors.get(selector)
         if entry is not None:
+            # Trying plain ESP first would interrupt the traffic at every reconnection.
+            session.receives_in_udp = session.supports_udp and any(other.receives_in_udp for other in entry.sessions)
             entry.sessions.append(session)
             return
         self._selectors[selector] = _SelectorState([session])
@@ -340,7 +407,7 @@ class Ipsec:
             self._write_rules()
         else:
             self._choose_outbound(selector, entry)
-        for state in (*session.inbound, *([session.outbound] if session.outbound else ())):
+        for state in filter(None, (*session.inbound, session.outbound, session.trial)):
             self.xfrm.delete_sa(state)
 
     def _choose_outbound(self, selector: Selector, entry: _SelectorState) -> None:
@@ -355,40 +422,9 @@ class Ipsec:
     # --- packet rules ---
 
     def _write_rules(self) -> None:
-        with Transaction(TABLE) as transaction:
-            transaction.replace_table()
-            transaction.add_set(_PORTS, Key.PORT)
-            ports = self._ports | {selector.port for selector in self._selectors}
-            transaction.add_elements(_PORTS, Key.PORT, sorted(map(str, ports)))
-            remotes = sorted({selector.remote for selector in self._selectors})
-            for version, name in _PEERS.items():
-                transaction.add_set(name, _KEYS[version])
-                addresses = [remote for remote in remotes if ip_address(remote).version == version]
-                transaction.add_elements(name, _KEYS[version], addresses)
-            for hook, fields in _PEER_FIELDS.items():
-                chain = hook.name.lower()
-                transaction.add_chain(chain, hook)
-                for version, address_field in fields.items():
-                    udp = (
-                        expressions.protocol(TransportProtocol.UDP),
-                        _IS_CLEARTEXT[hook],
-                        expressions.in_set((PacketField.DESTINATION_PORT,), _PORTS),
-                    )
-                    peers = expressions.in_set((address_field,), _PEERS[version])
-                    transaction.add_rule(
-                        chain, *udp, peers, expressions.counter(), expressions.drop(), comment=f"in clear, IPv{version}"
-                    )
-
-
-def count_cleartext_drops() -> dict[str, int]:
-    """Return the numbers of cleartext packets that were dropped since the rules were last written."""
-    try:
-        return {
-            f"clear-{where}": sum(rule.packets for rule in readback.list_rules(TABLE, hook.name.lower()))
-            for hook, where in ((Hook.INPUT, "in"), (Hook.OUTPUT, "out"))
-        }
-    except (NftError, OSError):
-        return {}
+        ports = self._ports | {selector.port for selector in self._selectors}
+        receivers = {version: sock.getsockname()[1] for version, sock in self._receivers.items()}
+        write_rules(ports, {selector.remote for selector in self._selectors}, receivers)
 
 
 def remove_ipsec_state() -> list[str]:

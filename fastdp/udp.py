@@ -1,11 +1,15 @@
-"""A link's UDP socket, which sends heartbeats and single frames as the kernel's VXLAN device would.
+"""The UDP sockets of fastdp: one for each link, and those that receive ESP in UDP.
 
-The device owns the port, so the socket receives only errors. Source: ip(7), ipv6(7), <asm/socket.h>.
+A link's socket sends heartbeats and single frames as the kernel's VXLAN device would. The device owns the port, so the
+socket receives only errors. Source: ip(7), ipv6(7), <asm/socket.h>; docs/protocol/vxlan.md, "Reception in Linux".
 """
 
+import contextlib
 import socket
 import struct
 from pathlib import Path
+
+from linux.netlink.xfrm import XfrmPolicy, enable_decapsulation, set_socket_policy
 
 # IP_MTU_DISCOVER and IP_MTU. Like the other dictionaries here, they are indexed by "is IPv6".
 _MTU_DISCOVER, _MTU = {False: 10, True: 23}, {False: 14, True: 24}
@@ -19,12 +23,15 @@ FLOOD_MARK = {
 }
 # Writing to this file flushes the kernel's cached path MTUs.
 ROUTE_FLUSH = {False: Path("/proc/sys/net/ipv4/route/flush"), True: Path("/proc/sys/net/ipv6/route/flush")}
+# The local ports for ESP in UDP. They are above Linux's ephemeral ports, since a rule for them outlives the socket.
+ESP_PORTS = range(61784, 61792)
 
 
-def connect_socket(local: str, remote: str, port: int) -> socket.socket:
+def connect_socket(local: str, remote: str, port: int, policy: XfrmPolicy | None = None) -> socket.socket:
     """Return a socket whose packets resemble the kernel's: with DF, and without a checksum. Raises OSError.
 
-    It is limited by the interface's MTU instead of the cached path MTU, and so notices when a path recovers.
+    It is limited by the interface's MTU instead of the cached path MTU, and so notices when a path recovers. A
+    `policy` replaces the host's IPsec policies for this socket.
     """
     v6 = ":" in remote
     sock = socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -32,12 +39,32 @@ def connect_socket(local: str, remote: str, port: int) -> socket.socket:
         level = socket.IPPROTO_IPV6 if v6 else socket.IPPROTO_IP
         sock.setsockopt(level, _MTU_DISCOVER[v6], _PMTUDISC_PROBE)
         sock.setsockopt(socket.SOL_SOCKET, _SO_NO_CHECK, 1)
+        if policy is not None:
+            set_socket_policy(sock, policy)
         sock.bind((local, 0))
         sock.connect((remote, port))
     except BaseException:
         sock.close()
         raise
     return sock
+
+
+def open_esp_socket(version: int) -> socket.socket:
+    """Return a socket at the first free one of `ESP_PORTS`, whose datagrams the kernel takes as ESP. Raises OSError."""
+    with contextlib.ExitStack() as on_failure:
+        family = socket.AF_INET6 if version == 6 else socket.AF_INET
+        sock = on_failure.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+        if version == 6:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        # Nothing reads the datagrams that are not ESP.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 0)
+        enable_decapsulation(sock)
+        for port in ESP_PORTS:
+            with contextlib.suppress(OSError):
+                sock.bind(("", port))
+                on_failure.pop_all()
+                return sock
+    raise OSError(f"UDP ports {ESP_PORTS[0]} to {ESP_PORTS[-1]} are in use: free one of them")
 
 
 def read_path_mtu(sock: socket.socket) -> int:

@@ -21,14 +21,17 @@ _NETLINK_XFRM = 6
 _NEWSA, _DELSA, _GETSA, _NEWPOLICY, _DELPOLICY, _GETPOLICY, _ALLOCSPI = range(0x10, 0x17)
 _UPDPOLICY, _UPDSA = 0x19, 0x1A
 _XFRMA_TMPL, _XFRMA_ALG_AEAD, _XFRMA_MARK, _XFRMA_REPLAY_ESN_VAL = 5, 18, 21, 23
-_XFRMA_IF_ID = 31
+_XFRMA_ENCAP, _XFRMA_IF_ID = 4, 31
 _ESP, _UDP = socket.IPPROTO_ESP, socket.IPPROTO_UDP
 _MODE_TRANSPORT, _STATE_ESN = 0, 128
 _REPLAY_WINDOW_PACKETS = 256
 _ALGORITHM, _ICV_BITS = b"rfc4106(gcm(aes))", 128
 _UNLIMITED_LIFETIME = struct.pack("=4Q4Q", *(4 * [2**64 - 1]), 0, 0, 0, 0)
 # SPIs below 256 are reserved.
-_SPI_RANGE = struct.pack("=II", 0x100, 0xFFFFFFFF)
+_ALL_SPIS = range(0x100, 1 << 32)
+_UDP_ENCAP, _UDP_ENCAP_ESPINUDP = 100, 2
+# The socket options IP_XFRM_POLICY and IPV6_XFRM_POLICY.
+_POLICY_OPTIONS = {socket.AF_INET: (socket.IPPROTO_IP, 17), socket.AF_INET6: (socket.IPPROTO_IPV6, 35)}
 _ANY_ALGORITHMS = (0xFFFFFFFF,) * 3
 
 # daddr, saddr, dport, mask, sport, mask, family, prefix lengths, protocol, interface, user.
@@ -42,6 +45,8 @@ _POLICY = struct.Struct(f"={_SELECTOR.size}s64s32xIIBBBB4x")
 _POLICY_ID = struct.Struct(f"={_SELECTOR.size}sIB3x")
 _TEMPLATE = struct.Struct("=16s4sB3xH2x16sIBBBxIII")
 _MARK = struct.Struct("=II")
+# type, source port, destination port, original address.
+_ENCAP = struct.Struct("=H2s2s18x")
 _AEAD_HEADER = struct.Struct("=64sII")
 _REPLAY_STATE = struct.Struct("=6I32x")
 
@@ -62,7 +67,10 @@ class XfrmDirection(IntEnum):
 
 
 class XfrmState(NamedTuple):
-    """The SA for packets from `source` to `target` with this SPI, and its counters. `reqid` identifies its owner."""
+    """The SA for packets from `source` to `target` with this SPI, and its counters. `reqid` identifies its owner.
+
+    With a `udp_port`, its packets are encapsulated in UDP (RFC 3948) from and to that port.
+    """
 
     source: str
     target: str
@@ -72,6 +80,7 @@ class XfrmState(NamedTuple):
     packets: int = 0
     replayed: int = 0
     integrity_failures: int = 0
+    udp_port: int = 0
 
 
 class XfrmPolicy(NamedTuple):
@@ -98,12 +107,11 @@ class Xfrm(Session):
 
     # --- security associations ---
 
-    def allocate_spi(self, source: str, target: str, reqid: int) -> int:
+    def allocate_spi(self, source: str, target: str, reqid: int, spis: range = _ALL_SPIS) -> int:
         """Allocate an SPI for packets from `source` to `target`. Its SA expires after 30 s without `update`."""
+        request = _encode_state(XfrmState(source, target, 0, reqid)) + struct.pack("=II", spis[0], spis[-1])
         with _as_xfrm_error("unable to allocate an SPI"):
-            return _parse_state(
-                self.query(_ALLOCSPI, _encode_state(XfrmState(source, target, 0, reqid)) + _SPI_RANGE)
-            ).spi
+            return _parse_state(self.query(_ALLOCSPI, request)).spi
 
     def update_sa(self, state: XfrmState, key: bytes) -> None:
         """Set the key of an allocated SA."""
@@ -136,9 +144,8 @@ class Xfrm(Session):
 
     def set_policy(self, policy: XfrmPolicy) -> None:
         """Add a policy, replacing one with the same selector."""
-        payload = _POLICY.pack(_encode_selector(policy), _UNLIMITED_LIFETIME, 0, 0, policy.direction, 0, 0, 0)
         with _as_xfrm_error(f"unable to set a policy for {policy.source} to {policy.target}"):
-            self.execute(_UPDPOLICY, payload + attribute(_XFRMA_TMPL, _encode_template(policy)))
+            self.execute(_UPDPOLICY, _encode_policy(policy) + attribute(_XFRMA_TMPL, _encode_template(policy)))
 
     def delete_policy(self, policy: XfrmPolicy) -> None:
         """Delete a policy, if it exists."""
@@ -155,6 +162,16 @@ class Xfrm(Session):
         """Return source and target of the policies, of any program, that may transform or block outgoing UDP."""
         with _as_xfrm_error("unable to read the policies"):
             return list(filter(None, map(_parse_outbound_selector, self.dump(_GETPOLICY, b""))))
+
+
+def set_socket_policy(sock: socket.socket, policy: XfrmPolicy) -> None:
+    """Give one socket a policy, which takes precedence over the host's. Raises OSError."""
+    sock.setsockopt(*_POLICY_OPTIONS[sock.family], _encode_policy(policy) + _encode_template(policy))
+
+
+def enable_decapsulation(sock: socket.socket) -> None:
+    """Make the kernel take the datagrams to a UDP socket as ESP in UDP. Raises OSError."""
+    sock.setsockopt(_UDP, _UDP_ENCAP, _UDP_ENCAP_ESPINUDP)
 
 
 @contextlib.contextmanager
@@ -198,7 +215,9 @@ def _encode_state(state: XfrmState, flags: int = 0) -> bytes:
 def _encode_keyed_state(state: XfrmState, key: bytes) -> bytes:
     aead = attribute(_XFRMA_ALG_AEAD, _AEAD_HEADER.pack(_ALGORITHM, 8 * len(key), _ICV_BITS) + key)
     replay = _REPLAY_STATE.pack(_REPLAY_WINDOW_PACKETS // 32, 0, 0, 0, 0, _REPLAY_WINDOW_PACKETS)
-    return _encode_state(state, _STATE_ESN) + aead + attribute(_XFRMA_REPLAY_ESN_VAL, replay)
+    port = state.udp_port.to_bytes(2, "big")
+    encap = attribute(_XFRMA_ENCAP, _ENCAP.pack(_UDP_ENCAP_ESPINUDP, port, port)) if state.udp_port else b""
+    return _encode_state(state, _STATE_ESN) + aead + attribute(_XFRMA_REPLAY_ESN_VAL, replay) + encap
 
 
 def _parse_state(payload: bytes) -> XfrmState:
@@ -207,7 +226,12 @@ def _parse_state(payload: bytes) -> XfrmState:
     byte_count, packets = fields[4:6]
     _window, replayed, failed, _sequence, reqid, family = fields[8:14]
     addresses = _decode_address(fields[2], family), _decode_address(target, family)
-    return XfrmState(*addresses, decode_be(spi), reqid, byte_count, packets, replayed, failed)
+    _, _, port = _ENCAP.unpack_from(parse_attributes(payload, _STATE.size).get(_XFRMA_ENCAP, bytes(_ENCAP.size)))
+    return XfrmState(*addresses, decode_be(spi), reqid, byte_count, packets, replayed, failed, decode_be(port))
+
+
+def _encode_policy(policy: XfrmPolicy) -> bytes:
+    return _POLICY.pack(_encode_selector(policy), _UNLIMITED_LIFETIME, 0, 0, policy.direction, 0, 0, 0)
 
 
 def _encode_selector(policy: XfrmPolicy) -> bytes:

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fastdp.ipsec import TABLE
+from fastdp.esp_rules import TABLE
 from lab.capture import capture_packets
 from lab.net import inside, load_factor, run
 from lab.router import wait_until, weave

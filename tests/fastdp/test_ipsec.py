@@ -10,11 +10,13 @@ from dataclasses import dataclass, field
 import pytest
 
 from fastdp import esp
-from fastdp.ipsec import TABLE, EspSession, Ipsec, Selector, find_esp_problem, remove_ipsec_state
+from fastdp.esp_rules import TABLE
+from fastdp.ipsec import EspSession, Ipsec, Selector, find_esp_problem, remove_ipsec_state
+from lab.router import wait_until
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmPolicy
 from linux.nft import readback
 from mesh.base.names import PeerName
-from tests.namespaces import namespace, within
+from tests.namespaces import namespace, run, within
 
 NO_ESP = find_esp_problem()
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
@@ -80,7 +82,7 @@ def test_policies_are_installed_before_keys(host: Callable[[Callable[[], None]],
         connection = EspSession(ipsec, PAIR, bytes(32), bytes(32), US, PEER)
         connection.open()
         assert policies() == {PAIR.inbound(), PAIR.outbound(0)}
-        assert [rule.verdict for rule in readback.list_rules(TABLE, "output")] == ["drop", "drop"]
+        assert [rule.verdict for rule in readback.list_rules(TABLE, "output")] == ["accept", "drop", "drop"]
         connection.install_outbound_key(esp.pack_key_message(bytes(32), 0x1111))
         assert leaves_by() == 0x1111 and ipsec.protects(THERE) and not ipsec.protects(HERE)
 
@@ -204,3 +206,58 @@ def test_associations_stay_while_the_peer_is_retained(host: Callable[[Callable[[
         assert spis() == set() and policies() == set()
 
     host(work)
+
+
+def udp_session(ipsec: Ipsec, selector: Selector = PAIR, *, supports_udp: bool = True) -> EspSession:
+    """A connection whose peer has sent a key with an SPI of the range for ESP in UDP."""
+    connection = EspSession(ipsec, selector, bytes(32), bytes(32), US, PEER, supports_udp)
+    nonce, _ = esp.unpack_key_message(connection.open())
+    connection.install_outbound_key(esp.pack_key_message(nonce, 0x1000 + len(spis())))
+    return connection
+
+
+@pytest.mark.parametrize("supports_udp", [False, True])
+def test_spi_selects_udp_only_for_a_peer_that_announced_it(
+    supports_udp: bool, host: Callable[[Callable[[], None]], None]
+) -> None:
+    def work() -> None:
+        connection = udp_session(World().start(), supports_udp=supports_udp)
+        assert connection.read_associations()[1].udp_port == (6784 if supports_udp else 0)
+        assert connection.inbound[0].spi in esp.PLAIN_SPIS and not readback.list_rules(TABLE, "esp_in_udp")
+
+    host(work)
+
+
+@pytest.mark.parametrize("pair", [PAIR, Selector("fd00::1", "fd00::2", 6784)], ids=["IPv4", "IPv6"])
+def test_next_router_receives_in_udp_from_its_first_key(
+    pair: Selector, host: Callable[[Callable[[], None]], None]
+) -> None:
+    def work() -> None:
+        udp_session(World().start(), pair).switch_encapsulation(in_udp=True)
+        ipsec = World().start(pair.remote)
+        assert readback.list_rules(TABLE, "esp_in_udp"), "the inherited keys work before there is a connection"
+        connection = udp_session(ipsec, pair)
+        assert connection.inbound[0].spi in esp.UDP_SPIS and connection.read_associations()[0].udp_port == 6784
+        assert udp_session(ipsec, pair, supports_udp=False).inbound[0].spi in esp.PLAIN_SPIS, "the peer was downgraded"
+
+    host(work)
+
+
+def test_trial_in_udp_arrives_without_changing_the_keys_of_traffic() -> None:
+    with namespace() as here, namespace() as there:
+        run("ip", "-n", here, "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", there)
+        for name, address in ((here, HERE), (there, THERE)):
+            run("ip", "-n", name, "address", "add", f"{address}/24", "dev", "eth0")
+            run("ip", "-n", name, "link", "set", "eth0", "up")
+        run("ip", "netns", "exec", here, "ping", "-c", "1", THERE)
+        receiver = within(here, lambda: udp_session(World().start()))
+        sender = within(there, lambda: udp_session(World().start(), Selector(THERE, HERE, 6784)))
+        sender.peer = US
+        before = [within(name, lambda: (spis(), policies())) for name in (here, there)]
+        within(here, lambda: receiver.open_trial(in_udp=True))
+        assert not receiver.close_trial(), "nothing was sent"
+        message = within(here, lambda: receiver.open_trial(in_udp=True))
+        within(there, lambda: sender.send_trial(message, 1398))
+        wait_until("a packet arrives", lambda: receiver.ipsec.xfrm.get_sa(receiver.trial).packets, 20)
+        assert receiver.close_trial()
+        assert [within(name, lambda: (spis(), policies())) for name in (here, there)] == before

@@ -3,7 +3,7 @@
 import logging
 from ipaddress import ip_address
 
-from fastdp import ipsec
+from fastdp import esp_rules, ipsec
 from fastdp.inherited import find_inherited
 from fastdp.ipsec import EncryptionPlan, IpsecError
 from linux.errors import HostError
@@ -35,7 +35,7 @@ def plan_encryption(settings: Settings, log: logging.Logger) -> EncryptionPlan:
 def has_ipsec_state() -> bool:
     """Return whether the kernel encrypts frames for the previous router. Raises HostError."""
     try:
-        return ipsec.TABLE in readback.list_tables()
+        return esp_rules.TABLE in readback.list_tables()
     except (NftError, OSError) as error:
         raise HostError(f"unable to list the packet rules: {error}") from error
 

@@ -1,0 +1,99 @@
+"""ESP in UDP on one connection: the I/O around `EspTrials`. Source: docs/protocol/vxlan.md, "ESP in UDP"."""
+
+from collections.abc import Callable
+
+from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
+from fastdp.esp import KeyMessageError
+from fastdp.esp_trials import EspFault, EspTrials
+from fastdp.ipsec import EspSession, IpsecError
+from fastdp.link import FastLink
+from mesh.base.timers import LinkTimer, Loop
+
+
+class EspLink:
+    """The trials of a link to a peer that supports ESP in UDP (`TrialEffects`). `mtu` is the bridge's, in bytes."""
+
+    def __init__(
+        self,
+        loop: Loop,
+        session: EspSession,
+        link: FastLink,
+        mtu: int,
+        send_control: Callable[[int, bytes], None],
+        log_event: Callable[[str], None],
+    ) -> None:
+        self._loop = loop
+        self._session = session
+        self._link = link
+        self._packet_size = len(encode_packet(0, 0, encode_heartbeat(0, mtu)))
+        self._send_control = send_control
+        self._log_event = log_event
+        # Why the last trial could not begin.
+        self._problem = ""
+        self._trials = EspTrials(self, loop.time(), in_udp=session.receives_in_udp)
+        self._timer = LinkTimer(loop, self._trials, self._publish_state)
+        self._publish_state()
+
+    # --- calls from the forwarder ---
+
+    def on_received(self) -> None:
+        """A heartbeat or the reply to a kernel probe has arrived."""
+        self._trials.on_received(self._loop.time())
+        self._publish_state()
+
+    def on_control_message(self, tag: int, payload: bytes) -> None:
+        """Handle the messages of trials, and ignore others."""
+        if tag == ControlTag.TRIAL_KEY:
+            try:
+                self._session.send_trial(payload, self._packet_size)
+            except (KeyMessageError, IpsecError) as error:
+                self._log_event(f"unable to send the packets of a trial: {error}")
+            self._send_control(ControlTag.TRIAL_SENT, b"")
+        elif tag == ControlTag.TRIAL_SENT:
+            self._trials.on_trial_sent(self._loop.time())
+            self._publish_state()
+
+    def stop(self) -> None:
+        self._timer.stop()
+
+    def _publish_state(self) -> None:
+        self._link.silence_cause = self._describe_fault()
+        self._timer.arm()
+
+    def _describe_fault(self) -> str:
+        if self._trials.fault is EspFault.NONE:
+            return ""
+        if self._trials.fault is EspFault.PATH_DOWN:
+            return "nothing is received, not even on the control connection: is the path down?"
+        symptom = "nothing is received by ESP, IP protocol 50"
+        if self._problem:
+            return f"{symptom}, and ESP in UDP cannot be tried: {self._problem}"
+        port, mtu = self._session.selector.port, self._link.required_mtu_in_udp
+        return f"{symptom}, or by ESP in UDP on port {port}: are both blocked, or the path MTU < {mtu}?"
+
+    # --- effects of the trials ---
+
+    def open_trial(self, in_udp: bool) -> bool:
+        try:
+            message = self._session.open_trial(in_udp)
+        except IpsecError as error:
+            self._problem = str(error)
+            return False
+        self._problem = ""
+        self._send_control(ControlTag.TRIAL_KEY, message)
+        return True
+
+    def close_trial(self) -> bool:
+        try:
+            return self._session.close_trial()
+        except IpsecError as error:
+            self._log_event(str(error))
+            return False
+
+    def switch_encapsulation(self, in_udp: bool) -> None:
+        self._log_event("using ESP in UDP: plain ESP does not arrive" if in_udp else "plain ESP arrives again")
+        try:
+            self._send_control(ControlTag.INIT_SA_REMOTE, self._session.switch_encapsulation(in_udp))
+        except IpsecError as error:
+            # The next rekeying requests this encapsulation again.
+            self._log_event(str(error))

@@ -1,0 +1,78 @@
+"""The table `inet weave_esp`: it drops unencrypted VXLAN to and from encrypted peers, and steers ESP in UDP.
+
+ESP in UDP shares the VXLAN port, and is recognised by its first byte. It is redirected to its socket only after the
+host's own firewall, which therefore sees the port that is open anyway. Source: docs/protocol/vxlan.md, "ESP".
+"""
+
+from collections.abc import Collection, Mapping
+from ipaddress import ip_address
+
+from linux.nft import expressions as nf
+from linux.nft import readback
+from linux.nft.elements import Key
+from linux.nft.expressions import PacketField, TransportProtocol
+from linux.nft.ruleset import Hook, Transaction
+from linux.nft.wire import NftError
+
+TABLE = "weave_esp"
+_PORTS, _PEERS = "ports", {4: "peers", 6: "peers6"}
+_KEYS = {4: Key.IPV4, 6: Key.IPV6}
+_PEER_FIELDS = {
+    Hook.INPUT: {4: PacketField.SOURCE4, 6: PacketField.SOURCE6},
+    Hook.OUTPUT: {4: PacketField.DESTINATION4, 6: PacketField.DESTINATION6},
+}
+_IS_CLEARTEXT = {Hook.INPUT: nf.arrived_unencrypted(), Hook.OUTPUT: nf.leaves_unencrypted()}
+# The first byte of every SPI in `fastdp.esp.UDP_SPIS`.
+_IS_ESP = nf.udp_payload_starts_with(b"\0")
+_REDIRECT_CHAIN, _AFTER_FIREWALLS = "esp_in_udp", 10000
+
+
+def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mapping[int, int]) -> None:
+    """Replace the table. `receivers` has the local ports for ESP in UDP, by IP version. Raises NftError, OSError."""
+    with Transaction(TABLE) as change:
+        change.replace_table()
+        change.add_set(_PORTS, Key.PORT)
+        change.add_elements(_PORTS, Key.PORT, sorted(map(str, ports)))
+        for version, name in _PEERS.items():
+            change.add_set(name, _KEYS[version])
+            addresses = sorted(peer for peer in peers if ip_address(peer).version == version)
+            change.add_elements(name, _KEYS[version], addresses)
+        for hook in _PEER_FIELDS:
+            chain = hook.name.lower()
+            change.add_chain(chain, hook)
+            change.add_rule(chain, _match_port(hook), _IS_ESP, nf.accept(), comment="ESP in UDP")
+            for version in _PEERS:
+                cleartext = (_match_port(hook), _match_peer(hook, version))
+                change.add_rule(chain, *cleartext, nf.counter(), nf.drop(), comment=f"in clear, IPv{version}")
+        if receivers:
+            _add_redirection(change, receivers)
+
+
+def _add_redirection(change: Transaction, receivers: Mapping[int, int]) -> None:
+    change.add_chain(_REDIRECT_CHAIN, Hook.INPUT, _AFTER_FIREWALLS)
+    for port in sorted(set(receivers.values())):
+        direct = nf.destination_port(TransportProtocol.UDP, port)
+        change.add_rule(_REDIRECT_CHAIN, direct, nf.drop(), comment="not through the VXLAN port")
+    for version, port in receivers.items():
+        esp_in_udp = (_match_port(Hook.INPUT), _IS_ESP, _match_peer(Hook.INPUT, version))
+        change.add_rule(_REDIRECT_CHAIN, *esp_in_udp, nf.set_udp_port(port), comment=f"to its socket, IPv{version}")
+
+
+def _match_port(hook: Hook) -> nf.Expression:
+    """Datagrams to a VXLAN port that are not inside ESP."""
+    return nf.protocol(TransportProtocol.UDP) + _IS_CLEARTEXT[hook] + nf.in_set((PacketField.DESTINATION_PORT,), _PORTS)
+
+
+def _match_peer(hook: Hook, version: int) -> nf.Expression:
+    return nf.in_set((_PEER_FIELDS[hook][version],), _PEERS[version])
+
+
+def count_cleartext_drops() -> dict[str, int]:
+    """Return the numbers of cleartext packets that were dropped since the rules were last written."""
+    try:
+        return {
+            f"clear-{where}": sum(rule.packets for rule in readback.list_rules(TABLE, hook.name.lower()))
+            for hook, where in ((Hook.INPUT, "in"), (Hook.OUTPUT, "out"))
+        }
+    except (NftError, OSError):
+        return {}
