@@ -16,7 +16,7 @@ _PROGRAM = """
 import json,signal,socket,sys
 s=socket.socket(socket.AF_PACKET,socket.SOCK_RAW,socket.htons(3));s.setsockopt(1,33,64<<20);s.bind((sys.argv[1],0))
 marks=[m.encode() for m in sys.argv[2:]]
-counts={'esp':0,'clear':0,'marked':0,'sizes':{},'spis':{},'senders':{},'first':''};stop=[]
+counts={'esp':0,'esp_in_udp':0,'clear':0,'marked':0,'sizes':{},'spis':{},'senders':{},'first':''};stop=[]
 signal.signal(signal.SIGTERM,lambda *_:stop.append(1));s.settimeout(.2);print('ready',flush=True)
 while not stop:
     try: p=s.recv(65600)
@@ -28,6 +28,8 @@ while not stop:
     if protocol==50:
         counts['esp']+=1;spi=p[end:end+4].hex();counts['spis'][spi]=counts['spis'].get(spi,0)+1
         size=str(len(p)-14);counts['sizes'][size]=counts['sizes'].get(size,0)+1
+    elif protocol==17 and p[end:end+4]==b'\\x1a\\x80'*2 and p[end+8:end+9]==b'\\0':
+        counts['esp_in_udp']+=1;size=str(len(p)-14);counts['sizes'][size]=counts['sizes'].get(size,0)+1
     elif protocol==17 and p[end+8:end+12]==b'\\x08\\0\\0\\0' and int.from_bytes(p[end+2:end+4],'big') in (6784,7001):
         counts['clear']+=1;counts['first']=counts['first'] or p.hex()[:200]
         sender=socket.inet_ntop(socket.AF_INET6,p[22:38]) if v6 else socket.inet_ntoa(p[26:30])
@@ -41,10 +43,12 @@ class PacketCounts:
     """Counts of captured packets: ESP, unencrypted VXLAN (`clear`), and those that contain a marker (`marked`).
 
     `first` is the start of the first VXLAN packet, in hex. `sizes` counts ESP packets by IP length, `spis` by SPI.
-    `senders` counts the unencrypted VXLAN packets by their outer source address.
+    `senders` counts the unencrypted VXLAN packets by their outer source address. ESP in UDP is counted apart from
+    `esp`, and only on port 6784.
     """
 
     esp: int = 0
+    esp_in_udp: int = 0
     clear: int = 0
     marked: int = 0
     first: str = ""

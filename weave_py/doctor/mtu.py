@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
-from fastdp.esp import MAX_OVERHEAD_BYTES
+from fastdp.esp import MAX_OVERHEAD_IN_UDP_BYTES
 from linux.netlink.links import get_link
 from mesh.overlay.icmp import IPV6_MIN_MTU
 from sleeve.pmtu import MIN_MTU
@@ -100,4 +100,4 @@ def _preferred_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
     peer, fastdp = row["Info"].split()[-1].partition("(")[0], host.sections["Router"].get("Fastdp")
     if not fastdp or all(link["Peer"] != peer for link in fastdp["Links"] or ()):
         return _sleeve_overhead(row)
-    return OVERHEAD_BYTES + _ipv6_overhead(row) + (MAX_OVERHEAD_BYTES if _is_encrypted(row) else 0)
+    return OVERHEAD_BYTES + _ipv6_overhead(row) + (MAX_OVERHEAD_IN_UDP_BYTES if _is_encrypted(row) else 0)

@@ -11,6 +11,7 @@ from weave_py.log import escape_unprintable
 
 if TYPE_CHECKING:
     from dns.report_types import DnsReport
+    from fastdp.report_types import EspReport
     from weave_py.ipam.report_types import IpamReport
     from weave_py.status.report_types import PeerConnection, PeerReport, Report, RouterReport
 
@@ -204,6 +205,14 @@ def format_dns(report: "Report") -> str:
     return "".join(lines)
 
 
+def _describe_working_link(esp: "EspReport | None") -> str:
+    if not esp:
+        return "works"
+    blocked = [name for name, in_udp in (("from", esp.get("ReceivesInUDP")), ("to", esp.get("SendsInUDP"))) if in_udp]
+    in_udp = f", ESP in UDP: IP protocol 50 is blocked {' and '.join(blocked)} the peer" if blocked else ""
+    return f"works, encrypted{in_udp}"
+
+
 def format_fastdp(report: "Report") -> str:
     """`/status/fastdp`: links, peers by short ID, MAC addresses with their age in seconds, and drops."""
     fastdp = report["Router"].get("Fastdp")
@@ -215,7 +224,7 @@ def format_fastdp(report: "Report") -> str:
     problem = f", {fastdp['Mode']}: {escape_unprintable(fastdp['Problem'])}" if fastdp["Problem"] else ""
     lines = [f"UDP port {ports or 'none yet'}, MTU {fastdp['MTU']}{problem}\n", "links:\n"]
     for link in fastdp["Links"] or ():
-        state = escape_unprintable(link["Reason"]) or ("works, encrypted" if link["ESP"] else "works")
+        state = escape_unprintable(link["Reason"]) or _describe_working_link(link["ESP"])
         lines.append(f"   {names.get(link['Peer'], link['Peer']):<37} {link['Address']:<15} {state}\n")
     if direct_links := fastdp.get("DirectRouting"):
         lines.append("direct routing:\n")
