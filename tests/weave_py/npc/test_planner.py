@@ -79,7 +79,7 @@ def test_policy_that_selects_no_local_pod_adds_nothing_to_the_plan() -> None:
     shop = Shop(away)
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]
     shop.pod("cart-2", "10.32.1.9", app="cart")
-    assert len(shop.nodes.kernels["n1"].chains) == 4
+    assert len(shop.nodes.kernels["n1"].chains) == 3
     shop.cluster.delete("Pod", "shop", "cart-2")
     shop.change()
     assert shop.nodes.kernels["n1"] == Shop().nodes.kernels["n1"]
@@ -154,8 +154,22 @@ def test_multicast_is_filtered_unless_it_is_exempt() -> None:
     assert not Shop(deny, options=Options(multicast=False)).passes("10.32.1.1", "224.0.0.251")
 
 
+ISOLATE_EGRESS = {
+    "metadata": {"namespace": "shop", "name": "egress"},
+    "spec": {"podSelector": {"matchLabels": {"app": "db"}}, "policyTypes": ["Egress"]},
+}
+
+
+def test_egress_chain_exists_only_while_it_isolates_a_local_pod() -> None:
+    shop = Shop({**ISOLATE_EGRESS, "spec": {**ISOLATE_EGRESS["spec"], **app("batch")}})
+    assert "egress" not in shop.start.new_chains and "ingress" in shop.start.new_chains
+    assert "egress" in shop.pod("job", "10.32.1.9", app="batch").new_chains
+    assert not shop.passes("10.32.1.9", "10.32.1.1")
+    assert "egress" in shop.pod("job", "10.32.1.9", app="other").gone_chains
+
+
 def test_postrouting_hook_adds_an_anti_spoofing_chain() -> None:
-    chains = Shop(options=Options(Hook.POSTROUTING)).nodes.kernels["n1"].chains
+    chains = Shop(ISOLATE_EGRESS, options=Options(Hook.POSTROUTING)).nodes.kernels["n1"].chains
     assert {(name, chain.base.hook.value, chain.base.priority) for name, chain in chains.items() if chain.base} == {
         ("egress", "postrouting", 94),
         ("ingress", "postrouting", 95),

@@ -67,14 +67,18 @@ def counter_names(options: Options) -> Iterator[str]:
 
 
 def make_chains(options: Options) -> Iterator[plan.Chain]:
-    """Create the base chains. The egress chain runs first; packets that it accepts still traverse the ingress chain."""
-    for direction, name in _CHAINS.items():
-        base = plan.Base(options.hook, _PRIORITIES[options.hook][direction])
-        yield plan.Chain(name, tuple(_make_base_rules(direction, options)), base)
+    """Create the base chains that the table always has."""
+    yield make_policy_chain(Direction.INGRESS, options)
     if options.hook is plan.Hook.POSTROUTING:
         # Anti-spoofing: at POSTROUTING the node's packets are recognised by a source address that a pod could forge.
         spoofed = plan.Rule((plan.InInterface(options.bridge), plan.FromOwnNode()), (plan.Drop(),), "forged source")
         yield plan.Chain("forged", (spoofed,), plan.Base(plan.Hook.PREROUTING, _BEFORE_CONNTRACK))
+
+
+def make_policy_chain(direction: Direction, options: Options) -> plan.Chain:
+    """Create a direction's base chain. That of egress runs first; what it accepts still traverses that of ingress."""
+    base = plan.Base(options.hook, _PRIORITIES[options.hook][direction])
+    return plan.Chain(_CHAINS[direction], tuple(_make_base_rules(direction, options)), base)
 
 
 def _make_base_rules(direction: Direction, options: Options) -> Iterator[plan.Rule]:

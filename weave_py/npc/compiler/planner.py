@@ -86,6 +86,7 @@ class Planner:
         self._classes: dict[ClassKey, PodClass] = {}
         self._active: dict[SetUser, _ActivePolicy] = {}
         self._review: set[PodKey] = set()
+        self._egress_chain = base.make_policy_chain(Direction.EGRESS, options)
         for verdict_map in base.make_maps():
             self._editor.add_map(verdict_map)
         for base_set in base.make_sets(options):
@@ -118,9 +119,18 @@ class Planner:
             self._compile_policy(user)
         self._remove_unused()
         self._sets.remove_unused()
+        self._update_egress_chain()
         change = self._editor.take_change()
         self._record_review(change)
         return change
+
+    def _update_egress_chain(self) -> None:
+        """Keep the base chain of egress only while it isolates a pod, since every base chain slows all packets."""
+        is_needed = any(self.plan.maps[name].chains for name in base.ISOLATED[Direction.EGRESS].values())
+        if is_needed:
+            self._editor.put_chain(self._egress_chain)
+        elif self._egress_chain.name in self.plan.chains:
+            self._editor.drop_chain(self._egress_chain.name)
 
     # --- local pods ---
 
