@@ -86,11 +86,12 @@ class Nodes:
         )
 
 
-@pytest.fixture(scope="module")
-def made() -> Iterator[Cluster]:
-    with cluster(ipam=RANGE) as started:
+@pytest.fixture(scope="module", params=["on", pytest.param("off", marks=pytest.mark.long)], ids="cache-{}".format)
+def made(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    with cluster(ipam=RANGE, fastdp=request.param == "on") as started:
         for node in (1, 2):
-            started.start(node, range(1, node), "--socket", str(started.directory / f"h{node}/weaver.sock"))
+            path = str(started.directory / f"h{node}/weaver.sock")
+            started.start(node, range(1, node), "--socket", path, "--flow-cache", request.param)
         started.await_links(mesh_links(2))
         yield started
 

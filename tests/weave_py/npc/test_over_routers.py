@@ -1,4 +1,4 @@
-"""The table of cases with two hosts connected by routers, over fastdp and over sleeve.
+"""The table of cases with two hosts connected by routers: over fastdp with and without the flow cache, and over sleeve.
 
 Policy is each node's own: what crosses the overlay must arrive with the address that it was sent from, and pass the
 rules of both hosts. With --long the whole table, else the cases with most to cross.
@@ -7,6 +7,7 @@ rules of both hosts. With --long the whole table, else the cases with most to cr
 import contextlib
 import select
 import socket
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -14,9 +15,11 @@ import pytest
 
 from lab.router import socket_in, wait_until
 from tests.clusters import Cluster, cluster, mesh_links
+from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.npc import cases
 from tests.weave_py.npc.cases import CASES, FIXTURES
-from tests.weave_py.npc.nodes_kernel import Node
+from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon
+from tests.weave_py.npc.nodes_kernel import Node, traffic
 from tests.weave_py.npc.populated import foreign, populate
 from tests.weave_py.npc.probing import run_case
 from tests.weave_py.npc.site import Site
@@ -28,22 +31,43 @@ _QUICK = ("default-deny-ingress", "default-deny-egress", "update-policy", "named
 _MTU = 1376
 # A pod of the namespace `shop`.
 _SENDER = "10.32.1.1"
+_WITHOUT_OFFLOAD = ("--flow-cache=off", "--direct-routing=off")
 
 
-@pytest.fixture(scope="module", params=["fastdp", pytest.param("sleeve", marks=pytest.mark.slow)])
-def place(request: pytest.FixtureRequest) -> Iterator[Site]:
-    with cluster(fastdp=request.param == "fastdp") as made:
-        made.start_all(2)
+_PATHS = ["cached", pytest.param("fastdp", marks=pytest.mark.long), pytest.param("sleeve", marks=pytest.mark.slow)]
+
+
+@pytest.fixture(scope="module", params=_PATHS)
+def routers(request: pytest.FixtureRequest) -> Iterator[Cluster]:
+    path = "sleeve" if request.param == "sleeve" else "fastdp"
+    with cluster(fastdp=path == "fastdp") as made:
+        made.start_all(2, *(("--flow-cache=on",) if request.param == "cached" else _WITHOUT_OFFLOAD))
         made.await_links(mesh_links(2))
         made.await_routes()
         # A fast path is proved first; until then frames go over sleeve.
-        wait_until("the path is the wanted one", lambda: _data_paths(made) == {request.param}, 60)
-        nodes = {name: node["ips"] for name, node in FIXTURES["base"]["nodes"].items()}
-        site = Site(made.underlay, nodes, mtu=_MTU)
-        site.make(foreign())
-        site.give_addresses()
-        populate(site)
-        yield site
+        wait_until("the path is the wanted one", lambda: _data_paths(made) == {path}, 60)
+        yield made
+
+
+@pytest.fixture(scope="module")
+def place(routers: Cluster) -> Site:
+    nodes = {name: node["ips"] for name, node in FIXTURES["base"]["nodes"].items()}
+    site = Site(routers.underlay, nodes, mtu=_MTU)
+    site.make(foreign())
+    site.give_addresses()
+    populate(site)
+    if _read_caches(routers)[0]["Mode"] == "on":
+        wait_until("the flow cache serves all pods", lambda: _is_all_cached(routers, site), 60)
+    return site
+
+
+def _read_caches(made: Cluster) -> list[Document]:
+    return [router.report()["FlowCache"] for router in made.routers.values()]
+
+
+def _is_all_cached(made: Cluster, site: Site) -> bool:
+    ports = {port for cache in _read_caches(made) if "tcp" in cache["Protocols"] for port in cache["Ports"]}
+    return ports == set(site.ports.values())
 
 
 def _data_paths(made: Cluster) -> set[str]:
@@ -61,6 +85,29 @@ def _marked_cases() -> list[Any]:
 @pytest.mark.parametrize("case", _marked_cases())
 def test_cases_give_the_expected_verdicts_over_real_routers(place: Site, case: Document) -> None:
     run_case(place, case, Options())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("routers", ["cached"], indirect=True)
+def test_weave_npc_cuts_a_cached_connection(
+    routers: Cluster, place: Site, api: tuple[ApiServer, str], both: list[Daemon]
+) -> None:
+    def count_hits() -> int:
+        return sum(cache["Counts"]["hits"] for cache in _read_caches(routers))
+
+    def has_stalled() -> bool:
+        echoed = seen.echoed
+        time.sleep(1.5)
+        return seen.echoed == echoed
+
+    denied, server = [(place.pods[DENIED_CLIENT], DENIED_CLIENT)], (place.pods[SERVER], SERVER)
+    hits = count_hits()
+    with traffic(place.pods[ALLOWED_CLIENT], denied, server, cases.PORT) as seen:
+        wait_until("the allowed connection is cached", lambda: seen.echoed > 100 and count_hits() > hits + 200, 30)
+        api[0].objects.put("networkpolicies", cases.policy("front", {"matchLabels": {"app": "nobody"}}))
+        wait_until("the connection is cut", lambda: both[0].status()["flowsCut"] > 0 and has_stalled(), 30)
+        api[0].objects.put("networkpolicies", cases.policy("front", {"matchLabels": {"app": "front"}}))
+    assert seen.tried > 0 and seen.leaked == 0
 
 
 def test_denied_multicast_group_reaches_no_node(place: Site) -> None:
