@@ -37,6 +37,7 @@ class Key(Enum):
     PROTOCOL = _DataType(12, 1)
     PORT = _DataType(13, 2)
     INTERFACE = _DataType(41, 16)
+    INTEGER = _DataType(4, 4)
 
 
 KeyType = Key | tuple[Key, ...]

@@ -27,7 +27,8 @@ _ICMPV6 = 58
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
 _SOURCE = {4: (12, 4), 6: (8, 16)}
 _DESTINATION = {4: (16, 4), 6: (24, 16)}
-_EQUAL, _NOT_EQUAL = 0, 1
+_EQUAL, _NOT_EQUAL, _GREATER = 0, 1, 4
+_HOST_TO_NETWORK = 1
 _ESTABLISHED_OR_RELATED = 0x2 | 0x4
 _FIB_ADDRESS_TYPE, _FIB_OF_SOURCE, _FIB_OF_DESTINATION = 3, 1, 2
 _LOCAL_ADDRESS, _UNREACHABLE = 2, 7
@@ -40,9 +41,8 @@ _VERDICT_REGISTER = 0
 # A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 COUNTER_OBJECT, CT_TIMEOUT_OBJECT = 1, 7
-_CT_STATE, _CT_STATUS, _CT_MARK, _CT_EXPIRATION, _CT_LABELS = 0, 2, 3, 5, 13
-_TCP_FLAGS_OFFSET = 13
-_CT_CONFIRMED = 0x8
+_CT_STATE, _CT_MARK, _CT_EXPIRATION, _CT_ID = 0, 3, 5, 23
+_TCP_FLAGS_WORD = 12
 _UDP_HEADER_BYTES = 8
 _UPDATE_TRANSPORT_CHECKSUM = 1
 
@@ -61,9 +61,10 @@ class ConntrackState(IntFlag):
     NEW = 0x8
 
 
-class TcpFlag(IntEnum):
+class TcpFlag(IntFlag):
     SYN = 0x2
     RST = 0x4
+    ACK = 0x10
 
 
 class NftVerdict(NamedTuple):
@@ -199,27 +200,22 @@ def ct_state(states: ConntrackState) -> Expression:
     return _load_ct(_CT_STATE) + _mask_register(_pack_native(states)) + _compare_register(bytes(4), negate=True)
 
 
-def ct_unconfirmed() -> Expression:
-    """Packets whose conntrack entry is being created."""
-    return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_CT_CONFIRMED)) + _compare_register(bytes(4))
-
-
 def ct_mark(value: int) -> Expression:
     """Packets whose connection has this mark."""
     return _load_ct(_CT_MARK) + _compare_register(_pack_native(value))
 
 
 def ct_expires_after(milliseconds: int) -> Expression:
-    """Packets whose conntrack entry lasts at least this long, which must be a power of two."""
-    high_bits = _mask_register(_pack_native((1 << 32) - milliseconds))
-    return _load_ct(_CT_EXPIRATION) + high_bits + _compare_register(bytes(4), negate=True)
+    """Packets whose conntrack entry lasts longer than this."""
+    # The kernel compares bytes, so the number must be in network byte order.
+    registers, sizes = (be32(1, _REGISTER), be32(2, _REGISTER)), (be32(4, 4), be32(5, 4))
+    load = _load_ct(_CT_EXPIRATION) + _encode_expression("byteorder", *registers, be32(3, _HOST_TO_NETWORK), *sizes)
+    return load + _encode_expression("cmp", be32(1, _REGISTER), be32(2, _GREATER), nested(3, be32(1, milliseconds)))
 
 
-def ct_label(bit: int, *, negate: bool = False) -> Expression:
-    """Packets whose connection has this label (0 to 127). Untracked packets match neither way."""
-    return (
-        _load_ct(_CT_LABELS) + _mask_register(_pack_label(bit)) + _compare_register(bytes(_REGISTER_SIZE), not negate)
-    )
+def ct_id_in(members: AnonymousSet) -> Expression:
+    """Packets whose conntrack entry has its ID in a set of integers."""
+    return _load_ct(_CT_ID) + _match_set(members, negate=False)
 
 
 def protocol(number: int) -> Expression:
@@ -227,10 +223,13 @@ def protocol(number: int) -> Expression:
     return _load_meta(_META_L4PROTO) + _compare_register(bytes((number,)))
 
 
-def tcp_flag(flag: TcpFlag) -> Expression:
-    """TCP segments with this flag."""
-    load = protocol(TransportProtocol.TCP) + _load_payload(_TRANSPORT_HEADER, _TCP_FLAGS_OFFSET, 1)
-    return load + _mask_register(bytes((flag,))) + _compare_register(bytes(1), negate=True)
+def tcp_flags(flags: TcpFlag, mask: TcpFlag) -> Expression:
+    """TCP segments that have exactly these flags among those of the mask.
+
+    The flags are tested first, and as part of an aligned word, because the kernel does that without a function call.
+    """
+    word = _load_payload(_TRANSPORT_HEADER, _TCP_FLAGS_WORD, 4) + _mask_register(bytes((0, mask, 0, 0)))
+    return word + _compare_register(bytes((0, flags, 0, 0))) + protocol(TransportProtocol.TCP)
 
 
 def port(number: int) -> Expression:
@@ -311,11 +310,6 @@ def set_ct_timeouts(name: str) -> Expression:
     return _encode_expression("objref", be32(1, CT_TIMEOUT_OBJECT), string(2, name))
 
 
-def add_ct_label(bit: int) -> Expression:
-    """Give the connection this label, and keep its others."""
-    return _load_value(_pack_label(bit)) + _encode_expression("ct", be32(2, _CT_LABELS), be32(4, _REGISTER))
-
-
 def set_ct_mark(value: int) -> Expression:
     """Replace the connection's mark."""
     return _load_value(_pack_native(value)) + _encode_expression("ct", be32(2, _CT_MARK), be32(4, _REGISTER))
@@ -368,10 +362,6 @@ def _encode_expression(name: str, *attributes: bytes) -> Expression:
 def _pack_native(value: int) -> bytes:
     """Encode a number in host byte order, in which the kernel keeps marks, states and address types."""
     return value.to_bytes(4, sys.byteorder)
-
-
-def _pack_label(bit: int) -> bytes:
-    return (1 << bit).to_bytes(_REGISTER_SIZE, sys.byteorder)
 
 
 def _load_value(value: bytes) -> Expression:

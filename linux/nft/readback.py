@@ -34,7 +34,7 @@ class RuleSummary(NamedTuple):
 
     `interfaces`: its conditions on interfaces, as `in x`, `out x` or `not out x`. `verdict`: accept, drop, return, the
     target of a jump, or empty. `port`: the single destination port that it matches, or 0. `source`: whether it compares
-    the IPv4 source address. `sets`: what it looks up (`in `, `out ` or `port`), and in which set.
+    the IPv4 source address. `sets`: what it looks up (`in `, `out `, `port` or `ct`), and in which set.
     """
 
     chain: str
@@ -177,13 +177,15 @@ def _find_interfaces(expressions: Iterable[ParsedExpression]) -> Iterator[str]:
 
 
 def _find_lookups(expressions: Iterable[ParsedExpression]) -> Iterator[tuple[str, str]]:
-    """Yield the set lookups that follow the load of an interface name or a port, except inverted ones."""
+    """Yield the set lookups that follow the load of an interface name, a port or a conntrack key, unless inverted."""
     loaded = ""
     for name, options in expressions:
         if name == "lookup" and loaded and not decode_be(options.get(5)):
             yield loaded, decode_string(options[1])
         if name == "meta":
             loaded = _DIRECTIONS.get(decode_be(options.get(2)), "")
+        elif name == "ct":
+            loaded = name
         else:
             loaded = "port" if name == "payload" and _parse_load(options) == _DESTINATION_PORT else ""
 

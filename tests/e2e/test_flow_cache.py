@@ -18,6 +18,7 @@ from tests.conntrack import read_timeouts
 from tests.e2e.cached_flows import TIMEOUT_S, Container, Flow, Mesh, cached_mesh
 from tests.namespaces import within
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
+from weave_py.host import conntrack_rules
 from weave_py.host.containers.attach import detach
 from weave_py.npc.kernel import flows
 
@@ -285,6 +286,25 @@ def test_ended_connections_are_heard_and_their_entries_expire_soon(site: Site) -
 
     wait_until("no entry is kept for more than two minutes", expire_soon, TIMEOUT_S)
     idle.echo()
+
+
+@slow
+def test_connection_that_reuses_the_ports_of_a_reset_one_keeps_its_entry(site: Site) -> None:
+    mesh = site.mesh
+    with site.far.open_socket(SOCK_STREAM) as listener:
+        listener.bind(("", 7000))
+        listener.listen()
+        for is_first in (True, False):
+            client = mesh.sockets.enter_context(site.client.open_socket(SOCK_STREAM))
+            client.bind(("", 7001))
+            client.connect((site.far.addresses[4], 7000))
+            flow = Flow(client, mesh.sockets.enter_context(listener.accept()[0]))
+            mesh.await_cached(flow)
+            if is_first:
+                reset(client)
+    host = mesh.testbed.underlay.host(1).namespace
+    within(host, conntrack_rules.delete_reset_entries)
+    assert 7001 in read_timeouts(host)
 
 
 @pytest.mark.long

@@ -11,14 +11,7 @@ effects, and TCP is cached only while all of them are prevented:
 - The last packet that conntrack saw may be unacknowledged data or a zero window, after which it forgets an idle
   connection in five minutes. Those two timeouts must be as long as that of established connections.
 
-The sysctls apply to the whole host. The timeouts are set for each connection on the bridge, by a rule, so the host's
-other connections still expire quickly. Only a new connection can get them. The rule therefore also labels it, and a
-second rule changes the tc priority of packets without that label, which keeps the flow cache from learning them.
-
-Conntrack cannot verify the sequence number of a cached connection's reset, so it keeps the entry. Recent kernels give
-it the timeout for unacknowledged data, which is now days. A rule marks such an entry until another packet follows, and
-the router deletes the marked ones.
-
+The sysctls apply to the whole host. The timeouts are set for each connection (`conntrack_rules`) if the kernel can.
 The previous values of sysctls are stored in the bridge's alias, which like them lasts until the host restarts.
 Source: Documentation/networking/nf_conntrack-sysctl.rst, net/netfilter/nf_conntrack_proto_tcp.c.
 """
@@ -26,27 +19,19 @@ Source: Documentation/networking/nf_conntrack-sysctl.rst, net/netfilter/nf_connt
 import errno
 import logging
 import re
-import zlib
+import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
 from linux import sysctl
 from linux.errors import as_host_error
-from linux.netlink.conntrack import Conntrack
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from linux.nft import expressions as nf
 from linux.nft import readback
-from linux.nft.ruleset import TCP_TIMEOUTS, Hook, Transaction
-from linux.nft.wire import NftError, NftSession
+from linux.nft.ruleset import TCP_TIMEOUTS
+from linux.nft.wire import NftError
+from weave_py.host import conntrack_rules
+from weave_py.host.timing import TIMING
 
-TABLE = "weave_flow_cache"
-_CHAIN, _RESET_COUNTER = "forward", "resets"
-_RESET_MARK = 0x7EA7DEAD
-# Nine minutes, which is longer than any timeout of a closed connection.
-_LINGERING_MS = 1 << 19
-_LABEL = 119
-# No qdisc has this handle, and pfifo_fast reads only the lowest bits, so the packets are queued as before.
-_UNCACHED_PRIORITY = 0x7EA70000
 _PREFIX = "netfilter/nf_conntrack_"
 _SWITCHES = ("tcp_be_liberal", "tcp_ignore_invalid_rst")
 _SHORT_TIMEOUTS = ("max_retrans", "unacknowledged")
@@ -72,6 +57,7 @@ class ConntrackSettings:
         self._may_write = may_write
         self._has_timeout_policies = True
         self._resets = 0
+        self._next_review = 0.0
         # The previous values of the sysctls that this router or an earlier one has changed.
         self._saved: dict[str, str] = {}
         # Whether conntrack may see the bridge's packets.
@@ -100,7 +86,7 @@ class ConntrackSettings:
             # Even if nothing is tracked yet: connections that begin just after br_netfilter is loaded need them.
             obstacle = self._require_values(host, bridge, dict.fromkeys(_SWITCHES, 1))
             if obstacle is not None or not self.is_tracked:
-                remove_rules()
+                conntrack_rules.remove_rules()
                 return obstacle if self.is_tracked else None
             self.has_long_timeouts = True
             timeouts = {state: int(sysctl.read(f"{_PREFIX}tcp_timeout_{state}") or 0) for state in TCP_TIMEOUTS}
@@ -110,9 +96,9 @@ class ConntrackSettings:
                 return None
             obstacle = self._require_values(host, bridge, {f"tcp_timeout_{state}": raised[state] for state in raised})
             if obstacle is None:
-                _ensure_rules(self._bridge, None)
+                self._ensure_rules(None)
             else:
-                remove_rules()
+                conntrack_rules.remove_rules()
             return obstacle
 
     def _require_values(self, host: Rtnetlink, bridge: Link, minimums: Mapping[str, int]) -> Obstacle | None:
@@ -148,59 +134,25 @@ class ConntrackSettings:
         """Give new connections these timeouts. Return False if the kernel cannot do that. Raises NftError."""
         try:
             if self._has_timeout_policies:
-                _ensure_rules(self._bridge, timeouts)
+                self._ensure_rules(timeouts)
         except NftError as error:
             if error.errno not in (errno.ENOENT, errno.EOPNOTSUPP):
                 raise
-            self._log.info("flow cache: the kernel has no conntrack timeouts or labels per connection: %s", error)
+            self._log.info("flow cache: the kernel has no conntrack timeouts per connection: %s", error)
             self._has_timeout_policies = False
         return self._has_timeout_policies
+
+    def _ensure_rules(self, timeouts: Mapping[str, int] | None) -> None:
+        if conntrack_rules.ensure_rules(self._bridge, timeouts) or time.monotonic() >= self._next_review:
+            conntrack_rules.review_older_connections(self._bridge)
+            self._next_review = time.monotonic() + TIMING.older_connections_review_s
 
     def delete_reset_entries(self) -> None:
         """Delete the entries that have outlived a reset, if there are new ones. Raises HostError."""
         with as_host_error("unable to delete the conntrack entries of reset connections", NftError):
-            with NftSession() as channel:
-                resets = readback.read_counters(channel, TABLE).get(_RESET_COUNTER, (0, 0))[0]
-            if resets != self._resets:
-                with Conntrack() as conntrack:
-                    conntrack.delete_marked(_RESET_MARK)
+            if (resets := conntrack_rules.count_resets()) != self._resets:
+                conntrack_rules.delete_reset_entries()
                 self._resets = resets
-
-
-def _ensure_rules(bridge: str, timeouts: Mapping[str, int] | None) -> None:
-    """Write the rules unless they exist; with `timeouts`, also those for a timeout policy. Raises NftError."""
-    bridged = nf.in_interface(bridge) + nf.out_interface(bridge)
-    lingers = nf.tcp_flag(nf.TcpFlag.RST) + bridged + nf.ct_expires_after(_LINGERING_MS)
-    rules: dict[str, tuple[nf.Expression, ...]] = {
-        "goes on after a reset": (nf.ct_mark(_RESET_MARK), nf.set_ct_mark(0)),
-        "reset, to be deleted": (lingers, nf.set_ct_mark(_RESET_MARK), nf.named_counter(_RESET_COUNTER)),
-    }
-    if timeouts is not None:
-        # A policy cannot be changed, and deleting it would take it from its connections. So new values get a new one.
-        policy = f"tcp_{zlib.crc32(repr(sorted(timeouts.items())).encode()):08x}"
-        opens = nf.tcp_flag(nf.TcpFlag.SYN) + bridged + nf.ct_unconfirmed()
-        unlabelled = nf.protocol(nf.TransportProtocol.TCP) + bridged + nf.ct_label(_LABEL, negate=True)
-        rules["has its timeouts"] = nf.ct_label(_LABEL), nf.accept()
-        rules[f"new, gets {policy}"] = opens, nf.set_ct_timeouts(policy), nf.add_ct_label(_LABEL), nf.accept()
-        rules["older, is not cached"] = unlabelled, nf.set_priority(_UNCACHED_PRIORITY)
-    if [rule.comment for rule in readback.list_rules(TABLE, _CHAIN)] == list(rules):
-        return
-    with Transaction(TABLE) as change:
-        change.ensure_table()
-        change.add_counter(_RESET_COUNTER)
-        if timeouts is not None:
-            change.add_tcp_timeouts(policy, timeouts)
-        change.add_chain(_CHAIN, Hook.FORWARD)
-        change.flush_chain(_CHAIN)
-        for comment, expressions in rules.items():
-            change.add_rule(_CHAIN, *expressions, comment=comment)
-
-
-def remove_rules() -> None:
-    """Give timeouts to no further connection. Those that were cached keep theirs, and need them. Raises NftError."""
-    if readback.list_rules(TABLE, _CHAIN):
-        with Transaction(TABLE) as change:
-            change.delete_chain(_CHAIN)
 
 
 def restore_settings(bridge: str) -> list[str]:
@@ -213,10 +165,8 @@ def restore_settings(bridge: str) -> list[str]:
             if sysctl.read(_PREFIX + name) not in ("", value):
                 sysctl.write_or_raise(_PREFIX + name, value)
                 removed.append(f"the setting of {_describe_sysctl(name)}, which is {value} again")
-        if TABLE in readback.list_tables():
-            with Transaction(TABLE) as change:
-                change.delete_table()
-            removed.append(f"table inet {TABLE}")
+        if conntrack_rules.remove_table():
+            removed.append(f"table inet {conntrack_rules.TABLE}")
     return removed
 
 

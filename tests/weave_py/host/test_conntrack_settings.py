@@ -14,12 +14,14 @@ from lab.net import inside
 from lab.net import run as run_with_input
 from lab.router import socket_in
 from linux import sysctl
+from linux.netlink.conntrack import Conntrack
 from linux.netlink.links import get_link
 from linux.nft import ruleset
 from tests.conntrack import read_timeouts
 from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.conntrack_settings import ConntrackSettings, Obstacle, remove_rules, restore_settings
+from weave_py.host.conntrack_rules import remove_rules
+from weave_py.host.conntrack_settings import ConntrackSettings, Obstacle, restore_settings
 from weave_py.host.containers.attach import attach
 
 LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"
@@ -127,7 +129,7 @@ def test_timeouts_are_raised_for_the_host_if_the_kernel_has_none_per_connection(
     assert obstacle is not None and f"{TIMEOUT}max_retrans is 300" in obstacle.reason
     assert host.reconcile() is None
     assert host.read_sysctls() - before == {f"{TIMEOUT}max_retrans = 86400", f"{TIMEOUT}unacknowledged = 86400"}
-    assert "ct mark set" in host.list_rules() and "ct label" not in host.list_rules()
+    assert "ct mark set" in host.list_rules() and "ct timeout" not in host.list_rules()
     host.restore()
     assert host.read_sysctls() == before
 
@@ -186,6 +188,14 @@ def test_only_new_connections_get_the_long_timeouts_and_older_ones_are_marked(ho
                 with connect() as second:
                     assert count_marked() == 0
                     assert send_unacknowledged(older) <= 300 and count_marked() > 0
+                    # The listed rules can be loaded again, as administrators do to save them.
+                    run_with_input(*inside(far, "nft", "--check", "-f", "-"), stdin=host.list_rules())
+                    with within(host.name, Conntrack) as conntrack:
+                        for entry in list(conntrack.list_entries()):
+                            if entry.original.source_port == older.getsockname()[1]:
+                                conntrack.delete_entry(entry)
+                    assert "chain older" in host.list_rules() and host.reconcile() is None
+                    assert "chain older" not in host.list_rules()
                     within(host.name, remove_rules)
                     assert 9000 < send_unacknowledged(first) <= 50000
                     assert 300 < send_unacknowledged(second) <= 9000

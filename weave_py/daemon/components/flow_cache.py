@@ -28,7 +28,7 @@ from weave_py.daemon.components.port_programs import PortPrograms
 from weave_py.daemon.datapaths.setup import HostDatapath
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat, wait_for_event, watch_readable
-from weave_py.host import conntrack_settings
+from weave_py.host import conntrack_rules
 from weave_py.host.bridge.cached_ports import remove_flow_cache
 from weave_py.host.conntrack_settings import ConntrackSettings, Obstacle
 from weave_py.status.metrics import Family, counter, gauge
@@ -105,7 +105,7 @@ class FlowCache(Component):
     def _on_rules_changed(self, tables: Session) -> None:
         changes = list(tables.read_notifications())
         self._offload.invalidate_flows()
-        if any(conntrack_settings.TABLE.encode() in change.payload for change in changes):
+        if any(conntrack_rules.TABLE.encode() in change.payload for change in changes):
             self._check_due.set()
 
     async def _await_change(self) -> None:

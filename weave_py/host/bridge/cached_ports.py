@@ -13,7 +13,7 @@ from linux.netlink.links import list_links
 from linux.netlink.rtnetlink import Link
 from linux.netlink.traffic_control import EGRESS, INGRESS, TrafficControl
 from linux.nft.wire import NftError
-from weave_py.host import conntrack_settings
+from weave_py.host import conntrack_rules
 from weave_py.host.bridge import bypass
 from weave_py.host.containers.multicast_filter import is_port_filter
 
@@ -51,5 +51,5 @@ def remove_flow_cache(bridge: str) -> list[str]:
         # The programs on VXLAN devices also serve direct routing.
         ours = [link for link in links if master in (link.index, link.master) and link.kind != "vxlan"]
         names = [link.name for link in ours if detach_offload(link.index)]
-        conntrack_settings.remove_rules()
+        conntrack_rules.remove_rules()
     return names
