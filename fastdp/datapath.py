@@ -138,6 +138,7 @@ class EbpfDataPath(VxlanDataPath):
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
         describe_programs(section, self, self.kernel, self.table, self.tx_devices, encrypted=self._ipsec is not None)
         section["DirectRouting"] = self.underlay.describe_links() or None
+        section["Limits"] = list(self.underlay.programs.limits) or None
         return {"Fastdp": section}
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:

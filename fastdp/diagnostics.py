@@ -28,6 +28,7 @@ def describe_path(path: VxlanDataPath, mode: str, problem: str, ports: list[int]
         "Adopted": adopted,
         "Links": [_describe_link(link) for link in path.links()] or None,
         "DirectRouting": None,
+        "Limits": None,
         "Peers": None,
         "MACs": None,
         "Transmit": None,

@@ -75,6 +75,7 @@ class FastdpReport(TypedDict):
     Adopted: bool
     Links: list[FastdpLink] | None
     DirectRouting: list[DirectReport] | None
+    Limits: list[str] | None  # what this kernel leaves to the VXLAN device
     Peers: list[FastdpPeer] | None
     MACs: list[FastdpMac] | None
     Transmit: TransmitReport | None

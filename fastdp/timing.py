@@ -38,6 +38,8 @@ class Timing(NamedTuple):
     direct_idle: float = 30.0
     # Direct packets are accepted this long after their link has ended, since the peer's lease may still run.
     direct_linger: float = 5.0
+    # How often a next hop that the programs cannot use is tried again, apart from changes that netlink reports.
+    next_hop_retry: float = 30.0
 
 
 TIMING = Timing()

@@ -13,9 +13,8 @@ import contextlib
 import logging
 import random
 import socket
-import threading
 from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from ipaddress import ip_address
 from itertools import count
@@ -24,20 +23,20 @@ from typing import TYPE_CHECKING, NamedTuple
 from fastdp.direct_codec import FEATURE, ON_LINK, ROUTED, ProbeMarker, encode_direct_probe, parse_direct_reply
 from fastdp.direct_link import DirectPath, DirectState
 from fastdp.forwarder import FastForwarder
-from fastdp.kernel import KernelError, interface_name
 from fastdp.maps import format_host
 from fastdp.next_hops import Ends, NextHop, NextHopWatch, resolve_next_hops
-from fastdp.offload_filters import detach_offload, list_underlays
+from fastdp.offload import Offload
 from fastdp.offload_maps import KernelLink
 from fastdp.timing import TIMING
+from fastdp.underlay_programs import UnderlayPrograms
 from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.bindings import BindingTable
 
 if TYPE_CHECKING:
-    from fastdp.offload import Offload
     from fastdp.report_types import DirectReport
 
 _TICKS_PER_ROUND = round(TIMING.direct_round / TIMING.kernel_poll)
+_TICKS_PER_RETRY = round(TIMING.next_hop_retry / TIMING.kernel_poll)
 # IP families by the length of their addresses, in the order of `KernelLink.direct_until`.
 _FAMILIES = {4: "IPv4", 16: "IPv6"}
 _NO_ADDRESSES = "this host or the peer has no container address"
@@ -75,7 +74,7 @@ class UnderlayLinks:
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        offload: "Offload",
+        offload: Offload,
         options: UnderlayOptions,
         ourself: PeerName,
         short_id: Callable[[PeerName], int | None],
@@ -101,12 +100,10 @@ class UnderlayLinks:
         self._hops: dict[Ends, NextHop] = {}
         self._outdated: set[Ends] = set()
         self._job: asyncio.Future[dict[Ends, NextHop]] | None = None
-        # The interfaces with our program, which threads change under the lock. At `_sweep_at`, unused ones lose it.
-        self._attached: set[int] = set()
-        self._lock = threading.Lock()
+        self.programs = UnderlayPrograms(offload, log, encapsulate=options.encapsulate)
+        # When the interfaces that no link uses lose the program.
         self._sweep_at: float | None = loop.time() + TIMING.direct_linger
         self._problem = ""
-        self._closed = False
 
     def features(self) -> Mapping[str, str]:
         mode = self._options.direct_routing
@@ -118,8 +115,7 @@ class UnderlayLinks:
 
     def close(self) -> None:
         """Close our sockets. The kernel's entries expire."""
-        with self._lock:
-            self._attached, self._closed = set(), True
+        self.programs.close()
         if self._job is not None:
             self._job.remove_done_callback(self._on_resolved)
         for resource in filter(None, (self._watch, self._socket)):
@@ -255,7 +251,10 @@ class UnderlayLinks:
 
     def tick(self) -> None:
         """Do what is due. Call it at the interval `TIMING.kernel_poll`."""
-        now, phase = self._loop.time(), next(self._ticks) % _TICKS_PER_ROUND
+        now, tick = self._loop.time(), next(self._ticks)
+        phase = tick % _TICKS_PER_ROUND
+        if tick % _TICKS_PER_RETRY == 0:
+            self._outdated.update(ends for ends, hop in self._hops.items() if hop.problem)
         if self._lingering:
             self._expire_lingering(now)
         if self._watch is None and self._neighbours and self._bindings.own():
@@ -273,7 +272,7 @@ class UnderlayLinks:
         self._start_job(now)
 
     def _renew_entries(self) -> None:
-        if self._attached:
+        if self.programs.attached:
             self._offload.renew(self._loop.time())
 
     def _open_sockets(self) -> None:
@@ -284,14 +283,11 @@ class UnderlayLinks:
             if self._options.direct_routing != "off":
                 self._socket = _open_packet_socket()
         except OSError as error:
-            self._report_problem(f"unable to open a netlink or packet socket: {error.strerror}")
+            if not self._problem:
+                self._log.warning("fastdp: no direct routing without netlink and packet sockets: %s", error)
+            self._problem = f"unable to open a netlink or packet socket: {error.strerror}"
         for neighbour in self._neighbours.values():
             self._update(neighbour)
-
-    def _report_problem(self, problem: str) -> None:
-        if problem != self._problem:
-            self._log.warning("fastdp: no direct routing: %s", problem)
-        self._problem = problem
 
     def _note_traffic(self, now: float) -> None:
         """Find the links in use, and those whose short id or health has changed."""
@@ -400,25 +396,11 @@ class UnderlayLinks:
         except OSError as error:
             hops = dict.fromkeys(outdated, NextHop(f"unable to look up the next hop: {error.strerror}"))
         needed = {hop.ifindex for hop in hops.values() if not hop.problem}
-        with self._lock:
-            if self._closed:
-                return {}
-            for ifindex in needed:
-                try:
-                    self._offload.attach_underlay(ifindex)
-                    self._attached.add(ifindex)
-                except KernelError as error:
-                    problem = f"{interface_name(ifindex)} takes no eBPF program: {error}"
-                    hops |= {
-                        ends: hop._replace(problem=problem) for ends, hop in hops.items() if hop.ifindex == ifindex
-                    }
-                    self._report_problem(problem)
-            if used is not None:
-                self._attached &= used | needed
-                # A program that stays behind has no entries, and so passes every packet on.
-                with contextlib.suppress(OSError):
-                    for ifindex in set(list_underlays()) - self._attached:
-                        detach_offload(ifindex)
+        for ifindex in needed:
+            if problem := self.programs.attach(ifindex):
+                hops |= {ends: hop._replace(problem=problem) for ends, hop in hops.items() if hop.ifindex == ifindex}
+        if used is not None:
+            self.programs.keep_only(used | needed)
         return hops
 
     def _on_resolved(self, job: asyncio.Future[dict[Ends, NextHop]]) -> None:
@@ -438,19 +420,6 @@ class UnderlayLinks:
                 # Another next hop is another path, which must be proven anew.
                 neighbour.hop, neighbour.paths = hop, {}
                 self._update(neighbour)
-
-    def restore_programs(self) -> Iterator[str]:
-        """Reattach the program where other software removed it, and yield a phrase for each repair. Blocks.
-
-        A failure does not make the router unready: the links' probes fail, and VXLAN carries their packets.
-        """
-        repaired = []
-        with self._lock:
-            for ifindex in self._attached:
-                with contextlib.suppress(KernelError):
-                    if self._offload.attach_underlay(ifindex):
-                        repaired.append(f"{interface_name(ifindex)} had lost its BPF program for direct routing")
-        yield from repaired
 
 
 def _open_packet_socket() -> socket.socket:

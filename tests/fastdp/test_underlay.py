@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fastdp import underlay
+from fastdp import underlay, underlay_programs
 from fastdp.direct_codec import FEATURE, ON_LINK, ROUTED
 from fastdp.kernel import KernelError
 from fastdp.maps import KernelRoute, PathKind, pack_host
@@ -42,8 +42,8 @@ class Host:
         monkeypatch.setattr(underlay, "NextHopWatch", lambda: watch)
         monkeypatch.setattr(underlay, "_open_packet_socket", lambda: self)
         monkeypatch.setattr(underlay, "resolve_next_hops", self._resolve)
-        monkeypatch.setattr(underlay, "list_underlays", lambda: list(self.programs))
-        monkeypatch.setattr(underlay, "detach_offload", self.programs.remove)
+        monkeypatch.setattr(underlay_programs, "list_underlays", lambda: list(self.programs))
+        monkeypatch.setattr(underlay_programs, "detach_offload", self.programs.remove)
         self.set_link, self.delete_link = self.entries.__setitem__, self.entries.pop
         self.list_links, self.read_direct_counters = self.entries.keys, self.counters.copy
         options, log = UnderlayOptions(mode, encapsulate), logging.getLogger()
@@ -69,6 +69,9 @@ class Host:
         missing = ifindex not in self.programs
         self.programs.add(ifindex)
         return missing
+
+    def find_limits(self) -> tuple[str, ...]:
+        return ("no decapsulation of TCP",)
 
     def sendto(self, frame: bytes, address: object) -> None:
         self.probes[frame[5]] += 1
@@ -230,18 +233,29 @@ def test_entry_follows_the_short_id_also_when_another_peer_takes_the_old_one(hos
     assert {short_id: entry.name for short_id, entry in host.entries.items()} == {3: 2, 9: 3}
 
 
-def test_interface_that_takes_no_program_leaves_the_link_to_the_vxlan_device(host: Host) -> None:
+def test_interface_that_takes_no_program_is_left_to_the_vxlan_device_and_tried_again(host: Host) -> None:
     host.attach_error, link = "no clsact", host.connect(2)
     host.run(6)
     assert not host.entries and link.direct_reason.endswith("takes no eBPF program: no clsact")
+    host.attach_error = ""
+    host.run(TIMING.next_hop_retry)
+    assert host.sends_directly(2)
+
+
+def test_limits_of_the_kernel_are_logged_once(host: Host, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO)
+    for number in (2, 3):
+        host.connect(number)
+        host.run(1)
+    assert caplog.messages == ["fastdp: no decapsulation of TCP"] and host.links.programs.limits
 
 
 def test_removed_program_is_restored(host: Host) -> None:
     host.connect(2)
     host.run(6)
-    assert not list(host.links.restore_programs())
+    assert not list(host.links.programs.restore())
     host.programs.clear()
-    assert len(list(host.links.restore_programs())) == 1 and host.programs == {2}
+    assert len(list(host.links.programs.restore())) == 1 and host.programs == {2}
 
 
 @pytest.mark.parametrize("containers", [True, False], ids=["both features off", "no containers"])

@@ -58,7 +58,7 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     context.restorers.extend(
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)
     )
-    context.restorers.append(path.underlay.restore_programs)
+    context.restorers.append(path.underlay.programs.restore)
     context.binding_readers.append(path.underlay.set_bindings)
     return path
 

@@ -1,0 +1,74 @@
+"""Keeps the program for direct routing and VXLAN decapsulation on the interfaces that lead to neighbours."""
+
+import contextlib
+import logging
+import threading
+from collections.abc import Collection, Iterator
+
+from fastdp.errors import KernelError
+from fastdp.kernel import interface_name
+from fastdp.offload import Offload
+from fastdp.offload_filters import detach_offload, list_underlays
+
+
+class UnderlayPrograms:
+    """The interfaces with the program. All methods block, so only `close` is called on the event loop's thread.
+
+    With `encapsulate`, `limits` has a sentence for each part of that work which this kernel leaves to the VXLAN device.
+    """
+
+    def __init__(self, offload: Offload, log: logging.Logger, *, encapsulate: bool) -> None:
+        self._offload = offload
+        self._log = log
+        self._encapsulate = encapsulate
+        self._lock = threading.Lock()
+        self._closed = False
+        self._problems: set[str] = set()
+        self.attached: set[int] = set()
+        self.limits: tuple[str, ...] = ()
+
+    def close(self) -> None:
+        """Wait for a change that is under way, and make no more. The programs stay."""
+        with self._lock:
+            self.attached, self._closed = set(), True
+
+    def attach(self, ifindex: int) -> str:
+        """Put the program on an interface. Return why that is impossible, or ""."""
+        with self._lock:
+            if self._closed:
+                return "the router is stopping"
+            try:
+                self._offload.attach_underlay(ifindex)
+                limits = self._offload.find_limits() if self._encapsulate else ()
+            except KernelError as error:
+                problem = f"{interface_name(ifindex)} takes no eBPF program: {error}"
+                if problem not in self._problems:
+                    self._problems.add(problem)
+                    self._log.warning("fastdp: the VXLAN device carries all packets, since %s", problem)
+                return problem
+            self.attached.add(ifindex)
+            if limits != self.limits:
+                self.limits = limits
+                self._log.info("fastdp: %s", "; ".join(limits))
+            return ""
+
+    def keep_only(self, ifindexes: Collection[int]) -> None:
+        """Remove the program from all other interfaces, also that of the previous router."""
+        # A program that stays behind has no links, and so passes every packet on.
+        with self._lock, contextlib.suppress(OSError):
+            self.attached.intersection_update(ifindexes)
+            for ifindex in () if self._closed else set(list_underlays()) - self.attached:
+                detach_offload(ifindex)
+
+    def restore(self) -> Iterator[str]:
+        """Reattach the program where other software removed it, and yield a phrase for each repair.
+
+        A failure does not make the router unready: the links' probes fail, and VXLAN carries their packets.
+        """
+        repaired = []
+        with self._lock:
+            for ifindex in self.attached:
+                with contextlib.suppress(KernelError):
+                    if self._offload.attach_underlay(ifindex):
+                        repaired.append(f"{interface_name(ifindex)} had lost its BPF program for direct routing")
+        yield from repaired
