@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from fastdp import maps
 from fastdp.codec import make_vni, parse_probe_reply, split_vni
 from fastdp.diagnostics import describe_path, describe_programs
+from fastdp.esp import UDP_FEATURE
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, Selector, find_esp_problem
 from fastdp.kernel import AttachedPrograms, KernelError
@@ -132,7 +133,10 @@ class EbpfDataPath(VxlanDataPath):
         port, key = self.choose_port(params), params.session_key
         self._ipsec.protect_port(port)
         selector = Selector(params.local_address[0], params.remote_address[0], port)
-        return None if key is None else EspSession(self._ipsec, selector, key, key, self.ourself, params.remote)
+        if key is None:
+            return None
+        supports_udp = params.features.get(UDP_FEATURE) == "1"
+        return EspSession(self._ipsec, selector, key, key, self.ourself, params.remote, supports_udp)
 
     def report(self) -> Mapping[str, object]:
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)

@@ -3,8 +3,9 @@
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from fastdp.esp_rules import count_cleartext_drops
 from fastdp.forwarder import FastForwarder, VxlanDataPath
-from fastdp.ipsec import IpsecError, count_cleartext_drops
+from fastdp.ipsec import IpsecError
 from fastdp.kernel import AttachedPrograms, interface_name
 from fastdp.maps import DROPS, NO_SHORT_ID, format_host, unpack_address
 from fastdp.table import KernelTable
@@ -88,7 +89,12 @@ def _describe_esp(link: FastForwarder) -> "EspReport | None":
         inbound, outbound = link.esp.read_associations()
     except IpsecError as error:
         return {"Problem": str(error)}
-    return {"In": _describe_association(inbound), "Out": _describe_association(outbound)}
+    return {
+        "In": _describe_association(inbound),
+        "Out": _describe_association(outbound),
+        "ReceivesInUDP": link.esp.receives_in_udp,
+        "SendsInUDP": link.esp.sends_in_udp,
+    }
 
 
 def _describe_association(state: XfrmState | None) -> "AssociationReport | None":

@@ -14,7 +14,8 @@ from collections.abc import Mapping, Sequence
 
 from fastdp import udp
 from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
-from fastdp.esp import KeyMessageError, packet_overhead
+from fastdp.esp import UDP_FEATURE, UDP_HEADER_BYTES, KeyMessageError, packet_overhead
+from fastdp.esp_link import EspLink
 from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
 from fastdp.link import FastLink
@@ -55,7 +56,7 @@ class VxlanDataPath(ABC):
         return [(link.reason, link.direct, link.direct_reason) for link in self._links.values()]
 
     def features(self) -> Mapping[str, str]:
-        return {HEALTH_FEATURE: "1"}
+        return {HEALTH_FEATURE: "1", UDP_FEATURE: "1"}
 
     def links(self) -> Sequence["FastForwarder"]:
         return list(self._links.values())
@@ -112,6 +113,7 @@ class FastForwarder:
             esp_overhead=self._esp_overhead,
         )  # fmt: skip
         self.counts: Counter[str] = Counter()
+        self._esp_link: EspLink | None = None
         self._counters_at_start = LinkCounters()
         self._socket = udp.connect_socket(params.local_address[0], remote, port)
         self._timer = LinkTimer(path.loop, self.link)
@@ -139,13 +141,18 @@ class FastForwarder:
             return
         if tag != ControlTag.INIT_SA_REMOTE:
             self.link.on_control(tag, payload, self._path.loop.time())
+            if self._esp_link is not None:
+                self._esp_link.on_control_message(tag, payload)
         elif self.esp is not None:
             try:
                 self.esp.install_outbound_key(payload)
             except (KeyMessageError, IpsecError) as error:
                 self._events.on_failed(OverlayError(str(error)))
             else:
-                self.link.on_key_installed(self._path.loop.time())
+                self.link.on_key_installed(self._path.loop.time(), in_udp=self.esp.sends_in_udp)
+                if self.esp.supports_udp and self._esp_link is None and not self._stopped:
+                    loop, mtu = self._path.loop, self._path.mtu
+                    self._esp_link = EspLink(loop, self.esp, self.link, mtu, self.send_control, self.log_event)
         self._timer.arm()
 
     def accept_new_key(self, key: bytes) -> None:
@@ -171,6 +178,8 @@ class FastForwarder:
         self._stopped = True
         self.link.stop()
         self._timer.stop()
+        if self._esp_link is not None:
+            self._esp_link.stop()
         self._socket.close()
         if self.link.confirmed:
             self._path.unregister(self)
@@ -226,12 +235,16 @@ class FastForwarder:
         """Handle a special frame from the peer. Return whether it was a heartbeat of this connection."""
         valid = not self._stopped and self.link.on_heartbeat(frame, self._path.loop.time())
         self._timer.arm()
+        if valid and self._esp_link is not None:
+            self._esp_link.on_received()
         return valid
 
     def on_probe_reply(self) -> None:
         if not self._stopped:
             self.link.on_probe_reply(self._path.loop.time())
             self._timer.arm()
+            if self._esp_link is not None:
+                self._esp_link.on_received()
 
     # --- effects of the link's state machine ---
 
@@ -281,7 +294,8 @@ class FastForwarder:
 
     def _read_path_mtu(self) -> int:
         """Return the path MTU in bytes of the outer IP packet. The kernel's value excludes what ESP adds."""
-        return udp.read_path_mtu(self._socket) + (self._esp_overhead or 0)
+        in_udp = self.esp is not None and self.esp.sends_in_udp
+        return udp.read_path_mtu(self._socket) + (self._esp_overhead or 0) + (UDP_HEADER_BYTES if in_udp else 0)
 
     def log_event(self, text: str) -> None:
         self._path.log.info("fastdp ->[%s|%s]: %s", self._endpoint, self._label, text)

@@ -26,6 +26,7 @@ backoff may delay that connection for as long again as a fault lasted. Source: d
 from typing import Protocol
 
 from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES, ControlTag, HoldCause, is_heartbeat, parse_reception
+from fastdp.esp import UDP_HEADER_BYTES
 from fastdp.timing import TIMING
 from mesh.base.timers import HoldTimer
 
@@ -74,7 +75,10 @@ class FastLink:
         self._uid = connection_uid
         self._weave_py = weave_py
         self._encrypted = esp_overhead is not None
-        self._transport = "by ESP, IP protocol 50" if self._encrypted else f"on UDP port {port}"
+        self._port = port
+        self._sends_esp_in_udp = False
+        # Why nothing is received, if more is known than that (`fastdp.esp_link`).
+        self.silence_cause = ""
         self._keyed = not self._encrypted
         hold_time = TIMING.hold_time if weave_py else TIMING.weave_net_hold_time
         self._hold_timer = HoldTimer(hold_time, hold_time / 4)
@@ -88,11 +92,22 @@ class FastLink:
         self._receiving = self._peer_receiving = self._healthy = True
         self._hold_cause = self._peer_hold_cause = HoldCause.NONE
         self._fitting_heartbeats = 0
-        # Both count the bytes of the outer IP packet. `path_mtu` is None unless it is too small.
-        self.required_mtu = mtu + OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if v6 else 0) + (esp_overhead or 0)
+        # These count the bytes of the outer IP packet. `path_mtu` is None unless it is too small.
+        self._plain_mtu = mtu + OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if v6 else 0) + (esp_overhead or 0)
+        self.required_mtu_in_udp = self._plain_mtu + UDP_HEADER_BYTES
         self.path_mtu: int | None = None
         self.confirmed = self.established = False
         self.health_changes = 0
+
+    @property
+    def required_mtu(self) -> int:
+        return self.required_mtu_in_udp if self._sends_esp_in_udp else self._plain_mtu
+
+    @property
+    def _transport(self) -> str:
+        if self._sends_esp_in_udp:
+            return f"by ESP in UDP on port {self._port}"
+        return "by ESP, IP protocol 50" if self._encrypted else f"on UDP port {self._port}"
 
     @property
     def reason(self) -> str:
@@ -105,6 +120,8 @@ class FastLink:
             return "the peer has to relay frames, which its kernel does not do without BPF"
         if not self._keyed:
             return "encrypted, and the peer has sent no key for ESP"
+        if self.silence_cause and not (self.established and self._healthy):
+            return self.silence_cause
         if not (self._receiving and self._peer_receiving):
             symptom = "the peer receives nothing" if self._receiving else "nothing is received"
             return f"{symptom} {self._transport}: is it blocked, or the path MTU < {self.required_mtu}?"
@@ -124,8 +141,9 @@ class FastLink:
         if self._keyed:
             self._send_heartbeat(now)
 
-    def on_key_installed(self, now: float) -> None:
-        """The kernel has the peer's first key, or a new one."""
+    def on_key_installed(self, now: float, *, in_udp: bool = False) -> None:
+        """The kernel has the peer's first key, or a new one. With `in_udp`, the peer has requested ESP in UDP."""
+        self._sends_esp_in_udp = in_udp
         self._keyed = True
         self._send_heartbeat(now)
 

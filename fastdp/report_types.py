@@ -16,6 +16,8 @@ class EspReport(TypedDict, total=False):
 
     In: AssociationReport | None
     Out: AssociationReport | None
+    ReceivesInUDP: bool  # ESP in UDP, because plain ESP does not arrive here
+    SendsInUDP: bool  # because plain ESP does not arrive at the peer
     Problem: str
 
 
