@@ -170,7 +170,8 @@ def _parse_statistics(reported: FieldValue) -> LinkStatistics:
 def _parse_link_state(reported: FieldValue) -> LinkState:
     phase, path, reason, mtu, encryption, direct, direct_reason = coerce_values(reported, "", "", "", 0, "", 0, "")
     if phase != "established":
-        return LinkState(Health.BROKEN, "none", str(reason) or UNESTABLISHED.reason)
+        # The reason explains only why fastdp is not used, as on a kernel without ESP, and not why sleeve fails too.
+        return UNESTABLISHED
     health = Health.POOR if reason else Health.WELL
     return LinkState(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), str(direct_reason))
 

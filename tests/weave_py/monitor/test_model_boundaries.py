@@ -49,6 +49,12 @@ def test_link_is_poor_from_one_percent_of_loss_and_broken_until_established(phas
     assert link.state.health is health
 
 
+def test_broken_link_does_not_give_the_lack_of_esp_as_its_reason() -> None:
+    fields = {f"link:{format_peer_name(TWO)}": ("pending", "sleeve", "no fastdp: encrypted without ESP: no module")}
+    (link,) = list_links(index_nodes(make_node(ONE, TWO, fields=fields), make_node(TWO, ONE)))
+    assert link.state.reason == "connected, but no data path works yet"
+
+
 def test_link_is_direct_only_if_both_ends_say_so_and_is_well_either_way() -> None:
     def merge(*details: object) -> LinkState:
         one = make_node(ONE, TWO, fields={f"link:{format_peer_name(TWO)}": (*LINK, "10.0.0.2:6783", 1, "")})

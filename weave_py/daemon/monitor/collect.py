@@ -271,7 +271,9 @@ def _describe_link(connection: Connection, cipher: str) -> FieldValue:
     path = str(attrs.get("name", "none"))
     encryption = cipher or "encrypted" if connection.encrypted_overlay else ""
     state = "established" if connection.established else "pending"
-    link = state, path, _strip_spi(str(attrs.get("reason", ""))), attrs.get("mtu", 0), encryption, connection.address
+    # Why fastdp is not used does not explain a link on which no data path works.
+    reason = _strip_spi(str(attrs.get("reason", ""))) if connection.established else ""
+    link = state, path, reason, attrs.get("mtu", 0), encryption, connection.address
     if "direct" not in attrs:
         return link
     return *link, int(attrs["direct"]), truncate_text(str(attrs.get("direct-reason", "")))
