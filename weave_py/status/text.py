@@ -213,6 +213,11 @@ def _describe_working_link(esp: "EspReport | None") -> str:
     return f"works, encrypted{in_udp}"
 
 
+def explain_direct_routing(in_use: bool, reason: str) -> str:
+    """The state of direct routing on a link. It can be in use for one IP family, and have a reason for the other."""
+    return f"{'in use, but' if in_use else 'not used:'} {reason}" if reason else "in use"
+
+
 def format_fastdp(report: "Report") -> str:
     """`/status/fastdp`: links, peers by short ID, MAC addresses with their age in seconds, and drops."""
     fastdp = report["Router"].get("Fastdp")
@@ -229,8 +234,7 @@ def format_fastdp(report: "Report") -> str:
     if direct_links := fastdp.get("DirectRouting"):
         lines.append("direct routing:\n")
         for direct in direct_links:
-            states = ("in use" if direct["InUse"] else "", direct["Reason"] and f"not used: {direct['Reason']}")
-            state = escape_unprintable("; ".join(filter(None, states)))
+            state = escape_unprintable(explain_direct_routing(direct["InUse"], direct["Reason"]))
             lines.append(f"   {names.get(direct['Peer'], direct['Peer']):<37} {state}\n")
     lines.append("peers:\n")
     for peer in fastdp["Peers"] or ():
