@@ -89,7 +89,7 @@ def test_link_routes_directly_falls_back_under_a_filter_and_returns() -> None:
             filter_switch(testbed, "ip saddr 10.32.0.0/12 ip protocol tcp")
             await_reason(testbed, 1, "IPv4 probes are lost (TCP)")
             await_exchanges(talk)
-            assert "no direct routing: IPv4 probes are lost (TCP)" in router.weave("ping", "host2")
+            assert "direct routing: in use, but IPv4 probes are lost (TCP)" in router.weave("ping", "host2")
             assert all_fast(testbed) and describe_link(testbed, 1)["Fallbacks"] > 0
             filter_switch(testbed)
             await_direct(testbed)

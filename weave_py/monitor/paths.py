@@ -12,6 +12,7 @@ from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import UNREPORTED, Node, list_node_links
 from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.text import STATES, format_quantity, format_statistics
+from weave_py.status.text import explain_direct_routing
 
 _MAX_LISTED = 5
 
@@ -97,7 +98,7 @@ def describe_route(nodes: Mapping[PeerName, Node], route: Sequence[PeerName], ta
             if state.reason:
                 lines.append(f"      why not better: {state.reason}")
             if state.direct_reason:
-                lines.append(f"      no direct routing: {state.direct_reason}")
+                lines.append(f"      direct routing: {explain_direct_routing(state.direct, state.direct_reason)}")
     return "".join(f"{escape_unprintable(line)}\n" for line in lines)
 
 

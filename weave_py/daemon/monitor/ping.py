@@ -2,14 +2,13 @@
 
 import asyncio
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any, Protocol, TypeVar
 
 from linux.netlink.links import list_links
-from mesh.base.interfaces import AttrValue
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.interfaces import Forwarder
 from weave_py.daemon.monitor import probe
@@ -27,6 +26,7 @@ from weave_py.monitor.paths import (
 )
 from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.timing import TIMING
+from weave_py.status.text import explain_direct_routing
 
 _MAX_PROBES = 8
 T = TypeVar("T")
@@ -196,17 +196,11 @@ async def _ping_node(
             )
         lines.append(text + (" (in use)" if trial.name == active_path else ""))
         works = works and (bool(returned) or trial.name != active_path)
-    if active_path in forwarders:
-        lines.extend(_describe_direct_routing(forwarders[active_path].attrs()))
+    # Test frames are not IP packets and are always encapsulated, so this is the result of the link's own probes.
+    if active_path in forwarders and "direct" in (attrs := forwarders[active_path].attrs()):
+        state = explain_direct_routing(bool(attrs["direct"]), str(attrs.get("direct-reason", "")))
+        lines.append(f"  direct routing: {state}")
     return works
-
-
-def _describe_direct_routing(attrs: Mapping[str, AttrValue]) -> Iterator[str]:
-    """Test frames are not IP packets and are always encapsulated, so this reports the result of the link's probes."""
-    if attrs.get("direct"):
-        yield "  direct routing: in use for containers' IP packets"
-    if reason := attrs.get("direct-reason"):
-        yield f"  no direct routing: {reason}"
 
 
 def _read_bridge_mtu(bridge: str) -> int:

@@ -99,7 +99,7 @@ function renderLink(mesh, [one, other], select, { past, samples }) {
     link.health === 2 ? create("p", {}, link.reason) : renderFacts([
       ["Data path", describePath(link.path)],
       ["Fallback reason", link.reason],
-      ["Direct routing", [link.direct && "in use", link.directReason && `not used: ${link.directReason}`].filter(Boolean).join("; ")],
+      ["Direct routing", link.directReason ? `${link.direct ? "in use, but" : "not used:"} ${link.directReason}` : link.direct ? "in use" : ""],
       ["Encryption", link.encryption || (link.path ? "none" : "")],
       ["MTU", link.mtu ? String(link.mtu) : ""],
       ["Round trip", formatRtt(link.trip)],
