@@ -303,7 +303,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
     if (!from_parent && sender->kind != FAST)
         return drop(REVERSE_PATH);
     if (!(source & GROUP))
-        learn_remote(source, from);
+        learn_remote(source, from, now_ns());
     if (!(destination & GROUP)) {
         // If a flood would end here anyway, the look-up of the destination can be skipped.
         int ends_here = sender->leaf || !from_parent;

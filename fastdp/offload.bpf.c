@@ -5,7 +5,7 @@
 //   port_out       the same port's egress: learn the flow of a traced packet
 //   tunnel_in      a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Directly routed packets
 //                  and the copies that renew their flows enter the bridge here too
-//   tunnel_out     the same device's egress: learn the flow of a traced packet, and route directly where possible
+//   tunnel_out     the same device's egress: learn the flow of a traced packet; route directly or encapsulate
 //   underlay_in    the underlay's interface: decapsulate or deliver a cached flow; receive direct routing and its probes
 //   sink           every other way out of the bridge: drop the copies that renew leases
 //   features       never attached: shows which flags this kernel has
@@ -36,7 +36,7 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
                      const struct action *action, const struct peer *route)
 {
     __u32 peer = action->to_peer, vni = context->config->ourself | peer << 12;
-    count_frame_out(skb, route);
+    count_frames_out(route, count_segments(skb), READ_CONTEXT(skb, len));
     const struct link *link = find_link(peer, route);
     if (link) {
         if (action->routable && choose_direct(skb, context, packet, route, link))
@@ -76,7 +76,7 @@ SECTION("port_in") int packet_from_port(struct __sk_buff *skb)
     }
     struct flow *flow = find_flow(&context, &packet);
     const struct peer *route = 0;
-    if (!flow || !same_macs(&flow->action.macs_before, &packet.macs) ||
+    if (!flow || flow->closing || !same_macs(&flow->action.macs_before, &packet.macs) ||
         (!flow->action.port && !(route = find_route(flow->action.to_peer)))) {
         trace_packet(skb, &context, &packet, NO_SHORT, 0);
         return NEXT;
@@ -111,7 +111,7 @@ INLINE int enter_bridge(struct __sk_buff *skb, __u32 tag)
         return TC_ACT_SHOT;
     __u64 source = get_source_mac(&packet.macs);
     if (!(source & GROUP))
-        learn_remote(source, tag & SHORT_MASK);
+        learn_remote(source, tag & SHORT_MASK, context.cpu->now);
     trace_packet(skb, &context, &packet, tag & SHORT_MASK, is_copy);
     // With this verdict, the kernel copies the class to `tc_index`.
     skb->tc_classid = is_copy ? RENEWAL : 0;
@@ -129,7 +129,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     // Every packet from the network has a tunnel key, so no sender can forge the tags.
     if (read_tunnel_key(skb, &key, &remote)) {
         __u32 tag = READ_CONTEXT(skb, tc_index), kind = tag & ~SHORT_MASK;
-        return kind == DIRECT_FROM || kind == RENEWAL_FROM ? enter_bridge(skb, tag) : NEXT;
+        return kind == PACKET_FROM || kind == RENEWAL_FROM ? enter_bridge(skb, tag) : NEXT;
     }
     if (!is_untagged(skb) || !load_context(&context) || key.tunnel_id >> 12 != context.config->ourself ||
         marks_flood(key.tunnel_ttl) || !parse_packet(skb, 0, &packet))
@@ -139,7 +139,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     if (!route || !same_host(&route->next_hop, &remote))
         return NEXT;
     struct flow *flow = find_flow(&context, &packet);
-    if (flow && flow->action.from_peer == peer && same_macs(&flow->action.macs_before, &packet.macs))
+    if (flow && !flow->closing && flow->action.from_peer == peer && same_macs(&flow->action.macs_before, &packet.macs))
         return receive_flow(skb, &context, &packet, flow, route);
     trace_packet(skb, &context, &packet, peer, 0);
     return NEXT;
@@ -171,10 +171,17 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
         learn_flow(&context, &packet, 0, peer, routable);
     if (drop_if_copy(skb) != NEXT)
         return TC_ACT_SHOT;
-    if (!link || !routable || !choose_direct(skb, &context, &packet, route, link))
+    if (!link)
         return NEXT;
-    count_frame_out(skb, route);
-    return send_direct(skb, link);
+    __u32 frames = count_segments(skb), bytes = READ_CONTEXT(skb, len);
+    int verdict = NEXT;
+    if (routable && choose_direct(skb, &context, &packet, route, link))
+        verdict = send_direct(skb, link);
+    else if (is_cacheable(&context, &packet))  // All packets of a flow then take the same path through the underlay.
+        verdict = encapsulate(skb, &context, &packet, &packet.macs, link, context.config->ourself | peer << 12);
+    if (verdict != NEXT)
+        count_frames_out(route, frames, bytes);
+    return verdict;
 }
 
 // Returns the flow of a VXLAN packet from a link after removing its outer headers, or 0 with the packet unchanged.
@@ -214,7 +221,10 @@ SECTION("underlay_in") int packet_from_underlay(struct __sk_buff *skb)
             return receive_direct(skb, &context, &packet);
         count_direct_in(skb, &context, route);
     }
-    return receive_flow(skb, &context, &packet, flow, route);
+    if (!flow->closing)
+        return receive_flow(skb, &context, &packet, flow, route);
+    count_frame_in(skb, route);
+    return redirect_to_bridge(skb, &context, &flow->action.macs_before, peer);
 }
 
 SECTION("sink") int packet_to_sink(struct __sk_buff *skb)

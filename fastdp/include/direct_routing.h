@@ -107,7 +107,8 @@ INLINE int receive_direct(struct __sk_buff *skb, const struct context *context, 
         return NEXT;
     __u64 destination_mac = destination->mac;
     struct direct_probe probe;
-    int is_probe = !load_bytes(skb, PROBE_OFFSET, &probe, sizeof(probe)) && probe.magic == PROBE_MAGIC;
+    int is_probe = READ_CONTEXT(skb, len) >= PROBE_OFFSET + sizeof(probe) &&
+                   !load_bytes(skb, PROBE_OFFSET, &probe, sizeof(probe)) && probe.magic == PROBE_MAGIC;
     const struct binding *source = map_lookup(&bindings, &packet->key.addresses.source);
     struct sender sender;
     int has_owner = source && find_sender(source->host, &sender);
@@ -125,15 +126,11 @@ INLINE int receive_direct(struct __sk_buff *skb, const struct context *context, 
     count_frame_in(skb, sender.route);
     count_direct_in(skb, context, sender.route);
     struct macs macs = join_macs(destination_mac, sender.mac);
-    if (write_macs(skb, &macs))
-        return TC_ACT_SHOT;
     const struct address *local = map_lookup(&locals, &destination_mac);
-    if (local && local->port) {
-        // The container bypasses the bridge.
-        learn_remote(sender.mac, sender.short_id);
-        increment(BYPASSED);
-        return redirect_to_container(skb, local->port);
-    }
-    skb->tc_index = DIRECT_FROM | (sender.short_id & SHORT_MASK);
-    return redirect(context->config->vxlan_ifindex, BPF_F_INGRESS);
+    if (!local || !local->port)
+        return redirect_to_bridge(skb, context, &macs, sender.short_id);
+    // The container bypasses the bridge.
+    learn_remote(sender.mac, sender.short_id, context->cpu->now);
+    increment(BYPASSED);
+    return write_macs(skb, &macs) ? TC_ACT_SHOT : redirect_to_container(skb, local->port);
 }

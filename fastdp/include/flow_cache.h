@@ -16,20 +16,18 @@ INLINE int is_cacheable(const struct context *context, const struct packet *pack
     return protocol == TCP ? context->settings->cache_tcp : protocol == UDP && context->settings->cache_udp;
 }
 
-// Returns the packet's flow if its lease is valid. Connection tracking must see how a connection opens and closes.
+// Returns the packet's flow if its lease is valid. Connection tracking must see how a connection opens and closes, so a
+// SYN ends the lease, and the packets of a flow that is `closing` must take the full path.
 INLINE struct flow *find_flow(const struct context *context, const struct packet *packet)
 {
     struct flow *flow = is_cacheable(context, packet) ? map_lookup(&flows, &packet->key) : 0;
     if (!flow)
         return 0;
-    if (packet->tcp_flags & (SYN | FIN | RST)) {
-        if (packet->tcp_flags & SYN)
-            flow->expires = 0;
-        else
-            flow->closing = 1;
-        return 0;
-    }
-    return !flow->closing && context->cpu->now < flow->expires && flow->generation == context->settings->generation ? flow : 0;
+    if (packet->tcp_flags & SYN)
+        flow->expires = 0;
+    else if (packet->tcp_flags & (FIN | RST))
+        flow->closing = 1;
+    return context->cpu->now < flow->expires && flow->generation == context->settings->generation ? flow : 0;
 }
 
 // Records a packet that takes the full path. A connection is learned from its SYN-ACK and from the ACK of that.

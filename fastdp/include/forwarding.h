@@ -214,12 +214,11 @@ INLINE int send_upcall(struct __sk_buff *skb, const struct config *settings, __u
     return redirect(settings->control_ifindex, 0);
 }
 
-INLINE void learn_remote(__u64 source, __u16 peer)
+INLINE void learn_remote(__u64 source, __u16 peer, __u64 now)
 {
-    __u64 now = now_ns();
     struct address *entry = map_lookup(&remotes, &source);
     if (entry && entry->peer == peer) {
-        if (now - entry->seen > SECOND / 4)
+        if (now > entry->seen + SECOND / 4)
             entry->seen = now;
         return;
     }

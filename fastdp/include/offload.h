@@ -10,7 +10,7 @@
 
 // Tags in `tc_index`, which packet rules cannot change.
 #define RENEWAL 0x7ea8                  // a copy that renews a lease, and must not be delivered
-#define DIRECT_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a directly routed packet
+#define PACKET_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a packet that no device has received
 #define RENEWAL_FROM 0xe000             // the same for a copy of a packet from that peer
 // The tag in `priority`, which a veth clears, so no container can set it. The lowest bits would select a qdisc's band.
 #define TRACED 0x7e500000
@@ -108,11 +108,13 @@ INLINE const struct link *find_link(__u32 short_id, const struct peer *route)
 }
 
 // Counts a unicast frame in the counters of fastdp.bpf.c, whose programs do not see it.
-INLINE void count_frame_out(struct __sk_buff *skb, const struct peer *route)
+INLINE void count_frames_out(const struct peer *route, __u32 frames, __u32 bytes)
 {
     struct cpu *cpu = this_cpu();
-    if (cpu)
-        count_sent(skb, cpu, route->link, OUT_UNICAST);
+    if (cpu) {
+        add_sent(cpu, route->link, frames, bytes);
+        cpu->counts[OUT_UNICAST]++;
+    }
 }
 
 INLINE void count_frame_in(struct __sk_buff *skb, const struct peer *route)
@@ -122,6 +124,15 @@ INLINE void count_frame_in(struct __sk_buff *skb, const struct peer *route)
         count_received(skb, cpu, route->link);
         cpu->counts[IN_UNICAST]++;
     }
+}
+
+// Passes a frame from a peer to the bridge, with these MAC addresses and as if the VXLAN device had received it.
+INLINE int redirect_to_bridge(struct __sk_buff *skb, const struct context *context, const struct macs *macs, __u32 peer)
+{
+    if (write_macs(skb, macs))
+        return TC_ACT_SHOT;
+    skb->tc_index = PACKET_FROM | (peer & SHORT_MASK);
+    return redirect(context->config->vxlan_ifindex, BPF_F_INGRESS);
 }
 
 // Puts a frame into a container's namespace, past the host's end of its veth.
