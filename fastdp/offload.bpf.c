@@ -1,7 +1,8 @@
 // The eBPF programs that take packets past the bridge and the VXLAN devices: the flow cache, direct routing, and VXLAN
 // encapsulation. Whatever they do not take goes on to the next filter, so fastdp.bpf.c works with or without them.
 //
-//   port_in        a container's port, after its anti-spoofing filter: forward a cached flow, or trace the packet
+//   weave_port_in  a container's port: forward a cached flow, or trace the packet. With tcx it runs before the
+//                  anti-spoofing filter; a packet that this drops is never learned
 //   port_out       the same port's egress: learn the flow of a traced packet
 //   tunnel_in      a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Directly routed packets
 //                  and the copies that renew their flows enter the bridge here too
@@ -25,10 +26,10 @@ INLINE int is_untagged(struct __sk_buff *skb)
     return !READ_CONTEXT(skb, vlan_present);
 }
 
-// Returns the verdict for a packet that leaves the bridge.
-INLINE int drop_if_copy(struct __sk_buff *skb)
+// Returns the verdict for a packet that leaves the bridge with this tag.
+INLINE int drop_if_copy(struct __sk_buff *skb, __u32 tag)
 {
-    return READ_CONTEXT(skb, tc_index) == RENEWAL ? TC_ACT_SHOT : NEXT;
+    return tag & TRACED_COPY || READ_CONTEXT(skb, tc_index) == RENEWAL ? TC_ACT_SHOT : NEXT;
 }
 
 // Sends a packet of a cached flow to its peer, by the cheapest path that is permitted now.
@@ -63,12 +64,12 @@ INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, co
     return deliver_flow(skb, &flow->action);
 }
 
-SECTION("port_in") int packet_from_port(struct __sk_buff *skb)
+SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
     if (!is_untagged(skb) || !load_context(&context) || !parse_packet(skb, 0, &packet))
-        return drop_if_copy(skb);
+        return drop_if_copy(skb, 0);
     __u32 port = packet.key.port = READ_CONTEXT(skb, ifindex);
     if (READ_CONTEXT(skb, tc_index) == RENEWAL) {
         trace_packet(skb, &context, &packet, NO_SHORT, 1);
@@ -98,7 +99,7 @@ SECTION("port_out") int packet_to_port(struct __sk_buff *skb)
         if (owner && owner->port == port && owner->mac == get_destination_mac(&packet.macs))
             learn_flow(&context, &packet, port, NO_SHORT, 0);
     }
-    return drop_if_copy(skb);
+    return drop_if_copy(skb, tag);
 }
 
 // Passes a frame from one of these programs to the bridge. fastdp.bpf.c does not see it, so its source is learned here.
@@ -152,24 +153,24 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
     __u32 tag = take_tag(skb);
     if (READ_CONTEXT(skb, tc_index) == HAS_KEY || !is_untagged(skb) || !load_context(&context) ||
         !parse_packet(skb, 0, &packet))
-        return drop_if_copy(skb);
+        return drop_if_copy(skb, tag);
     __u64 destination = get_destination_mac(&packet.macs), source = get_source_mac(&packet.macs);
     const struct address *entry = map_lookup(&remotes, &destination);
     if (!entry)
-        return drop_if_copy(skb);
+        return drop_if_copy(skb, tag);
     __u32 peer = entry->peer;
     const struct peer *route = find_route(peer);
     // fastdp.bpf.c decides on a source that is new, or that has moved.
     struct address *local = map_lookup(&locals, &source);
     if (!route || !local || (local->port && local->port != READ_CONTEXT(skb, ingress_ifindex)))
-        return drop_if_copy(skb);
+        return drop_if_copy(skb, tag);
     if (context.cpu->now > local->seen + SECOND)
         local->seen = context.cpu->now;
     const struct link *link = find_link(peer, route);
     int routable = link && is_routable(&packet, link);
     if (tag && context.cpu->trace.packet.key.port && matches_trace(skb, &context.cpu->trace, &packet, tag))
         learn_flow(&context, &packet, 0, peer, routable);
-    if (drop_if_copy(skb) != NEXT)
+    if (drop_if_copy(skb, tag) != NEXT)
         return TC_ACT_SHOT;
     if (!link)
         return NEXT;
@@ -229,8 +230,7 @@ SECTION("underlay_in") int packet_from_underlay(struct __sk_buff *skb)
 
 SECTION("sink") int packet_to_sink(struct __sk_buff *skb)
 {
-    take_tag(skb);
-    return drop_if_copy(skb);
+    return drop_if_copy(skb, take_tag(skb));
 }
 
 // Returns the flags of `enum feature`. It is run once, on an IPv4 packet with room for three sets of outer headers.

@@ -14,7 +14,15 @@ from pathlib import Path
 from fastdp import offload_maps
 from fastdp.errors import KernelError, translate_errors
 from fastdp.maps import KEY
-from fastdp.offload_filters import FILTER_NAME, PRIORITIES, UNDERLAY_PROGRAM, ensure_filter, remove_filter
+from fastdp.offload_filters import (
+    FILTER_NAME,
+    PORT_PROGRAM,
+    PRIORITIES,
+    UNDERLAY_PROGRAM,
+    ensure_filter,
+    ensure_port_ingress,
+    remove_port_ingress,
+)
 from fastdp.offload_maps import (
     NO_KERNEL_LINK,
     DirectCounters,
@@ -113,12 +121,13 @@ class Offload:
         """Cache the flows from and to a bridge port, which must be a veth whose peer is in another namespace."""
         with self._attach_lock, translate_errors():
             self._attach_new_tunnels()
-            return self._attach(index, "egress", "port_out") | self._attach(index, "ingress", "port_in")
+            changed = self._attach(index, "egress", "port_out")
+            return ensure_port_ingress(index, self._load_program(PORT_PROGRAM)) | changed
 
     def attach_sink(self, index: int) -> bool:
         """Keep the copies that renew leases away from a bridge port whose flows are not cached."""
         with self._attach_lock, translate_errors():
-            return remove_filter(index, "ingress") | self._attach(index, "egress", "sink")
+            return remove_port_ingress(index) | self._attach(index, "egress", "sink")
 
     def attach_bridge(self, index: int) -> bool:
         """Keep the copies that renew leases away from the host's IP stack."""

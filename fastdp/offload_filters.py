@@ -6,7 +6,7 @@ A foreign filter or qdisc is never replaced. Finding and removing need no loaded
 import errno
 
 from fastdp.anti_spoofing import program_name
-from linux.bpf import tc
+from linux.bpf import tc, tcx
 from linux.bpf.syscall import get_program_info
 from linux.netlink.links import list_links
 
@@ -14,7 +14,7 @@ FILTER_NAME = "weave-offload"
 # At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
 # renews a lease.
 PRIORITIES = {"ingress": 0xFFF0, "egress": 3}
-UNDERLAY_PROGRAM = "underlay_in"
+UNDERLAY_PROGRAM, PORT_PROGRAM = "underlay_in", "weave_port_in"
 
 
 def ensure_filter(index: int, direction: str, program: int, priority: int) -> bool:
@@ -30,6 +30,22 @@ def ensure_filter(index: int, direction: str, program: int, priority: int) -> bo
     return True
 
 
+def ensure_port_ingress(index: int, program: int) -> bool:
+    """Attach the program of a port's ingress, with tcx if possible. Return False if it was there already.
+
+    With tcx a cached packet meets no tc filter, which saves 5 % of its cost. The anti-spoofing filter has accepted its
+    port and source addresses, and checks them again at each renewal. Ports with other filters are not cached.
+    """
+    if not tcx.is_usable(index, program):
+        return ensure_filter(index, "ingress", program, PRIORITIES["ingress"])
+    return tcx.ensure_program(index, program) | remove_filter(index, "ingress")
+
+
+def remove_port_ingress(index: int) -> bool:
+    """Remove what `ensure_port_ingress` has attached. Return whether there was a program."""
+    return tcx.remove_program(index, PORT_PROGRAM) | remove_filter(index, "ingress")
+
+
 def remove_filter(index: int, direction: str) -> bool:
     """Remove our filter from one direction. Return whether there was one."""
     ours = [entry for entry in tc.list_filters(index, direction) if entry.name == FILTER_NAME]
@@ -41,7 +57,7 @@ def remove_filter(index: int, direction: str) -> bool:
 def detach_offload(index: int) -> bool:
     """Remove our filters from an interface, and the qdisc if no other filter uses it. Return whether it had any."""
     try:
-        removed = [direction for direction in tc.PARENTS if remove_filter(index, direction)]
+        removed = remove_port_ingress(index) | remove_filter(index, "egress")
         if removed and not tc.has_filters(index):
             tc.delete_qdisc(index)
     except OSError as error:
@@ -49,7 +65,7 @@ def detach_offload(index: int) -> bool:
         if error.errno not in (errno.EINVAL, errno.ENOENT, errno.ENODEV):
             raise
         return False
-    return bool(removed)
+    return removed
 
 
 def has_offload(index: int) -> bool:

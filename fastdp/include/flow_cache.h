@@ -45,14 +45,14 @@ INLINE void trace_packet(struct __sk_buff *skb, const struct context *context, c
     trace->mark = READ_CONTEXT(skb, mark);
     // A change of the rules may overlap the packet's way, so the generation from before it counts.
     trace->generation = context->settings->generation;
-    skb->priority = trace->tag = TRACED | ((trace->tag + SERIAL_STEP) & SERIAL_MASK);
+    skb->priority = trace->tag = TRACED | (is_copy ? TRACED_COPY : 0) | ((trace->tag + SERIAL_STEP) & SERIAL_MASK);
 }
 
 // Removes the tag of a traced packet and returns it, or 0.
 INLINE __u32 take_tag(struct __sk_buff *skb)
 {
     __u32 tag = READ_CONTEXT(skb, priority);
-    if ((tag & ~SERIAL_MASK) != TRACED)
+    if ((tag & ~(TRACED_COPY | SERIAL_MASK)) != TRACED)
         return 0;
     skb->priority = 0;
     return tag;

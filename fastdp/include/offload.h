@@ -13,7 +13,8 @@
 #define PACKET_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a packet that no device has received
 #define RENEWAL_FROM 0xe000             // the same for a copy of a packet from that peer
 // The tag in `priority`, which a veth clears, so no container can set it. The lowest bits would select a qdisc's band.
-#define TRACED 0x7e500000
+#define TRACED 0x7e400000
+#define TRACED_COPY 0x00100000          // repeats RENEWAL, which a foreign tc filter would overwrite
 #define SERIAL_MASK 0x000ffff0
 #define SERIAL_STEP 0x10
 

@@ -25,7 +25,11 @@ _FUNCTION = struct.Struct("=II")
 _INFO_BY_FD = struct.Struct("=IIQ")
 _MAP_INFO = struct.Struct("=IIIIII16s")
 _PROG_INFO = struct.Struct("=II8sIIQQQIIQ16s")
-_MAX_MAPS = 64
+_ATTACH = struct.Struct("=5I")
+# The kernel also writes to the fields after the count.
+_QUERY = struct.Struct("=II8xQI36x")
+_MAX_MAPS = _MAX_ATTACHED = 64
+_F_REPLACE = 4
 
 
 class MapType(IntEnum):
@@ -43,10 +47,13 @@ class _Command(IntEnum):
     DELETE = 3
     NEXT_KEY = 4
     PROG_LOAD = 5
+    PROG_ATTACH = 8
+    PROG_DETACH = 9
     PROG_TEST_RUN = 10
     PROG_FD_BY_ID = 13
     MAP_FD_BY_ID = 14
     INFO_BY_FD = 15
+    PROG_QUERY = 16
     BTF_LOAD = 18
     LOOKUP_AND_DELETE = 21
     LOOKUP_BATCH = 24
@@ -271,6 +278,26 @@ def load_program(kind: int, name: str, instructions: bytes, licence: str, types:
         raise BpfError(
             first_error.errno, f"program {name}: {first_error.strerror}; the verifier: {' | '.join(log_tail)}"
         ) from first_error
+
+
+def query_programs(index: int, attach_type: int) -> list[int]:
+    """Return the IDs of the programs at an attachment point of an interface, in order. Raises BpfError."""
+    ids = (ctypes.c_uint32 * _MAX_ATTACHED)()
+    request = _QUERY.pack(index, attach_type, ctypes.addressof(ids), _MAX_ATTACHED)
+    attributes = ctypes.create_string_buffer(request, len(request))
+    _call(_Command.PROG_QUERY, attributes)
+    return list(ids[: _QUERY.unpack(attributes.raw)[3]])
+
+
+def attach_program(index: int, attach_type: int, descriptor: int, replaced: int | None = None) -> None:
+    """Attach a program to an interface, atomically in place of `replaced` if that is given. Raises BpfError."""
+    flags = 0 if replaced is None else _F_REPLACE
+    _call(_Command.PROG_ATTACH, _ATTACH.pack(index, descriptor, attach_type, flags, replaced or 0))
+
+
+def detach_program(index: int, attach_type: int, descriptor: int) -> None:
+    """Detach a program from an interface. Raises BpfError."""
+    _call(_Command.PROG_DETACH, _ATTACH.pack(index, descriptor, attach_type, 0, 0))
 
 
 class RunResult(NamedTuple):

@@ -11,6 +11,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from fastdp.anti_spoofing import attach_filter
 from fastdp.codec import encode_packet, make_vni
 from fastdp.errors import KernelError
 from fastdp.maps import (
@@ -274,6 +275,44 @@ def test_copy_renews_the_lease_and_the_mac_address_but_is_not_delivered(lab, pat
     repeat_until(lambda: None, lambda: node.offload.read_counts()["learned"] > learned)
     send()
     assert unpack_address(fdb.get(key))[0] > 0
+
+
+def test_copy_is_dropped_although_a_foreign_filter_has_classified_it(lab):
+    client, server = lab.connect(UDP, 3)
+    tc_command = ("tc", "-n", lab.nodes[1].namespace, "filter")
+    run(*tc_command, "add", "dev", "port1", "ingress", "pref", "65530", "bpf", "bytecode", "1,6 0 0 1", "flowid", "1:1")
+    sent = []
+    force_renewal(lab, 1, lambda: sent.append(client.send(b"copied")))
+    client.send(b"last")
+    run(*tc_command, "del", "dev", "port1", "ingress", "pref", "65530")
+    assert len(read_until(server, b"last")) == len(sent) + 1
+
+
+def test_anti_spoofing_applies_to_new_flows_and_to_renewals(lab):
+    client, server = lab.connect(UDP, 3)
+    node, index = lab.nodes[1], lab.nodes[1].indexes["port1"]
+    port_filter = within(node.namespace, lambda: attach_filter(index, mac_of(1), [ip_address(address_of(7))]))
+    with lab.count(1) as counts:
+        node.set_leases(0.49)
+        client.send(b"renews the lease, if it is not too late")
+        repeat_until(lambda: None, lambda: port_filter.read().dropped["ipv4"] == 1)
+        lab.open_socket(lab.containers[1], UDP).sendto(b"a new flow", server.getsockname())
+        repeat_until(lambda: None, lambda: port_filter.read().dropped["ipv4"] == 2)
+    port_filter.close()
+    within(node.namespace, lambda: tc.detach(index, "ingress", tc.FIRST_PRIORITY))
+    assert not counts["learned"]
+
+
+def test_detached_port_is_not_cached_and_a_new_router_replaces_the_programs(lab):
+    node, index = lab.nodes[1], lab.nodes[1].indexes["port1"]
+    node.stop()
+    node.start()
+    assert [within(node.namespace, lambda: node.offload.attach_port(index)) for _ in range(2)] == [True, False]
+    assert within(node.namespace, lambda: detach_offload(index))
+    with lab.count(1) as counts:
+        lab.connect(UDP, 3)
+    node.attach_programs()
+    assert not counts["learned"] and counts["misses"] == 3, "only the other port traces its packets"
 
 
 def test_lease_is_not_renewed_if_a_rule_drops_the_copy(lab):

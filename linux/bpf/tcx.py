@@ -1,0 +1,60 @@
+"""Attaches eBPF programs to the ingress of an interface with tcx (Linux 6.6), which costs less than a tc filter.
+
+Such programs run before all tc filters, and outlive the process that attached them. A program is identified by its
+name, and reading that needs CAP_SYS_ADMIN. Source: bpf(2), linux/bpf.h.
+"""
+
+import contextlib
+import os
+from collections.abc import Iterator
+
+from linux.bpf import syscall
+
+_TCX_INGRESS = 46
+
+
+def is_usable(index: int, program: int) -> bool:
+    """Return whether the kernel has tcx, and lets this process find the program again."""
+    try:
+        syscall.query_programs(index, _TCX_INGRESS)
+        os.close(syscall.open_program(syscall.get_program_info(program).id))
+    except syscall.BpfError:
+        return False
+    return True
+
+
+def ensure_program(index: int, program: int) -> bool:
+    """Attach a program after all others, or in place of one with its name. Return False if it was there already.
+
+    Raises BpfError.
+    """
+    wanted = syscall.get_program_info(program)
+    with _open_program(index, wanted.name) as present:
+        if present is not None and syscall.get_program_info(present).id == wanted.id:
+            return False
+        syscall.attach_program(index, _TCX_INGRESS, program, present)
+    return True
+
+
+def remove_program(index: int, name: str) -> bool:
+    """Detach the program with this name. Return whether there was one. Raises BpfError."""
+    with _open_program(index, name) as present:
+        if present is not None:
+            syscall.detach_program(index, _TCX_INGRESS, present)
+        return present is not None
+
+
+@contextlib.contextmanager
+def _open_program(index: int, name: str) -> Iterator[int | None]:
+    """Yield the descriptor of the attached program with this name; None if there is none, or tcx is not usable."""
+    with contextlib.ExitStack() as descriptors:
+        found = None
+        with contextlib.suppress(syscall.BpfError):
+            for program_id in syscall.query_programs(index, _TCX_INGRESS):
+                # Another process may detach its program meanwhile.
+                with contextlib.suppress(syscall.BpfError):
+                    descriptor = syscall.open_program(program_id)
+                    descriptors.callback(os.close, descriptor)
+                    if syscall.get_program_info(descriptor).name == name:
+                        found = descriptor
+        yield found
