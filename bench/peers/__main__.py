@@ -29,6 +29,7 @@ from bench.peers.loads import COLUMNS, Column
 from bench.peers.rows import ROWS
 from bench.peers.table import MIN_ROUNDS, format_ratio, format_table, format_time
 from bench.peers.testbed import Testbed
+from bench.peers.weave_nodes import is_protected
 from lab.environment import reset_environment
 from lab.net import LabError, require_root
 from lab.router import wait_until
@@ -72,11 +73,14 @@ def _name_failure(what: str) -> Iterator[None]:
 
 
 def _set_up_row(name: str, testbed: Testbed, options: argparse.Namespace) -> None:
-    """Set up a network, and give its link time to reach the row's data path. The cells report if it has not."""
+    """Set up a network, and give it time to reach the row's path. The cells report if it has not."""
 
     def has_path() -> bool:
         with contextlib.suppress(OSError), contextlib.ExitStack() as sockets:
-            return not Cell(ROWS[name], COLUMNS["rr"], testbed, sockets).find_wire_fault()
+            cell = Cell(ROWS[name], COLUMNS["rr"], testbed, sockets)
+            with cell.verify_path():
+                cell.measure_round()
+            return not cell.faults
         return False
 
     with _name_failure(ROWS[name].title):
@@ -126,7 +130,11 @@ def _measure_rows(names: list[str], options: argparse.Namespace) -> Results:
         with ThreadPoolExecutor(len(names)) as threads:
             list(threads.map(lambda name: _set_up_row(name, testbeds[name], options), names))
         _pin_to_one_cpu(testbeds)
-        return {name: _measure_column(COLUMNS[name], testbeds, options.rounds) for name in options.columns}
+        results = {name: _measure_column(COLUMNS[name], testbeds, options.rounds) for name in options.columns}
+        for name, testbed in testbeds.items():
+            if testbed.routers and not is_protected(testbed):
+                raise LabError(f"{ROWS[name].title}: the policy or the anti-spoofing filter is no longer in force")
+        return results
 
 
 def _format_cell(cells: Mapping[str, Cell], name: str, options: argparse.Namespace) -> str:

@@ -1,7 +1,6 @@
 """The data paths of other networks, wired by hand: their devices, routes and rules, without their programs."""
 
 import base64
-import ctypes
 import json
 import os
 import socket
@@ -16,7 +15,7 @@ from bench.peers.compiled import compile_cilium_bound
 from bench.peers.kube_proxy import add_kube_proxy
 from bench.peers.testbed import ALLOWED_PORT, Pod, Testbed, add_iptables_rules, run_in, run_ip, write_sysctl
 from lab.net import Host, LabError, run
-from linux.bpf import tc
+from linux.bpf import tc, tcx
 from linux.bpf.elf import parse_object
 from linux.bpf.loader import load_object
 from linux.netns import run_in_new_namespace
@@ -25,7 +24,6 @@ FLANNEL_VXLAN_PORT, WIREGUARD_PORT = 8472, 51820
 _CLUSTER_CIDR = "10.244.0.0/16"
 _PORT_MAC = "ee:ee:ee:ee:ee:ee"
 _POD_IDENTITY = 1000
-_BPF_TCX_INGRESS = 46
 
 # What flanneld writes with --ip-masq.
 _FLANNEL_RULES = """\
@@ -197,9 +195,11 @@ def wire_cilium_bound(testbed: Testbed) -> None:
 
 
 def _attach_ingress(interface: str, program: int) -> None:
-    """Attach by tcx, which is cheaper than a tc filter, where the kernel has it (Linux 6.6). `ip` needs libbpf too."""
+    """Attach by tcx where the kernel has it, as Cilium does. A tc filter costs more."""
     index = socket.if_nametoindex(interface)
-    if ctypes.CDLL("libbpf.so.1").bpf_prog_attach(program, index, _BPF_TCX_INGRESS, 0):
+    if tcx.is_usable(index, program):
+        tcx.ensure_program(index, program)
+    else:
         tc.attach(index, {"ingress": program})
 
 

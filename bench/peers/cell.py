@@ -72,23 +72,22 @@ class Cell:
         self._operations += count
         return self._load.time_operations(count)
 
-    def find_wire_fault(self) -> str:
-        """Capture a batch, and describe its packets on the cable unless they have the row's format."""
-        count = max(self.column.batch_size, 20)
+    def _find_wire_fault(self) -> str:
+        """Capture some operations, and describe its packets on the cable unless they have the row's format."""
+        count = max(4 * self.column.batch_size, 20)
         with capture_formats(self._testbed) as formats, self._load.enter_client():
             self._run_operations(count)
-        if self.column.same_node:
-            as_expected = formats.total() < count / 2
-        else:
-            as_expected = formats[self.row.wire_format] >= max(count, (1 - _TOLERANCE) * formats.total())
+        expected = 0 if self.column.same_node else formats[self.row.wire_format]
+        has_few_others = formats.total() - expected < max(count / 2, _TOLERANCE * expected)
+        as_expected = has_few_others and (self.column.same_node or expected >= count)
         seen = ", ".join(f"{number} packets of {wire_format}" for wire_format, number in formats.most_common())
         return "" if as_expected else f"the cable carried {seen or 'nothing'} for {count} operations"
 
     @contextlib.contextmanager
     def verify_path(self) -> Iterator[None]:
-        """Check the nodes' counters over the rounds within the block, and capture a batch before and after them."""
+        """Check the nodes' counters over the rounds within the block, and capture packets before and after them."""
         nodes = self._testbed.nodes[: 1 if self.column.same_node else 2]
-        wire_fault = self.find_wire_fault()
+        wire_fault = self._find_wire_fault()
         forwarded, vxlan_packets = [count_forwarded(node) for node in nodes], count_vxlan_packets(self._testbed)
         self._operations = 0
         yield
@@ -99,7 +98,7 @@ class Cell:
             (sent - vxlan_packets[0]) / self._operations,
             (received - vxlan_packets[1]) / self._operations,
         )
-        if wire_fault := wire_fault or self.find_wire_fault():
+        if wire_fault := wire_fault or self._find_wire_fault():
             self.faults.append(wire_fault)
 
     def _check_forwarded(self, node: int, per_operation: float) -> None:

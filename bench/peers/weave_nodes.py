@@ -12,7 +12,7 @@ from pathlib import Path
 from bench.namespaces import enter_namespace
 from bench.peers.kube_proxy import add_kube_proxy
 from bench.peers.testbed import ALLOWED_PORT, DENIED_PORT, Pod, Testbed, write_sysctl
-from lab.net import Host, LabError, inside
+from lab.net import Host, LabError, inside, load_factor
 from lab.router import RANGE, Router, socket_in, wait_until
 from tests.clusters import Cluster
 from tests.kube_nodes import node as format_node_name
@@ -51,7 +51,7 @@ def start_weave(testbed: Testbed, variables: Mapping[str, str], *, block_esp: bo
     for pod in testbed.pods:
         _add_pod(testbed, pod, api)
     add_kube_proxy(testbed)
-    wait_until("the policy and the anti-spoofing filter are in force", lambda: _is_protected(testbed), 60)
+    wait_until("the policy and the anti-spoofing filter are in force", lambda: is_protected(testbed), 60)
 
 
 def _start_api_server(testbed: Testbed) -> ApiServer:
@@ -129,7 +129,7 @@ def _add_pod(testbed: Testbed, pod: Pod, api: ApiServer) -> None:
     api.objects.put("pods", {**document, "status": status})
 
 
-def _is_protected(testbed: Testbed) -> bool:
+def is_protected(testbed: Testbed) -> bool:
     """Whether the server gets the client's datagram, but none for a denied port or with the neighbour's address."""
     client, server = testbed.client, testbed.server
     with (
@@ -146,7 +146,7 @@ def _is_protected(testbed: Testbed) -> bool:
         forger.sendto(b"forged", allowed.getsockname())
         # The last datagram shows that the others have had time to arrive.
         sender.sendto(b"allowed", allowed.getsockname())
-        return _receive_datagram(allowed, 1.0) == b"allowed" and not _receive_datagram(denied, 0.01)
+        return _receive_datagram(allowed, 5 * load_factor()) == b"allowed" and not _receive_datagram(denied, 0.01)
 
 
 def _receive_datagram(sock: socket.socket, timeout_s: float) -> bytes:
