@@ -55,13 +55,13 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
 
 // Delivers a packet of a cached flow from a peer.
 INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct flow *flow,
-                        const struct peer *route)
+                        const struct peer *route, int tracked)
 {
     count_frame_in(skb, route);
     __u32 tag = RENEWAL_FROM | (flow->action.from_peer & SHORT_MASK);
     if (apply_flow(skb, context, packet, flow, context->config->vxlan_ifindex, tag))
         return TC_ACT_SHOT;
-    return deliver_flow(skb, &flow->action);
+    return deliver_flow(skb, &flow->action, tracked);
 }
 
 SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
@@ -84,7 +84,7 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
     }
     if (apply_flow(skb, &context, &packet, flow, port, RENEWAL))
         return TC_ACT_SHOT;
-    return route ? send_flow(skb, &context, &packet, &flow->action, route) : deliver_flow(skb, &flow->action);
+    return route ? send_flow(skb, &context, &packet, &flow->action, route) : deliver_flow(skb, &flow->action, 0);
 }
 
 SECTION("port_out") int packet_to_port(struct __sk_buff *skb)
@@ -141,7 +141,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
         return NEXT;
     struct flow *flow = find_flow(&context, &packet);
     if (flow && !flow->closing && flow->action.from_peer == peer && same_macs(&flow->action.macs_before, &packet.macs))
-        return receive_flow(skb, &context, &packet, flow, route);
+        return receive_flow(skb, &context, &packet, flow, route, 0);
     trace_packet(skb, &context, &packet, peer, 0);
     return NEXT;
 }
@@ -223,7 +223,7 @@ SECTION("underlay_in") int packet_from_underlay(struct __sk_buff *skb)
         count_direct_in(skb, &context, route);
     }
     if (!flow->closing)
-        return receive_flow(skb, &context, &packet, flow, route);
+        return receive_flow(skb, &context, &packet, flow, route, context.settings->bridged_underlay);
     count_frame_in(skb, route);
     return redirect_to_bridge(skb, &context, &flow->action.macs_before, peer);
 }

@@ -35,6 +35,7 @@ from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import fits_map, load_object
 from linux.bpf.syscall import BpfMap, get_program_info, run_program
+from linux.netlink.links import get_link_by_index
 
 OFFLOAD_MAPS = ("settings", "links", "senders", "bindings", "flows", "offload_cpus")
 _TUNNEL_PROGRAMS = {"egress": "tunnel_out", "ingress": "tunnel_in"}
@@ -75,6 +76,7 @@ class Offload:
         self._maps: dict[str, BpfMap] = {}
         self._programs: dict[str, int] = {}
         self._tunnels: set[int] = set()
+        self._bridged_underlays: list[int] = []
         self._features: KernelFeature | None = None
         self._links: dict[int, bytes] = {}
         self._closed = False
@@ -139,9 +141,13 @@ class Offload:
         with self._attach_lock, translate_errors():
             self._attach_new_tunnels()
             first, last = map(int, _PORT_RANGE.read_text().split())
-            decapsulate_gso = KernelFeature.DECAPSULATE_GSO in self._find_features()
+            gso = KernelFeature.DECAPSULATE_GSO in self._find_features()
+            links = filter(None, map(get_link_by_index, {*self._bridged_underlays, index}))
+            self._bridged_underlays = bridges = [link.index for link in links if link.kind == "bridge"]
             self._change_settings(
-                lambda old: old._replace(first_port=first, port_count=last - first, decapsulate_gso=decapsulate_gso)
+                lambda old: old._replace(
+                    first_port=first, port_count=last - first, decapsulate_gso=gso, bridged_underlay=bool(bridges)
+                )
             )
             return self._attach(index, "ingress", UNDERLAY_PROGRAM)
 

@@ -22,7 +22,7 @@ OFFLOAD_COUNTS = (
     "probes",
 )  # fmt: skip
 
-_SETTINGS = struct.Struct("=3QI2H3?5x")
+_SETTINGS = struct.Struct("=3QI2H4?4x")
 _LINK = struct.Struct("=3?xI2Q8s8s16s16s6s6sH2s")
 _BINDING = struct.Struct("=6s2x8sI4x")
 _COUNTS = struct.Struct("=16Q")
@@ -55,6 +55,7 @@ class OffloadSettings(NamedTuple):
     cache_tcp: bool
     cache_udp: bool
     decapsulate_gso: bool
+    bridged_underlay: bool
 
     def pack(self) -> bytes:
         return _SETTINGS.pack(*self)

@@ -132,5 +132,7 @@ INLINE int receive_direct(struct __sk_buff *skb, const struct context *context, 
     // The container bypasses the bridge.
     learn_remote(sender.mac, sender.short_id, context->cpu->now);
     increment(BYPASSED);
-    return write_macs(skb, &macs) ? TC_ACT_SHOT : redirect_to_container(skb, local->port);
+    if (write_macs(skb, &macs))
+        return TC_ACT_SHOT;
+    return redirect_to_container(skb, local->port, context->settings->bridged_underlay);
 }

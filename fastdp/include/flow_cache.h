@@ -126,7 +126,7 @@ INLINE long apply_flow(struct __sk_buff *skb, const struct context *context, con
     return action->translated && translate_packet(skb, &packet->key, &action->addresses, action->ports, flow->sum_difference);
 }
 
-INLINE int deliver_flow(struct __sk_buff *skb, const struct action *action)
+INLINE int deliver_flow(struct __sk_buff *skb, const struct action *action, int tracked)
 {
-    return write_macs(skb, &action->macs_after) ? TC_ACT_SHOT : redirect_to_container(skb, action->port);
+    return write_macs(skb, &action->macs_after) ? TC_ACT_SHOT : redirect_to_container(skb, action->port, tracked);
 }

@@ -28,7 +28,7 @@ struct settings {
     __u64 encapsulate_until, reflect_until, accept_until;
     __u32 generation;
     __u16 first_port, port_count;
-    __u8 cache_tcp, cache_udp, decapsulate_gso, spare[5];
+    __u8 cache_tcp, cache_udp, decapsulate_gso, bridged_underlay, spare[4];
 };
 // The underlay's path to a neighbour on an unencrypted link; `KernelLink` in fastdp/offload_maps.py describes it.
 // `macs` are those of a frame to the neighbour, and `udp_port` and `token` are in network order.
@@ -136,9 +136,12 @@ INLINE int redirect_to_bridge(struct __sk_buff *skb, const struct context *conte
     return redirect(context->config->vxlan_ifindex, BPF_F_INGRESS);
 }
 
-// Puts a frame into a container's namespace, past the host's end of its veth.
-INLINE int redirect_to_container(struct __sk_buff *skb, __u32 port)
+// Puts a frame into a container's namespace, past the host's end of its veth unless the frame may be `tracked`.
+// A frame that has crossed a bridge can have a conntrack entry, which only the veth removes before Linux 6.15.
+INLINE int redirect_to_container(struct __sk_buff *skb, __u32 port, int tracked)
 {
+    if (tracked)
+        return redirect(port, 0);
     if (READ_CONTEXT(skb, pkt_type) != HOST)
         change_type(skb, HOST);
     skb->mark = 0;

@@ -1,5 +1,7 @@
 """The programs of the flow cache, direct routing and VXLAN encapsulation, with real packets between two hosts."""
 
+import ctypes
+import errno
 import os
 import random
 import select
@@ -27,7 +29,7 @@ from fastdp.maps import (
 from fastdp.offload_filters import detach_offload, has_offload, list_underlays
 from fastdp.offload_maps import PROBE_MAGIC, PROBE_OFFSET, PROBE_REPLY, PROBE_REQUEST, KernelBinding, KernelFeature
 from lab.net import inside, run
-from linux.bpf import tc
+from linux.bpf import syscall, tc
 from tests.fastdp.offload_lab import (
     FOREVER,
     PATIENCE_S,
@@ -168,6 +170,51 @@ def test_segments_that_the_underlay_splits_and_merges_arrive_intact(lab):
     for command in ((*sender, "tx-udp_tnl-segmentation", "on"), (*switch, "tso", "on"), (*receiver, "gro", "off")):
         run(*command)
     assert bool(counts["decapsulated"]) == has_feature(lab, KernelFeature.DECAPSULATE_GSO)
+
+
+def run_with_complete_checksum(node, program, interface, frame):
+    """Run a program as for a NIC that reports CHECKSUM_COMPLETE. The kernel fails if that sum becomes wrong."""
+    given, context = ctypes.create_string_buffer(frame, len(frame)), (ctypes.c_uint32 * 11)()
+    context[10] = node.indexes[interface]
+    attributes = struct.pack(
+        "=I4xI4xQ8xI4xI4xQ8xI4x", node.offload._programs[program], len(frame), ctypes.addressof(given), 1,
+        ctypes.sizeof(context), ctypes.addressof(context), 4,
+    )  # fmt: skip
+    try:
+        within(node.namespace, lambda: syscall._call(syscall._Command.PROG_TEST_RUN, attributes))
+    except syscall.BpfError as error:
+        if error.errno != errno.EINVAL:
+            raise
+        pytest.skip("checking CHECKSUM_COMPLETE needs Linux 6.11")
+
+
+@both_families
+def test_translation_and_decapsulation_keep_the_sum_that_the_nic_reported(lab, version):
+    lab.choose_path("encapsulation")
+    client, server = lab.connect(UDP, version=version, by_service=True)
+    node, ports = lab.nodes[1], (server.getsockname()[1], client.getsockname()[1])
+    reply = build_udp(address_of(2, version), address_of(1, version), b"reply", ports=ports)
+    payload = encode_packet(short_id_of(2), short_id_of(1), mac_of(1) + mac_of(2) + reply)
+    outer = bytearray(build_udp("10.99.0.2", "10.99.0.1", payload, ports=(1, PORT)))
+    outer[28:30] = bytes(2)
+    with lab.count(1) as counts:
+        run_with_complete_checksum(node, "underlay_in", "eth0", underlay_mac(1) + underlay_mac(2) + outer)
+    assert counts["decapsulated"] == counts["hits"] == 1
+
+
+def test_cached_packets_from_a_bridged_underlay_cross_the_veth_that_removes_their_conntrack_entry(lab):
+    lab.choose_path("direct")
+    client, server = lab.connect(UDP)
+    node = lab.nodes[2]
+    capture = lab.capture(node.namespace, "port2")
+    exchange(server, client)
+    run("ip", "-n", node.namespace, "link", "add", "br0", "type", "bridge")
+    within(node.namespace, lambda: node.offload.attach_underlay(socket.if_nametoindex("br0")))
+    run("ip", "-n", node.namespace, "link", "del", "br0")
+    client.send(b"crosses")
+    assert server.recv(100) == b"crosses"
+    node.attach_programs()
+    assert sum(frame[:6] == mac_of(2) and frame.endswith(b"message") for frame in read_until(capture, b"crosses")) == 0
 
 
 def test_udp_without_a_checksum_is_translated_without_one(lab):
