@@ -25,6 +25,7 @@ class EspLink:
         self._loop = loop
         self._session = session
         self._link = link
+        self._mtu = mtu
         self._packet_size = len(encode_packet(0, 0, encode_heartbeat(0, mtu)))
         self._send_control = send_control
         self._log_event = log_event
@@ -68,6 +69,8 @@ class EspLink:
         symptom = "nothing is received by ESP, IP protocol 50"
         if self._problem:
             return f"{symptom}, and ESP in UDP cannot be tried: {self._problem}"
+        if (largest := self._session.read_mtu_in_udp()) is not None and largest < self._mtu:
+            return f"{symptom}, and ESP in UDP does not fit the path: it needs --mtu {largest}"
         port, mtu = self._session.selector.port, self._link.required_mtu_in_udp
         return f"{symptom}, or by ESP in UDP on port {port}: are both blocked, or the path MTU < {mtu}?"
 

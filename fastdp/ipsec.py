@@ -17,7 +17,8 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from fastdp import esp, udp
-from fastdp.esp_rules import TABLE, count_cleartext_drops, write_rules  # noqa: F401
+from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
+from fastdp.esp_rules import TABLE, write_rules
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
 from linux.nft import readback
@@ -186,6 +187,14 @@ class EspSession:
             has_arrived = self._has_received(state)
             self.ipsec.xfrm.delete_sa(state)
         return has_arrived
+
+    def read_mtu_in_udp(self) -> int | None:
+        """Return the largest container MTU that fits the kernel's path MTU with ESP in UDP; None if it is unknown."""
+        overhead = OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if ":" in self.selector.remote else 0)
+        with contextlib.suppress(OSError), udp.connect_socket(*self.selector) as sock:
+            # The kernel's value excludes what the current association adds.
+            return udp.read_path_mtu(sock) - overhead - (0 if self.sends_in_udp else esp.UDP_HEADER_BYTES)
+        return None
 
     def close(self) -> None:
         self.ipsec.end_session(self)

@@ -17,7 +17,7 @@ from lab.router import wait_until, weave
 from lab.traffic import ping, send_datagrams, send_tcp_stream
 from tests.clusters import Cluster, chain_links, cluster
 from tests.e2e.esp import MARK, NO_ESP, ip, policies, send_marked, states
-from tests.e2e.fast_links import all_fast, containers, fastdp, measure_stall, none_fast, reason, started
+from tests.e2e.fast_links import all_fast, containers, fastdp, filter_vxlan, measure_stall, none_fast, reason, started
 from tests.traffic import assert_all_traffic_passes
 
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
@@ -189,9 +189,11 @@ def test_removed_table_and_policy_are_restored() -> None:
         assert wire.marked == 0
 
 
-def test_blocked_esp_falls_back_to_sleeve_and_recovers() -> None:
+def test_esp_blocked_also_in_udp_falls_back_to_sleeve_and_recovers() -> None:
     with cluster(fastdp=True) as testbed:
         attached = start_encrypted(testbed, 2)
+        for number in (1, 2):
+            filter_vxlan(testbed, number, "udp sport 6784 drop")
         testbed.underlay.block(1, 2, "esp")
         wait_until("both ends leave fastdp", lambda: none_fast(testbed), BACK)
         assert "by ESP, IP protocol 50" in reason(testbed, 1)

@@ -131,8 +131,8 @@ def test_reason_tells_a_path_too_narrow_for_udp_from_a_path_that_is_down() -> No
             testbed.start_all(2, password="secret")
             attached = containers(testbed)
             testbed.await_links({1: {2}, 2: {1}})
-            blocked = "or by ESP in UDP on port 6784: are both blocked, or the path MTU < 1468?"
-            wait_until("both encapsulations have failed", lambda: blocked in reason(testbed, 1), TIMEOUT_S, 1.0)
+            narrow = "ESP in UDP does not fit the path: it needs --mtu 1368"
+            wait_until("both encapsulations have failed", lambda: narrow in reason(testbed, 1), TIMEOUT_S, 1.0)
             assert none_fast(testbed) and ping(attached[1], "10.32.0.2")
             send_marked(attached[1], attached[2], "10.32.0.2")
             for number in (1, 2):

@@ -18,6 +18,8 @@ from fastdp.ipsec import EspSession, IpsecError, Selector
 from fastdp.maps import KernelRoute, LinkCounters, PathKind
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import XfrmState
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.esp import find_blocked_esp
 
 PLAIN, IN_UDP = "plain", "in UDP"
 DELAY_S = 0.01
@@ -90,6 +92,8 @@ class Host:
         self.loss, self.path_mtu, self.rng = 0.0, 1500, Random(number)
         # Control messages for this host wait here while the path is down.
         self.backlog: list[tuple[int, bytes]] | None = None
+        # The path MTU as far as the kernel knows it.
+        self.known_mtu = 1500
         self.receiver_problem = ""
         self.sent_tags: Counter[int] = Counter()
         self.lost_heartbeats = self.outbound_spi = 0
@@ -210,6 +214,7 @@ class Pair:
             return Socket(self.hosts[int(local[-1]) - 1], policy and policy.spi)
 
         self._monkeypatch.setattr(udp, "connect_socket", connect_socket)
+        self._monkeypatch.setattr(udp, "read_path_mtu", lambda sock: sock.host.known_mtu - esp.packet_overhead(1376))
         for host in self.hosts:
             host.start()
         self.clock.advance(seconds)
@@ -297,6 +302,15 @@ def test_reason_names_both_encapsulations_until_one_works(pair: Pair, blocked: s
     pair.one.blocked, pair.one.path_mtu = {PLAIN}, 1468
     pair.clock.advance(12)
     assert pair.list_encapsulations() == [IN_UDP, PLAIN]
+
+
+def test_reason_and_doctor_name_the_mtu_that_esp_in_udp_needs(pair: Pair) -> None:
+    pair.one.blocked, pair.one.path_mtu, pair.one.known_mtu = {PLAIN}, 1460, 1460
+    pair.start(20)
+    assert pair.one.forwarder.reason.endswith("ESP in UDP does not fit the path: it needs --mtu 1368")
+    link = {"Address": "10.0.0.2", "ESP": {}, "Reason": pair.one.forwarder.reason}
+    (finding,) = find_blocked_esp(CheckedHost({"Router": {"Fastdp": {"Links": [link]}}}))
+    assert "blocked from 10.0.0.2" in finding.what and finding.remedy.endswith("launch all hosts with --mtu 1368")
 
 
 def test_path_that_is_down_is_reported_as_such_and_keeps_plain_esp(pair: Pair) -> None:

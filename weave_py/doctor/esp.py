@@ -1,23 +1,38 @@
-"""The check for encrypted links whose ESP packets arrive only in UDP."""
+"""Checks of encrypted links whose plain ESP packets do not arrive."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Collection, Iterator
 
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, warning
 
 _MAX_NAMED = 4
+# In the reason of a link (`fastdp.esp_link`).
+_NEEDED_MTU = re.compile(r"ESP in UDP .* needs --mtu (\d+)")
 
 
 def find_blocked_esp(host: CheckedHost) -> Iterator[Finding]:
     """Peers whose plain ESP does not arrive. The other direction is a finding of the peer."""
     fastdp = host.sections["Router"].get("Fastdp")
     links = (fastdp["Links"] if fastdp else None) or ()
-    addresses = sorted(link["Address"] for link in links if link["ESP"] and link["ESP"].get("ReceivesInUDP"))
+    addresses = [link["Address"] for link in links if link["ESP"] and link["ESP"].get("ReceivesInUDP")]
     if addresses:
-        more = f" and {len(addresses) - _MAX_NAMED} more" if len(addresses) > _MAX_NAMED else ""
         yield warning(
-            f"IP protocol 50 is blocked from {', '.join(addresses[:_MAX_NAMED])}{more}: "
+            f"IP protocol 50 is blocked from {_format_addresses(addresses)}: "
             "their frames arrive by ESP in UDP, which stops while this router restarts",
             "allow IP protocol 50 between the hosts, if the network can carry it",
             key="ESP in UDP",
         )
+    needs = {link["Address"]: int(match[1]) for link in links if (match := _NEEDED_MTU.search(link["Reason"]))}
+    if needs:
+        yield warning(
+            f"IP protocol 50 is blocked from {_format_addresses(needs)}, and ESP in UDP does not fit the path: "
+            "frames use sleeve, which costs CPU time",
+            f"allow IP protocol 50 between the hosts, or launch all hosts with --mtu {min(needs.values())}",
+            key="MTU for ESP in UDP",
+        )
+
+
+def _format_addresses(addresses: Collection[str]) -> str:
+    more = f" and {len(addresses) - _MAX_NAMED} more" if len(addresses) > _MAX_NAMED else ""
+    return ", ".join(sorted(addresses)[:_MAX_NAMED]) + more
