@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
-from fastdp.esp import MAX_OVERHEAD_IN_UDP_BYTES
+from fastdp.esp import MAX_OVERHEAD_BYTES, MAX_OVERHEAD_IN_UDP_BYTES
 from linux.netlink.links import get_link
 from mesh.overlay.icmp import IPV6_MIN_MTU
 from sleeve.pmtu import MIN_MTU
@@ -98,6 +98,8 @@ def _ipv6_overhead(row: "ConnectionReport") -> int:
 def _preferred_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
     """The bytes that the connection's preferred data path adds to a packet."""
     peer, fastdp = row["Info"].split()[-1].partition("(")[0], host.sections["Router"].get("Fastdp")
-    if not fastdp or all(link["Peer"] != peer for link in fastdp["Links"] or ()):
+    link = next((link for link in (fastdp["Links"] if fastdp else None) or () if link["Peer"] == peer), None)
+    if link is None:
         return _sleeve_overhead(row)
-    return OVERHEAD_BYTES + _ipv6_overhead(row) + (MAX_OVERHEAD_IN_UDP_BYTES if _is_encrypted(row) else 0)
+    esp_overhead = MAX_OVERHEAD_IN_UDP_BYTES if "ESP in UDP" in link.get("Reason", "") else MAX_OVERHEAD_BYTES
+    return OVERHEAD_BYTES + _ipv6_overhead(row) + (esp_overhead if _is_encrypted(row) else 0)

@@ -57,3 +57,11 @@ def test_remedy_never_names_an_mtu_that_ends_ipv6() -> None:
 def test_link_without_large_packets_is_an_error() -> None:
     (finding,) = mtu.find_narrow_links(host(552, verified=False))
     assert finding.severity == "error" and "small packets only" in finding.what
+
+
+def test_remedy_leaves_room_for_esp_in_udp_only_if_plain_esp_is_blocked() -> None:
+    for reason, largest in (("", 1373), ("nothing is received by ESP, IP protocol 50, and ESP in UDP ...", 1365)):
+        checked = host(1374, encrypted=True)
+        checked.report["Router"]["Fastdp"]["Links"][0]["Reason"] = reason
+        (finding,) = mtu.compare_bridge_mtu(checked, 1376)
+        assert f"--mtu {largest}," in finding.remedy
