@@ -36,8 +36,8 @@ flowCache: "on"
 # through routers that know the pods' addresses, as from BGP; `off` (docs/direct-routing.md).
 directRouting: auto
 
-# Networks that have routes to the pods, and that pods therefore reach with their own source address instead of their
-# node's (docs/bgp.md). For example: [10.1.0.0/16]
+# Networks whose routes lead to each pod's own node, and that pods therefore reach with their own source address instead
+# of the node's (docs/bgp.md). For example: [10.1.0.0/16]
 noMasqueradeTo: []
 
 # Announces each node's pod addresses to your routers (docs/bgp.md).
