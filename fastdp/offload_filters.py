@@ -73,8 +73,10 @@ def has_offload(index: int) -> bool:
 
 
 def list_underlays() -> list[int]:
-    """Return the interfaces that have the underlay's program."""
-    return [link.index for link in list_links() if not link.master and _runs_underlay_program(link.index)]
+    """Return the interfaces that have the underlay's program, also those that have since joined a bridge or a bond."""
+    # Containers' ports are many, and never have it.
+    candidates = (link.index for link in list_links() if not link.name.startswith("vethwe"))
+    return list(filter(_runs_underlay_program, candidates))
 
 
 def _runs_underlay_program(index: int) -> bool:
