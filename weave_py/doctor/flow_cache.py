@@ -17,7 +17,7 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
         return
     is_required = cache["Mode"] == "on"
     # If there is no fastdp at all, that was chosen or is another check's finding.
-    if cache["Problem"] and fastdp and (is_required or cache["Protocols"]):
+    if cache["Problem"] and fastdp and (is_required or "Ports" in cache):
         yield warning(
             f"the flow cache cannot run, which costs CPU time: {cache['Problem']}",
             "fix this and restart the router; or start it with --flow-cache off",

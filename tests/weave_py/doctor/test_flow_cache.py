@@ -19,7 +19,7 @@ REFUSAL = "the flow cache cannot run, which costs CPU time: refused"
         ("on", UNCACHED_TCP, 0, [TCP_FINDING]),
         ("auto", UNCACHED_TCP, 499_999, []),
         ("auto", UNCACHED_TCP, 500_000, [TCP_FINDING]),
-        ("auto", {"Protocols": ["udp"], "Problem": "refused"}, 0, [REFUSAL]),
+        ("auto", {"Ports": [], "Problem": "refused"}, 0, [REFUSAL]),
         ("on", {"Problem": "refused"}, 0, [REFUSAL]),
         ("auto", {"Problem": "refused"}, 0, []),
         ("on", {"Problem": "--no-fastdp"}, None, []),

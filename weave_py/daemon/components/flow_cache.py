@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
+from fastdp.errors import KernelError
 from fastdp.offload import Offload
 from linux.errors import HostError
 from linux.netlink.session import Session
@@ -49,7 +50,7 @@ def create_flow_cache(
     """Yield the components that the flags and the kernel call for. Direct routing needs the bindings, too."""
     mode, kernel = settings.flow_cache, host.kernel
     if kernel is not None and (mode != "off" or settings.direct_routing != "off"):
-        yield KernelBindings(bindings, kernel.offload)
+        yield KernelBindings(bindings, kernel.offload, log)
     if kernel is not None and mode != "off":
         yield FlowCache(mode, settings.bridge, kernel.offload, bindings, is_in_mesh, log)
     else:
@@ -96,7 +97,13 @@ class FlowCache(Component):
             await asyncio.sleep(TIMING.startup_deferral)
             while True:
                 self._check_due.clear()
-                self._set_tcp_obstacle(await asyncio.to_thread(self._reconcile, self._programs))
+                try:
+                    self._set_tcp_obstacle(await asyncio.to_thread(self._reconcile, self._programs))
+                except (KernelError, OSError) as error:
+                    # The router works without the cache, so this is no failure of the task.
+                    self._set_problem(str(error))
+                    await asyncio.sleep(TIMING.binding_retry)
+                    continue
                 self._set_problem(next(iter(self._programs.failures.values()), ""))
                 with watch_readable(self._programs.fileno(), self._check_due.set):
                     await self._await_change()

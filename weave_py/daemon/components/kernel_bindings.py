@@ -6,7 +6,9 @@ therefore retained for a while, and so are those that this router inherits.
 """
 
 import asyncio
+import logging
 
+from fastdp.errors import KernelError
 from fastdp.offload import Offload
 from fastdp.offload_maps import KernelBinding
 from weave_py.daemon.component import Component
@@ -20,7 +22,8 @@ class KernelBindings(Component):
 
     name = "kernel-bindings"
 
-    def __init__(self, bindings: Bindings, offload: Offload) -> None:
+    def __init__(self, bindings: Bindings, offload: Offload, log: logging.Logger) -> None:
+        self._log = log
         self._bindings = bindings
         self._offload = offload
         self._entries: dict[bytes, KernelBinding] = {}
@@ -35,8 +38,20 @@ class KernelBindings(Component):
         self._write_due.set()
 
     async def run(self) -> None:
-        loop = asyncio.get_running_loop()
         await asyncio.sleep(TIMING.startup_deferral)
+        logged = ""
+        while True:
+            try:
+                await self._maintain_map()
+            except KernelError as error:
+                # The router works without the map, so this is no failure of the task.
+                if str(error) != logged:
+                    self._log.warning("the flow cache and direct routing lack the containers' addresses: %s", error)
+                logged = str(error)
+                await asyncio.sleep(TIMING.binding_retry)
+
+    async def _maintain_map(self) -> None:
+        loop = asyncio.get_running_loop()
         self._entries = await asyncio.to_thread(self._offload.list_bindings)
         self._retained_until = dict.fromkeys(self._entries, loop.time() + TIMING.binding_retention)
         while True:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from fastdp.errors import KernelError
 from fastdp.offload_maps import KernelBinding
 from mesh.base.names import PeerName
 from weave_py.daemon.components import kernel_bindings
@@ -19,6 +20,7 @@ from weave_py.daemon.timing import TIMING
 OURSELF, PEER, OTHER = map(PeerName, (1, 2, 3))
 ONE, TWO, MAC, NEW_MAC = bytes((10, 32, 0, 1)), bytes((10, 32, 0, 2)), b"\2mac-a", b"\2mac-b"
 BRIDGE = 7
+LOG = logging.getLogger("test")
 
 
 class Host:
@@ -26,7 +28,7 @@ class Host:
 
     def __init__(self, inherited: dict[bytes, KernelBinding]) -> None:
         router: Any = SimpleNamespace(ourself=OURSELF)
-        self.bindings = Bindings("weave", router, logging.getLogger("test"))
+        self.bindings = Bindings("weave", router, LOG)
         self.bindings._replica = SimpleNamespace(publish=lambda changes: None)  # type: ignore[assignment]
         self.entries, self.invalidations = inherited, 0
         self.set_binding, self.delete_binding = inherited.__setitem__, inherited.pop
@@ -51,9 +53,10 @@ class Host:
 async def running(
     monkeypatch: pytest.MonkeyPatch, inherited: dict[bytes, KernelBinding], retention: float = 1e6
 ) -> AsyncIterator[Host]:
-    monkeypatch.setattr(kernel_bindings, "TIMING", TIMING._replace(startup_deferral=0, binding_retention=retention))
+    timing = TIMING._replace(startup_deferral=0, binding_retry=0, binding_retention=retention)
+    monkeypatch.setattr(kernel_bindings, "TIMING", timing)
     host = Host(inherited)
-    task = asyncio.create_task(KernelBindings(host.bindings, host).run())  # type: ignore[arg-type]
+    task = asyncio.create_task(KernelBindings(host.bindings, host, LOG).run())  # type: ignore[arg-type]
     try:
         yield host
     finally:
@@ -79,6 +82,23 @@ async def test_contested_moved_and_withdrawn_addresses_invalidate(monkeypatch: p
         await host.expect({}, 2)
         host.advertise(PEER, {})
         await host.expect({ONE: KernelBinding(NEW_MAC, OTHER)}, 2)
+
+
+async def test_refused_write_is_logged_once_and_repeated(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    refusals = [KernelError("no memory")] * 3
+
+    def set_binding(address: bytes, binding: KernelBinding) -> None:
+        if refusals:
+            raise refusals.pop()
+        host.entries[address] = binding
+
+    async with running(monkeypatch, {}) as host:
+        host.set_binding = set_binding  # type: ignore[assignment]
+        host.advertise(PEER, {ONE: MAC})
+        await host.expect({ONE: KernelBinding(MAC, PEER)}, 0)
+    assert caplog.text.count("no memory") == 1
 
 
 @pytest.mark.parametrize("expires", [False, True])
