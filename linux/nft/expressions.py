@@ -40,8 +40,9 @@ _LOOKUP_INVERTED = 1
 _VERDICT_REGISTER = 0
 # A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
-COUNTER_OBJECT, CT_TIMEOUT_OBJECT = 1, 7
-_CT_STATE, _CT_MARK, _CT_EXPIRATION, _CT_ID = 0, 3, 5, 23
+COUNTER_OBJECT, CT_HELPER_OBJECT, CT_TIMEOUT_OBJECT = 1, 3, 7
+_CT_STATE, _CT_STATUS, _CT_MARK, _CT_EXPIRATION, _CT_ID = 0, 2, 3, 5, 23
+_IPS_HELPER = 1 << 13
 _TCP_FLAGS_WORD = 12
 _UDP_HEADER_BYTES = 8
 _UPDATE_TRANSPORT_CHECKSUM = 1
@@ -211,6 +212,11 @@ def ct_expires_after(milliseconds: int) -> Expression:
     registers, sizes = (be32(1, _REGISTER), be32(2, _REGISTER)), (be32(4, 4), be32(5, 4))
     load = _load_ct(_CT_EXPIRATION) + _encode_expression("byteorder", *registers, be32(3, _HOST_TO_NETWORK), *sizes)
     return load + _encode_expression("cmp", be32(1, _REGISTER), be32(2, _GREATER), nested(3, be32(1, milliseconds)))
+
+
+def ct_has_helper() -> Expression:
+    """Packets whose connection was given a conntrack helper by a rule."""
+    return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_HELPER)) + _compare_register(bytes(4), negate=True)
 
 
 def ct_id_in(members: AnonymousSet) -> Expression:

@@ -8,8 +8,9 @@ import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
+from linux.netlink.codec import Attributes, be32, decode_be, decode_string, parse_attributes, split_attributes, string
 from linux.nft.elements import INTERVAL_END
+from linux.nft.expressions import CT_HELPER_OBJECT
 from linux.nft.ruleset import ChainPolicy, Family, Hook
 from linux.nft.wire import NftError, NftSession, dump
 
@@ -76,6 +77,11 @@ def list_tables(family: Family = Family.INET, channel: NftSession | None = None)
 def has_bridge_tables() -> bool:
     """Return whether a table of the family `bridge` exists."""
     return bool(dump(GETTABLE, _BRIDGE_FAMILY, b"", "the tables"))
+
+
+def has_ct_helpers() -> bool:
+    """Return whether any table declares a conntrack helper (`ct helper`)."""
+    return bool(dump(GETOBJ, 0, be32(3, CT_HELPER_OBJECT), "the conntrack helpers"))
 
 
 def list_chains(table: str, family: Family = Family.INET) -> tuple[str, ...]:

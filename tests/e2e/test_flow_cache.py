@@ -15,11 +15,12 @@ import pytest
 from lab.net import inside, run
 from lab.router import wait_until
 from tests.conntrack import read_timeouts
-from tests.e2e.cached_flows import TIMEOUT_S, Container, Flow, Mesh, cached_mesh
+from tests.e2e.cached_flows import SERVICE, TIMEOUT_S, Container, Flow, Mesh, cached_mesh
 from tests.namespaces import within
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
 from weave_py.host import conntrack_rules
 from weave_py.host.containers.attach import detach
+from weave_py.host.hand_back import hand_back
 from weave_py.npc.kernel import flows
 
 slow = pytest.mark.slow
@@ -209,9 +210,14 @@ def test_flow_follows_an_address_to_another_container_and_host(site: Site) -> No
             "tc filter del dev {} egress prio 9",
             "it has the tc filter u32",
         ),
+        (
+            "tc filter add dev {} ingress prio 9 protocol all u32 match u32 0 0",
+            "tc filter del dev {} ingress prio 9",
+            "it has the tc filter u32",
+        ),
         ("ip link set {} alias weave-bypass", "ip link set {} alias other", "it bypasses the bridge"),
     ],
-    ids=["qdisc", "filter", "bypass"],
+    ids=["qdisc", "egress-filter", "ingress-filter", "bypass"],
 )
 def test_port_keeps_the_full_path_while_it_has_an_obstacle(site: Site, change: str, undo: str, reason: str) -> None:
     mesh, port = site.mesh, site.near.port
@@ -240,7 +246,7 @@ def test_port_is_served_only_while_it_is_on_the_bridge_and_regains_its_programs(
     mesh.execute(1, "ip", "link", "add", "other", "type", "bridge")
     mesh.execute(1, "ip", "link", "set", moved.port, "master", "other")
     wait_until("the port is released", lambda: moved.port not in mesh.report(1)["Ports"], TIMEOUT_S)
-    assert not mesh.execute(1, "tc", "filter", "show", "dev", moved.port, "ingress") and is_blocked(flow)
+    assert "clsact" not in mesh.execute(1, "tc", "qdisc", "show", "dev", moved.port) and is_blocked(flow)
     mesh.execute(1, "ip", "link", "set", moved.port, "master", "weave")
     mesh.await_cached(flow)
     mesh.execute(1, "tc", "qdisc", "del", "dev", moved.port, "clsact")
@@ -307,6 +313,31 @@ def test_connection_that_reuses_the_ports_of_a_reset_one_keeps_its_entry(site: S
     assert 7001 in read_timeouts(host)
 
 
+@slow
+def test_ftp_helper_translates_every_reply_of_a_service(site: Site) -> None:
+    mesh, server = site.mesh, site.far.addresses[4]
+    rules = f"""table ip ftp {{
+        ct helper ftp {{ type "ftp" protocol tcp; }}
+        chain assign {{ type filter hook prerouting priority 0; tcp dport 21 ct helper set "ftp"; }}
+        chain service {{ type nat hook prerouting priority -101; tcp dport 21 dnat to {server}; }}
+    }}"""
+    run(*inside(mesh.testbed.underlay.host(1).namespace, "nft", "-f", "-"), stdin=rules)
+    mesh.sockets.callback(mesh.execute, 1, "nft", "delete table ip ftp")
+    # A notification spares the test the wait for the periodic check.
+    mesh.execute(1, "ip", "link", "set", site.client.port, "alias", "ftp")
+    wait_until("the router has seen the helper", lambda: "chain helpers" in mesh.execute(1, "nft", "list chains"), 30)
+    with site.far.open_socket(SOCK_STREAM) as listener, site.client.open_socket(SOCK_STREAM) as client:
+        listener.bind(("", 21))
+        listener.listen()
+        client.connect((SERVICE[4], 21))
+        with listener.accept()[0] as control:
+            control.send(b"220 ready\r\n")
+            assert client.recv(99)
+            for port in range(1, 6):
+                control.send(f"227 Entering Passive Mode ({server.replace('.', ',')},200,{port})\r\n".encode())
+                assert f"({SERVICE[4].replace('.', ',')},".encode() in client.recv(99)
+
+
 @pytest.mark.long
 def test_service_connection_carries_10_gb_and_its_reset_is_heard(site: Site) -> None:
     flow = site.mesh.connect(site.client, site.far, SOCK_STREAM, nat=True)
@@ -353,6 +384,12 @@ def test_connections_survive_every_change_of_mode_and_reset_restores_the_host() 
         mesh.await_links()
         mesh.await_cached(newer)
         assert mesh.report(1)["PreviousSysctls"][LIBERAL] == 0
+
+        mesh.testbed.routers[2].stop()
+        handed_back = within(mesh.testbed.underlay.host(2).namespace, lambda: hand_back("weave"))
+        assert f"removed the flow cache of {server.port}" in handed_back
+        assert "chain" not in mesh.execute(2, "nft", "list table inet weave_flow_cache")
+        mesh.start(2, "off")
 
         restart(1, "off")
         for device in (client.port, "weave", "vethwe-sleeve"):

@@ -1,4 +1,4 @@
-"""The nftables rules that let conntrack follow the flow cache's TCP connections. Functions raise NftError, OSError.
+"""The nftables rules that let conntrack follow the flow cache's connections. Functions raise NftError, OSError.
 
 Timeouts. A rule gives each new connection on the bridge a timeout policy, so that the host's other connections keep
 their short timeouts. An existing connection cannot get one. The IDs of those that are older than the rule are in a set,
@@ -9,24 +9,32 @@ Resets. Conntrack cannot verify the sequence number of a cached connection's res
 kernels give it the timeout for unacknowledged data, which is now days. A rule marks such an entry, and the router
 deletes the marked ones. A new connection with the same ports reuses the entry, so its SYN removes the mark.
 
+Helpers. A conntrack helper, such as that of FTP or SIP, must see every packet. While the host has rules that may assign
+one, a further chain keeps such connections out of the cache.
+
 Each rule of the permanent chain begins with the TCP flags, which cost a fraction of any test of conntrack's state.
 """
 
 import socket
 import zlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from ipaddress import ip_address
+from pathlib import Path
 
 from linux.netlink.conntrack import Conntrack
 from linux.netlink.links import list_host_addresses
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key, Member
-from linux.nft.ruleset import Hook, Transaction
+from linux.nft.ruleset import Family, Hook, Transaction
 from linux.nft.wire import NftSession
 
 TABLE = "weave_flow_cache"
-_FORWARD, _OLDER, _RESET_COUNTER = "forward", "older", "resets"
+_FORWARD, _OLDER, _HELPERS, _RESET_COUNTER = "forward", "older", "helpers", "resets"
+TCP_CHAINS = (_FORWARD, _OLDER)
+# After the usual filters, one of which may assign a helper.
+_PRIORITY = 200
+_LEGACY_TABLES = tuple(Path("/proc/thread-self/net", name) for name in ("ip_tables_names", "ip6_tables_names"))
 _NEW = "new, gets "
 _RESET_MARK = 0x7EA7DEAD
 # An entry that lasts longer than this after a reset was not closed by it.
@@ -85,6 +93,28 @@ def review_older_connections(bridge: str) -> None:
             change.delete_chain(_OLDER)
 
 
+def exclude_helpers(bridge: str) -> None:
+    """Create or delete the chain for connections with a helper. Its test costs time, and would turn conntrack on."""
+    if not _may_assign_helpers():
+        remove_rules([_HELPERS])
+    elif not readback.list_rules(TABLE, _HELPERS):
+        with Transaction(TABLE) as change:
+            change.ensure_table()
+            _replace_chain(change, _HELPERS, {"not cached": nf.ct_has_helper() + _build_veto(bridge)})
+
+
+def _may_assign_helpers() -> bool:
+    """Return whether nftables, or the target CT in iptables' table `raw`, may give a connection a helper."""
+    raw_rules = (
+        rule for family in (Family.IP, Family.IP6) for rule in readback.list_rules("raw", "PREROUTING", family)
+    )
+    return (
+        readback.has_ct_helpers()
+        or any(rule.verdict not in ("accept", "drop") for rule in raw_rules)
+        or any(path.exists() and "raw" in path.read_text().split() for path in _LEGACY_TABLES)
+    )
+
+
 def count_resets() -> int:
     """Return how many resets have marked an entry."""
     with NftSession() as channel:
@@ -96,11 +126,12 @@ def delete_reset_entries() -> None:
         conntrack.delete_marked(_RESET_MARK)
 
 
-def remove_rules() -> None:
-    """Give timeouts to no further connection. Those that were cached keep theirs, and need them."""
+def remove_rules(chains: Collection[str] = (*TCP_CHAINS, _HELPERS)) -> None:
+    """Delete chains. The timeout policies stay, because connections that were cached need them."""
     with Transaction(TABLE) as change:
         for chain in readback.list_chains(TABLE) if TABLE in readback.list_tables() else ():
-            change.delete_chain(chain)
+            if chain in chains:
+                change.delete_chain(chain)
 
 
 def remove_table() -> bool:
@@ -117,7 +148,7 @@ def _build_veto(bridge: str) -> nf.Expression:
 
 
 def _replace_chain(change: Transaction, name: str, rules: Mapping[str, nf.Expression]) -> None:
-    change.add_chain(name, Hook.FORWARD)
+    change.add_chain(name, Hook.FORWARD, _PRIORITY)
     change.flush_chain(name)
     for comment, expression in rules.items():
         change.add_rule(name, expression, comment=comment)

@@ -83,10 +83,12 @@ class ConntrackSettings:
             has_br_netfilter = _has_br_netfilter(host, bridge)
             # Rules of the family `bridge` can enable conntrack without br_netfilter.
             self.is_tracked = has_br_netfilter or readback.has_bridge_tables()
+            if has_br_netfilter:
+                conntrack_rules.exclude_helpers(self._bridge)
             # Even if nothing is tracked yet: connections that begin just after br_netfilter is loaded need them.
             obstacle = self._require_values(host, bridge, dict.fromkeys(_SWITCHES, 1))
             if obstacle is not None or not self.is_tracked:
-                conntrack_rules.remove_rules()
+                conntrack_rules.remove_rules(conntrack_rules.TCP_CHAINS)
                 return obstacle if self.is_tracked else None
             self.has_long_timeouts = True
             timeouts = {state: int(sysctl.read(f"{_PREFIX}tcp_timeout_{state}") or 0) for state in TCP_TIMEOUTS}
@@ -98,7 +100,7 @@ class ConntrackSettings:
             if obstacle is None:
                 self._ensure_rules(None)
             else:
-                conntrack_rules.remove_rules()
+                conntrack_rules.remove_rules(conntrack_rules.TCP_CHAINS)
             return obstacle
 
     def _require_values(self, host: Rtnetlink, bridge: Link, minimums: Mapping[str, int]) -> Obstacle | None:

@@ -99,6 +99,25 @@ def test_auto_caches_tcp_until_conntrack_may_see_the_bridge(host: Host, command:
     assert host.reconcile(settings) is not None
 
 
+@pytest.mark.parametrize(
+    ("add", "remove"),
+    [
+        ('nft table ip t { ct helper f { type "ftp" protocol tcp; }; }', "nft delete table ip t"),
+        ("iptables-nft -t raw -A PREROUTING -p udp --dport 69 -j CT --helper tftp", "iptables-nft -t raw -F"),
+    ],
+    ids=["nftables", "iptables"],
+)
+def test_connections_with_helpers_are_excluded_while_rules_may_assign_one(host: Host, add: str, remove: str) -> None:
+    run(*inside(host.name, *add.split()))
+    host.reconcile(may_write=False)
+    rules = run(*inside(host.name, "nft", "list table inet weave_flow_cache"))
+    assert "chain helpers" in rules
+    run_with_input(*inside(host.name, "nft", "--check", "-f", "-"), stdin=rules)
+    run(*inside(host.name, *remove.split()))
+    host.reconcile(may_write=False)
+    assert "chain helpers" not in host.list_rules()
+
+
 def test_on_logs_its_changes_and_reset_undoes_them_after_restarts(host: Host, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     run("ip", "-n", host.name, "link", "set", "weave", "alias", "the operator's text")
@@ -157,7 +176,7 @@ def test_only_new_connections_get_the_long_timeouts_and_older_ones_are_marked(ho
         # Conntrack sees no acknowledgement of the client's data, and its marked packets are counted.
         rules = """table inet test {
             chain early { type filter hook prerouting priority -300; tcp sport 80 tcp flags == ack drop; }
-            chain late { type filter hook forward priority 1; ct state established meta priority != 0 counter; }
+            chain late { type filter hook forward priority 300; ct state established meta priority != 0 counter; }
         }"""
         run_with_input(*inside(host.name, "nft", "-f", "-"), stdin=rules)
         listener.bind(("", 80))
