@@ -4,10 +4,11 @@ import contextlib
 import re
 import socket
 import zlib
-from collections.abc import Sequence
-from ipaddress import IPv4Address, IPv6Address, ip_address
+from collections.abc import Collection, Sequence
+from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 from typing import NamedTuple
 
+from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.arguments.fields import ExpectedError
 from weave_py.cli.client import CliError, NoRouterError, SynopsisError, fetch_report
 from weave_py.config.values import parse_route_table
@@ -37,11 +38,11 @@ protocol kernel weave{version} {{
 _SESSION = """
 protocol bgp peer{number} {{
     local as {local_as};
-    neighbor {address} as {peer_as};
+    neighbor {peer.address} as {peer.as_number};
     direct;
     connect delay time 1;
-    graceful restart on;
-    ipv{address.version} {{ import none; export all; next hop self; }};
+    graceful restart {graceful};
+    ipv{peer.address.version} {{ import none; export all; next hop self; }};
 }}
 """
 
@@ -59,18 +60,31 @@ def print_config(*, local_as: str = "", peers: Sequence[str] = (), table: str = 
     as_number, parsed = _parse_as(local_as, "--as"), _parse_peers(peers)
     table_number = _parse_table(table) or _query_table()
     identifier = _parse_router_id(router_id) if router_id else _derive_router_id(parsed)
-    print(format_config(as_number, parsed, table_number, identifier), end="")
+    print(format_config(as_number, parsed, table_number, identifier, _select_on_link(parsed) or parsed), end="")
     return 0
 
 
-def format_config(local_as: int, peers: Sequence[BgpPeer], table: int, router_id: IPv4Address) -> str:
-    """Return the configuration. Each session carries the routes of its own address family."""
+def format_config(
+    local_as: int, peers: Sequence[BgpPeer], table: int, router_id: IPv4Address, graceful: Collection[BgpPeer]
+) -> str:
+    """Return the configuration. Each session carries the routes of its own address family.
+
+    A restarted BIRD announces nothing while it waits for a peer with `graceful` restart, as it would for an idle one.
+    """
     parts = [_HEADER.format(router_id=router_id)]
     for version in sorted({peer.address.version for peer in peers}):
         parts.append(_KERNEL.format(version=version, table=table, protocol=ROUTE_PROTOCOL))
-    for number, (address, peer_as) in enumerate(peers, 1):
-        parts.append(_SESSION.format(number=number, local_as=local_as, address=address, peer_as=peer_as))
+    for number, peer in enumerate(peers, 1):
+        switch = "on" if peer in graceful else "off"
+        parts.append(_SESSION.format(number=number, local_as=local_as, peer=peer, graceful=switch))
     return "".join(parts)
+
+
+def _select_on_link(peers: Sequence[BgpPeer]) -> list[BgpPeer]:
+    """Return the peers on a subnet of this host."""
+    with Rtnetlink() as host:
+        subnets = [ip_interface(cidr).network for cidr in host.list_addresses()]
+    return [peer for peer in peers if any(peer.address in subnet for subnet in subnets)]
 
 
 def _parse_as(text: str, option: str) -> int:

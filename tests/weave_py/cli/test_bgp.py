@@ -1,5 +1,7 @@
 """`weave bgp-config`, and the flags of route export with `weave launch`."""
 
+import re
+
 import pytest
 
 from lab.router import wait_until
@@ -50,6 +52,19 @@ def test_router_id_is_the_address_towards_a_peer_or_differs_by_it(capsys: pytest
 
     assert derive_router_id("192.0.2.11/24", "198.51.100.1", "192.0.2.1") == "192.0.2.11"
     assert derive_router_id("fd01::11/64", "fd01::1") != derive_router_id("fd02::11/64", "fd02::1")
+
+
+@pytest.mark.parametrize(
+    ("address", "expected"), [("192.0.2.11/24", ["on", "off"]), ("203.0.113.11/24", ["on", "on"])], ids=["one", "none"]
+)
+def test_restart_waits_only_for_peers_on_a_subnet_if_there_are_any(
+    address: str, expected: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    arguments = ["bgp-config", *PEER, "--peer=198.51.100.1=64514", "--table=9", "--router-id=192.0.2.11"]
+    with namespace() as host:
+        run("ip", "-n", host, "address", "add", address, "dev", "lo")
+        assert within(host, lambda: main.run(arguments)) == 0
+    assert re.findall(r"graceful restart (on|off);", capsys.readouterr().out) == expected
 
 
 def test_routes_outlive_the_router_but_not_its_flag(site: Site) -> None:
