@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from fastdp.codec import DEFAULT_MTU, IPV6_EXTRA_BYTES, OVERHEAD_BYTES
-from fastdp.esp import MAX_OVERHEAD_IN_UDP_BYTES
+from fastdp.esp import MAX_OVERHEAD_BYTES
 from mesh.overlay.icmp import IPV6_MIN_MTU
 from weave_py.host.bridge.device import MAX_TAP_MTU
 from weave_py.host.containers.mtu import UnderlayLink
@@ -14,7 +14,7 @@ _MIN_JUMBO_MTU = 2000
 
 def fastdp_mtu(underlay: UnderlayLink, *, esp: bool) -> int:
     """Return the largest container MTU that fastdp carries over an underlay, in bytes."""
-    overhead = OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if underlay.v6 else 0) + (MAX_OVERHEAD_IN_UDP_BYTES if esp else 0)
+    overhead = OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if underlay.v6 else 0) + (MAX_OVERHEAD_BYTES if esp else 0)
     return min(underlay.mtu, MAX_TAP_MTU) - overhead
 
 

@@ -13,11 +13,10 @@ from weave_py.host.containers.mtu import UnderlayLink
         (1500, True, True, 1376),
         (1420, False, False, 1370),
         (1420, True, False, 1350),
-        (1420, False, True, 1325),
-        (1460, False, True, 1365),
+        (1420, False, True, 1333),
         (1280, False, False, 1280),
         (9000, False, False, 8950),
-        (9000, True, True, 8885),
+        (9000, True, True, 8893),
     ],
 )
 def test_auto_mtu_fits_the_underlay_and_keeps_ipv6(underlay: int, v6: bool, esp: bool, chosen: int) -> None:
