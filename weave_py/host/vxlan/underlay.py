@@ -4,6 +4,7 @@ import contextlib
 
 from fastdp.inherited import clear_underlay_links
 from fastdp.offload_filters import detach_offload, has_offload
+from linux.bpf.syscall import BpfError
 from linux.errors import as_host_error
 from linux.netlink.links import list_links
 
@@ -18,7 +19,8 @@ def remove_programs(bridge: str) -> list[str]:
         master = next((link.index for link in links if link.name == bridge), -1)
         underlays = [link for link in links if master not in (link.index, link.master) and has_offload(link.index)]
         for link in underlays:
-            # The programs on containers' ports would otherwise use the links until their leases end.
-            with contextlib.suppress(PermissionError):
+            # The programs on containers' ports would otherwise use the links until their leases end, which is all
+            # that a router without the right to use eBPF can rely on.
+            with contextlib.suppress(BpfError):
                 clear_underlay_links(link.index)
         return [f"the BPF program on {link.name}" for link in underlays if detach_offload(link.index)]
