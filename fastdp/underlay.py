@@ -202,8 +202,9 @@ class UnderlayLinks:
             self._withdraw_entry(neighbour, linger=True)
         else:
             ipv4, ipv6 = (neighbour.paths[size].lease if size in neighbour.paths else 0.0 for size in _FAMILIES)
+            local, remote = map(str, neighbour.ends)
             entry = KernelLink(
-                link.peer, hop.ifindex, link.link.required_mtu, hop.own_mac, hop.mac, *map(str, neighbour.ends),
+                link.peer, hop.ifindex, link.link.required_mtu, hop.own_mac, hop.mac, local, remote,
                 link.port, token=link.connection_uid, encapsulate=encapsulate, accept=not obstacle,
                 routed=hop.is_gateway, direct_until=(ipv4, ipv6),
             )  # fmt: skip
@@ -382,10 +383,13 @@ class UnderlayLinks:
         outdated: dict[Ends, NextHop | None] = {}
         if self._watch is not None:
             outdated, self._outdated = {ends: self._hops.get(ends) for ends in self._outdated & current}, set()
-        used = {hop.ifindex for hop in self._hops.values() if not hop.problem} if sweep else None
+        used = self._list_used_interfaces() if sweep else None
         self._sweep_at = None if sweep else self._sweep_at
         self._job = self._loop.run_in_executor(None, self._resolve_and_attach, outdated, used)
         self._job.add_done_callback(self._on_resolved)
+
+    def _list_used_interfaces(self) -> set[int]:
+        return {hop.ifindex for hop in self._hops.values() if not hop.problem}
 
     def _resolve_and_attach(
         self, outdated: Mapping[Ends, NextHop | None], used: set[int] | None
@@ -407,6 +411,9 @@ class UnderlayLinks:
         self._job = None
         self._hops |= job.result()
         self._renew_entries()
+        if self._sweep_at is None and self.programs.attached - self._list_used_interfaces():
+            # On a port of the bridge or bond that is now in use, the program would drop direct packets as forged.
+            self._sweep_at = self._loop.time() + TIMING.direct_linger
         # One MAC address for several hosts is a gateway that answers ARP requests for them, as in some clouds.
         holders = Counter(mac for _, mac in {(hop.address, hop.mac) for hop in self._hops.values()})
         for neighbour in self._neighbours.values():
@@ -415,8 +422,6 @@ class UnderlayLinks:
                 continue
             hop = hop._replace(is_gateway=hop.is_gateway or holders[hop.mac] > 1)
             if hop != neighbour.hop:
-                if neighbour.hop.ifindex not in (0, hop.ifindex):
-                    self._sweep_at = self._loop.time() + TIMING.direct_linger
                 # Another next hop is another path, which must be proven anew.
                 neighbour.hop, neighbour.paths = hop, {}
                 self._update(neighbour)

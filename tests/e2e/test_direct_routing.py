@@ -111,6 +111,22 @@ def test_direct_routing_survives_changes_of_the_host_and_ends_with_fastdp() -> N
             wait_until("the peer follows", lambda: describe_link(testbed, 2).get("NextHop", "").endswith(":99:99"), 60)
             await_unencapsulated(testbed, attached[1], "10.32.0.2")
 
+            # The interface becomes a port of a bridge, which takes over its address.
+            commands = "link add br0 up type bridge", "addr flush eth0", "link set eth0 master br0"
+            run(
+                "ip",
+                "-n",
+                host,
+                "-batch",
+                "-",
+                stdin="\n".join((*commands, f"addr add {testbed.address(1)}/24 dev br0")),
+            )
+            wait_until("the port loses the program", lambda: not has_program(testbed, 1), TIMEOUT_S)
+            wait_until("the firewall admits VXLAN", lambda: bool(first.report()["Exposure"]["OpenBridges"]), TIMEOUT_S)
+            wait_until("all links use fastdp", lambda: all_fast(testbed), TIMEOUT_S)
+            await_direct(testbed)
+            await_unencapsulated(testbed, attached[1], "10.32.0.2")
+
             # Without its router, the kernel returns to VXLAN by itself.
             os.kill(first.pid, signal.SIGSTOP)
             filter_switch(testbed, "ip saddr 10.32.0.0/12")

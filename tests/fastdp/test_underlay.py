@@ -225,6 +225,16 @@ def test_new_next_hop_is_proven_before_use_and_the_old_interface_loses_the_progr
     assert host.programs == {3}
 
 
+def test_link_that_returns_over_another_interface_removes_the_program_from_the_old_one(host: Host) -> None:
+    link = host.connect(2)
+    host.run(6)
+    host.links.remove_link(link, linger=True)
+    host.hops[2] = make_hop(2, ifindex=3)
+    host.connect(2)
+    host.run(6)
+    assert host.programs == {3}
+
+
 def test_entry_follows_the_short_id_also_when_another_peer_takes_the_old_one(host: Host) -> None:
     host.connect(2), host.connect(3)
     host.run(6)
