@@ -118,8 +118,10 @@ class UnderlayLinks:
         self.programs.close()
         if self._job is not None:
             self._job.remove_done_callback(self._on_resolved)
-        for resource in filter(None, (self._watch, self._socket)):
-            resource.close()
+        if self._watch is not None:
+            self._watch.close()
+        if self._socket is not None:
+            self._socket.close()
 
     # --- links ---
 
