@@ -261,12 +261,17 @@ def test_idle_connection_outlasts_the_timeout_for_unacknowledged_data(site: Site
     mesh = site.mesh
     mesh.execute(1, "sysctl", "-qw", f"{TIMEOUT}unacknowledged=1", f"{TIMEOUT}max_retrans=1")
     connections = [mesh.connect(site.client, site.far, SOCK_STREAM, nat=True) for _ in range(5)]
+    time.sleep(1.2)
+    # The leases have ended. Conntrack sees the first of two segments, and cannot place the acknowledgement of both.
     for flow in connections:
-        mesh.await_cached(flow)
-        transfer(flow.client, flow.server, 4)
+        flow.server.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
+        flow.client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        flow.client.send(b"1")
+        flow.client.send(b"2")
     time.sleep(2.5)
     for flow in connections:
-        flow.echo()
+        assert flow.server.recv(2) == b"12"
+        mesh.await_cached(flow)
 
 
 @slow
