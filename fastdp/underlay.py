@@ -2,7 +2,7 @@
 
 Each unencrypted link with a usable next hop (`fastdp.next_hops`) has an entry in the kernel. The entry permits
 encapsulation in eBPF, and direct routing while its probes pass (`fastdp.direct_link`). Both are leases: without this
-router's renewal, the VXLAN device takes over within 3 s. Nothing is done until this host has a container's address.
+router's renewal, the VXLAN device takes over within 3 s. No entry is written until this host has a container.
 
 A link in use is probed once a second. Idle links take turns, so their leases may end; their first packets then use
 VXLAN, and the kernel's count of those packets brings the link back into use. Source: docs/direct-routing.md.
@@ -48,6 +48,10 @@ class UnderlayOptions(NamedTuple):
 
     direct_routing: str
     encapsulate: bool
+
+    @property
+    def needs_program(self) -> bool:
+        return self.direct_routing != "off" or self.encapsulate
 
 
 @dataclass(slots=True, eq=False)
@@ -279,7 +283,7 @@ class UnderlayLinks:
             self._offload.renew(self._loop.time())
 
     def _open_sockets(self) -> None:
-        if self._options.direct_routing == "off" and not self._options.encapsulate:
+        if not self._options.needs_program:
             return
         try:
             self._watch = NextHopWatch()
@@ -378,6 +382,8 @@ class UnderlayLinks:
 
     def _start_job(self, now: float) -> None:
         sweep = self._sweep_at is not None and now >= self._sweep_at and not self._lingering
+        # Until a link uses an interface, any may be the right one.
+        sweep = sweep and (not self._options.needs_program or bool(self._list_used_interfaces()))
         if self._job is not None or not (sweep or (self._outdated and self._watch is not None)):
             return
         current = {neighbour.ends for neighbour in self._neighbours.values() if neighbour.link.esp is None}

@@ -1,14 +1,46 @@
-"""Keeps the program for direct routing and VXLAN decapsulation on the interfaces that lead to neighbours."""
+"""Keeps the program for direct routing and VXLAN decapsulation on the interfaces that lead to neighbours.
+
+The kernel drops an interface's outgoing packets for some milliseconds while it adds or deletes a qdisc. The first
+program is therefore attached before the router has links, and removing one leaves its qdisc.
+"""
 
 import contextlib
 import logging
 import threading
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from ipaddress import ip_address
 
 from fastdp.errors import KernelError
 from fastdp.kernel import interface_name
 from fastdp.offload import Offload
-from fastdp.offload_filters import detach_offload, list_underlays
+from fastdp.offload_filters import list_underlays, remove_filter
+from linux.netlink.rtnetlink import Rtnetlink
+
+# Unassigned addresses, to which only a default route leads.
+_ANY_DESTINATIONS = ("192.88.99.1", "2000::")
+
+
+def attach_ahead(offload: Offload, peers: Iterable[str]) -> None:
+    """Unless an interface has the program, attach it to those that lead to peers given by address, or by default."""
+    # A failure recurs when a link needs the program, and is reported then.
+    with contextlib.suppress(KernelError, OSError), Rtnetlink() as host:
+        if list_underlays():
+            return
+        ifindexes = _find_interfaces(host, peers) or _find_interfaces(host, _ANY_DESTINATIONS)
+        for link in filter(None, map(host.get_link_by_index, ifindexes)):
+            if link.is_ethernet:
+                offload.attach_underlay(link.index)
+
+
+def _find_interfaces(host: Rtnetlink, peers: Iterable[str]) -> set[int]:
+    """Return the interfaces that lead to `host` or `host:port`. Names are skipped, so that no start waits for DNS."""
+    routes = []
+    for peer in peers:
+        for text in (peer, peer.rpartition(":")[0]):
+            with contextlib.suppress(ValueError):
+                routes.append(host.resolve_route(ip_address(text.strip("[]"))))
+                break
+    return {route.ifindex for route in routes if route is not None and route.is_plain}
 
 
 class UnderlayPrograms:
@@ -58,7 +90,7 @@ class UnderlayPrograms:
         with self._lock, contextlib.suppress(OSError):
             self.attached.intersection_update(ifindexes)
             for ifindex in () if self._closed else set(list_underlays()) - self.attached:
-                detach_offload(ifindex)
+                remove_filter(ifindex, "ingress")
 
     def restore(self) -> Iterator[str]:
         """Reattach the program where other software removed it, and yield a phrase for each repair.

@@ -147,6 +147,9 @@ def test_direct_routing_survives_changes_of_the_host_and_ends_with_fastdp() -> N
 @pytest.mark.slow
 def test_flags_hand_back_and_reset_remove_the_program_from_the_underlay() -> None:
     with cluster(fastdp=True) as testbed:
+        # Adding the program's qdisc drops packets, so that precedes the first link.
+        testbed.start(1, []).stop()
+        assert has_program(testbed, 1)
         attached = started(testbed, 2)
 
         def restart(*flags: str) -> None:

@@ -43,7 +43,7 @@ class Host:
         monkeypatch.setattr(underlay, "_open_packet_socket", lambda: self)
         monkeypatch.setattr(underlay, "resolve_next_hops", self._resolve)
         monkeypatch.setattr(underlay_programs, "list_underlays", lambda: list(self.programs))
-        monkeypatch.setattr(underlay_programs, "detach_offload", self.programs.remove)
+        monkeypatch.setattr(underlay_programs, "remove_filter", lambda ifindex, _: self.programs.remove(ifindex))
         self.set_link, self.delete_link = self.entries.__setitem__, self.entries.pop
         self.list_links, self.read_direct_counters = self.entries.keys, self.counters.copy
         options, log = UnderlayOptions(mode, encapsulate), logging.getLogger()
@@ -269,7 +269,9 @@ def test_removed_program_is_restored(host: Host) -> None:
 
 
 @pytest.mark.parametrize("containers", [True, False], ids=["both features off", "no containers"])
-def test_router_that_needs_no_program_removes_what_it_inherited_after_a_while(monkeypatch, containers: bool) -> None:
+def test_inherited_entries_end_after_a_while_and_the_program_too_if_it_is_turned_off(
+    monkeypatch, containers: bool
+) -> None:
     host = Host(monkeypatch, "off", encapsulate=False) if containers else Host(monkeypatch)
     if not containers:
         host.bindings.set_own({})
@@ -277,7 +279,7 @@ def test_router_that_needs_no_program_removes_what_it_inherited_after_a_while(mo
     host.run(TIMING.direct_lease)
     assert (list(host.entries), host.programs) == ([4000], {77})
     host.run(TIMING.direct_linger)
-    assert not (host.entries or host.programs or host.probes or host.renewed_at)
+    assert not (host.entries or host.probes or host.renewed_at) and host.programs == (set() if containers else {77})
 
 
 def test_idle_links_share_four_rounds_a_second_and_traffic_brings_one_back(host: Host) -> None:

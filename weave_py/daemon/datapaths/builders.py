@@ -12,14 +12,13 @@ from typing import NamedTuple
 
 from fastdp.datapath import EbpfDataPath
 from fastdp.per_peer import PerPeerDataPath
-from fastdp.underlay import UnderlayOptions
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.interfaces import DataPath, ForwardingTopology
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
 from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths.restorers import Restorer, restore_control_tap
-from weave_py.daemon.datapaths.setup import HostDatapath
+from weave_py.daemon.datapaths.setup import HostDatapath, read_underlay_options
 from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
 
 
@@ -49,10 +48,9 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     if kernel is None:
         return None
     settings = context.settings
-    underlay = UnderlayOptions(settings.direct_routing, encapsulate=settings.flow_cache != "off")
     path = EbpfDataPath(
         context.loop, context.topology, kernel, port=settings.port, mtu=host.mtu, encryption=host.encryption,
-        log=context.log, tx_backend=TransmitDevices(host.mtu), underlay=underlay,
+        log=context.log, tx_backend=TransmitDevices(host.mtu), underlay=read_underlay_options(settings),
     )  # fmt: skip
     restore_tap = partial(restore_control_tap, path)
     context.restorers.extend(

@@ -12,6 +12,8 @@ from fastdp.codec import DEFAULT_MTU
 from fastdp.inherited import InheritedPrograms, find_inherited
 from fastdp.ipsec import EncryptionPlan
 from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
+from fastdp.underlay import UnderlayOptions
+from fastdp.underlay_programs import attach_ahead
 from linux.bpf.elf import ObjectError
 from linux.errors import HostError
 from mesh.base.names import PeerName, format_peer_name
@@ -64,6 +66,10 @@ class HostDatapath(NamedTuple):
         except KernelError as error:
             return str(error)
         return ""
+
+
+def read_underlay_options(settings: Settings) -> UnderlayOptions:
+    return UnderlayOptions(settings.direct_routing, encapsulate=settings.flow_cache != "off")
 
 
 def preload_programs(settings: Settings) -> LoadedPrograms | None:
@@ -136,10 +142,13 @@ def _set_up_programs(
     raise_memory_lock()
     tap = _open_bridge_tap(settings, name, mtu, fast=True)
     try:
-        host = HostDatapath(tap, _attach_programs(settings, mtu, preloaded), mtu, encryption)
+        kernel = _attach_programs(settings, mtu, preloaded)
     except BaseException:
         os.close(tap)
         raise
+    if read_underlay_options(settings).needs_program and (not encryption.required or settings.trusted_subnets):
+        attach_ahead(kernel.offload, settings.peers)
+    host = HostDatapath(tap, kernel, mtu, encryption)
     bypass_problem = host.enable_bypass(settings.bridge)
     if bypass_problem:
         log.warning("containers cannot bypass the bridge: %s", bypass_problem)
