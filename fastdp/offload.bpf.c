@@ -3,12 +3,12 @@
 //
 //   weave_port_in  a container's port: forward a cached flow, or trace the packet. With tcx it runs before the
 //                  anti-spoofing filter; a packet that this drops is never learned
-//   port_out       the same port's egress: learn the flow of a traced packet
+//   weave_port_out the same port's egress: learn the flow of a traced packet
 //   tunnel_in      a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Directly routed packets
 //                  and the copies that renew their flows enter the bridge here too
 //   tunnel_out     the same device's egress: learn the flow of a traced packet; route directly or encapsulate
 //   underlay_in    the underlay's interface: decapsulate or deliver a cached flow; receive direct routing and its probes
-//   sink           every other way out of the bridge: drop the copies that renew leases
+//   weave_sink     every other way out of the bridge: drop the copies that renew leases
 //   features       never attached: shows which flags this kernel has
 //
 // A flow names a peer, never a path. The path is looked up for each packet, and only a link that the daemon has written
@@ -87,7 +87,7 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
     return route ? send_flow(skb, &context, &packet, &flow->action, route) : deliver_flow(skb, &flow->action, 0);
 }
 
-SECTION("port_out") int packet_to_port(struct __sk_buff *skb)
+SECTION("weave_port_out") int packet_to_port(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
@@ -228,7 +228,7 @@ SECTION("underlay_in") int packet_from_underlay(struct __sk_buff *skb)
     return redirect_to_bridge(skb, &context, &flow->action.macs_before, peer);
 }
 
-SECTION("sink") int packet_to_sink(struct __sk_buff *skb)
+SECTION("weave_sink") int packet_to_sink(struct __sk_buff *skb)
 {
     return drop_if_copy(skb, take_tag(skb));
 }

@@ -16,12 +16,14 @@ from fastdp.errors import KernelError, translate_errors
 from fastdp.maps import KEY
 from fastdp.offload_filters import (
     FILTER_NAME,
-    PORT_PROGRAM,
+    PORT_IN,
+    PORT_OUT,
     PRIORITIES,
+    SINK,
     UNDERLAY_PROGRAM,
+    ensure_bridge_program,
     ensure_filter,
-    ensure_port_ingress,
-    remove_port_ingress,
+    remove_bridge_program,
 )
 from fastdp.offload_maps import (
     NO_KERNEL_LINK,
@@ -123,18 +125,19 @@ class Offload:
         """Cache the flows from and to a bridge port, which must be a veth whose peer is in another namespace."""
         with self._attach_lock, translate_errors():
             self._attach_new_tunnels()
-            changed = self._attach(index, "egress", "port_out")
-            return ensure_port_ingress(index, self._load_program(PORT_PROGRAM)) | changed
+            changed = ensure_bridge_program(index, "egress", self._load_program(PORT_OUT))
+            return ensure_bridge_program(index, "ingress", self._load_program(PORT_IN)) | changed
 
     def attach_sink(self, index: int) -> bool:
         """Keep the copies that renew leases away from a bridge port whose flows are not cached."""
         with self._attach_lock, translate_errors():
-            return remove_port_ingress(index) | self._attach(index, "egress", "sink")
+            removed = remove_bridge_program(index, "ingress")
+            return ensure_bridge_program(index, "egress", self._load_program(SINK)) | removed
 
     def attach_bridge(self, index: int) -> bool:
         """Keep the copies that renew leases away from the host's IP stack."""
         with self._attach_lock, translate_errors():
-            return self._attach(index, "ingress", "sink")
+            return ensure_bridge_program(index, "ingress", self._load_program(SINK))
 
     def attach_underlay(self, index: int) -> bool:
         """Let links use an interface."""
@@ -149,7 +152,7 @@ class Offload:
                     first_port=first, port_count=last - first, decapsulate_gso=gso, bridged_underlay=bool(bridges)
                 )
             )
-            return self._attach(index, "ingress", UNDERLAY_PROGRAM)
+            return ensure_filter(index, "ingress", self._load_program(UNDERLAY_PROGRAM), PRIORITIES["ingress"])
 
     def attach_tunnel(self, index: int) -> bool:
         """Attach the programs of a VXLAN device, if a port or the underlay needs them."""
@@ -171,9 +174,6 @@ class Offload:
                 changed = True
         self._tunnels.add(index)
         return changed
-
-    def _attach(self, index: int, direction: str, name: str) -> bool:
-        return ensure_filter(index, direction, self._load_program(name), PRIORITIES[direction])
 
     def _load_program(self, name: str) -> int:
         if name not in self._programs:

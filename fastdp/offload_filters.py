@@ -14,7 +14,8 @@ FILTER_NAME = "weave-offload"
 # At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
 # renews a lease.
 PRIORITIES = {"ingress": 0xFFF0, "egress": 3}
-UNDERLAY_PROGRAM, PORT_PROGRAM = "underlay_in", "weave_port_in"
+UNDERLAY_PROGRAM, PORT_IN, PORT_OUT, SINK = "underlay_in", "weave_port_in", "weave_port_out", "weave_sink"
+_TCX_PROGRAMS = {"ingress": (PORT_IN, SINK), "egress": (PORT_OUT, SINK)}
 
 
 def ensure_filter(index: int, direction: str, program: int, priority: int) -> bool:
@@ -30,20 +31,26 @@ def ensure_filter(index: int, direction: str, program: int, priority: int) -> bo
     return True
 
 
-def ensure_port_ingress(index: int, program: int) -> bool:
-    """Attach the program of a port's ingress, with tcx if possible. Return False if it was there already.
+def ensure_bridge_program(index: int, direction: str, program: int) -> bool:
+    """Attach a program to the bridge or a port, with tcx if possible. Return False if it was there already.
 
     With tcx a cached packet meets no tc filter, which saves 5 % of its cost. The anti-spoofing filter has accepted its
-    port and source addresses, and checks them again at each renewal. Ports with other filters are not cached.
+    port and source addresses, and checks them again at each renewal. Ports with other filters are not cached. tcx also
+    needs no clsact qdisc: while one is added or deleted, the interface drops what it sends.
     """
     if not tcx.is_usable(index, program):
-        return ensure_filter(index, "ingress", program, PRIORITIES["ingress"])
-    return tcx.ensure_program(index, program) | remove_filter(index, "ingress")
+        return ensure_filter(index, direction, program, PRIORITIES[direction])
+    changed = tcx.ensure_program(index, program, direction)
+    for name in _TCX_PROGRAMS[direction] if changed else ():
+        if name != get_program_info(program).name:
+            tcx.remove_program(index, name, direction)
+    return changed | remove_filter(index, direction)
 
 
-def remove_port_ingress(index: int) -> bool:
-    """Remove what `ensure_port_ingress` has attached. Return whether there was a program."""
-    return tcx.remove_program(index, PORT_PROGRAM) | remove_filter(index, "ingress")
+def remove_bridge_program(index: int, direction: str) -> bool:
+    """Remove what `ensure_bridge_program` has attached. Return whether there was a program."""
+    removed = [name for name in _TCX_PROGRAMS[direction] if tcx.remove_program(index, name, direction)]
+    return bool(removed) | remove_filter(index, direction)
 
 
 def remove_filter(index: int, direction: str) -> bool:
@@ -55,10 +62,11 @@ def remove_filter(index: int, direction: str) -> bool:
 
 
 def detach_offload(index: int) -> bool:
-    """Remove our filters from an interface, and the qdisc if no other filter uses it. Return whether it had any."""
+    """Remove our programs from an interface, and the qdisc if only they used it. Return whether it had any."""
     try:
-        removed = remove_port_ingress(index) | remove_filter(index, "egress")
-        if removed and not tc.has_filters(index):
+        had_filter = has_offload(index)
+        removed = remove_bridge_program(index, "ingress") | remove_bridge_program(index, "egress")
+        if had_filter and not tc.has_filters(index):
             tc.delete_qdisc(index)
     except OSError as error:
         # The interface, its qdisc or the filter has just been removed.

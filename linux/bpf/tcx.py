@@ -1,4 +1,4 @@
-"""Attaches eBPF programs to the ingress of an interface with tcx (Linux 6.6), which costs less than a tc filter.
+"""Attaches eBPF programs to an interface with tcx (Linux 6.6), which costs less than a tc filter and needs no qdisc.
 
 Such programs run before all tc filters, and outlive the process that attached them. A program is identified by its
 name, and reading that needs CAP_SYS_ADMIN. Source: bpf(2), linux/bpf.h.
@@ -10,47 +10,47 @@ from collections.abc import Iterator
 
 from linux.bpf import syscall
 
-_TCX_INGRESS = 46
+_ATTACH_TYPES = {"ingress": 46, "egress": 47}
 
 
 def is_usable(index: int, program: int) -> bool:
     """Return whether the kernel has tcx, and lets this process find the program again."""
     try:
-        syscall.query_programs(index, _TCX_INGRESS)
+        syscall.query_programs(index, _ATTACH_TYPES["ingress"])
         os.close(syscall.open_program(syscall.get_program_info(program).id))
     except syscall.BpfError:
         return False
     return True
 
 
-def ensure_program(index: int, program: int) -> bool:
+def ensure_program(index: int, program: int, direction: str) -> bool:
     """Attach a program after all others, or in place of one with its name. Return False if it was there already.
 
     Raises BpfError.
     """
     wanted = syscall.get_program_info(program)
-    with _open_program(index, wanted.name) as present:
+    with _open_program(index, wanted.name, direction) as present:
         if present is not None and syscall.get_program_info(present).id == wanted.id:
             return False
-        syscall.attach_program(index, _TCX_INGRESS, program, present)
+        syscall.attach_program(index, _ATTACH_TYPES[direction], program, present)
     return True
 
 
-def remove_program(index: int, name: str) -> bool:
+def remove_program(index: int, name: str, direction: str) -> bool:
     """Detach the program with this name. Return whether there was one. Raises BpfError."""
-    with _open_program(index, name) as present:
+    with _open_program(index, name, direction) as present:
         if present is not None:
-            syscall.detach_program(index, _TCX_INGRESS, present)
+            syscall.detach_program(index, _ATTACH_TYPES[direction], present)
         return present is not None
 
 
 @contextlib.contextmanager
-def _open_program(index: int, name: str) -> Iterator[int | None]:
+def _open_program(index: int, name: str, direction: str) -> Iterator[int | None]:
     """Yield the descriptor of the attached program with this name; None if there is none, or tcx is not usable."""
     with contextlib.ExitStack() as descriptors:
         found = None
         with contextlib.suppress(syscall.BpfError):
-            for program_id in syscall.query_programs(index, _TCX_INGRESS):
+            for program_id in syscall.query_programs(index, _ATTACH_TYPES[direction]):
                 # Another process may detach its program meanwhile.
                 with contextlib.suppress(syscall.BpfError):
                     descriptor = syscall.open_program(program_id)

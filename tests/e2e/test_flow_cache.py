@@ -1,6 +1,8 @@
 """The flow cache between real routers: what it must keep, when it lets go of a flow, and its life cycle."""
 
 import contextlib
+import os
+import re
 import select
 import socket
 import struct
@@ -12,6 +14,7 @@ from typing import NamedTuple
 
 import pytest
 
+from fastdp.offload_filters import detach_offload
 from lab.net import inside, run
 from lab.router import wait_until
 from tests.conntrack import read_timeouts
@@ -24,6 +27,7 @@ from weave_py.host.hand_back import hand_back
 from weave_py.npc.kernel import flows
 
 slow = pytest.mark.slow
+KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 LIBERAL = "net.netfilter.nf_conntrack_tcp_be_liberal"
 TIMEOUT = "net.netfilter.nf_conntrack_tcp_timeout_"
 
@@ -73,6 +77,11 @@ def transfer(sender: socket.socket, receiver: socket.socket, megabytes: int) -> 
 def reset(sock: socket.socket) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
     sock.close()
+
+
+def has_programs(mesh: Mesh, device: str) -> bool:
+    """Return whether an interface of host 1 has a program of the flow cache, and remove it."""
+    return within(mesh.testbed.underlay.host(1).namespace, lambda: detach_offload(socket.if_nametoindex(device)))
 
 
 def add_pod(mesh: Mesh, **capabilities: object) -> Container:
@@ -223,12 +232,25 @@ def test_port_keeps_the_full_path_while_it_has_an_obstacle(site: Site, change: s
     mesh, port = site.mesh, site.near.port
     flow = mesh.connect(site.client, site.near, SOCK_DGRAM)
     mesh.await_cached(flow)
+    mesh.execute(1, "tc", "qdisc", "replace", "dev", port, "clsact")
     mesh.execute(1, *change.format(port).split())
     wait_until("the port is excluded", lambda: mesh.report(1)["UncachedPorts"].get(port) == reason, TIMEOUT_S)
     assert mesh.count_full_path(flow, 1) >= 100
     assert f"Uncached port: {port}: {reason}\n" in mesh.testbed.routers[1].get("/status/flow-cache")
     mesh.execute(1, *undo.format(port).split())
     mesh.await_cached(flow)
+
+
+@slow
+@pytest.mark.skipif(KERNEL < (6, 6), reason="the kernel has no tcx: use Linux 6.6")
+def test_cached_port_has_no_qdisc_and_can_get_an_ingress_qdisc(site: Site) -> None:
+    """Adding a qdisc would drop the container's packets for a moment."""
+    mesh, container = site.mesh, site.mesh.add_container(1)
+    flow = mesh.connect(site.client, container, SOCK_DGRAM)
+    mesh.await_cached(flow)
+    mesh.execute(1, "tc", "qdisc", "add", "dev", container.port, "ingress")
+    wait_until("the port is excluded", lambda: container.port in mesh.report(1)["UncachedPorts"], TIMEOUT_S)
+    assert mesh.count_full_path(flow, 1) >= 100
 
 
 @slow
@@ -239,17 +261,15 @@ def test_pod_with_a_bandwidth_limit_keeps_the_full_path(site: Site) -> None:
 
 
 @slow
-def test_port_is_served_only_while_it_is_on_the_bridge_and_regains_its_programs(site: Site) -> None:
+def test_port_is_served_only_while_it_is_on_the_bridge(site: Site) -> None:
     mesh, moved = site.mesh, site.mesh.add_container(1)
     flow = mesh.connect(site.client, moved, SOCK_DGRAM)
     mesh.await_cached(flow)
     mesh.execute(1, "ip", "link", "add", "other", "type", "bridge")
     mesh.execute(1, "ip", "link", "set", moved.port, "master", "other")
     wait_until("the port is released", lambda: moved.port not in mesh.report(1)["Ports"], TIMEOUT_S)
-    assert "clsact" not in mesh.execute(1, "tc", "qdisc", "show", "dev", moved.port) and is_blocked(flow)
+    assert not has_programs(mesh, moved.port) and is_blocked(flow)
     mesh.execute(1, "ip", "link", "set", moved.port, "master", "weave")
-    mesh.await_cached(flow)
-    mesh.execute(1, "tc", "qdisc", "del", "dev", moved.port, "clsact")
     mesh.await_cached(flow)
 
 
@@ -398,7 +418,7 @@ def test_connections_survive_every_change_of_mode_and_reset_restores_the_host() 
 
         restart(1, "off")
         for device in (client.port, "weave", "vethwe-sleeve"):
-            assert "clsact" not in mesh.execute(1, "tc", "qdisc", "show", "dev", device)
+            assert not has_programs(mesh, device)
         assert all(mesh.count_full_path(flow, 1) >= 100 for flow in (older, newer, datagrams))
 
         router = mesh.testbed.routers[1]

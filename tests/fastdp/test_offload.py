@@ -29,7 +29,7 @@ from fastdp.maps import (
 from fastdp.offload_filters import detach_offload, has_offload, list_underlays
 from fastdp.offload_maps import PROBE_MAGIC, PROBE_OFFSET, PROBE_REPLY, PROBE_REQUEST, KernelBinding, KernelFeature
 from lab.net import inside, run
-from linux.bpf import syscall, tc
+from linux.bpf import syscall, tc, tcx
 from tests.fastdp.offload_lab import (
     FOREVER,
     PATIENCE_S,
@@ -327,6 +327,7 @@ def test_copy_renews_the_lease_and_the_mac_address_but_is_not_delivered(lab, pat
 def test_copy_is_dropped_although_a_foreign_filter_has_classified_it(lab):
     client, server = lab.connect(UDP, 3)
     tc_command = ("tc", "-n", lab.nodes[1].namespace, "filter")
+    run(*tc_command[:3], "qdisc", "replace", "dev", "port1", "clsact")
     run(*tc_command, "add", "dev", "port1", "ingress", "pref", "65530", "bpf", "bytecode", "1,6 0 0 1", "flowid", "1:1")
     sent = []
     force_renewal(lab, 1, lambda: sent.append(client.send(b"copied")))
@@ -641,8 +642,9 @@ def test_probe_with_the_links_token_is_returned_and_reaches_the_daemon(uncached,
 # --- filters ---
 
 
-def test_foreign_qdisc_and_filters_are_left_alone(lab):
+def test_foreign_qdisc_and_filters_are_left_alone_without_tcx(lab, monkeypatch):
     node = lab.nodes[1]
+    monkeypatch.setattr(tcx, "is_usable", lambda index, program: False)
 
     def check():
         run("ip", "link", "add", "other0", "type", "veth", "peer", "name", "other1")

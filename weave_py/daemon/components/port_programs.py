@@ -51,7 +51,7 @@ class PortPrograms:
             else:
                 # The filters of a shared block have no interface index.
                 indices = {parse_ifindex(event) for event in events} - {0, _SHARED_BLOCK}
-                # One attempt at a time, since each may run the verifier. A success causes the next call.
+                # One attempt at a time, since each may run the verifier.
                 indices.update(list(self.failures)[:1])
                 stale = {index: host.get_link_by_index(index) for index in indices}
             ports, qdiscs = dict(self.ports), filters.list_qdiscs()
