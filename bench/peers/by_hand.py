@@ -198,7 +198,7 @@ def _attach_ingress(interface: str, program: int) -> None:
     """Attach by tcx where the kernel has it, as Cilium does. A tc filter costs more."""
     index = socket.if_nametoindex(interface)
     if tcx.is_usable(index, program):
-        tcx.ensure_program(index, program)
+        tcx.ensure_program(index, program, "ingress")
     else:
         tc.attach(index, {"ingress": program})
 
