@@ -199,7 +199,9 @@ def test_translation_and_decapsulation_keep_the_sum_that_the_nic_reported(lab, v
     outer[28:30] = bytes(2)
     with lab.count(1) as counts:
         run_with_complete_checksum(node, "underlay_in", "eth0", underlay_mac(1) + underlay_mac(2) + outer)
-    assert counts["decapsulated"] == counts["hits"] == 1
+    assert (
+        counts["decapsulated"] == counts["hits"] == (version == 4 or has_feature(lab, KernelFeature.DECAPSULATE_IPV6))
+    )
 
 
 def test_cached_packets_from_a_bridged_underlay_cross_the_veth_that_removes_their_conntrack_entry(lab):
