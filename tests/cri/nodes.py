@@ -29,8 +29,8 @@ class Nodes:
 
     def carried(self, number: int) -> int:
         """Packets that the kernel took from the other node's fast data path, so far."""
-        links = json.loads(run("ip", "-n", self.host(number), "-j", "-s", "link", "show", "type", "vxlan") or "[]")
-        return sum(each["stats64"]["rx"]["packets"] for each in links if each)
+        fastdp = self.cluster.routers[number].report()["Router"]["Fastdp"]
+        return fastdp["Counts"].get("in-unicast", 0) if fastdp else 0
 
     def held(self, number: int) -> set[str]:
         """Who holds addresses on a node, but for the node itself."""
