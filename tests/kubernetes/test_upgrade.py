@@ -11,20 +11,26 @@ from lab.kubernetes.cluster import Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
 from lab.kubernetes.pods import Pod
 from lab.kubernetes.product import CHART, MANIFEST, await_network, list_adoption_options
-from tests.kubernetes.traffic import await_refusal_without_endpoints, expect_undisturbed_traffic, start_isolated_pod
+from tests.kubernetes.traffic import (
+    await_refusal_without_endpoints,
+    create_echo_service,
+    expect_undisturbed_traffic,
+    start_isolated_pod,
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A cluster with a web pod on each of its two nodes, and a pod that a policy isolates."""
+    """A cluster with a web pod on each of its two nodes, a pod that a policy isolates, and a Service's address."""
 
     cluster: Cluster
     pods: list[Pod]
     isolated: Pod
+    service: str
 
     def expect_undisturbed_traffic(self) -> AbstractContextManager[None]:
         """Watch the traffic between the nodes during a `with` block."""
-        return expect_undisturbed_traffic(self.pods[0], self.pods[1:], self.isolated)
+        return expect_undisturbed_traffic(self.pods[0], self.pods[1:], self.isolated, [self.service])
 
     def list_router_images(self) -> dict[str, str]:
         """Return the name and the image of each pod of the DaemonSet."""
@@ -51,7 +57,7 @@ def site(start_cluster: Callable[..., Cluster]) -> Site:
     cluster = start_cluster(nodes=2, dual_stack=False, proxy_mode="iptables")
     (apply_previous_manifest if cluster.artifacts.previous else apply_current_manifest)(cluster)
     pods = start_web_pods(cluster, "default")
-    return Site(cluster, pods, start_isolated_pod(cluster, pods[0]))
+    return Site(cluster, pods, start_isolated_pod(cluster, pods[0]), create_echo_service(cluster, *pods))
 
 
 @pytest.fixture

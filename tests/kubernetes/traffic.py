@@ -55,8 +55,13 @@ def start_isolated_pod(cluster: Cluster, client: Pod) -> Pod:
 
 
 @contextlib.contextmanager
-def expect_undisturbed_traffic(client: Pod, servers: Sequence[Pod], isolated: Pod) -> Iterator[None]:
-    """Assert that during the block no datagram and no TCP connection to the servers is lost, and policy holds."""
+def expect_undisturbed_traffic(
+    client: Pod, servers: Sequence[Pod], isolated: Pod, services: Sequence[str] = ()
+) -> Iterator[None]:
+    """Assert that during the block no datagram and no TCP connection to the servers is lost, and policy holds.
+
+    `services` are further addresses to hold a connection to.
+    """
     flows, forbidden = [Flow(client, server) for server in servers], Flow(client, isolated)
     stopped = threading.Event()
 
@@ -69,10 +74,16 @@ def expect_undisturbed_traffic(client: Pod, servers: Sequence[Pod], isolated: Po
     with contextlib.ExitStack() as stack:
         for flow in (*flows, forbidden):
             stack.enter_context(flow.socket)
-        connections = [stack.enter_context(_open_socket(client, socket.SOCK_STREAM)) for _ in servers]
-        for connection, server in zip(connections, servers, strict=True):
+        targets = [*(server.addresses[0] for server in servers), *services]
+        connections = [stack.enter_context(_open_socket(client, socket.SOCK_STREAM)) for _ in targets]
+        for connection, target in zip(connections, targets, strict=True):
             connection.settimeout(TIMEOUT_S)
-            connection.connect((server.addresses[0], ECHO_PORT))
+            connection.connect((target, ECHO_PORT))
+            answers = stack.enter_context(connection.makefile("rb"))
+            # More than a window passes, which conntrack does not see if the flow is cached.
+            for _ in range(200):
+                connection.sendall(bytes(1000))
+                assert answers.read(1000) == bytes(1000)
         sender = threading.Thread(target=send_datagrams)
         sender.start()
         try:
@@ -102,6 +113,18 @@ def _assert_no_loss(flow: Flow) -> None:
     assert not lost, f"{flow.name} lost {len(lost)} of {count} datagrams, from number {lost[0]} to {lost[-1]}"
 
 
+def create_echo_service(cluster: Cluster, client: Pod, server: Pod) -> str:
+    """Create a Service for one pod's echo port, and return its address once the client reaches it."""
+    name, namespace = "echo", server.namespace
+    cluster.kubectl("label", "pod", server.name, f"--namespace={namespace}", f"{name}=yes")
+    spec = {"selector": {name: "yes"}, "ports": [{"port": ECHO_PORT}]}
+    metadata = {"namespace": namespace, "name": name}
+    cluster.apply({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec})
+    address: str = cluster.get_object("service", name, namespace)["spec"]["clusterIP"]
+    wait_until("the Service answers", lambda: _try_connection(client, address, ECHO_PORT) == 0, TIMEOUT_S)
+    return address
+
+
 def await_refusal_without_endpoints(cluster: Cluster, clients: Sequence[Pod]) -> None:
     """Create a Service without endpoints, and wait until calls to each of its addresses are refused."""
     name, namespace = "no-endpoints", clients[0].namespace
@@ -114,9 +137,14 @@ def await_refusal_without_endpoints(cluster: Cluster, clients: Sequence[Pod]) ->
 
 
 def _is_refused(client: Pod, address: str, port: int) -> bool:
+    return _try_connection(client, address, port) == errno.ECONNREFUSED
+
+
+def _try_connection(client: Pod, address: str, port: int) -> int:
+    """Return the error number of a connection attempt, or 0."""
     with _open_socket(client, socket.SOCK_STREAM, socket.AF_INET6 if ":" in address else socket.AF_INET) as connection:
         connection.settimeout(2)
-        return connection.connect_ex((address, port)) == errno.ECONNREFUSED
+        return connection.connect_ex((address, port))
 
 
 def _open_socket(pod: Pod, kind: socket.SocketKind, family: socket.AddressFamily = socket.AF_INET) -> socket.socket:
