@@ -15,6 +15,8 @@ from weave_py.kube.timing import TIMING
 def test_node_without_its_routers_image_takes_no_pods(start_cluster: Callable[..., Cluster]) -> None:
     cluster = start_cluster(nodes=2)
     install_manifest(cluster)
+    # An update replaces all pods at once that are not yet available.
+    cluster.await_rollout(DAEMONSET)
 
     def list_causes() -> list[str]:
         conditions = (condition_of(node, NETWORK_UNAVAILABLE) for node in cluster.list_objects("nodes"))
