@@ -43,7 +43,7 @@ def start_node(testbed: Cluster, number: int, *, wait: bool = True, **environmen
         "EXTRA_ARGS": f"--name {peer_name(number)}",
         **environment,
     }
-    inherited = {name: os.environ[name] for name in ("PATH", "HOME", "LANG") if name in os.environ}
+    inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "HOME", "LANG") if name in os.environ}
     with (router.directory / "weaver.log").open("ab") as log:
         router.process = subprocess.Popen(
             [*inside(router.host.namespace), sys.executable, "-m", "weave_py.programs.kube.launch"],
