@@ -13,7 +13,7 @@ from weave_py.kube.timing import TIMING
 
 @pytest.mark.long
 def test_node_without_its_routers_image_takes_no_pods(start_cluster: Callable[..., Cluster]) -> None:
-    cluster = start_cluster(nodes=2)
+    cluster = start_cluster(nodes=3)
     install_manifest(cluster)
     # An update replaces all pods at once that are not yet available.
     cluster.await_rollout(DAEMONSET)
