@@ -84,7 +84,7 @@ def test_router_counters_never_decrease() -> None:
         scraper.check_with_promtool()
 
         # Another exposed address rewrites the packet rules, and with them their counter.
-        first.request_ok("POST", "/expose/10.99.0.1/24")
+        first.request_ok("POST", "/expose/10.98.0.1/24")
         scraper.scrape()
         plugin.delete("a" * 64, pod)
         wait_until("the pod has ended", lambda: bool(scraper.scrape()) and "a" * 64 not in first.get("/ip"), 30)
