@@ -38,13 +38,14 @@ ROUTER, HOST = 1, 11
 HOST_AS, RACK_AS = {1: 64512, 2: 64513}, {1: 64512, 2: 4200000002}
 # Matches for the pings of `await_pings`. Heartbeats and probes have other sizes.
 IN_VXLAN, UNENCAPSULATED = "udp dport 6784 udp length 900-1100", "meta l4proto { icmp, icmpv6 } meta length 900-1100"
+# Hosts open their sessions: if both ends connect at once, a rack can take the second connection for another restart.
 _RACK_CONFIG = """
 protocol kernel {{ ipv{version} {{ export all; }}; }}
 template bgp rack{version} {{
     local as {own_as}; direct; connect delay time 1; error wait time 1, 2; graceful restart on;
     ipv{version} {{ import all; export all; next hop self; }};
 }}
-protocol bgp host{version} from rack{version} {{ neighbor {host} as {host_as}; }}
+protocol bgp host{version} from rack{version} {{ neighbor {host} as {host_as}; passive on; }}
 protocol bgp other{version} from rack{version} {{ neighbor {other} as {other_as}; }}
 """
 
