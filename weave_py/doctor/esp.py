@@ -4,7 +4,7 @@ import re
 from collections.abc import Collection, Iterator
 
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import Finding, warning
+from weave_py.doctor.finding import Finding, abbreviate_names, warning
 
 _MAX_NAMED = 4
 # In the reason of a link (`fastdp.esp_link`).
@@ -34,5 +34,4 @@ def find_blocked_esp(host: CheckedHost) -> Iterator[Finding]:
 
 
 def _format_addresses(addresses: Collection[str]) -> str:
-    more = f" and {len(addresses) - _MAX_NAMED} more" if len(addresses) > _MAX_NAMED else ""
-    return ", ".join(sorted(addresses)[:_MAX_NAMED]) + more
+    return abbreviate_names(sorted(addresses), _MAX_NAMED)

@@ -46,3 +46,8 @@ error, warning = partial(_create_finding, Severity.ERROR), partial(_create_findi
 def pluralize(count: int, noun: str) -> str:
     """`1 container`, `2 containers`."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def abbreviate_names(names: list[str], limit: int = 6) -> str:
+    """`a, b, c`, or `a, b and 7 more`."""
+    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import Finding, Severity, error, pluralize, warning
+from weave_py.doctor.finding import Finding, Severity, abbreviate_names, error, pluralize, warning
 from weave_py.host.containers.pod_port import parse_pod_alias, replace_container_ids
 from weave_py.status.agreement import describe_prefix_difference
 
@@ -278,7 +278,7 @@ def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:
     """Allocated addresses whose containers do not exist."""
     idents = host.sections.get("IPAM", {}).get("Orphans")
     if idents:
-        names = ", ".join(idents[:4]) + (f" and {len(idents) - 4} more" if len(idents) > 4 else "")
+        names = abbreviate_names(idents, 4)
         yield warning(
             f"these IDs hold addresses, but no such containers are on this host: {names}",
             "if they no longer exist, free their addresses: curl -X DELETE 127.0.0.1:6784/ip/ID",

@@ -9,13 +9,12 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, TypedDict
 
-from weave_py.doctor.finding import pluralize
+from weave_py.doctor.finding import abbreviate_names, pluralize
 from weave_py.log import escape_unprintable
 from weave_py.programs.kube.plugin_input import (
     RUNNING_STATES,
     PluginInputError,
     Section,
-    abbreviate_names,
     parse_plugin_input,
 )
 

@@ -73,8 +73,3 @@ def parse_plugin_input(text: str) -> PluginInput:
         for kind, words, output in zip(parts[::3], parts[1::3], parts[2::3], strict=True)
     ]
     return PluginInput(tuple(objects), tuple(sorted(sections, key=lambda section: section.name)))
-
-
-def abbreviate_names(names: list[str], limit: int = 6) -> str:
-    """`a, b, c`, or `a, b and 7 more`."""
-    return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")

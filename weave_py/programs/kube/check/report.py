@@ -4,11 +4,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from weave_py.doctor.finding import pluralize
+from weave_py.doctor.finding import abbreviate_names, pluralize
 from weave_py.log import escape_unprintable
 from weave_py.programs.kube.check.manifest import DOMAIN_ANNOTATION
 from weave_py.programs.kube.check.probes import ProbeResult, is_pod_ready
-from weave_py.programs.kube.plugin_input import Object, PluginInput, abbreviate_names
+from weave_py.programs.kube.plugin_input import Object, PluginInput
 
 _DOCTOR = "kubectl weave doctor"
 _REMEDIES = {
