@@ -39,7 +39,7 @@ class MeshFlags(FlagSet):
         example="10.1.0.0/16,10.2.0.0/16")
     discovery = Flag("--no-discovery", parse_negated_switch, "connect only to the given peers")
     nat_traversal = Flag("--no-nat-traversal", parse_negated_switch,
-        "make no direct links through NAT gateways; other peers relay instead", variable="WEAVE_NO_NAT_TRAVERSAL")
+        "make no direct links through NAT gateways; other peers relay instead")
     conn_limit = Flag("--conn-limit", parse_count, "maximum number of connections; 0: no limit", "number",
         default=DEFAULT_CONNECTION_LIMIT, example="400")
     mesh_degree = Flag("--mesh-degree", lambda text: parse_count(text) or None,
@@ -55,7 +55,7 @@ class FrameFlags(FlagSet):
     fastdp = Flag("--no-fastdp", parse_negated_switch, "forward frames in user space (sleeve), never in the kernel",
         variable="WEAVE_NO_FASTDP")
     tcp_fallback = Flag("--no-tcp-fallback", parse_negated_switch,
-        "never send frames over TCP, even to a peer that UDP cannot reach", variable="WEAVE_NO_TCP_FALLBACK")
+        "never send frames over TCP, even to a peer that UDP cannot reach")
     flow_cache = Flag("--flow-cache", one_of("auto", "on", "off"),
         "let known flows skip the bridge: auto, on (also changes the host's conntrack settings), off", "mode",
         default="auto", example="on", variable="WEAVE_FLOW_CACHE")
