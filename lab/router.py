@@ -65,6 +65,7 @@ class Router:
     build: Path | None = None
     fastdp: bool = False
     without: Sequence[str] = ()
+    nickname: str = ""
     process: "subprocess.Popen[bytes] | None" = field(default=None)
     launched: int | None = None
 
@@ -128,7 +129,7 @@ class Router:
 
     def flags(self) -> list[str]:
         """Return the flags that every start uses."""
-        flags = ["--name", peer_name(self.host.number), "--nickname", f"host{self.host.number}"]
+        flags = ["--name", peer_name(self.host.number), "--nickname", self.nickname or f"host{self.host.number}"]
         flags += ["--http-addr", _HTTP_ADDRESS, "--db-prefix", str(self.directory / "weave")]
         flags += [] if self.fastdp else ["--no-fastdp"]
         if self.foreign is None and self.build is None and not uses_offload():
@@ -326,7 +327,9 @@ class _HostConnection(http.client.HTTPConnection):
         self.sock.connect(("127.0.0.1", 6784))
 
 
-def socket_in(namespace: str, kind: int = socket.SOCK_STREAM, family: int = socket.AF_INET) -> socket.socket:
+def socket_in(
+    namespace: str, kind: int = socket.SOCK_STREAM, family: int = socket.AF_INET, protocol: int = 0
+) -> socket.socket:
     """Create a socket in another network namespace, from a temporary thread that enters it. Raises OSError."""
 
     def create() -> socket.socket:
@@ -334,7 +337,7 @@ def socket_in(namespace: str, kind: int = socket.SOCK_STREAM, family: int = sock
         try:
             if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0):
                 raise OSError(ctypes.get_errno(), f"unable to enter {namespace}")
-            return socket.socket(family, kind)
+            return socket.socket(family, kind, protocol)
         finally:
             os.close(descriptor)
 

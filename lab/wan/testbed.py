@@ -1,0 +1,149 @@
+"""Runs a router with one container on the hosts of a wide-area network, and observes the traffic between them."""
+
+import contextlib
+import itertools
+import os
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from lab.net import LabError, attach_veth
+from lab.router import Router, wait_until
+from lab.wan.network import Network, SiteHost
+from lab.wan.probes import Pinger, Trace, trace_path
+
+PASSWORD = "a password for the lab"
+_TIMEOUT_S = 60.0
+_numbers = itertools.count(1)
+
+
+@dataclass(frozen=True, slots=True)
+class Program:
+    """A router: that of this checkout, that of the checkout `build`, or the Weave Net 2.8 at the path `foreign`."""
+
+    build: Path | None = None
+    foreign: str | None = None
+
+
+CURRENT = Program()
+
+
+class Wan(Network):
+    """A network with routers. `password` and `fastdp` apply to all of them; Weave Net 2.8 always uses sleeve."""
+
+    def __init__(self, prefix: str, directory: Path, password: str | None, fastdp: bool) -> None:
+        super().__init__(prefix)
+        self.directory = directory
+        self._password = password
+        self._fastdp = fastdp
+        self.routers: dict[SiteHost, Router] = {}
+        # The namespace that has each host's overlay address.
+        self.containers: dict[SiteHost, str] = {}
+
+    def start(
+        self,
+        host: SiteHost,
+        peers: Sequence[SiteHost] = (),
+        *flags: str,
+        program: Program = CURRENT,
+        dns: bool = False,
+        wait: bool = True,
+    ) -> Router:
+        """Start or restart a router that knows the public addresses of `peers`. With `wait`, call `attach`."""
+        router = self.routers[host] = Router(
+            host,
+            self.directory / host.name,
+            foreign=program.foreign,
+            build=program.build,
+            password=self._password,
+            dns=dns,
+            fastdp=self._fastdp and program.foreign is None,
+            nickname=host.name,
+        )
+        router.start([peer.public for peer in peers], *flags)
+        if wait:
+            self.attach(host)
+        return router
+
+    def attach(self, host: SiteHost) -> None:
+        """Wait until a router responds, and attach a container with the address `host.overlay` if it has none."""
+        router = self.routers[host]
+        wait_until(f"{host.name} responds", lambda: router.is_responding() or router.has_exited(), _TIMEOUT_S, 0.1)
+        if router.has_exited():
+            raise LabError(f"the router of {host.name} ended; its log ends: {router.log[-600:]}")
+        if host in self.containers:
+            return
+        container = self.containers[host] = self.add_namespace(f"c{host.number}")
+        if router.foreign is None and router.build is None:
+            router.weave("attach", f"{host.overlay}/12", container)
+        else:
+            attach_veth(host.namespace, container, host.number, [f"{host.overlay}/12"])
+
+    def start_star(
+        self, hubs: Sequence[SiteHost], *flags: str, programs: Mapping[SiteHost, Program] | None = None
+    ) -> None:
+        """Start the hubs, and then routers on all other hosts, which know only the hubs."""
+        programs = programs or {}
+        for index, hub in enumerate(hubs):
+            self.start(hub, hubs[:index], *flags, program=programs.get(hub, CURRENT))
+        others = [host for host in self.hosts if host not in hubs]
+        for host in others:
+            self.start(host, hubs, *flags, program=programs.get(host, CURRENT), wait=False)
+        for host in others:
+            self.attach(host)
+
+    def trace(self, source: SiteHost, target: SiteHost) -> Trace:
+        """Return how pings between two hosts' containers travel. Only one trace may run at a time."""
+        sites = {host.public: host.name for host in reversed(self.hosts)}
+        return trace_path(self.containers[source], target.overlay, self.core, sites, (source.public, target.public))
+
+    def await_way(
+        self, source: SiteHost, target: SiteHost, way: str, *, protocol: str = "", timeout: float = _TIMEOUT_S
+    ) -> float:
+        """Wait until pings take this way (see `Trace`), carried by only this protocol if given. Return the seconds."""
+        traces: list[Trace] = []
+
+        def has_way() -> bool:
+            traces.append(self.trace(source, target))
+            return traces[-1].way == way and (not protocol or traces[-1].protocols == {protocol})
+
+        try:
+            return wait_until(f"{source.name} to {target.name}: {way} {protocol}".strip(), has_way, timeout, 0.1)
+        except LabError as error:
+            raise LabError(f"{error}; the last trace: {traces[-1]}") from None
+
+    def ping(self, source: SiteHost, target: SiteHost) -> Pinger:
+        """Return a context manager that pings between two hosts' containers."""
+        return Pinger(self.containers[source], target.overlay)
+
+    def describe_routers(self) -> str:
+        """Return each router's connections and the end of its log."""
+        lines = []
+        for host, router in self.routers.items():
+            lines.append(f"=== {host.name} ({host.address}, public {host.public})")
+            with contextlib.suppress(OSError):
+                lines.append(router.get("/status/connections"))
+            lines += router.log.splitlines()[-25:]
+        return "\n".join(lines)
+
+    def remove(self) -> None:
+        """Kill the routers, and delete all namespaces."""
+        for router in self.routers.values():
+            with contextlib.suppress(OSError):
+                router.stop(kill=True)
+        super().remove()
+
+
+@contextlib.contextmanager
+def create_wan(*, password: str | None = PASSWORD, fastdp: bool = True) -> Iterator[Wan]:
+    """Yield a network without sites. An exception that leaves the block gets the routers' state as a note."""
+    with tempfile.TemporaryDirectory(prefix="weave-wan-") as directory:
+        wan = Wan(f"ww{os.getpid()}-{next(_numbers)}", Path(directory), password, fastdp)
+        try:
+            yield wan
+        except Exception as error:
+            error.add_note(wan.describe_routers())
+            raise
+        finally:
+            wan.remove()
