@@ -50,12 +50,17 @@ class BatchError(OSError):
 class Session:
     """A netlink socket in the calling thread's namespace. Raises OSError if the kernel lacks the protocol."""
 
-    def __init__(self, protocol: int, timeout_s: float = TIMING.netlink_timeout_s) -> None:
+    def __init__(self, protocol: int, timeout_s: float = TIMING.netlink_timeout_s, port: int = 0) -> None:
+        """The kernel chooses the port ID unless one is given; if that is taken, the error is EADDRINUSE."""
         self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
         # Python's own timeout would add a poll(2) to every send and receive.
         timeval = struct.pack("ll", *divmod(round(timeout_s * 1e6), 10**6))
         self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
-        self.socket.bind((0, 0))
+        try:
+            self.socket.bind((port, 0))
+        except OSError:
+            self.socket.close()
+            raise
         self._sequence = 0
         self._buffer_bytes = 0
 

@@ -5,8 +5,9 @@ and numbers that the kernel assigns are left out on both sides. Source: linux/ne
 """
 
 import errno
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import filterfalse
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
 from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET, parse_expressions
@@ -66,8 +67,10 @@ def replay_messages(messages: Iterable[NftMessage]) -> TableContents:
     return contents
 
 
-def read_table(channel: NftSession, table: str, family: Family = Family.INET) -> TableContents:
-    """Read a table from the kernel. Raises NftError."""
+def read_table(
+    channel: NftSession, table: str, family: Family = Family.INET, *, as_empty: Callable[[str], bool] | None = None
+) -> TableContents:
+    """Read a table from the kernel. The sets whose names `as_empty` selects count as empty. Raises NftError."""
     selector = string(1, table)
 
     def dump_objects(kind: int, body: bytes, plural: str) -> list[Attributes]:
@@ -79,8 +82,8 @@ def read_table(channel: NftSession, table: str, family: Family = Family.INET) ->
         sets = {decode_string(attributes[2]): attributes for attributes in dump_objects(GETSET, selector, "sets")}
         rules = dump_objects(GETRULE, selector, "rules")
         counters = dump_objects(GETOBJ, selector, "counters")
-        elements = {}
-        for name in sets:
+        elements: dict[str, set[NormalElement]] = {name: set() for name in sets}
+        for name in filterfalse(as_empty, sets) if as_empty else sets:
             replies = channel.dump(GETELEMENT, family, selector + string(2, name), f"elements of set {table} {name}")
             elements[name] = {element for reply in replies for element in _normalize_elements(reply)}
     except NftError as error:

@@ -1,7 +1,7 @@
 """Reports the changes that other programs make to nftables, as `nft monitor` does.
 
-A socket filter drops the notifications of our own changes in the kernel, before they take up buffer space.
-Source: linux/netfilter/nf_tables.h, linux/filter.h.
+Socket filters drop the notifications of our own changes and of unwatched sessions in the kernel, before they take up
+buffer space. Source: linux/netfilter/nf_tables.h, linux/filter.h.
 """
 
 import sys
@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from linux.bpf import socket_filter
 from linux.netlink.codec import NETLINK_NETFILTER, NFGENMSG_SIZE, NLMSG_OVERRUN, decode_string, parse_attributes
 from linux.netlink.session import Session
-from linux.nft.wire import NFNL_SUBSYS_NFTABLES
+from linux.nft.wire import NFNL_SUBSYS_NFTABLES, UNWATCHED_PORTS
 
 _NFNLGRP_NFTABLES, _NEWGEN = 7, 15
 # All other messages have the name of the table in this attribute.
@@ -20,7 +20,7 @@ _BUFFER_BYTES = 1 << 20
 _NLMSG_PID_OFFSET = 12
 # After the headers of message, netfilter and attribute.
 _TABLE_NAME_OFFSET = 24
-_LOAD_WORD, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x15, 0x06
+_LOAD_WORD, _AND, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x54, 0x15, 0x06
 _DROP, _ACCEPT = (_RETURN, 0, 0, 0), (_RETURN, 0, 0, 0xFFFFFFFF)
 
 
@@ -31,7 +31,20 @@ class TableChange:
     table: str
 
 
-def watch_tables(prefix: str) -> Session:
+def _swap_port(port: int) -> int:
+    """A filter loads words in network byte order, while a message's header is in host byte order."""
+    return int.from_bytes(port.to_bytes(4, sys.byteorder), "big")
+
+
+_DROP_UNWATCHED = (
+    (_LOAD_WORD, 0, 0, _NLMSG_PID_OFFSET),
+    (_AND, 0, 0, _swap_port(2**32 - len(UNWATCHED_PORTS))),
+    (_JUMP_IF_EQUAL, 0, 1, _swap_port(UNWATCHED_PORTS.start)),
+    _DROP,
+)
+
+
+def watch_tables(prefix: str, *, include_unwatched: bool = False) -> Session:
     """Open a session that is notified of transactions on the tables whose names begin with these four characters.
 
     Other programs' changes, of which kube-proxy makes thousands at a time, cause no wake-up. The kernel bundles
@@ -39,7 +52,8 @@ def watch_tables(prefix: str) -> Session:
     """
     session = Session(NETLINK_NETFILTER)
     comparison = (_JUMP_IF_EQUAL, 0, 1, int.from_bytes(prefix.encode()[:4], "big"))
-    socket_filter.attach(session.socket, ((_LOAD_WORD, 0, 0, _TABLE_NAME_OFFSET), comparison, _ACCEPT, _DROP))
+    program = ((_LOAD_WORD, 0, 0, _TABLE_NAME_OFFSET), comparison, _ACCEPT, _DROP)
+    socket_filter.attach(session.socket, program if include_unwatched else (*_DROP_UNWATCHED, *program))
     session.subscribe(_NFNLGRP_NFTABLES)
     return session
 
@@ -51,10 +65,8 @@ class RulesetMonitor(Session):
         """`own_port` is the netlink port whose changes are ignored. Raises OSError."""
         super().__init__(NETLINK_NETFILTER)
         self.reserve_buffers(_BUFFER_BYTES)
-        # The filter loads words in network byte order, while the header is in host byte order.
-        port = int.from_bytes(own_port.to_bytes(4, sys.byteorder), "big")
-        program = ((_LOAD_WORD, 0, 0, _NLMSG_PID_OFFSET), (_JUMP_IF_EQUAL, 0, 1, port), _DROP, _ACCEPT)
-        socket_filter.attach(self.socket, program)
+        program = ((_LOAD_WORD, 0, 0, _NLMSG_PID_OFFSET), (_JUMP_IF_EQUAL, 0, 1, _swap_port(own_port)), _DROP, _ACCEPT)
+        socket_filter.attach(self.socket, (*_DROP_UNWATCHED, *program))
         self.subscribe(_NFNLGRP_NFTABLES)
 
     def read_changes(self) -> Iterator[TableChange]:

@@ -41,7 +41,11 @@ _VERDICT_REGISTER = 0
 # A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 COUNTER_OBJECT, CT_HELPER_OBJECT, CT_TIMEOUT_OBJECT = 1, 3, 7
-_CT_STATE, _CT_STATUS, _CT_MARK, _CT_EXPIRATION, _CT_ID = 0, 2, 3, 5, 23
+_CT_STATE, _CT_DIRECTION, _CT_STATUS, _CT_MARK, _CT_EXPIRATION, _CT_ID = 0, 1, 2, 3, 5, 23
+_CT_REPLY = 1
+_QUEUE_BYPASS = 1
+# struct xt_NFQ_info_v3: the first queue, the number of queues, and flags.
+_XT_NFQUEUE, _XT_NFQUEUE_REVISION = struct.Struct("=HHH2x"), 3
 _IPS_HELPER = 1 << 13
 _TCP_FLAGS_WORD = 12
 _UDP_HEADER_BYTES = 8
@@ -60,6 +64,7 @@ class ConntrackState(IntFlag):
     ESTABLISHED = 0x2
     RELATED = 0x4
     NEW = 0x8
+    UNTRACKED = 0x40
 
 
 class TcpFlag(IntFlag):
@@ -201,6 +206,11 @@ def ct_state(states: ConntrackState) -> Expression:
     return _load_ct(_CT_STATE) + _mask_register(_pack_native(states)) + _compare_register(bytes(4), negate=True)
 
 
+def ct_is_reply() -> Expression:
+    """Packets in the reply direction of a tracked connection."""
+    return _load_ct(_CT_DIRECTION) + _compare_register(bytes((_CT_REPLY,)))
+
+
 def ct_mark(value: int) -> Expression:
     """Packets whose connection has this mark."""
     return _load_ct(_CT_MARK) + _compare_register(_pack_native(value))
@@ -246,6 +256,12 @@ def port(number: int) -> Expression:
 def udp_payload_starts_with(prefix: bytes) -> Expression:
     """Datagrams whose payload begins with these bytes. The rule must already have matched UDP."""
     return _load_payload(_TRANSPORT_HEADER, _UDP_HEADER_BYTES, len(prefix)) + _compare_register(prefix)
+
+
+def udp_payload_bits(offset: int, mask: int, value: int) -> Expression:
+    """Datagrams whose payload has a byte at `offset` that equals `value` under the mask."""
+    load = _load_payload(_TRANSPORT_HEADER, _UDP_HEADER_BYTES + offset, 1) + _mask_register(bytes((mask,)))
+    return protocol(TransportProtocol.UDP) + load + _compare_register(bytes((value,)))
 
 
 def icmpv6(kind: int) -> Expression:
@@ -334,6 +350,17 @@ def limit(per_second: int, burst: int) -> Expression:
 def log(prefix: str, group: int, snaplen: int) -> Expression:
     """Send the first `snaplen` bytes of the packet to an NFLOG group."""
     return _encode_expression("log", be16(1, group), string(2, prefix), be32(3, snaplen))
+
+
+def queue(number: int) -> Expression:
+    """Pass the packet to an NFQUEUE queue, or accept it if no program reads that. Needs the module nft_queue."""
+    return _encode_expression("queue", be16(1, number), be16(2, 1), be16(3, _QUEUE_BYPASS))
+
+
+def xt_queue(number: int) -> Expression:
+    """The same as `queue` with the xtables target. nft warns that iptables-nft manages a table that has it."""
+    options = attribute(3, _XT_NFQUEUE.pack(number, 1, _QUEUE_BYPASS))
+    return _encode_expression("target", string(1, "NFQUEUE"), be32(2, _XT_NFQUEUE_REVISION), options)
 
 
 def notrack() -> Expression:

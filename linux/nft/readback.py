@@ -66,6 +66,7 @@ class Element(NamedTuple):
 
     key: bytes
     interval_end: bool
+    comment: str = ""
 
 
 def list_tables(family: Family = Family.INET, channel: NftSession | None = None) -> tuple[str, ...]:
@@ -108,11 +109,24 @@ def list_rules(table: str, chain: str, family: Family = Family.INET) -> tuple[Ru
     )
 
 
-def list_elements(table: str, name: str, family: Family = Family.INET) -> tuple[Element, ...]:
+def list_sets(channel: NftSession, table: str) -> tuple[str, ...]:
+    """Return the names of the sets and maps of an `inet` table, including anonymous ones."""
+    replies = _dump_if_exists(GETSET, Family.INET, string(1, table), f"the sets of table inet {table}", channel)
+    return tuple(decode_string(reply[2]) for reply in replies)
+
+
+def list_elements(
+    table: str, name: str, family: Family = Family.INET, channel: NftSession | None = None
+) -> tuple[Element, ...]:
     """Return the elements of a set, in the kernel's order."""
     description = f"the elements of set {family.name.lower()} {table} {name}"
-    replies = _dump_if_exists(GETELEMENT, family, string(1, table) + string(2, name), description)
-    return tuple(_parse_element(item) for reply in replies for _, item in split_attributes(reply.get(3, b"")))
+    replies = _dump_if_exists(GETELEMENT, family, string(1, table) + string(2, name), description, channel)
+    return tuple(element for reply in replies for element in parse_elements(reply))
+
+
+def parse_elements(message: Attributes) -> Iterator[Element]:
+    """Yield the elements in a reply or a notification."""
+    return (_parse_element(item) for _, item in split_attributes(message.get(3, b"")))
 
 
 def read_counters(channel: NftSession, table: str) -> dict[str, tuple[int, int]]:
@@ -216,7 +230,7 @@ def _find_iptables_comment(expressions: Iterable[ParsedExpression]) -> str:
 
 
 def _parse_comment(userdata: bytes) -> str:
-    """Return the comment in the user data that nft stores with a rule."""
+    """Return the comment in the user data that nft stores with a rule or an element."""
     position = 0
     while position + 2 <= len(userdata):
         kind, size = userdata[position], userdata[position + 1]
@@ -228,4 +242,5 @@ def _parse_comment(userdata: bytes) -> str:
 
 def _parse_element(encoded: bytes) -> Element:
     element = parse_attributes(encoded)
-    return Element(parse_attributes(element[1])[1], bool(decode_be(element.get(3)) & INTERVAL_END))
+    is_end = bool(decode_be(element.get(3)) & INTERVAL_END)
+    return Element(parse_attributes(element[1])[1], is_end, _parse_comment(element.get(6, b"")))

@@ -16,6 +16,8 @@ from linux.netlink.session import NETLINK_CAP_ACK, NETLINK_EXT_ACK, BatchError, 
 from linux.timing import TIMING
 
 NFNL_SUBSYS_NFTABLES = 10
+# Netlink port IDs that the kernel never assigns: it uses process IDs and negative numbers.
+UNWATCHED_PORTS = range(0x7EA7_0000, 0x7EA7_0100)
 _BATCH_BEGIN, _BATCH_END = 0x10, 0x11
 _GETGEN, _NFTA_GEN_ID = 16, 1
 # Another transaction is in progress, or memory is short.
@@ -53,8 +55,9 @@ class NftSession:
     CAP_NET_ADMIN, `commit` and `dump` raise PermissionError.
     """
 
-    def __init__(self) -> None:
-        self._session = Session(codec.NETLINK_NETFILTER)
+    def __init__(self, *, unwatched: bool = False) -> None:
+        """The monitors of `linux.nft.events` ignore an `unwatched` session, whose changes must deny no traffic."""
+        self._session = _open_unwatched_session() if unwatched else Session(codec.NETLINK_NETFILTER)
         for option in (NETLINK_CAP_ACK, NETLINK_EXT_ACK):
             # Without these options, only the error messages get worse.
             with contextlib.suppress(OSError):
@@ -121,6 +124,16 @@ class NftSession:
                 refused = messages[error.position - 1].description if 0 < error.position <= len(messages) else ""
                 text = f"unable to change {refused or 'the rules, at the commit'}: {error.strerror}"
                 raise NftError(text, error.errno or 0, refused.rpartition(" ")[2]) from error
+
+
+def _open_unwatched_session() -> Session:
+    for port in UNWATCHED_PORTS[:-1]:
+        try:
+            return Session(codec.NETLINK_NETFILTER, port=port)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    return Session(codec.NETLINK_NETFILTER, port=UNWATCHED_PORTS[-1])
 
 
 @contextlib.contextmanager

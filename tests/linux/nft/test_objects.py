@@ -10,7 +10,7 @@ import pytest
 
 from linux.nft import audit
 from linux.nft.elements import Key, KeyType, Member, encode_key
-from linux.nft.events import RulesetMonitor, TableChange
+from linux.nft.events import RulesetMonitor, TableChange, watch_tables
 from linux.nft.expressions import (
     ConntrackState,
     PacketField,
@@ -194,6 +194,27 @@ def test_monitor_reports_foreign_changes_and_ignores_our_own(host: str) -> None:
         assert TableChange(TABLE) in read_changes(events)
         events.close()
         channel.close()
+
+    namespaces.within(host, work)
+
+
+def test_monitors_ignore_unwatched_sessions(host: str) -> None:
+    def work() -> None:
+        with (
+            NftSession() as own,
+            RulesetMonitor(own.port) as monitor,
+            watch_tables("weave") as watcher,
+            watch_tables("weave", include_unwatched=True) as complete_watcher,
+            NftSession(unwatched=True) as first,
+            NftSession(unwatched=True) as second,
+            NftSession() as other,
+        ):
+            for number, channel in enumerate((first, second, other)):
+                change = Transaction(f"weave{number}")
+                change.ensure_table()
+                channel.commit(change.messages)
+                seen = [session.drain() for session in (monitor, watcher, complete_watcher)]
+                assert seen == [channel is other, channel is other, True]
 
     namespaces.within(host, work)
 
