@@ -1,6 +1,7 @@
 """NAT gateways made of nftables rules, with the mapping and filtering behaviours of RFC 4787. None does hairpinning."""
 
 import enum
+from collections.abc import Sequence
 
 from lab.net import inside, run
 from linux.netlink.conntrack import Conntrack
@@ -26,13 +27,20 @@ class Nat(enum.Enum):
     UNFILTERED = "unfiltered"
 
 
+def name_port(address: str) -> str:
+    """Return the name of the bridge port that leads to an address of a LAN."""
+    return f"port{address.rpartition('.')[2]}"
+
+
 class Gateway:
     """The gateway in `namespace`, between its interfaces `wan` and `lan`. Hosts of its LAN are `lan_prefix`.10 on."""
 
     def __init__(self, namespace: str, nat: Nat, external_address: str, lan_prefix: str) -> None:
         self.namespace = namespace
+        self.nat = nat
         self.lan_prefix = lan_prefix
         self._next_host = 10
+        self._has_lan_faults = False
         source_nat = ["masquerade fully-random" if nat is Nat.SYMMETRIC else "masquerade"]
         if nat is Nat.PORT_CHANGING:
             source_nat.insert(0, f"udp sport {_MESH_PORTS} snat to {external_address}:{_SHIFTED_PORT}")
@@ -75,6 +83,22 @@ class Gateway:
     def unblock_udp(self) -> None:
         """Undo `block_udp`."""
         self._run_nft("flush chain ip gateway firewall")
+
+    def drop_in_lan(self, directions: Sequence[tuple[str, str]], match: str) -> None:
+        """Drop the frames that match an nft expression, between hosts of the LAN: pairs of sender and receiver."""
+        ports = [f"iifname {name_port(source)} oifname {name_port(target)}" for source, target in directions]
+        self._run_nft(
+            "add table bridge lan",
+            "add chain bridge lan faults { type filter hook forward priority 0; }",
+            *(f"add rule bridge lan faults {pair} {match} drop" for pair in ports),
+        )
+        self._has_lan_faults = True
+
+    def heal_lan(self) -> None:
+        """Undo every `drop_in_lan`."""
+        if self._has_lan_faults:
+            self._run_nft("delete table bridge lan")
+            self._has_lan_faults = False
 
     def _set_conntrack(self, **values: int) -> None:
         settings = [f"net.netfilter.nf_conntrack_{name}={value}" for name, value in values.items()]

@@ -11,7 +11,7 @@ from ipaddress import IPv4Network
 
 from lab.net import Host, LabError, inside, run
 from lab.wan import delay_line
-from lab.wan.gateway import Gateway, Nat
+from lab.wan.gateway import Gateway, Nat, name_port
 
 # Each site has a /30 of it.
 _PUBLIC = IPv4Network("198.51.100.0/24")
@@ -100,10 +100,13 @@ class Network:
     def drop(
         self, source: SiteHost, target: SiteHost, *, protocol: str = "", percent: int = 100, one_way: bool = False
     ) -> None:
-        """Silently drop packets between two sites: all or those of one protocol, each with this probability."""
+        """Silently drop packets between two sites, or two hosts of a LAN: all or one protocol's, by this chance."""
         match = f"meta l4proto {protocol}" if protocol else ""
         match += f" numgen random mod 100 < {percent}" if percent < 100 else ""
         directions = [(source, target)] if one_way else [(source, target), (target, source)]
+        if source.public == target.public:
+            source.gateway.drop_in_lan([(a.address, b.address) for a, b in directions], match)
+            return
         # A delayed packet passes the core twice, but must be exposed to loss only once.
         rule = f'add rule ip wan faults iifname != "{delay_line.DEVICE}"'
         self._run_nft(*(f"{rule} ip saddr {a.public} ip daddr {b.public} {match} drop" for a, b in directions))
@@ -111,6 +114,8 @@ class Network:
     def heal(self) -> None:
         """Undo every `drop`."""
         self._run_nft("flush chain ip wan faults")
+        for gateway in {gateway for host in self.hosts for gateway in host.gateways}:
+            gateway.heal_lan()
 
     def set_round_trip(self, one: SiteHost, other: SiteHost, milliseconds: float) -> None:
         """Set the round-trip time between two sites."""
@@ -162,7 +167,7 @@ def _connect(upper: str, port: str, lower: str, device: str, cidr: str, via: str
 def _connect_to_lan(gateway: Gateway, namespace: str, device: str) -> str:
     """Connect a namespace to a gateway's LAN, and return its address."""
     address = gateway.allocate_address()
-    port = f"port{address.rpartition('.')[2]}"
+    port = name_port(address)
     _connect(gateway.namespace, port, namespace, device, f"{address}/24", f"{gateway.lan_prefix}.1")
     _run_ip(gateway.namespace, f"link set {port} master lan")
     return address

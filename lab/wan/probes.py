@@ -11,9 +11,9 @@ import struct
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Self
+from typing import NamedTuple, Self
 
 from lab.net import load_factor
 from lab.router import socket_in
@@ -36,6 +36,10 @@ class _EchoSocket:
     def __init__(self, namespace: str, address: str) -> None:
         self._socket = socket_in(namespace, socket.SOCK_RAW, protocol=socket.IPPROTO_ICMP)
         self._socket.setblocking(False)
+        # Every raw socket gets a copy of all ICMP packets of its namespace.
+        self._socket.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 1 << 20)
+        self._poll = select.poll()
+        self._poll.register(self._socket, select.POLLIN)
         self._address = address
         self._identifier = next(_identifiers) & 0xFFFF
         self.sent: list[float] = []
@@ -56,7 +60,7 @@ class _EchoSocket:
     def receive_replies(self, seconds: float, *, until_complete: bool = False) -> None:
         deadline = time.monotonic() + seconds
         while not (until_complete and len(self.round_trips) == len(self.sent)):
-            if not select.select([self._socket], [], [], max(0.0, deadline - time.monotonic()))[0]:
+            if not self._poll.poll(1000 * max(0.0, deadline - time.monotonic())):
                 return
             kind, _, _, identifier, sequence = _ECHO.unpack_from(self._socket.recv(2048), 20)
             if (kind, identifier) == (_ECHO_REPLY, self._identifier) and sequence < len(self.sent):
@@ -76,27 +80,43 @@ class Trace:
     round_trip: float | None = None
 
 
-def trace_path(namespace: str, address: str, core: str, sites: Mapping[str, str], ends: tuple[str, str]) -> Trace:
-    """Ping `address`, and watch the packets that leave the namespace `core`.
+class Flow(NamedTuple):
+    """Pings from a namespace to an overlay address, with the public addresses of the sending and the receiving site."""
 
-    `sites` maps public addresses to names, and `ends` are the public addresses of the sender and the receiver.
+    namespace: str
+    address: str
+    source: str
+    target: str
+
+
+def trace_flows(flows: Sequence[Flow], core: str, sites: Mapping[str, str]) -> list[Trace]:
+    """Send the flows at once, and watch the packets that leave the namespace `core`. `sites` names public addresses.
+
+    With several flows, it is known which are direct, but not which relay each of the others takes.
     """
-    with (
-        contextlib.closing(_EchoSocket(namespace, address)) as echo,
-        socket_in(core, socket.SOCK_DGRAM, socket.AF_PACKET, socket.htons(_ETH_P_ALL)) as capture,
-    ):
-        capture.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 4 << 20)
+    with contextlib.ExitStack() as stack:
+        echoes = [stack.enter_context(contextlib.closing(_EchoSocket(*flow[:2]))) for flow in flows]
+        capture = stack.enter_context(socket_in(core, socket.SOCK_DGRAM, socket.AF_PACKET, socket.htons(_ETH_P_ALL)))
+        capture.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, 8 << 20)
         for _ in range(_TRACE_COUNT):
-            echo.send_request(_TRACE_BYTES)
-            echo.receive_replies(_TRACE_INTERVAL_S)
-        echo.receive_replies(_TRACE_TIMEOUT_S * load_factor(), until_complete=True)
+            for echo in echoes:
+                echo.send_request(_TRACE_BYTES)
+                echo.receive_replies(_TRACE_INTERVAL_S / len(echoes))
+        deadline = time.monotonic() + _TRACE_TIMEOUT_S * load_factor()
+        for echo in echoes:
+            echo.receive_replies(deadline - time.monotonic(), until_complete=True)
         counts = Counter(_read_traced_packets(capture))
     hops = {(source, target): name for (source, target, name), count in counts.items() if count > _TRACE_COUNT / 2}
-    there, back = _describe_way(hops, sites, *ends), _describe_way(hops, sites, *ends[::-1])
-    if len(echo.round_trips) <= _TRACE_COUNT / 2 or "none" in (there, back):
-        return Trace("none")
-    way = there if there == back else f"{there}, back {back}"
-    return Trace(way, frozenset(hops.values()), min(echo.round_trips.values()))
+    traces = []
+    for flow, echo in zip(flows, echoes, strict=True):
+        there = _describe_way(hops, sites, flow.source, flow.target)
+        back = _describe_way(hops, sites, flow.target, flow.source)
+        if len(echo.round_trips) <= _TRACE_COUNT / 2 or "none" in (there, back):
+            traces.append(Trace("none"))
+        else:
+            way = there if there == back else f"{there}, back {back}"
+            traces.append(Trace(way, frozenset(hops.values()), min(echo.round_trips.values())))
+    return traces
 
 
 def _read_traced_packets(capture: socket.socket) -> Iterator[tuple[str, str, str]]:

@@ -4,6 +4,8 @@ import contextlib
 import itertools
 import os
 import tempfile
+import time
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -11,7 +13,7 @@ from pathlib import Path
 from lab.net import LabError, attach_veth
 from lab.router import Router, wait_until
 from lab.wan.network import Network, SiteHost
-from lab.wan.probes import Pinger, Trace, trace_path
+from lab.wan.probes import Flow, Pinger, Trace, trace_flows
 
 PASSWORD = "a password for the lab"
 _TIMEOUT_S = 60.0
@@ -26,9 +28,6 @@ class Program:
     foreign: str | None = None
 
 
-CURRENT = Program()
-
-
 class Wan(Network):
     """A network with routers. `password` and `fastdp` apply to all of them; Weave Net 2.8 always uses sleeve."""
 
@@ -37,6 +36,8 @@ class Wan(Network):
         self.directory = directory
         self._password = password
         self._fastdp = fastdp
+        # The program that each host starts, by the host's name.
+        self.programs: defaultdict[str, Program] = defaultdict(Program)
         self.routers: dict[SiteHost, Router] = {}
         # The namespace that has each host's overlay address.
         self.containers: dict[SiteHost, str] = {}
@@ -46,11 +47,12 @@ class Wan(Network):
         host: SiteHost,
         peers: Sequence[SiteHost] = (),
         *flags: str,
-        program: Program = CURRENT,
+        program: Program | None = None,
         dns: bool = False,
         wait: bool = True,
     ) -> Router:
-        """Start or restart a router that knows the public addresses of `peers`. With `wait`, call `attach`."""
+        """Start or restart a router that knows `peers`. With `wait`, call `attach`."""
+        program = program or self.programs[host.name]
         router = self.routers[host] = Router(
             host,
             self.directory / host.name,
@@ -61,7 +63,7 @@ class Wan(Network):
             fastdp=self._fastdp and program.foreign is None,
             nickname=host.name,
         )
-        router.start([peer.public for peer in peers], *flags)
+        router.start([_choose_address(host, peer) for peer in peers], *flags)
         if wait:
             self.attach(host)
         return router
@@ -82,21 +84,36 @@ class Wan(Network):
 
     def start_star(
         self, hubs: Sequence[SiteHost], *flags: str, programs: Mapping[SiteHost, Program] | None = None
-    ) -> None:
-        """Start the hubs, and then routers on all other hosts, which know only the hubs."""
-        programs = programs or {}
-        for index, hub in enumerate(hubs):
-            self.start(hub, hubs[:index], *flags, program=programs.get(hub, CURRENT))
-        others = [host for host in self.hosts if host not in hubs]
-        for host in others:
-            self.start(host, hubs, *flags, program=programs.get(host, CURRENT), wait=False)
-        for host in others:
+    ) -> float:
+        """Start all routers, attach containers, and connect each router to the hubs. Returns the time of the latter."""
+        self.programs.update({host.name: program for host, program in (programs or {}).items()})
+        for host in self.hosts:
+            self.start(host, (), *flags, wait=False)
+        for host in self.hosts:
             self.attach(host)
+        connected = time.monotonic()
+        for host in self.hosts:
+            self.connect(host, hubs[: hubs.index(host)] if host in hubs else hubs)
+        return connected
+
+    def connect(self, host: SiteHost, peers: Sequence[SiteHost]) -> None:
+        """Give a router more peers, as `weave connect` does."""
+        if peers:
+            query = "&".join(f"peer={_choose_address(host, peer)}" for peer in peers)
+            self.routers[host].request_ok("POST", f"/connect?{query}")
+
+    def kill(self, host: SiteHost) -> None:
+        """Kill a host's router."""
+        self.routers[host].stop(kill=True)
 
     def trace(self, source: SiteHost, target: SiteHost) -> Trace:
         """Return how pings between two hosts' containers travel. Only one trace may run at a time."""
-        sites = {host.public: host.name for host in reversed(self.hosts)}
-        return trace_path(self.containers[source], target.overlay, self.core, sites, (source.public, target.public))
+        return self.trace_pairs([(source, target)])[0]
+
+    def trace_pairs(self, pairs: Sequence[tuple[SiteHost, SiteHost]]) -> list[Trace]:
+        """Trace several pairs at once, which shows only whether each is direct."""
+        flows = [Flow(self.containers[one], other.overlay, one.public, other.public) for one, other in pairs]
+        return trace_flows(flows, self.core, {host.public: host.name for host in reversed(self.hosts)})
 
     def await_way(
         self, source: SiteHost, target: SiteHost, way: str, *, protocol: str = "", timeout: float = _TIMEOUT_S
@@ -135,11 +152,15 @@ class Wan(Network):
         super().remove()
 
 
+def _choose_address(host: SiteHost, peer: SiteHost) -> str:
+    return peer.address if peer.public == host.public else peer.public
+
+
 @contextlib.contextmanager
-def create_wan(*, password: str | None = PASSWORD, fastdp: bool = True) -> Iterator[Wan]:
+def create_wan(*, password: str | None = PASSWORD, fastdp: bool = True, kind: type[Wan] = Wan) -> Iterator[Wan]:
     """Yield a network without sites. An exception that leaves the block gets the routers' state as a note."""
     with tempfile.TemporaryDirectory(prefix="weave-wan-") as directory:
-        wan = Wan(f"ww{os.getpid()}-{next(_numbers)}", Path(directory), password, fastdp)
+        wan = kind(f"ww{os.getpid()}-{next(_numbers)}", Path(directory), password, fastdp)
         try:
             yield wan
         except Exception as error:
