@@ -1,7 +1,8 @@
 """Detects drift: compares the intended contents of a table with its contents in the kernel.
 
 The intended contents are read from the messages of a transaction that writes the whole table. Counter values, handles
-and numbers that the kernel assigns are left out on both sides. Source: linux/netfilter/nf_tables.h.
+and numbers that the kernel assigns are left out on both sides, and so are the elements that rules add to dynamic sets.
+Source: linux/netfilter/nf_tables.h.
 """
 
 import errno
@@ -11,7 +12,7 @@ from itertools import filterfalse
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
 from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET, parse_expressions
-from linux.nft.ruleset import DELTABLE, NEWCHAIN, NEWELEMENT, NEWOBJ, NEWRULE, NEWSET, Family
+from linux.nft.ruleset import DELTABLE, NEWCHAIN, NEWELEMENT, NEWOBJ, NEWRULE, NEWSET, SET_DYNAMIC, Family
 from linux.nft.wire import NftError, NftMessage, NftSession
 
 _SET_ANONYMOUS, _SET_FLAGS_MASK = 0x1, 0xFF
@@ -84,6 +85,8 @@ def read_table(
         counters = dump_objects(GETOBJ, selector, "counters")
         elements: dict[str, set[NormalElement]] = {name: set() for name in sets}
         for name in filterfalse(as_empty, sets) if as_empty else sets:
+            if decode_be(sets[name].get(3)) & SET_DYNAMIC:
+                continue
             replies = channel.dump(GETELEMENT, family, selector + string(2, name), f"elements of set {table} {name}")
             elements[name] = {element for reply in replies for element in _normalize_elements(reply)}
     except NftError as error:
@@ -171,6 +174,10 @@ def _normalize_expression(
     """Drop counter values, and replace the name of an anonymous set by its elements."""
     if name == "counter":
         return name, ()
+    if name == "dynset" and 7 in options:
+        attached = parse_attributes(options.pop(7))
+        inner = _normalize_expression(decode_string(attached[1]), parse_attributes(attached.get(2, b"")), elements)
+        return name, (_select_nonzero(options, sorted(options)), inner)
     if name == "lookup":
         set_name = _qualify_set_name(options[1], options.pop(4, None))
         if set_name.startswith("__set"):

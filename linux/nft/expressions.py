@@ -37,6 +37,8 @@ _TCP_RESET = 1
 _XT_CONNTRACK = struct.Struct("=146xHHH16x")
 _XT_CONNTRACK_REVISION, _XT_CONNTRACK_STATE = 3, 1
 _LOOKUP_INVERTED = 1
+_DYNSET_UPDATE = 1
+_ATTRIBUTE_HEADER_BYTES = 4
 _VERDICT_REGISTER = 0
 # A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
@@ -325,6 +327,16 @@ def counter() -> Expression:
 def named_counter(name: str) -> Expression:
     """Count packets and bytes in a named counter of the table."""
     return _encode_expression("objref", be32(1, COUNTER_OBJECT), string(2, name))
+
+
+def update_set(fields: Sequence[PacketField], name: str, attached: Expression) -> Expression:
+    """Add these fields to a dynamic set, or renew their timeout. The rule ends here if the set is full.
+
+    Each element has its own copy of the `attached` counter or limit, which is evaluated, too.
+    """
+    attached_name_and_options = attached[_ATTRIBUTE_HEADER_BYTES:]
+    options = (string(1, name), be32(3, _DYNSET_UPDATE), be32(4, _REGISTER), nested(7, attached_name_and_options))
+    return _load_fields(fields) + _encode_expression("dynset", *options)
 
 
 def set_ct_timeouts(name: str) -> Expression:

@@ -124,6 +124,19 @@ def list_elements(
     return tuple(element for reply in replies for element in parse_elements(reply))
 
 
+def list_counted_elements(channel: NftSession, table: str, name: str) -> Iterator[tuple[bytes, int, float]]:
+    """Yield the key, the packets and the seconds until expiry of each element of a dynamic set with counters.
+
+    If rules add elements meanwhile, the kernel may skip or repeat some.
+    """
+    description = f"the elements of set inet {table} {name}"
+    for reply in _dump_if_exists(GETELEMENT, Family.INET, string(1, table) + string(2, name), description, channel):
+        for _, encoded in split_attributes(reply.get(3, b"")):
+            element = parse_attributes(encoded)
+            counter = parse_attributes(parse_attributes(element.get(7, b"")).get(2, b""))
+            yield parse_attributes(element[1])[1], decode_be(counter.get(2)), decode_be(element.get(5)) / 1000
+
+
 def parse_elements(message: Attributes) -> Iterator[Element]:
     """Yield the elements in a reply or a notification."""
     return (_parse_element(item) for _, item in split_attributes(message.get(3, b"")))

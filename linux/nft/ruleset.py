@@ -42,6 +42,9 @@ NEWSET, DELSET, NEWELEMENT, DELELEMENT = 9, 11, 12, 14
 NEWOBJ, DELOBJ = 18, 20
 _ANONYMOUS_CONSTANT = 0x1 | 0x2
 _SET_INTERVAL, _SET_MAP, _SET_TIMEOUT, _SET_CONCATENATION = 0x4, 0x8, 0x10, 0x80
+SET_DYNAMIC = 0x20
+# The kernel walks a whole set to find its expired elements, by default every second.
+_GARBAGE_COLLECTION_MS = 10_000
 _VERDICT_TYPE = 0xFFFFFF00
 _SET_COMMENT = 7
 # CTA_TIMEOUT_TCP_*, by the names of the sysctls nf_conntrack_tcp_timeout_*.
@@ -202,6 +205,11 @@ class Transaction:
         """
         self._add_set(name, key, _SET_INTERVAL if interval else 0, comment, timeout)
 
+    def add_dynamic_set(self, name: str, key: KeyType, *, size: int, timeout: float, comment: str = "") -> None:
+        """Create a set that rules fill with up to `size` elements, which expire after `timeout` seconds."""
+        limits = nested(9, be32(1, size)) + be32(12, _GARBAGE_COLLECTION_MS)
+        self._add_set(name, key, SET_DYNAMIC, comment, timeout, limits)
+
     def add_verdict_map(self, name: str, key: KeyType) -> None:
         """Create a map from keys to verdicts unless it exists."""
         self._add_set(name, key, _SET_MAP, "")
@@ -215,7 +223,9 @@ class Transaction:
             self._add_message(NEWELEMENT, NLM_F_CREATE, body, self._describe_object("elements of a rule"))
         return AnonymousSet(set_id)
 
-    def _add_set(self, name: str, key: KeyType, flags: int, comment: str, timeout: float = 0.0) -> int:
+    def _add_set(
+        self, name: str, key: KeyType, flags: int, comment: str, timeout: float = 0.0, limits: bytes = b""
+    ) -> int:
         set_id = next(self._set_ids)
         # The kernel needs the sizes of a concatenation's parts only if the set holds intervals.
         has_ranges = len(split_key_type(key)) > 1 and bool(flags & _SET_INTERVAL)
@@ -227,7 +237,7 @@ class Transaction:
             body += nested(9, nested(2, *(nested(1, be32(1, size)) for size in get_part_sizes(key))))
         if timeout:
             body += be64(11, round(1000 * timeout))
-        body += be32(10, set_id) + encode_comment(13, comment, _SET_COMMENT)
+        body += limits + be32(10, set_id) + encode_comment(13, comment, _SET_COMMENT)
         self._add_message(NEWSET, NLM_F_CREATE, body, self._describe_object("set", name))
         return set_id
 
