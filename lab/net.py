@@ -13,6 +13,8 @@ from pathlib import Path
 
 _COMMAND_TIMEOUT_S = 60
 NETNS = Path("/run/netns")
+# Runs a command so that the kernel removes its processes, mounts and network namespaces however it ends.
+ISOLATE = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--pid", "--mount-proc", "--kill-child")
 
 
 class LabError(Exception):
@@ -39,6 +41,11 @@ def run(*command: str, check: bool = True, timeout: float = _COMMAND_TIMEOUT_S, 
 def inside(namespace: str, *command: str) -> tuple[str, ...]:
     """Wrap `command` so that it runs in a network namespace, with that namespace's /sys."""
     return ("ip", "netns", "exec", namespace, *command)
+
+
+def run_ip(namespace: str, *lines: str) -> None:
+    """Run several commands of `ip` in a network namespace."""
+    run("ip", "-n", namespace, "-batch", "-", stdin="".join(f"{line}\n" for line in lines))
 
 
 @dataclass(frozen=True, slots=True)

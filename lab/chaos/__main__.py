@@ -18,9 +18,7 @@ from lab.chaos.plan import LONGEST_S, Kind, Options, Plan, Release, Topology, ma
 from lab.chaos.runner import Runner
 from lab.chaos.summary import format_summary
 from lab.environment import reset_environment
-from lab.net import LabError, require_root, run
-
-_ISOLATE = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--pid", "--mount-proc", "--kill-child")
+from lab.net import ISOLATE, LabError, require_root, run
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -97,7 +95,7 @@ def _run_isolated(argv: list[str]) -> int:
     directory = tempfile.mkdtemp(prefix="weave-chaos-")
     # Without compiled modules every start of a router or a command takes several times as long.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
-    code = subprocess.call([*_ISOLATE, sys.executable, "-P", "-m", "lab.chaos", *argv, "--isolated-in", directory])
+    code = subprocess.call([*ISOLATE, sys.executable, "-P", "-m", "lab.chaos", *argv, "--isolated-in", directory])
     if code:
         print(f"Logs and reports are kept in {directory}")
     else:

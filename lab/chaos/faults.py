@@ -16,11 +16,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from lab.chaos.cluster import Cluster, Node
+from lab.chaos.nat import LAN, insert_gateway
 from lab.chaos.plan import Fault, Kind, Release
 from lab.chaos.switch import sent_by, sent_to
 from lab.chaos.workload import Workload
 from lab.net import LabError, inside, run
 from lab.router import peer_name, wait_until
+from lab.wan.gateway import Nat
 
 Phases = Iterator[None]
 _TIMEOUT_S = 45.0
@@ -275,6 +277,25 @@ def _change_address(site: Site) -> Phases:
     renumber(temporary, usual)
 
 
+def _move_behind_nat(site: Site) -> Phases:
+    """Each of two hosts moves behind a gateway of its own, so that they need hole punching or a relay."""
+    nat = Nat.SYMMETRIC if site.fault.kind is Kind.SYMMETRIC_NAT else Nat.PORT_PRESERVING
+    switch = site.cluster.underlay.switch
+    with insert_gateway(switch, site.node.host, nat), insert_gateway(switch, site.other_node.host, nat):
+        yield
+
+
+def _reboot_gateway(site: Site) -> Phases:
+    """A host moves behind a gateway, which loses its mappings as soon as the host has connected through it."""
+    with insert_gateway(site.cluster.underlay.switch, site.node.host, Nat.SYMMETRIC) as gateway:
+        command = inside(site.node.host.namespace, "ss", "-Htn", "state", "established", "src", LAN)
+        # The host may have nobody to dial, or the step's other fault may prevent it.
+        with contextlib.suppress(LabError):
+            wait_until("the host has connected through its gateway", lambda: bool(run(*command)), 10.0)
+        gateway.reboot()
+        yield
+
+
 _DELETE = ("ip", "link", "del", "{}")
 INJECTORS: dict[Kind, Callable[[Site], Phases]] = {
     Kind.KILL: _restart_router,
@@ -311,4 +332,7 @@ INJECTORS: dict[Kind, Callable[[Site], Phases]] = {
     Kind.LOWER_MTU: _lower_mtu,
     Kind.INTERFACE_DOWN: _take_interface_down,
     Kind.NEW_ADDRESS: _change_address,
+    Kind.NAT: _move_behind_nat,
+    Kind.SYMMETRIC_NAT: _move_behind_nat,
+    Kind.NAT_REBOOT: _reboot_gateway,
 }

@@ -62,6 +62,9 @@ class Kind(StrEnum):
     LOWER_MTU = "lower-mtu"
     INTERFACE_DOWN = "interface-down"
     NEW_ADDRESS = "new-address"
+    NAT = "nat"
+    SYMMETRIC_NAT = "symmetric-nat"
+    NAT_REBOOT = "nat-reboot"
 
 
 class Verb(StrEnum):
@@ -91,11 +94,15 @@ _NEED_FASTDP = frozenset(
 # The router has to repair these faults by itself.
 REMOVALS = _NEED_FASTDP - {Kind.CUT_VXLAN} | {Kind.FLUSH_RULES, Kind.REMOVE_SLEEVE_TAP, Kind.RESET_PORT_FLAGS}
 _ON_A_LINK = frozenset((Kind.FORGET, Kind.ISOLATE_PAIR, Kind.CUT_LINK, Kind.CUT_UDP_ONE_WAY))
+_ON_TWO_HOSTS = frozenset((Kind.RMPEER, Kind.NAT, Kind.SYMMETRIC_NAT))
 # The other kinds test only the router that they hit, so they spare older routers.
 _ON_ANY_RELEASE = _ON_A_LINK | {
     *(Kind.KILL, Kind.STOP, Kind.SUSPEND, Kind.ISOLATE_HOST, Kind.CUT_INBOUND, Kind.CUT_OUTBOUND),
     *(Kind.CUT_TCP, Kind.CUT_UDP, Kind.LOSS, Kind.INTERFACE_DOWN),
 }
+# Routers must work around these faults while they last: by TCP in any mesh, and by another link in a full one.
+_SURVIVED_BY_TCP = frozenset((Kind.CUT_UDP, Kind.CUT_UDP_ONE_WAY))
+_SURVIVED_BY_RELAY = frozenset((Kind.CUT_LINK, Kind.NAT, Kind.SYMMETRIC_NAT, Kind.NAT_REBOOT))
 _AMOUNTS: dict[Kind, Sequence[int]] = {
     Kind.LOSS: range(10, 61, 10),
     Kind.CLOCK: (-86400, -3600, -120, 120, 3600, 86400),
@@ -193,6 +200,11 @@ class Step:
     def kinds(self) -> frozenset[Kind]:
         return frozenset(fault.kind for fault in self.faults)
 
+    def is_survivable(self, variant: Variant) -> bool:
+        """Whether all frames must pass again before the healing."""
+        kinds = _SURVIVED_BY_TCP | _SURVIVED_BY_RELAY if variant.topology is Topology.FULL else _SURVIVED_BY_TCP
+        return len(self.faults) == 1 and self.kinds <= kinds and set(variant.releases) == {Release.CURRENT}
+
     def __str__(self) -> str:
         if not self.faults:
             return f"step {self.number}: the mesh forms"
@@ -283,7 +295,7 @@ def _place_fault(rng: random.Random, variant: Variant, fast: set[int], kind: Kin
     if kind in _ON_A_LINK:
         links = [(host, other) for host in hosts for other in variant.targets(host) if other in free]
         placements = links + [(other, host) for host, other in links]
-    elif kind is Kind.RMPEER:
+    elif kind in _ON_TWO_HOSTS:
         placements = [(host, other) for host in hosts for other in hosts if other != host]
     else:
         placements = [(host, 0) for host in hosts]

@@ -9,7 +9,7 @@ import sys
 from dataclasses import dataclass
 from ipaddress import IPv4Network
 
-from lab.net import Host, LabError, inside, run
+from lab.net import Host, LabError, inside, run, run_ip
 from lab.wan import delay_line
 from lab.wan.gateway import Gateway, Nat, name_port
 
@@ -52,7 +52,7 @@ class Network:
         self.hosts: list[SiteHost] = []
         self.core = self.add_namespace("core", forwards=True)
         # Packets to private addresses vanish without an ICMP error.
-        _run_ip(self.core, "route add blackhole default")
+        run_ip(self.core, "route add blackhole default")
         self._run_nft("add table ip wan", "add chain ip wan faults { type filter hook prerouting priority filter; }")
 
     def add_namespace(self, suffix: str, *, forwards: bool = False) -> str:
@@ -60,7 +60,7 @@ class Network:
         name = f"{self._prefix}-{suffix}"
         run("ip", "netns", "add", name)
         self._namespaces.append(name)
-        _run_ip(name, "link set lo up")
+        run_ip(name, "link set lo up")
         if forwards:
             settings = ("ip_forward=1", "conf.all.rp_filter=0", "conf.default.rp_filter=0")
             run(*inside(name, "sysctl", "-q", *(f"net.ipv4.{setting}" for setting in settings)))
@@ -74,11 +74,11 @@ class Network:
         via, public = map(str, next(self._subnets).hosts())
         outermost, device = (levels[0], "wan") if nats else (namespace, "eth0")
         _connect(self.core, f"site{number}", outermost, device, f"{public}/30", via)
-        _run_ip(self.core, f"addr add {via}/30 dev site{number}")
+        run_ip(self.core, f"addr add {via}/30 dev site{number}")
         address, gateways = public, []
         for level, nat, lower in zip(levels, nats, [*levels, namespace][1:], strict=True):
             gateway = Gateway(level, nat, address, _LAN_PREFIX if lower == namespace else _CARRIER_PREFIX)
-            _run_ip(level, "link add lan up type bridge", f"addr add {gateway.lan_prefix}.1/24 dev lan")
+            run_ip(level, "link add lan up type bridge", f"addr add {gateway.lan_prefix}.1/24 dev lan")
             address = _connect_to_lan(gateway, lower, "eth0" if lower == namespace else "wan")
             gateways.append(gateway)
         return self._register_host(SiteHost(number, namespace, address, "", name, public, tuple(gateways)))
@@ -138,7 +138,7 @@ class Network:
             f"rule add pref 10 iif {delay_line.DEVICE} lookup main",
         )
         rules = [f"rule add pref 20 from {a} to {b} lookup {_DELAY_TABLE}" for a, b in directions - self._delayed]
-        _run_ip(self.core, *(setup if is_new else ()), *rules)
+        run_ip(self.core, *(setup if is_new else ()), *rules)
         self._delayed |= directions
 
     def limit_uplink(self, host: SiteHost, megabits: float, *, queue_ms: int = 50) -> None:
@@ -160,8 +160,8 @@ class Network:
 
 def _connect(upper: str, port: str, lower: str, device: str, cidr: str, via: str) -> None:
     """Join two namespaces by a veth pair, and give the lower one an address and a default route."""
-    _run_ip(upper, f"link add {port} up type veth peer name {device} netns {lower}")
-    _run_ip(lower, f"addr add {cidr} dev {device}", f"link set {device} up", f"route add default via {via}")
+    run_ip(upper, f"link add {port} up type veth peer name {device} netns {lower}")
+    run_ip(lower, f"addr add {cidr} dev {device}", f"link set {device} up", f"route add default via {via}")
 
 
 def _connect_to_lan(gateway: Gateway, namespace: str, device: str) -> str:
@@ -169,9 +169,5 @@ def _connect_to_lan(gateway: Gateway, namespace: str, device: str) -> str:
     address = gateway.allocate_address()
     port = name_port(address)
     _connect(gateway.namespace, port, namespace, device, f"{address}/24", f"{gateway.lan_prefix}.1")
-    _run_ip(gateway.namespace, f"link set {port} master lan")
+    run_ip(gateway.namespace, f"link set {port} master lan")
     return address
-
-
-def _run_ip(namespace: str, *lines: str) -> None:
-    run("ip", "-n", namespace, "-batch", "-", stdin="".join(f"{line}\n" for line in lines))
