@@ -30,6 +30,7 @@ RANGE = "10.32.0.0/12"
 _RESPONSE_TIMEOUT_S = 10.0
 _START_TIMEOUT_S = 60.0
 _CPU_CLOCK = 2
+_FAILOVER = re.compile("link withdrawn|on hold: probes are not answered")
 # A documentation address (RFC 5737): the lab has no upstream name server.
 _UPSTREAM = "192.0.2.53"
 
@@ -156,6 +157,10 @@ class Router:
             return [self.process.pid]
         children = Path(f"/proc/{self.process.pid}/task/{self.process.pid}/children").read_text().split()
         return [int(child) for child in children] or [self.process.pid]
+
+    def count_failovers(self) -> int:
+        """Count the times that the router has left a link for a relay, or fastdp for sleeve, for lack of answers."""
+        return len(_FAILOVER.findall(self.log))
 
     def has_exited(self) -> bool:
         """Whether the started process has exited by itself."""

@@ -142,6 +142,12 @@ def share_gateway(wan: Wan, *, limit: float) -> Pair:
     return one, other
 
 
+def is_forwarded_by_kernel(wan: Wan, pair: Pair) -> bool:
+    """Whether two hosts still talk directly while their routers are suspended."""
+    with wan.suspend(pair[0]), wan.suspend(pair[1]):
+        return wan.trace(*pair).way == "direct"
+
+
 def kill_hub(wan: Wan, triangle: Triangle, *, limit: float, watch: float) -> float:
     """Kill the only hub. Returns the longest outage between the other two."""
     with wan.ping(triangle.sender, triangle.receiver) as pinger:

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import os
+import signal
 import tempfile
 import time
 from collections import defaultdict
@@ -105,6 +106,19 @@ class Wan(Network):
     def kill(self, host: SiteHost) -> None:
         """Kill a host's router."""
         self.routers[host].stop(kill=True)
+
+    @contextlib.contextmanager
+    def suspend(self, host: SiteHost) -> Iterator[None]:
+        """Suspend a host's router within the `with` block."""
+        group = self._find_process_group(host)
+        os.killpg(group, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.killpg(group, signal.SIGCONT)
+
+    def _find_process_group(self, host: SiteHost) -> int:
+        return self.routers[host].pid
 
     def trace(self, source: SiteHost, target: SiteHost) -> Trace:
         """Return how pings between two hosts' containers travel. Only one trace may run at a time."""
