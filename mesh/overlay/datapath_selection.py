@@ -19,10 +19,13 @@ from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
-from mesh.base.names import PeerName, peer_label
+from mesh.base.names import UNKNOWN, PeerName, peer_label
 from mesh.overlay.interfaces import DataPath, Forwarder
 
 OVERLAYS_FEATURE = "Overlays"
+# Peers with this feature mark flooded unicast by the destination FLOODED, where VXLAN has its outer TTL.
+FLOOD_MARK_FEATURE = "FloodMark"
+FLOODED = UNKNOWN
 CONTROL_TAG = 7
 LEGACY_TAGS = (1, 2, 3)
 _MAX_FORWARDERS = 256
@@ -117,6 +120,7 @@ class DataPathConnection:
         self.remote = params.remote
         self.label = peer_label(params.remote, params.remote_nickname)
         self.legacy = OVERLAYS_FEATURE not in params.features
+        self.marks_floods = FLOOD_MARK_FEATURE in params.features
         self.stopped = False
         self._confirmed = False
         self._best: int | None = None
@@ -235,7 +239,8 @@ class DataPathConnection:
             return
         for slot in self.slots[self._best :]:
             if slot.forwarder is not None and slot.forwarder.accepts(source, destination):
-                slot.forwarder.send(source, destination, frame, broadcast)
+                marked = broadcast and self.marks_floods and not frame[0] & 1 and slot.name != "fastdp"
+                slot.forwarder.send(source, FLOODED if marked else destination, frame, broadcast)
                 return
 
 
@@ -269,7 +274,7 @@ class DataPathSelection:
         return self._paths[name]
 
     def features(self) -> Mapping[str, str]:
-        features = {OVERLAYS_FEATURE: " ".join(self._paths)}
+        features = {OVERLAYS_FEATURE: " ".join(self._paths), FLOOD_MARK_FEATURE: "1"}
         for path in self._paths.values():
             features.update(path.features())
         return features
@@ -296,3 +301,7 @@ class DataPathSelection:
 
     def find_connection(self, hop: PeerName) -> DataPathConnection | None:
         return self._connections.get(hop)
+
+    def marks_floods(self, neighbour: PeerName) -> bool:
+        connection = self._connections.get(neighbour)
+        return connection is not None and connection.marks_floods

@@ -8,8 +8,11 @@ follow the same rules. Frames that their tables do not cover come here:
 
 Floods and unicast frames follow the broadcast tree of the peer that captured them. A host accepts them only from its
 parent in that tree (reverse path forwarding, RPF). Even while routers disagree about the topology, each host has one
-parent, so a frame can neither loop nor arrive twice. Unicast is checked too, since a flood for an unknown MAC address
-cannot be distinguished from it. Source: docs/protocol/sleeve.md, "Forwarding".
+parent, so a frame can neither loop nor arrive twice.
+
+Unicast that was not flooded exists only once, and may have taken a faster relay (`mesh.topology.relays`). It is
+delivered from any neighbour that marks the copies of a flood, but is not passed on.
+Source: docs/protocol/sleeve.md, "Forwarding"; docs/protocol/relays.md.
 """
 
 import logging
@@ -18,7 +21,7 @@ from collections.abc import Callable
 
 from mesh.base.names import PeerName, format_peer_name, peer_label
 from mesh.base.rate_limit import TokenBucket
-from mesh.overlay.datapath_selection import DataPathConnection
+from mesh.overlay.datapath_selection import FLOODED, DataPathConnection
 from mesh.overlay.frames import ETHERNET_HEADER, is_special, split_run
 from mesh.overlay.interfaces import BridgePort, ForwardingTopology
 from mesh.overlay.mac import LearnResult, MacTable
@@ -34,6 +37,7 @@ class FrameRouter:
     A frame may be a `Run`. `writer` updates the table by which the kernel or sleeve's C extension forwards most frames.
     `kernel_floods(source, neighbour)` returns whether the kernel sends the source's floods to the neighbour.
     `evict_from_fdb(mac)` removes the bridge's FDB entry for an address on our port, and returns whether there was one.
+    `marks_floods(neighbour)` returns whether the neighbour marks flooded unicast.
     """
 
     def __init__(
@@ -48,6 +52,7 @@ class FrameRouter:
         writer: TableWriter | None = None,
         kernel_floods: Callable[[PeerName, PeerName], bool] = lambda source, hop: False,
         evict_from_fdb: Callable[[bytes], bool] = lambda mac: False,
+        marks_floods: Callable[[PeerName], bool] = lambda neighbour: False,
     ) -> None:
         self._topology = topology
         self._ourself = topology.ourself
@@ -60,6 +65,7 @@ class FrameRouter:
         self._upstream = topology.upstream if writer is None else writer.upstream
         self._kernel_floods = kernel_floods
         self._evict_from_fdb = evict_from_fdb
+        self._marks_floods = marks_floods
         if writer is None:
             self.macs = MacTable(self._ourself)
         else:
@@ -107,14 +113,21 @@ class FrameRouter:
         if len(frame) < ETHERNET_HEADER or is_special(frame):
             self.counts["malformed"] += 1
             return
+        flooded = destination == FLOODED and by is not None and self._marks_floods(by)
+        if flooded:
+            destination = self._ourself
         if not self._topology.knows(source) or not self._topology.knows(destination):
             self.counts["unknown-peer"] += 1
             return
         if source == self._ourself and by is not None:
             self.counts["from-ourself"] += 1
+        from_parent = True
         if by is not None and by != self._upstream(source):
-            self.counts["duplicate-flood" if frame[0] & _GROUP else "reverse-path"] += len(split_run(frame))
-            return
+            from_parent = False
+            is_copy = flooded or frame[0] & _GROUP
+            if is_copy or destination != self._ourself or source == self._ourself or not self._marks_floods(by):
+                self.counts["duplicate-flood" if is_copy else "reverse-path"] += len(split_run(frame))
+                return
         if destination != self._ourself:
             self._relay_frame(source, destination, frame)
             return
@@ -122,7 +135,7 @@ class FrameRouter:
         self._bridge.inject(frame)
         self.counts["injected"] += len(split_run(frame))
         target = frame[:6]
-        if target[0] & _GROUP or self.macs.owner(target) != self._ourself:
+        if from_parent and (target[0] & _GROUP or self.macs.owner(target) != self._ourself):
             self._flood_frame(source, frame)
 
     def on_mac_learned(self, mac: bytes, peer: PeerName) -> None:

@@ -86,6 +86,7 @@ class DataPaths:
             writer=writer,
             kernel_floods=chain.floods_to,
             evict_from_fdb=SleevePortFdb(context.log).delete_entry if kernel_tables else lambda mac: False,
+            marks_floods=self._selection.marks_floods,
         )
 
     def _forget_peer(self, name: PeerName) -> None:
