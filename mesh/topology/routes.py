@@ -7,12 +7,13 @@ paths. There are two kinds of routes: `symmetric` ones use links that both ends 
 
 Equal paths are decided from the destination backwards, so the hop-by-hop path of a unicast frame is a branch of its
 source's broadcast tree. One reverse path forwarding (RPF) check, `upstream`, therefore serves floods and relayed
-frames. Source: docs/protocol/topology.md, "Routes".
+frames. `mesh.topology.relays` may prefer other next hops for unicast frames.
+Source: docs/protocol/topology.md, "Routes".
 """
 
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from random import Random
 
 from mesh.base.names import UNKNOWN, PeerName
@@ -45,6 +46,8 @@ class Routes:
         self._incomplete: set[PeerName] = set()
         # Whether both ends of every link list it as established.
         self._all_established = False
+        # The next hops of the common search, and the same with the preferred ones in their place.
+        self.default_hops: Mapping[PeerName, PeerName] = {}
         self.unicast: Mapping[PeerName, PeerName] = {}
         self.unicast_all: Mapping[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, tuple[PeerName, ...]] = {}
@@ -52,12 +55,17 @@ class Routes:
         self._upstream: dict[PeerName, PeerName] | None = None
         # For each neighbour, the number of peers reached through it.
         self.weights: Counter[PeerName] = Counter()
+        # The results of searches from other peers, until the next recalculation.
+        self._paths: dict[PeerName, dict[PeerName, tuple[PeerName, ...]]] = {}
+        self._sources: dict[PeerName, dict[PeerName, frozenset[PeerName]]] = {}
+        # Called at the end of `recalculate`, which has dropped all preferred next hops.
+        self.on_recalculated: Callable[[], None] = lambda: None
 
     def recalculate(self) -> None:
         """Update the tables; the broadcast tables of other sources are computed on demand."""
         self._update_rows()
         ourself = self._topology.ourself.name
-        self.unicast = self._next_hops(ourself, symmetric=True)
+        self.unicast = self.default_hops = self._next_hops(ourself, symmetric=True)
         self._all_established = self._listed == self._established == self._established_to
         self.unicast_all = self.unicast if self._all_established else self._next_hops(ourself, symmetric=False)
         self.weights = Counter(self.unicast_all.values())
@@ -65,7 +73,14 @@ class Routes:
         self._broadcast = {}
         self._broadcast_all = {}
         self._upstream = None
+        self._paths, self._sources = {}, {}
         self.broadcast(ourself)
+        self.on_recalculated()
+
+    def prefer_hops(self, hops: Mapping[PeerName, PeerName]) -> bool:
+        """Replace the next hops of frames to these peers, and of no others. Return whether any has changed."""
+        before, self.unicast = self.unicast, {**self.default_hops, **hops} if hops else self.default_hops
+        return self.unicast is not before and self.unicast != before
 
     def broadcast(self, source: PeerName) -> tuple[PeerName, ...]:
         """Our next hops for frames that `source` floods."""
@@ -86,7 +101,7 @@ class Routes:
     def upstream(self, source: PeerName) -> PeerName | None:
         """Our parent in the broadcast tree of `source`; None for ourself and for unreachable peers."""
         if self._upstream is None:
-            self._upstream = self._find_parents()
+            self._upstream = self._find_parents(self._topology.ourself.name)
         return self._upstream.get(source)
 
     def _cache_hops(
@@ -112,6 +127,57 @@ class Routes:
         # Weighted draw without replacement: the largest of u^(1/w) (Efraimidis and Spirakis, 2006).
         keyed = sorted(candidates, key=lambda name: rng.random() ** (1 / self.weights[name]), reverse=True)
         return keyed[:count]
+
+    # --- the routes of other peers, over links that carry frames ---
+
+    def list_neighbours(self, name: PeerName) -> list[PeerName]:
+        number = self._index.get(name)
+        row = 0 if number is None else self._links_of(number, symmetric=True) & ~(1 << number)
+        return [self._names[peer] for peer in _set_bits(row)]
+
+    def trace_paths(self, source: PeerName) -> Mapping[PeerName, tuple[PeerName, ...]]:
+        """The default path from a known peer to each peer that it reaches, with both ends."""
+        paths = self._paths.get(source)
+        if paths is None:
+            paths = self._paths[source] = {source: (source,)}
+            level, reached = [source], 1 << self._index[source]
+            while level:
+                next_level = []
+                for name in sorted(level):
+                    new = self._links_of(self._index[name], symmetric=True) & ~reached
+                    reached |= new
+                    for peer in map(self._names.__getitem__, _set_bits(new)):
+                        paths[peer] = (*paths[name], peer)
+                        next_level.append(peer)
+                level = next_level
+        return paths
+
+    def list_sources_via(self, receiver: PeerName, neighbour: PeerName) -> frozenset[PeerName]:
+        """The sources whose frames `receiver` accepts from this neighbour."""
+        if receiver not in self._sources:
+            groups: dict[PeerName, list[PeerName]] = {}
+            for source, parent in self._find_parents(receiver).items():
+                groups.setdefault(parent, []).append(source)
+            self._sources[receiver] = {parent: frozenset(sources) for parent, sources in groups.items()}
+        return self._sources[receiver].get(neighbour, frozenset())
+
+    def find_component(self, start: PeerName, without: Iterable[tuple[PeerName, PeerName]]) -> set[PeerName]:
+        """The peers that `start` would reach without these links, including itself."""
+        index = self._index
+        if start not in index:
+            return {start}
+        removed: dict[int, int] = {}
+        for one, other in without:
+            if one in index and other in index:
+                for near, far in ((index[one], index[other]), (index[other], index[one])):
+                    removed[near] = removed.get(near, 0) | 1 << far
+        reached = level = 1 << index[start]
+        while level:
+            before = reached
+            for number in _set_bits(level):
+                reached |= self._links_of(number, symmetric=True) & ~removed.get(number, 0)
+            level = reached & ~before
+        return {self._names[number] for number in _set_bits(reached)}
 
     # --- rows ---
 
@@ -217,13 +283,13 @@ class Routes:
             level = list(_set_bits(next_level))
         return {names[number]: hops[number] for number in order}
 
-    def _find_parents(self) -> dict[PeerName, PeerName]:
-        """For each reachable peer, the neighbour with the lowest name among those on a shortest path to it."""
-        names, ourself = self._names, self._index.get(self._topology.ourself.name)
-        if ourself is None:
+    def _find_parents(self, receiver: PeerName) -> dict[PeerName, PeerName]:
+        """For each peer, the neighbour of `receiver` with the lowest name among those on a shortest path to it."""
+        names, start = self._names, self._index.get(receiver)
+        if start is None:
             return {}
-        neighbours = self._links_of(ourself, symmetric=True) & ~(1 << ourself)
-        reached = neighbours | 1 << ourself
+        neighbours = self._links_of(start, symmetric=True) & ~(1 << start)
+        reached = neighbours | 1 << start
         # Each level of the queue stays ordered by that neighbour, so the lowest one reaches a peer first.
         queue = [(number, names[number]) for number in sorted(_set_bits(neighbours), key=self._name_rank.__getitem__)]
         for number, parent in queue:
