@@ -188,6 +188,7 @@ def choose_relay(wan: Wan, *, limit: float) -> Trace:
     for host in (one, other):
         wan.await_way(host, far, "direct", timeout=_START_LIMIT_S)
     time.sleep(_SETTLE_S)
-    while (trace := wan.trace(one, other)).way != "via near" and time.monotonic() < deadline:
+    while wan.trace(one, other).way != "via near" and time.monotonic() < deadline:
         time.sleep(0.5)
-    return trace
+    # The first pings may have waited for a handshake.
+    return wan.trace(one, other)
