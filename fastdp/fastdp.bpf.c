@@ -276,7 +276,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
         return drop(FROM_OURSELF);
     if (!sender || sender->kind == NONE)
         return drop(UNKNOWN_PEER);
-    int from_parent = link == (__u32)((sender->upstream & ~RETAINED) ?: sender->link);
+    int from_parent = link == (__u32)((sender->upstream & ~(RETAINED | BEHIND_RELAY)) ?: sender->link);
     __u32 ttl = sender->is_neighbour && link == sender->link ? RELAY_TTL : key.tunnel_ttl - (key.tunnel_ttl > 0);
     if (!for_us) {
         struct peer *route = map_lookup(&peers, &to);
@@ -298,9 +298,9 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
     }
     if (!from_parent && ((destination & GROUP) || marks_flood(key.tunnel_ttl)))
         return drop(DUPLICATE);
-    // If our own route to the source is on fastdp, unicast that is not a flood is delivered from any neighbour, so that a
-    // restart loses nothing. It is not passed on.
-    if (!from_parent && sender->kind != FAST)
+    // Unicast that is not a flood is delivered from any neighbour, so that a restart loses nothing and the source may
+    // choose its relay. It is not passed on. That of a neighbour on sleeve can only be a copy from an older router.
+    if (!from_parent && sender->kind != FAST && !(sender->upstream & BEHIND_RELAY))
         return drop(REVERSE_PATH);
     if (!(source & GROUP))
         learn_remote(source, from, now_ns());

@@ -13,11 +13,11 @@ NO_SHORT_ID = 0xFFFF
 MAX_HOPS = 256
 # The number of links with counters of their own. All further links share those of link 0.
 MAX_LINKS = 512
-NO_LINK = 0x7FFF
+NO_LINK = 0x3FFF
 # Enables the programs of offload.bpf.c that have the same number. Earlier releases write 0, which makes them inert.
 OFFLOAD_LAYOUT = 1
-# A flag in `upstream` of `struct peer`.
-_RETAINED = 0x8000
+# Flags in `upstream` of `struct peer`.
+_RETAINED, _BEHIND_RELAY = 0x8000, 0x4000
 KEY = struct.Struct("=I")
 _CONFIG = struct.Struct("=6I8x")
 _PEER = struct.Struct("=16s16sIIIBBBBHH")
@@ -104,19 +104,21 @@ class KernelRoute(NamedTuple):
     # stands for `link`.
     upstream: int = 0
     retained: bool = False  # the peer's router is away (`fastdp.retention`)
+    behind_relay: bool = False  # with PathKind.SLEEVE: the next hop is not the peer itself
 
     def pack(self, *, leaf: bool = False) -> bytes:
         """Encode the entry. `leaf` means that we pass this peer's floods on to no next hop."""
         flags = _NO_FRAGMENTS | (_NO_CHECKSUM if _is_v4(self.next_hop) else _IPV6)
         kinds = self.kind, self.per_peer, leaf, self.is_neighbour
-        upstream = self.upstream | _RETAINED * self.retained
+        upstream = self.upstream | _RETAINED * self.retained | _BEHIND_RELAY * self.behind_relay
         return _PEER.pack(self.next_hop, self.local, self.device, flags, self.tx_ifindex, *kinds, self.link, upstream)
 
     @classmethod
     def unpack(cls, value: bytes) -> "KernelRoute":
         next_hop, local, device, _, tx_ifindex, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
         route = cls(PathKind(kind), next_hop, local, device, link, bool(per_peer), tx_ifindex, bool(is_neighbour))
-        return route._replace(upstream=upstream & NO_LINK, retained=bool(upstream & _RETAINED))
+        retained, behind_relay = bool(upstream & _RETAINED), bool(upstream & _BEHIND_RELAY)
+        return route._replace(upstream=upstream & NO_LINK, retained=retained, behind_relay=behind_relay)
 
 
 NO_ROUTE = KernelRoute(PathKind.NONE)

@@ -20,6 +20,7 @@ from nacl import _sodium
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import UNKNOWN, PeerName
+from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
 from mesh.overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
 from sleeve.datagram import PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError, ForeignAddressError
@@ -108,6 +109,8 @@ class NativeChannel:
         self.session = lib.session_new(path.core, self.serial, self.peer, uid, secret, params.outbound, cipher == AEGIS)
         if self.session == ffi.NULL:
             raise MemoryError("no memory for a sleeve session")
+        if FLOOD_MARK_FEATURE in params.features:
+            lib.session_expect_flood_marks(self.session)
         self.events = events
         self._local = params.local_address[0]
         self._remote: Address | None = None

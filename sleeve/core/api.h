@@ -78,6 +78,8 @@ void session_close(core *, session *);
 void session_new_key(core *, session *, const uint8_t *key);
 void session_use_key(core *, session *);
 void session_forget_key(core *, session *);
+/* Call before session_listen if the peer marks flooded unicast (docs/protocol/relays.md). */
+void session_expect_flood_marks(session *);
 void session_listen(core *, session *);
 void session_set_remote(core *, session *, int v6, const uint8_t *address, int port, uint32_t scope);
 void session_set_source(core *, session *, int v6, const uint8_t *address);

@@ -88,6 +88,8 @@ struct session {
     /* When the peer's last heartbeat arrived. While this is 0, the next heartbeat goes to Python. */
     uint64_t heartbeat_at;
     bool encrypted, aegis, outbound, listening;
+    /* The peer marks flooded unicast, so its other unicast frames cannot be copies. */
+    bool marks_floods;
     uint32_t header_size;
     /* While `rekeying`, `other_keys` are accepted too: first the next keys, then the previous ones. */
     session_keys keys, other_keys;

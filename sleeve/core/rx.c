@@ -129,8 +129,10 @@ static bool forward_frame(
     peer_row *from = peer_find(c, source), *to = peer_find(c, destination);
     if (size < ETHERNET || source == c->ourself || from == NULL || to == NULL || !from->known || !to->known)
         return false;
-    /* Reverse path forwarding (RPF): with a single way in for each source, no frame can loop or multiply. */
-    if (ingress->peer != from->upstream) {
+    /* Reverse path forwarding (RPF): with a single way in for each source, no frame can loop or multiply. Unicast
+     * that ends here is exempt unless it was flooded; the mark is an unknown destination, which went to Python above. */
+    bool exempt = ingress->marks_floods && destination == c->ourself && !(frame[0] & 1);
+    if (ingress->peer != from->upstream && !exempt) {
         counter_add(c->counts, frame[0] & 1 ? DUPLICATE_FLOOD : REVERSE_PATH, 1);
         return true;
     }

@@ -100,6 +100,15 @@ def test_floods_are_accepted_from_the_parent_only(lab, kind):
     assert lab.read_sent() == [("10.99.0.3", encode_packet(FOUR, THREE, BROADCAST))]
 
 
+def test_unicast_of_a_peer_behind_a_sleeve_relay_is_delivered_from_another_relay(lab):
+    lab.write("peers", FOUR, KernelRoute(PathKind.SLEEVE, upstream=1, behind_relay=True).pack())
+    lab.write("trees", FOUR, FloodTree((ONE,), False).pack())
+    lab.send("10.99.0.3", encode_packet(FOUR, OURSELF, unicast("02aa00000999", "02aa00000100")))
+    assert lab.read_sent() == [] and lab.kernel.read_counts()["in-unicast"] == 1
+    lab.send("10.99.0.1", encode_packet(FOUR, OURSELF, BROADCAST))
+    assert lab.read_sent() == [("10.99.0.1", encode_packet(FOUR, ONE, BROADCAST))]
+
+
 def test_flooded_unicast_is_marked_and_accepted_from_the_parent_only(lab):
     frame = unicast("02aa00000999", "02aa00000100")
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, frame))

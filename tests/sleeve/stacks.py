@@ -27,6 +27,8 @@ from tests.sleeve.offload import Vnet, cut
 OURSELF = PeerName(0x1)
 # Peers 2 and 3 are neighbours, 4 and 5 lie behind 3; 9 is unknown.
 NEIGHBOURS = {2: bytes(range(32)), 3: None, 6: bytes(range(1, 33))}
+# The neighbour that marks flooded unicast.
+MARKING = 6
 HOPS = {2: 2, 3: 3, 4: 3, 5: 3, 6: 6}
 FLOODS = {1: [2, 3, 6], 2: [3], 3: [2, 6], 4: [], 5: [6], 6: []}
 LOCAL, LOCAL2, REMOTE, FAR, UNKNOWN_MAC = (bytes((2, 0, 0, 0, 0, n)) for n in (1, 2, 3, 4, 5))
@@ -191,8 +193,9 @@ class Stack:
             writer = TableWriter(Topology(), switch.find_connection, self.path.table, self.loop.call_soon)
             switch.on_changed = writer.request_write
         self.router = FrameRouter(
-            Topology(), port, switch.find_connection, clock=lambda: self.loop.now, log=log, writer=writer
-        )
+            Topology(), port, switch.find_connection, clock=lambda: self.loop.now, log=log, writer=writer,
+            marks_floods=switch.marks_floods,
+        )  # fmt: skip
         if single:
             self._disable_gro(port)
         self.data_path.attach(self.router)
@@ -228,7 +231,7 @@ class Stack:
             ours = self.path._sockets[0][0].getsockname()[1]  # type: ignore[attr-defined]
         neighbour = self.neighbours[name] = Neighbour(name, key, ours)
         there = neighbour.sock.getsockname()
-        features = {"Overlays": "sleeve"}
+        features = {"Overlays": "sleeve", **({"FloodMark": "1"} if name == MARKING else {})}
         params = ConnectionParams(PeerName(name), "", 7, key, ("127.0.0.1", 1), there, True, features)
         connection = switch.prepare_connection(params, IgnoredEvents())
         connection.confirm()

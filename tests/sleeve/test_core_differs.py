@@ -10,7 +10,7 @@ import pytest
 from mesh.base.names import PeerName
 from sleeve.datagram import SealedSession, frame_header
 from tests.sleeve.nodes import KEY, NO_CORE
-from tests.sleeve.stacks import FAR, REMOTE, UNKNOWN_MAC, Stack
+from tests.sleeve.stacks import FAR, LOCAL, MARKING, REMOTE, UNKNOWN_MAC, Stack
 
 pytest.importorskip("sleeve._sleeve", reason=NO_CORE)
 ROOT = Path(__file__).parents[2]
@@ -68,6 +68,31 @@ def test_rpf_accepts_frames_only_from_the_parent(packets, source, parent, other,
             stack.settle()
             assert len(stack.injected()) + len(stack.read_sent()) == expected
         assert (stack.path.counts if packets == "native" else stack.router.counts)[counter] == 1
+    finally:
+        stack.close()
+
+
+@pytest.mark.parametrize("packets", ["native", "python"])
+@pytest.mark.parametrize(
+    ("sender", "destination", "target", "delivered"),
+    [
+        pytest.param(MARKING, 1, LOCAL, 1, id="unicast"),
+        pytest.param(MARKING, 1, UNKNOWN_MAC, 1, id="unicast for an unknown address"),
+        pytest.param(MARKING, 0, LOCAL, 0, id="flooded unicast"),
+        pytest.param(MARKING, 1, b"\xff" * 6, 0, id="broadcast"),
+        pytest.param(MARKING, 2, REMOTE, 0, id="frame for another peer"),
+        pytest.param(2, 1, LOCAL, 0, id="neighbour that marks nothing"),
+    ],
+)
+def test_only_unflooded_unicast_is_delivered_from_another_relay(packets, sender, destination, target, delivered):
+    stack = Stack(packets)
+    try:
+        frame = target + FAR + bytes(50)
+        stack.neighbours[sender].send(frame_header(PeerName(4), PeerName(destination), len(frame)) + frame)
+        stack.settle()
+        assert (stack.injected(), stack.read_sent()) == ([frame] * delivered, [])
+        if packets == "native" and delivered and target == LOCAL:
+            assert stack.path.counts["core-injected"] == 1
     finally:
         stack.close()
 
