@@ -8,7 +8,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -24,7 +24,7 @@ from sleeve.link import Address, SleeveLink
 from sleeve.path import PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
 from sleeve.timing import TIMING
-from sleeve.udp import interface_mtu, path_mtu
+from sleeve.udp import find_source, interface_mtu, path_mtu, send_with_ttl
 
 if TYPE_CHECKING:
     from sleeve.report_types import SleeveLinkReport, SleeveReport
@@ -54,11 +54,11 @@ class SleeveForwarder:
         self.cipher = self.channel.cipher
         # These effects of the link need no help from the forwarder.
         self.send_control = events.send_control
-        self.set_remote, self.heartbeat_age = self.channel.set_remote, self.channel.heartbeat_age
+        self.heartbeat_age = self.channel.heartbeat_age
         headers = (_IPV6_HEADER if ":" in params.remote_address[0] else _IPV4_HEADER) + _UDP_HEADER
         self.mtu = PathMtu(headers + self.channel.overhead + FRAME_OVERHEAD + ETHERNET_HEADER, headers)
-        remote = params.remote_address if params.outbound else None
-        self.link = SleeveLink(self, params.connection_uid, self.mtu, remote)
+        remote = params.remote_address if params.outbound or params.punched else None
+        self.link = SleeveLink(self, params.connection_uid, self.mtu, remote, pinned=params.punched)
         if remote is not None:
             self.channel.set_remote(remote)
         self._link_timer = LinkTimer(path.loop, self.link, self._apply_link_state, TIMING.round_deadline)
@@ -246,6 +246,10 @@ class SleeveForwarder:
             self._bytes_accounted += self.channel.overhead + FRAME_OVERHEAD + len(frame)
             self.channel.send_alone(self._path.ourself, self.peer, frame, df)
 
+    def set_remote(self, remote: Address) -> None:
+        self.channel.set_remote(remote)
+        self._path.on_link_moved(self.peer, remote)
+
     def on_established(self) -> None:
         self._path.revision += 1
         self._events.on_established()
@@ -283,6 +287,12 @@ class SleeveForwarder:
     def check_mtu(self, now: float) -> None:
         """Confirm the path MTU, and probe for a larger one."""
         self.link.check_mtu(now)
+        self._apply_link_state()
+
+    # --- calls from NAT traversal ---
+
+    def move(self, remote: Address) -> None:
+        self.link.move(remote, self._path.loop.time())
         self._apply_link_state()
 
     # --- events of the channel ---
@@ -326,7 +336,7 @@ class SleeveForwarder:
 
 
 class SleeveDataPath:
-    """All sleeve links (`mesh.overlay.interfaces.DataPath`)."""
+    """All sleeve links (`mesh.overlay.interfaces.DataPath`, `mesh.nat.interfaces.DatagramPort`)."""
 
     # The receiver of arriving frames; `attach` sets it before the first connection.
     sink: FrameSink
@@ -345,6 +355,7 @@ class SleeveDataPath:
         self.ended_counts: Counter[str] = Counter()
         # Increases whenever `attrs` or `reason` of a link changes.
         self.revision = 0
+        self.on_link_moved: Callable[[PeerName, Address], None] = lambda peer, address: None
         self._round_timer: asyncio.TimerHandle | None = None
 
     def attach(self, sink: FrameSink) -> None:
@@ -428,3 +439,29 @@ class SleeveDataPath:
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
             self.revision += 1
+
+    # --- the port, as NAT traversal shares it ---
+
+    def share_port(
+        self,
+        token: bytes,
+        on_datagram: Callable[[bytes, Address], None],
+        on_link_moved: Callable[[PeerName, Address], None],
+    ) -> None:
+        self.packets.divert_datagrams(token, on_datagram)
+        self.on_link_moved = on_link_moved
+
+    def send_datagram(self, datagram: bytes, destination: Address, ttl: int | None) -> None:
+        if (sock := self.packets.find_socket(destination[0])) is not None:
+            send_with_ttl(sock, datagram, destination, ttl)
+
+    def find_source(self, destination: Address) -> str | None:
+        sock = self.packets.find_socket(destination[0])
+        return None if sock is None else find_source(sock, destination)
+
+    def find_link_address(self, peer: PeerName) -> Address | None:
+        return self._links[peer].link.remote if peer in self._links else None
+
+    def move_link(self, peer: PeerName, address: Address) -> None:
+        if peer in self._links and self._links[peer].link.pinned:
+            self._links[peer].move(address)

@@ -9,7 +9,8 @@
     on hold           a heartbeat arrives                                                   the previous state
 
 A link on hold keeps sending heartbeats, so it returns if fastdp has kept the connection alive. In every state, a valid
-heartbeat from a new address moves the link there. Source: docs/protocol/sleeve.md, "Heartbeats" and "Path MTU".
+heartbeat from a new address moves the link there, unless it is `pinned`: NAT traversal verifies the addresses of a
+punched link, and calls `move`. Source: docs/protocol/sleeve.md, "Heartbeats" and "Path MTU".
 """
 
 from enum import IntEnum
@@ -75,7 +76,10 @@ class SleeveLink:
     Once the link is established, its heartbeats are sent in the data path's rounds.
     """
 
-    def __init__(self, effects: LinkEffects, connection_uid: int, path: PathMtu, remote: Address | None) -> None:
+    def __init__(
+        self, effects: LinkEffects, connection_uid: int, path: PathMtu, remote: Address | None, *, pinned: bool = False
+    ) -> None:
+        self.pinned = pinned
         self._probe_wait = 0.0
         self._effects = effects
         self.heartbeat = build_heartbeat(connection_uid)
@@ -131,6 +135,12 @@ class SleeveLink:
         elif tag == ControlTag.MTU_VERIFIED and len(payload) >= 2:
             self.path.on_acknowledged(int.from_bytes(payload[:2], "big"), now)
             self._report_mtu()
+
+    def move(self, remote: Address, now: float) -> None:
+        """Send to a new address of the peer, which has been verified."""
+        self.remote = remote
+        self._effects.set_remote(remote)
+        self.check_mtu(now)
 
     def read_kernel_mtus(self, now: float) -> None:
         """Follow the MTU of the interface to the peer, for example after the kernel has refused a datagram."""
@@ -193,7 +203,7 @@ class SleeveLink:
     # --- reactions ---
 
     def _on_heartbeat(self, frame: bytes, source: Address, now: float) -> None:
-        if frame != self.heartbeat:
+        if frame != self.heartbeat or (self.pinned and source != self.remote):
             return
         known, moved = self.remote is not None, source != self.remote
         if moved:

@@ -32,7 +32,7 @@ _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
 _PKTINFO4 = struct.Struct("=i4s4s")
 _PKTINFO6 = struct.Struct("=16sI")
 _SEGMENT = struct.Struct("=H")
-_GRO_SIZE = struct.Struct("=i")
+_GRO_SIZE = _TTL = struct.Struct("=i")
 _GRO_SPACE = socket.CMSG_SPACE(_GRO_SIZE.size)
 _BUFFER_BYTES = 4 << 20
 _BATCH_DATAGRAMS = 64
@@ -102,6 +102,10 @@ class UdpSocket:
             # An older kernel: datagrams arrive one by one.
             counts["no-receive-offload"] = 1
         loop.add_reader(sock.fileno(), self._on_readable)
+
+    @property
+    def raw(self) -> socket.socket:
+        return self._sock
 
     def close(self) -> None:
         self._loop.remove_reader(self._sock.fileno())
@@ -216,6 +220,25 @@ class UdpSocket:
             self._received(datagrams, (sender[0], sender[1]))
             handled += len(datagrams)
         self._batch_done()
+
+
+def send_with_ttl(sock: socket.socket, datagram: bytes, to: Address, ttl: int | None) -> None:
+    """Send one datagram, with the default TTL or hop limit if `ttl` is None. One that the kernel refuses is lost."""
+    v6 = sock.family == socket.AF_INET6
+    level, option = (socket.IPPROTO_IPV6, socket.IPV6_HOPLIMIT) if v6 else (socket.IPPROTO_IP, socket.IP_TTL)
+    with contextlib.suppress(OSError):
+        sock.sendmsg((datagram,), () if ttl is None else ((level, option, _TTL.pack(ttl)),), 0, to)
+
+
+def find_source(sock: socket.socket, to: Address) -> str | None:
+    """The local address from which a socket sends to a destination; None without a route."""
+    with socket.socket(sock.family, socket.SOCK_DGRAM) as probe:
+        try:
+            probe.bind((sock.getsockname()[0], 0))
+            probe.connect(to)
+        except OSError:
+            return None
+        return str(probe.getsockname()[0])
 
 
 def path_mtu(to: Address, local: str | None) -> int | None:

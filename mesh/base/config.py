@@ -28,6 +28,9 @@ class MeshConfig:
     discovery: bool = True
     trusted_subnets: tuple[IPv4Network | IPv6Network, ...] = ()
     mesh_degree: int | None = None
+    nat_traversal: bool = True
+    # The containers' address ranges, in which no peer is looked for.
+    overlay_subnets: tuple[IPv4Network | IPv6Network, ...] = ()
 
     def trusts(self, host: str) -> bool:
         """Whether a host is in one of the trusted subnets."""
@@ -84,6 +87,16 @@ class Limits(NamedTuple):
     rotation: int = 8
     # The minimum number of neighbours that get a digest in each round; one response brings a router up to date.
     digest_fanout: int = 2
+    # NAT traversal: concurrent attempts that we have offered, and all of them; the rate limit for received offers.
+    pending_offers: int = 16
+    attempts: int = 64
+    offer_burst: int = 128
+    offer_rate: float = 20.0
+    # The rate limits for datagrams to addresses that have not answered a check: to one host, and to all together.
+    check_burst: int = 128
+    check_rate: float = 2.0
+    total_check_burst: int = 1024
+    total_check_rate: float = 50.0
 
 
 LIMITS = Limits()

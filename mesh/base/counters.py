@@ -27,6 +27,8 @@ class RefusalReason(StrEnum):
     SLOW_PEERS = "slow-peers"
     # Password changes that were malformed, could not be stored, or came over an unencrypted connection.
     CHANGES_REFUSED = "changes-refused"
+    # Messages of NAT traversal that were malformed, and offers beyond the rate limit.
+    TRAVERSAL_REFUSED = "traversal-refused"
 
 
 def zeroed_counters() -> Counter[RefusalReason]:

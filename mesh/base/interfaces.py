@@ -22,6 +22,9 @@ class ConnectionParams(NamedTuple):
     `connection_uid` is the XOR of both ConnIDs (64 bits, equal on both ends). `session_key` is 32 bytes, or None if
     frames are not encrypted (no password, or both ends trust each other). Addresses are (ip text, port) of the TCP
     connection; IPv6 without brackets or scope. `features` is the peer's whole feature map.
+
+    A `punched` connection runs in UDP (`mesh.nat`). Its addresses are those of sleeve's ports, and frames must go to no
+    other address than the verified one.
     """
 
     remote: PeerName
@@ -32,6 +35,7 @@ class ConnectionParams(NamedTuple):
     remote_address: tuple[str, int]
     outbound: bool
     features: Mapping[str, str]
+    punched: bool = False
 
 
 class ConnectionEvents(Protocol):

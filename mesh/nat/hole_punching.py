@@ -1,0 +1,391 @@
+"""Decides with which peers to punch holes, and when; exchanges offers and answers; owns the punched links.
+
+    offerer                         answerer
+    OFFER with its candidates  -->
+                               <--  ANSWER with its own, after checks with a low TTL have opened its NAT
+    checks, then START         -->  checks
+
+No datagram thus reaches a NAT before the host behind it has sent one the other way. A NAT without an inbound filter
+would take such a datagram for its own, and map the host to another port.
+
+Only a router behind NAT makes offers, and a hole is punched only through a NAT: a path without translation is left to
+TCP, so that a link stays down if a firewall blocks it. A peer has at most one attempt and one link. A silent link is
+closed only when an attempt has found a new path. Source: docs/protocol/nat.md, "Offer and answer".
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+
+from mesh.base.context import Context
+from mesh.base.errors import MeshError
+from mesh.base.names import PeerName, address_text, peer_label
+from mesh.base.timers import CoalescedCall
+from mesh.nat import wire
+from mesh.nat.association import Association, Endpoint
+from mesh.nat.destinations import UnverifiedDestinations
+from mesh.nat.interfaces import Address, DatagramPort, TraversingRouter
+from mesh.nat.own_addresses import OwnAddresses
+from mesh.nat.rendezvous import choose_rendezvous, send_on_connection
+from mesh.nat.timing import TIMING
+from mesh.nat.wire import Description, MessageKind, Refusal
+from mesh.session.connection import Connection
+from mesh.session.crypto import KEY_SIZE, KeyPair
+
+_KEY_CONTEXT = b"nat traversal"
+# The TTL that opens our NAT, by the number of failures. 2 passes one gateway; nested gateways need more.
+_OPENING_TTLS = (2, 2, 2, 3, 2, 4)
+# A link is silent after this many unanswered consent checks; after fewer if our own address has changed meanwhile.
+_SILENT_CHECKS, _SILENT_CHECKS_AFTER_CHANGE = 6, 1
+_REFUSAL_TEXTS: dict[int, str] = {
+    Refusal.DISABLED: "NAT traversal is off at the peer",
+    Refusal.CONNECTED: "the peer still holds an earlier TCP connection",
+    Refusal.LIMIT_REACHED: "the peer has reached its connection limit",
+    Refusal.BUSY: "the peer is busy with other attempts at hole punching",
+    Refusal.NO_PASSWORD: "the peer has no password",
+}
+
+
+@dataclass(slots=True)
+class _PeerState:
+    """The attempts at one incarnation of a peer. `reason` tells why the last attempt or link has ended."""
+
+    uid: int
+    first_offer_at: float
+    retry_at: float = 0.0
+    # Attempts since the last stable link.
+    attempts: int = 0
+    reason: str = ""
+    wants_encryption: bool = False
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """An attempt, from the offer until a path is selected. The offerer has no association before the answer."""
+
+    id: int
+    keys: KeyPair
+    is_offerer: bool
+    timeout: CoalescedCall
+    association: Association | None = None
+
+
+class HolePunching:
+    """All attempts and punched links of a router (`mesh.nat.association.AssociationOwner`)."""
+
+    def __init__(
+        self,
+        router: TraversingRouter,
+        own: OwnAddresses,
+        port: DatagramPort,
+        token: bytes,
+        request_review: Callable[[], None],
+        entropy: Callable[[int], bytes],
+        context: Context,
+    ) -> None:
+        self._router, self._config, self._topology = router, router.config, router.topology
+        self._scheduler, self._rng, self._mesh_timing, self._limits, self._log = context
+        self._own = own
+        self._token = token
+        self.request_review = request_review
+        destinations = UnverifiedDestinations(router.config, context.limits)
+        self._endpoint = Endpoint(router.config.name, port, destinations, context.scheduler, entropy)
+        self._peers: dict[PeerName, _PeerState] = {}
+        self._attempts: dict[PeerName, _Attempt] = {}
+        self._links: dict[PeerName, Association] = {}
+        self._next_review = CoalescedCall(context.scheduler, 0.0, request_review)
+        self._mapping_changed_at = -inf
+        self.revision = 0
+
+    def stop(self) -> None:
+        self._next_review.cancel()
+        for name in list(self._attempts):
+            self._end_attempt(name, "")
+        for link in list(self._links.values()):
+            link.close(MeshError("router is stopping"))
+
+    def retry_now(self) -> None:
+        for state in self._peers.values():
+            state.retry_at, state.attempts = 0.0, 0
+        self.request_review()
+
+    def on_mapping_changed(self) -> None:
+        """A neighbour sees our UDP port at a new address, so the NAT has probably lost all its mappings."""
+        self._mapping_changed_at = self._scheduler.now()
+        for link in self._links.values():
+            link.checks.mapped = None
+        self.retry_now()
+
+    def encrypt_links(self) -> None:
+        for name, link in self._links.items():
+            if link.connection is not None and link.connection.outbound and link.connection.session_key is None:
+                state = self._state_of(name)
+                state.wants_encryption, state.retry_at = True, 0.0
+                self.request_review()
+
+    def list_mapped_addresses(self) -> dict[Connection, Address]:
+        """Return our address on each punched connection, as its peer sees it."""
+        links = self._links.values()
+        return {link.connection: link.checks.mapped for link in links if link.connection and link.checks.mapped}
+
+    def explain_failure(self, name: PeerName) -> str:
+        reason = self._peers[name].reason if name in self._peers else ""
+        return reason or ("hole punching is in progress" if name in self._attempts or name in self._links else "")
+
+    # --- choosing peers ---
+
+    def review_peers(self) -> None:
+        """Forget outdated state, send the offers that are due, and set the timer for the next."""
+        self._forget_outdated_peers()
+        self._next_review.cancel()
+        if not (self._own.status.behind_nat and self._config.nat_traversal and self._config.discovery):
+            return
+        now, next_at, due = self._scheduler.now(), inf, []
+        for name in filter(self._needs_link, self._router.routes.unicast_all):
+            state = self._state_of(name)
+            at = state.retry_at if name in self._links else max(state.retry_at, state.first_offer_at)
+            if at <= now:
+                due.append(name)
+            else:
+                next_at = min(next_at, at)
+        self._rng.shuffle(due)
+        for name in due:
+            if sum(attempt.is_offerer for attempt in self._attempts.values()) >= self._limits.pending_offers:
+                break
+            if self._has_room(name, len(self._attempts), self._config.mesh_degree):
+                self._send_offer(name)
+        if next_at < inf:
+            self._next_review.request(next_at - now)
+
+    def _forget_outdated_peers(self) -> None:
+        for name, state in list(self._peers.items()):
+            entry, connection = self._topology.get(name), self._router.connections.get(name)
+            if entry is None or (connection is not None and not connection.punched):
+                self._end_attempt(name, "")
+                del self._peers[name]
+            elif entry.uid != state.uid:
+                # No kernel resets the link of a router that has crashed.
+                if connection is not None and connection.features and connection.features.uid != entry.uid:
+                    connection.close(MeshError(f"{connection.label} was restarted"))
+                del self._peers[name]
+                self._state_of(name)
+            elif name in self._links and self._is_stable(self._links[name]) and not self._should_replace_link(name):
+                state.retry_at, state.attempts = 0.0, 0
+
+    def _is_stable(self, link: Association) -> bool:
+        connection = link.connection
+        if connection is None or not connection.established:
+            return False
+        return self._scheduler.now() - connection.opened_at >= TIMING.stable_link
+
+    def _is_silent(self, name: PeerName) -> bool:
+        changed = self._scheduler.now() - self._mapping_changed_at < TIMING.mapping_change_memory
+        return self._links[name].checks.unanswered >= (_SILENT_CHECKS_AFTER_CHANGE if changed else _SILENT_CHECKS)
+
+    def _needs_link(self, name: PeerName) -> bool:
+        if name == self._config.name or name in self._attempts:
+            return False
+        if name in self._links:
+            return self._should_replace_link(name)
+        return name not in self._router.connections and self._topology.has_entry(name)
+
+    def _should_replace_link(self, name: PeerName) -> bool:
+        return self._is_silent(name) or self._state_of(name).wants_encryption
+
+    def _has_room(self, name: PeerName, reserved: int, degree: int | None) -> bool:
+        """Whether `--conn-limit` and this degree allow a link to the peer, beside `reserved` further ones."""
+        connections = self._router.connections
+        limit = min(self._config.conn_limit or inf, inf if degree is None else degree)
+        return name in connections or len(connections) + reserved < limit
+
+    def _state_of(self, name: PeerName) -> _PeerState:
+        if name not in self._peers:
+            wait = self._mesh_timing.inbound_wait.for_peers(len(self._topology)) + TIMING.offer_delay
+            wait += 2 * self._router.congestion_delay() + (self._config.name > name) * TIMING.second_offer_delay
+            entry = self._topology.get(name)
+            self._peers[name] = _PeerState(0 if entry is None else entry.uid, self._scheduler.now() + wait)
+        return self._peers[name]
+
+    # --- offer and answer ---
+
+    def _send_offer(self, name: PeerName) -> None:
+        attempt = self._begin_attempt(name, self._rng.getrandbits(64), self._make_keys(), is_offerer=True)
+        self._send_description(name, MessageKind.OFFER, attempt, self._state_of(name).wants_encryption)
+
+    def on_offer(self, name: PeerName, offer: Description) -> None:
+        """Answer or refuse an offer. Raises ProtocolError."""
+        running = self._attempts.get(name)
+        if running is not None and running.is_offerer and self._config.name < name:
+            # The offers have crossed, and the peer answers ours.
+            return
+        if (refusal := self._check_offer(name, offer)) is not None:
+            self._send_message(name, MessageKind.REFUSAL, wire.encode_notice(offer.attempt_id, refusal))
+            return
+        keys = self._make_keys()
+        association = self._associate(name, keys, offer)
+        failures = self._state_of(name).attempts
+        attempt = self._begin_attempt(name, offer.attempt_id, keys, is_offerer=False)
+        attempt.association = association
+        if self._own.status.behind_nat:
+            association.checks.open_mappings(_OPENING_TTLS[failures % len(_OPENING_TTLS)])
+        self._send_description(name, MessageKind.ANSWER, attempt, encrypted_only=False)
+
+    def _check_offer(self, name: PeerName, offer: Description) -> Refusal | None:
+        connection, degree = self._router.connections.get(name), self._config.mesh_degree
+        if not self._config.nat_traversal:
+            return Refusal.DISABLED
+        if connection is not None and not connection.punched:
+            return Refusal.CONNECTED
+        if offer.encrypted_only and not any(self._router.passwords):
+            return Refusal.NO_PASSWORD
+        if not self._has_room(name, 0, degree and degree * self._limits.degree_slack):
+            return Refusal.LIMIT_REACHED
+        return Refusal.BUSY if name not in self._attempts and len(self._attempts) >= self._limits.attempts else None
+
+    def on_message(self, name: PeerName, kind: int, body: bytes) -> None:
+        """Handle an answer, a refusal or a start message; ignore unknown kinds. Raises ProtocolError."""
+        attempt = self._attempts.get(name)
+        if kind == MessageKind.ANSWER:
+            answer = wire.decode_description(body)
+            if attempt is not None and attempt.id == answer.attempt_id and attempt.association is None:
+                self._on_answer(name, attempt, answer)
+        elif kind in (MessageKind.REFUSAL, MessageKind.START):
+            attempt_id, code = wire.decode_notice(body)
+            if attempt is None or attempt.id != attempt_id:
+                return
+            if kind == MessageKind.REFUSAL:
+                self._state_of(name).wants_encryption = False
+                self._end_attempt(name, _REFUSAL_TEXTS.get(code, "the peer refuses NAT traversal"))
+            elif attempt.association is not None:
+                attempt.association.checks.start()
+
+    def _on_answer(self, name: PeerName, attempt: _Attempt, answer: Description) -> None:
+        attempt.association = self._associate(name, attempt.keys, answer)
+        attempt.timeout.cancel()
+        attempt.timeout.request()
+        attempt.association.checks.start()
+        self._send_message(name, MessageKind.START, wire.encode_notice(attempt.id))
+
+    def _make_keys(self) -> KeyPair:
+        return KeyPair(self._endpoint.entropy(KEY_SIZE))
+
+    def _associate(self, name: PeerName, keys: KeyPair, theirs: Description) -> Association:
+        # Sites use the same private addresses, so one of the peer's may be ours.
+        ours = {address for address, is_host in self._own.candidates if is_host}
+        theirs = theirs._replace(candidates=tuple(each for each in theirs.candidates if each.address not in ours))
+        return Association(self, self._endpoint, name, theirs, keys.session_key(theirs.public_key, _KEY_CONTEXT))
+
+    def _send_description(self, name: PeerName, kind: MessageKind, attempt: _Attempt, encrypted_only: bool) -> None:
+        ours = Description(attempt.id, self._token, attempt.keys.public, self._own.candidates, encrypted_only)
+        self._send_message(name, kind, wire.encode_description(ours))
+
+    def _send_message(self, name: PeerName, kind: MessageKind, body: bytes) -> None:
+        if (connection := choose_rendezvous(self._router, name, self._rng)) is not None:
+            send_on_connection(self._router, connection, name, kind, body)
+
+    # --- attempts ---
+
+    def _begin_attempt(self, name: PeerName, attempt_id: int, keys: KeyPair, *, is_offerer: bool) -> _Attempt:
+        self._end_attempt(name, "")
+        timeout = CoalescedCall(self._scheduler, TIMING.attempt_timeout, partial(self._on_attempt_timeout, name))
+        timeout.request()
+        attempt = self._attempts[name] = _Attempt(attempt_id, keys, is_offerer, timeout)
+        self._state_of(name).attempts += 1
+        self.revision += 1
+        return attempt
+
+    def _on_attempt_timeout(self, name: PeerName) -> None:
+        association = self._attempts[name].association
+        if association is None:
+            self._end_attempt(name, "the peer does not answer offers of NAT traversal; it may run an older release")
+            return
+        targets = association.checks.targets
+        public = [address for address in targets if address not in association.host_candidates] or targets
+        addresses = ", ".join(map(address_text, public[:2])) or "any address"
+        self._end_attempt(name, f"hole punching failed: no answer from {addresses}")
+
+    def _end_attempt(self, name: PeerName, reason: str) -> None:
+        """End the peer's attempt, if it has one. Without a new `reason` the previous one stays."""
+        attempt = self._attempts.pop(name, None)
+        if attempt is None:
+            return
+        attempt.timeout.cancel()
+        if attempt.association is not None and attempt.association is not self._links.get(name):
+            attempt.association.abort()
+        self._schedule_retry(name, reason)
+
+    def _schedule_retry(self, name: PeerName, reason: str) -> None:
+        state = self._state_of(name)
+        state.retry_at = self._scheduler.now() + TIMING.retry.delay(max(1, state.attempts), self._rng)
+        if reason:
+            state.reason = reason
+            self._log.debug("no direct link to %s: %s", peer_label(name, self._topology.nickname(name)), reason)
+        self.revision += 1
+        self.request_review()
+
+    # --- events of associations ---
+
+    def on_datagram(self, datagram: bytes, source: Address) -> None:
+        """Pass a datagram with our token to the sender's link or attempt."""
+        name = wire.read_sender(datagram)
+        if name in self._links and self._links[name].on_datagram(datagram, source):
+            return
+        if (attempt := self._attempts.get(name)) is not None and attempt.association is not None:
+            attempt.association.on_datagram(datagram, source)
+
+    def on_verified(self, association: Association, address: Address, mapped: Address) -> None:
+        name, attempt = association.peer, self._find_attempt(association)
+        at_host = address in association.host_candidates
+        selects = attempt is not None and attempt.is_offerer
+        if at_host and self._config.discovery:
+            self._router.connection_maker.add_verified_address(name, address_text(address), await_inbound=not selects)
+        if association.checks.selected is None:
+            association.checks.mapped = mapped
+        if not selects:
+            return
+        if at_host and mapped == (self._endpoint.port.find_source(address), self._config.port):
+            self._end_attempt(name, f"no NAT is in between, but TCP does not connect to {address_text(address)}")
+        elif name in self._links and not self._should_replace_link(name):
+            self._end_attempt(name, "")
+        else:
+            self._open_link(association, address, attempt=max(1, self._state_of(name).attempts))
+
+    def on_stream_requested(self, association: Association, address: Address) -> None:
+        attempt = self._find_attempt(association)
+        if attempt is not None and not attempt.is_offerer:
+            self._open_link(association, address, attempt=0)
+
+    def _find_attempt(self, association: Association) -> _Attempt | None:
+        attempt = self._attempts.get(association.peer)
+        return attempt if attempt is not None and attempt.association is association else None
+
+    def _open_link(self, association: Association, address: Address, *, attempt: int) -> None:
+        name, source = association.peer, self._endpoint.port.find_source(address)
+        existing = self._router.connections.get(name)
+        if source is None or (existing is not None and not existing.punched):
+            self._end_attempt(name, "")
+            return
+        if name in self._links:
+            self._links[name].close(MeshError("replaced by a new hole-punched link"))
+        self._links[name] = association
+        self._end_attempt(name, "")
+        state = self._state_of(name)
+        state.reason, state.wants_encryption = "", False
+        association.checks.select(address)
+        association.connection = self._router.add_stream(
+            association, local=(source, self._config.port), remote=address, attempt=attempt, punched=True
+        )
+
+    def on_closed(self, association: Association) -> None:
+        name, connection = association.peer, association.connection
+        if self._find_attempt(association) is not None:
+            self._end_attempt(name, "")
+        elif self._links.get(name) is association:
+            del self._links[name]
+            state = self._state_of(name)
+            state.wants_encryption = False
+            if self._is_stable(association):
+                state.attempts = min(state.attempts, 1)
+            error = None if connection is None else connection.error
+            self._schedule_retry(name, f"the hole-punched link has ended: {error or 'reset by the peer'}")
