@@ -184,6 +184,12 @@ class _TcpStream(asyncio.Protocol):
         except OSError:
             return b""
 
+    def set_option(self, option: int, value: int | bytes) -> None:
+        sock = None if self._transport is None else self._transport.get_extra_info("socket")
+        if sock is not None:
+            with contextlib.suppress(OSError):
+                sock.setsockopt(socket.IPPROTO_TCP, option, value)
+
 
 class MeshService:
     """The mesh on real sockets. Create it, create the overlay on its `topology`, attach the overlay, start.
@@ -290,6 +296,11 @@ class MeshService:
     def tcp_info(self, connection: Connection) -> bytes:
         """The kernel's struct tcp_info of a connection; empty once its stream is closed."""
         return connection.wire.tcp_info() if isinstance(connection.wire, _TcpStream) else b""
+
+    def set_tcp_option(self, connection: Connection, option: int, value: int | bytes) -> None:
+        """Set an option of a connection's socket, unless the kernel refuses it."""
+        if isinstance(connection.wire, _TcpStream):
+            connection.wire.set_option(option, value)
 
     def status(self) -> MeshStatus:
         return self.router.status(self.format_time)
