@@ -222,6 +222,8 @@ def _create_mesh(
         discovery=settings.discovery,
         trusted_subnets=settings.trusted_subnets,
         mesh_degree=settings.mesh_degree,
+        nat_traversal=settings.nat_traversal,
+        overlay_subnets=() if settings.ipalloc_range is None else (settings.ipalloc_range,),
     )
     uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))
     short_id = (
