@@ -23,6 +23,8 @@ from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing
 from mesh.gossip.channels import Channels, GossipChannel
 from mesh.gossip.membership import REPLICATION_EXTENSION
+from mesh.nat.traversal import NatTraversal
+from mesh.nat.wire import NAT_CHANNEL, NAT_EXTENSION, PUNCHED_FEATURES
 from mesh.peering import admission
 from mesh.peering.connection_maker import ConnectionMaker, LostConnection
 from mesh.peering.name_collisions import COLLISION_EXTENSION, NameCollisions
@@ -36,7 +38,9 @@ from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, Topol
 from mesh.topology.peers import Topology, TopologyMerge
 from mesh.topology.routes import Routes
 
-_EXTENSIONS = (SUMMARY_EXTENSION, COLLISION_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION)
+_EXTENSIONS = (
+    SUMMARY_EXTENSION, COLLISION_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION, NAT_EXTENSION,
+)  # fmt: skip
 
 
 class _OverlayEvents:
@@ -101,6 +105,8 @@ class Router:
         self._topology_gossip = TopologyGossip(self, context)
         self._channels = Channels(self, self._topology_gossip, context)
         self.connection_maker = ConnectionMaker(self, dial, context)
+        self.nat = NatTraversal(self, entropy, context)
+        self._channels.open(NAT_CHANNEL, self.nat)
         self._recalculation = CoalescedCall(
             scheduler, timing.route_delay.base, self._recalculate_routes, prompt=timing.prompt_delay
         )
@@ -137,6 +143,7 @@ class Router:
         self.connection_maker.stop()
         for connection in list(self.all_connections()):
             connection.close(MeshError("router is stopping"))
+        self.nat.stop()
         self._recalculation.cancel()
         self._removal.cancel()
         self._topology_gossip.stop()
@@ -186,12 +193,13 @@ class Router:
     # --- calls from mesh/tcp.py ---
 
     def add_stream(
-        self, wire: Wire, *, local: tuple[str, int], remote: tuple[str, int], attempt: int = 0
+        self, wire: Wire, *, local: tuple[str, int], remote: tuple[str, int], attempt: int = 0, punched: bool = False
     ) -> Connection:
-        """Start the handshake on an open TCP stream. `attempt` numbers the attempts at a target; 0 means inbound."""
+        """Start the handshake on an open stream. `attempt` numbers the attempts at a target; 0 means inbound."""
         outbound = attempt > 0
-        handshake = self._make_handshake(remote, outbound, attempt)
+        handshake = self._make_handshake(remote, outbound, attempt, punched)
         connection = Connection(self, wire, handshake, self._context, local=local, remote=remote, outbound=outbound)
+        connection.punched = punched
         self._handshaking.add(connection)
         if not outbound:
             connection.log("connection accepted", logging.DEBUG)
@@ -215,6 +223,7 @@ class Router:
         has_new, self.passwords = not set(passwords) <= set(self.passwords), passwords
         if has_new:
             self.connection_maker.retry_refused()
+            self.nat.retry_now()
         for connection in list(self.connections.values()):
             if connection.session_key is None:
                 if not self._accepts_unencrypted():
@@ -231,7 +240,8 @@ class Router:
     def encrypt_connections(self) -> None:
         """Dial again the peers that we dialled without encryption. If one has our password, the new connection wins."""
         dialling = {connection.address for connection in self._handshaking}
-        for connection in list(self.connections.values()):
+        self.nat.encrypt_links()
+        for connection in [connection for connection in self.connections.values() if not connection.punched]:
             if connection.session_key is None and connection.outbound and connection.address not in dialling:
                 self.connection_maker.dial_again(connection.address)
 
@@ -247,7 +257,7 @@ class Router:
                 connection.close(errors.AddressGoneError(f"this host no longer has the address {connection.local[0]}"))
         self.connection_maker.redial_lost_peers()
 
-    def _make_handshake(self, remote: tuple[str, int], outbound: bool, attempt: int) -> Handshake:
+    def _make_handshake(self, remote: tuple[str, int], outbound: bool, attempt: int, punched: bool) -> Handshake:
         config = self.config
         passwords = tuple(filter(None, self.passwords))
         optional = self._accepts_unencrypted()
@@ -269,6 +279,7 @@ class Router:
             trusted=config.trusts(remote[0]),
             extra={
                 **self.overlay.features(),
+                **(PUNCHED_FEATURES if punched else {}),
                 EXTENSIONS_FEATURE: " ".join(_EXTENSIONS),
                 VERSIONS_FEATURE: f"{config.min_protocol_version} {MAX_PROTOCOL_VERSION}",
                 **({admission.REPLACES_FEATURE: str(replaced.uid)} if replaced.uid else {}),
@@ -316,9 +327,10 @@ class Router:
         self._handshaking.discard(connection)
         self.connections[name] = connection
         connection.activate()
-        self.topology.add_link(name, connection.address, connection.outbound)
+        # Peers dial the address of an outbound link, but nothing accepts TCP at that of a punched one.
+        self.topology.add_link(name, connection.address, connection.outbound and not connection.punched)
         remark = " (new peer)" if entry is None else " (restarted peer)" if restarted else ""
-        connection.log(f"connection added{remark}")
+        connection.log(f"connection added{remark}{' by hole punching' if connection.punched else ''}")
         # A restarted peer has lost its state, even if its previous incarnation still seems reachable.
         if restarted or not reachable:
             self._channels.send_full_state(connection)
@@ -458,6 +470,7 @@ class Router:
         if self._overlay is not None:
             self._overlay.on_routes_changed()
         self._channels.membership.refresh()
+        self.nat.request_review()
 
     def _send_heartbeats(self) -> None:
         """Send the heartbeats of all connections together, with a single timer."""

@@ -290,6 +290,7 @@ class NativePath:
         self.table = NativeTable(self)
         self._sink: FrameSink | None = None
         self._captured: Callable[[bytes], None] = lambda frame: None
+        self._on_diverted: Callable[[bytes, Address], None] = lambda datagram, sender: None
         self.channels: dict[int, NativeChannel] = {}
         self.serials = itertools.count(1)
         self._threads: list[threading.Thread] = []
@@ -328,7 +329,14 @@ class NativePath:
             self._start_thread("sleeve-rx", lib.RUN_RX)
 
     def can_reach(self, host: str) -> bool:
-        return any((sock.family == socket.AF_INET6) == (":" in host) for sock, _ in self._sockets)
+        return self.find_socket(host) is not None
+
+    def find_socket(self, host: str) -> socket.socket | None:
+        return next((sock for sock, _ in self._sockets if (sock.family == socket.AF_INET6) == (":" in host)), None)
+
+    def divert_datagrams(self, token: bytes, receiver: Callable[[bytes, Address], None]) -> None:
+        self._on_diverted = receiver
+        lib.core_set_token(self.core, int.from_bytes(token, "big"))
 
     def open_port(self, descriptor: int) -> NativeTap:
         return NativeTap(self, self._loop, descriptor)
@@ -434,6 +442,8 @@ class NativePath:
         channel = self.channels.get(copy.serial)
         if copy.kind == lib.CAPTURED:
             self._captured(frame)
+        elif copy.kind == lib.DIVERTED:
+            self._on_diverted(frame, _decode_sender(copy))
         elif channel is not None and copy.kind != lib.RECEIVED:
             channel.handle_record(copy, frame)
         elif channel is not None and self._sink is not None:

@@ -5,6 +5,7 @@
 and owns the sockets. It reports everything except frames in transit through `ChannelEvents`.
 """
 
+import socket
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Protocol
@@ -135,6 +136,12 @@ class PacketPath(Protocol):
 
     def can_reach(self, host: str) -> bool:
         """Whether there is a socket for this address family."""
+
+    def find_socket(self, host: str) -> socket.socket | None:
+        """The socket of this address family, for sending datagrams that belong to no channel."""
+
+    def divert_datagrams(self, token: bytes, receiver: Callable[[bytes, Address], None]) -> None:
+        """Pass the datagrams that begin with `token` in place of a peer's name to `receiver`, as they are."""
 
     def open_channel(self, params: ConnectionParams, events: ChannelEvents, cipher: str) -> PacketChannel:
         """Create the channel of a connection. It does not receive yet, and has no address to send to.

@@ -6,8 +6,9 @@ routed, packed and encrypted together. Source: docs/protocol/sleeve.md.
 """
 
 import asyncio
+import socket
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import groupby
 from math import inf
 from operator import itemgetter
@@ -265,6 +266,8 @@ class PythonPath:
         self.counts: Counter[str] = Counter()
         self._sink: FrameSink | None = None
         self._channels: dict[bytes, PythonChannel] = {}
+        # The receiver of the datagrams that begin with a token.
+        self._diversions: dict[bytes, Callable[[bytes, Address], None]] = {}
         self._waiting: set[PythonChannel] = set()
         self._flush_scheduled = False
         self._sockets = [
@@ -279,6 +282,13 @@ class PythonPath:
 
     def can_reach(self, host: str) -> bool:
         return self.socket_for(host) is not None
+
+    def find_socket(self, host: str) -> socket.socket | None:
+        sock = self.socket_for(host)
+        return None if sock is None else sock.raw
+
+    def divert_datagrams(self, token: bytes, receiver: Callable[[bytes, Address], None]) -> None:
+        self._diversions = {token: receiver}
 
     def open_channel(self, params: ConnectionParams, events: ChannelEvents, cipher: str) -> PythonChannel:
         return PythonChannel(self, params, events)
@@ -325,7 +335,10 @@ class PythonPath:
         self._on_batch_start()
         for name, group in groupby(datagrams, _sender_of):
             channel = self._channels.get(name)
-            if channel is None or self._sink is None:
+            if channel is None and name in self._diversions:
+                for datagram in group:
+                    self._diversions[name](datagram, sender)
+            elif channel is None or self._sink is None:
                 self.counts["unknown-sender"] += len(list(group))
             else:
                 channel.on_datagrams(list(group), sender, self._sink)

@@ -43,7 +43,10 @@ def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntr
     """Close the existing connection to the same peer if it loses. Raises MeshError if the new one does."""
     error = MeshError(f"Multiple connections to {connection.label} added to {peer_label(ours.name, ours.nickname)}")
     keep_existing, keep_new = break_tie(existing.uid, connection.uid)
-    if connection.features is not None and connection.features.raw.get(REPLACES_FEATURE) == str(existing.uid):
+    if existing.punched != connection.punched:
+        keep_existing, keep_new = connection.punched, existing.punched
+        error = MeshError("replaced by a TCP connection")
+    elif connection.features is not None and connection.features.raw.get(REPLACES_FEATURE) == str(existing.uid):
         keep_existing, keep_new = False, True
     elif existing.session_key is None and connection.session_key is not None:
         keep_existing, keep_new, error = False, True, MeshError("replaced by an encrypted connection")
@@ -80,6 +83,7 @@ def prepare_overlay(connection: Connection, overlay: Overlay, events: Connection
         remote_address=connection.remote,
         outbound=connection.outbound,
         features=features.raw,
+        punched=connection.punched,
     )
     connection.encrypted_overlay = params.session_key is not None
     try:

@@ -2,7 +2,8 @@
 
 The name of the peer that answered at an address is remembered, so a router does not dial a peer to which it already has
 a connection in either direction. A silent address is retried at once when another router reaches it. With
-`--mesh-degree` a router dials until it has that many neighbours, and then only peers that no relay reaches.
+`--mesh-degree` a router dials until it has that many neighbours, and then only peers that no relay reaches. A punched
+link (`mesh.nat`) does not count as a connection to its peer's addresses: they are still dialled, but quietly.
 Source: docs/protocol/handshake.md, "Connection maker".
 """
 
@@ -13,6 +14,7 @@ from typing import NamedTuple
 
 from mesh.base.context import Context
 from mesh.base.errors import AddressGoneError, PeerTimeoutError
+from mesh.base.names import PeerName
 from mesh.base.status import ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
 from mesh.peering.discovery import Discovery, host_of, with_port
@@ -57,6 +59,13 @@ class ConnectionMaker:
         # The result of the last search: addresses to dial, with the seconds to wait for an inbound connection first.
         self._addresses: dict[str, float] = {}
         self._discovered: set[str] = set()
+        # The address on a common LAN that NAT traversal has verified for a peer, with the wait before it is dialled.
+        self._verified: dict[PeerName, tuple[str, float]] = {}
+        self._verified_before: set[str] = set()
+        # Addresses of the last search that are dialled whatever the degree: verified ones, and those of punched peers.
+        self._beyond_degree: set[str] = set()
+        # Those that are dialled only to replace a punched link. Their failures are expected, and not shown.
+        self._unreported: set[str] = set()
         # Addresses given with a port. A peer that connected to us from such a host may listen on another port.
         self._with_explicit_port: set[str] = set()
         # Addresses of peers that were lost because this host lost an address, and until when they are redialled.
@@ -120,6 +129,12 @@ class ConnectionMaker:
         """Whether an address belongs to a direct or redialled peer. Only there a peer of unknown name is accepted."""
         return address in self._redial_until or any(address in peer.addresses for peer in self._direct_peers.values())
 
+    def add_verified_address(self, name: PeerName, address: str, *, await_inbound: bool) -> None:
+        """Dial an address at which this peer has answered a connectivity check, whenever it has no TCP connection."""
+        self._verified[name] = address, self._timing.inbound_wait.base if await_inbound else 0.0
+        self._next_search = 0.0
+        self.request_search()
+
     # --- lost connections ---
 
     def lost_connection(self, address: str) -> LostConnection:
@@ -128,6 +143,8 @@ class ConnectionMaker:
 
     def on_disconnected(self, connection: Connection) -> None:
         """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost."""
+        if connection.punched:
+            return
         # Choosing a lower uid delays the handshake, which is needless if the peer closed the connection itself.
         bound = 0 if connection.ended_by_peer or connection.uid < _MIN_UID_BOUND else connection.uid
         expires_at = self._scheduler.now() + self._timing.lost_connection_memory
@@ -135,7 +152,7 @@ class ConnectionMaker:
 
     def on_local_address_lost(self, connection: Connection) -> None:
         """Plan to redial the peer of this connection, which does not know this host's new address."""
-        if connection.outbound or self._config.discovery:
+        if not connection.punched and (connection.outbound or self._config.discovery):
             until = self._scheduler.now() + self._timing.lost_connection_memory
             self._redial_until[self._listening_address(connection)] = until
 
@@ -163,7 +180,11 @@ class ConnectionMaker:
         """Whether the target at this address has a connection that is part of the mesh."""
         target = self._targets.get(address)
         connection = None if target is None or target.name is None else self._router.connections.get(target.name)
-        return connection is not None and connection.outbound and connection.address == address
+        return connection is not None and self._target_of(connection) is target
+
+    def _has_tcp_connection(self, name: PeerName) -> bool:
+        connection = self._router.connections.get(name)
+        return connection is not None and not connection.punched
 
     def _listening_address(self, connection: Connection) -> str:
         return connection.address if connection.outbound else with_port(connection.address, self._config.port)
@@ -199,7 +220,7 @@ class ConnectionMaker:
         if self._is_connected(address):
             return
         target = self._targets.get(address)
-        level = logging.DEBUG if target is not None and target.quiet else logging.INFO
+        level = logging.INFO if target is None else self._choose_log_level(target)
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)
         if target is not None:
             target.last_error = str(error)
@@ -233,7 +254,10 @@ class ConnectionMaker:
             target.back_off(now, self._timing, self._rng)
 
     def _target_of(self, connection: Connection) -> Target | None:
-        return self._targets.get(connection.address) if connection.outbound else None
+        return self._targets.get(connection.address) if connection.outbound and not connection.punched else None
+
+    def _choose_log_level(self, target: Target) -> int:
+        return logging.DEBUG if target.quiet or target.address in self._unreported else logging.INFO
 
     def _retry_waiting(self, addresses: Iterable[str]) -> None:
         for target in filter(None, map(self._targets.get, addresses)):
@@ -263,7 +287,10 @@ class ConnectionMaker:
         if self._config.mesh_degree is None:
             self._dial_due(due)
         else:
-            self._dial_up_to_degree(due, now, len(self._targets) - len(idle))
+            self._dial_due([target for target in due if target.address in self._beyond_degree])
+            attempting = self._targets.keys() - {target.address for target in idle} - self._beyond_degree
+            due = [target for target in due if target.address not in self._beyond_degree]
+            self._dial_up_to_degree(due, now, len(attempting))
         self._set_timer(now)
 
     def _search_addresses(self, now: float) -> None:
@@ -289,11 +316,24 @@ class ConnectionMaker:
             self._retry_waiting(discovered.keys() - self._discovered)
         self._discovered = set(discovered)
         self._addresses = discovered | dict.fromkeys((*self.direct_addresses, *self._redial_until), 0.0)
+        if self._config.discovery:
+            self._add_traversal_addresses()
+
+    def _add_traversal_addresses(self) -> None:
+        self._verified = {name: entry for name, entry in self._verified.items() if self._topology.knows(name)}
+        verified = dict(entry for name, entry in self._verified.items() if not self._has_tcp_connection(name))
+        punched = self._discovery.discover_punched()
+        self._beyond_degree = {*verified, *punched}
+        self._unreported = punched.keys() - self._addresses.keys() - verified.keys()
+        # A host of another site may have had the same private address.
+        self._retry_waiting(address for address in verified.keys() - self._verified_before if not verified[address])
+        self._verified_before = set(verified)
+        self._addresses = dict.fromkeys(punched, 0.0) | self._addresses | verified
 
     def _update_states(self, targets: list[Target], now: float) -> Iterator[Target]:
         """Derive the state of each target from the connections, and yield those that are due."""
-        connected = {connection.address for connection in self._router.all_connections()}
-        neighbours = self._router.connections
+        connected = {connection.address for connection in self._router.all_connections() if not connection.punched}
+        neighbours = {name: other for name, other in self._router.connections.items() if not other.punched}
         inbound_hosts = {connection.remote[0] for connection in neighbours.values() if not connection.outbound}
         for target in targets:
             if target.address in connected:
@@ -344,14 +384,15 @@ class ConnectionMaker:
 
     def _dial_target(self, target: Target) -> None:
         limit, now = self._config.conn_limit, self._scheduler.now()
-        if limit and sum(1 for _ in self._router.all_connections()) >= limit:
+        # A connection that replaces a punched link takes its place within the limit.
+        if limit and sum(1 for _ in self._router.all_connections()) - (target.address in self._unreported) >= limit:
             target.last_error, target.quiet = f"Connection limit reached ({limit})", False
             target.back_off(now, self._timing, self._rng)
             return
         target.state = TargetState.ATTEMPTING
         target.attempts += 1
         target.quiet = now < target.backoff_until
-        self._log.log(logging.DEBUG if target.quiet else logging.INFO, "->[%s] attempting connection", target.address)
+        self._log.log(self._choose_log_level(target), "->[%s] attempting connection", target.address)
         self._dial(target.address, target.attempts)
 
     # --- timers ---
@@ -393,6 +434,8 @@ class ConnectionMaker:
         """The status rows of targets that are not connected."""
         for address, target in sorted(self._targets.items()):
             error = target.last_error
+            if address in self._unreported:
+                continue
             if target.state is TargetState.ATTEMPTING:
                 yield ConnectionRow(address, True, "connecting" if error is None else "retrying", error or "", None)
             elif target.state is TargetState.WAITING:

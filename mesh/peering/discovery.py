@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import ip_address
+from itertools import islice
 
 from mesh.base.context import Context
 from mesh.base.names import PeerName
@@ -39,6 +40,12 @@ class Discovery:
             if len(addresses) >= self._limits.targets:
                 break
         return addresses
+
+    def discover_punched(self) -> dict[str, PeerName]:
+        """The addresses of peers with a punched link, which a TCP connection would replace."""
+        punched = {name for name, connection in self._connections.items() if connection.punched}
+        found = islice(self._find_addresses(punched), self._limits.targets) if punched else ()
+        return {address: name for name, address in found}
 
     def missing_neighbours(self) -> int:
         """With `--mesh-degree`: how many peers to dial now. That is half of the shortfall, since others dial us too."""

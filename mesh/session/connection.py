@@ -79,8 +79,9 @@ class Connection:
     __slots__ = (
         "_codec", "_handshake", "_limits", "_log", "_owner", "_scheduler", "_timer", "_timing", "_unverified",
         "address", "bytes_in", "bytes_out", "encrypted_overlay", "ended_by_peer", "error", "established", "features",
-        "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "rekeying",
-        "remote", "session_key", "state", "supports_digests", "supports_early_entries", "uid", "version", "wire",
+        "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched",
+        "rekeying", "remote", "session_key", "state", "supports_digests", "supports_early_entries", "uid", "version",
+        "wire",
     )  # fmt: skip
 
     def __init__(
@@ -105,6 +106,8 @@ class Connection:
         self.local = local
         self.remote = remote
         self.outbound = outbound
+        # Whether the stream runs in UDP through a punched hole (`mesh.nat`), instead of TCP.
+        self.punched = False
         self.address = address_text(remote)
         self.state = ConnectionState.HANDSHAKE
         self.features: Features | None = None

@@ -22,7 +22,7 @@ enum {
 };
 
 /* Kinds of records in the rings, and the rings in the order in which Python empties them. */
-enum { CAPTURED, RECEIVED, SPECIAL, PATH_MTU, SEND_STATUS, BAD_DATAGRAM };
+enum { CAPTURED, RECEIVED, SPECIAL, PATH_MTU, SEND_STATUS, BAD_DATAGRAM, DIVERTED };
 enum { EVENTS_PYTHON, EVENTS_TX, EVENTS_RX, FRAMES_TX, FRAMES_RX, RINGS };
 
 /* Loops to run in one thread. */
@@ -55,6 +55,8 @@ core *core_new(uint64_t ourself);
 void core_free(core *);
 int core_wake_fd(core *);
 void core_set_sockets(core *, int v6, int fd, int df_fd);
+/* Datagrams that begin with this token in place of a peer's name go to Python as they are. */
+void core_set_token(core *, uint64_t token);
 void core_set_tap(core *, int fd, int udp_gro);
 void core_run(core *, int loops);
 int core_step_tx(core *);

@@ -97,6 +97,8 @@ void core_set_sockets(core *c, int v6, int fd, int df_fd)
     c->udp[v6 ? 1 : 0][1] = df_fd;
 }
 
+void core_set_token(core *c, uint64_t token) { __atomic_store_n(&c->token, token, __ATOMIC_RELAXED); }
+
 static void wake_loops(core *c)
 {
     uint64_t increment = 1;

@@ -268,7 +268,7 @@ typedef struct tx tx;
 
 struct core {
     pthread_rwlock_t lock;
-    uint64_t ourself, hash_key[2];
+    uint64_t ourself, token, hash_key[2];
     int wake_fd, loop_fd;
     bool stopping;
     int tap;

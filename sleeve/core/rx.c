@@ -231,13 +231,30 @@ static void handle_frames(rx *r, session *s, const struct sockaddr_storage *from
     counter_add(s->counts, FRAMES_IN, frame_count);
 }
 
+/* Pass a datagram of NAT traversal to Python. Returns false if it lacks our token, which strangers do not know. */
+static bool divert_datagram(core *c, const struct sockaddr_storage *from, const uint8_t *data, uint32_t size)
+{
+    uint64_t token = __atomic_load_n(&c->token, __ATOMIC_RELAXED);
+    if (!token || size < NAME_SIZE || get48(data) != token)
+        return false;
+    record *entry = ring_reserve(&c->rings[FRAMES_RX], DIVERTED, size);
+    counter_add(c->counts, entry ? CORE_TO_PYTHON : CORE_NOT_TO_PYTHON, 1);
+    if (entry) {
+        fill_sender(entry, from);
+        memcpy(ring_frame(entry), data, size);
+        ring_publish(&c->rings[FRAMES_RX]);
+    }
+    return true;
+}
+
 static void handle_datagram(rx *r, const struct sockaddr_storage *from, uint8_t *data, uint32_t size)
 {
     core *c = r->core;
     peer_row *row = size < NAME_SIZE ? NULL : peer_find(c, get48(data));
     session *s = row ? row->link : NULL;
     if (s == NULL) {
-        counter_add(c->counts, UNKNOWN_SENDER, 1);
+        if (!divert_datagram(c, from, data, size))
+            counter_add(c->counts, UNKNOWN_SENDER, 1);
         return;
     }
     counter_add(s->counts, DATAGRAMS_IN, 1);
