@@ -27,7 +27,7 @@ _ICMPV6 = 58
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
 _SOURCE = {4: (12, 4), 6: (8, 16)}
 _DESTINATION = {4: (16, 4), 6: (24, 16)}
-_EQUAL, _NOT_EQUAL, _GREATER = 0, 1, 4
+_EQUAL, _NOT_EQUAL, _AT_MOST, _GREATER, _AT_LEAST = 0, 1, 3, 4, 5
 _HOST_TO_NETWORK = 1
 _ESTABLISHED_OR_RELATED = 0x2 | 0x4
 _FIB_ADDRESS_TYPE, _FIB_OF_SOURCE, _FIB_OF_DESTINATION = 3, 1, 2
@@ -253,6 +253,15 @@ def tcp_flags(flags: TcpFlag, mask: TcpFlag) -> Expression:
 def port(number: int) -> Expression:
     """Packets to this port. The rule must already have matched a protocol with ports."""
     return _load_payload(_TRANSPORT_HEADER, 2, 2) + _compare_register(number.to_bytes(2, "big"))
+
+
+def port_range(first: int, last: int) -> Expression:
+    """Packets to a port from `first` to `last`. The rule must already have matched a protocol with ports."""
+    comparisons = (
+        _encode_expression("cmp", be32(1, _REGISTER), be32(2, operation), nested(3, be16(1, limit)))
+        for operation, limit in ((_AT_LEAST, first), (_AT_MOST, last))
+    )
+    return _load_payload(_TRANSPORT_HEADER, 2, 2) + b"".join(comparisons)
 
 
 def udp_payload_starts_with(prefix: bytes) -> Expression:
