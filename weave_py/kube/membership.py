@@ -11,12 +11,14 @@ import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
 
 from weave_py.kube import node_status
 from weave_py.kube.absent_routers import AbsentRouters
 from weave_py.kube.backoff import retry_delay
+from weave_py.kube.bridge_addresses import publish_bridge_addresses
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.events import EventRecorder
@@ -53,7 +55,10 @@ class RouterControl(Protocol):
 
 
 class Membership:
-    """`own_addresses` are this host's, as text. With `follow_nodes` the router dials the nodes of the cluster."""
+    """`own_addresses` are this host's, as text. With `follow_nodes` the router dials the nodes of the cluster.
+
+    `list_bridge_addresses` returns the host's current addresses on the pods' bridge.
+    """
 
     def __init__(
         self,
@@ -64,6 +69,7 @@ class Membership:
         *,
         follow_nodes: bool = True,
         events: EventRecorder | None = None,
+        list_bridge_addresses: Callable[[], Collection[str]] | None = None,
         rng: Random | None = None,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
@@ -74,6 +80,7 @@ class Membership:
         self._router = router
         self._follow_nodes = follow_nodes
         self._events = events
+        self._list_bridge_addresses = list_bridge_addresses
         self._rng = rng or Random()
         self._clock = clock
         self._sleep = sleep
@@ -98,6 +105,14 @@ class Membership:
             tasks.create_task(self._maintain_condition())
             tasks.create_task(self._record_ring())
             tasks.create_task(self._check_absent_routers())
+            if self._list_bridge_addresses is not None:
+                own = self._registry.own.node
+                get_uid = partial(self.nodes.get_uid, ("", own))
+                tasks.create_task(
+                    publish_bridge_addresses(
+                        self._client, own, self._list_bridge_addresses, get_uid, self._log, self._sleep
+                    )
+                )
 
     async def _watch_nodes(self) -> None:
         """Watch the nodes: dial new ones at once, and signal deletions to `_reclaim_addresses`."""

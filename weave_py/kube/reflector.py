@@ -107,7 +107,7 @@ class Reflector:
         self.failures = 0
         self.lists = 0
         self.watches = 0
-        self._trim = trim
+        self.trim = trim
         self._rng = rng
         self._uids: dict[Key, str] = {}
         self._resource_version = ""
@@ -144,7 +144,7 @@ class Reflector:
             raise KubeError("a list has no resourceVersion")
         initial = not self.synced
         for item in document.get("items") or []:
-            key, trimmed = _object_key(item), self._trim(item)
+            key, trimmed = _object_key(item), self.trim(item)
             if trimmed is None:
                 continue
             listing.seen.add(key)
@@ -217,6 +217,22 @@ class Reflector:
             listing.token = ""
             listing.seen.clear()
 
+    def restart_list(self) -> None:
+        """Make the next request the start of a list, as is needed for another version of the resource."""
+        self._resource_version, self._backoff = "", 0.0
+        self._listing.token = ""
+        self._listing.seen.clear()
+
+    def on_resource_removed(self) -> Iterator[Event]:
+        """Handle the absence of the whole resource like an empty list."""
+        self.restart_list()
+        self._record_success()
+        yield from self._finish_list("")
+
+    def get_uid(self, key: Key) -> str:
+        """The UID of a cached object; empty if there is none."""
+        return self._uids.get(key, "")
+
     # --- the cache ---
 
     def _record_failure(self, text: str, retry_after: float | None = None) -> None:
@@ -246,7 +262,7 @@ class Reflector:
         return [self.objects.pop(key)]
 
     def _apply_object(self, item: Object) -> Iterator[Event]:
-        key, trimmed = _object_key(item), self._trim(item)
+        key, trimmed = _object_key(item), self.trim(item)
         if trimmed is None:
             yield from self._delete_object(key)
             return

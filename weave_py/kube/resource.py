@@ -7,6 +7,8 @@ from urllib.parse import quote
 
 # An object as decoded from JSON.
 Object = dict[str, Any]
+# This annotation of a Node lists its addresses on the pods' bridge, which its status lacks.
+BRIDGE_ADDRESSES = "weave.works/bridge-addresses"
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,3 +42,5 @@ SERVICES = Resource("", "v1", "services")
 EVENTS = Resource("", "v1", "events")
 SECRETS = Resource("", "v1", "secrets")
 NETWORK_POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies")
+# A custom resource: discovery tells whether it exists, and in which version.
+CLUSTER_NETWORK_POLICIES = Resource("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies", namespaced=False)

@@ -23,6 +23,11 @@ class Timing(NamedTuple):
     bookmark_timeout: float = 180.0
     # A watch that ends sooner than this without an event counts as failed, which prevents a busy loop.
     min_watch_duration: float = 1.0
+    # A custom resource that is missing or forbidden is looked for at the first interval; other errors use the second.
+    discovery_interval: float = 10.0
+    discovery_retry: float = 2.0
+    # The bridge's addresses are compared with the published ones this often, which takes no request.
+    bridge_addresses_interval: float = 1.0
     # After a node's deletion, each router waits a random time up to this, so that they do not all race for the lock.
     max_reclaim_delay: float = 5.0
     # An incomplete reclaim, and an update conflict, are retried after one to two times these values.
