@@ -46,6 +46,8 @@ def _show_status(as_json: bool) -> int:
         if status["awaited"]:
             lines.append(f"  not all known yet: {', '.join(status['awaited'])}")
         lines.append(f"{objects['pods']} pods, {objects['policies']} policies, {objects['namespaces']} namespaces")
+        if version := status.get("clusterPolicyVersion"):
+            lines.append(f"{objects['clusterPolicies']} cluster policies ({version})")
         lines.append(f"{objects['isolatedAddresses']} addresses isolated here by {objects['chains']} chains, "
                      f"{objects['sets']} sets")  # fmt: skip
         lines.append(f"{status['commits']} commits, the last took {status['lastCommitSeconds'] * 1000:.1f} ms; "
@@ -70,12 +72,16 @@ def _list_objects(kind: str, as_json: bool) -> int:
             isolated = [
                 f"{direction}: {', '.join(entry[direction])}" for direction in ("ingress", "egress") if entry[direction]
             ]
+            if entry.get("clusterPolicies"):
+                isolated = [*(isolated or ["not isolated"]), f"subject of {', '.join(entry['clusterPolicies'])}"]
             addresses = "host network" if entry["hostNetwork"] else " ".join(entry["addresses"])
             print(f"{entry['pod']} ({addresses}): {'; '.join(isolated) or 'not isolated'}")
         else:
             error = f" ERROR: {entry['error']}" if entry["error"] else ""
             pods = ", ".join(entry["pods"]) or "nobody here"
-            print(f"{entry['policy']} ({', '.join(entry['directions'])}): {pods}; {entry['dropped']} dropped{error}")
+            priority = [f"priority {entry['priority']}"] if "priority" in entry else []
+            traits = [*priority, *entry["directions"], *(["audit only"] if entry.get("audit") else [])]
+            print(f"{entry['policy']} ({', '.join(traits)}): {pods}; {entry['dropped']} dropped{error}")
     return 0
 
 

@@ -70,6 +70,10 @@ class KubeClient:
     async def get(self, resource: Resource, name: str, namespace: str = "") -> Object:
         return await self._request_object("GET", resource.path(namespace, name))
 
+    async def get_path(self, path: str) -> Object:
+        """Request a document that is no object of a resource, such as those of discovery."""
+        return await self._request_object("GET", path)
+
     async def list(
         self,
         resource: Resource,

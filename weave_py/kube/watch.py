@@ -15,11 +15,11 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Container, Mapping, Sequence
 from random import Random
 
 from weave_py.kube.client import KubeClient
-from weave_py.kube.errors import KubeError
+from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.reflector import Applied, Deleted, Event, ListRequest, Pause, Reflector, Synced, Trim, WatchRequest
 from weave_py.kube.resource import Resource
 
@@ -39,8 +39,12 @@ async def watch(
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     log: logging.Logger = _LOG,
+    raises: Container[int] = (),
 ) -> AsyncGenerator[Event, None]:
-    """List and watch a resource. `query` may have label and field selectors. Pass a `reflector` to inspect it."""
+    """List and watch a resource. `query` may have label and field selectors. Pass a `reflector` to inspect it.
+
+    An ApiError with one of the HTTP statuses in `raises` is not retried.
+    """
     reflector = reflector or Reflector(trim, Random())
     while True:
         action = reflector.next_action()
@@ -58,6 +62,8 @@ async def watch(
                     async for event in events:
                         yield event
         except KubeError as error:
+            if isinstance(error, ApiError) and error.status in raises:
+                raise
             reflector.on_error(error)
             level = logging.WARNING if reflector.failures == 1 else logging.DEBUG
             log.log(level, "[kube] watching %s: %s", resource.plural, error)

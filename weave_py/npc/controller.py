@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
@@ -21,21 +21,23 @@ from typing import Any
 
 from linux.nft.wire import NftError
 from weave_py.npc.admitted import AdmittedPods, PodInterfaces
-from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.base_chains import TO_NODE, Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, POD, Kind
-from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.cluster import DirtyKeys, Model
 from weave_py.npc.model.objects import Document
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import Connection, Verdict, judge
 from weave_py.npc.timing import TIMING
 
 # A change of up to this many elements is written on the event loop, since starting a thread would cost more.
 _INLINE_COMMIT_MAX = 500
 # The median and the 99th percentile cover this many recent commits.
 _MAX_COMMIT_TIMES = 2000
+# A review gives way to commits after this many seconds, since a connection may have to be tried against many rules.
+_REVIEW_SLICE_S = 0.01
 
 
 @dataclass(slots=True)
@@ -55,6 +57,8 @@ class Controller:
     """Enforces network policy on one node.
 
     `observe` is called after each commit with its duration in seconds, and whether it wrote the whole table.
+    `on_model_changed` gets the changes that a commit is about to write. `before_table_replaced` runs in a thread.
+    Each of `after_commit` is awaited after every successful commit, and before a starting pod is released.
     """
 
     def __init__(
@@ -78,8 +82,13 @@ class Controller:
         self.degraded: dict[str, str] = {}
         self.warnings: dict[str, str] = {}
         self.cleared = False
+        # The version in which the cluster serves ClusterNetworkPolicy; empty if it lacks the resource.
+        self.cluster_policy_version = ""
         # Whether every kind has been listed once, and the resulting rules are in the kernel.
         self.synced = False
+        self.on_model_changed: Callable[[DirtyKeys], None] = lambda dirty: None
+        self.before_table_replaced: Callable[[], None] = lambda: None
+        self.after_commit: list[Callable[[], Awaitable[None]]] = []
         self._log = log
         self._options = options
         self._keep_established = keep_established
@@ -88,6 +97,7 @@ class Controller:
         self._admitted = admitted or AdmittedPods(None)
         self._tasks = asyncio.TaskGroup()
         self._unlisted = {kind.name for kind in KINDS}
+        self._listed: defaultdict[str, asyncio.Event] = defaultdict(asyncio.Event)
         self._all_listed = asyncio.Event()
         self._changed = asyncio.Event()
         self._audit_due = asyncio.Event()
@@ -117,13 +127,21 @@ class Controller:
         self._schedule_commit()
         self._check_own_node()
 
+    def expect_kind(self, kind: Kind[Any, Any]) -> None:
+        """Make the first commit wait for the list of a further kind."""
+        self._unlisted.add(kind.name)
+
     def mark_listed(self, kind: Kind[Any, Any]) -> None:
         """Handle the end of a list: all objects of the kind have been reported."""
         self._unlisted.discard(kind.name)
+        self._listed[kind.name].set()
         if not self._unlisted:
             self._all_listed.set()
         self._schedule_commit()
         self._check_own_node()
+
+    async def wait_until_listed(self, kind: Kind[Any, Any]) -> None:
+        await self._listed[kind.name].wait()
 
     def _check_own_node(self) -> None:
         """Check that the cluster has a node with our name. Otherwise no pod counts as local, and none is filtered."""
@@ -243,7 +261,9 @@ class Controller:
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
             started = time.monotonic()
-            change = self.planner.update(self.model.take_dirty())
+            dirty = self.model.take_dirty()
+            self.on_model_changed(dirty)
+            change = self.planner.update(dirty)
             full = self._needs_rebuild
             self._save_admitted()
             try:
@@ -251,6 +271,8 @@ class Controller:
                     full = not await self._write_change(change)
                 if full:
                     await self._write_table()
+                if TO_NODE in change.gone_chains:
+                    await asyncio.to_thread(flows.unblock_node_replies)
             except (NftError, OSError) as error:
                 self._on_commit_refused(error)
                 return False
@@ -261,6 +283,8 @@ class Controller:
                     self.statistics.latency.append(finished - first_event_at)
             self._schedule_review(change.review)
             self._failed_commits = 0
+            for callback in self.after_commit:
+                await callback()
             return True
 
     def _save_admitted(self) -> None:
@@ -299,6 +323,7 @@ class Controller:
         if adopted:
             self._log.info("the table of the previous process is correct and is kept")
         else:
+            await asyncio.to_thread(self.before_table_replaced)
             await asyncio.to_thread(self.table.replace, plan)
         self._needs_rebuild, self.synced = False, True
         self.degraded.pop("kernel", None)
@@ -308,7 +333,7 @@ class Controller:
             self.degraded["refused"] = "; ".join(self.table.refused.values())
         else:
             self.degraded.pop("refused", None)
-        self._schedule_review(key for verdict_map in plan.maps.values() for key in verdict_map.chains)
+        self._schedule_review(self.planner.list_filtered_addresses())
 
     def _on_commit_refused(self, error: Exception) -> None:
         self._count_failure(error)
@@ -373,6 +398,21 @@ class Controller:
             await self.commit()
         return differences
 
+    # --- verdicts ---
+
+    def judge(self, connection: Connection, *, audit: bool = False) -> Verdict:
+        """Evaluate the policies with this node's options; with `audit`, as if the audited ones were enforced."""
+        options = self._options
+        return judge(self.model, connection, multicast=options.multicast, closed=options.closed, audit=audit)
+
+    async def refresh_learned(self) -> None:
+        """Copy the addresses of DNS names from the kernel to the model. Raises NftError."""
+        if not self.planner.name_patterns:
+            self.model.learned = {}
+            return
+        async with self._table_lock:
+            self.model.learned = await asyncio.to_thread(self.table.read_learned, self.planner.plan)
+
     # --- established connections ---
 
     def _schedule_review(self, addresses: Iterable[bytes]) -> None:
@@ -400,15 +440,30 @@ class Controller:
         node_addresses, known = await asyncio.to_thread(
             lambda: (bridge.list_node_addresses(), flows.list_tracked_flows(addresses))
         )
-        stale = [entry for entry in known if not self._is_allowed(entry.flow, node_addresses)]
-        if stale:
-            cut = await asyncio.to_thread(flows.terminate_flows, stale)
+        # In this order, every address that a listed connection was allowed by name is known.
+        await self.refresh_learned()
+        denied, slice_started = set(), time.monotonic()
+        for flow in {entry.flow for entry in known}:
+            if not self._is_allowed(flow, node_addresses):
+                denied.add(flow)
+            if time.monotonic() - slice_started > _REVIEW_SLICE_S:
+                await asyncio.sleep(0)
+                slice_started = time.monotonic()
+        if stale := [entry for entry in known if entry.flow in denied]:
+            cut = await asyncio.to_thread(flows.terminate_flows, stale, node_addresses)
             self.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
 
     def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes]) -> bool:
-        """Whether policy allows a connection. This node and its pods can always reach each other."""
-        if flow.source in node_addresses or flow.destination in node_addresses:
+        """Whether policy allows a connection. Between this node and its pods, only cluster policies apply."""
+        if flow.source in node_addresses:
             return True
-        connection = Connection(flow.source, flow.destination, flow.protocol, flow.port)
-        return judge(self.model, connection, multicast=self._options.multicast, closed=self._options.closed).allowed
+        verdict = self.judge(Connection(flow.source, flow.destination, flow.protocol, flow.port))
+        source = verdict.egress.pod
+        is_remote = source is not None and source.node != self.node
+        if flow.destination in node_addresses:
+            return is_remote or not verdict.egress.denied_by_tier
+        if source is not None and is_remote and self.model.name_patterns_of(source):
+            # Only the source's node knows the addresses that DNS has given to it.
+            return verdict.ingress.allowed
+        return verdict.allowed

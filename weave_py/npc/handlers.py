@@ -3,6 +3,7 @@
 import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping
 from ipaddress import ip_address
 
@@ -10,6 +11,7 @@ from linux.nft.wire import NftError
 from weave_py.kube.errors import KubeError
 from weave_py.npc.controller import Controller
 from weave_py.npc.explain.explanation import explain_query, format_lines
+from weave_py.npc.explain.listing import list_cluster_policies, name_cluster_policies
 from weave_py.npc.explain.query import QueryError, parse_queries
 from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.kernel import flows
@@ -125,6 +127,7 @@ class RequestHandlers:
                 "pods": len(controller.model.pods),
                 "namespaces": len(controller.model.namespaces),
                 "policies": len(controller.model.policies),
+                "clusterPolicies": len(controller.model.cluster_policies),
                 "isolatedAddresses": len(isolated),
                 "sets": len(plan.sets),
                 "chains": len(plan.chains),
@@ -136,9 +139,8 @@ class RequestHandlers:
             "flowsCut": statistics.flows_cut,
             "dropsPerMinute": round(self._node.drops_per_minute, 1),
             "refused": dict(controller.table.refused),
-            "policyErrors": {
-                str(policy): policy.error for policy in controller.model.policies.values() if policy.error
-            },
+            "policyErrors": controller.model.list_faults(),
+            "clusterPolicyVersion": controller.cluster_policy_version,
         }
 
     async def _explain_connection(self, request: Request) -> list[dict[str, object]]:
@@ -153,6 +155,7 @@ class RequestHandlers:
             queries = parse_queries(controller.model, source, destination, port)
         except QueryError as error:
             raise RequestError(str(error)) from error
+        await controller.refresh_learned()
         documents = []
         for query in queries:
             proposals = bool(request.get("whyNot"))
@@ -161,6 +164,10 @@ class RequestHandlers:
             )
             connection = explanation.connection
             document: dict[str, object] = explanation.document()
+            sender = explanation.verdict.egress.pod
+            if sender and sender.node != controller.node and controller.model.name_patterns_of(sender):
+                note = f"only node {sender.node} knows the addresses that DNS has given to {sender}: ask there"
+                document["notes"] = [*explanation.query.notes, note]
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
@@ -184,9 +191,13 @@ class RequestHandlers:
         differences = await self._controller.audit(repair=False)
         if not self._controller.synced or differences:
             return f"the kernel's rules differ from the policies: {'; '.join(differences[:3]) or 'not written yet'}"
-        if verdict.exemption is Exemption.OWN_NODE:
+        if verdict.exemption is Exemption.OWN_NODE and not verdict.egress.tiers:
             return "the rules do not apply between a node and its own pods"
-        passes = plan_accepts(self._controller.planner.plan, connection)
+        model = self._controller.model
+        if connection.loopback and model.cluster_policies:
+            return "the rules do not apply inside a pod"
+        to_node = verdict.exemption is Exemption.OWN_NODE and verdict.ingress.pod is None
+        passes = plan_accepts(self._controller.planner.plan, connection, model.learned, to_node=to_node)
         if passes == verdict.allowed:
             return f"the loaded rules agree: {'accept' if passes else 'drop'}"
         if passes:
@@ -206,6 +217,7 @@ class RequestHandlers:
             "pod": str(pod),
             "addresses": [str(ip_address(address)) for address in model.addresses(pod.key)],
             "hostNetwork": pod.host_network,
+            "clusterPolicies": name_cluster_policies(model, pod),
             **{
                 direction.name.lower(): [str(policy) for policy in selecting if direction in policy.rules]
                 for direction in Direction
@@ -213,15 +225,18 @@ class RequestHandlers:
         }
 
     def policies(self) -> list[dict[str, object]]:
-        """All policies, each with the pods of this node that it isolates."""
+        """All policies, each with the pods of this node that it selects. Cluster policies come first."""
         model = self._controller.model
         targets: dict[tuple[str, str], list[str]] = {}
         for pod in model.pods.values():
             if pod.node == self._controller.node:
-                for policy in model.policies_selecting(pod):
+                for policy in model.policies_selecting(pod, audit=True):
                     targets.setdefault(policy.key, []).append(str(pod))
         dropped = self._count_drops()
-        return [
+        denied: Counter[str] = Counter()
+        for name, (packets, _bytes) in self._controller.table.counters().items():
+            denied[self._controller.planner.cluster_policy_of(name)] += packets
+        return list_cluster_policies(model, self._controller.node, denied) + [
             self._describe_policy(policy, targets.get(key, []), dropped.get(key, 0))
             for key, policy in sorted(model.policies.items())
         ]
@@ -232,7 +247,8 @@ class RequestHandlers:
             "directions": [direction.name.lower() for direction in Direction if direction in policy.rules],
             "pods": sorted(targets),
             "dropped": dropped,
-            "error": policy.error,
+            "error": "; ".join(filter(None, (policy.error, *policy.faults))),
+            "audit": policy.audit,
         }
 
     def _count_drops(self) -> Mapping[tuple[str, str], int]:

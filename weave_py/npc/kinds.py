@@ -1,17 +1,19 @@
 """The kinds of Kubernetes objects that weave-npc watches. Sans-IO.
 
 To watch another kind, add its record to `KINDS` and allow `list` and `watch` in the manifest's ClusterRole. The
-reflector, the wait for the initial list, readiness and the watch metrics follow from the record.
+reflector, the wait for the initial list, readiness and the watch metrics follow from the record. ClusterNetworkPolicy
+is not in that list, since a cluster need not have it: see `weave_py.npc.cluster_policy_watch`.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
-from weave_py.kube.resource import NAMESPACES, NETWORK_POLICIES, NODES, PODS, Resource
-from weave_py.npc.model import policy
+from weave_py.kube.resource import CLUSTER_NETWORK_POLICIES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, Resource
+from weave_py.npc.model import cluster_policy, policy
+from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Document, Pod, parse_labels, parse_node_addresses, parse_pod
+from weave_py.npc.model.objects import Document, Node, Pod, parse_labels, parse_node, parse_pod
 from weave_py.npc.model.selector import Labels
 
 Trimmed = TypeVar("Trimmed")
@@ -42,6 +44,12 @@ def _trim_metadata(document: Document) -> Document:
     return {"metadata": {field: metadata[field] for field in ("name", "namespace", "labels") if metadata.get(field)}}
 
 
+def _trim_policy(document: Document) -> Document:
+    annotations = document["metadata"].get("annotations") or {}
+    ours = {name: annotations[name] for name in (AUDIT, EGRESS_NAMES) if name in annotations}
+    return {"metadata": {**_trim_metadata(document)["metadata"], "annotations": ours}, "spec": document.get("spec")}
+
+
 NAMESPACE: Kind[Document, tuple[str, Labels]] = Kind(
     "Namespace",
     NAMESPACES,
@@ -62,17 +70,25 @@ POD: Kind[Pod, Pod] = Kind(
 NETWORK_POLICY: Kind[Document, policy.Policy] = Kind(
     "NetworkPolicy",
     NETWORK_POLICIES,
-    trim=lambda document: {**_trim_metadata(document), "spec": document.get("spec")},
+    trim=_trim_policy,
     parse=policy.parse,
     put=Model.put_policy,
     delete=lambda model, trimmed: model.delete_policy((trimmed["metadata"]["namespace"], trimmed["metadata"]["name"])),
 )
-NODE: Kind[tuple[str, frozenset[bytes]], tuple[str, frozenset[bytes]]] = Kind(
+CLUSTER_POLICY: Kind[Document, cluster_policy.ClusterPolicy] = Kind(
+    "ClusterNetworkPolicy",
+    CLUSTER_NETWORK_POLICIES,
+    trim=_trim_policy,
+    parse=cluster_policy.parse,
+    put=Model.put_cluster_policy,
+    delete=lambda model, trimmed: model.delete_cluster_policy(trimmed["metadata"]["name"]),
+)
+NODE: Kind[Node, Node] = Kind(
     "Node",
     NODES,
-    trim=lambda document: (document["metadata"]["name"], parse_node_addresses(document)),
+    trim=parse_node,
     parse=lambda node: node,
-    put=lambda model, node: model.set_node(*node),
-    delete=lambda model, node: model.set_node(node[0], None),
+    put=Model.put_node,
+    delete=lambda model, node: model.delete_node(node.name),
 )
 KINDS: tuple[Kind[Any, Any], ...] = (NAMESPACE, POD, NETWORK_POLICY, NODE)

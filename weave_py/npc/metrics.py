@@ -87,12 +87,23 @@ class _PolicyCollector(Collector):
         for reason in controller.degraded:
             degraded.add_metric([reason], 1)
         yield degraded
+        yield from self._collect_faults()
         yield CounterMetricFamily(
             "weavenpc_flows_cut", "Connections ended since policy no longer allows them.", value=statistics.flows_cut
         )
         yield CounterMetricFamily(
             "weavenpc_repairs", "Repairs of rules that another program had changed.", value=statistics.repairs
         )
+
+    def _collect_faults(self) -> Iterator[Metric]:
+        faults = GaugeMetricFamily("weavenpc_policy_faults", "Policies with an unreadable part.", labels=["policy"])
+        for policy in self._controller.model.list_faults():
+            faults.add_metric([policy], 1)
+        yield faults
+        warnings = GaugeMetricFamily("weavenpc_warnings", "Problems that leave weave-npc ready.", labels=["reason"])
+        for reason in self._controller.warnings:
+            warnings.add_metric([reason], 1)
+        yield warnings
 
     def _collect_drops(self) -> Metric:
         family = CounterMetricFamily(
@@ -106,6 +117,10 @@ class _PolicyCollector(Collector):
                 direction = Direction(name[1]).name.lower()
                 labels = [direction, policies[0][0], ",".join("/".join(key) for key in policies)]
                 family.add_metric(labels, packets)
+            elif denying := self._controller.model.cluster_policies.get(
+                self._controller.planner.cluster_policy_of(name)
+            ):
+                family.add_metric([Direction(name[1]).name.lower(), "", str(denying)], packets)
         return family
 
     def _collect_objects(self) -> Metric:
@@ -122,6 +137,7 @@ class _PolicyCollector(Collector):
             ("pods", len(model.pods)),
             ("namespaces", len(model.namespaces)),
             ("policies", len(model.policies)),
+            ("cluster_policies", len(model.cluster_policies)),
             ("local_isolated_addresses", len(isolated)),
             ("sets", len(plan.sets)),
             ("elements", elements),

@@ -27,6 +27,12 @@ class PolicyEvents:
             for pod in map(self._model.pods.__getitem__, self._model.pods_in.get(policy.namespace, ())):
                 if pod.node == self._node and policy in self._model.policies_selecting(pod):
                     current[pod.uid, text] = pod
+        for kind, policies in (
+            ("NetworkPolicy", self._model.policies),
+            ("ClusterNetworkPolicy", self._model.cluster_policies),
+        ):
+            for faulty in policies.values():
+                current |= {("", f"the {kind} {faulty} has a fault: {fault}"): None for fault in faulty.faults[:1]}
         for (uid, text), subject in current.items():
             if (uid, text) in self._recorded:
                 continue

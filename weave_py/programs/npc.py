@@ -17,6 +17,7 @@ import socket
 import sys
 import time
 from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,7 @@ from weave_py.kube.watch import Applied, Deleted, Event, Reflector, Synced, Trim
 from weave_py.log import configure_logging
 from weave_py.npc import settings as npc_settings
 from weave_py.npc.admitted import AdmittedPods
+from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
@@ -200,6 +202,8 @@ class NpcDaemon:
             fetch=self._fetch_pod,
             observe=self._metrics.observe,
         )
+        report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
+        self._cluster_policies = ClusterPolicyWatch(client, self.controller, log, report_forbidden)
         self._node = NodeMonitor(self.controller, options, settings.hook, log)
         handlers = RequestHandlers(self.controller, self._node, log, closed=settings.startup_closed)
         self._server = ControlServer(settings.socket_path, handlers.answer, handlers.follow, log)
@@ -223,6 +227,7 @@ class NpcDaemon:
             self._monitor_api_server(),
             self._record_refusals(),
             self._freeze_heap(),
+            self._cluster_policies.run(),
             *map(self._watch_kind, KINDS),
         ]
 

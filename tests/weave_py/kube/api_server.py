@@ -373,7 +373,7 @@ class ApiServer:
 
     def _serve_non_resource(self, path: str) -> web.Response:
         """What is no resource: versions, health, and discovery for kubectl."""
-        known = self.objects.resources.values()
+        known = list(self.objects.resources.values())
         match path.strip("/").split("/"):
             case ["version"]:
                 return web.json_response(_VERSION)
@@ -384,17 +384,21 @@ class ApiServer:
                 document = {"kind": "APIVersions", "versions": ["v1"], "serverAddressByClientCIDRs": addresses}
                 return web.json_response(document)
             case ["apis"]:
-                groups = []
-                for group in sorted({r.group for r in known} - {""}):
-                    version = next(r.version for r in known if r.group == group)
-                    group_version = {"groupVersion": f"{group}/{version}", "version": version}
-                    groups.append({"name": group, "versions": [group_version], "preferredVersion": group_version})
+                groups = [_describe_group(group, known) for group in sorted({r.group for r in known} - {""})]
                 return web.json_response({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
+            case ["apis", group] if any(r.group == group for r in known):
+                return web.json_response({"kind": "APIGroup", "apiVersion": "v1", **_describe_group(group, known)})
             case ["api", "v1"] | ["apis", _, _]:
                 served = [r for r in known if r.root == path.rstrip("/")]
                 if served:
                     return web.json_response(_discovery_document(served))
         raise StatusError(404, "NotFound", "the server could not find the requested resource", {})
+
+
+def _describe_group(group: str, known: Sequence[Resource]) -> Object:
+    names = dict.fromkeys(r.version for r in known if r.group == group)
+    versions = [{"groupVersion": f"{group}/{version}", "version": version} for version in names]
+    return {"name": group, "versions": versions, "preferredVersion": versions[0]}
 
 
 def _discovery_document(served: Sequence[Resource]) -> Object:

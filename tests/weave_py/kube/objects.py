@@ -76,6 +76,20 @@ class Objects:
     def resource(self, plural: str) -> Resource:
         return next(r for r in self.resources.values() if r.plural == plural)
 
+    def install(self, resource: Resource) -> None:
+        """Serve a custom resource. If another version of it is served, this one replaces it and takes its objects."""
+        with self.lock:
+            previous = next((r for r in self.resources.values() if r.qualified == resource.qualified), None)
+            self._stored[resource] = {} if previous is None else self._stored[previous]
+            self._history[resource] = []
+            if previous is not None:
+                self.uninstall(previous)
+            self.resources[resource.group, resource.version, resource.plural] = resource
+
+    def uninstall(self, resource: Resource) -> None:
+        """Stop serving a custom resource. Its open watches see nothing of that."""
+        del self.resources[resource.group, resource.version, resource.plural]
+
     def put(self, plural: str, document: Object) -> Object:
         """Store an object as it stands, status and all, new or not; its namespace is made if need be."""
         resource = self.resource(plural)

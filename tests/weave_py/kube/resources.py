@@ -54,6 +54,11 @@ RESOURCES = (
     Resource("rbac.authorization.k8s.io", "v1", "rolebindings", "RoleBinding"),
 )
 
+# A custom resource, for `Objects.install`.
+CLUSTER_POLICIES = Resource(
+    "policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies", "ClusterNetworkPolicy", namespaced=False
+)
+
 
 class StatusError(Exception):
     """An answer that is a Status of kind Failure."""

@@ -5,21 +5,29 @@ A case starts from a fixture; each step applies and deletes objects, then probes
 
 import json
 from collections.abc import Iterator
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from itertools import count
 from typing import Any
 
 from tests.vectors import ROOT
 from tests.weave_py.npc.models import apply_object, delete_object
+from weave_py.kube.resource import BRIDGE_ADDRESSES
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
+from weave_py.npc.names.patterns import matches_pattern
 
 Document = dict[str, Any]
 
 _TABLE = json.loads((ROOT / "npc" / "cases.json").read_text())
 FIXTURES: dict[str, Document] = _TABLE["fixtures"]
 CASES: list[Document] = _TABLE["cases"]
+_CLUSTER_TABLE = json.loads((ROOT / "npc" / "cluster-cases.json").read_text())
+# These cases have fixtures of their own, whose nodes have labels.
+CLUSTER_CASES: list[Document] = [
+    {**case, "fixture": _CLUSTER_TABLE["fixtures"][case["fixture"]]} for case in _CLUSTER_TABLE["cases"]
+]
+_BRIDGE_NETWORKS = (ip_network("10.32.0.0/12"), ip_network("fd00:32::/32"))
 # A machine outside of the cluster.
 OUTSIDE6 = "ext:2001:db8::9"
 # Where the server of most cases listens, the pod shop/db.
@@ -32,28 +40,30 @@ class Cluster:
     def __init__(self, case: Document, model: Model) -> None:
         self.model = model
         self._created = count()
-        fixture = _TABLE["fixtures"][case["fixture"]]
+        fixture = FIXTURES[case["fixture"]] if isinstance(case["fixture"], str) else case["fixture"]
         self._nodes = {name: node["ips"] for name, node in fixture["nodes"].items()}
-        for name, addresses in self._nodes.items():
-            listed = [{"type": "InternalIP", "address": address} for address in addresses]
-            apply_object(model, "Node", {"metadata": {"name": name}, "status": {"addresses": listed}})
+        for name, node in fixture["nodes"].items():
+            self.apply("Node", {"name": name, **node})
         self._pods: dict[str, list[str]] = {}
         for name, namespace in {**fixture["namespaces"], **case.get("extra_namespaces", {})}.items():
             self.apply("Namespace", {"name": name, "labels": namespace["labels"]})
         for pod in (*fixture["pods"], *case.get("extra_pods", ())):
             self.apply("Pod", pod)
         for policy in case["policies"]:
-            self.apply("NetworkPolicy", policy)
+            self.apply(policy.get("kind", "NetworkPolicy"), policy)
 
     def steps(self, case: Document) -> Iterator[list[Document]]:
         """The probes of the start and then of each step, once its changes are made."""
-        # An ipBlock has one address family, so its cases hold only for that family.
-        both = "ipBlock" not in json.dumps(case)
+        # Addresses have one family, so cases with such peers hold only for the family of each probe.
+        text = json.dumps({**case, "fixture": None})
+        both = not any(peer in text for peer in ("ipBlock", '"networks":', '"nodes":', '"domainNames":'))
         yield in_both_families(case["probes"]) if both else case["probes"]
         for step in case.get("steps", ()):
             for change in step["ops"]:
                 if change["op"] == "apply":
                     self.apply(change["kind"], change["object"])
+                elif change["op"] == "answer":
+                    self._learn_answer(change)
                 else:
                     self.delete(change["kind"], change.get("namespace", ""), change["name"])
             yield in_both_families(step["probes"]) if both else step["probes"]
@@ -65,7 +75,24 @@ class Cluster:
             document = api_pod(document, f"{next(self._created):010}")
         elif kind == "Namespace":
             document = {"metadata": document}
+        elif kind == "Node":
+            document = api_node(document)
         apply_object(self.model, kind, document)
+
+    def _learn_answer(self, answer: Document) -> None:
+        """Stand in for the learner: the addresses at the end of the CNAME chain count for each name on it."""
+        records = {(record["name"].lower(), record["type"], record["value"]) for record in answer["records"]}
+        aliases = {name: value for name, kind, value in records if kind == "CNAME"}
+        chain = [answer["question"].lower()]
+        while chain[-1] in aliases:
+            chain.append(aliases[chain[-1]])
+        addresses = {ip_address(value).packed for name, _, value in records if name == chain[-1]}
+        namespace, name = answer["pod"].split("/")
+        learned = dict(self.model.learned)
+        for pattern in self.model.name_patterns_of(self.model.pods[namespace, name]):
+            if answer["server"] == "cluster" and any(matches_pattern(pattern, link) for link in chain):
+                learned[pattern] = learned.get(pattern, frozenset()) | addresses
+        self.model.learned = learned
 
     def delete(self, kind: str, namespace: str, name: str) -> None:
         """An object is gone; with a namespace goes what is in it, as the API server has it."""
@@ -81,9 +108,9 @@ class Cluster:
         protocol = probe["protocol"]
         family = probe["family"]
         number = {"ICMP": ICMP if family == 4 else ICMP6}.get(protocol) or Protocol[protocol]
-        return Connection(
-            self.address(probe["src"], family), self.address(probe["dst"], family), number, probe.get("port") or 0
-        )
+        source, destination = self.address(probe["src"], family), self.address(probe["dst"], family)
+        loopback = source == destination and "via" not in probe
+        return Connection(source, destination, number, probe.get("port") or 0, loopback=loopback)
 
     def address(self, name: str, family: int) -> bytes:
         """The address of `ns/pod`, `node:NAME` or `ext:ADDRESS`, in network order."""
@@ -103,6 +130,16 @@ def in_both_families(probes: list[Document]) -> list[Document]:
             if other not in found:
                 found.append(other)
     return found
+
+
+def api_node(document: Document) -> Document:
+    """A Node object. One with labels has its bridge addresses in the annotation instead of the status, as real ones."""
+    on_bridge = [text for text in document["ips"] if any(ip_address(text) in net for net in _BRIDGE_NETWORKS)]
+    on_bridge = on_bridge if "labels" in document else []
+    listed = [{"type": "InternalIP", "address": text} for text in document["ips"] if text not in on_bridge]
+    metadata = {"name": document["name"], "labels": document.get("labels")}
+    metadata["annotations"] = {BRIDGE_ADDRESSES: ",".join(on_bridge)}
+    return {"metadata": metadata, "status": {"addresses": listed}}
 
 
 def api_pod(document: Document, created: str) -> Document:

@@ -1,10 +1,10 @@
 """Feeds API objects to a model by the name of their kind, as the reflectors of weave-npc do."""
 
-from weave_py.npc.kinds import KINDS
+from weave_py.npc.kinds import CLUSTER_POLICY, KINDS
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Document
 
-_KINDS = {kind.name: kind for kind in KINDS}
+_KINDS = {kind.name: kind for kind in (*KINDS, CLUSTER_POLICY)}
 
 
 def apply_object(model: Model, kind: str, document: Document) -> None:

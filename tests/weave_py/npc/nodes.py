@@ -6,6 +6,7 @@ from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.verdict import Connection
+from weave_py.npc.names.patterns import is_name_set
 
 
 class Nodes:
@@ -32,10 +33,12 @@ class Nodes:
             return True
         here = [name for name in dict.fromkeys((source, destination)) if name in self.kernels]
         for name in here:
-            own = self.model.nodes.get(name, frozenset())
-            if connection.source in own or connection.destination in own:
+            own = self.model.node_addresses(name)
+            if connection.source in own or connection.loopback:
                 continue
-            if not plan_accepts(self.kernels[name], connection):
+            if not plan_accepts(
+                self.kernels[name], connection, self.model.learned, to_node=connection.destination in own
+            ):
                 return False
         return True
 
@@ -88,7 +91,7 @@ def apply(plan: Plan, change: Change) -> None:
 
 def copy_of(new: Set) -> Set:
     """A new set as a transaction makes it: ranges with what is in them, others empty."""
-    return new if isinstance(new, RangeSet) else ElementSet(new.name, new.key, set(), new.comment)
+    return new if isinstance(new, RangeSet) else ElementSet(new.name, new.key, set(), new.comment, new.external)
 
 
 def elements_of(plan: Plan, name: str) -> set[bytes]:
@@ -112,7 +115,8 @@ def assert_whole(plan: Plan) -> None:
     assert chains == plan.chains.keys()
     # A set that no rule refers to is the other family's twin of a set that is used.
     assert plan.sets.keys() >= sets
-    assert {_other_family(name) for name in plan.sets.keys() - sets} <= sets
+    unused = {name for name in plan.sets.keys() - sets if not is_name_set(name)}
+    assert {_other_family(name) for name in unused} <= sets
     assert counters == plan.counters
 
 

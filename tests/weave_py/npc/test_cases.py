@@ -4,12 +4,12 @@ from typing import Any
 
 import pytest
 
-from tests.weave_py.npc.cases import CASES, Cluster
+from tests.weave_py.npc.cases import CASES, CLUSTER_CASES, Cluster
 from tests.weave_py.npc.nodes import Nodes
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.verdict import judge
 
-each_case = pytest.mark.parametrize("case", [pytest.param(case, id=case["name"]) for case in CASES])
+each_case = pytest.mark.parametrize("case", [pytest.param(case, id=case["name"]) for case in (*CASES, *CLUSTER_CASES)])
 
 
 @each_case

@@ -1,9 +1,10 @@
 """The part of the table that does not depend on policies: base chains, exemptions and maps of isolated addresses."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from weave_py.npc.compiler import plan
+from weave_py.npc.model.cluster_policy import Tier
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import ICMP6_EXEMPT, MULTICAST
@@ -17,7 +18,7 @@ SELF = {4: "self4", 16: "self6"}
 # The sets of all pod and node addresses, and the counter of packets dropped because their destination is in neither.
 KNOWN = {4: "known4", 16: "known6"}
 UNKNOWN = "unknown"
-_OWN_ADDRESS = {
+OWN_ADDRESS = {
     Direction.INGRESS: {4: plan.Field.DESTINATION4, 16: plan.Field.DESTINATION6},
     Direction.EGRESS: {4: plan.Field.SOURCE4, 16: plan.Field.SOURCE6},
 }
@@ -29,6 +30,8 @@ _PRIORITIES = {
 _CHAINS = {Direction.INGRESS: "ingress", Direction.EGRESS: "egress"}
 # The anti-spoofing chain runs before conntrack, so that spoofed packets create no conntrack entry.
 _BEFORE_CONNTRACK = -300
+# The chain for packets from pods to this node runs after IPVS, which takes those for Services away before.
+TO_NODE, _AFTER_IPVS = "to-node", 101
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +45,7 @@ class Options:
     bridge: str = "weave"
     multicast: bool = True
     closed: tuple[Network, ...] = ()
+    counts_flows: bool = True
 
 
 def make_maps() -> Iterator[plan.VerdictMap]:
@@ -75,34 +79,62 @@ def make_chains(options: Options) -> Iterator[plan.Chain]:
         yield plan.Chain("forged", (spoofed,), plan.Base(plan.Hook.PREROUTING, _BEFORE_CONNTRACK))
 
 
-def make_policy_chain(direction: Direction, options: Options) -> plan.Chain:
-    """Create a direction's base chain. That of egress runs first; what it accepts still traverses that of ingress."""
+def make_policy_chain(direction: Direction, options: Options, tiers: Sequence[Tier] = ()) -> plan.Chain:
+    """Create a direction's base chain. That of egress runs first; what it accepts still traverses that of ingress.
+
+    `tiers` are those that have a chain for this direction.
+    """
     base = plan.Base(options.hook, _PRIORITIES[options.hook][direction])
-    return plan.Chain(_CHAINS[direction], tuple(_make_base_rules(direction, options)), base)
+    return plan.Chain(_CHAINS[direction], tuple(_make_base_rules(direction, options, tiers)), base)
 
 
-def _make_base_rules(direction: Direction, options: Options) -> Iterator[plan.Rule]:
+def make_node_chain(tiers: Sequence[Tier]) -> plan.Chain:
+    """Create the base chain for packets to this node, to which only the egress rules of cluster policies apply."""
+    rules = _make_first_rules(Direction.EGRESS, plan.Hook.INPUT, tiers)
+    return plan.Chain(TO_NODE, tuple(rules), plan.Base(plan.Hook.INPUT, _AFTER_IPVS))
+
+
+def make_accept(direction: Direction) -> plan.Accept:
+    """The verdict of a policy's rule. Only that of ingress is final, and counts the flow as allowed."""
+    return plan.Accept(counted=direction is Direction.INGRESS)
+
+
+def name_tier_chain(tier: Tier, direction: Direction) -> str:
+    return f"{tier.value.lower()}-{_CHAINS[direction]}"
+
+
+def _make_first_rules(direction: Direction, hook: plan.Hook, tiers: Sequence[Tier]) -> Iterator[plan.Rule]:
+    """What no policy can deny, and then the cluster policies."""
     accept = (plan.Accept(),)
     yield plan.Rule((plan.Established(),), accept)
-    if options.hook is plan.Hook.POSTROUTING:
+    if hook is plan.Hook.POSTROUTING:
         yield plan.Rule((plan.FromOwnNode(),), accept, "own node")
     yield plan.Rule((plan.Icmp6Types(ICMP6_EXEMPT),), accept, "neighbour discovery")
+    for tier in tiers:
+        yield plan.Rule((), (plan.Jump(name_tier_chain(tier, direction)),))
+
+
+def _make_base_rules(direction: Direction, options: Options, tiers: Sequence[Tier]) -> Iterator[plan.Rule]:
+    accept = (plan.Accept(),)
+    yield from _make_first_rules(direction, options.hook, tiers)
     if options.multicast:
         for group in MULTICAST:
             yield plan.Rule((plan.ToNetwork(group),), accept, "multicast")
     for size, name in SELF.items():
-        yield plan.Rule((plan.InSet(_BOTH_ADDRESSES[size], name),), accept, "pods reach themselves")
+        yield plan.Rule((plan.InSet(_BOTH_ADDRESSES[size], name),), (make_accept(direction),), "pods reach themselves")
     for size, name in ISOLATED[direction].items():
-        yield plan.Rule((), (plan.Vmap(_OWN_ADDRESS[direction][size], name),))
+        yield plan.Rule((), (plan.Vmap(OWN_ADDRESS[direction][size], name),))
     if direction is Direction.INGRESS:
         for network in options.closed:
             yield from _make_unknown_address_rules(network)
+        if options.counts_flows:
+            yield plan.Rule((), (make_accept(direction),))
 
 
 def _make_unknown_address_rules(network: Network) -> Iterator[plan.Rule]:
     size = network.max_prefixlen // 8
-    unknown = plan.InSet((_OWN_ADDRESS[Direction.INGRESS][size],), KNOWN[size], negate=True)
+    unknown = plan.InSet((OWN_ADDRESS[Direction.INGRESS][size],), KNOWN[size], negate=True)
     matches = (plan.ToNetwork(str(network)), unknown)
     count_and_log = (plan.Count(UNKNOWN), plan.Log(f"wnpc:{Direction.INGRESS.value}:{UNKNOWN}"))
     yield plan.Rule(matches, count_and_log, "nobody's address")
-    yield plan.Rule(matches, (plan.Drop(),))
+    yield plan.Rule(matches, (plan.Drop(counted=True),))

@@ -23,7 +23,7 @@ class KnownAddresses:
         for key in dirty.pods:
             self._replace_addresses(key, self._model.addresses(key))
         for name in dirty.nodes:
-            self._replace_addresses(name, self._model.nodes.get(name, ()))
+            self._replace_addresses(name, self._model.node_addresses(name))
 
     def _replace_addresses(self, owner: PodKey | str, addresses: Iterable[bytes]) -> None:
         after = tuple(addresses)

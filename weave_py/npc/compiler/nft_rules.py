@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, KeyType, Member
 from linux.nft.ruleset import Hook, Transaction
-from weave_py.npc.compiler import plan
+from weave_py.npc.compiler import flow_counters, plan
 from weave_py.npc.compiler.plan import Change, Plan, RangeSet, Rule
 from weave_py.npc.model.traffic import ALL_PORTS, PortRange
 from weave_py.npc.model.verdict import ICMP6
@@ -31,6 +31,7 @@ _FIELDS = {
 }
 _HOOKS = {
     plan.Hook.PREROUTING: Hook.PREROUTING,
+    plan.Hook.INPUT: Hook.INPUT,
     plan.Hook.FORWARD: Hook.FORWARD,
     plan.Hook.POSTROUTING: Hook.POSTROUTING,
 }
@@ -41,19 +42,28 @@ CounterValues = Mapping[str, tuple[int, int]]
 
 
 def full_table(
-    desired: Plan, counted: CounterValues | None = None, without: Collection[str] = (), table: str = plan.TABLE
+    desired: Plan,
+    counted: CounterValues | None = None,
+    without: Collection[str] = (),
+    table: str = plan.TABLE,
+    carried: Mapping[str, Iterable[Member]] | None = None,
 ) -> Transaction:
-    """The transaction that replaces the table with a plan. Counters start at the packets and bytes in `counted`."""
+    """The transaction that replaces the table with a plan.
+
+    Counters start at the packets and bytes in `counted`, and external sets with the elements in `carried`.
+    """
     initial = counted or {}
     transaction = Transaction(table)
     transaction.replace_table(_COMMENT)
+    flow_counters.add_flow_counters(transaction, enabled=desired.counts_flows)
     for name in desired.counters:
         transaction.add_counter(name, *initial.get(name, (0, 0)))
     for planned_set in desired.sets.values():
         if planned_set.name not in without:
             _add_set(transaction, planned_set)
             if not isinstance(planned_set, RangeSet):
-                transaction.add_members(planned_set.name, _key_type(planned_set.key), map(Member, planned_set.elements))
+                members = (carried or {}).get(planned_set.name) or map(Member, planned_set.elements)
+                transaction.add_members(planned_set.name, _key_type(planned_set.key), members)
     for name in desired.maps:
         transaction.add_verdict_map(name, _key_type(desired.maps[name].key))
     for chain in desired.chains.values():
@@ -183,14 +193,15 @@ def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expressi
 
 
 def _translate_ports(transaction: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:
-    """One port or one whole protocol needs no set; several ports use a hash set, and ranges an interval set."""
+    """One port or one range needs no set; several ports use a hash set, and several ranges an interval set."""
     first = ranges[0]
     if len(ranges) == 1 and (first.first, first.last) == ALL_PORTS:
         return nf.protocol(first.protocol)
     interval = any(ports.first != ports.last for ports in ranges)
+    if len(ranges) == 1:
+        port = nf.port_range(first.first, first.last) if interval else nf.port(first.first)
+        return nf.protocol(first.protocol) + port
     members = [Member(_port_key(ports, ports.first), _port_key(ports, ports.last)) for ports in ranges]
-    if len(ranges) == 1 and not interval:
-        return nf.protocol(first.protocol) + nf.port(first.first)
     return nf.in_set(_PORT_FIELDS, transaction.add_anonymous_set(_PORTS, members, interval=interval))
 
 
@@ -200,10 +211,12 @@ def _port_key(ports: PortRange, port: int) -> bytes:
 
 def _translate_action(action: plan.Action) -> nf.Expression:
     match action:
-        case plan.Accept():
-            return nf.accept()
-        case plan.Drop():
-            return nf.drop()
+        case plan.Accept(counted):
+            return nf.jump(flow_counters.ALLOWED) if counted else nf.accept()
+        case plan.Drop(counted):
+            return nf.jump(flow_counters.DENIED) if counted else nf.drop()
+        case plan.Return():
+            return nf.return_to_caller()
         case plan.Jump(chain):
             return nf.jump(chain)
         case plan.Vmap(field, name):

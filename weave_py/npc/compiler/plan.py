@@ -6,7 +6,7 @@ An object's name is a hash of its content, and its comment describes it. This mo
 nor netlink.
 
 A packet traverses the exemptions of the base chain, the verdict map of its direction, and the chain of its pod class.
-The class chain jumps to the chain of each policy and then drops.
+The class chain jumps to the chain of each policy and then drops. The tiers of cluster policies precede all this.
 """
 
 from collections.abc import Iterable
@@ -19,9 +19,9 @@ TABLE = "weave_npc"
 # The table that is in force while the main one is replaced.
 STAND_IN = "weave_npc_stand_in"
 
-# Prefixes of chain names; the letter of the direction and a dash follow. "a" and "b" are reserved for the tiers of
-# ClusterNetworkPolicy: ordered Admin rules before the policies, and Baseline rules in place of the drop.
-CLASS, POLICY = "c", "p"
+# Prefixes of chain names; the letter of the direction and a dash follow. A cluster policy has a chain with its rules,
+# and one for the packets that they deny.
+CLASS, POLICY, CLUSTER_POLICY, DENIED = "c", "p", "t", "d"
 
 
 # --- matches ---
@@ -119,12 +119,21 @@ Match = Established | FromOwnNode | InInterface | Icmp6Types | ToNetwork | InSet
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """Accept the packet in this base chain."""
+    """Accept the packet in this base chain. If it is `counted`, its flow is counted as allowed."""
+
+    counted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """Drop the packet."""
+    """Drop the packet. If it is `counted`, its flow is counted as denied."""
+
+    counted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Return:
+    """Continue after the jump that led to this chain."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,7 +172,7 @@ class Log:
     burst: int = 100
 
 
-Action = Accept | Drop | Jump | Vmap | Count | Log
+Action = Accept | Drop | Return | Jump | Vmap | Count | Log
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +191,7 @@ class Hook(Enum):
     """The hook of a base chain, with nft's names."""
 
     PREROUTING = "prerouting"
+    INPUT = "input"
     FORWARD = "forward"
     POSTROUTING = "postrouting"
 
@@ -205,12 +215,13 @@ class Chain:
 
 @dataclass(slots=True)
 class ElementSet:
-    """A hash set, whose elements can be changed."""
+    """A hash set, whose elements can be changed. Those of an `external` set belong to another writer."""
 
     name: str
     key: Key
     elements: set[bytes] = field(default_factory=set)
     comment: str = ""
+    external: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,6 +257,7 @@ class Plan:
     sets: dict[str, Set] = field(default_factory=dict)
     maps: dict[str, VerdictMap] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
+    counts_flows: bool = True
 
 
 @dataclass(slots=True)
@@ -255,7 +267,7 @@ class Change:
     Objects are created before they are referenced, and deleted after their last reference. `added` and `mapped` include
     the elements of new sets and maps, and `rules` the rules of new chains. An existing chain in `rules` is flushed
     first. A key that moves to another chain is in both `unmapped` and `mapped`. `review` does not affect the table: it
-    holds the isolated local addresses that may have lost a permission, whose connections must be evaluated again.
+    holds the addresses whose connections may have lost a permission, and must be evaluated again.
     """
 
     new_counters: set[str] = field(default_factory=set)

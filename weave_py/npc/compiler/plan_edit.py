@@ -92,6 +92,11 @@ class PlanEditor:
         target.elements.discard(element)
         self._record_element(self._change.removed, self._change.added, target.name, element)
 
+    def replace_elements(self, target: ElementSet, elements: set[bytes]) -> None:
+        for element in target.elements - elements:
+            self.remove_element(target, element)
+        self.add_elements(target, elements - target.elements)
+
     def _record_element(
         self, edits: dict[str, set[bytes]], opposite: dict[str, set[bytes]], name: str, element: bytes
     ) -> None:

@@ -12,24 +12,27 @@ reads their current state from the model, so it is level-triggered and events ma
 1. moves the changed pods, and those of relabelled namespaces, between the shared sets;
 2. moves local pods between classes, including all in the namespace of a changed policy;
 3. compiles the policies that changed or are used for the first time;
-4. garbage-collects classes, policy chains and sets, from left to right.
+4. updates the tiers of cluster policies (`tiers`) and the sets of DNS names (`name_sets`);
+5. garbage-collects classes, policy chains and sets, from left to right.
 
 Steps 1 and 2 remove all old entries before they add new ones, since an address can pass from one pod to another within
 an update. `PlanEditor` reduces the edits to their net effect. The cost depends on the size of the change, and the
 result always equals the plan that a new planner would compute.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler import plan
 from weave_py.npc.compiler.known_addresses import KnownAddresses
+from weave_py.npc.compiler.name_sets import NameSets
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.plan import Change, ElementSet, Plan, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import compile_rules
+from weave_py.npc.compiler.tiers import Tiers
 from weave_py.npc.model.cluster import DirtyKeys, Model
 from weave_py.npc.model.objects import PodKey
 from weave_py.npc.model.policy import PolicyKey
@@ -78,6 +81,7 @@ class Planner:
         self._model = model
         self._node = node
         self._editor = PlanEditor()
+        self._editor.plan.counts_flows = options.counts_flows
         self._names = NameAllocator()
         self._sets = PodSets(model, node, self._editor)
         self._known_addresses = KnownAddresses(model, self._editor) if options.closed else None
@@ -86,7 +90,10 @@ class Planner:
         self._classes: dict[ClassKey, PodClass] = {}
         self._active: dict[SetUser, _ActivePolicy] = {}
         self._review: set[PodKey] = set()
-        self._egress_chain = base.make_policy_chain(Direction.EGRESS, options)
+        self._options = options
+        self._tiers = Tiers(model, self._editor, self._sets)
+        self._name_sets = NameSets(model, self._editor)
+        self._base_layout: object = None
         for verdict_map in base.make_maps():
             self._editor.add_map(verdict_map)
         for base_set in base.make_sets(options):
@@ -101,36 +108,69 @@ class Planner:
         """The current plan. Only updates may change it."""
         return self._editor.plan
 
+    @property
+    def name_patterns(self) -> Collection[str]:
+        """The DNS name patterns that have sets."""
+        return self._name_sets.patterns
+
+    @property
+    def name_clients(self) -> set[bytes]:
+        """The addresses of the local pods whose policies have DNS names."""
+        return {address for key in self._name_sets.clients for address in self._locals[key].addresses}
+
     def update(self, dirty: DirtyKeys) -> Change:
         """Apply changes of the model. Every result of `Model.take_dirty` must be passed here once, in order."""
         pods = set(dirty.pods)
         for namespace in dirty.namespaces:
             pods |= self._model.pods_in.get(namespace, set())
         self._sets.update_pods(pods)
+        if dirty.nodes:
+            self._sets.update_nodes()
         if self._known_addresses is not None:
             self._known_addresses.update(dirty)
+        if dirty.cluster_policies:
+            pods |= self._locals.keys()
         for key in dirty.policies:
             pods |= self._locals_in.get(key[0], set())
         to_compile: set[SetUser] = set()
+        previous_locals = pods & self._locals.keys()
         self._reclassify_pods(pods, to_compile)
+        changed_locals = previous_locals | (pods & self._locals.keys())
         for key in dirty.policies:
             to_compile.update((key, direction) for direction in Direction)
         for user in to_compile:
             self._compile_policy(user)
+        for pod in changed_locals:
+            local = self._locals.get(pod) or _LocalPod()
+            self._tiers.place_pod(pod, local.addresses, local.classes)
+        self._tiers.update(dirty.cluster_policies)
+        self._name_sets.update(changed_locals, self._locals)
         self._remove_unused()
         self._sets.remove_unused()
-        self._update_egress_chain()
+        self._update_base_chains()
         change = self._editor.take_change()
         self._record_review(change)
+        self._tiers.record_review(change)
         return change
 
-    def _update_egress_chain(self) -> None:
-        """Keep the base chain of egress only while it isolates a pod, since every base chain slows all packets."""
-        is_needed = any(self.plan.maps[name].chains for name in base.ISOLATED[Direction.EGRESS].values())
-        if is_needed:
-            self._editor.put_chain(self._egress_chain)
-        elif self._egress_chain.name in self.plan.chains:
-            self._editor.drop_chain(self._egress_chain.name)
+    def _update_base_chains(self) -> None:
+        """Keep base chains and jumps to tiers only while they can drop a packet, since each slows all traffic."""
+        ingress_tiers, egress_tiers = (self._tiers.list_tiers(way) for way in (Direction.INGRESS, Direction.EGRESS))
+        isolates_egress = any(self.plan.maps[name].chains for name in base.ISOLATED[Direction.EGRESS].values())
+        guards_node = self._tiers.can_deny_node()
+        layout = (ingress_tiers, egress_tiers, isolates_egress, guards_node)
+        if layout == self._base_layout:
+            return
+        self._base_layout = layout
+        for chain, is_needed in (
+            (base.make_policy_chain(Direction.INGRESS, self._options, ingress_tiers), True),
+            (base.make_policy_chain(Direction.EGRESS, self._options, egress_tiers), isolates_egress or egress_tiers),
+            (base.make_node_chain(egress_tiers), guards_node),
+        ):
+            if is_needed:
+                self._editor.put_chain(chain)
+            elif chain.name in self.plan.chains:
+                self._editor.drop_chain(chain.name)
 
     # --- local pods ---
 
@@ -235,7 +275,9 @@ class Planner:
         self._editor.add_counter(pod_class.name)
         comment = f"isolated by {', '.join('/'.join(key) for key in policies)}"
         count_and_log = Rule((), (plan.Count(pod_class.name), plan.Log(f"wnpc:{direction.value}:{stem}")), comment)
-        self._editor.put_chain(plan.Chain(pod_class.name, (*jumps, count_and_log, Rule((), (plan.Drop(),)))))
+        self._editor.put_chain(
+            plan.Chain(pod_class.name, (*jumps, count_and_log, Rule((), (plan.Drop(counted=True),))))
+        )
         return pod_class
 
     def _activate_policy(self, user: SetUser) -> _ActivePolicy:
@@ -292,6 +334,15 @@ class Planner:
             if local is not None and local.classes:
                 change.review.update(local.addresses)
         self._review.clear()
+
+    def list_filtered_addresses(self) -> set[bytes]:
+        """The addresses of the local pods that a policy of either kind applies to."""
+        isolated = {key for verdict_map in self.plan.maps.values() for key in verdict_map.chains}
+        return isolated | self._tiers.list_subject_addresses()
+
+    def cluster_policy_of(self, counter: str) -> str:
+        """The name of the cluster policy whose denials a counter counts; empty if there is none."""
+        return self._tiers.policy_of(counter)
 
     def policies_of(self, chain: str) -> tuple[PolicyKey, ...]:
         """The policies of the class with this chain or counter name; empty if there is no such class."""

@@ -1,7 +1,7 @@
-"""The sets that policy rules refer to: the pods of a selector, named ports, and ipBlocks. Equal sets are shared.
+"""The sets that policy rules refer to: the pods or nodes of a selector, named ports, and ipBlocks.
 
-A set exists while a policy uses it. A changed pod touches only the sets that it enters or leaves, because each pod's
-memberships are recorded and selectors are indexed by label.
+Equal sets are shared. A set exists while a policy uses it. A changed pod touches only the sets that it enters or
+leaves, because each pod's memberships are recorded and selectors are indexed by label.
 """
 
 from collections.abc import Iterable, Iterator
@@ -12,12 +12,12 @@ from weave_py.npc.compiler.plan import ElementSet, Key, RangeSet, element
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodKey
-from weave_py.npc.model.policy import NamedPort, PodPeer, PolicyKey
+from weave_py.npc.model.policy import NamedPort, NodePeer, PodPeer, PolicyKey
 from weave_py.npc.model.ranges import Span
 from weave_py.npc.model.selector import Selector, SelectorIndex
 from weave_py.npc.model.traffic import Direction
 
-_KEYS = {4: Key.ADDRESS4, 16: Key.ADDRESS6}
+ADDRESS_KEYS = {4: Key.ADDRESS4, 16: Key.ADDRESS6}
 _PORT_KEYS = {4: Key.ADDRESS4_PROTOCOL_PORT, 16: Key.ADDRESS6_PROTOCOL_PORT}
 _FAMILY = {4: "4", 16: "6"}
 # The index scope of selectors that span namespaces. No namespace has this name.
@@ -40,9 +40,10 @@ class IpBlocks:
     spans: tuple[Span, ...]
 
 
-# The user of a set is a policy in one direction. The identity of a set is the description of its content.
+# The user of a set is a policy in one direction; a cluster policy has an empty namespace. The identity of a set is
+# the description of its content.
 SetUser = tuple[PolicyKey, Direction]
-SetIdentity = PodPeer | NamedPorts | IpBlocks
+SetIdentity = PodPeer | NodePeer | NamedPorts | IpBlocks
 
 
 @dataclass(slots=True, eq=False)
@@ -137,7 +138,7 @@ class PodSets:
 
     def _create_set(self, identity: SetIdentity) -> _SharedSet:
         stem = self._names.allocate(_naming_key(identity))
-        letter = {PodPeer: "p", NamedPorts: "n", IpBlocks: "b"}[type(identity)]
+        letter = {PodPeer: "p", NodePeer: "h", NamedPorts: "n", IpBlocks: "b"}[type(identity)]
         sizes = (identity.size,) if isinstance(identity, IpBlocks) else (4, 16)
         shared = _SharedSet(identity, stem, {size: f"{letter}{_FAMILY[size]}-{stem}" for size in sizes})
         self._shared[identity] = shared
@@ -147,10 +148,13 @@ class PodSets:
         if isinstance(identity, IpBlocks):
             self._editor.add_set(_range_set(shared.names[identity.size], identity))
             return shared
-        keys = _KEYS if isinstance(identity, PodPeer) else _PORT_KEYS
+        keys = _PORT_KEYS if isinstance(identity, NamedPorts) else ADDRESS_KEYS
         for size, name in shared.names.items():
             shared.sets[size] = ElementSet(name, keys[size], comment=_describe_set(identity))
             self._editor.add_set(shared.sets[size])
+        if isinstance(identity, NodePeer):
+            self._fill_node_set(identity)
+            return shared
         if isinstance(identity, PodPeer):
             self._peers.add(*_index_scope(identity), shared)
         else:
@@ -175,6 +179,17 @@ class PodSets:
         for size, elements in by_size.items():
             self._editor.add_elements(shared.sets[size], elements)
 
+    def update_nodes(self) -> None:
+        """Update the sets of nodes after a change of any node."""
+        for identity in self._shared:
+            if isinstance(identity, NodePeer):
+                self._fill_node_set(identity)
+
+    def _fill_node_set(self, peer: NodePeer) -> None:
+        addresses = self._model.select_node_addresses(peer.nodes)
+        for size, target in self._shared[peer].sets.items():
+            self._editor.replace_elements(target, {address for address in addresses if len(address) == size})
+
     def _matching_pods(self, identity: SetIdentity) -> Iterable[Pod]:
         if isinstance(identity, PodPeer):
             return self._model.peers(identity)
@@ -190,7 +205,7 @@ class PodSets:
         for name in shared.names.values():
             del self._by_name[name]
             self._editor.drop_set(name)
-        if isinstance(identity, IpBlocks):
+        if isinstance(identity, IpBlocks | NodePeer):
             return
         if isinstance(identity, PodPeer):
             self._peers.discard(*_index_scope(identity), shared)
@@ -256,11 +271,11 @@ def _index_scope(peer: PodPeer) -> tuple[str, Selector]:
 def _range_set(name: str, blocks: IpBlocks) -> RangeSet:
     size = blocks.size
     ranges = tuple((first.to_bytes(size, "big"), last.to_bytes(size, "big")) for first, last in blocks.spans)
-    return RangeSet(name, _KEYS[size], ranges)
+    return RangeSet(name, ADDRESS_KEYS[size], ranges)
 
 
-def _describe_set(identity: PodPeer | NamedPorts) -> str:
-    if isinstance(identity, PodPeer):
+def _describe_set(identity: PodPeer | NodePeer | NamedPorts) -> str:
+    if not isinstance(identity, NamedPorts):
         return str(identity)
     where = "of this node" if identity.local else "of the cluster"
     return f"ports {', '.join(map(str, identity.ports))} of pods {where}"
@@ -270,6 +285,8 @@ def _naming_key(identity: SetIdentity) -> Part:
     """The content that is hashed for the set's name."""
     if isinstance(identity, PodPeer):
         return ["pods", identity.namespace, _selector_key(identity.namespaces), _selector_key(identity.pods)]
+    if isinstance(identity, NodePeer):
+        return ["nodes", _selector_key(identity.nodes)]
     if isinstance(identity, NamedPorts):
         return ["ports", str(identity.local), [[port.name, port.protocol.name] for port in identity.ports]]
     return ["block", str(identity.size), [[str(first), str(last)] for first, last in identity.spans]]

@@ -6,11 +6,13 @@ destination ports. A rule without peers and ports accepts both address families 
 
 from collections.abc import Callable, Iterator
 
-from weave_py.npc.compiler.plan import Accept, Field, InSet, Match, PortsIn, Rule
+from weave_py.npc.compiler.base_chains import make_accept
+from weave_py.npc.compiler.plan import Field, InSet, Match, PortsIn, Rule
 from weave_py.npc.compiler.pod_sets import IpBlocks, NamedPorts, SetIdentity
-from weave_py.npc.model.policy import IpBlockPeer, PodPeer, Policy, PolicyRule
+from weave_py.npc.model.policy import IpBlockPeer, NamePeer, NodePeer, PodPeer, Policy, PolicyRule
 from weave_py.npc.model.ranges import merge_ip_blocks
 from weave_py.npc.model.traffic import Direction
+from weave_py.npc.names.patterns import make_set_name
 
 _PEER = {
     Direction.INGRESS: {4: Field.SOURCE4, 16: Field.SOURCE6},
@@ -28,30 +30,33 @@ _Condition = tuple[tuple[Match, ...], int | None]
 def compile_rules(policy: Policy, direction: Direction, set_name: SetName) -> tuple[Rule, ...]:
     """Compile the rules of the policy's chain. `set_name` provides the sets that they need."""
     return tuple(
-        Rule(matches, (Accept(),), f"{policy}#{number}")
+        Rule(matches, (make_accept(direction),), f"{policy}#{policy.label_rule(direction, number)}")
         for number, rule in enumerate(policy.rules.get(direction, ()))
-        for matches in _combine_conditions(rule, direction, set_name)
+        for matches, _ in combine_conditions(rule, direction, set_name)
     )
 
 
-def _combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[tuple[Match, ...]]:
+def combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
     """Combine each peer with each port condition of the same address family."""
     ports = list(_port_conditions(rule, direction, set_name))
     for peer, peer_size in _peer_conditions(rule, direction, set_name):
         for port, port_size in ports:
             if peer_size is None or port_size is None or peer_size == port_size:
-                yield (*peer, *port)
+                yield (*peer, *port), peer_size or port_size
 
 
 def _peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
     if not rule.peers:
         yield (), None
         return
-    pods = dict.fromkeys(peer for peer in rule.peers if isinstance(peer, PodPeer))
+    selected = dict.fromkeys(peer for peer in rule.peers if isinstance(peer, PodPeer | NodePeer))
+    patterns = dict.fromkeys(peer.pattern for peer in rule.peers if isinstance(peer, NamePeer))
     for size, peer_field in _PEER[direction].items():
-        identities: list[SetIdentity] = [*pods, *_merge_blocks(rule, size)]
+        identities: list[SetIdentity] = [*selected, *_merge_blocks(rule, size)]
         for identity in identities:
             yield (InSet((peer_field,), set_name(identity, size)),), size
+        for pattern in patterns:
+            yield (InSet((peer_field,), make_set_name(pattern, size)),), size
 
 
 def _merge_blocks(rule: PolicyRule, size: int) -> Iterator[IpBlocks]:

@@ -4,21 +4,23 @@
 `format_lines` renders. The caller may add the kernel's state: `programmed` (a text), `drops` and `flows` (lists).
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from json import dumps
 from typing import Any
 
-from weave_py.npc.explain.query import End, Query
+from weave_py.npc.explain.query import BACKEND, End, Query
 from weave_py.npc.explain.reasons import explain_mismatch, format_port
 from weave_py.npc.explain.suggest_fix import Proposal, propose
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.cluster_policy import Action
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import Connection, RuleMatch, Side, Verdict, judge
+from weave_py.npc.model.verdict import Connection, RuleMatch, Side, TierMatch, Verdict, judge
 
 _SIDE_LABELS = {Direction.EGRESS: "egress of", Direction.INGRESS: "ingress to"}
+_PARTICIPLES = {Action.ACCEPT.value: "accepted", Action.DENY.value: "denied", Action.PASS.value: "passed on"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +49,10 @@ class ExplainedSide:
             "policies": [str(policy) for policy in self.side.policies],
             "allowed": self.side.allowed,
         }
-        if match is not None and self.side.policies:
-            document["allowedBy"] = _describe_match(match)
+        if self.side.tiers:
+            document["tiers"] = [_describe_tier_match(tier_match) for tier_match in self.side.tiers]
+        if match is not None and self.side.decision is None:
+            document["allowedBy"] = _describe_match(match, self.side.direction)
         if self.candidates:
             document["candidates"] = [{"rule": rule.rule, "reasons": list(rule.reasons)} for rule in self.candidates]
         if self.proposal is not None:
@@ -99,6 +103,7 @@ def explain_query(
 ) -> Explanation:
     """Explain the verdict of `judge` on one query. With `proposals`, add a change that would allow the connection."""
     verdict = judge(model, query.connection, multicast=multicast, closed=closed)
+    query = replace(query, notes=(*query.notes, *_list_notes(model, query, verdict, multicast, closed)))
 
     def explain_side(end: End, side: Side) -> ExplainedSide:
         proposal = propose(model, side, query.connection) if proposals and not verdict.allowed else None
@@ -108,10 +113,26 @@ def explain_query(
     return Explanation(query, verdict, egress, ingress)
 
 
+def _list_notes(
+    model: Model, query: Query, verdict: Verdict, multicast: bool, closed: tuple[Network, ...]
+) -> Iterator[str]:
+    """Tell where the verdict would be different: through a Service, or with the audited policies."""
+    if query.connection.loopback:
+        hairpin = judge(model, replace(query.connection, loopback=False), multicast=multicast, closed=closed)
+        if not hairpin.allowed:
+            yield f"through a Service ({BACKEND}{query.destination.argument}) it is denied: {hairpin.reason}"
+    audited = judge(model, query.connection, multicast=multicast, closed=closed, audit=True)
+    if audited.allowed != verdict.allowed:
+        outcome = "allowed" if audited.allowed else "denied"
+        yield f"if the audited policies were enforced, it would be {outcome}: {audited.reason}"
+
+
 def _list_candidates(model: Model, side: Side, connection: Connection) -> tuple[Candidate, ...]:
     """List every rule of a denying end with the reasons why it does not match; empty if the end allows."""
     if side.allowed:
         return ()
+    if side.decision is not None:
+        return tuple(_list_earlier_accepts(model, side.decision, side.direction, connection))
     candidates = []
     for policy in side.policies:
         rules = policy.rules[side.direction]
@@ -121,13 +142,44 @@ def _list_candidates(model: Model, side: Side, connection: Connection) -> tuple[
             candidates.append(Candidate(str(policy), (f"allows no {side.direction.name.lower()} at all",)))
         for number, rule in enumerate(rules):
             peers, ports = explain_mismatch(model, rule, side.direction, connection)
-            candidates.append(Candidate(f"{policy}#{number}", (*peers, *ports)))
+            candidates.append(Candidate(f"{policy}#{policy.label_rule(side.direction, number)}", (*peers, *ports)))
+        if policy.faults:
+            candidates.append(Candidate(str(policy), policy.faults))
     return tuple(candidates)
 
 
-def _describe_match(match: RuleMatch) -> dict[str, str]:
+def _list_earlier_accepts(
+    model: Model, denial: TierMatch, direction: Direction, connection: Connection
+) -> Iterator[Candidate]:
+    """The exceptions that precede a Deny rule in its policy, with the reasons why they do not match."""
+    for number, rule in enumerate(denial.policy.rules[direction][: denial.number]):
+        if rule.traffic is None:
+            yield Candidate(f"{denial.policy}#{number}", (rule.fault,))
+        elif rule.action is not Action.DENY:
+            peers, ports = explain_mismatch(model, rule.traffic, direction, connection)
+            yield Candidate(f"{denial.policy}#{number}", (*peers, *ports))
+
+
+def _describe_tier_match(match: TierMatch) -> dict[str, object]:
     return {
-        "rule": f"{match.policy}#{match.rule}",
+        "tier": match.policy.tier.value,
+        "policy": match.policy.name,
+        "priority": match.policy.priority,
+        "rule": match.number,
+        "ruleName": match.rule.name,
+        "action": match.rule.action.value,
+        "fault": match.rule.fault,
+        **_describe_peer_and_port(match),
+    }
+
+
+def _describe_match(match: RuleMatch, direction: Direction) -> dict[str, str]:
+    rule = f"{match.policy}#{match.policy.label_rule(direction, match.rule)}"
+    return {"rule": rule, **_describe_peer_and_port(match)}
+
+
+def _describe_peer_and_port(match: RuleMatch | TierMatch) -> dict[str, str]:
+    return {
         "peer": "any" if match.peer is None else str(match.peer),
         "port": "any" if match.port is None else format_port(match.port),
     }
@@ -139,7 +191,7 @@ def _describe_match(match: RuleMatch) -> dict[str, str]:
 def format_lines(document: Mapping[str, Any]) -> list[str]:
     """Render `Explanation.document`, with the caller's additions, for a terminal."""
     lines = [f"{document['verdict']}: {document['source']} -> {document['destination']} {document['port']}"]
-    if document["exempt"]:
+    if document["exempt"] and document["verdict"] == "allow":
         lines.append(f"  exempt: {document['exempt']}")
     if document["unknownDestination"]:
         lines.append("  closed: no pod and no node has the destination's address (--unknown=drop)")
@@ -155,9 +207,18 @@ def format_lines(document: Mapping[str, Any]) -> list[str]:
 
 def _format_side(side: Mapping[str, Any], direction: Direction) -> list[str]:
     heading = f"  {_SIDE_LABELS[direction]} {side['end']}"
-    if not side["isolated"]:
-        return [f"{heading}: not isolated by any policy"]
-    lines = [f"{heading}: isolated by {', '.join(side['policies'])}"]
+    tiers = side.get("tiers", ())
+    if tiers and tiers[-1]["action"] != Action.PASS.value:
+        lines = [f"{heading}: decided by the {tiers[-1]['tier']} tier"]
+    elif side["isolated"]:
+        lines = [f"{heading}: isolated by {', '.join(side['policies'])}"]
+    else:
+        lines = [f"{heading}: not isolated by any policy"]
+    for match in tiers:
+        name = f"{match['ruleName']}, " if match["ruleName"] else ""
+        rule = f"{match['tier']}/{match['policy']}#{match['rule']} ({name}priority {match['priority']})"
+        matched = match["fault"] or f"peer {match['peer']}, port {match['port']}"
+        lines.append(f"    {_PARTICIPLES[match['action']]} by {rule}: {matched}")
     if "allowedBy" in side:
         match = side["allowedBy"]
         lines.append(f"    allowed by {match['rule']}: peer {match['peer']}, port {match['port']}")

@@ -2,9 +2,10 @@
 
 shop/front  shop/db  5432          an end is NAMESPACE/POD, an address or node:NAME; a port is a number or a name
 shop/front  10.32.1.3  53/udp      the default protocol is tcp; ICMP has no port and is written 0/icmp
+shop/db  backend:shop/db  5432     a pod reaches itself through a Service, and so passes its node's rules
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
 from weave_py.npc.model.cluster import Model
@@ -12,6 +13,8 @@ from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.traffic import ALL_PORTS, Protocol
 from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
+
+BACKEND = "backend:"
 
 
 class QueryError(Exception):
@@ -56,19 +59,17 @@ def format_protocol_port(protocol: int, port: int) -> str:
 def parse_queries(model: Model, source: str, destination: str, port: str) -> tuple[Query, ...]:
     """Return one query for each address family that both ends have. Raises QueryError."""
     sources, source_notes = _resolve_ends(model, source)
-    destinations, destination_notes = _resolve_ends(model, destination)
+    destinations, destination_notes = _resolve_ends(model, destination.removeprefix(BACKEND))
     sizes = [size for size in (4, 16) if size in sources and size in destinations]
     if not sizes:
         raise QueryError(f"{source} and {destination} have no address family in common")
-    return tuple(
-        Query(
-            sources[size],
-            destinations[size],
-            _make_connection(sources[size], destinations[size], port),
-            (*source_notes, *destination_notes),
-        )
-        for size in sizes
-    )
+    queries = []
+    for size in sizes:
+        connection = _make_connection(sources[size], destinations[size], port)
+        if connection.source == connection.destination and not destination.startswith(BACKEND):
+            connection = replace(connection, loopback=True)
+        queries.append(Query(sources[size], destinations[size], connection, (*source_notes, *destination_notes)))
+    return tuple(queries)
 
 
 def _resolve_ends(model: Model, argument: str) -> tuple[dict[int, End], tuple[str, ...]]:

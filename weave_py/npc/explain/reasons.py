@@ -6,9 +6,9 @@ from ipaddress import ip_address
 from weave_py.npc.explain.query import format_protocol_port
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
-from weave_py.npc.model.policy import IpBlockPeer, NamedPort, Peer, PodPeer, PolicyRule
+from weave_py.npc.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, Peer, PodPeer, PolicyRule
 from weave_py.npc.model.selector import Labels, Requirement, Selector
-from weave_py.npc.model.traffic import ALL_PORTS, Direction, PortRange
+from weave_py.npc.model.traffic import ALL_PORTS, Direction, PortRange, Protocol
 from weave_py.npc.model.verdict import Connection, peer_matches, port_matches
 
 
@@ -31,6 +31,11 @@ def _explain_peer(model: Model, peer: Peer, address: bytes, pod: Pod | None) -> 
             return f"{ip} is not in {peer.network}"
         excepted = next(network for network in peer.exceptions if ip in network)
         return f"{ip} is in the exception {excepted} of {peer.network}"
+    if isinstance(peer, NamePeer):
+        return f"DNS has not given {ip} for {peer.pattern} on this node"
+    if isinstance(peer, NodePeer):
+        node = model.node_of(address)
+        return f"{peer} wanted, {ip} is " + (f"node {node}" if node else "not a node")
     if pod is None:
         return f"{ip} is not a pod, {peer} wanted"
     return _explain_namespace(model, peer, pod) or _explain_labels(peer.pods, pod.labels, "label", "pod")
@@ -67,8 +72,14 @@ def _explain_ports(model: Model, rule: PolicyRule, connection: Connection) -> It
     requested = format_protocol_port(connection.protocol, connection.port)
     if rule.ports:
         yield f"port: {requested} not in {', '.join(format_port(entry) for entry in rule.ports)}"
+    # A cluster policy's named port stands for all protocols; only the declared one is worth a line.
+    declared = {named.name for named in rule.named if destination and destination.port_number(named) is not None}
     for named in rule.named:
-        yield _explain_named_port(named, requested, destination)
+        is_for_all = all(NamedPort(named.name, protocol) in rule.named for protocol in Protocol)
+        if not is_for_all or (destination and destination.port_number(named) is not None):
+            yield _explain_named_port(named, requested, destination)
+        elif named.protocol is Protocol.TCP and named.name not in declared:
+            yield f"named port {named.name} is not declared by the destination"
 
 
 def _explain_named_port(named: NamedPort, requested: str, destination: Pod | None) -> str:

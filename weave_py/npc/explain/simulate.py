@@ -1,39 +1,48 @@
-"""Evaluates a plan in plain Python, as the kernel would for the first packet of a forwarded connection.
+"""Evaluates a plan in plain Python, as the kernel would for the first packet of a connection.
 
 `weave npc explain` uses it to show what the loaded rules do. The result must equal the verdict that
 `weave_py.npc.model.verdict` derives from the model.
 """
 
 from bisect import bisect_right
+from collections.abc import Container, Mapping
 from ipaddress import ip_address, ip_network
 
 from weave_py.npc.compiler import plan as nft
-from weave_py.npc.compiler.plan import Chain, Field, Match, Plan, RangeSet, element
+from weave_py.npc.compiler.plan import Chain, Field, Hook, Match, Plan, RangeSet, element
 from weave_py.npc.model.verdict import ICMP6, Connection
 
 _SOURCES = (Field.SOURCE4, Field.SOURCE6)
+# The addresses of each DNS name pattern, which the plan lacks.
+Learned = Mapping[str, Container[bytes]]
 
 
-def plan_accepts(plan: Plan, connection: Connection) -> bool:
-    """Whether the packet passes. A drop in any base chain is final, so their order does not matter."""
-    return all(_evaluate_chain(plan, chain, connection) is not False for chain in plan.chains.values() if chain.base)
+def plan_accepts(plan: Plan, connection: Connection, learned: Learned | None = None, *, to_node: bool = False) -> bool:
+    """Whether a packet passes that is forwarded or, with `to_node`, is for this node.
+
+    A drop in any base chain is final, so their order does not matter.
+    """
+    chains = (chain for chain in plan.chains.values() if chain.base and (chain.base.hook is Hook.INPUT) == to_node)
+    return all(_evaluate_chain(plan, chain, connection, learned or {}) is not False for chain in chains)
 
 
-def _evaluate_chain(plan: Plan, chain: Chain, connection: Connection) -> bool | None:
-    """Whether a chain accepts; None if the packet reaches its end."""
+def _evaluate_chain(plan: Plan, chain: Chain, connection: Connection, learned: Learned) -> bool | None:
+    """Whether a chain accepts; None if the packet returns or reaches its end."""
     for rule in chain.rules:
-        if not all(_evaluate_match(plan, match, connection) for match in rule.matches):
+        if not all(_evaluate_match(plan, match, connection, learned) for match in rule.matches):
             continue
         for action in rule.actions:
             match action:
                 case nft.Accept() | nft.Drop():
                     return isinstance(action, nft.Accept)
+                case nft.Return():
+                    return None
                 case nft.Jump(target):
-                    if (verdict := _evaluate_chain(plan, plan.chains[target], connection)) is not None:
+                    if (verdict := _evaluate_chain(plan, plan.chains[target], connection, learned)) is not None:
                         return verdict
                 case nft.Vmap(field, name):
                     if mapped := plan.maps[name].chains.get(_extract_field(field, connection)):
-                        return _evaluate_chain(plan, plan.chains[mapped], connection)
+                        return _evaluate_chain(plan, plan.chains[mapped], connection, learned)
     return None
 
 
@@ -47,11 +56,11 @@ def _extract_field(field: Field, connection: Connection) -> bytes:
     return address if len(address) == field.size else b""
 
 
-def _evaluate_match(plan: Plan, match: Match, connection: Connection) -> bool:
+def _evaluate_match(plan: Plan, match: Match, connection: Connection, learned: Learned) -> bool:
     match match:
         case nft.InSet(fields, name, negate):
             parts = [_extract_field(field, connection) for field in fields]
-            return all(parts) and _in_set(plan, name, element(*parts)) != negate
+            return all(parts) and _in_set(plan, name, element(*parts), learned) != negate
         case nft.PortsIn(ranges):
             candidates = (ports for ports in ranges if ports.protocol == connection.protocol)
             return any(ports.first <= connection.port <= ports.last for ports in candidates)
@@ -64,9 +73,9 @@ def _evaluate_match(plan: Plan, match: Match, connection: Connection) -> bool:
             return False
 
 
-def _in_set(plan: Plan, name: str, key: bytes) -> bool:
+def _in_set(plan: Plan, name: str, key: bytes, learned: Learned) -> bool:
     planned_set = plan.sets[name]
     if isinstance(planned_set, RangeSet):
         position = bisect_right(planned_set.ranges, key, key=lambda span: span[0]) - 1
         return position >= 0 and key <= planned_set.ranges[position][1]
-    return key in planned_set.elements
+    return key in (learned.get(planned_set.comment, ()) if planned_set.external else planned_set.elements)

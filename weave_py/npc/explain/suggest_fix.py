@@ -42,9 +42,9 @@ class Proposal:
 
 
 def propose(model: Model, side: Side, connection: Connection) -> Proposal | None:
-    """A change that would make a denying end allow; None if it allows, or if all its policies are invalid."""
+    """A change that would make a denying end allow; None if it allows, or if no NetworkPolicy could make it."""
     usable = [policy for policy in side.policies if not policy.error]
-    if side.allowed or not usable:
+    if side.allowed or side.denied_by_tier or not usable:
         return None
     section, peers = _SECTIONS[side.direction]
     port = _propose_port(connection)
@@ -63,7 +63,7 @@ def _find_rule_lacking_port(model: Model, policy: Policy, direction: Direction, 
     """Find a rule of the policy whose peers match, so that only the port is missing."""
     for number, rule in enumerate(policy.rules[direction]):
         peers, _ = explain_mismatch(model, rule, direction, connection)
-        if rule.peers and not peers:
+        if rule.peers and not peers and not rule.has_names:
             return number
     return None
 

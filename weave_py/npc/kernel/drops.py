@@ -6,7 +6,7 @@ first 200 are counted as `other`. Sans-IO.
 
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 
 from weave_py.npc.kernel.packet import TCP, PacketHeaders, parse_headers
@@ -96,6 +96,9 @@ class DropLog:
         if (packet.protocol == TCP and not packet.opens) or not self._should_report(direction, packet, now):
             return None
         drop = self._describe_drop(direction, packet, now)
+        # The prefix of a cluster policy's Deny rule names it, as in `wnpc:e:Admin/no-metadata`.
+        if "/" in prefix:
+            drop = replace(drop, policies=(prefix.split(":", 2)[-1],))
         self.last.append(drop)
         return drop
 

@@ -14,11 +14,14 @@ from dataclasses import dataclass
 from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
 from linux.nft.elements import Key, Member
 from linux.nft.expressions import ConntrackState, PacketField, counter, ct_state, drop, in_set
+from linux.nft.readback import list_chains
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import as_nft_error
 
 TABLE = "weave_npc_ended"
 _CHAIN = "ended"
+# The replies of this node itself pass OUTPUT instead of FORWARD.
+_NODE_CHAIN = "ended-from-node"
 # Before the policy table, which accepts the packets of established connections.
 _PRIORITY = -6
 # Longer than TCP retransmits to a silent peer.
@@ -80,9 +83,10 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
         ]
 
 
-def terminate_flows(denied: Collection[TrackedFlow]) -> int:
+def terminate_flows(denied: Collection[TrackedFlow], node_addresses: Collection[bytes] = ()) -> int:
     """Terminate connections; return how many of their conntrack entries still existed. Raises NftError, OSError."""
-    _block_replies(tracked.reply_tuple for tracked in denied)
+    from_node = any(tracked.flow.destination in node_addresses for tracked in denied)
+    _block_replies((tracked.reply_tuple for tracked in denied), from_node=from_node)
     with as_nft_error("unable to delete a tracked connection"), Conntrack() as conntrack:
         deleted = sum(conntrack.delete_entry(tracked.entry) for tracked in denied)
     # The router empties its flow cache at every change of our tables. Until now, these connections could re-enter it.
@@ -90,14 +94,24 @@ def terminate_flows(denied: Collection[TrackedFlow]) -> int:
     return deleted
 
 
-def _block_replies(replies: Iterable[FiveTuple]) -> None:
+def unblock_node_replies() -> None:
+    """Remove the base chain that all packets of this node pass, once no rule guards the node. Raises NftError."""
+    if _NODE_CHAIN in list_chains(TABLE):
+        with Transaction(TABLE) as change:
+            change.delete_chain(_NODE_CHAIN)
+
+
+def _block_replies(replies: Iterable[FiveTuple], *, from_node: bool = False) -> None:
+    chains = {_CHAIN: Hook.FORWARD} | ({_NODE_CHAIN: Hook.OUTPUT} if from_node else {})
     with Transaction(TABLE) as change:
         change.ensure_table("connections that network policy ended; written by weave-npc")
-        change.add_chain(_CHAIN, Hook.FORWARD, _PRIORITY)
-        change.flush_chain(_CHAIN)
+        for chain, hook in chains.items():
+            change.add_chain(chain, hook, _PRIORITY)
+            change.flush_chain(chain)
         for name, (key_type, fields) in _SETS.items():
             change.add_set(name, key_type, timeout=_BLOCK_REPLIES_S)
-            change.add_rule(_CHAIN, ct_state(ConntrackState.NEW), in_set(fields, name), counter(), drop())
+            for chain in chains:
+                change.add_rule(chain, ct_state(ConntrackState.NEW), in_set(fields, name), counter(), drop())
         for reply in replies:
             # Each part of a concatenated key is padded to four bytes.
             transport = struct.pack(">B3xH2xH2x", reply.protocol, reply.source_port, reply.destination_port)

@@ -6,17 +6,20 @@ The methods block, for less than a millisecond if a few elements change. Call th
 on the network namespace of the thread that created the object.
 """
 
-from collections.abc import Collection
+import contextlib
+from collections.abc import Callable, Collection
 
 from linux.nft import audit
+from linux.nft.elements import Member
 from linux.nft.events import RulesetMonitor
 from linux.nft.grace import wait_for_grace_period
-from linux.nft.readback import list_tables, read_counters
+from linux.nft.readback import list_elements, list_tables, read_counters
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.npc.compiler import nft_rules as rules
-from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Change, Plan
+from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Accept, Change, ElementSet, InSet, Plan
 from weave_py.npc.kernel import flows
+from weave_py.npc.names.patterns import is_name_set
 
 # If the kernel refuses more objects than this, the whole table is refused.
 _MAX_REFUSED = 20
@@ -25,7 +28,8 @@ _MAX_REFUSED = 20
 class PolicyTable:
     """The table `inet weave_npc`.
 
-    `refused` maps the objects of the current plan that the kernel refused to its error messages.
+    `refused` maps the objects of the current plan that the kernel refused to its error messages. The context
+    `pause_learning` encloses each replacement of the table, during which newly learned addresses may be lost.
     """
 
     name = TABLE
@@ -37,6 +41,7 @@ class PolicyTable:
         self._counter_channel = NftSession()
         self.events = RulesetMonitor(self._channel.port)
         self.refused: dict[str, str] = {}
+        self.pause_learning: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
 
     def close(self) -> None:
         """Close the connection to the kernel; the table stays."""
@@ -53,6 +58,10 @@ class PolicyTable:
 
         Raises NftError if the rest is refused, too; the old table then stays.
         """
+        with self.pause_learning():
+            self._replace_table(plan)
+
+    def _replace_table(self, plan: Plan) -> None:
         present = self._list_tables()
         has_stand_in = STAND_IN in present
         if TABLE in present and not has_stand_in:
@@ -66,10 +75,11 @@ class PolicyTable:
 
     def _write_table(self, plan: Plan, table: str) -> None:
         counted = read_counters(self._channel, TABLE)
+        carried = self._read_name_sets(plan)
         refused: dict[str, str] = {}
         while True:
             try:
-                self._channel.commit(rules.full_table(plan, counted, refused, table).messages)
+                self._channel.commit(rules.full_table(plan, counted, refused, table, carried).messages)
             except NftError as error:
                 if not _is_dispensable(error.name, plan, refused) or len(refused) >= _MAX_REFUSED:
                     raise
@@ -77,6 +87,21 @@ class PolicyTable:
                 continue
             self.refused = refused
             return
+
+    def _read_name_sets(self, plan: Plan) -> dict[str, list[Member]]:
+        return {
+            name: [Member(kept.key, comment=kept.comment) for kept in list_elements(TABLE, name, channel=self._channel)]
+            for name, planned in plan.sets.items()
+            if isinstance(planned, ElementSet) and planned.external
+        }
+
+    def read_learned(self, plan: Plan) -> dict[str, frozenset[bytes]]:
+        """The addresses of each DNS name pattern of the plan. Raises NftError."""
+        learned: dict[str, frozenset[bytes]] = {}
+        for name, members in self._read_name_sets(plan).items():
+            pattern = plan.sets[name].comment
+            learned[pattern] = learned.get(pattern, frozenset()) | {member.key for member in members}
+        return learned
 
     def _retire_table(self, table: str) -> None:
         """Flush a table while the other one is in force. Packets in flight are awaited before and after."""
@@ -103,7 +128,9 @@ class PolicyTable:
         """The objects that differ from the plan; empty if none. Raises NftError."""
         intended = audit.replay_messages(rules.full_table(plan, None, self.refused).messages)
         leftovers = [f"table {STAND_IN}: left over"] if STAND_IN in self._list_tables() else []
-        return leftovers + audit.list_differences(intended, audit.read_table(self._channel, TABLE))
+        return leftovers + audit.list_differences(
+            intended, audit.read_table(self._channel, TABLE, as_empty=is_name_set)
+        )
 
     def counters(self) -> dict[str, tuple[int, int]]:
         """Packets and bytes of each counter; empty without a table. Fast enough for the event loop. Raises NftError."""
@@ -119,8 +146,14 @@ class PolicyTable:
 
 
 def _is_dispensable(name: str, plan: Plan, refused: Collection[str]) -> bool:
-    """Whether the table still isolates its pods without this object. Base chains and class chains are essential."""
+    """Whether the table still isolates its pods without this object. Only what allows traffic can be left out."""
     if name in refused:
         return False
-    chain = plan.chains.get(name)
-    return name in plan.sets or (chain is not None and name.startswith(POLICY))
+    if name not in plan.sets:
+        return name in plan.chains and name.startswith(POLICY)
+    return all(
+        isinstance(rule.actions[-1], Accept)
+        for chain in plan.chains.values()
+        for rule in chain.rules
+        if any(isinstance(match, InSet) and match.name == name for match in rule.matches)
+    )

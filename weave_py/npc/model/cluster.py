@@ -8,13 +8,15 @@ belongs to the pod that this node admitted, or else to the newest pod. The node'
 `release`) override the pod status, which arrives later.
 """
 
-from collections.abc import Iterable, Iterator
+import copy
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TypeVar
 
-from weave_py.npc.model.objects import Pod, PodKey
+from weave_py.npc.model.cluster_policy import ClusterPolicy
+from weave_py.npc.model.objects import Node, Pod, PodKey
 from weave_py.npc.model.policy import NamedPort, PodPeer, Policy, PolicyKey
-from weave_py.npc.model.selector import Label, Labels, SelectorIndex
+from weave_py.npc.model.selector import Label, Labels, Selector, SelectorIndex
 
 T = TypeVar("T")
 K = TypeVar("K")
@@ -28,23 +30,34 @@ class DirtyKeys:
     namespaces: set[str] = field(default_factory=set)
     policies: set[PolicyKey] = field(default_factory=set)
     nodes: set[str] = field(default_factory=set)
+    cluster_policies: set[str] = field(default_factory=set)
 
 
 class Model:
-    """Namespaces, pods, policies and nodes, with the indexes that selectors need."""
+    """Namespaces, pods, policies and nodes, with the indexes that selectors need.
+
+    `nodes` has the addresses in each node's status. `learned` has the addresses of each DNS name pattern, as last read
+    from this node's kernel. `policy_version` grows with each change of a policy, a namespace or a node.
+    """
 
     def __init__(self) -> None:
         self.namespaces: dict[str, Labels] = {}
         self.pods: dict[PodKey, Pod] = {}
         self.policies: dict[PolicyKey, Policy] = {}
         self.nodes: dict[str, frozenset[bytes]] = {}
+        self.cluster_policies: dict[str, ClusterPolicy] = {}
+        self.learned: Mapping[str, frozenset[bytes]] = {}
+        self.policy_version = 0
         self.pods_in: dict[str, set[PodKey]] = {}
         self.pods_with: dict[Label, set[PodKey]] = {}
         self.pods_declaring: dict[NamedPort, set[PodKey]] = {}
         self._pod_selectors: SelectorIndex[PolicyKey] = SelectorIndex()
         # The pods that claim each address, the owner first.
         self._claims: dict[bytes, tuple[PodKey, ...]] = {}
+        self._node_objects: dict[str, Node] = {}
         self._nodes_at: dict[bytes, set[str]] = {}
+        # The cluster policies in the order of their evaluation; None after a change.
+        self._ranked: list[ClusterPolicy] | None = None
         self._admitted: dict[PodKey, tuple[bytes, ...]] = {}
         self._dirty = DirtyKeys()
 
@@ -55,7 +68,18 @@ class Model:
 
     def all_keys(self) -> DirtyKeys:
         """The keys of all objects, for the first update of a new planner."""
-        return DirtyKeys(set(self.pods), set(self.namespaces), set(self.policies), set(self.nodes))
+        return DirtyKeys(
+            set(self.pods), set(self.namespaces), set(self.policies), set(self.nodes), set(self.cluster_policies)
+        )
+
+    def with_policies(self, policies: Iterable[Policy | ClusterPolicy]) -> "Model":
+        """A model in which these policies are added or replaced. It shares all other objects: only read it."""
+        other = copy.copy(self)
+        other.policies, other.cluster_policies = dict(self.policies), dict(self.cluster_policies)
+        other._pod_selectors, other._dirty = self._pod_selectors.copy(), DirtyKeys()
+        for policy in policies:
+            other.put_policy(policy) if isinstance(policy, Policy) else other.put_cluster_policy(policy)
+        return other
 
     # --- namespaces and nodes ---
 
@@ -68,19 +92,41 @@ class Model:
         else:
             self.namespaces[name] = labels
         self._dirty.namespaces.add(name)
+        self.policy_version += 1
 
-    def set_node(self, name: str, addresses: frozenset[bytes] | None) -> None:
-        """Set the addresses of a node; None deletes the node."""
-        previous = self.nodes.pop(name, None)
-        if addresses is not None:
-            self.nodes[name] = addresses
-        if previous == addresses:
+    def put_node(self, new: Node) -> None:
+        if self._node_objects.get(new.name) == new:
             return
-        for address in previous or ():
+        self.delete_node(new.name)
+        self._node_objects[new.name], self.nodes[new.name] = new, new.addresses
+        for address in self.node_addresses(new.name):
+            self._nodes_at.setdefault(address, set()).add(new.name)
+        self._dirty.nodes.add(new.name)
+        self.policy_version += 1
+
+    def delete_node(self, name: str) -> None:
+        """Delete a node, if it exists."""
+        if name not in self.nodes:
+            return
+        for address in self.node_addresses(name):
             _remove_from_index(self._nodes_at, address, name)
-        for address in addresses or ():
-            self._nodes_at.setdefault(address, set()).add(name)
+        del self._node_objects[name], self.nodes[name]
         self._dirty.nodes.add(name)
+        self.policy_version += 1
+
+    def node_addresses(self, name: str) -> frozenset[bytes]:
+        """A node's addresses, those on the pods' bridge included; empty if there is no such node."""
+        node = self._node_objects.get(name)
+        return frozenset() if node is None else node.addresses | node.bridge_addresses
+
+    def select_node_addresses(self, nodes: Selector) -> set[bytes]:
+        """The addresses of all nodes that a selector selects."""
+        selected = (name for name, node in self._node_objects.items() if nodes.matches(node.labels))
+        return {address for name in selected for address in self.node_addresses(name)}
+
+    def is_node_address(self, nodes: Selector, address: bytes) -> bool:
+        """Whether the address belongs to a node that the selector selects."""
+        return any(nodes.matches(self._node_objects[name].labels) for name in self._nodes_at.get(address, ()))
 
     # --- policies ---
 
@@ -93,6 +139,7 @@ class Model:
         self.policies[new.key] = new
         self._pod_selectors.add(new.namespace, new.target, new.key)
         self._dirty.policies.add(new.key)
+        self.policy_version += 1
 
     def delete_policy(self, key: PolicyKey) -> None:
         """Delete a policy, if it exists."""
@@ -100,12 +147,62 @@ class Model:
         if previous is not None:
             self._pod_selectors.discard(previous.namespace, previous.target, key)
             self._dirty.policies.add(key)
+            self.policy_version += 1
 
-    def policies_selecting(self, pod: Pod) -> list[Policy]:
-        """The policies that select a pod, sorted by name. No policy selects a hostNetwork pod or a finished pod."""
+    def put_cluster_policy(self, new: ClusterPolicy) -> None:
+        if self.cluster_policies.get(new.name) != new:
+            self.cluster_policies[new.name] = new
+            self._mark_cluster_policy(new.name)
+
+    def delete_cluster_policy(self, name: str) -> None:
+        """Delete a cluster policy, if it exists."""
+        if self.cluster_policies.pop(name, None) is not None:
+            self._mark_cluster_policy(name)
+
+    def _mark_cluster_policy(self, name: str) -> None:
+        self._ranked = None
+        self._dirty.cluster_policies.add(name)
+        self.policy_version += 1
+
+    def policies_selecting(self, pod: Pod, *, audit: bool = False) -> list[Policy]:
+        """The enforced policies that select a pod, sorted by name; with `audit`, the audited ones too.
+
+        No policy selects a hostNetwork pod or a finished pod.
+        """
         if pod.host_network or pod.finished:
             return []
-        return [self.policies[key] for key in sorted(self._pod_selectors.matching(pod.namespace, pod.labels))]
+        keys = sorted(self._pod_selectors.matching(pod.namespace, pod.labels))
+        return [policy for key in keys if not (policy := self.policies[key]).audit or audit]
+
+    def cluster_policies_selecting(self, pod: Pod, *, audit: bool = False) -> list[ClusterPolicy]:
+        """Likewise the cluster policies, in the order of their evaluation."""
+        if pod.host_network or pod.finished:
+            return []
+        return [
+            policy
+            for policy in self.rank_cluster_policies()
+            if (audit or not policy.audit) and policy.subject is not None and self.is_peer(policy.subject, pod)
+        ]
+
+    def rank_cluster_policies(self) -> list[ClusterPolicy]:
+        """All cluster policies: by tier, then by priority, then by name."""
+        if self._ranked is None:
+            self._ranked = sorted(self.cluster_policies.values(), key=lambda policy: policy.rank)
+        return self._ranked
+
+    def name_patterns_of(self, pod: Pod) -> set[str]:
+        """The DNS name patterns in a pod's policies. Audited policies count, so their addresses are known in time."""
+        policies = self.policies_selecting(pod, audit=True), self.cluster_policies_selecting(pod, audit=True)
+        return {pattern for kind in policies for policy in kind for pattern in policy.name_patterns}
+
+    def has_audited_policies(self) -> bool:
+        return any(policy.audit for kind in (self.policies, self.cluster_policies) for policy in kind.values())
+
+    def list_faults(self) -> dict[str, str]:
+        """What is invalid in each policy that has a fault."""
+        faults = {str(policy): (policy.error, *policy.faults) for policy in self.policies.values()}
+        faults |= {str(policy): ("", *policy.faults) for policy in self.rank_cluster_policies()}
+        return {name: "; ".join(filter(None, texts)) for name, texts in faults.items() if any(texts)}
 
     # --- pods ---
 

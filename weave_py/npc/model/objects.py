@@ -6,6 +6,7 @@ from ipaddress import ip_address
 from sys import intern
 from typing import Any
 
+from weave_py.kube.resource import BRIDGE_ADDRESSES
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.selector import Labels
 from weave_py.npc.model.traffic import Protocol
@@ -48,6 +49,23 @@ class Pod:
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """A node, with the addresses in its status and those on the pods' bridge."""
+
+    name: str
+    labels: Labels
+    addresses: frozenset[bytes]
+    bridge_addresses: frozenset[bytes]
+
+
+def parse_node(document: Document) -> Node:
+    metadata = document["metadata"]
+    texts = str((metadata.get("annotations") or {}).get(BRIDGE_ADDRESSES) or "").replace(",", " ").split()
+    on_bridge = frozenset(filter(None, map(pack_address, texts)))
+    return Node(metadata["name"], parse_labels(document), parse_node_addresses(document), on_bridge)
 
 
 def parse_pod(document: Document) -> Pod:

@@ -4,13 +4,14 @@ The API server's defaults are applied here too. Parsing fails closed: a policy w
 and allows nothing, and one with an invalid podSelector isolates its whole namespace. The policy records the error.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from ipaddress import ip_network
 from typing import Any, TypeVar
 
 from weave_py.npc.model import selector
+from weave_py.npc.model.annotations import EGRESS_NAMES, parse_audit, parse_egress_names
 from weave_py.npc.model.errors import PolicyError
 from weave_py.npc.model.ranges import Network, merge_ports
 from weave_py.npc.model.selector import EVERYTHING, Selector
@@ -47,6 +48,26 @@ class IpBlockPeer:
         return f"{self.network} except {exceptions}" if exceptions else str(self.network)
 
 
+@dataclass(frozen=True, slots=True)
+class NodePeer:
+    """All addresses of the nodes that a selector selects."""
+
+    nodes: Selector
+
+    def __str__(self) -> str:
+        return f"nodes {self.nodes}"
+
+
+@dataclass(frozen=True, slots=True)
+class NamePeer:
+    """The addresses that DNS has given to this node's pods for the names that match a pattern."""
+
+    pattern: str
+
+    def __str__(self) -> str:
+        return f"name {self.pattern}"
+
+
 @dataclass(frozen=True, slots=True, order=True)
 class NamedPort:
     """A port given by the name that the destination pod declares for it."""
@@ -58,7 +79,7 @@ class NamedPort:
         return f"{self.name}/{self.protocol.name}"
 
 
-Peer = PodPeer | IpBlockPeer
+Peer = PodPeer | IpBlockPeer | NodePeer | NamePeer
 T = TypeVar("T")
 
 
@@ -78,16 +99,26 @@ class PolicyRule:
         """Whether the rule names no port, so that it also allows ICMP."""
         return not self.ports and not self.named
 
+    @property
+    def has_names(self) -> bool:
+        return any(isinstance(peer, NamePeer) for peer in self.peers)
+
 
 @dataclass(frozen=True, slots=True)
 class Policy:
-    """A NetworkPolicy. `rules` has an entry for each direction that it isolates. `error` is set if it is invalid."""
+    """A NetworkPolicy. `rules` has an entry for each direction that it isolates. `error` is set if it is invalid.
+
+    `faults` describe invalid annotations. A policy with `audit` is not enforced.
+    """
 
     namespace: str
     name: str
     target: Selector
     rules: Mapping[Direction, tuple[PolicyRule, ...]]
     error: str = ""
+    audit: bool = False
+    faults: tuple[str, ...] = ()
+    name_patterns: frozenset[str] = frozenset()
 
     @property
     def key(self) -> PolicyKey:
@@ -97,9 +128,13 @@ class Policy:
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
 
+    def label_rule(self, direction: Direction, number: int) -> str:
+        """What follows `#` in a rule's name: its index, or the name of the annotation that it comes from."""
+        return "egress-names" if self.rules[direction][number].has_names else str(number)
+
     def without_rules(self, error: str) -> "Policy":
         """The same policy without its rules, so that it isolates its pods and allows nothing."""
-        return replace(self, rules=dict.fromkeys(self.rules, ()), error=error)
+        return replace(self, rules=dict.fromkeys(self.rules, ()), error=error, name_patterns=frozenset())
 
 
 def parse(document: Mapping[str, Any]) -> Policy:
@@ -117,8 +152,35 @@ def parse(document: Mapping[str, Any]) -> Policy:
         direction: _parse_or_fail_closed(partial(_parse_rules, spec, direction, namespace), no_rules, errors)
         for direction in directions
     }
-    policy = Policy(namespace, str(metadata["name"]), target, rules)
+    faults: list[str] = []
+    name_rules = _parse_name_rules(metadata, directions, faults)
+    if name_rules:
+        rules[Direction.EGRESS] += name_rules
+    audit, patterns = parse_audit(metadata, faults), collect_name_patterns(name_rules)
+    policy = Policy(namespace, str(metadata["name"]), target, rules, "", audit, tuple(faults), patterns)
     return policy.without_rules(errors[0]) if errors else policy
+
+
+def collect_name_patterns(rules: Iterable[PolicyRule]) -> frozenset[str]:
+    return frozenset(peer.pattern for rule in rules for peer in rule.peers if isinstance(peer, NamePeer))
+
+
+def _parse_name_rules(
+    metadata: Mapping[str, Any], directions: tuple[Direction, ...], faults: list[str]
+) -> tuple[PolicyRule, ...]:
+    """The egress rules of the annotation with DNS names, one for each port."""
+    try:
+        by_port = parse_egress_names(metadata)
+    except PolicyError as error:
+        faults.append(f"{EGRESS_NAMES}: {error}; the annotation allows nothing")
+        return ()
+    if by_port and Direction.EGRESS not in directions:
+        faults.append(f"{EGRESS_NAMES}: this policy does not restrict egress; add Egress to spec.policyTypes")
+        return ()
+    return tuple(
+        PolicyRule(tuple(map(NamePeer, dict.fromkeys(patterns))), () if port is None else (port,), ())
+        for port, patterns in by_port.items()
+    )
 
 
 def _parse_or_fail_closed(parser: Callable[[], T], strictest: T, errors: list[str]) -> T:
@@ -180,15 +242,15 @@ def _parse_peer(document: Mapping[str, Any], namespace: str, path: str) -> Peer:
 
 
 def _parse_ip_block(document: Mapping[str, Any], path: str) -> IpBlockPeer:
-    network = _parse_cidr(document.get("cidr"), f"{path}.cidr")
-    exceptions = tuple(_parse_cidr(text, f"{path}.except") for text in document.get("except") or ())
+    network = parse_cidr(document.get("cidr"), f"{path}.cidr")
+    exceptions = tuple(parse_cidr(text, f"{path}.except") for text in document.get("except") or ())
     for excepted in exceptions:
         if excepted.version != network.version:
             raise PolicyError(f"{path}.except: {excepted} is not of the same address family as {network}")
     return IpBlockPeer(network, exceptions)
 
 
-def _parse_cidr(text: object, path: str) -> Network:
+def parse_cidr(text: object, path: str) -> Network:
     """Parse a CIDR; host bits are ignored."""
     if not isinstance(text, str):
         raise PolicyError(f"{path}: {text!r} is not a valid CIDR")

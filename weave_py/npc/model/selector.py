@@ -124,6 +124,11 @@ class SelectorIndex(Generic[Item]):
         if not items:
             self._buckets.pop(bucket, None)
 
+    def copy(self) -> "SelectorIndex[Item]":
+        copied: SelectorIndex[Item] = SelectorIndex()
+        copied._buckets = {bucket: dict(items) for bucket, items in self._buckets.items()}
+        return copied
+
     def matching(self, scope: str, labels: Labels) -> Iterator[Item]:
         """The items of a scope whose selectors match the labels."""
         for pair in (None, *labels.items()):

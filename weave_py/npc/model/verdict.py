@@ -1,7 +1,10 @@
 """Decides from the model alone whether a connection is allowed: the basis of `explain`, and the rules' reference.
 
-If policies isolate the source for egress, one of their egress rules must match. Likewise, if policies isolate the
-destination for ingress, one of their ingress rules must match. Both ends are evaluated, even on different nodes.
+Both the source's egress and the destination's ingress must allow it, even on different nodes. At each end:
+
+1. The first matching rule of the Admin tier accepts or denies. Pass, or no match, leads to the next step.
+2. If NetworkPolicies isolate the pod in this direction, one of their rules must match, or an exemption must apply.
+3. Otherwise the first matching rule of the Baseline tier decides likewise, and after it everything is allowed.
 """
 
 from collections.abc import Iterator
@@ -10,10 +13,12 @@ from enum import Enum
 from ipaddress import ip_address
 
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
 from weave_py.npc.model.objects import Pod
-from weave_py.npc.model.policy import IpBlockPeer, NamedPort, Peer, Policy
+from weave_py.npc.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, Peer, Policy, PolicyRule
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction, PortRange
+from weave_py.npc.names.patterns import matches_pattern
 
 ICMP, ICMP6 = 1, 58
 # The ICMPv6 types of MLD, router discovery and neighbour discovery. Without them a pod cannot resolve any neighbour.
@@ -25,7 +30,8 @@ MULTICAST = ("224.0.0.0/4", "ff00::/8")
 class Connection:
     """The first packet of a connection. Addresses are in network byte order, after the DNAT of Services.
 
-    `port` is the destination port, or 0 for a protocol without ports. `icmp_type` applies to ICMPv6.
+    `port` is the destination port, or 0 for a protocol without ports. `icmp_type` applies to ICMPv6. A pod reaches
+    itself either through a Service, or by `loopback`, where the packet never leaves the pod.
     """
 
     source: bytes
@@ -33,10 +39,20 @@ class Connection:
     protocol: int
     port: int = 0
     icmp_type: int = 128
+    loopback: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Ends:
+    """The pods at both ends of a connection, and the DNS names that its destination is known to have."""
+
+    source: Pod | None
+    destination: Pod | None
+    names: tuple[str, ...] = ()
 
 
 class Exemption(Enum):
-    """Why a connection passes without any policy."""
+    """Why a connection passes regardless of NetworkPolicies."""
 
     SELF = "a pod reaches itself"
     OWN_NODE = "a pod and its own node reach each other"
@@ -55,17 +71,70 @@ class RuleMatch:
 
 
 @dataclass(frozen=True, slots=True)
+class TierMatch:
+    """The first matching rule of a tier: its index in the policy, and its matching peer and port (None: any)."""
+
+    policy: ClusterPolicy
+    number: int
+    rule: ClusterRule
+    peer: Peer | None
+    port: PortRange | NamedPort | None
+
+
+@dataclass(frozen=True, slots=True)
+class Reason:
+    """What decided a verdict. `tier` is Admin, NetworkPolicy or Baseline, or empty if no policy did."""
+
+    text: str
+    direction: Direction | None = None
+    tier: str = ""
+    policy: str = ""
+    rule: str = ""
+
+    def __str__(self) -> str:
+        return self.text
+
+
+@dataclass(frozen=True, slots=True)
 class Side:
-    """The verdict at one end: its pod, the policies that isolate the pod in this direction, and the allowing rule."""
+    """The verdict at one end: its pod, the policies that isolate the pod in this direction, and the allowing rule.
+
+    `tiers` are the matching rules of cluster policies. Only the last one can be other than Pass.
+    """
 
     direction: Direction
     pod: Pod | None
     policies: tuple[Policy, ...]
     match: RuleMatch | None
+    tiers: tuple[TierMatch, ...] = ()
+
+    @property
+    def decision(self) -> TierMatch | None:
+        """The rule of a cluster policy that accepts or denies."""
+        return self.tiers[-1] if self.tiers and self.tiers[-1].rule.action is not Action.PASS else None
+
+    @property
+    def denied_by_tier(self) -> bool:
+        return bool(self.tiers) and self.tiers[-1].rule.action is Action.DENY
 
     @property
     def allowed(self) -> bool:
+        if self.decision is not None:
+            return not self.denied_by_tier
         return not self.policies or self.match is not None
+
+    @property
+    def reason(self) -> Reason | None:
+        """The rule that decides at this end, or the policies that isolate it; None if there is neither."""
+        if (decision := self.decision) is not None:
+            policy, name = decision.policy, f" ({decision.rule.name})" if decision.rule.name else ""
+            text = f"{policy}#{decision.number}{name}"
+            return Reason(text, self.direction, policy.tier.value, policy.name, str(decision.number))
+        if (match := self.match) is not None:
+            rule = match.policy.label_rule(self.direction, match.rule)
+            return Reason(f"{match.policy}#{rule}", self.direction, "NetworkPolicy", str(match.policy), rule)
+        names = ", ".join(map(str, self.policies))
+        return Reason(f"isolated by {names}", self.direction, "NetworkPolicy", names) if names else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,21 +151,47 @@ class Verdict:
 
     @property
     def allowed(self) -> bool:
+        if self.egress.denied_by_tier or self.ingress.denied_by_tier:
+            return False
         return self.exemption is not None or (self.egress.allowed and self.ingress.allowed and not self.closed)
 
+    @property
+    def reason(self) -> Reason:
+        """For a denial, that of the first end that denies. Otherwise the ingress rule, or else the egress rule."""
+        if not self.allowed:
+            sides = (self.egress, self.ingress)
+            denying = (side for side in sides if side.denied_by_tier or not (side.allowed or self.exemption))
+            return next((side.reason for side in denying), None) or Reason("no pod and no node has this address")
+        if self.exemption is not None:
+            return Reason(self.exemption.value)
+        return self.ingress.reason or self.egress.reason or Reason("no policy")
 
-def judge(model: Model, connection: Connection, *, multicast: bool = True, closed: tuple[Network, ...] = ()) -> Verdict:
+
+def judge(
+    model: Model,
+    connection: Connection,
+    *,
+    multicast: bool = True,
+    closed: tuple[Network, ...] = (),
+    audit: bool = False,
+    ends: Ends | None = None,
+) -> Verdict:
     """Evaluate the policies for a connection. With `multicast`, multicast is exempt.
 
     Connections to unknown addresses in the `closed` networks are denied. Those from a node are not, since the node may
-    run a container with that address.
+    run a container with that address. With `audit`, audited policies count as enforced. `ends` replaces the present
+    owners of the addresses, for a connection of the past.
     """
-    source, destination = model.owner(connection.source), model.owner(connection.destination)
+    ends = ends or Ends(model.owner(connection.source), model.owner(connection.destination))
+    exemption = _find_exemption(model, connection, ends.source, ends.destination, multicast)
+    # A pod's node always reaches the pod, or the kubelet's probes would fail.
+    from_own_node = exemption is Exemption.OWN_NODE and ends.source is None
+    tiered = not (from_own_node or connection.loopback or exemption is Exemption.DISCOVERY)
     return Verdict(
-        _find_exemption(model, connection, source, destination, multicast),
-        _evaluate_side(model, Direction.EGRESS, connection, source, destination),
-        _evaluate_side(model, Direction.INGRESS, connection, destination, source),
-        destination is None and _is_closed_destination(model, connection, closed),
+        exemption,
+        _evaluate_side(model, Direction.EGRESS, connection, ends, audit=audit, tiered=tiered),
+        _evaluate_side(model, Direction.INGRESS, connection, ends, audit=audit, tiered=tiered),
+        ends.destination is None and _is_closed_destination(model, connection, closed),
     )
 
 
@@ -123,33 +218,73 @@ def _find_exemption(
 
 
 def _evaluate_side(
-    model: Model, direction: Direction, connection: Connection, own: Pod | None, other: Pod | None
+    model: Model, direction: Direction, connection: Connection, ends: Ends, *, audit: bool, tiered: bool
 ) -> Side:
-    selecting = () if own is None else model.policies_selecting(own)
-    policies = tuple(policy for policy in selecting if direction in policy.rules)
-    match = next(_find_matches(model, direction, policies, connection, other), None)
-    return Side(direction, own, policies, match)
+    own = ends.destination if direction is Direction.INGRESS else ends.source
+    if own is None:
+        return Side(direction, None, (), None)
+    policies = tuple(policy for policy in model.policies_selecting(own, audit=audit) if direction in policy.rules)
+    match = next(_find_matches(model, direction, policies, connection, ends), None)
+    cluster_policies = model.cluster_policies_selecting(own, audit=audit) if tiered else []
+    tiers: list[TierMatch] = []
+    for tier in (Tier.ADMIN,) if policies else Tier:
+        in_tier = [policy for policy in cluster_policies if policy.tier is tier]
+        if in_tier and (first := _find_tier_match(model, direction, in_tier, connection, ends)) is not None:
+            tiers.append(first)
+            if first.rule.action is not Action.PASS:
+                break
+    return Side(direction, own, policies, match, tuple(tiers))
 
 
 def _find_matches(
-    model: Model, direction: Direction, policies: tuple[Policy, ...], connection: Connection, other: Pod | None
+    model: Model, direction: Direction, policies: tuple[Policy, ...], connection: Connection, ends: Ends
 ) -> Iterator[RuleMatch]:
-    address = connection.source if direction is Direction.INGRESS else connection.destination
-    destination = model.owner(connection.destination)
     for policy in policies:
         for number, rule in enumerate(policy.rules[direction]):
-            peer = next((entry for entry in rule.peers if peer_matches(model, entry, address, other)), None)
-            ports: tuple[PortRange | NamedPort, ...] = (*rule.ports, *rule.named)
-            port = next((entry for entry in ports if port_matches(entry, connection, destination)), None)
-            if (peer is not None or not rule.peers) and (port is not None or rule.portless):
-                yield RuleMatch(policy, number, peer, port)
+            if matched := _match_rule(model, rule, direction, connection, ends):
+                yield RuleMatch(policy, number, *matched)
 
 
-def peer_matches(model: Model, peer: Peer, address: bytes, pod: Pod | None) -> bool:
-    """Whether an address, or the pod that owns it, is one of the peers."""
+def _find_tier_match(
+    model: Model, direction: Direction, policies: list[ClusterPolicy], connection: Connection, ends: Ends
+) -> TierMatch | None:
+    for policy in policies:
+        for number, rule in enumerate(policy.rules.get(direction, ())):
+            if rule.traffic is not None and (matched := _match_rule(model, rule.traffic, direction, connection, ends)):
+                return TierMatch(policy, number, rule, *matched)
+    return None
+
+
+def _match_rule(
+    model: Model, rule: PolicyRule, direction: Direction, connection: Connection, ends: Ends
+) -> tuple[Peer | None, PortRange | NamedPort | None] | None:
+    """The matching peer and port of a rule, each None if the rule names none; None if the rule does not match."""
+    port: PortRange | NamedPort | None = None
+    ports: tuple[PortRange | NamedPort, ...] = (*rule.ports, *rule.named)
+    for port in ports:
+        if port_matches(port, connection, ends.destination):
+            break
+    else:
+        if ports:
+            return None
+    is_ingress = direction is Direction.INGRESS
+    address, other = (connection.source, ends.source) if is_ingress else (connection.destination, ends.destination)
+    for peer in rule.peers:
+        if peer_matches(model, peer, address, other, ends.names):
+            return peer, port
+    return None if rule.peers else (None, port)
+
+
+def peer_matches(model: Model, peer: Peer, address: bytes, pod: Pod | None, names: tuple[str, ...] = ()) -> bool:
+    """Whether an address, the pod that owns it, or one of its DNS `names`, is one of the peers."""
     if isinstance(peer, IpBlockPeer):
         ip = ip_address(address)
         return ip in peer.network and not any(ip in excepted for excepted in peer.exceptions)
+    if isinstance(peer, NodePeer):
+        return model.is_node_address(peer.nodes, address)
+    if isinstance(peer, NamePeer):
+        is_learned = address in model.learned.get(peer.pattern, ())
+        return is_learned or any(matches_pattern(peer.pattern, name) for name in names)
     return pod is not None and model.is_peer(peer, pod)
 
 

@@ -1,0 +1,99 @@
+"""Feeds ClusterNetworkPolicies to the controller, if the cluster has that resource and we may read it.
+
+If the resource exists, the first commit waits for its list, or a restart would lift its rules for a moment. If it is
+missing or forbidden, weave-npc is ready without it. What was read before a 403 stays in force.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from random import Random
+
+from weave_py.kube.client import KubeClient
+from weave_py.kube.custom_resources import Discovered, Failed, watch_custom_resource
+from weave_py.kube.errors import ApiError, KubeError
+from weave_py.kube.reflector import Applied, Deleted, Reflector, Synced
+from weave_py.npc.controller import Controller
+from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
+
+WARNING = "cluster-policies"
+
+
+class ClusterPolicyWatch(Reflector):
+    """Reports problems in `controller.warnings`, and a missing RBAC rule also to `on_forbidden`."""
+
+    def __init__(
+        self,
+        client: KubeClient,
+        controller: Controller,
+        log: logging.Logger,
+        on_forbidden: Callable[[str], None] = lambda text: None,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    ) -> None:
+        super().__init__(CLUSTER_POLICY.trim, Random())
+        self._client = client
+        self._controller = controller
+        self._log = log
+        self._on_forbidden = on_forbidden
+        self._sleep = sleep
+        controller.expect_kind(CLUSTER_POLICY)
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        controller = self._controller
+        # An API server that has just started forbids everything for a moment. After this list, a 403 is meant.
+        await controller.wait_until_listed(NETWORK_POLICY)
+        events = watch_custom_resource(self._client, CLUSTER_POLICY.resource, self, self._log, self._sleep)
+        async with contextlib.aclosing(events):
+            async for event in events:
+                match event:
+                    case Applied(trimmed):
+                        controller.apply(CLUSTER_POLICY, trimmed)
+                    case Deleted(trimmed):
+                        controller.delete(CLUSTER_POLICY, trimmed)
+                    case Synced():
+                        self._mark_listed()
+                    case Discovered(version):
+                        self._record_version(version)
+                    case Failed(error):
+                        self._record_problem(error)
+
+    def on_watch_opened(self, now: float) -> None:
+        super().on_watch_opened(now)
+        if self._controller.warnings.pop(WARNING, ""):
+            self._log.info("ClusterNetworkPolicies can be read now")
+
+    def on_error(self, error: KubeError) -> None:
+        super().on_error(error)
+        # A single failure is part of normal operation, such as an expired resourceVersion.
+        if self.failures > 1:
+            self._record_problem(error)
+
+    def _mark_listed(self) -> None:
+        if CLUSTER_POLICY.name in self._controller.unlisted_kinds():
+            self._controller.mark_listed(CLUSTER_POLICY)
+
+    def _record_version(self, version: str) -> None:
+        if version != self._controller.cluster_policy_version:
+            self._log.info("ClusterNetworkPolicy: %s", f"version {version}" if version else "no longer installed")
+        self._controller.cluster_policy_version = version
+        if not version:
+            self._controller.warnings.pop(WARNING, None)
+
+    def _record_problem(self, error: KubeError) -> None:
+        if not isinstance(error, ApiError) or error.status != HTTPStatus.FORBIDDEN:
+            self._controller.warnings[WARNING] = f"changes of ClusterNetworkPolicies are not received: {error}"
+            return
+        resource = CLUSTER_POLICY.resource
+        effect = "changes of ClusterNetworkPolicies are" if self.objects else "ClusterNetworkPolicies are"
+        rule = f"{{apiGroups: [{resource.group}], resources: [{resource.plural}], verbs: [list, watch]}}"
+        if not self._controller.cluster_policy_version:
+            rule = f"{{nonResourceURLs: [/apis/*], verbs: [get]}} and {rule}"
+        text = f"{effect} not enforced, only NetworkPolicies are: add {rule} to the ClusterRole of weave-npc"
+        if self._controller.warnings.get(WARNING) != text:
+            self._log.error("%s: %s", text, error)
+            self._on_forbidden(text)
+        self._controller.warnings[WARNING] = text
+        self._mark_listed()

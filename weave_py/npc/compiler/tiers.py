@@ -1,0 +1,245 @@
+"""Plans the rules of cluster policies: a chain for each tier and direction, and below it one for each policy.
+
+    tier chain                                      policy chain
+    subject of policy 1: jump to its chain     ->   rules in order: accept, jump to "count, log, drop", or return
+    subject of policy 1, its Pass rules: return
+    subject of policy 2: jump to its chain     ->   ...
+
+Pass must end the whole tier, but `return` ends only the policy's chain. The tier chain therefore repeats the Pass rules
+after each jump: a packet comes back either from a Pass rule or without any match, so one of them matches exactly in
+the first case. Every other rule exists once, however many pods it applies to. Changing a policy thus rewrites little,
+and a pod that starts only joins sets.
+
+A subject set holds local pods only. For the Baseline tier it lacks the pods that a NetworkPolicy isolates in that
+direction. A policy without local subjects has no objects.
+"""
+
+from collections.abc import Collection, Container, Iterator
+from dataclasses import dataclass, field
+
+from weave_py.npc.compiler import plan
+from weave_py.npc.compiler.base_chains import OWN_ADDRESS, make_accept, name_tier_chain
+from weave_py.npc.compiler.naming import NameAllocator
+from weave_py.npc.compiler.plan import Chain, Change, ElementSet, InSet, Rule
+from weave_py.npc.compiler.plan_edit import PlanEditor
+from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity, SetUser
+from weave_py.npc.compiler.policy_rules import combine_conditions
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
+from weave_py.npc.model.objects import PodKey
+from weave_py.npc.model.policy import PodPeer
+from weave_py.npc.model.traffic import Direction
+
+_SUBJECT_PREFIXES = {4: "s4", 16: "s6"}
+_IPV4_KEYS = (plan.Key.ADDRESS4, plan.Key.ADDRESS4_PROTOCOL_PORT)
+# The kernel's limit, without the final NUL.
+_MAX_LOG_PREFIX = 127
+
+# A cluster policy's name, and a direction.
+_Section = tuple[str, Direction]
+
+
+@dataclass(slots=True)
+class _ActiveSection:
+    """One direction of a cluster policy that has local subjects. `tier_rules` are its part of the tier chain."""
+
+    direction: Direction
+    stem: str
+    subject_sets: dict[int, ElementSet]
+    pods: dict[PodKey, tuple[bytes, ...]] = field(default_factory=dict)
+    tier_rules: tuple[Rule, ...] = ()
+    can_deny_node: bool = False
+
+    @property
+    def chain(self) -> str:
+        return f"{plan.CLUSTER_POLICY}{self.direction.value}-{self.stem}"
+
+    @property
+    def denied(self) -> str:
+        """The name of the chain and the counter for denied packets."""
+        return f"{plan.DENIED}{self.direction.value}-{self.stem}"
+
+    def match_subject(self, size: int) -> InSet:
+        return InSet((OWN_ADDRESS[self.direction][size],), self.subject_sets[size].name)
+
+    def list_addresses(self) -> set[bytes]:
+        """The subjects' addresses in the plan."""
+        return {address for subjects in self.subject_sets.values() for address in subjects.elements}
+
+
+class Tiers:
+    """Call `place_pod` for each changed local pod, then `update`, and `record_review` with the resulting change."""
+
+    def __init__(self, model: Model, editor: PlanEditor, sets: PodSets) -> None:
+        self._model = model
+        self._editor = editor
+        self._sets = sets
+        self._names = NameAllocator()
+        self._active: dict[_Section, _ActiveSection] = {}
+        self._sections_of: dict[PodKey, set[_Section]] = {}
+        self._new_subjects: set[_Section] = set()
+        self._review: set[bytes] = set()
+
+    def place_pod(self, key: PodKey, addresses: tuple[bytes, ...], isolated: Container[Direction]) -> None:
+        """Record a local pod's addresses and the directions in which it is isolated. Without addresses it is gone."""
+        policies = self._model.cluster_policies_selecting(self._model.pods[key]) if addresses else ()
+        sections = {
+            (policy.name, direction)
+            for policy in policies
+            for direction in policy.rules
+            if policy.tier is Tier.ADMIN or direction not in isolated
+        }
+        for section in self._sections_of.pop(key, set()) - sections:
+            del self._active[section].pods[key]
+            self._new_subjects.add(section)
+        for section in sections:
+            active = self._active.get(section) or self._activate_section(section)
+            if active.pods.get(key) != addresses:
+                active.pods[key] = addresses
+                self._new_subjects.add(section)
+        if sections:
+            self._sections_of[key] = sections
+
+    def update(self, changed_policies: Collection[str]) -> None:
+        """Bring the plan up to date with the placed pods and the changed policies."""
+        changed = {(name, direction) for name in changed_policies for direction in Direction} & self._active.keys()
+        is_reordered = False
+        for section in changed | self._new_subjects:
+            active = self._active[section]
+            before = active.list_addresses()
+            if not active.pods:
+                self._review |= before
+                self._remove_section(section)
+                is_reordered = True
+                continue
+            after = {address for addresses in active.pods.values() for address in addresses}
+            for size, subjects in active.subject_sets.items():
+                self._editor.replace_elements(subjects, {address for address in after if len(address) == size})
+            self._review |= before ^ after
+            if section in changed or not active.tier_rules:
+                self._compile_section(self._model.cluster_policies[section[0]], active)
+                self._review |= after
+                is_reordered = True
+        self._new_subjects.clear()
+        if is_reordered:
+            self._update_tier_chains()
+
+    # --- objects ---
+
+    def _activate_section(self, section: _Section) -> _ActiveSection:
+        name, direction = section
+        stem = self._names.allocate([name, direction.value])
+        comment = f"subjects of {name} for {direction.name.lower()}"
+        subject_sets = {
+            size: ElementSet(f"{prefix}-{stem}", ADDRESS_KEYS[size], comment=comment)
+            for size, prefix in _SUBJECT_PREFIXES.items()
+        }
+        for subjects in subject_sets.values():
+            self._editor.add_set(subjects)
+        active = self._active[section] = _ActiveSection(direction, stem, subject_sets)
+        return active
+
+    def _remove_section(self, section: _Section) -> None:
+        active = self._active.pop(section)
+        self._names.free(active.stem)
+        self._editor.drop_chain(active.chain)
+        self._drop_denied_chain(active)
+        for subjects in active.subject_sets.values():
+            self._editor.drop_set(subjects.name)
+        self._sets.hold(_as_set_user(section), set())
+
+    def _compile_section(self, policy: ClusterPolicy, active: _ActiveSection) -> None:
+        direction = active.direction
+        held: set[SetIdentity] = set()
+
+        def set_name(identity: SetIdentity, size: int) -> str:
+            held.add(identity)
+            return self._sets.ensure_set(identity, size)
+
+        verdicts: dict[Action, tuple[plan.Action, ...]] = {
+            Action.ACCEPT: (make_accept(direction),),
+            Action.DENY: (plan.Jump(active.denied),),
+            Action.PASS: (plan.Return(),),
+        }
+        subjects = {size: active.match_subject(size) for size in active.subject_sets}
+        tier_rules = [Rule((subject,), (plan.Jump(active.chain),), str(policy)) for subject in subjects.values()]
+        rules = []
+        for number, rule in enumerate(policy.rules[direction]):
+            for matches, size in combine_conditions(rule.traffic, direction, set_name) if rule.traffic else ():
+                rules.append(Rule(matches, verdicts[rule.action], f"{policy}#{number}"))
+                if rule.action is Action.PASS:
+                    assert size is not None, "a Pass rule has peers"
+                    tier_rules.append(Rule((subjects[size], *matches), verdicts[rule.action], f"{policy}#{number}"))
+        self._sets.hold(_as_set_user((policy.name, direction)), held)
+        self._editor.put_chain(Chain(active.chain, tuple(rules)))
+        active.tier_rules = tuple(tier_rules)
+        denying = [rule for rule in policy.rules[direction] if rule.action is Action.DENY]
+        active.can_deny_node = direction is Direction.EGRESS and any(map(_can_match_node, denying))
+        if denying:
+            self._put_denied_chain(policy, active)
+        else:
+            self._drop_denied_chain(active)
+
+    def _put_denied_chain(self, policy: ClusterPolicy, active: _ActiveSection) -> None:
+        if active.denied not in self._editor.plan.counters:
+            self._editor.add_counter(active.denied)
+        log = plan.Log(f"wnpc:{active.direction.value}:{policy}"[:_MAX_LOG_PREFIX])
+        count_and_log = Rule((), (plan.Count(active.denied), log), f"denied by {policy}")
+        self._editor.put_chain(Chain(active.denied, (count_and_log, Rule((), (plan.Drop(counted=True),)))))
+
+    def _drop_denied_chain(self, active: _ActiveSection) -> None:
+        if active.denied in self._editor.plan.chains:
+            self._editor.drop_chain(active.denied)
+            self._editor.drop_counter(active.denied)
+
+    def _update_tier_chains(self) -> None:
+        for tier in Tier:
+            for direction in Direction:
+                name = name_tier_chain(tier, direction)
+                if rules := tuple(self._list_tier_rules(tier, direction)):
+                    self._editor.put_chain(Chain(name, rules))
+                elif name in self._editor.plan.chains:
+                    self._editor.drop_chain(name)
+
+    def _list_tier_rules(self, tier: Tier, direction: Direction) -> Iterator[Rule]:
+        for policy in self._model.rank_cluster_policies():
+            if policy.tier is tier and (active := self._active.get((policy.name, direction))) is not None:
+                yield from active.tier_rules
+
+    # --- look-ups ---
+
+    def record_review(self, change: Change) -> None:
+        """Record the addresses whose connections may now be denied: changed subjects, and changed peers.
+
+        A peer can lose a permission by joining a set as well as by leaving one.
+        """
+        change.review |= self._review
+        self._review = set()
+        for edits in (change.added, change.removed) if self._active else ():
+            for name, elements in edits.items():
+                if name not in change.new_sets and any(not key[0] for key, _ in self._sets.users(name)):
+                    size = 4 if self._editor.plan.sets[name].key in _IPV4_KEYS else 16
+                    change.review.update(element[:size] for element in elements)
+
+    def list_tiers(self, direction: Direction) -> tuple[Tier, ...]:
+        """The tiers that have a chain for this direction."""
+        return tuple(tier for tier in Tier if name_tier_chain(tier, direction) in self._editor.plan.chains)
+
+    def can_deny_node(self) -> bool:
+        """Whether a rule might deny a connection from a local pod to its node."""
+        return any(active.can_deny_node for active in self._active.values())
+
+    def list_subject_addresses(self) -> set[bytes]:
+        return {address for active in self._active.values() for address in active.list_addresses()}
+
+    def policy_of(self, counter: str) -> str:
+        return next((name for (name, _), active in self._active.items() if active.denied == counter), "")
+
+
+def _as_set_user(section: _Section) -> SetUser:
+    return ("", section[0]), section[1]
+
+
+def _can_match_node(rule: ClusterRule) -> bool:
+    peers = rule.traffic.peers if rule.traffic else ()
+    return not peers or not all(isinstance(peer, PodPeer) for peer in peers)
