@@ -170,7 +170,14 @@ class ClusterMember(Component):
             registry = PeerRegistry(api, self._own_entry, reachable=self._is_reachable, log=self._log)
             local_ips, discover = await asyncio.to_thread(list_host_addresses), self._environment.peers is None
             self._membership = Membership(
-                api, registry, self, local_ips, follow_nodes=discover, events=self._events, log=self._log
+                api,
+                registry,
+                self,
+                local_ips,
+                follow_nodes=discover,
+                events=self._events,
+                list_bridge_addresses=lambda: [str(cidr.ip) for cidr in self._core.exposure.list_addresses()],
+                log=self._log,
             )
             await self._membership.run()
 
