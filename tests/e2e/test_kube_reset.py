@@ -51,7 +51,8 @@ def test_reset_refuses_while_weave_runs_and_then_restores_the_node(tmp_path: Pat
         namespace = testbed.underlay.host(1).namespace
         before = describe_node(namespace, root)
         install_all(find_cni_directories(root), "0.1.0", None, replace=True)
-        (root / "var/lib/weave").mkdir()
+        (root / "var/lib/weave/npc").mkdir(parents=True)
+        (root / "var/lib/weave/npc/flows.jsonl.gz").touch()
         (root / "run/weave").mkdir()
         kube.add(1)
         router = kube.start(1, DB_PREFIX=str(root / "var/lib/weave/weave-net"), WEAVE_NO_FASTDP="")

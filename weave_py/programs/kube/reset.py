@@ -34,7 +34,7 @@ from weave_py.programs.kube.environment import KubeEnvironment, parse_environmen
 from weave_py.programs.kube.init import plugin_directory
 from weave_py.programs.kube.subcommand import find_object, parse_subcommand, run_with_retries
 
-_STATE_DIRECTORY, _RUN_DIRECTORY = "var/lib/weave", "run/weave"
+_STATE_DIRECTORY, _POLICY_DIRECTORY, _RUN_DIRECTORY = "var/lib/weave", "var/lib/weave/npc", "run/weave"
 # The pod of a deleted DaemonSet has half a minute to end.
 _TIMEOUT = Option("--timeout", "how long to wait for a router to end", "seconds", "60")
 _POLL_INTERVAL_S = 0.5
@@ -73,9 +73,10 @@ def _clean_node(
     yield from uninstall_all(root, _list_cni_directories(root, Path(environment.host_root or "/"), variables))
     removed = reset_host(environment.bridge) + remove_encryption()
     removed += [path for prefix in prefixes for path in remove_state_files(prefix)]
-    if run.exists():
-        shutil.rmtree(run)
-        removed.append(str(run))
+    for directory in (root / _POLICY_DIRECTORY, run):
+        if directory.exists():
+            shutil.rmtree(directory)
+            removed.append(str(directory))
     yield from (f"removed {name}" for name in removed)
     if state.is_dir() and (others := sorted(os.listdir(state))):
         yield f"left {state}, which has files that are not this router's: {' '.join(others)}"
