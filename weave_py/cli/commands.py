@@ -14,7 +14,7 @@ class CommandOption(Option):
     """An option of a command. If it is given, the command's function gets it as the argument `keyword`.
 
     That argument is True for a switch, a list of all values if the option is `repeated`, and otherwise the last value.
-    `only_with` restricts the option to one subcommand.
+    `only_with` restricts the option to a subcommand, or to several: "flows, try".
     """
 
     def __init__(
@@ -334,10 +334,16 @@ _DIAGNOSIS = (
         examples=("weave report -f '{{.Router.Name}}'", "weave report --bundle"),
     ),
     Command(
-        "npc", "show what network policy does on this node, and why", "npc:run_subcommand", "[<subcommand> ...]",
+        "npc", "show what network policy does and why, and who talks to whom", "npc:run_subcommand", "[<subcommand> ...]",
         options=(
             _JSON,
-            CommandOption("-f", "follow new drops", aliases=["--follow"], keyword="follow", only_with="drops"),
+            CommandOption("-f", "follow new ones", aliases=["--follow"], keyword="follow", only_with="drops, flows"),
+            CommandOption("-n", "only the flows of this namespace; that of policies that name none", "namespace",
+                          aliases=["--namespace"], keyword="namespace", only_with="flows, try"),
+            CommandOption("--since", "how far back", "duration", "7d", only_with="flows, try, learn"),
+            CommandOption("--denied", "only what is denied, or would be by an audited policy", only_with="flows"),
+            # Unlisted: `kubectl weave` sends a file on standard input, and gives its name for messages.
+            CommandOption("--file-name", value="name"),
             CommandOption("--why-not", "propose the smallest change that would allow it", only_with="explain"),
         ),
         subcommands={
@@ -345,10 +351,14 @@ _DIAGNOSIS = (
             "list": "pods | policies: list them, with what isolates each pod",
             "drops": "recently dropped packets, with reasons",
             "explain": "<from> <to> <port>[/<protocol>]: whether this traffic is allowed, and why",
+            "flows": "the observed flows of the cluster by workload, with verdict and rule",
+            "try": "<file>: the observed flows that the file's policies would break or open; - reads standard input",
+            "learn": "<namespace>: print NetworkPolicies that allow only the observed flows",
             "check": "compare the kernel's rules with the policies",
             "clear": "remove all rules",
         },
-        examples=("weave npc explain default/web default/db 5432", "weave npc drops -f"),
+        examples=("weave npc explain default/web default/db 5432", "weave npc drops -f", "weave npc flows --denied"),
+        notes=("try exits with 1 if a flow would break, 2 after an error, and 3 if a node's flows are missing.",),
     ),
     Command(
         "completion", "print the completion script of a shell", "completion:print_script", "<shell>",

@@ -15,7 +15,7 @@ _DURATION = re.compile(r"(?:[0-9]+(?:\.[0-9]+)?[smhd])+")
 
 
 def show_events(*, since: str = "", nodes: Sequence[str] = (), follow: bool = False, as_json: bool = False) -> int:
-    seconds = _parse_duration(since or "24h")
+    seconds = parse_duration(since or "24h")
     printed_at: dict[tuple[str, ...], float] = {}
     silent_nodes: set[str] = set()
     try:
@@ -45,7 +45,7 @@ def _fetch_events(seconds: float, nodes: Sequence[str]) -> Any:
     return json.loads(call_router("GET", f"/events?{query}", accept=JSON_TYPE))
 
 
-def _parse_duration(text: str) -> float:
+def parse_duration(text: str) -> float:
     if not _DURATION.fullmatch(text):
         raise CliError(f"--since: expected a duration such as 30m, 2h or 7d, got {text!r}")
     return sum(float(number) * _SECONDS_PER_UNIT[unit] for number, unit in re.findall(r"([0-9.]+)([smhd])", text))

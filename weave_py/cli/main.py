@@ -67,7 +67,7 @@ def parse_command(command: Command, arguments: Sequence[str]) -> tuple[list[str]
         if isinstance(option, Other):
             if option is Other.UNKNOWN_OPTION and not command.passes_through:
                 raise SynopsisError(f"'weave {command.name}' has no option {text}")
-        elif option.only_with and operands[:1] != [option.only_with]:
+        elif option.only_with and "".join(operands[:1]) not in option.only_with.split(", "):
             raise SynopsisError(f"{option.name} is an option of 'weave {command.name} {option.only_with}' only")
         elif option.repeated:
             keywords[option.keyword] = [value for other, value in scanned if other is option]
