@@ -1,0 +1,410 @@
+"""NAT traversal between simulated sites: which pairs get a link, what ends or restores it, and what status says."""
+
+import itertools
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+import pytest
+
+from mesh.base.names import PeerName
+from mesh.base.passwords import NO_PASSWORD
+from mesh.nat.status import NatMapping, NatStatus
+from mesh.session.connection import Connection
+from tests.mesh.nat.sites import PORT, Nat, SiteNode, Sites
+
+KEEP = Nat.PORT_PRESERVING
+
+
+@dataclass
+class Inbox:
+    """A gossiper that collects unicasts."""
+
+    messages: list[bytes] = field(default_factory=list)
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        self.messages.append(message)
+
+    def on_broadcast(self, source: PeerName, message: bytes) -> None:
+        pass
+
+    def on_gossip(self, message: bytes) -> None:
+        pass
+
+    def gossip(self) -> None:
+        pass
+
+
+def punch_pair(
+    nats: Sequence[Nat] = (KEEP, KEEP), seed: int = 1, **settings: object
+) -> tuple[Sites, SiteNode, SiteNode, SiteNode]:
+    sites = Sites(seed)
+    hub, one, other = sites.start_star(*nats, **settings)
+    assert sites.await_link(one, other, "punched", 8)
+    return sites, hub, one, other
+
+
+def find_connection(node: SiteNode, peer: SiteNode) -> Connection:
+    return node.router.connections[PeerName(peer.number)]
+
+
+def explain(node: SiteNode, peer: SiteNode) -> str:
+    return node.router.nat.explain_missing_link(PeerName(peer.number))
+
+
+# --- which pairs get a link ---
+
+
+@pytest.mark.parametrize("order", [1, -1])
+def test_every_pair_of_nats_that_can_be_punched_has_a_link_within_8_s(order: int) -> None:
+    sites = Sites()
+    hub = sites.add_host()
+    gateways = [*((nat,) for nat in Nat), (KEEP, KEEP), (Nat.UNFILTERED,), (Nat.SYMMETRIC,)][::order]
+    hosts = {sites.add_host(*nats): set(nats) for nats in gateways}
+    for host in hosts:
+        host.join(hub)
+    sites.clock.run(8)
+    for one, other in itertools.permutations(hosts, 2):
+        nats = hosts[one] | hosts[other]
+        possible = Nat.SYMMETRIC not in nats or Nat.FULL_CONE in nats
+        assert one.describe_link(other) == ("punched" if possible else "none"), nats
+    assert sites.agree()
+
+
+def test_nested_gateway_without_filter_is_opened_by_a_higher_ttl_at_a_later_attempt() -> None:
+    sites = Sites()
+    hub, one, other = sites.add_host(), sites.add_host(Nat.UNFILTERED, KEEP), sites.add_host(Nat.UNFILTERED, KEEP)
+    one.join(hub)
+    other.join(hub)
+    assert not sites.await_link(one, other, "punched", 10)
+    assert sites.await_link(one, other, "punched", 1200)
+
+
+def test_holes_are_punched_through_ipv6_nat() -> None:
+    sites = Sites(public="2001:db8::", private="fd00::")
+    _, one, other = sites.start_star(KEEP, Nat.PORT_CHANGING)
+    assert sites.await_link(one, other, "punched", 8)
+    assert find_connection(one, other).address == "[2001:db8::3]:40000"
+
+
+def test_hosts_behind_one_gateway_connect_by_tcp_and_again_after_a_reset() -> None:
+    sites = Sites()
+    hub, one = sites.start_star(Nat.SYMMETRIC)
+    other = sites.add_host(beside=one)
+    other.join(hub)
+    assert sites.await_link(one, other, "tcp", 5)
+    assert find_connection(one, other).address == "192.168.1.11:6783"
+    sites.clock.run(30)
+    assert one.router.termination_count == other.router.termination_count == 0
+    find_connection(one, other).close(OSError("reset"))
+    assert sites.await_link(one, other, "tcp", 1.5)
+
+
+def test_same_private_address_in_another_site_is_not_dialled() -> None:
+    sites, hub, one, other = punch_pair()
+    stranger = sites.add_host(beside=one)
+    neighbour = sites.add_host(beside=other)
+    neighbour.join(hub)
+    other.router.stop()
+    assert stranger.host == neighbour.host
+    assert sites.await_link(one, neighbour, "punched", 15)
+    assert f"{stranger.host}:{PORT}" not in one.dialled
+
+
+def test_offer_passes_two_hubs_without_a_common_neighbour() -> None:
+    sites = Sites()
+    first, one = sites.start_star(KEEP)
+    second, other = sites.start_star(KEEP)
+    sites.tcp_drops = {(one.number, second.number), (other.number, first.number)}
+    sites.udp_drops = set(sites.tcp_drops)
+    second.join(first)
+    assert sites.await_link(one, other, "punched", 8)
+
+
+# --- meshes in which nothing may be punched ---
+
+
+def test_mesh_without_nat_sends_nothing_although_a_firewall_blocks_tcp() -> None:
+    sites = Sites()
+    hub, one, other = (sites.add_host() for _ in range(3))
+    sites.tcp_drops = {(one.number, other.number), (other.number, one.number)}
+    one.join(hub)
+    other.join(hub)
+    sites.clock.run(120)
+    assert (one.describe_link(other), sites.datagrams, explain(one, other)) == ("none", [], "")
+    assert all(node.router.nat._punching is None for node in (hub, one, other))
+    assert one.router.nat.status() == NatStatus(True, False, (one.host,), (one.host,), (), NatMapping.NONE)
+
+
+def test_host_behind_nat_makes_no_offer_to_public_hosts_that_tcp_reaches() -> None:
+    sites = Sites()
+    hub, *others = (sites.add_host() for _ in range(6))
+    for node in (*others, edge := sites.add_host(KEEP)):
+        node.join(hub)
+    sites.clock.run(60)
+    assert ([edge.describe_link(other) for other in others], sites.datagrams) == (["tcp"] * 5, [])
+
+
+def test_firewall_within_a_site_is_not_bypassed() -> None:
+    sites = Sites()
+    hub, one = sites.start_star(KEEP)
+    other = sites.add_host(beside=one)
+    sites.tcp_drops = {(one.number, other.number), (other.number, one.number)}
+    other.join(hub)
+    assert not sites.clock.run(120, lambda: bool(one.router.connections.keys() - {hub.number}))
+    assert explain(one, other) == "no NAT is in between, but TCP does not connect to 192.168.1.11:6783"
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "reason"),
+    [
+        ({"nat_traversal": False}, {}, "NAT traversal is off (--no-nat-traversal)"),
+        ({}, {"nat_traversal": False}, "NAT traversal is off at the peer"),
+        ({"discovery": False}, {"discovery": False}, "peer discovery is off (--no-discovery)"),
+        ({}, {"conn_limit": 1}, "the peer has reached its connection limit"),
+    ],
+)
+def test_setting_that_forbids_the_link_sends_no_datagram_and_is_named(
+    ours: dict[str, object], theirs: dict[str, object], reason: str
+) -> None:
+    sites = Sites()
+    hub, one, other = sites.add_host(), sites.add_host(KEEP, **ours), sites.add_host(KEEP, **theirs)
+    one.join(hub)
+    other.join(hub)
+    sites.clock.run(30)
+    assert (one.describe_link(other), sites.datagrams, explain(one, other)) == ("none", [], reason)
+
+
+def test_punched_links_count_towards_the_mesh_degree() -> None:
+    sites = Sites()
+    _, *hosts = nodes = sites.start_star(*[KEEP] * 3, mesh_degree=3)
+    for _ in range(7):
+        nodes.append(sites.add_host(KEEP, mesh_degree=3))
+        nodes[-1].join(nodes[0])
+    sites.clock.run(90)
+    degrees = [len(node.router.connections) for node in nodes[1:]]
+    assert sites.agree()
+    assert 3 <= min(degrees) <= max(degrees) <= 6
+
+
+def test_hopeless_pair_backs_off_without_a_log_line_or_a_topology_change(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "sim")
+    sites = Sites()
+    _, one, other = sites.start_star(Nat.SYMMETRIC, Nat.SYMMETRIC)
+    sites.clock.run(2)
+    digest = one.router.topology.digest
+    sites.clock.run(900)
+    sites.datagrams.clear()
+    sites.clock.run(900)
+    assert 0 < len(sites.datagrams) < 100
+    assert one.router.topology.digest == digest
+    assert not [line for line in caplog.messages if "punch" in line or "direct link" in line]
+    assert explain(one, other).startswith("hole punching failed: no answer from 198.51.100.3:400")
+
+
+# --- the life of a punched link ---
+
+
+def test_hosts_go_on_without_the_hub_through_gateways_with_short_timeouts() -> None:
+    sites, hub, one, other = punch_pair()
+    connection, inbox = find_connection(one, other), Inbox()
+    channel = one.router.open_channel("test", Inbox())
+    other.router.open_channel("test", inbox)
+    for node in (one, other):
+        node.list_gateways()[0].udp_timeout = 5
+    hub.die()
+    sites.clock.run(300)
+    channel.unicast(PeerName(other.number), b"still here")
+    sites.clock.run(0.1)
+    assert (inbox.messages, find_connection(one, other)) == ([b"still here"], connection)
+    assert one.router.nat.status().behind_nat
+
+
+@pytest.mark.parametrize("delay", [0.0, 0.015, 0.025, 0.035, 0.05, 0.08])
+def test_rendezvous_that_dies_during_an_attempt_is_replaced_by_another(delay: float) -> None:
+    sites = Sites()
+    hubs = sites.add_host(), sites.add_host()
+    one, other = sites.add_host(KEEP), sites.add_host(KEEP)
+    one.join(*hubs)
+    other.join(*hubs)
+    sent_before: list[int] = []
+
+    def has_offered() -> bool:
+        offered = explain(one, other) == "hole punching is in progress"
+        if not offered:
+            sent_before[:] = [
+                find_connection(one, hub).bytes_out if one.describe_link(hub) == "tcp" else 0 for hub in hubs
+            ]
+        return offered
+
+    assert sites.clock.run(8, has_offered, 0)
+    rendezvous = next(
+        hub for hub, sent in zip(hubs, sent_before, strict=True) if find_connection(one, hub).bytes_out > sent
+    )
+    sites.clock.run(delay)
+    rendezvous.die()
+    assert sites.await_link(one, other, "punched", 15)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_link_comes_up_and_stays_at_ten_percent_loss(seed: int) -> None:
+    sites = Sites(seed)
+    sites.datagram_loss = 0.1
+    _, one, other = sites.start_star(KEEP, Nat.PORT_CHANGING, passwords=(b"secret",))
+    assert sites.await_link(one, other, "punched", 30)
+    connection = find_connection(one, other)
+    sites.clock.run(600)
+    assert find_connection(one, other) is connection
+
+
+def test_message_of_the_largest_size_crosses_a_lossy_link_and_pauses_gossip_meanwhile() -> None:
+    sites, _, one, other = punch_pair(passwords=(b"secret",))
+    inbox, message = Inbox(), sites.rng.randbytes((10 << 20) - 100)
+    other.router.open_channel("test", inbox)
+    sites.datagram_loss = 0.01
+    one.router.open_channel("test", Inbox()).unicast(PeerName(other.number), message)
+    assert find_connection(one, other).paused
+    assert sites.clock.run(55, lambda: bool(inbox.messages))
+    assert inbox.messages == [message]
+    assert not find_connection(one, other).paused
+
+
+@pytest.mark.parametrize("phase", [0.0, 0.7, 1.4])
+@pytest.mark.parametrize(
+    ("nats", "same_connection"),
+    [((KEEP, KEEP), True), ((Nat.SYMMETRIC, Nat.FULL_CONE), True), ((Nat.PORT_CHANGING, KEEP), False)],
+)
+def test_link_works_within_6_s_of_a_gateways_reboot(nats: tuple[Nat, Nat], same_connection: bool, phase: float) -> None:
+    sites, _, one, other = punch_pair(nats)
+    inbox, channel = Inbox(), other.router.open_channel("test", Inbox())
+    one.router.open_channel("test", inbox)
+    sites.clock.run(20 + phase)
+    connection = find_connection(other, one)
+    address = connection.remote
+    one.list_gateways()[0].reboot()
+    sites.clock.run(5.9)
+    received = find_connection(one, other).bytes_in
+    channel.unicast(PeerName(one.number), b"hello")
+    sites.clock.run(0.1)
+    assert inbox.messages == [b"hello"]
+    assert find_connection(one, other).bytes_in > received
+    assert (find_connection(other, one) is connection) == same_connection
+    moved = nats[0] is Nat.SYMMETRIC
+    assert other.moves == ([(one.number, connection.remote)] if moved else [])
+    assert (connection.remote != address) == moved
+
+
+def test_link_survives_a_short_outage_and_is_punched_again_after_a_long_one() -> None:
+    sites, _, one, other = punch_pair()
+    connection = find_connection(one, other)
+    sites.datagram_loss = 1.0
+    sites.clock.run(2.5)
+    sites.datagram_loss = 0.0
+    sites.clock.run(10)
+    assert find_connection(one, other) is connection
+    sites.datagram_loss = 1.0
+    assert sites.await_link(one, other, "none", 35)
+    assert str(connection.error) == "the hole-punched path does not answer"
+    sites.datagram_loss = 0.0
+    assert sites.await_link(one, other, "punched", 30)
+
+
+@pytest.mark.parametrize("degree", [None, 2])
+def test_tcp_connection_replaces_a_punched_link(degree: int | None) -> None:
+    sites, _, one, other = punch_pair(mesh_degree=degree)
+    sites.clock.run(30)
+    assert [row.state for row in one.router.status(str).connections] == ["established"] * 2
+    assert not one.router.topology.ourself.links[PeerName(other.number)].outbound
+    other.list_gateways()[0].forwards_tcp = True
+    assert sites.await_link(one, other, "tcp", 12)
+    sites.clock.run(1)
+    sites.datagrams.clear()
+    sites.clock.run(30)
+    assert (one.describe_link(other), sites.datagrams) == ("tcp", [])
+    assert other.router.nat.status().accepts_connections
+
+
+def test_stopped_router_resets_its_links_at_once() -> None:
+    sites, _, one, other = punch_pair()
+    other.router.stop()
+    sites.clock.run(0.1)
+    assert one.describe_link(other) == "none"
+
+
+@pytest.mark.parametrize("crashed", [1, 2])
+def test_link_of_a_crashed_router_ends_when_it_restarts_and_is_punched_again(crashed: int) -> None:
+    sites, *nodes = punch_pair()
+    victim, survivor = nodes[crashed], nodes[3 - crashed]
+    connection = find_connection(survivor, victim)
+    victim.die()
+    restarted = sites.restart(victim)
+    restarted.join(nodes[0])
+    assert sites.clock.run(1.5, lambda: connection.closed)
+    assert sites.await_link(survivor, restarted, "punched", 6)
+
+
+# --- passwords ---
+
+
+def test_punched_link_is_encrypted_and_rekeyed_and_follows_the_password() -> None:
+    sites, hub, one, other = punch_pair(passwords=(b"old",))
+    connection = find_connection(one, other)
+    everybody = [PeerName(node.number) for node in (hub, one, other)]
+    for passwords in ((b"new", b"old"), (b"new",)):
+        for node in (hub, one, other):
+            node.router.change_passwords(passwords, everybody)
+        sites.clock.run(1)
+    assert find_connection(one, other) is connection
+    assert connection.rekeying is not None
+    assert (connection.rekeying.count, connection.password) == (2, b"new")
+
+
+def test_peers_without_a_common_password_get_no_link_until_they_have_one() -> None:
+    sites = Sites()
+    hub = sites.add_host(passwords=(b"new", b"old"))
+    one, other = sites.add_host(KEEP, passwords=(b"new",)), sites.add_host(KEEP, passwords=(b"old",))
+    one.join(hub)
+    other.join(hub)
+    assert not sites.await_link(one, other, "punched", 300)
+    assert "Unable to decrypt" in explain(one, other) + explain(other, one)
+    other.router.change_passwords((b"new", b"old"), [])
+    assert sites.await_link(one, other, "punched", 3)
+
+
+def test_unencrypted_link_is_replaced_only_when_both_ends_have_a_password() -> None:
+    sites, _, one, other = punch_pair()
+    plain = find_connection(one, other)
+    for node in (one, other):
+        assert find_connection(one, other) is plain
+        node.router.change_passwords((b"secret", NO_PASSWORD), [])
+        one.router.encrypt_connections()
+        sites.clock.run(5)
+    assert find_connection(one, other).punched
+    assert find_connection(one, other).session_key is not None
+
+
+# --- status ---
+
+
+@pytest.mark.parametrize(
+    ("nat", "mapping", "preserves_port"),
+    [
+        (KEEP, NatMapping.ENDPOINT_INDEPENDENT, True),
+        (Nat.PORT_CHANGING, NatMapping.ENDPOINT_INDEPENDENT, False),
+        (Nat.SYMMETRIC, NatMapping.ENDPOINT_DEPENDENT, False),
+    ],
+)
+def test_second_observer_reveals_the_kind_of_mapping(nat: Nat, mapping: NatMapping, preserves_port: bool) -> None:
+    sites = Sites()
+    hub, host = sites.start_star(nat)
+    assert host.router.nat.status().behind_nat is None
+    sites.clock.run(2)
+    address = f"198.51.100.2:{PORT if preserves_port else 40000}"
+    assert host.router.nat.status() == NatStatus(
+        True, True, ("192.168.1.10",), ("198.51.100.2",), (address,), NatMapping.UNKNOWN, preserves_port
+    )
+    revision = host.router.nat.revision
+    sites.add_host().join(hub)
+    sites.clock.run(5)
+    assert host.router.nat.status().mapping is mapping
+    assert host.router.nat.revision > revision
