@@ -57,6 +57,9 @@ PAGE = (ROOT / "docs/security.md").read_text()
         f"links of one peer | {LIMITS.peers:,} each |",
         f"links of all peers together | {LIMITS.all_links:,} |",
         f"discovered from peers | {LIMITS.targets:,}, with {LIMITS.dials:,} concurrent dials |",
+        f"{LIMITS.offer_burst} in a burst, then {LIMITS.offer_rate:.0f} a second; {LIMITS.attempts} attempts at a time",
+        f"{LIMITS.check_burst} in a burst, then {LIMITS.check_rate:.0f} a second. To all together: "
+        f"{LIMITS.total_check_burst:,}, then {LIMITS.total_check_rate:.0f} a second",
         f"gossip queued for a slow peer | {LIMITS.outbox_bytes >> 20} MiB",
         f"{MAX_WAITING:,} pending queries",
         f"{MAX_QUERY_BYTES:,} bytes for a query",

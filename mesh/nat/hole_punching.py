@@ -33,7 +33,6 @@ from mesh.nat.wire import Description, MessageKind, Refusal
 from mesh.session.connection import Connection
 from mesh.session.crypto import KEY_SIZE, KeyPair
 
-_KEY_CONTEXT = b"nat traversal"
 # The TTL that opens our NAT, by the number of failures. 2 passes one gateway; nested gateways need more.
 _OPENING_TTLS = (2, 2, 2, 3, 2, 4)
 # A link is silent after this many unanswered consent checks; after fewer if our own address has changed meanwhile.
@@ -274,7 +273,7 @@ class HolePunching:
         # Sites use the same private addresses, so one of the peer's may be ours.
         ours = {address for address, is_host in self._own.candidates if is_host}
         theirs = theirs._replace(candidates=tuple(each for each in theirs.candidates if each.address not in ours))
-        return Association(self, self._endpoint, name, theirs, keys.session_key(theirs.public_key, _KEY_CONTEXT))
+        return Association(self, self._endpoint, name, theirs, wire.derive_key(keys, theirs))
 
     def _send_description(self, name: PeerName, kind: MessageKind, attempt: _Attempt, encrypted_only: bool) -> None:
         ours = Description(attempt.id, self._token, attempt.keys.public, self._own.candidates, encrypted_only)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from mesh.base.errors import ProtocolError
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_from_bytes, peer_name_to_bytes
 from mesh.nat.interfaces import Address
+from mesh.session.crypto import KeyPair
 
 NAT_CHANNEL = "nat"
 # The name in the feature `Extensions`.
@@ -144,6 +145,11 @@ def decode_notice(body: bytes) -> tuple[int, int]:
 
 
 # --- datagrams ---
+
+
+def derive_key(ours: KeyPair, theirs: Description) -> bytes:
+    """Return the key of an association. Raises ProtocolError."""
+    return ours.session_key(theirs.public_key, b"nat traversal")
 
 
 def seal_datagram(key: bytes, token: bytes, sender: PeerName, kind: DatagramKind, body: bytes) -> bytes:

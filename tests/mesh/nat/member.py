@@ -33,7 +33,7 @@ class Member:
         if message[0] in (MessageKind.OFFER, MessageKind.ANSWER):
             description = wire.decode_description(message[1:])
             self.descriptions.append((message[0], description))
-            self.key = self._keys.session_key(description.public_key, b"nat traversal")
+            self.key = wire.derive_key(self._keys, description)
 
     def send_message(self, message: bytes, origin: PeerName | None = None) -> None:
         unicast = encode_gossip_unicast(wire.NAT_CHANNEL, origin or self.name, PeerName(self.target.number), message)

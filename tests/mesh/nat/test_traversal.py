@@ -177,7 +177,7 @@ def test_setting_that_forbids_the_link_sends_no_datagram_and_is_named(
 
 def test_punched_links_count_towards_the_mesh_degree() -> None:
     sites = Sites()
-    _, *hosts = nodes = sites.start_star(*[KEEP] * 3, mesh_degree=3)
+    nodes = sites.start_star(*[KEEP] * 3, mesh_degree=3)
     for _ in range(7):
         nodes.append(sites.add_host(KEEP, mesh_degree=3))
         nodes[-1].join(nodes[0])
