@@ -4,6 +4,7 @@ import struct
 from enum import IntEnum
 
 from mesh.base.names import PeerName
+from mesh.base.probing import ProbeKind
 from mesh.overlay.frames import ETHERNET_HEADER
 
 SHORT_ID_MASK = 0xFFF
@@ -19,7 +20,10 @@ _VNI_VALID_FLAG = 0x08000000
 _HEARTBEAT = struct.Struct(">14xQH")
 # A probe: zeros in place of a heartbeat's UID and length, its kind, whether the router is away, and the router's name.
 _PROBE = struct.Struct(">24sBB6s")
-_PROBE_REQUEST, _PROBE_REPLY = 1, 2
+# What follows a kernel probe, and is returned unchanged.
+_SERIAL = struct.Struct(">H")
+# What follows the reception byte of a heartbeat that is also a probe: its kind and serial number.
+_HEARTBEAT_PROBE = struct.Struct(">BH")
 
 
 class ControlTag(IntEnum):
@@ -44,6 +48,7 @@ class HoldCause(IntEnum):
 
     NONE = 0
     MUST_RELAY = 1
+    UNANSWERED = 2
 
 
 def make_vni(source: int, destination: int) -> int:
@@ -85,9 +90,24 @@ def parse_reception(frame: bytes) -> bool | None:
     return None if reception in (b"", b"\0") else reception == bytes((Reception.YES,))
 
 
-def encode_probe_request(mtu: int) -> bytes:
+def encode_heartbeat_probe(connection_uid: int, mtu: int, receiving: bool, kind: ProbeKind, serial: int) -> bytes:
+    """Return a heartbeat that is also a probe for the peer's router, or a reply to one."""
+    frame = bytearray(encode_heartbeat(connection_uid, mtu, receiving))
+    _HEARTBEAT_PROBE.pack_into(frame, _HEARTBEAT.size + 1, kind, serial)
+    return bytes(frame)
+
+
+def parse_heartbeat_probe(heartbeat: bytes) -> tuple[ProbeKind, int] | None:
+    """Return the kind and the serial number of a heartbeat that is also a probe, or None for others."""
+    if len(heartbeat) <= _HEARTBEAT.size + _HEARTBEAT_PROBE.size:
+        return None
+    kind, serial = _HEARTBEAT_PROBE.unpack_from(heartbeat, _HEARTBEAT.size + 1)
+    return (ProbeKind(kind), serial) if kind in tuple(ProbeKind) else None
+
+
+def encode_probe_request(mtu: int, serial: int = 0) -> bytes:
     """Return a probe, which the peer's kernel answers by itself. It is as long as a heartbeat."""
-    return _PROBE.pack(b"", _PROBE_REQUEST, 0, b"").ljust(ETHERNET_HEADER + mtu, b"\0")
+    return (_PROBE.pack(b"", ProbeKind.REQUEST, 0, b"") + _SERIAL.pack(serial)).ljust(ETHERNET_HEADER + mtu, b"\0")
 
 
 def parse_probe_reply(frame: bytes) -> tuple[PeerName, bool] | None:
@@ -95,4 +115,9 @@ def parse_probe_reply(frame: bytes) -> tuple[PeerName, bool] | None:
     if len(frame) < _PROBE.size:
         return None
     zeros, kind, away, name = _PROBE.unpack_from(frame)
-    return None if any(zeros) or kind != _PROBE_REPLY else (PeerName(int.from_bytes(name, "big")), bool(away))
+    return None if any(zeros) or kind != ProbeKind.REPLY else (PeerName(int.from_bytes(name, "big")), bool(away))
+
+
+def parse_probe_serial(reply: bytes) -> int:
+    """Return the serial number in the reply to a kernel probe; 0 if it has none."""
+    return int.from_bytes(reply[_PROBE.size : _PROBE.size + _SERIAL.size], "big")

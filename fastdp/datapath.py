@@ -8,6 +8,7 @@ import asyncio
 import logging
 import os
 from collections.abc import Mapping, Sequence
+from math import inf
 
 from fastdp import maps
 from fastdp.codec import make_vni, parse_probe_reply, split_vni
@@ -24,6 +25,7 @@ from fastdp.transmit_devices import TransmitBackend, TransmitPool
 from fastdp.underlay import UnderlayLinks, UnderlayOptions
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
+from mesh.base.probing import parse_looped_probe
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink
 
 
@@ -48,6 +50,11 @@ class EbpfDataPath(VxlanDataPath):
         super().__init__(loop, topology.ourself, port, mtu, log)
         self.kernel = kernel
         self._lost_events = 0
+        # The links' traffic counters as last read, their sums of frames, and when they were read.
+        self._traffic: list[bytes] = []
+        self._frames: list[tuple[int, int]] = []
+        self._traffic_read_at = -inf
+        self._counted_links = 0
         self._encryption = encryption
         if encryption.required:
             kernel.offload.clear_links()
@@ -175,7 +182,9 @@ class EbpfDataPath(VxlanDataPath):
     def register(self, forwarder: FastForwarder) -> int:
         self._links[forwarder.peer] = forwarder
         self.underlay.add_link(forwarder)
-        return self.table.admit_source(forwarder.route.next_hop, forwarder.peer)
+        index = self.table.admit_source(forwarder.route.next_hop, forwarder.peer)
+        self._counted_links = max(self._counted_links, index + 1)
+        return index
 
     def unregister(self, forwarder: FastForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
@@ -186,7 +195,23 @@ class EbpfDataPath(VxlanDataPath):
     def read_link_counters(self, index: int) -> LinkCounters:
         return self.kernel.read_link_counters(index)
 
+    def poll_frames(self, forwarder: FastForwarder) -> None:
+        if self.loop.time() - self._traffic_read_at > TIMING.traffic_age:
+            self._count_frames()
+
     # --- frames and events from the kernel ---
+
+    def _count_frames(self) -> None:
+        """Pass the new frames of all links to their probers. While all are idle, this is one system call."""
+        self._traffic_read_at = self.loop.time()
+        if not self._links or (traffic := self.kernel.read_traffic(self._counted_links)) == self._traffic:
+            return
+        previous, self._frames, self._traffic = self._frames, maps.sum_frames(traffic), traffic
+        for link in self._links.values():
+            if (index := link.route.link) < len(previous):
+                link.prober.add_frames(
+                    *(now - then for now, then in zip(self._frames[index], previous[index], strict=True))
+                )
 
     def read_upcalls(self) -> None:
         """Handle a batch of the frames that the kernel has passed up."""
@@ -203,6 +228,13 @@ class EbpfDataPath(VxlanDataPath):
         source, destination = self.table.owners.get(source_id), self.table.owners.get(destination_id)
         if reason == UpcallReason.HEARTBEAT and (reply := parse_probe_reply(frame)) is not None:
             self._probes.on_reply(source_id, sender, *reply)
+            if (link := self._links.get(reply[0])) is not None and link.route.next_hop == sender:
+                link.prober.on_kernel_reply(frame)
+        elif reason == UpcallReason.HEARTBEAT and (serial := parse_looped_probe(frame)) is not None:
+            # It left by sleeve, and the peer has returned it on its own choice of data path.
+            for link in self._links.values():
+                if link.route.next_hop == sender and source == self.ourself:
+                    link.prober.on_reply(serial)
         elif source is None:
             self.counts["unknown-peer"] += 1
         elif reason == UpcallReason.HEARTBEAT:
@@ -217,12 +249,13 @@ class EbpfDataPath(VxlanDataPath):
             self._sink.on_flood_upcall(source, frame, served=reason == UpcallReason.FLOOD_SLEEVE)
 
     def _poll_kernel(self) -> None:
-        """Repair devices, and read the MAC addresses that the kernel has learned."""
+        """Repair devices, notice links that begin to carry frames, and read the MAC addresses that were learned."""
         self._timer = self.loop.call_later(TIMING.kernel_poll, self._poll_kernel)
         for port in self.kernel.list_lost_ports():
             self._recreate_device(port)
         self._reconcile_tx_devices()
         self.underlay.tick()
+        self._count_frames()
         learned = list(self.kernel.pop_learned_macs())
         for mac, short_id in learned:
             self._learn_mac(mac, short_id)

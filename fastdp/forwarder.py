@@ -19,10 +19,12 @@ from fastdp.esp_link import EspLink
 from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
 from fastdp.link import FastLink
+from fastdp.link_probes import FastProber
 from fastdp.maps import KernelRoute, LinkCounters, format_host
 from fastdp.transmit_devices import Tunnel
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, peer_label
+from mesh.base.probing import Prober, has_failover
 from mesh.base.timers import LinkTimer
 from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic
 
@@ -79,9 +81,16 @@ class VxlanDataPath(ABC):
     @abstractmethod
     def read_link_counters(self, index: int) -> LinkCounters: ...
 
+    @abstractmethod
+    def poll_frames(self, forwarder: "FastForwarder") -> None:
+        """Pass the frames that the kernel has counted on a link to its prober. Later ones must reach it, too."""
+
 
 class FastForwarder:
-    """fastdp on one connection (`mesh.overlay.interfaces.Forwarder`, `FastLinkEffects`). `esp` is set if encrypted."""
+    """fastdp on one connection (`mesh.overlay.interfaces.Forwarder`, `FastLinkEffects`, `ProberEffects`).
+
+    `esp` is set if the link is encrypted.
+    """
 
     def __init__(
         self,
@@ -111,6 +120,10 @@ class FastForwarder:
         self.link = FastLink(
             self, self.connection_uid, path.mtu, weave_py=is_weave_py(params), port=port, v6=self._v6,
             esp_overhead=self._esp_overhead,
+        )  # fmt: skip
+        self.prober = FastProber(
+            self, self.link, self.connection_uid, path.mtu, peer_detects=has_failover(params.features),
+            kernel_answers=params.features.get(PER_PEER_FEATURE) != "1",
         )  # fmt: skip
         self.counts: Counter[str] = Counter()
         self._esp_link: EspLink | None = None
@@ -154,6 +167,9 @@ class FastForwarder:
                     loop, mtu = self._path.loop, self._path.mtu
                     self._esp_link = EspLink(loop, self.esp, self.link, mtu, self.send_control, self.log_event)
         self._timer.arm()
+
+    def list_probers(self) -> Sequence[Prober]:
+        return (self.prober,)
 
     def accept_new_key(self, key: bytes) -> None:
         if self.esp is not None and not self._stopped:
@@ -199,6 +215,7 @@ class FastForwarder:
         elif self._send_packet(encode_packet(source_id, destination_id, frame), flooded_unicast) is None:
             self.counts["frames-out"] += 1
             self.counts["bytes-out"] += len(frame)
+            self.prober.add_frames(sent=1, received=0)
         else:
             self.counts["over-path-mtu"] += 1
 
@@ -235,6 +252,8 @@ class FastForwarder:
         """Handle a special frame from the peer. Return whether it was a heartbeat of this connection."""
         valid = not self._stopped and self.link.on_heartbeat(frame, self._path.loop.time())
         self._timer.arm()
+        if valid:
+            self.prober.on_heartbeat(frame)
         if valid and self._esp_link is not None:
             self._esp_link.on_received()
         return valid
@@ -246,16 +265,21 @@ class FastForwarder:
             if self._esp_link is not None:
                 self._esp_link.on_received()
 
-    # --- effects of the link's state machine ---
+    # --- effects of the link's state machine and of its prober ---
 
     def send_heartbeat(self, receiving: bool | None) -> int | None:
+        return self.send_special(encode_heartbeat(self.connection_uid, self._path.mtu, receiving))
+
+    def poll_frames(self) -> None:
+        if not self._stopped:
+            self._path.poll_frames(self)
+
+    def send_special(self, frame: bytes) -> int | None:
         own_id, peer_id = self._path.short_id(self._path.ourself), self._path.short_id(self.peer)
         if own_id is None or peer_id is None:
             self.counts["no-short-id"] += 1
             return None
-        return self._send_packet(
-            encode_packet(own_id, peer_id, encode_heartbeat(self.connection_uid, self._path.mtu, receiving))
-        )
+        return self._send_packet(encode_packet(own_id, peer_id, frame))
 
     def on_health_changed(self, healthy: bool) -> None:
         self.log_event("works again" if healthy else f"on hold: {self.link.reason}")

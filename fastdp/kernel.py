@@ -14,7 +14,7 @@ from pathlib import Path
 from fastdp.anti_spoofing import program_name
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
-from fastdp.maps import KEY, LinkCounters, ProgramConfig, unpack_counts, unpack_learned
+from fastdp.maps import KEY, LinkCounters, ProgramConfig, slice_traffic, unpack_counts, unpack_learned
 from fastdp.offload import OFFLOAD_MAPS, Offload
 from fastdp.offload_filters import FILTER_NAME
 from linux.bpf import tc
@@ -263,6 +263,10 @@ class AttachedPrograms:
     def read_link_counters(self, link: int) -> LinkCounters:
         """Return the traffic that was counted under a link's index."""
         return LinkCounters.unpack(self._read_cpus(), link)
+
+    def read_traffic(self, links: int) -> list[bytes]:
+        """Return each CPU's counters of the links with an index below `links`."""
+        return slice_traffic(self._read_cpus(), links)
 
     def _read_cpus(self) -> bytes:
         return self.maps["cpus"].get(KEY.pack(0)) or b""

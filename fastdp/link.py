@@ -13,6 +13,7 @@ Faults are independent of each other, and can also put a link on hold while it i
     not receiving    no heartbeat arrives within the hold time        two arrive in a row (from Weave Net: one)
     one-way path     the peer reports that it receives none           the peer reports that it does
     path MTU         the kernel refuses a heartbeat as too long       the kernel takes two in a row
+    unanswered       either end's probes are lost, unlike sleeve's    they are answered again (`mesh.failover`)
     must relay       either end would have to relay without eBPF      it no longer has to
 
 An answered kernel probe ends the first two as well. A heartbeat is as long as the longest frame and may not be
@@ -91,6 +92,7 @@ class FastLink:
         self._acknowledged_by_peer = False
         self._receiving = self._peer_receiving = self._healthy = True
         self._hold_cause = self._peer_hold_cause = HoldCause.NONE
+        self._unanswered = self._stopped = False
         self._fitting_heartbeats = 0
         # These count the bytes of the outer IP packet. `path_mtu` is None unless it is too small.
         self._plain_mtu = mtu + OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if v6 else 0) + (esp_overhead or 0)
@@ -116,16 +118,27 @@ class FastLink:
             return f"path MTU {self.path_mtu} < {self.required_mtu}"
         if self._hold_cause:
             return "frames have to be relayed here, which this kernel does not do without BPF"
-        if self._peer_hold_cause:
+        if self._peer_hold_cause is HoldCause.MUST_RELAY:
             return "the peer has to relay frames, which its kernel does not do without BPF"
         if not self._keyed:
             return "encrypted, and the peer has sent no key for ESP"
-        if self.silence_cause and not (self.established and self._healthy):
+        if self.silence_cause and not self.works:
             return self.silence_cause
         if not (self._receiving and self._peer_receiving):
             symptom = "the peer receives nothing" if self._receiving else "nothing is received"
             return f"{symptom} {self._transport}: is it blocked, or the path MTU < {self.required_mtu}?"
+        if self._unanswered or self._peer_hold_cause:
+            return f"probes are not answered {self._transport}: is it blocked, or the path MTU < {self.required_mtu}?"
         return "" if self.established else f"no answer yet {self._transport}"
+
+    @property
+    def works(self) -> bool:
+        return self.established and self._healthy and not self._stopped
+
+    @property
+    def receiving(self) -> bool:
+        """Whether the peer's heartbeats arrive."""
+        return self._receiving
 
     def is_overdue(self, now: float) -> bool:
         """Return whether an established link to a weave_py router has missed a heartbeat."""
@@ -181,8 +194,8 @@ class FastLink:
             self._acknowledged_by_peer = self._keyed
             self._establish_if_ready(now)
         elif tag == ControlTag.HEALTH and payload and self._weave_py:
-            must_relay = payload[1:2] == bytes((HoldCause.MUST_RELAY,))
-            self._peer_hold_cause = HoldCause.MUST_RELAY if must_relay else HoldCause.NONE
+            self._peer_hold_cause = next((cause for cause in HoldCause if cause in payload[1:2]), HoldCause.NONE)
+            must_relay = self._peer_hold_cause is HoldCause.MUST_RELAY
             # A recent heartbeat overrules this message, which may have been delayed.
             confirmed = self._peer_confirmed_at is not None and now - self._peer_confirmed_at <= _CONSECUTIVE_S
             self._peer_receiving = bool(payload[0]) or must_relay or confirmed
@@ -198,6 +211,11 @@ class FastLink:
         if cause != self._hold_cause:
             self._hold_cause = cause
             self._advertise_health()
+
+    def set_unanswered(self, unanswered: bool) -> None:
+        """Put the link on hold at both ends because our probes are lost, or release it."""
+        self._unanswered = unanswered
+        self._advertise_health()
 
     def next_timer(self) -> float | None:
         """Return the time for the next `tick`, or None if no timer runs."""
@@ -219,6 +237,7 @@ class FastLink:
     def stop(self) -> None:
         self._next_heartbeat_at = self._next_request_at = None
         self._hold_timer.stop()
+        self._stopped = True
 
     # --- transitions ---
 
@@ -266,12 +285,13 @@ class FastLink:
 
     def _advertise_health(self) -> None:
         if self._weave_py:
-            payload = (False, self._hold_cause) if self._hold_cause else (self._receiving,)
+            cause = (HoldCause.UNANSWERED,) if self._unanswered else ()
+            payload = (False, self._hold_cause) if self._hold_cause else (self._receiving, *cause)
             self._effects.send_control(ControlTag.HEALTH, bytes(payload))
         self._update_health()
 
     def _update_health(self) -> None:
-        held = self._hold_cause or self._peer_hold_cause
+        held = self._hold_cause or self._peer_hold_cause or self._unanswered
         healthy = self._receiving and self._peer_receiving and self.path_mtu is None and not held
         if healthy != self._healthy:
             self._healthy = healthy

@@ -164,6 +164,17 @@ def unpack_counts(values: bytes) -> Counter[str]:
     return Counter(dict(zip(COUNTS, map(sum, zip(*per_cpu, strict=True)), strict=False)))
 
 
+def slice_traffic(values: bytes, links: int) -> list[bytes]:
+    """Return each CPU's counters of the first links. They are cheap to compare with earlier ones."""
+    return [values[offset : offset + links * _TRAFFIC.size] for offset in range(_LINKS, len(values), CPU_SIZE)]
+
+
+def sum_frames(traffic: list[bytes]) -> list[tuple[int, int]]:
+    """Return the frames sent and received on each link, given the result of `slice_traffic`."""
+    sums = list(map(sum, zip(*(memoryview(counters).cast("Q")[::2] for counters in traffic), strict=True)))
+    return list(zip(sums[::2], sums[1::2], strict=True))
+
+
 def mac_key(mac: bytes) -> bytes:
     return mac + b"\0\0"
 

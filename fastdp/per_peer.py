@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from fastdp.codec import HoldCause, make_vni
+from fastdp.codec import HoldCause, make_vni, parse_probe_reply
 from fastdp.diagnostics import describe_path
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.kernel import KernelError, interface_exists
@@ -33,6 +33,8 @@ _HEARTBEAT_FILTER = (
     (0x20, 0, 0, 0), (0x15, 0, 5, 0), (0x20, 0, 0, 4), (0x15, 0, 3, 0), (0x20, 0, 0, 8), (0x15, 0, 1, 0),
     (0x06, 0, 0, MAX_FRAME_BYTES), (0x06, 0, 0, 0),
 )  # fmt: skip
+_ALL_FRAMES_FILTER = ((0x06, 0, 0, MAX_FRAME_BYTES),)
+_ZERO_MACS = bytes(12)
 
 
 class TunnelEnds(NamedTuple):
@@ -87,6 +89,12 @@ class _PeerDevice:
     # The number of frames received, at the last check without a link.
     frames_in: int = 0
     peer_removed: bool = False
+    # While the link is idle, the socket takes all frames, so that the first one is noticed without polling.
+    idle: bool = False
+    # The special frames that the socket has read, and the other frames that the prober knows of.
+    specials: int = 0
+    reported_out: int = 0
+    reported_in: int = 0
 
 
 class PerPeerDataPath(VxlanDataPath):
@@ -182,6 +190,21 @@ class PerPeerDataPath(VxlanDataPath):
                 return LinkCounters(counters.tx_packets, counters.tx_bytes, counters.rx_packets, counters.rx_bytes)
         return LinkCounters()
 
+    def poll_frames(self, forwarder: FastForwarder) -> None:
+        device = self._find_device(forwarder.peer)
+        if device is None or device.heartbeat_socket is None or device.idle:
+            return
+        counters = self.read_link_counters(device.ifindex)
+        # The device counts special frames too. Reading them afterwards ensures that none passes for a container's.
+        self._read_heartbeats(device, forwarder.peer)
+        sent = max(0, counters.frames_out - device.reported_out)
+        received = max(0, counters.frames_in - device.specials - device.reported_in)
+        device.reported_out += sent
+        device.reported_in += received
+        forwarder.prober.add_frames(sent, received)
+        if not (sent or received):
+            _set_idle(device, True)
+
     # --- devices ---
 
     def _find_device(self, peer: PeerName) -> _PeerDevice | None:
@@ -203,7 +226,8 @@ class PerPeerDataPath(VxlanDataPath):
         device.expires_at, device.peer = None, link.peer
         if device.heartbeat_socket is None:
             device.heartbeat_socket = _open_heartbeat_socket(device.ifindex)
-            self.loop.add_reader(device.heartbeat_socket, self._read_heartbeats, device.heartbeat_socket, link.peer)
+            self.loop.add_reader(device.heartbeat_socket, self._read_heartbeats, device, link.peer)
+            _set_idle(device, True)
         return device
 
     def _is_abandoned(self, device: _PeerDevice) -> bool:
@@ -247,6 +271,7 @@ class PerPeerDataPath(VxlanDataPath):
         if device.heartbeat_socket is not None:
             self.loop.remove_reader(device.heartbeat_socket)
             device.heartbeat_socket.close()
+            device.heartbeat_socket = None
 
     @contextlib.contextmanager
     def _count_errors(self) -> Iterator[None]:
@@ -256,14 +281,24 @@ class PerPeerDataPath(VxlanDataPath):
             self.counts["device-error"] += 1
             self.log.warning("fastdp: %s", error)
 
-    def _read_heartbeats(self, sock: socket.socket, peer: PeerName) -> None:
+    def _read_heartbeats(self, device: _PeerDevice, peer: PeerName) -> None:
         for _ in range(BATCH_FRAMES):
+            if device.heartbeat_socket is None:
+                return
             try:
-                frame = sock.recv(MAX_FRAME_BYTES)
+                frame = device.heartbeat_socket.recv(MAX_FRAME_BYTES)
             except OSError:
                 return
             link = self._links.get(peer)
-            if link is None or not link.on_heartbeat(frame):
+            if not frame.startswith(_ZERO_MACS):
+                _set_idle(device, False)
+                if link is not None:
+                    link.prober.report_activity()
+                continue
+            device.specials += 1
+            if link is not None and parse_probe_reply(frame) is not None:
+                link.prober.on_kernel_reply(frame)
+            elif link is None or not link.on_heartbeat(frame):
                 self.counts["foreign-heartbeat"] += 1
 
     # --- forwarding table ---
@@ -305,6 +340,15 @@ class PerPeerDataPath(VxlanDataPath):
             elif not selected and device.joined:
                 self._backend.leave_bridge(device.ends.name)
             device.joined = selected
+
+
+def _set_idle(device: _PeerDevice, idle: bool) -> None:
+    """Let the device's socket take all frames in both directions, or only the special frames that arrive."""
+    if device.idle != idle and device.heartbeat_socket is not None:
+        device.idle = idle
+        with contextlib.suppress(OSError):
+            socket_filter.attach(device.heartbeat_socket, _ALL_FRAMES_FILTER if idle else _HEARTBEAT_FILTER)
+            device.heartbeat_socket.setsockopt(_SOL_PACKET, _PACKET_IGNORE_OUTGOING, not idle)
 
 
 def _open_heartbeat_socket(ifindex: int) -> socket.socket:

@@ -21,6 +21,8 @@ class Timing(NamedTuple):
     topology_quiet: float = 3.0
     # How often learned MAC addresses are read from the kernel, and the eBPF data path's devices are checked.
     kernel_poll: float = 0.25
+    # One reading of the kernel's traffic counters serves all links for this long.
+    traffic_age: float = 0.02
     # How often per-peer VXLAN devices are checked, and how often IPsec policies and rules.
     per_peer_check: float = 1.0
     ipsec_check: float = 10.0

@@ -18,9 +18,11 @@ from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.passwords import NO_PASSWORD
+from mesh.base.probing import FAILOVER_FEATURE
 from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing
+from mesh.failover.links import Failover
 from mesh.gossip.channels import Channels, GossipChannel
 from mesh.gossip.membership import REPLICATION_EXTENSION
 from mesh.nat.traversal import NatTraversal
@@ -103,9 +105,10 @@ class Router:
         # Called with the peer and the reason when an established link ends.
         self.on_link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
         self._topology_gossip = TopologyGossip(self, context)
-        self._channels = Channels(self, self._topology_gossip, context)
         self.connection_maker = ConnectionMaker(self, dial, context)
         self.nat = NatTraversal(self, entropy, context)
+        self.failover = Failover(self, self._topology_gossip, self.connection_maker, self.nat.is_translated, context)
+        self._channels = Channels(self, self._topology_gossip, self.failover, context)
         self._channels.open(NAT_CHANNEL, self.nat)
         self._recalculation = CoalescedCall(
             scheduler, timing.route_delay.base, self._recalculate_routes, prompt=timing.prompt_delay
@@ -147,6 +150,7 @@ class Router:
         self._recalculation.cancel()
         self._removal.cancel()
         self._topology_gossip.stop()
+        self.failover.stop()
         for timer in (self._gossip_timer, self._heartbeat_timer):
             if timer is not None:
                 timer.cancel()
@@ -190,6 +194,10 @@ class Router:
         self._recalculation.run_now()
         return self.routes
 
+    def request_routes(self) -> None:
+        """Recalculate the routes soon, because our own entry changed."""
+        self._recalculation.request()
+
     # --- calls from mesh/tcp.py ---
 
     def add_stream(
@@ -206,7 +214,10 @@ class Router:
             if (victim := self._pending_handshakes.add(connection)) is not None:
                 self.refusals[RefusalReason.CALLERS_REPLACED] += 1
                 victim.close(MeshError("dropped for a newer connection"))
-        connection.start()
+        if outbound and not punched and self.failover.is_redial_obsolete(connection.address):
+            connection.close(MeshError("the existing connection works again"))
+        else:
+            connection.start()
         return connection
 
     def may_accept(self, host: str) -> bool:
@@ -263,7 +274,9 @@ class Router:
         optional = self._accepts_unencrypted()
         if optional and outbound:
             # A second connection to an address is only worth having if it is encrypted.
-            optional = all(other.remote != remote for other in self.connections.values())
+            optional = all(
+                other.remote != remote or self.failover.is_stalled(other) for other in self.connections.values()
+            )
         replaced = self.connection_maker.lost_connection(address_text(remote)) if outbound else LostConnection()
         if passwords and outbound:
             # Each attempt begins with another of the valid passwords, since the last one may have been refused.
@@ -281,6 +294,7 @@ class Router:
                 **self.overlay.features(),
                 **(PUNCHED_FEATURES if punched else {}),
                 EXTENSIONS_FEATURE: " ".join(_EXTENSIONS),
+                FAILOVER_FEATURE: "1",
                 VERSIONS_FEATURE: f"{config.min_protocol_version} {MAX_PROTOCOL_VERSION}",
                 **({admission.REPLACES_FEATURE: str(replaced.uid)} if replaced.uid else {}),
             },
@@ -342,7 +356,10 @@ class Router:
 
     def _check_room(self, connection: Connection) -> None:
         existing = self.connections.get(connection.name)
-        if existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
+        replaced = self.connection_maker.lost_connection(connection.address).uid if connection.outbound else None
+        if existing is not None and existing.uid == replaced:
+            existing.close(MeshError("replaced, since it did not answer"))
+        elif existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
             admission.check_duplicate(connection, existing, self.topology.ourself)
         relayed = connection.name in self.routes.unicast_all
         admission.check_room(connection, len(self.connections), self.config, self._limits, relayed=relayed)
@@ -387,6 +404,7 @@ class Router:
             del self.connections[name]
             self.connection_maker.on_disconnected(connection)
             self._channels.on_closed(connection)
+            self.failover.on_closed(connection)
             self.topology.delete_link(name)
             self.topology.release(name)
             connection.log("connection deleted")
@@ -411,6 +429,7 @@ class Router:
         self._congestion.record_setup(now - connection.opened_at, now)
         self.topology.establish_link(connection.name)
         connection.log("connection fully established")
+        self.failover.on_established(connection)
         self._recalculation.request()
         self._topology_gossip.send_early_entry([connection.name])
         self._topology_gossip.announce()
@@ -469,6 +488,7 @@ class Router:
         self._recalculation.delay = self._timing.route_delay.for_peers(len(self.topology))
         if self._overlay is not None:
             self._overlay.on_routes_changed()
+        self.failover.on_routes_changed()
         self._channels.membership.refresh()
         self.nat.request_review()
 

@@ -7,6 +7,7 @@ which discards unsent bytes. Source: docs/protocol/handshake.md.
 import asyncio
 import contextlib
 import errno
+import fcntl
 import logging
 import os
 import resource
@@ -36,6 +37,8 @@ from mesh.topology.peers import Topology
 _LINGER_RESET = struct.pack("ii", 1, 0)
 # The option that caps the retransmission backoff (Linux 6.15, linux/tcp.h).
 _TCP_RTO_MAX_MS = 44
+# The ioctl for the bytes of a socket that are unsent or unacknowledged (linux/sockios.h).
+_SIOCOUTQ = 0x5411
 # The rate limit for accepting from all sources together; each source has a lower limit of its own.
 _ACCEPT_BURST, _ACCEPTS_PER_S = 200, 1000
 _BACKLOG = 1024
@@ -175,6 +178,12 @@ class _TcpStream(asyncio.Protocol):
 
     def unsent(self) -> int:
         return 0 if self._transport is None else self._transport.get_write_buffer_size() + len(self._batch)
+
+    def unacknowledged(self) -> int:
+        if self._transport is None or self._transport.is_closing():
+            return 0
+        queued: int = struct.unpack("i", fcntl.ioctl(self._transport.get_extra_info("socket"), _SIOCOUTQ, bytes(4)))[0]
+        return self.unsent() + queued
 
     def tcp_info(self) -> bytes:
         """The kernel's struct tcp_info; empty once the stream is closed."""

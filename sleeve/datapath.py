@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, format_peer_name, peer_label
+from mesh.base.probing import Prober, has_failover
 from mesh.base.timers import LinkTimer, until_aligned_tick
 from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4_header, split_run
 from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_big
@@ -23,6 +24,7 @@ from sleeve.fragment import fragment, fragment6
 from sleeve.link import Address, SleeveLink
 from sleeve.path import PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
+from sleeve.probes import SleeveProber
 from sleeve.timing import TIMING
 from sleeve.udp import find_source, interface_mtu, path_mtu, send_with_ttl
 
@@ -61,6 +63,8 @@ class SleeveForwarder:
         self.link = SleeveLink(self, params.connection_uid, self.mtu, remote, pinned=params.punched)
         if remote is not None:
             self.channel.set_remote(remote)
+        ends, peer_detects = (path.ourself, self.peer), has_failover(params.features)
+        self._prober = SleeveProber(self.link, self.channel, self.send_special, ends, peer_detects=peer_detects)
         self._link_timer = LinkTimer(path.loop, self.link, self._apply_link_state, TIMING.round_deadline)
         # The path's limits, as last passed to the channel.
         self._limits: tuple[int, int, bool] | None = None
@@ -96,8 +100,12 @@ class SleeveForwarder:
     def on_control_message(self, tag: int, payload: bytes) -> None:
         if self._stopped:
             return
+        self._prober.on_control_message(tag, payload)
         self.link.on_control(tag, payload, self._path.loop.time())
         self._apply_link_state()
+
+    def list_probers(self) -> Sequence[Prober]:
+        return (self._prober,)
 
     def on_selected(self) -> None:
         # Another data path may have failed because the path MTU has shrunk.
@@ -298,11 +306,16 @@ class SleeveForwarder:
     # --- events of the channel ---
 
     def on_special_frame(self, source: PeerName, destination: PeerName, frame: bytes, sender: Address) -> None:
+        if self._prober.on_special_frame(source, destination, frame):
+            return
         if source != self.peer or destination != self._path.ourself or self._stopped:
             self.channel.count_event("foreign-special")
             return
         self.link.on_special_frame(frame, sender, self._path.loop.time())
         self._apply_link_state()
+
+    def on_activity(self) -> None:
+        self._prober.on_activity()
 
     def on_datagram_too_big(self, path_mtu: int) -> None:
         if not self._stopped:

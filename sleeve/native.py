@@ -20,6 +20,7 @@ from nacl import _sodium
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import UNKNOWN, PeerName
+from mesh.base.probing import Activity
 from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
 from mesh.overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
@@ -181,6 +182,10 @@ class NativeChannel:
         age = -1.0 if self.session is None else lib.session_heartbeat_age(self.session)
         return inf if age < 0 else age
 
+    def take_activity(self) -> Activity:
+        bits = 0 if self.session is None else lib.session_take_activity(self.session)
+        return Activity(bool(bits & lib.FRAME_SENT), bool(bits & lib.FRAME_RECEIVED))
+
     def close(self) -> None:
         if self.session is not None:
             self._final_counts = self.counts - self._python_counts
@@ -196,6 +201,8 @@ class NativeChannel:
             self.events.on_special_frame(
                 PeerName(record.source), PeerName(record.destination), frame, _decode_sender(record)
             )
+        elif record.kind == lib.ACTIVITY:
+            self.events.on_activity()
         elif record.kind == lib.PATH_MTU:
             self._report_too_big()
         elif record.kind == lib.SEND_STATUS:

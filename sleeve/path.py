@@ -12,6 +12,7 @@ from typing import Protocol
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
+from mesh.base.probing import Activity
 from mesh.overlay.interfaces import BridgePort, ForwardingTable, FrameSink
 from sleeve.datagram import DatagramError
 from sleeve.link import Address
@@ -24,8 +25,12 @@ class ChannelEvents(Protocol):
     def on_special_frame(self, source: PeerName, destination: PeerName, frame: bytes, sender: Address) -> None:
         """A special frame arrived. With encryption it is authenticated; the peer names in it are unchecked.
 
-        Only the first heartbeat from an address must be reported; see `PacketChannel.heartbeat_age`.
+        Only the first heartbeat from an address must be reported; see `PacketChannel.heartbeat_age`. The channel
+        answers probes itself. A frame from ourselves to ourselves counts as special, since it is a looped probe.
         """
+
+    def on_activity(self) -> None:
+        """A frame other than a special one has passed since `PacketChannel.take_activity` last returned none."""
 
     def on_datagram_too_big(self, path_mtu: int) -> None:
         """The kernel refused a datagram; `path_mtu` bytes of IP packet would have fit."""
@@ -86,6 +91,9 @@ class PacketChannel(Protocol):
 
     def heartbeat_age(self) -> float:
         """Seconds since the last heartbeat from the address we send to; infinite if the link saw all heartbeats."""
+
+    def take_activity(self) -> Activity:
+        """Whether frames other than special ones were sent or received since the last call."""
 
     def count_event(self, name: str) -> None:
         """Increase a counter on behalf of the forwarder."""

@@ -15,6 +15,7 @@ from operator import itemgetter
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
+from mesh.base.probing import Activity, ProbeKind
 from mesh.overlay.frames import ETHERNET_HEADER, group_into_runs, is_special, split_run
 from mesh.overlay.interfaces import FrameSink
 from sleeve.datagram import (
@@ -30,6 +31,7 @@ from sleeve.datagram import (
 from sleeve.link import HEARTBEAT_SIZE, Address, build_heartbeat
 from sleeve.path import SECRETBOX, ChannelEvents
 from sleeve.pmtu import UNKNOWN_PAYLOAD
+from sleeve.probes import MAX_REPLIES, encode_probe, parse_probe
 from sleeve.tap import TapPort
 from sleeve.timing import TIMING
 from sleeve.udp import MAX_GSO_BYTES, SourceAddress, UdpSocket, bind_sockets
@@ -79,6 +81,9 @@ class PythonChannel:
         self._closed = False
         self._heartbeat = frame_header(peer, ourself, HEARTBEAT_SIZE) + build_heartbeat(params.connection_uid)
         self._reported_at = -inf
+        self._sent = self._received = self._activity_reported = False
+        # The second in which the last probe was answered, and how many were in it.
+        self._reply_second = self._replies = 0
         # Received frames that await delivery, and their source and destination peer. After a datagram with a single
         # frame, the next one usually has the same length and headers, and then needs no parsing.
         self._frames: list[bytes] = []
@@ -111,6 +116,16 @@ class PythonChannel:
     def heartbeat_age(self) -> float:
         return inf
 
+    def take_activity(self) -> Activity:
+        activity, self._sent, self._received = Activity(self._sent, self._received), False, False
+        self._activity_reported = any(activity)
+        return activity
+
+    def _report_activity(self) -> None:
+        if not self._activity_reported:
+            self._activity_reported = True
+            self._events.on_activity()
+
     def count_event(self, name: str) -> None:
         self.counts[name] += 1
 
@@ -128,6 +143,9 @@ class PythonChannel:
         if self._closed:
             self.counts["closed"] += len(frames)
             return
+        if not self._sent:
+            self._sent = True
+            self._report_activity()
         if len(frame) > max_frame:
             # The first frame of a run is the longest.
             self.counts["too-big-for-datagram"] += sum(len(single) > max_frame for single in frames)
@@ -234,9 +252,10 @@ class PythonChannel:
     def _parse_body(self, body: bytes, sender: Address, sink: FrameSink) -> None:
         """Sort the frames of a datagram into special frames and frames to deliver. Raises DatagramError."""
         for source, destination, frame in decode_frames(body):
-            if is_special(frame):
+            if is_special(frame) or source == destination == self._path.ourself:
                 self.counts["frames-in"] += 1
-                self._events.on_special_frame(source, destination, frame, sender)
+                if (source, destination) != (self._peer, self._path.ourself) or not self._answer_probe(frame):
+                    self._events.on_special_frame(source, destination, frame, sender)
                 continue
             if (source, destination) != self._peers:
                 self._deliver_frames(sink)
@@ -245,10 +264,25 @@ class PythonChannel:
             if len(body) == FRAME_OVERHEAD + len(frame):
                 self._last_length, self._last_headers = len(body), body[: FRAME_OVERHEAD + ETHERNET_HEADER]
 
+    def _answer_probe(self, frame: bytes) -> bool:
+        """Answer a probe, to the peer's known address. Return False for other frames."""
+        probe = parse_probe(frame)
+        if probe is None or probe.kind is not ProbeKind.REQUEST:
+            return False
+        if (second := int(self._path.now())) != self._reply_second:
+            self._reply_second, self._replies = second, 0
+        if self._replies < MAX_REPLIES:
+            self._replies += 1
+            self.send_alone(self._path.ourself, self._peer, encode_probe(ProbeKind.REPLY, probe.serial), df=True)
+        return True
+
     def _deliver_frames(self, sink: FrameSink) -> None:
         """Deliver the collected frames, which have the same source and destination peer."""
         frames, self._frames, self._last_length = self._frames, [], -1
         self.counts["frames-in"] += len(frames)
+        if frames and not self._received:
+            self._received = True
+            self._report_activity()
         for run in group_into_runs(frames):
             sink.on_received(*self._peers, run, self._peer)
 

@@ -96,6 +96,36 @@ class Timing(NamedTuple):
     # How long duplicates of a message on an unknown channel are dropped.
     surrogate_memory: float = 30.0
 
+    # --- failure detection (`mesh.failover.detector`) ---
+    # The interval at which links in use are examined, and unanswered probes are repeated.
+    probe_tick: float = 0.2
+    # The interval of probes that measure a working link in use, or test a silent one.
+    probe_sample: float = 1.0
+    # How long after its last frame a link to another release is still probed.
+    probe_linger: float = 1.0
+    # How long a probe is overdue before its link is suspected, and before it is silent. Both lie between two ticks.
+    suspicion: float = 0.21
+    silence: float = 0.61
+    # How long a silent path must reply before it is used again. That grows with failures which follow each other
+    # within the memory.
+    recovery: Backoff = Backoff(1.0, 30.0)
+    failure_memory: float = 60.0
+    # After this time, which exceeds all hold times, a silent path that is on hold returns by its heartbeats alone.
+    silence_handover: float = 75.0
+    # The pauses between echoes while a link is silent, and how long one that came through a relay permits a withdrawal.
+    echo_rounds: Backoff = Backoff(1.0, 4.0)
+    relay_confirmation: float = 2.0
+    # How long a link stays listed after it was listed again for want of another route.
+    relisting_hold: float = 10.0
+    # The pauses between the broadcasts of a withdrawal. Other releases relay it only once they have new routes.
+    withdrawal_pauses: tuple[float, ...] = (0.15, 0.35, 1.0)
+    # A relay waits this long after a withdrawal before it sends its state to the peers that lost gossip on that link.
+    repair_delay: float = 0.3
+    # The interval of probes on idle links that lead out through NAT.
+    nat_probe: float = 2.0
+    # A link is probed if TCP has not acknowledged gossip after this time.
+    gossip_check: float = 0.5
+
     # --- overload ---
     # How long the setup times of links are remembered, and the setup time that round trips alone explain.
     congestion_memory: float = 15.0

@@ -15,6 +15,8 @@ from mesh.base.errors import MeshError, ProtocolError
 from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import CoalescedCall
+from mesh.failover.echo import ECHO_CHANNEL
+from mesh.failover.links import Failover
 from mesh.gossip.isolation import isolate_channel
 from mesh.gossip.membership import MIXED_CHANNEL, MeshMembership
 from mesh.gossip.surrogate import Surrogate
@@ -55,9 +57,12 @@ class GossipChannel:
 
 
 class Channels:
-    def __init__(self, router: LocalRouter, topology_gossip: TopologyGossip, context: Context) -> None:
+    def __init__(
+        self, router: LocalRouter, topology_gossip: TopologyGossip, failover: Failover, context: Context
+    ) -> None:
         self._router, self._ourself = router, router.config.name
         self._topology_gossip = topology_gossip
+        self._failover = failover
         self._scheduler, self._rng, self._timing, self._limits, self._log = context
         # Called with each neighbour's own state: the neighbour's name, the channel, the message. Neighbours that
         # support digests never send their full topology.
@@ -67,6 +72,9 @@ class Channels:
         self._surrogates: dict[str, Surrogate] = {}
         self._waiting: set[Connection] = set()
         self._flush = CoalescedCall(self._scheduler, 0.0, self._flush_waiting)
+        # Neighbours that may have lost gossip on a link to another peer, before that was withdrawn.
+        self._outdated: set[Connection] = set()
+        self._repair = CoalescedCall(self._scheduler, self._timing.repair_delay, self._repair_outdated)
         self.membership = MeshMembership(router, partial(self.broadcast, MIXED_CHANNEL), context)
         self.open(MIXED_CHANNEL, self.membership)
 
@@ -75,7 +83,7 @@ class Channels:
 
         With `digest`, its state is a digest, which is sent to the few neighbours that get the topology's digest.
         """
-        if name in self._gossipers or name == TOPOLOGY_CHANNEL:
+        if name in self._gossipers or name in (TOPOLOGY_CHANNEL, ECHO_CHANNEL):
             raise ValueError(f"gossip channel {name!r} is open already")
         self._gossipers[name] = gossiper
         if digest:
@@ -113,7 +121,9 @@ class Channels:
     def _on_broadcast(self, connection: Connection, payload: bytes) -> None:
         name, source, data = decode_gossip(payload)
         if name == TOPOLOGY_CHANNEL:
-            self._topology_gossip.on_broadcast(connection, source, data)
+            self._outdated.update(self._topology_gossip.on_broadcast(connection, source, data))
+            if self._outdated:
+                self._repair.request()
             return
         with isolate_channel(name, self._log, receiving=True):
             if (update := self._gossiper_of(name).on_broadcast(source, data)) is not None:
@@ -132,6 +142,9 @@ class Channels:
             return
         if name == TOPOLOGY_CHANNEL:
             raise GossipError(f"unexpected topology gossip unicast from {format_peer_name(origin)}")
+        if name == ECHO_CHANNEL:
+            self._failover.on_echo(connection, origin, data)
+            return
         with isolate_channel(name, self._log, receiving=True):
             self._gossiper_of(name).on_unicast(origin, data)
 
@@ -174,7 +187,7 @@ class Channels:
 
     def send_state(self, name: str, peer: PeerName) -> None:
         """Send a channel's full state to a peer, or to the next hop towards it. Does nothing without a route."""
-        hop = peer if peer in self._router.connections else self._router.routes.unicast_all.get(peer)
+        hop = peer if self._has_listed_link(peer) else self._router.routes.unicast_all.get(peer)
         if hop is not None and (connection := self._router.connections.get(hop)) is not None:
             connection.outbox.add_full_state(name)
             self._flush_soon(connection)
@@ -190,12 +203,21 @@ class Channels:
     def send_full_state(self, connection: Connection) -> None:
         """Send the topology and every channel's full state to a new neighbour."""
         self._topology_gossip.send_full_state(connection)
+        self._send_channel_states(connection)
+
+    def _repair_outdated(self) -> None:
+        outdated, self._outdated = self._outdated, set()
+        for connection in outdated:
+            self._send_channel_states(connection)
+
+    def _send_channel_states(self, connection: Connection) -> None:
         for name in self._gossipers:
             connection.outbox.add_full_state(name)
         self._flush_soon(connection)
 
     def on_closed(self, connection: Connection) -> None:
         self._waiting.discard(connection)
+        self._outdated.discard(connection)
         self._topology_gossip.on_closed(connection)
 
     def flush(self, connection: Connection) -> None:
@@ -209,6 +231,16 @@ class Channels:
         for (name, source), pending in broadcasts.items():
             for message in pending.messages:
                 connection.send(Tag.GOSSIP_BROADCAST, encode_gossip(name, source, message))
+            self._watch_delivery(connection, name)
+
+    def _watch_delivery(self, connection: Connection, channel: str) -> None:
+        """Have failure detection follow a unicast or broadcast, unless its channel also sends in an idle mesh."""
+        if channel not in (ECHO_CHANNEL, MIXED_CHANNEL, *self._digest_channels):
+            self._failover.on_gossip_sent(connection)
+
+    def _has_listed_link(self, peer: PeerName) -> bool:
+        connection = self._router.connections.get(peer)
+        return connection is not None and not connection.withdrawn
 
     def _encode_state(self, name: str) -> Sequence[bytes]:
         """The messages with a channel's full state; none if its gossiper fails."""
@@ -227,7 +259,7 @@ class Channels:
         self._flush.request()
 
     def _send_unicast(self, name: str, destination: PeerName, payload: bytes) -> None:
-        is_neighbour = destination in self._router.connections
+        is_neighbour = self._has_listed_link(destination)
         hop = destination if is_neighbour else self._router.fresh_routes().unicast_all.get(destination)
         if hop is None:
             raise GossipError(f"unknown relay destination: {format_peer_name(destination)}")
@@ -237,6 +269,7 @@ class Channels:
         if not _may_carry(connection, name):
             raise GossipError(f"not sending a message about passwords to {format_peer_name(hop)}: no encryption")
         connection.send(Tag.GOSSIP_UNICAST, payload)
+        self._watch_delivery(connection, name)
 
     def _relay_broadcast(self, name: str, source: PeerName, message: bytes) -> None:
         routes = self._router.fresh_routes() if source == self._ourself else self._router.routes

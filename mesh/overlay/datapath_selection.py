@@ -20,6 +20,7 @@ from typing import Protocol, runtime_checkable
 
 from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
 from mesh.base.names import UNKNOWN, PeerName, peer_label
+from mesh.base.probing import Probed, Prober
 from mesh.overlay.interfaces import DataPath, Forwarder
 
 OVERLAYS_FEATURE = "Overlays"
@@ -176,6 +177,10 @@ class DataPathConnection:
 
     def count_encrypted_packets(self) -> int:
         return max((forwarder.count_encrypted_packets() for forwarder in self._list_forwarders()), default=0)
+
+    def list_probers(self) -> Sequence[Prober]:
+        probed = (forwarder for forwarder in self._list_forwarders() if isinstance(forwarder, Probed))
+        return [prober for forwarder in probed for prober in forwarder.list_probers()]
 
     def _list_forwarders(self) -> Iterator[Forwarder]:
         return (slot.forwarder for slot in self.slots if slot.forwarder is not None)

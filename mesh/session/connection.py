@@ -44,6 +44,9 @@ class Wire(Protocol):
     def unsent(self) -> int:
         """Bytes accepted by `send` that have not left yet."""
 
+    def unacknowledged(self) -> int:
+        """Bytes accepted by `send` that the peer's host has not acknowledged yet."""
+
 
 class ConnectionState(Enum):
     """The stages of a connection, in order."""
@@ -81,7 +84,7 @@ class Connection:
         "address", "bytes_in", "bytes_out", "encrypted_overlay", "ended_by_peer", "error", "established", "features",
         "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched",
         "rekeying", "remote", "session_key", "state", "supports_digests", "supports_early_entries", "uid", "version",
-        "wire",
+        "wire", "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -119,6 +122,8 @@ class Connection:
         self.password = b""
         self.version = 0
         self.established = False
+        # Whether the link is left out of our topology entry, because it is silent (`mesh.failover`).
+        self.withdrawn = False
         self.encrypted_overlay = False
         # Whether the peer supports topology digests and notices, and early entries (docs/protocol/extensions.md).
         self.supports_digests = False
@@ -149,6 +154,10 @@ class Connection:
     def active(self) -> bool:
         """Whether the connection is part of the mesh."""
         return self.state is ConnectionState.ACTIVE
+
+    def is_acknowledged(self, end: int) -> bool:
+        """Whether the peer's host has acknowledged all that was sent when `bytes_out` had this value."""
+        return self.bytes_out - self.wire.unacknowledged() >= end
 
     def log(self, text: str, level: int = logging.INFO) -> None:
         """Log with the prefix that scripts parse."""

@@ -71,6 +71,8 @@ class TopologyGossip:
         self._urgent = False
         self._early_entries = CoalescedCall(scheduler, timing.prompt_delay, self._send_early_entries)
         self._early_receivers: set[PeerName] = set()
+        self._withdrawal = CoalescedCall(scheduler, 0.0, self._broadcast_withdrawal)
+        self._withdrawal_pauses = iter(timing.withdrawal_pauses)
         # Neighbours whose early entry has not been relayed yet.
         self._withheld: set[PeerName] = set()
         # New entries of other peers that wait to be relayed, and the neighbours that are known to have each.
@@ -97,7 +99,7 @@ class TopologyGossip:
     def stop(self) -> None:
         """Cancel all timers."""
         self._requests.stop()
-        for coalesced in (self._announcement, self._early_entries, self._relay, self._verification):
+        for coalesced in (self._announcement, self._early_entries, self._withdrawal, self._relay, self._verification):
             coalesced.cancel()
 
     # --- our own entry ---
@@ -119,6 +121,31 @@ class TopologyGossip:
     def announce_loss(self, neighbour: PeerName) -> None:
         """Announce that a link ended. That is urgent if peers use it, having seen it announced as established."""
         self.announce(urgent=neighbour in self._announced_links)
+
+    def announce_now(self) -> None:
+        """Announce our entry without batching, because failure detection has withdrawn or restored a link."""
+        self._urgent, self._announce_by = True, self._scheduler.now()
+        self._announcement.cancel()
+        self._announcement.request(0.0)
+        self._note_change()
+
+    def announce_withdrawal(self) -> None:
+        """Announce that a link is withdrawn, also to its other end, which requests a neighbour's entry from nobody."""
+        self._withdrawal_pauses = iter(self._timing.withdrawal_pauses)
+        self._withdrawal.cancel()
+        self._withdrawal.request()
+        self.announce_now()
+
+    def _broadcast_withdrawal(self) -> None:
+        """Send our entry as a broadcast, which every release relays in full, towards the ends of withdrawn links."""
+        routes, connections = self._router.fresh_routes(), self._router.connections
+        hops = {routes.unicast_all.get(name) for name, connection in connections.items() if connection.withdrawn}
+        ourself = self._topology.ourself.name
+        message = encode_gossip(TOPOLOGY_CHANNEL, ourself, self._topology.encode([ourself]))
+        for connection in [connection for name, connection in connections.items() if name in hops]:
+            connection.send(Tag.GOSSIP_BROADCAST, message)
+        if hops and (pause := next(self._withdrawal_pauses, None)) is not None:
+            self._withdrawal.request(pause)
 
     def _send_announcement(self) -> None:
         congestion = 0.0 if self._urgent else self._router.congestion_delay()
@@ -233,16 +260,20 @@ class TopologyGossip:
         self._withheld -= names
         self._queue_relay(names, connection)
 
-    def on_broadcast(self, connection: Connection, source: PeerName, data: bytes) -> None:
-        """Merge a broadcast, as older releases send it, and relay all of it along the source's tree."""
+    def on_broadcast(self, connection: Connection, source: PeerName, data: bytes) -> list[Connection]:
+        """Merge a broadcast, and relay all of it along the source's tree.
+
+        Return those of our next hops in that tree to which the source's entry has just lost its link.
+        """
+        before = self._topology.get(source)
         names = self._merge_update(connection, data).described
         if not names:
-            return
+            return []
         message = encode_gossip(TOPOLOGY_CHANNEL, source, self._topology.encode(names))
-        for hop in self._router.routes.broadcast_all(source):
-            neighbour = self._router.connections.get(hop)
-            if neighbour is not None:
-                neighbour.send(Tag.GOSSIP_BROADCAST, message)
+        hops = list(filter(None, map(self._router.connections.get, self._router.fresh_routes().broadcast_all(source))))
+        for hop in hops:
+            hop.send(Tag.GOSSIP_BROADCAST, message)
+        return [hop for hop in hops if before is not None and hop.name in before.links]
 
     def on_extension(self, connection: Connection, tag: int, payload: bytes) -> None:
         """Handle an extension message. Raises ProtocolError if it is malformed."""
@@ -322,7 +353,7 @@ class TopologyGossip:
     def _announces_to_us(self, name: PeerName) -> bool:
         """Whether this peer sends us each announcement itself. Requests would fetch the versions in between."""
         owner = self._router.connections.get(name)
-        return owner is not None and owner.supports_early_entries
+        return owner is not None and owner.supports_early_entries and not owner.withdrawn
 
     def _is_stale(self, name: PeerName, stamp: Stamp) -> bool:
         """Whether this entry is no newer than the one that we removed a moment ago."""

@@ -206,6 +206,10 @@ class Topology:
         link = self.ourself.links[remote]
         self._change_links({**self.ourself.links, remote: link._replace(established=True)})
 
+    def restore_link(self, link: ListedLink) -> None:
+        """List a link again that `delete_link` had withdrawn."""
+        self._change_links({**self.ourself.links, link.remote: link})
+
     def delete_link(self, remote: PeerName) -> None:
         self._change_links({name: link for name, link in self.ourself.links.items() if name != remote})
 

@@ -22,8 +22,11 @@ enum {
 };
 
 /* Kinds of records in the rings, and the rings in the order in which Python empties them. */
-enum { CAPTURED, RECEIVED, SPECIAL, PATH_MTU, SEND_STATUS, BAD_DATAGRAM, DIVERTED };
+enum { CAPTURED, RECEIVED, SPECIAL, PATH_MTU, SEND_STATUS, BAD_DATAGRAM, DIVERTED, ACTIVITY };
 enum { EVENTS_PYTHON, EVENTS_TX, EVENTS_RX, FRAMES_TX, FRAMES_RX, RINGS };
+
+/* The bits of a session's activity. Special frames and looped probes set none. */
+enum { FRAME_SENT = 1, FRAME_RECEIVED = 2 };
 
 /* Loops to run in one thread. */
 enum { RUN_TX = 1, RUN_RX = 2 };
@@ -93,6 +96,8 @@ void session_send_alone(
 uint64_t session_count(session *, int which);
 /* Seconds since the last heartbeat from the peer's address; negative if there was none. */
 double session_heartbeat_age(session *);
+/* The activity since the last call. If there was none, the next frame causes a record of the kind ACTIVITY. */
+int session_take_activity(session *);
 
 record *ring_next(core *, int ring);
 uint8_t *ring_frame(record *);

@@ -15,8 +15,9 @@
  * (send.c), deliver it, or both for a flood; 6. coalesce delivered frames of one flow (gro.c), write them to the TAP.
  *
  * Upcalls. Python gets frames that the table does not cover or that exceed the path MTU, special frames (heartbeats and
- * probes), send errors and reports of bad datagrams. They are records in rings (ring.c), announced by an eventfd.
- * Events have rings of their own, so a flood of frames cannot displace a heartbeat.
+ * probes), send errors, reports of bad datagrams, and the first frame on an idle link. They are records in rings
+ * (ring.c), announced by an eventfd. Events have rings of their own, so a flood of frames cannot displace a heartbeat.
+ * The probes of failure detection are answered here, so a busy event loop does not look like a dead link.
  *
  * Locking. One rwlock protects the table and the sessions. Python changes them under the write lock. A loop holds the
  * read lock for one batch, flushes its outbox, and keeps no pointer beyond that. Each of the three sending threads has
@@ -42,6 +43,11 @@
 #define PLAIN_HEADER 6
 #define SEALED_HEADER 30
 #define HEARTBEAT_SIZE (ETHERNET + 8)
+/* A probe is a special frame with a kind and a serial number (docs/protocol/failover.md). */
+#define PROBE_SIZE (ETHERNET + 3)
+enum { PROBE_REQUEST = 1, PROBE_REPLY = 2 };
+/* In a session's activity: Python will read it soon, and needs no record. */
+#define ACTIVITY_REPORTED 4
 #define SEQUENCE_SIZE 8
 #define TAG_SIZE 16
 #define MAX_PAYLOAD 65507
@@ -87,6 +93,10 @@ struct session {
     uint64_t peer, uid, reported_at;
     /* When the peer's last heartbeat arrived. While this is 0, the next heartbeat goes to Python. */
     uint64_t heartbeat_at;
+    /* The second in which the last probe was answered, and how many were in it. */
+    uint64_t reply_second;
+    uint32_t replies;
+    int activity;
     bool encrypted, aegis, outbound, listening;
     /* The peer marks flooded unicast, so its other unicast frames cannot be copies. */
     bool marks_floods;
@@ -186,6 +196,11 @@ bool outbox_init(outbox *, core *, int index, ring *events);
 void outbox_free(outbox *);
 /* Reserve space for a frame of `size` bytes in a session's datagram; NULL if it cannot be sent. */
 uint8_t *outbox_reserve(outbox *, session *, uint64_t source, uint64_t destination, uint32_t size, int df);
+/* Send a frame at once, in a datagram of its own. It counts as no activity. */
+void outbox_send_alone(
+    outbox *, session *, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df);
+/* Record FRAME_SENT or FRAME_RECEIVED, and wake Python's failure detection if the session was idle. */
+void note_activity(outbox *, session *, int bit);
 void outbox_flush(outbox *);
 void outbox_forget(outbox *, session *);
 /* The send path for a frame of `size` bytes that begins with `head`: 1 with DF, 0 without, -1 if Python must decide. */

@@ -14,6 +14,8 @@
 #define CONTROL_BYTES CMSG_SPACE(sizeof(int))
 /* The minimum time between two reports about one session's bad datagrams. */
 #define REPORT_INTERVAL_NS UINT64_C(60000000000)
+/* The most probes of one session that are answered in a second; sleeve/probes.py has the same. */
+#define MAX_REPLIES 50
 
 struct rx {
     core *core;
@@ -194,10 +196,32 @@ static bool is_heartbeat(const core *c, const session *s, const uint8_t *body, u
         && get48(uid) == s->uid >> 16 && get16(uid + NAME_SIZE) == (s->uid & 0xffff);
 }
 
+/* Answer a probe of the session's peer. Returns false for other frames. The reply goes to the peer's known address,
+ * wherever the request came from. */
+static bool answer_probe(rx *r, session *s, const uint8_t *body, uint32_t length)
+{
+    uint8_t reply[PROBE_SIZE];
+    if (length != PROBE_SIZE || body[FRAME_HEADER + ETHERNET] != PROBE_REQUEST || get48(body) != s->peer
+        || get48(body + NAME_SIZE) != r->core->ourself)
+        return false;
+    uint64_t second = r->now / UINT64_C(1000000000);
+    if (second != s->reply_second)
+        s->reply_second = second, s->replies = 0;
+    if (s->replies < MAX_REPLIES) {
+        s->replies++;
+        memcpy(reply, body + FRAME_HEADER, PROBE_SIZE);
+        reply[ETHERNET] = PROBE_REPLY;
+        outbox_send_alone(&r->out, s, r->core->ourself, s->peer, reply, PROBE_SIZE, 1);
+    }
+    return true;
+}
+
 /* Handle a special frame. Python gets only the first heartbeat from an address; later ones just record their time. */
 static void handle_special_frame(
     rx *r, session *s, const struct sockaddr_storage *from, const uint8_t *body, uint32_t length)
 {
+    if (answer_probe(r, s, body, length))
+        return;
     bool heartbeat = is_from_peer(s, from) && is_heartbeat(r->core, s, body, FRAME_HEADER + length);
     bool reported = heartbeat && s->heartbeat_at;
     if (!reported)
@@ -222,10 +246,14 @@ static void handle_frames(rx *r, session *s, const struct sockaddr_storage *from
             break;
         }
         frame_count++;
-        if (is_special(body, length))
+        /* A frame from us to ourselves is a looped probe. */
+        if (is_special(body, length) || (source == r->core->ourself && destination == source)) {
             handle_special_frame(r, s, from, body - FRAME_HEADER, length);
-        else if (!forward_frame(r, s, source, destination, body, length))
-            upcall_frame(r, RECEIVED, s, from, source, destination, body, length);
+        } else {
+            note_activity(&r->out, s, FRAME_RECEIVED);
+            if (!forward_frame(r, s, source, destination, body, length))
+                upcall_frame(r, RECEIVED, s, from, source, destination, body, length);
+        }
         body += length, size -= length;
     }
     counter_add(s->counts, FRAMES_IN, frame_count);

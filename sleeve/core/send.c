@@ -45,14 +45,25 @@ int choose_send_path(const session *s, const uint8_t *head, uint32_t head_size, 
     return fits ? 1 : -1;
 }
 
-static void report_event(outbox *out, session *s, uint32_t kind, uint32_t value)
+/* Returns false if the ring is full. */
+static bool report_event(outbox *out, session *s, uint32_t kind, uint32_t value)
 {
     record *entry = ring_reserve(out->events, kind, 0);
     if (entry == NULL)
-        return;
+        return false;
     entry->serial = s->serial;
     entry->value = value;
     ring_publish(out->events);
+    return true;
+}
+
+void note_activity(outbox *out, session *s, int bit)
+{
+    if (__atomic_load_n(&s->activity, __ATOMIC_RELAXED) & bit)
+        return;
+    bool reported = __atomic_fetch_or(&s->activity, bit | ACTIVITY_REPORTED, __ATOMIC_RELAXED) & ACTIVITY_REPORTED;
+    if (!reported && !report_event(out, s, ACTIVITY, 0))
+        __atomic_store_n(&s->activity, 0, __ATOMIC_RELAXED);
 }
 
 static int counter_for_errno(int error)
@@ -246,7 +257,7 @@ static send_batch *find_batch(outbox *out, session *s, int df)
     return batch;
 }
 
-uint8_t *outbox_reserve(outbox *out, session *s, uint64_t source, uint64_t destination, uint32_t size, int df)
+static uint8_t *reserve_frame(outbox *out, session *s, uint64_t source, uint64_t destination, uint32_t size, int df)
 {
     uint32_t needed = FRAME_HEADER + size;
     if (s->header_size + needed > MAX_PAYLOAD) {
@@ -278,6 +289,27 @@ uint8_t *outbox_reserve(outbox *out, session *s, uint64_t source, uint64_t desti
     batch->end += needed;
     batch->frames++;
     return at + FRAME_HEADER;
+}
+
+uint8_t *outbox_reserve(outbox *out, session *s, uint64_t source, uint64_t destination, uint32_t size, int df)
+{
+    note_activity(out, s, FRAME_SENT);
+    return reserve_frame(out, s, source, destination, size, df);
+}
+
+void outbox_send_alone(
+    outbox *out, session *s, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df)
+{
+    if (s->has_remote)
+        batch_flush(out, find_batch(out, s, df));
+    uint8_t *to = reserve_frame(out, s, source, destination, size, df);
+    if (to) {
+        memcpy(to, frame, size);
+        send_batch *batch = find_batch(out, s, df);
+        finish_datagram(batch);
+        if (batch_send(out, batch) && __atomic_exchange_n(&s->send_errno, 0, __ATOMIC_RELAXED))
+            report_event(out, s, SEND_STATUS, 0);
+    }
 }
 
 void outbox_flush(outbox *out)
@@ -315,19 +347,19 @@ void session_send(
 void session_send_alone(
     core *c, session *s, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df)
 {
-    outbox *out = &c->python;
     pthread_rwlock_rdlock(&c->lock);
-    if (s->has_remote)
-        batch_flush(out, find_batch(out, s, df));
-    uint8_t *to = outbox_reserve(out, s, source, destination, size, df);
-    if (to) {
-        memcpy(to, frame, size);
-        send_batch *batch = find_batch(out, s, df);
-        finish_datagram(batch);
-        if (batch_send(out, batch) && __atomic_exchange_n(&s->send_errno, 0, __ATOMIC_RELAXED))
-            report_event(out, s, SEND_STATUS, 0);
-    }
+    outbox_send_alone(&c->python, s, source, destination, frame, size, df);
     pthread_rwlock_unlock(&c->lock);
+}
+
+int session_take_activity(session *s)
+{
+    int before = __atomic_load_n(&s->activity, __ATOMIC_RELAXED), bits;
+    do
+        bits = before & ~ACTIVITY_REPORTED;
+    while (!__atomic_compare_exchange_n(
+        &s->activity, &before, bits ? ACTIVITY_REPORTED : 0, true, __ATOMIC_RELAXED, __ATOMIC_RELAXED));
+    return bits;
 }
 
 void core_flush(core *c)

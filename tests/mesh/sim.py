@@ -216,6 +216,9 @@ class SimWire:
     def unsent(self) -> int:
         return 0
 
+    def unacknowledged(self) -> int:
+        return sum(map(len, self._stalled or ()))
+
     def ended(self) -> None:
         """The other end reset the stream."""
         if self.open:

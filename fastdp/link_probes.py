@@ -1,0 +1,118 @@
+"""Failure detection on one fastdp link: which probes to send, and which frames show that the link works. Sans-IO.
+
+The peer's kernel answers a kernel probe, but along its own route to us, and only if that is on fastdp. Its router
+answers a heartbeat that is marked as a probe, whatever the routes. Retries therefore alternate between the two. Both
+have the full MTU. Other releases answer neither. Source: docs/protocol/failover.md.
+"""
+
+from math import inf
+from typing import Protocol
+
+from fastdp.codec import encode_heartbeat_probe, encode_probe_request, parse_heartbeat_probe, parse_probe_serial
+from fastdp.link import FastLink
+from mesh.base.probing import RECEIPT, Activity, ProbeEvents, ProbeKind, ProbePurpose
+
+# Directly routed packets say nothing about VXLAN, on which the link depends. They count only in numbers that may
+# displace probes.
+_MIN_DIRECT_FRAMES = 50
+
+
+class ProberEffects(Protocol):
+    """What a prober needs of its forwarder. `direct` is whether the link routes directly."""
+
+    direct: bool
+
+    def send_special(self, frame: bytes) -> object: ...
+
+    def poll_frames(self) -> None:
+        """Have `add_frames` called with the frames that the kernel has counted."""
+
+
+class FastProber:
+    """`mesh.base.probing.Prober`. `mtu` is the bridge's, in bytes. `kernel_answers` if the peer has eBPF."""
+
+    name = "fastdp"
+
+    def __init__(
+        self,
+        effects: ProberEffects,
+        link: FastLink,
+        connection_uid: int,
+        mtu: int,
+        *,
+        peer_detects: bool,
+        kernel_answers: bool,
+    ) -> None:
+        self._effects = effects
+        self._link = link
+        self._uid = connection_uid
+        self._mtu = mtu
+        self.can_probe = peer_detects
+        self._kernel_answers = kernel_answers
+        self._events: ProbeEvents | None = None
+        self._activity = Activity()
+        self._activity_reported = False
+
+    @property
+    def works(self) -> bool:
+        return self._link.works
+
+    @property
+    def min_frames(self) -> float:
+        return inf if not self.can_probe else _MIN_DIRECT_FRAMES if self._effects.direct else 1
+
+    def attach(self, events: ProbeEvents) -> None:
+        self._events = events
+
+    def take_activity(self) -> Activity:
+        self._effects.poll_frames()
+        activity, self._activity = self._activity, Activity()
+        self._activity_reported = any(activity)
+        return activity
+
+    def send_probe(self, serial: int, purpose: ProbePurpose) -> None:
+        for_kernel = purpose is ProbePurpose.FIRST or (purpose is ProbePurpose.RETRY and serial % 2)
+        if for_kernel and self._kernel_answers:
+            self._effects.send_special(encode_probe_request(self._mtu, serial))
+        else:
+            self._send_heartbeat(ProbeKind.REQUEST, serial)
+
+    def send_receipt(self) -> None:
+        self._send_heartbeat(ProbeKind.REPLY, RECEIPT)
+
+    def set_bypassed(self, bypassed: bool) -> None:
+        self._link.set_unanswered(bypassed)
+
+    def _send_heartbeat(self, kind: ProbeKind, serial: int) -> None:
+        self._effects.send_special(encode_heartbeat_probe(self._uid, self._mtu, self._link.receiving, kind, serial))
+
+    # --- calls from the data path ---
+
+    def add_frames(self, sent: int, received: int) -> None:
+        """Count containers' frames."""
+        if sent or received:
+            self._activity = Activity(self._activity.sent or sent > 0, self._activity.received + received)
+            self.report_activity()
+
+    def report_activity(self) -> None:
+        if not self._activity_reported and self._events is not None:
+            self._activity_reported = True
+            self._events.on_activity()
+
+    def on_heartbeat(self, heartbeat: bytes) -> None:
+        """Handle a valid heartbeat, which may be a probe or a reply."""
+        if self.can_probe and (probe := parse_heartbeat_probe(heartbeat)) is not None:
+            kind, serial = probe
+            if kind is ProbeKind.REQUEST:
+                self._send_heartbeat(ProbeKind.REPLY, serial)
+            else:
+                self.on_reply(serial)
+
+    def on_kernel_reply(self, frame: bytes) -> None:
+        # The probes of `fastdp.probes` have no serial number.
+        if serial := parse_probe_serial(frame):
+            self.on_reply(serial)
+
+    def on_reply(self, serial: int) -> None:
+        if self._events is not None:
+            self._events.on_reply(self, serial)

@@ -1,0 +1,1 @@
+"""Detects links that silently drop packets, and routes around them."""

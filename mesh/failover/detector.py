@@ -1,0 +1,233 @@
+"""Decides which data paths of one link are silent, that is, drop packets without an error. Sans-IO.
+
+Theory of operation. The detector ticks only while the link carries frames or is in doubt. A tick in which we sent
+frames and had no sign of life is a *miss*, and sends a probe. Signs of life are replies, and the frames of a peer that
+detects failures itself: if only our direction fails, that peer is the one that hears nothing. A router that receives a
+stream and sends nothing back returns receipts, so a flood that displaces our probes does not silence the link.
+
+    misses in a row, plus a round trip    what happens
+    `suspicion`                           the later data paths are probed too, and an echo goes over TCP
+    `silence` and another round trip      the verdict, if the echo permits it
+
+The echo tells a silent path from a peer that is only slow:
+
+    the echo                                        conclusion
+    has returned                                    the peer's router runs and TCP passes, so UDP is silent
+    is acknowledged by the peer's kernel only       its router is busy or suspended: wait
+    is not acknowledged, but something arrives      the link is congested: wait
+    is not acknowledged, and nothing arrives        everything is silent
+
+Time is counted in ticks, and a late tick concludes nothing, since this router was then starved itself. A silent path is
+probed once a second, and works again after a series of replies. Source: docs/protocol/failover.md.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from math import inf
+from typing import Protocol
+
+from mesh.base.probing import RECEIPT, Activity, ProbePurpose, Prober
+from mesh.base.timing import Timing
+from mesh.failover.quality import ProbeHistory
+
+# Probes for each tick after a miss. At 5 % loss each way, the seven before a verdict are all lost once in ten million.
+_RETRIES = 2
+# A verdict needs this many ticks without a frame or reply on any data path, unless the echo has returned.
+_QUIET_TICKS = 3
+# This many failures in quick succession do not yet delay the return.
+_UNDAMPED_FAILURES = 3
+
+
+class EchoState(Enum):
+    """What became of the last echo on the link's control connection."""
+
+    RETURNED = auto()
+    ACKNOWLEDGED = auto()
+    UNACKNOWLEDGED = auto()
+
+
+class DetectorEffects(Protocol):
+    """The actions that a detector requests."""
+
+    def on_suspected(self) -> None:
+        """Send an echo, and look for a relay. It is repeated while the suspicion lasts."""
+
+    def read_echo(self) -> EchoState: ...
+
+
+@dataclass(slots=True)
+class _Silence:
+    """The state of a silent data path."""
+
+    since: float
+    probed_at: float
+    replied_at: float = -inf
+    replies: int = 0
+    bypassed: bool = False
+
+
+class LinkDetector:
+    """The detector of one link. `probers` are in order of preference, and `peer_detects` if it has the extension."""
+
+    def __init__(
+        self, probers: Sequence[Prober], effects: DetectorEffects, timing: Timing, *, peer_detects: bool
+    ) -> None:
+        self._probers = probers
+        self._effects = effects
+        self._timing = timing
+        self._peer_detects = peer_detects
+        self.history = ProbeHistory()
+        self._silent: dict[Prober, _Silence] = {}
+        self._current: Prober | None = None
+        self._misses = self._suspected_ticks = 0
+        # The paths that replied since the last tick, and since the suspicion began.
+        self._replied: set[Prober] = set()
+        self._alternatives: set[Prober] = set()
+        # The paths on which frames showed in the last tick that they work.
+        self._streaming: set[Prober] = set()
+        self._quiet_ticks = 0
+        self._probe_until = self._sampled_at = self._failed_at = -inf
+        self._requested = False
+        self._failures = 0
+        # How often a data path was put on hold in favour of a later one.
+        self.bypasses = 0
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether no data path works. One that cannot be probed shares the fate of those that can."""
+        working = (prober for prober in self._probers if prober.works and prober not in self._silent)
+        return not any(prober.can_probe or not self._silent for prober in working)
+
+    @property
+    def is_recovering(self) -> bool:
+        """Whether a silent path has begun to reply again."""
+        return any(silence.replies for silence in self._silent.values())
+
+    def request_probe(self) -> None:
+        """Probe the link at the next tick, even if it carries no frames."""
+        self._requested = True
+
+    def on_reply(self, prober: Prober, serial: int, now: float) -> None:
+        sender = prober if serial == RECEIPT else self.history.record_reply(serial, now)
+        if sender is not None:
+            self._replied.add(sender)
+
+    def tick(self, now: float, *, routed: bool, late: bool) -> bool:
+        """Advance by one tick. `routed` if frames are routed over the link. Return whether to tick again."""
+        activity = {prober: prober.take_activity() for prober in self._probers}
+        replied, self._replied = self._replied, set()
+        requested, self._requested = self._requested, False
+        sent = any(frames.sent for frames in activity.values())
+        received = any(frames.received for frames in activity.values())
+        self._quiet_ticks = 0 if received or replied else self._quiet_ticks + 1
+        self._send_receipts(activity)
+        self._probe_silent_paths(replied, now)
+        if not self._peer_detects and (sent or received):
+            # Such a peer does not notice when its frames stop arriving, so we probe on its behalf.
+            self._probe_until = now + self._timing.probe_linger
+        # Its replies follow its routes.
+        current = self._find_current() if routed or self._peer_detects else None
+        if current is not self._current or current in replied:
+            self._current, self._misses, self._suspected_ticks = current, 0, 0
+        self._alternatives |= replied
+        if current in self._streaming:
+            if now - self._sampled_at >= self._timing.probe_sample and sent:
+                self._send_probe(current, ProbePurpose.FIRST, now)
+        elif current is not None and (self._misses or requested or self._awaits_reply(sent, current in replied, now)):
+            self._count_miss(current, now, late=late)
+        return bool(sent or received or self._misses or self._silent or now < self._probe_until)
+
+    def _find_current(self) -> Prober | None:
+        """Return the prober that speaks for the data path in use."""
+        return next(
+            (each for each in self._probers if each.works and each.can_probe and each not in self._silent), None
+        )
+
+    def _awaits_reply(self, sent: bool, replied: bool, now: float) -> bool:
+        """Return whether this tick's traffic calls for a probe."""
+        if now < self._probe_until:
+            return True
+        return sent and (not replied or now - self._sampled_at >= self._timing.probe_sample)
+
+    def _send_receipts(self, activity: dict[Prober, Activity]) -> None:
+        streaming = {prober for prober, frames in activity.items() if frames.received >= prober.min_frames}
+        for prober in self._probers:
+            if prober in streaming and prober in self._streaming and not activity[prober].sent:
+                prober.send_receipt()
+        self._streaming = streaming
+
+    def _send_probe(self, prober: Prober, purpose: ProbePurpose, now: float) -> None:
+        if is_sample := purpose is ProbePurpose.FIRST:
+            self._sampled_at = now
+        prober.send_probe(self.history.add(prober, now, is_sample=is_sample), purpose)
+
+    # --- from a miss to the verdict ---
+
+    def _count_miss(self, current: Prober, now: float, *, late: bool) -> None:
+        timing, round_trip = self._timing, self.history.round_trip or 0.0
+        # How long the first probe is overdue.
+        overdue = self._misses * timing.probe_tick - round_trip
+        self._misses += 1
+        later = self._probers[self._probers.index(current) + 1 :]
+        standby = [prober for prober in later if prober.works and prober.can_probe and prober not in self._silent]
+        if self._suspected_ticks and overdue > timing.silence + round_trip and not late and self._is_conclusive():
+            self._declare_silent(current, standby, now)
+            return
+        if overdue <= 0:
+            self._send_probe(current, ProbePurpose.FIRST, now)
+            return
+        probers = [current]
+        if overdue > timing.suspicion or self._suspected_ticks:
+            if not self._suspected_ticks:
+                self._alternatives.clear()
+            if self._suspected_ticks % round(timing.probe_sample / timing.probe_tick) == 0:
+                self._effects.on_suspected()
+            self._suspected_ticks += 1
+            probers += standby
+        for prober in probers * _RETRIES:
+            self._send_probe(prober, ProbePurpose.RETRY, now)
+
+    def _is_conclusive(self) -> bool:
+        echo = self._effects.read_echo()
+        return echo is EchoState.RETURNED or (echo is EchoState.UNACKNOWLEDGED and self._quiet_ticks >= _QUIET_TICKS)
+
+    def _declare_silent(self, current: Prober, standby: Sequence[Prober], now: float) -> None:
+        for prober in (current, *standby):
+            if prober is current or prober not in self._alternatives:
+                self._silent[prober] = _Silence(since=now, probed_at=now)
+        self._failures = self._failures + 1 if now - self._failed_at < self._timing.failure_memory else 1
+        self._failed_at = now
+        self._misses = self._suspected_ticks = 0
+        self._bypass_silent_paths()
+
+    def _bypass_silent_paths(self) -> None:
+        """Put the silent paths on hold that precede a working one. The connection would end if all were on hold."""
+        current = self._find_current()
+        for prober in self._probers[: 0 if current is None else self._probers.index(current)]:
+            if (silence := self._silent.get(prober)) is not None and not silence.bypassed:
+                silence.bypassed = True
+                self.bypasses += 1
+                prober.set_bypassed(True)
+
+    # --- recovery ---
+
+    def _probe_silent_paths(self, replied: set[Prober], now: float) -> None:
+        if not self._silent:
+            return
+        timing = self._timing
+        recovery_s = timing.recovery.delay(max(1, self._failures - _UNDAMPED_FAILURES + 1))
+        for prober, silence in list(self._silent.items()):
+            if prober in replied:
+                silence.replies, silence.replied_at = silence.replies + 1, now
+            elif now - silence.replied_at > timing.silence + 2 * (self.history.round_trip or 0.0):
+                silence.replies = 0
+            left_to_heartbeats = now - silence.since > timing.silence_handover and not prober.works
+            if silence.replies >= round(recovery_s / timing.probe_tick) or left_to_heartbeats:
+                del self._silent[prober]
+                if silence.bypassed:
+                    prober.set_bypassed(False)
+            elif silence.replies or now - silence.probed_at > timing.probe_sample - timing.probe_tick / 2:
+                silence.probed_at = now
+                self._send_probe(prober, ProbePurpose.RECOVERY, now)
+        self._bypass_silent_paths()

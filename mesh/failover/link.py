@@ -1,0 +1,179 @@
+"""Failover for one connection: sends its echoes, and decides when its link is withdrawn, listed again or redialled.
+
+    state       event                                                        next state
+    up          the detector finds all data paths silent                     silent
+    silent      an echo has returned through a relay                         withdrawn
+    silent      a data path works again                                      up
+    withdrawn   a data path works again, and a direct echo has returned      up
+    withdrawn   no route leads to the peer, or TCP carries the frames        silent
+
+The echo through a relay shows that withdrawing the link helps: that neither our own uplink nor the peer is what failed.
+It reaches the peer only if that has the extension and the relay is its neighbour. Otherwise it returns from the relay,
+and the topology has to vouch for the rest of the way. Source: docs/protocol/failover.md.
+"""
+
+from collections.abc import Sequence
+from math import inf
+from typing import NamedTuple, Protocol
+
+from mesh.base.context import Context
+from mesh.base.names import PeerName
+from mesh.base.probing import ProbeKind, Prober, has_failover
+from mesh.failover.detector import EchoState, LinkDetector
+from mesh.failover.echo import ECHO_CHANNEL, encode_echo
+from mesh.failover.status import LinkState, LinkStatus
+from mesh.session.connection import Connection
+from mesh.session.messages import Tag, encode_gossip_unicast
+
+
+class Relays(NamedTuple):
+    """The first hops of the shortest detours to a peer, by name. `adjacent` if they are the peer's neighbours."""
+
+    hops: Sequence[Connection]
+    adjacent: bool
+
+
+class LinkOwner(Protocol):
+    """The members are documented in `mesh.failover.links.Failover`."""
+
+    ourself: PeerName
+
+    def activate(self, link: "MonitoredLink") -> None: ...
+
+    def check_link(self, name: PeerName) -> None: ...
+
+    def find_relays(self, name: PeerName) -> Relays: ...
+
+    def set_state(self, link: "MonitoredLink", state: LinkState) -> None: ...
+
+    def redial(self, link: "MonitoredLink") -> None: ...
+
+
+class MonitoredLink:
+    """An established connection (`mesh.base.probing.ProbeEvents`, `DetectorEffects`)."""
+
+    def __init__(self, owner: LinkOwner, connection: Connection, probers: Sequence[Prober], context: Context) -> None:
+        assert connection.features is not None
+        self._owner = owner
+        self.connection = connection
+        self._scheduler, self._rng, self._timing, _, _ = context
+        self.peer_detects = has_failover(connection.features.raw)
+        self.detector = LinkDetector(probers, self, self._timing, peer_detects=self.peer_detects)
+        self.state = LinkState.UP
+        self.has_tcp_carrier = False
+        # The connection's `bytes_out` after the last direct echo, and when that returned.
+        self._echo_end = 0
+        self._echo_returned_at = -inf
+        self._relay_confirmed_at = -inf
+        # The rounds of echoes since the link became silent, and the earliest times for the next actions.
+        self._rounds = 0
+        self._next_round_at = self._next_dial_at = self._listed_until = -inf
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the control connection is as silent as the data paths."""
+        return self.state is not LinkState.UP and self._echo_returned_at == inf
+
+    def read_status(self) -> LinkStatus:
+        history = self.detector.history
+        reason = "" if self.state is LinkState.UP else self.explain_silence()
+        return LinkStatus(self.state, reason, history.round_trip, history.estimate_loss(self._scheduler.now()))
+
+    def explain_silence(self) -> str:
+        return "neither UDP nor TCP is answered" if self.is_stalled else "UDP is not answered, although TCP is"
+
+    # --- events of the probers and the detector ---
+
+    def on_activity(self) -> None:
+        self._owner.activate(self)
+
+    def on_reply(self, prober: Prober, serial: int) -> None:
+        self.detector.on_reply(prober, serial, self._scheduler.now())
+
+    def on_suspected(self) -> None:
+        self._send_direct_echo()
+        self._send_relayed_echoes()
+
+    def read_echo(self) -> EchoState:
+        # A router that answers the echo after a pause has the probes before it in its socket, too.
+        if self._scheduler.now() - self._echo_returned_at >= self._timing.probe_tick / 2:
+            return EchoState.RETURNED
+        acknowledged = self._echo_returned_at < inf or self.connection.is_acknowledged(self._echo_end)
+        return EchoState.ACKNOWLEDGED if acknowledged else EchoState.UNACKNOWLEDGED
+
+    # --- echoes ---
+
+    def on_echo_returned(self, *, direct: bool) -> None:
+        if direct:
+            self._echo_returned_at = min(self._echo_returned_at, self._scheduler.now())
+        else:
+            self._relay_confirmed_at = self._scheduler.now()
+
+    def _send_direct_echo(self) -> None:
+        # TCP retransmits an echo that is not acknowledged.
+        if self._echo_returned_at < inf or self.connection.is_acknowledged(self._echo_end):
+            self._send_echo(self.connection, to_peer=self.peer_detects)
+            self._echo_end, self._echo_returned_at = self.connection.bytes_out, inf
+
+    def _send_relayed_echoes(self) -> None:
+        """Ask the relay that the routes would choose, and a random one in case that is cut off too."""
+        hops, adjacent = self._owner.find_relays(self.connection.name)
+        for hop in (*hops[:1], *self._rng.sample(hops[1:], len(hops) > 1)):
+            self._owner.check_link(hop.name)
+            self._send_echo(hop, to_peer=self.peer_detects and adjacent)
+
+    def _send_echo(self, hop: Connection, *, to_peer: bool) -> None:
+        ourself, peer = self._owner.ourself, self.connection.name
+        kind, destination = (ProbeKind.REQUEST, peer) if to_peer else (ProbeKind.REPLY, ourself)
+        hop.send(Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, ourself, destination, encode_echo(kind, peer)))
+
+    # --- transitions ---
+
+    def tick(self, now: float, *, routed: bool, late: bool) -> bool:
+        """Advance by one tick. Return whether to tick again."""
+        busy = self.detector.tick(now, routed=routed, late=late)
+        silent = self.detector.is_silent
+        if not self.connection.active:
+            return False
+        if self.state is LinkState.UP and silent:
+            self._rounds, self._next_round_at = 0, now + self._timing.echo_rounds.initial
+            self._owner.set_state(self, LinkState.SILENT)
+        elif self.state is not LinkState.UP and not silent and not (self.connection.withdrawn and self.is_stalled):
+            self._owner.set_state(self, LinkState.UP)
+        if self.state is LinkState.UP:
+            return busy
+        self._work_around_silence(now)
+        return True
+
+    def _work_around_silence(self, now: float) -> None:
+        may_withdraw = self.state is LinkState.SILENT and not self.has_tcp_carrier and now >= self._listed_until
+        confirmed = now - self._relay_confirmed_at <= self._timing.relay_confirmation
+        if may_withdraw and confirmed and not self.detector.is_recovering and self._has_relay():
+            self._owner.set_state(self, LinkState.WITHDRAWN)
+        elif now >= self._next_round_at:
+            self._rounds += 1
+            self._next_round_at = now + self._timing.echo_rounds.delay(self._rounds)
+            if self.is_stalled:
+                self._send_direct_echo()
+            if may_withdraw:
+                self._send_relayed_echoes()
+        if self.is_stalled and now >= self._next_dial_at:
+            self._next_dial_at = now + self._timing.dial_timeout + self._timing.probe_tick
+            self._owner.redial(self)
+
+    def _has_relay(self) -> bool:
+        return bool(self._owner.find_relays(self.connection.name).hops)
+
+    def on_route_lost(self) -> None:
+        """List the withdrawn link again, since it is the last way to the peer."""
+        # All neighbours of a failed host withdraw their links at once, and would do so again at once.
+        self._listed_until = self._scheduler.now() + self._timing.relisting_hold
+        self._owner.set_state(self, LinkState.SILENT)
+
+    def set_tcp_carrier(self, carries: bool) -> None:
+        self.has_tcp_carrier = carries
+        if carries and self.state is LinkState.WITHDRAWN:
+            self._owner.set_state(self, LinkState.SILENT)
+        elif not carries and self.detector.is_silent and not self.connection.withdrawn and self._has_relay():
+            self._owner.set_state(self, LinkState.WITHDRAWN)
+        self._owner.activate(self)

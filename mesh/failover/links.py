@@ -1,0 +1,246 @@
+"""Failover for all links of a router: one timer for the busy ones, and their withdrawal from the topology. Sans-IO.
+
+A withdrawn link keeps its connection, but is left out of our entry. Every release then computes the same routes without
+it, for frames and for gossip. Idle links have no timer and get no probes, unless they lead out through NAT, where only
+this host can renew a mapping. Source: docs/protocol/failover.md.
+"""
+
+from collections import Counter
+from collections.abc import Callable
+
+from mesh.base.context import Context
+from mesh.base.names import PeerName
+from mesh.base.probing import Probed, ProbeKind
+from mesh.base.timers import CoalescedCall, Timer
+from mesh.failover.echo import ECHO_CHANNEL, decode_echo, encode_echo
+from mesh.failover.link import MonitoredLink, Relays
+from mesh.failover.status import LinkState, LinkStatus
+from mesh.peering.connection_maker import ConnectionMaker
+from mesh.peering.discovery import with_port
+from mesh.session.connection import Connection
+from mesh.session.messages import Tag, encode_gossip_unicast
+from mesh.topology.gossip import TopologyGossip
+from mesh.topology.links import ListedLink
+from mesh.topology.local_router import LocalRouter
+
+# The idle links through NAT that one round probes. Further ones take turns.
+_NAT_PROBES = 8
+
+
+class Failover:
+    """The links that failure detection monitors: those whose data paths have probers.
+
+    `is_translated(neighbour)` returns whether that neighbour sees us behind NAT.
+    """
+
+    def __init__(
+        self,
+        router: LocalRouter,
+        gossip: TopologyGossip,
+        maker: ConnectionMaker,
+        is_translated: Callable[[PeerName], bool],
+        context: Context,
+    ) -> None:
+        self._router, self._topology, self._gossip, self._maker = router, router.topology, gossip, maker
+        self._context = context
+        self._scheduler, self._timing = context.scheduler, context.timing
+        self.ourself = router.config.name
+        self._links: dict[PeerName, MonitoredLink] = {}
+        self._busy: dict[MonitoredLink, None] = {}
+        self._timer: Timer | None = None
+        self._due_at = 0.0
+        self._withdrawn: dict[MonitoredLink, ListedLink] = {}
+        self._is_translated = is_translated
+        self._nat_turn = 0
+        self._nat_round = CoalescedCall(self._scheduler, self._timing.nat_probe, self._probe_nat_links)
+        # For connections that have sent gossip: their `bytes_out` after it.
+        self._gossip_ends: dict[Connection, int] = {}
+        self._gossip_check = CoalescedCall(self._scheduler, self._timing.gossip_check, self._check_gossip)
+        # The addresses that are being dialled beside a stalled connection.
+        self._redials: dict[str, MonitoredLink] = {}
+        # How often links became "silent" or "withdrawn", and how often a data path was "bypassed" for a later one.
+        self.counts = Counter(silent=0, withdrawn=0, bypassed=0)
+        # Called with the peer's name after each change of a link's state. `revision` grows with each.
+        self.listeners: list[Callable[[PeerName], None]] = []
+        self.revision = 0
+
+    def stop(self) -> None:
+        """Cancel all timers."""
+        for timer in (self._timer, self._nat_round, self._gossip_check):
+            if timer is not None:
+                timer.cancel()
+
+    # --- status ---
+
+    def read_status(self, name: PeerName) -> LinkStatus | None:
+        """The state of the link to a neighbour; None if it is not established."""
+        link = self._links.get(name)
+        return None if link is None else link.read_status()
+
+    def is_silent(self, name: PeerName) -> bool:
+        """Whether no UDP data path to this neighbour works, or ever did."""
+        link = self._links.get(name)
+        return link is None or link.detector.is_silent
+
+    def is_stalled(self, connection: Connection) -> bool:
+        """Whether nothing is answered on a connection's link, not even over TCP."""
+        link = self._links.get(connection.name)
+        return link is not None and link.connection is connection and link.is_stalled
+
+    def find_relays(self, name: PeerName) -> Relays:
+        """The neighbours with working links from which the fewest usable links lead to a peer, without our own."""
+        seen, level, adjacent = {self.ourself, name}, {name}, True
+        while level:
+            level = {other for peer in level for other in self._router.routes.list_neighbours(peer)} - seen
+            links = filter(None, map(self._links.get, sorted(level)))
+            routed = (link for link in links if link.state is LinkState.UP and self._is_routed(link))
+            if hops := [link.connection for link in routed]:
+                return Relays(hops, adjacent)
+            seen, adjacent = seen | level, False
+        return Relays((), adjacent=False)
+
+    def _is_routed(self, link: MonitoredLink) -> bool:
+        return self._router.routes.unicast.get(link.connection.name) == link.connection.name
+
+    # --- calls from the router ---
+
+    def on_established(self, connection: Connection) -> None:
+        probers = connection.overlay.list_probers() if isinstance(connection.overlay, Probed) else ()
+        if not probers:
+            return
+        link = self._links[connection.name] = MonitoredLink(self, connection, probers, self._context)
+        for prober in probers:
+            prober.attach(link)
+        if any(any(prober.take_activity()) for prober in probers) or link.detector.is_silent:
+            self.activate(link)
+
+    def on_closed(self, connection: Connection) -> None:
+        """A connection has left the mesh."""
+        self._gossip_ends.pop(connection, None)
+        if (link := self._links.pop(connection.name, None)) is not None:
+            self._busy.pop(link, None)
+            self._withdrawn.pop(link, None)
+            self._redials = {address: other for address, other in self._redials.items() if other is not link}
+
+    def on_routes_changed(self) -> None:
+        for link in [link for link in self._withdrawn if link.connection.name not in self._router.routes.unicast]:
+            link.on_route_lost()
+        if self._links:
+            self._nat_round.request()
+
+    def on_echo(self, connection: Connection, origin: PeerName, message: bytes) -> None:
+        """Handle a message of the echo channel. Raises ProtocolError."""
+        kind, peer = decode_echo(message)
+        if kind is ProbeKind.REQUEST:
+            reply = encode_echo(ProbeKind.REPLY, self.ourself)
+            connection.send(Tag.GOSSIP_UNICAST, encode_gossip_unicast(ECHO_CHANNEL, self.ourself, origin, reply))
+            # Our gossip leaves a link only when we withdraw it ourselves.
+            self.check_link(origin)
+        elif origin in (peer, self.ourself) and (link := self._links.get(peer)) is not None:
+            link.on_echo_returned(direct=connection is link.connection)
+
+    def on_gossip_sent(self, connection: Connection) -> None:
+        """Probe the link if TCP does not acknowledge this message soon; it may carry no frames that show a fault."""
+        self._gossip_ends.setdefault(connection, connection.bytes_out)
+        self._gossip_check.request()
+
+    def set_tcp_carrier(self, name: PeerName, carries: bool) -> None:
+        """Keep a link listed while its control connection carries the frames, even though UDP is silent."""
+        if (link := self._links.get(name)) is not None:
+            link.set_tcp_carrier(carries)
+
+    def is_redial_obsolete(self, address: str) -> bool:
+        """Whether the stream that has just been opened was to replace a connection that has recovered since."""
+        link = self._redials.pop(address, None)
+        return link is not None and not link.is_stalled
+
+    # --- calls from links ---
+
+    def activate(self, link: MonitoredLink) -> None:
+        """Tick a link until it is idle."""
+        if link.connection.active:
+            self._busy[link] = None
+            self._schedule_tick()
+
+    def check_link(self, name: PeerName) -> None:
+        """Probe the link to a neighbour, even if it is idle."""
+        if (link := self._links.get(name)) is not None:
+            link.detector.request_probe()
+            self.activate(link)
+
+    def set_state(self, link: MonitoredLink, state: LinkState) -> None:
+        """Change a link's state, and our topology entry with it."""
+        connection, previous, link.state = link.connection, link.state, state
+        connection.withdrawn = state is LinkState.WITHDRAWN
+        if connection.withdrawn:
+            self.counts["withdrawn"] += 1
+            connection.log("link withdrawn: a relay carries its frames")
+            self._withdraw_link(link)
+        elif previous is LinkState.WITHDRAWN:
+            connection.log("link works again" if state is LinkState.UP else "link listed again: no relay is left")
+            self._topology.restore_link(self._withdrawn.pop(link))
+            self._router.request_routes()
+            self._gossip.announce_now()
+        elif state is LinkState.SILENT:
+            self.counts["silent"] += 1
+            connection.log(f"link is silent: {link.explain_silence()}")
+        else:
+            connection.log("link works again")
+        self.revision += 1
+        for listener in self.listeners:
+            listener(connection.name)
+
+    def _withdraw_link(self, link: MonitoredLink) -> None:
+        name = link.connection.name
+        self._withdrawn[link] = self._topology.ourself.links[name]
+        self._topology.delete_link(name)
+        self._router.request_routes()
+        self._gossip.announce_withdrawal()
+        # Links often fail together, and the routes would otherwise try one after the other.
+        for other in self._links:
+            self.check_link(other)
+
+    def redial(self, link: MonitoredLink) -> None:
+        """Dial beside a stalled connection: a gateway may have lost its state, or the peer's TCP backs off for long."""
+        connection, config = link.connection, self._router.config
+        if connection.punched or not (connection.outbound or (config.discovery and not link.peer_detects)):
+            return
+        address = connection.address if connection.outbound else with_port(connection.address, config.port)
+        self._redials[address] = link
+        self._maker.on_disconnected(connection)
+        self._maker.dial_again(address)
+
+    # --- timers ---
+
+    def _schedule_tick(self) -> None:
+        if self._timer is None:
+            self._due_at = self._scheduler.now() + self._timing.probe_tick
+            self._timer = self._scheduler.call_later(self._timing.probe_tick, self._tick_links)
+
+    def _tick_links(self) -> None:
+        now = self._scheduler.now()
+        late = now - self._due_at > self._timing.probe_tick
+        links, self._busy, self._timer = self._busy, {}, None
+        for link in links:
+            bypasses = link.detector.bypasses
+            if link.connection.active and link.tick(now, routed=self._is_routed(link), late=late):
+                self.activate(link)
+            self.counts["bypassed"] += link.detector.bypasses - bypasses
+
+    def _probe_nat_links(self) -> None:
+        # NAT traversal keeps the mappings of punched links alive.
+        dialled = (
+            name for name, link in self._links.items() if link.connection.outbound and not link.connection.punched
+        )
+        names = list(filter(self._is_translated, dialled))
+        for _ in names[:_NAT_PROBES]:
+            self._nat_turn = (self._nat_turn + 1) % len(names)
+            self.check_link(names[self._nat_turn])
+        if names:
+            self._nat_round.request()
+
+    def _check_gossip(self) -> None:
+        ends, self._gossip_ends = self._gossip_ends, {}
+        for connection, end in ends.items():
+            if connection.active and not connection.is_acknowledged(end):
+                self.check_link(connection.name)

@@ -1,0 +1,53 @@
+"""Numbers the probes of one link, and estimates its round-trip time and loss from their replies."""
+
+from dataclasses import dataclass
+
+from mesh.base.probing import MAX_SERIAL, Prober
+
+_KEPT_PROBES = 100
+_MIN_SAMPLES = 10
+# An unanswered probe counts as lost after this many seconds, beyond the round-trip time.
+_LOST_AFTER_S = 2.0
+# The weight of a new sample in the smoothed round-trip time. Samples are rarer than TCP's, so it exceeds RFC 6298's.
+_GAIN = 0.25
+
+
+@dataclass(slots=True)
+class _Probe:
+    prober: Prober
+    sent_at: float
+    # Retries follow a loss, and would count one outage many times.
+    is_sample: bool
+    answered: bool = False
+
+
+class ProbeHistory:
+    """The latest probes. `round_trip` is in seconds, and None before the first reply."""
+
+    def __init__(self) -> None:
+        self._probes: dict[int, _Probe] = {}
+        self._serial = 0
+        self.round_trip: float | None = None
+
+    def add(self, prober: Prober, now: float, *, is_sample: bool) -> int:
+        """Record a probe, and return its serial number."""
+        self._serial = self._serial % MAX_SERIAL + 1
+        self._probes[self._serial] = _Probe(prober, now, is_sample)
+        if len(self._probes) > _KEPT_PROBES:
+            del self._probes[next(iter(self._probes))]
+        return self._serial
+
+    def record_reply(self, serial: int, now: float) -> Prober | None:
+        """Return the prober that sent this probe, or None if the probe is unknown or was answered before."""
+        probe = self._probes.get(serial)
+        if probe is None or probe.answered:
+            return None
+        probe.answered, sample = True, now - probe.sent_at
+        self.round_trip = sample if self.round_trip is None else self.round_trip + _GAIN * (sample - self.round_trip)
+        return probe.prober
+
+    def estimate_loss(self, now: float) -> float | None:
+        """Return the share of probes that were lost on the way there or back, or None if there were too few."""
+        sent_by = now - _LOST_AFTER_S - (self.round_trip or 0.0)
+        results = [probe.answered for probe in self._probes.values() if probe.is_sample and probe.sent_at <= sent_by]
+        return results.count(False) / len(results) if len(results) >= _MIN_SAMPLES else None

@@ -1,0 +1,25 @@
+"""The state and quality of a link, as failure detection knows them."""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+
+class LinkState(StrEnum):
+    UP = "up"
+    # No UDP data path works. The link stays in the topology, since no relay reaches the peer or TCP carries the frames.
+    SILENT = "silent"
+    # It is silent, and left out of our topology entry.
+    WITHDRAWN = "withdrawn"
+
+
+class LinkStatus(NamedTuple):
+    """`reason` is empty while the link is up.
+
+    `round_trip` is in seconds, and `loss` is the share of probes lost in either direction. Both are None until enough
+    probes were sent; idle links get none.
+    """
+
+    state: LinkState
+    reason: str
+    round_trip: float | None
+    loss: float | None
