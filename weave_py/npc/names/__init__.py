@@ -4,8 +4,7 @@
                    |
                 learner               a process of its own, so that a busy controller delays no lookup
                    |
-    table weave_npc_names             the state: one set for each pattern and family; outlives all processes
-    table weave_npc                   copies of these sets, to which the rules of policies refer
+    table weave_npc                   one set for each pattern and family; the sets outlive all processes
 
 weave-npc creates the sets and supervises the learner, which writes their elements. Whatever fails, responses pass and
 the sets stay as they are: DNS fails open, and policy stays closed.

@@ -1,0 +1,153 @@
+"""The learner process: reads the DNS responses that wait in the queue, allows their addresses, and lets them pass.
+
+It inherits the queue and a control socket from weave-npc, and ends with that socket. Each request is a line of JSON,
+and gets one in response:
+
+    sync        learn for `sets` from now on (null: also for those in the kernel); with `repair`, check all elements
+    pause       write nothing until the next `sync`, and let responses pass at once
+    candidates  list the addresses whose use by connections matters
+    count       only report the counts since the last response, as every response does
+    expire      remove the candidates that have expired and are not `used`
+
+Any error of the kernel ends the process. weave-npc then lets the waiting responses pass, and starts another.
+"""
+
+import json
+import select
+import signal
+import socket
+import sys
+import time
+from collections import Counter
+from typing import Any
+
+from dns.message import MessageError
+from linux.nft.nfqueue import PacketQueue
+from linux.nft.wire import NftError
+from weave_py.npc.names.addresses import LearnedAddresses
+from weave_py.npc.names.responses import parse_response
+from weave_py.npc.names.sets import SetWriter
+from weave_py.npc.names.streams import MessageExtractor
+
+_QUEUE_PACKETS = 1024
+# The packets that share a transaction. The first of them waits until the last is parsed.
+_BATCH_PACKETS = 16
+_READ_BYTES = 1 << 16
+
+
+class Learner:
+    def __init__(self, queue: PacketQueue, control: socket.socket, min_ttl: int) -> None:
+        self._queue = queue
+        self._control = control
+        self._requests = bytearray()
+        self._extractor = MessageExtractor()
+        self._learned = LearnedAddresses(min_ttl)
+        self._writer = SetWriter(self._learned)
+        self._counts: Counter[str] = Counter()
+        self._is_paused = False
+        self._candidates_listed_at = 0.0
+
+    def run(self) -> None:
+        """Serve until weave-npc closes the control socket or dies. Raises NftError, OSError."""
+        self._writer.select_sets(None, time.monotonic())
+        poll = select.poll()
+        poll.register(self._queue, select.POLLIN)
+        poll.register(self._control, select.POLLIN)
+        self._queue.set_length(_QUEUE_PACKETS)
+        is_connected = True
+        while is_connected:
+            for descriptor, _ in poll.poll():
+                if descriptor == self._queue.fileno():
+                    self._serve_queue()
+                else:
+                    is_connected = self._serve_requests()
+        # Closing the queue would drop the responses in it.
+        self._queue.set_length(0)
+        while self._serve_queue():
+            pass
+
+    def _serve_queue(self) -> bool:
+        """Learn from a batch of packets and let them pass. Return whether there were any."""
+        packets = self._queue.read_packets(_BATCH_PACKETS)
+        if not packets:
+            return False
+        now = time.monotonic()
+        try:
+            for _, packet in packets:
+                for message in self._extractor.extract_messages(packet):
+                    self._learn_message(message, now)
+            self._write_changes()
+        finally:
+            self._queue.accept_through(packets[-1].packet_id)
+        return True
+
+    def _learn_message(self, message: bytes, now: float) -> None:
+        self._counts["responses"] += 1
+        try:
+            resolution = parse_response(message)
+        except MessageError:
+            self._counts["malformed"] += 1
+            return
+        if resolution is not None:
+            self._learned.learn(resolution, now)
+
+    def _write_changes(self) -> None:
+        if self._is_paused:
+            self._writer.defer_changes()
+        else:
+            self._writer.write_changes()
+
+    # --- requests ---
+
+    def _serve_requests(self) -> bool:
+        """Answer the complete requests. Return whether weave-npc is still connected."""
+        try:
+            chunk = self._control.recv(_READ_BYTES)
+            self._requests += chunk
+            if b"\n" in chunk:
+                *lines, self._requests = self._requests.split(b"\n")
+                for line in lines:
+                    self._control.sendall(json.dumps(self._answer_request(json.loads(line))).encode() + b"\n")
+        except ConnectionError:
+            return False
+        return bool(chunk)
+
+    def _answer_request(self, request: dict[str, Any]) -> dict[str, object]:
+        candidates: set[bytes] = set()
+        match request["ask"]:
+            case "sync":
+                self._sync_sets(request["sets"], repair=request["repair"])
+            case "pause":
+                self._is_paused = True
+            case "candidates":
+                self._candidates_listed_at = time.monotonic()
+                candidates.update(self._learned.list_candidates(self._candidates_listed_at))
+            case "expire":
+                self._learned.expire(self._candidates_listed_at, set(map(bytes.fromhex, request["used"])))
+                self._write_changes()
+        counts, self._counts = self._counts, Counter()
+        counts["evictions"], self._learned.evictions = self._learned.evictions, 0
+        return {"counts": counts, "candidates": [address.hex() for address in candidates]}
+
+    def _sync_sets(self, wanted: list[str] | None, *, repair: bool) -> None:
+        self._is_paused = False
+        self._writer.select_sets(wanted, time.monotonic())
+        for set_name in list(self._learned.set_names if repair else self._writer.stale):
+            self._writer.repair_set(set_name)
+            self._serve_queue()
+
+
+def main() -> None:
+    """The arguments are the queue's number, the descriptors of the queue and the control socket, and the least TTL."""
+    number, queue, control, min_ttl = map(int, sys.argv[1:])
+    # A signal to the whole process group is for weave-npc, which ends this process in order.
+    for signal_number in (signal.SIGINT, signal.SIGHUP):
+        signal.signal(signal_number, signal.SIG_IGN)
+    try:
+        Learner(PacketQueue(number, socket.socket(fileno=queue)), socket.socket(fileno=control), min_ttl).run()
+    except (NftError, OSError) as error:
+        sys.exit(f"learner of DNS names: {error}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,295 @@
+"""weave-npc's part of egress by name: keeps the learner and the queue's table in step with the policies.
+
+One task does so, whenever the rules change, the learner ends, or another program edits a table. A fault is a warning
+and is tried again; it never delays a commit of policies for long. Without rules that list names, nothing runs.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, MutableMapping
+from typing import NamedTuple
+
+from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.session import Session
+from linux.nft.events import watch_tables
+from linux.nft.ruleset import DELSET, DELTABLE
+from linux.nft.wire import NftError
+from weave_py.npc.names.index import NameIndex, find_changed_set
+from weave_py.npc.names.patterns import SET_PREFIXES, NameRules, make_set_name
+from weave_py.npc.names.process import LearnerError, LearnerProcess
+from weave_py.npc.names.queue_table import TABLE, QueueTable
+from weave_py.npc.names.servers import TrustedServers
+from weave_py.npc.names.sets import POLICY_TABLE
+from weave_py.npc.timing import TIMING
+
+_WARNING, _SERVERS_WARNING = "names", "dns-servers"
+
+
+class Enforcement(NamedTuple):
+    """What this module needs from the controller.
+
+    `select_used` blocks, and returns those of the addresses that tracked connections lead to.
+    """
+
+    warnings: MutableMapping[str, str]
+    is_cleared: Callable[[], bool]
+    select_used: Callable[[Collection[bytes]], set[bytes]]
+
+
+class EgressNames:
+    """`counts` has the totals of responses, malformed ones, evictions and restarts."""
+
+    def __init__(self, servers: TrustedServers, min_ttl: int, enforcement: Enforcement, log: logging.Logger) -> None:
+        self.servers = servers
+        self.counts: Counter[str] = Counter()
+        self._min_ttl = min_ttl
+        self._enforcement = enforcement
+        self._log = log
+        self._loop = asyncio.get_running_loop()
+        self._table = QueueTable()
+        # None until the cluster has been listed. The previous process's table and sets apply meanwhile.
+        self.rules: NameRules | None = None
+        self._synced_patterns: frozenset[str] | None = None
+        self._learner: LearnerProcess | None = None
+        self._index: NameIndex | None = None
+        self._monitors = contextlib.ExitStack()
+        self._tasks = asyncio.TaskGroup()
+        self._changed = asyncio.Event()
+        self._settled = asyncio.Event()
+        self._needs_repair = True
+        self._is_paused = False
+        self._failures = 0
+        self._retry_at = 0.0
+        self.is_learning = False
+
+    @property
+    def learner_pid(self) -> int | None:
+        return None if self._learner is None else self._learner.pid
+
+    def count_addresses(self) -> int:
+        return 0 if self._index is None else len(self._index)
+
+    def find_names(self, address: bytes) -> tuple[str, ...]:
+        """The names for which this node has learned an address."""
+        if self._index is None:
+            return ()
+        self._read_index()
+        return self._index.find_names(address)
+
+    # --- calls of the controller ---
+
+    async def update(self, rules: NameRules) -> None:
+        """Call this after each commit. It returns when responses to these pods are held, so that a pod may start."""
+        if rules == self.rules:
+            return
+        # The learner may miss that a set was deleted and created again.
+        self._needs_repair |= not self._settled.is_set()
+        self.rules = rules
+        self._schedule_reconcile()
+        await self._await_settled()
+
+    @contextlib.contextmanager
+    def pause_learning(self) -> Iterator[None]:
+        """Hold no response while a worker thread replaces the policy table, since that drops the waiting ones.
+
+        Addresses that arrive meanwhile are written afterwards.
+        """
+        asyncio.run_coroutine_threadsafe(self._pause(), self._loop).result()
+        try:
+            yield
+        finally:
+            asyncio.run_coroutine_threadsafe(self._resume(), self._loop).result()
+
+    async def _pause(self) -> None:
+        self._is_paused = True
+        await self._ask_briefly("pause")
+
+    async def _resume(self) -> None:
+        self._is_paused = False
+        if self._learner is not None:
+            self._needs_repair = True
+            self._schedule_reconcile()
+            await self._await_settled()
+
+    async def collect_counts(self) -> None:
+        """Bring `counts` up to date."""
+        await self._ask_briefly("count")
+
+    async def _ask_briefly(self, topic: str) -> None:
+        """Send a request without depending on the response. `_supervise_learner` reports a learner that fails."""
+
+        async def ask(learner: LearnerProcess) -> None:
+            with contextlib.suppress(LearnerError):
+                await learner.ask(topic)
+
+        if self._learner is not None:
+            await asyncio.wait([self._loop.create_task(ask(self._learner))], timeout=TIMING.learner_wait)
+
+    def _schedule_reconcile(self) -> None:
+        self._settled.clear()
+        self._changed.set()
+
+    async def _await_settled(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TIMING.learner_wait):
+                await self._settled.wait()
+
+    # --- reconciliation ---
+
+    async def run(self) -> None:
+        """Run until cancelled. The learner then ends, and the tables stay."""
+        try:
+            async with self._tasks:
+                self._tasks.create_task(self._run_maintenance())
+                while True:
+                    self._changed.clear()
+                    try:
+                        await self._reconcile()
+                    except LearnerError:
+                        # `_supervise_learner` has the reason.
+                        self.is_learning = False
+                    except (NftError, OSError) as error:
+                        self._on_failure(str(error))
+                    if not self._changed.is_set():
+                        self._settled.set()
+                        await self._changed.wait()
+        finally:
+            await self._stop_learning()
+            self._table.close()
+
+    async def _reconcile(self) -> None:
+        rules = self.rules
+        is_needed = self._table.exists() if rules is None else bool(rules.patterns and rules.pods)
+        if not is_needed or self._enforcement.is_cleared():
+            await self._stop_learning()
+            self._table.remove()
+            self._set_warning(_WARNING, "")
+            self._set_warning(_SERVERS_WARNING, "")
+            return
+        if self._index is None:
+            self._start_monitors()
+        if self._learner is None:
+            if time.monotonic() < self._retry_at:
+                return
+            await self._start_learner()
+        if rules is not None:
+            if not self.servers.addresses:
+                await self._refresh_servers()
+            self._table.write(rules.pods, self.servers.addresses)
+        await self._sync_learner(None if rules is None else rules.patterns)
+
+    async def _sync_learner(self, patterns: frozenset[str] | None) -> None:
+        if self._learner is None or self._is_paused:
+            return
+        repair, self._needs_repair = self._needs_repair, False
+        if repair or patterns != self._synced_patterns:
+            sets = patterns and [make_set_name(pattern, size) for pattern in patterns for size in SET_PREFIXES]
+            await self._learner.ask("sync", sets=sets, repair=repair)
+            self._synced_patterns = patterns
+        if self._learner is not None:
+            self.is_learning = True
+            self._set_warning(_WARNING, "")
+
+    async def _start_learner(self) -> None:
+        self._learner = await LearnerProcess.start(self._min_ttl, self.counts)
+        self._needs_repair = True
+        self._tasks.create_task(self._supervise_learner(self._learner))
+        self._log.info("learning the addresses of DNS names in process %d", self._learner.pid)
+
+    async def _supervise_learner(self, learner: LearnerProcess) -> None:
+        try:
+            reason = await learner.supervise()
+        except OSError as error:
+            reason = f"the learner cannot be watched: {error}"
+        if learner is self._learner:
+            self._learner = None
+            self.counts["restarts"] += 1
+            self._on_failure(reason)
+            learner.close()
+
+    async def _stop_learning(self) -> None:
+        learner, self._learner, self.is_learning = self._learner, None, False
+        self._monitors.close()
+        self._index = None
+        if learner is not None:
+            await learner.stop()
+
+    def _on_failure(self, reason: str) -> None:
+        self.is_learning = False
+        self._failures += 1
+        delay = TIMING.learner_retry.delay(self._failures)
+        self._retry_at = time.monotonic() + delay
+        self._loop.call_later(delay, self._retry)
+        self._set_warning(_WARNING, f"{reason}; DNS works, but new addresses of names are not allowed")
+
+    def _retry(self) -> None:
+        self._retry_at = 0.0
+        self._schedule_reconcile()
+
+    def _set_warning(self, topic: str, text: str) -> None:
+        warnings = self._enforcement.warnings
+        if text and warnings.get(topic) != text:
+            self._log.warning("%s: %s", topic, text)
+            warnings[topic] = text
+        elif not text and warnings.pop(topic, ""):
+            self._log.info("%s: recovered", topic)
+
+    # --- notifications ---
+
+    def _start_monitors(self) -> None:
+        self._monitors.close()
+        events = self._monitors.enter_context(watch_tables(POLICY_TABLE))
+        self._watch_readable(events.fileno(), lambda: self._on_tables_changed(events))
+        self._index = self._monitors.enter_context(contextlib.closing(NameIndex()))
+        self._watch_readable(self._index.fileno(), self._read_index)
+        self._loop.call_soon(self._read_index)
+
+    def _watch_readable(self, descriptor: int, callback: Callable[[], None]) -> None:
+        self._loop.add_reader(descriptor, callback)
+        self._monitors.callback(self._loop.remove_reader, descriptor)
+
+    def _read_index(self) -> None:
+        try:
+            if self._index is not None:
+                self._index.read_changes()
+        except (NftError, OSError) as error:
+            self._log.warning("unable to read the names of learned addresses: %s", error)
+
+    def _on_tables_changed(self, events: Session) -> None:
+        """Check the tables after a change that is not the learner's. The controller restores its own objects."""
+        is_due = False
+        for kind, payload, _ in events.read_notifications():
+            changes_elements = kind & 0xFF != DELSET and find_changed_set(kind, payload)
+            if kind == NLMSG_OVERRUN or kind & 0xFF == DELTABLE or changes_elements:
+                self._needs_repair = is_due = True
+            is_due |= TABLE.encode() in payload
+        if is_due:
+            self._loop.call_later(TIMING.audit_debounce, self._schedule_reconcile)
+
+    # --- periodic work ---
+
+    async def _run_maintenance(self) -> None:
+        while True:
+            await asyncio.sleep(TIMING.name_expiry_interval)
+            if (learner := self._learner) is None or self.rules is None:
+                continue
+            if self.is_learning:
+                self._failures = 0
+            await self._refresh_servers()
+            self._schedule_reconcile()
+            try:
+                await self._expire_addresses(learner)
+            except (LearnerError, NftError, OSError) as error:
+                self._log.warning("unable to expire the addresses of names: %s", error)
+
+    async def _refresh_servers(self) -> None:
+        await self.servers.refresh()
+        self._set_warning(_SERVERS_WARNING, self.servers.problem)
+
+    async def _expire_addresses(self, learner: LearnerProcess) -> None:
+        if candidates := (await learner.ask("candidates"))["candidates"]:
+            used = await asyncio.to_thread(self._enforcement.select_used, set(map(bytes.fromhex, candidates)))
+            await learner.ask("expire", used=[address.hex() for address in used])

@@ -1,0 +1,86 @@
+"""Writes learned addresses into the sets of the policy table. The methods block, and raise NftError.
+
+weave-npc creates and deletes the sets, at any time. So a refused change is no fault: the sets are then read, and
+brought up to date by their difference.
+"""
+
+import errno
+from collections.abc import Collection, Iterable
+
+from linux.nft.elements import Key, Member
+from linux.nft.readback import Element, list_elements, list_sets
+from linux.nft.ruleset import Transaction
+from linux.nft.wire import NftError, NftSession
+from weave_py.npc.names.addresses import LearnedAddresses
+from weave_py.npc.names.patterns import get_address_size, is_name_set
+
+POLICY_TABLE = "weave_npc"
+ADDRESS_KEYS = {4: Key.IPV4, 16: Key.IPV6}
+
+
+def list_name_sets(channel: NftSession) -> set[str]:
+    return set(filter(is_name_set, list_sets(channel, POLICY_TABLE)))
+
+
+def read_set(channel: NftSession, set_name: str) -> tuple[Element, ...]:
+    return list_elements(POLICY_TABLE, set_name, channel=channel)
+
+
+class SetWriter:
+    """`stale` names the sets whose elements may differ from the learned addresses."""
+
+    def __init__(self, learned: LearnedAddresses) -> None:
+        # An addition denies nothing, and must neither empty the flow cache nor start an audit.
+        self._channel = NftSession(unwatched=True)
+        self._learned = learned
+        self.stale: set[str] = set()
+
+    def select_sets(self, wanted: Collection[str] | None, now: float) -> None:
+        """Learn for these sets from now on; with None, also for those in the kernel. New ones keep their elements."""
+        known = set(self._learned.set_names)
+        selected = known | list_name_sets(self._channel) if wanted is None else set(wanted)
+        for set_name in known - selected:
+            self._learned.remove_set(set_name)
+            self.stale.discard(set_name)
+        for set_name in selected - known:
+            elements = read_set(self._channel, set_name)
+            self._learned.add_set(set_name, ((element.key, element.comment) for element in elements), now)
+
+    def defer_changes(self) -> None:
+        self.stale.update(self._learned.take_changes())
+
+    def write_changes(self) -> None:
+        """Write all changes in one transaction."""
+        changes = self._learned.take_changes()
+        transaction = Transaction(POLICY_TABLE)
+        for set_name, addresses in changes.items():
+            current = self._learned.list_addresses(set_name)
+            removed = [address for address, was_present in addresses.items() if was_present]
+            self._edit_set(transaction, set_name, removed, (address for address in addresses if address in current))
+        try:
+            self._channel.commit(transaction.messages)
+        except NftError:
+            self.stale.update(changes)
+            for set_name in changes:
+                self.repair_set(set_name)
+
+    def repair_set(self, set_name: str) -> None:
+        """Make a set equal to the learned addresses, unless it is missing. No change may be waiting to be written."""
+        present = {element.key for element in read_set(self._channel, set_name)}
+        wanted = set(self._learned.list_addresses(set_name))
+        transaction = Transaction(POLICY_TABLE)
+        self._edit_set(transaction, set_name, present - wanted, wanted - present)
+        try:
+            self._channel.commit(transaction.messages)
+        except NftError as error:
+            if error.errno != errno.ENOENT:
+                raise
+        self.stale.discard(set_name)
+
+    def _edit_set(
+        self, transaction: Transaction, set_name: str, removed: Iterable[bytes], added: Iterable[bytes]
+    ) -> None:
+        key = ADDRESS_KEYS[get_address_size(set_name)]
+        transaction.delete_members(set_name, key, map(Member, removed))
+        members = (Member(address, comment=self._learned.format_comment(set_name, address)) for address in added)
+        transaction.add_members(set_name, key, members)
