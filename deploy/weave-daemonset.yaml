@@ -31,6 +31,9 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [get, list, watch]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [clusternetworkpolicies]
+    verbs: [get, list, watch]
   # To set the condition NetworkUnavailable of this node.
   - apiGroups: [""]
     resources: [nodes/status]
@@ -79,6 +82,11 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [kubeadm-config]
+    verbs: [get]
+  # Egress rules with domain names trust the responses of these Services.
+  - apiGroups: [""]
+    resources: [services]
+    resourceNames: [kube-dns, weave-dns]
     verbs: [get]
   # A changed Secret rotates the password.
   - apiGroups: [""]
@@ -229,6 +237,7 @@ spec:
           env:
             - name: HOSTNAME
               valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
+            - {name: WEAVE_FLOW_HISTORY, value: "/var/lib/weave/npc/flows.jsonl.gz"}
           ports:
             - {name: npc-metrics, containerPort: 6781, protocol: TCP}
           readinessProbe:
@@ -245,10 +254,13 @@ spec:
               drop: [ALL]
               add: [NET_ADMIN, NET_RAW]
           volumeMounts:
+            - {name: npc-state, mountPath: /var/lib/weave/npc}
             - {name: weave-run, mountPath: /run/weave}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
       volumes:
         - {name: weavedb, hostPath: {path: /var/lib/weave, type: DirectoryOrCreate}}
+        # The history of flows. weave-npc gets only this part, since the router's has the passwords.
+        - {name: npc-state, hostPath: {path: /var/lib/weave/npc, type: DirectoryOrCreate}}
         - {name: weave-run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
         - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
         - {name: node-root, hostPath: {path: /}}

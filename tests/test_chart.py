@@ -75,6 +75,9 @@ CHANGED_VALUES: Object = {
         "extraCapabilities": ["SYS_RESOURCE"],
     },
     "networkPolicy": {
+        "flows": False,
+        "dnsServers": ["10.96.0.99", "fd96::63"],
+        "dnsMinTtl": 600,
         "extraArgs": ["--unknown=drop"],
         "extraEnv": [{"name": "NOTE", "value": "n"}],
         "resources": {"limits": {"cpu": 2}},
@@ -195,6 +198,7 @@ def test_values_reach_the_settings_of_the_programs(changed: dict[tuple[str, str]
     assert list(map(str, router.no_masq_to)) == CHANGED_VALUES["noMasqueradeTo"]
     policy = parse_settings(get_container(changed, "weave-npc")["args"], get_variables(changed, "weave-npc"))
     assert list(map(str, policy.closed_networks)) == ["10.64.0.0/16", "fd12:3456::/64"]
+    assert (policy.counts_flows, len(policy.dns_servers), policy.dns_min_ttl) == (False, 2, 600)
     init = get_variables(changed, "weave-init")
     assert json.loads(init["WEAVE_ANNOTATION_SOURCES"]) == CHANGED_VALUES["antiSpoofing"]["annotationSources"]
     assert json.loads(init["WEAVE_RESERVED_ADDRESSES"]) == CHANGED_VALUES["ipam"]["reservedAddresses"]
@@ -305,6 +309,8 @@ def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict
         ("bgp.peers[0].address=192.0.2.1,bgp.peers[0].as=1", "bgp.peers", "bgp.enabled=true"),
         ("bgp.enabled=true,bgp.peers[0].address=fe80::1,bgp.peers[0].as=1", "bgp.peers", "not link-local"),
         ("router.extraArgs={--flow-cache=off}", "router.extraArgs", "flowCache"),
+        ("networkPolicy.dnsServers={kube-dns}", "networkPolicy.dnsServers", "10.96.0.10"),
+        ("networkPolicy.dnsMinTtl=0", "networkPolicy.dnsMinTtl", "seconds"),
         ("cni.binDir=bin", "cni.binDir", "absolute"),
         ("updates.strategy=OnDelete,updates.overlap=true", "updates.strategy", "RollingUpdate"),
         ("router.resources.limits.memory=1GB", "router.resources.limits.memory", "100Mi"),

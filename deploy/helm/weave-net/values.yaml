@@ -118,8 +118,15 @@ router:
 
 # The container `weave-npc`.
 networkPolicy:
-  # false: NetworkPolicy objects have no effect. The container removes its rules and stays idle.
+  # false: policies have no effect. The container removes its rules and stays idle.
   enabled: true
+  # Count who talks to whom, for `weave npc flows`, `try` and `learn` (docs/policy-tutorial.md).
+  flows: true
+  # The addresses of the DNS servers that rules with domain names trust (docs/egress-by-name.md).
+  # Empty: the cluster's DNS Service and NodeLocal DNS.
+  dnsServers: []
+  # The seconds for which an address stays allowed after a lookup, if its TTL is shorter.
+  dnsMinTtl: 300
   # Flags (docs/network-policy.md). For example: [--established=keep]
   extraArgs: []
   extraEnv: []

@@ -133,6 +133,13 @@
 {{- fail (printf "dns.domain: %q would hide the cluster's names; give a domain such as weave.local" .dns.domain) }}
 {{- end }}
 {{- include "weave-net.expect" (list "dns.configMap" .dns.configMap (print "|" $name) "give the name of CoreDNS's ConfigMap") }}
+{{- range .networkPolicy.dnsServers }}
+{{- include "weave-net.expect" (list "networkPolicy.dnsServers" . (print $ipv4 "|" $ipv6) "give IP addresses such as 10.96.0.10") }}
+{{- end }}
+{{- $minTtl := int64 (dig "dnsMinTtl" 300 .networkPolicy) }}
+{{- if or (lt $minTtl 1) (gt $minTtl 604800) }}
+{{- fail (printf "networkPolicy.dnsMinTtl: %d is not valid; give 1 to 604800 seconds" $minTtl) }}
+{{- end }}
 {{- include "weave-net.expect" (list "cni.binDir" .cni.binDir `/.+` "give an absolute path such as /opt/cni/bin") }}
 {{- include "weave-net.expect" (list "cni.confDir" .cni.confDir `/.+` "give an absolute path such as /etc/cni/net.d") }}
 {{- include "weave-net.expect" (list "updates.nodesAtOnce" .updates.nodesAtOnce `[1-9]\d*|([1-9]\d?|100)%`

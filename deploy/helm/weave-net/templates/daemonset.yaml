@@ -158,7 +158,18 @@ spec:
         - name: weave-npc
           {{- include "weave-net.image" . | nindent 10 }}
           command: [weave-npc]
-          {{- with $policy.extraArgs }}
+          {{- $flags := list }}
+          {{- if not (dig "flows" true $policy) }}
+          {{- $flags = append $flags "--flows=false" }}
+          {{- end }}
+          {{- with $policy.dnsServers }}
+          {{- $flags = append $flags (print "--dns-servers=" (join "," .)) }}
+          {{- end }}
+          {{- $minTtl := int64 (dig "dnsMinTtl" 300 $policy) }}
+          {{- if ne $minTtl 300 }}
+          {{- $flags = append $flags (print "--dns-min-ttl=" $minTtl) }}
+          {{- end }}
+          {{- with concat $flags ($policy.extraArgs | default list) }}
           args: {{ toJson . }}
           {{- end }}
           env:
@@ -167,6 +178,7 @@ spec:
             {{- include "weave-net.variables" (dict "field" "networkPolicy" "extra" $policy.extraEnv "set" (dict
                   "IPALLOC_RANGE" .Values.ipam.range
                   "IPALLOC_RANGE6" .Values.ipam.range6
+                  "WEAVE_FLOW_HISTORY" "/var/lib/weave/npc/flows.jsonl.gz"
                   "EXPECT_NPC" (ternary "" "0" $policy.enabled))) }}
           {{- /* During an overlap the old pod holds the port, and Weave Net's weave-npc has no readiness route. */}}
           {{- if and $policy.enabled (not $overlap) }}
@@ -185,6 +197,7 @@ spec:
               drop: [ALL]
               add: [NET_ADMIN, NET_RAW]
           volumeMounts:
+            - {name: npc-state, mountPath: /var/lib/weave/npc}
             - {name: weave-run, mountPath: /run/weave}
             - {name: xtables-lock, mountPath: /run/xtables.lock}
         {{- if $bgp.peers }}
@@ -215,6 +228,8 @@ spec:
         - {name: bird-run, emptyDir: {}}
         {{- end }}
         - {name: weavedb, hostPath: {path: /var/lib/weave, type: DirectoryOrCreate}}
+        # The history of flows. weave-npc gets only this part, since the router's has the passwords.
+        - {name: npc-state, hostPath: {path: /var/lib/weave/npc, type: DirectoryOrCreate}}
         - {name: weave-run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
         - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
         {{- if $cni.detectDirectories }}

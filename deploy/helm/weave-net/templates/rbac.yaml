@@ -18,6 +18,9 @@ rules:
   - apiGroups: [networking.k8s.io]
     resources: [networkpolicies]
     verbs: [get, list, watch]
+  - apiGroups: [policy.networking.k8s.io]
+    resources: [clusternetworkpolicies]
+    verbs: [get, list, watch]
   # To set the condition NetworkUnavailable of this node.
   - apiGroups: [""]
     resources: [nodes/status]
@@ -60,6 +63,11 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [kubeadm-config]
+    verbs: [get]
+  # Egress rules with domain names trust the responses of these Services.
+  - apiGroups: [""]
+    resources: [services]
+    resourceNames: [kube-dns, weave-dns]
     verbs: [get]
   # A changed Secret rotates the password.
   - apiGroups: [""]
