@@ -50,6 +50,9 @@ def _show_status(as_json: bool) -> int:
             lines.append(f"{objects['clusterPolicies']} cluster policies ({version})")
         lines.append(f"{objects['isolatedAddresses']} addresses isolated here by {objects['chains']} chains, "
                      f"{objects['sets']} sets")  # fmt: skip
+        if (names := status.get("names")) and names["patterns"]:
+            lines.append(f"{names['addresses']} addresses learned for {names['patterns']} DNS names, "
+                         f"from {', '.join(names['servers'])}")  # fmt: skip
         lines.append(f"{status['commits']} commits, the last took {status['lastCommitSeconds'] * 1000:.1f} ms; "
                      f"{status['repairs']} foreign changes undone, {status['flowsCut']} connections ended")  # fmt: skip
         if status["latencySeconds"]:

@@ -20,6 +20,7 @@ from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import Policy
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import Connection, Exemption, Verdict
+from weave_py.npc.names.service import EgressNames
 from weave_py.npc.node import NodeMonitor
 from weave_py.npc.server import Answer, Request, RequestError
 from weave_py.npc.timing import TIMING
@@ -28,9 +29,12 @@ from weave_py.npc.timing import TIMING
 class RequestHandlers:
     """Answers requests from the model, the statistics and the kernel. `closed`: fail closed when a pod starts."""
 
-    def __init__(self, controller: Controller, node: NodeMonitor, log: logging.Logger, *, closed: bool) -> None:
+    def __init__(
+        self, controller: Controller, node: NodeMonitor, names: EgressNames, log: logging.Logger, *, closed: bool
+    ) -> None:
         self._controller = controller
         self._node = node
+        self._names = names
         self._log = log
         self._fail_closed = closed
         self._started = time.time()
@@ -43,6 +47,7 @@ class RequestHandlers:
             return {"ok": True}
         topic = request.get("ask")
         if topic == "status":
+            await self._names.collect_counts()
             return {"answer": self.status()}
         if topic == "pods":
             return {"answer": self.pods()}
@@ -132,6 +137,7 @@ class RequestHandlers:
                 "sets": len(plan.sets),
                 "chains": len(plan.chains),
             },
+            "names": self._names.describe_state(),
             "commits": statistics.commits,
             "lastCommitSeconds": (statistics.durations or [0.0])[-1],
             "latencySeconds": _compute_percentiles(statistics.latency),

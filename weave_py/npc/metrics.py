@@ -10,6 +10,7 @@ from weave_py.npc.compiler.base_chains import UNKNOWN
 from weave_py.npc.compiler.plan import ElementSet
 from weave_py.npc.controller import Controller
 from weave_py.npc.model.traffic import Direction
+from weave_py.npc.names.service import EVENTS, EgressNames
 from weave_py.npc.node import NodeMonitor
 from weave_py.npc.totals import MonotonicCounters
 
@@ -33,13 +34,30 @@ class NpcMetrics:
         """Record the duration of a commit."""
         self._seconds.labels("full" if full else "incremental").observe(seconds)
 
-    def register(self, controller: Controller, node: NodeMonitor, ages: Callable[[], Mapping[str, float]]) -> None:
+    def register(
+        self, controller: Controller, node: NodeMonitor, names: EgressNames, ages: Callable[[], Mapping[str, float]]
+    ) -> None:
         """Collect from these objects. `ages` returns the seconds since the API server's last message, by resource."""
         self._registry.register(_PolicyCollector(controller, node, ages))
+        self._registry.register(_NameCollector(names))
 
     def render(self) -> bytes:
         """All metrics in the Prometheus text format."""
         return generate_latest(self._registry)
+
+
+class _NameCollector(Collector):
+    def __init__(self, names: EgressNames) -> None:
+        self._names = names
+
+    def collect(self) -> Iterator[Metric]:
+        names = self._names
+        yield GaugeMetricFamily("weavenpc_names_learning", "1 if DNS responses are read.", value=names.is_learning)
+        yield GaugeMetricFamily("weavenpc_names_addresses", "Learned addresses.", value=names.count_addresses())
+        events = CounterMetricFamily("weavenpc_names_events", "Events of the learner of DNS names.", labels=["event"])
+        for event in EVENTS:
+            events.add_metric([event], names.counts[event])
+        yield events
 
 
 class _PolicyCollector(Collector):

@@ -3,13 +3,14 @@
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 
 from weave_py.arguments.fields import ExpectedError, Flag, FlagSet, one_of
 from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
 from weave_py.kube import FROM_CLUSTER
 from weave_py.npc import SOCKET
 from weave_py.npc.model.ranges import Network
+from weave_py.npc.names.addresses import MAX_LIFETIME_S
 
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error", "fatal", "panic")
 _IGNORED_FLAGS = ("max-list-size", "bridge-port-name", "use-legacy-netpol")
@@ -19,6 +20,19 @@ def _parse_switch(text: str) -> bool:
     if text.lower() not in ("1", "t", "true", "0", "f", "false"):
         raise ExpectedError("true or false")
     return text.lower() in ("1", "t", "true")
+
+
+def _parse_addresses(text: str) -> frozenset[bytes]:
+    try:
+        return frozenset(ip_address(address).packed for address in text.replace(",", " ").split())
+    except ValueError:
+        raise ExpectedError("IP addresses, comma-separated") from None
+
+
+def _parse_ttl(text: str) -> int:
+    if not text.isdecimal() or len(text) > 9 or not 0 < int(text) <= MAX_LIFETIME_S:
+        raise ExpectedError(f"1 to {MAX_LIFETIME_S} seconds")
+    return int(text)
 
 
 class NpcSettings(FlagSet):
@@ -40,6 +54,11 @@ class NpcSettings(FlagSet):
         "pass or drop packets to addresses in --ipalloc-range that no pod or node has", "action", default="pass")
     pod_ranges = Flag("--ipalloc-range", str, "with --unknown=drop: networks of pods, comma-separated", "networks",
         default_text="$IPALLOC_RANGE or 10.32.0.0/12, and $IPALLOC_RANGE6")
+    dns_servers = Flag("--dns-servers", _parse_addresses,
+        "DNS servers that rules with domain names trust, comma-separated", "addresses",
+        default_text="the cluster's DNS and NodeLocal DNS")
+    dns_min_ttl = Flag("--dns-min-ttl", _parse_ttl, "least time for which a lookup allows its addresses", "seconds",
+        default="300")
     socket_path = Flag("--socket", str, "unix socket for the router and 'weave npc'", "path", default=SOCKET)
     api_server_url = Flag("--api-server", str, "URL of the API server", "url",
         default_text="from the pod's environment")

@@ -35,6 +35,16 @@ class Timing(NamedTuple):
     refusal_check_interval: float = 5.0
     # For all attempts to read the cluster's podSubnet at the start. The previous rules stay in force meanwhile.
     pod_subnet_timeout: float = 120.0
+    # The learner of DNS names is killed when it has held a response this long. Resolvers ask again after 1 to 5 s.
+    learner_stall: float = 1.0
+    # A commit of policies waits this long for the learner, which leaves a starting pod time within `admit_timeout`.
+    learner_wait: float = 2.0
+    # A learner that does not respond to a request is killed. The first request includes the start of its interpreter.
+    learner_request_timeout: float = 20.0
+    learner_retry: Backoff = Backoff(0.1, 30.0)
+    # Between two expiries of learned addresses, each of which may dump the conntrack table and reads the DNS Services.
+    name_expiry_interval: float = 60.0
+    dns_service_timeout: float = 10.0
 
 
 TIMING = Timing()

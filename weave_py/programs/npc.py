@@ -16,7 +16,7 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Collection, Coroutine, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -45,11 +45,16 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
 from weave_py.npc.handlers import RequestHandlers
+from weave_py.npc.kernel.flows import list_tracked_flows
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, POD, Kind
 from weave_py.npc.metrics import CONTENT_TYPE, NpcMetrics
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Document
+from weave_py.npc.names.patterns import NameRules
+from weave_py.npc.names.queue_table import QueueTable
+from weave_py.npc.names.servers import TrustedServers
+from weave_py.npc.names.service import EgressNames, Enforcement
 from weave_py.npc.node import NodeMonitor, choose_hook
 from weave_py.npc.policy_events import PolicyEvents
 from weave_py.npc.server import ControlServer
@@ -57,6 +62,7 @@ from weave_py.npc.settings import NpcSettings
 from weave_py.npc.timing import TIMING
 
 EXIT_USAGE = 2
+_RESOLV_CONF = Path("/etc/resolv.conf")
 
 
 def main() -> None:
@@ -155,6 +161,8 @@ async def _run_disabled(log: logging.Logger, stop: asyncio.Event) -> int:
     if table.remove():
         log.info("EXPECT_NPC=0: the rules are removed")
     table.close()
+    with contextlib.closing(QueueTable()) as queue_table:
+        queue_table.remove()
     await stop.wait()
     return 0
 
@@ -177,6 +185,26 @@ class _TimedReflector(Reflector):
     def on_page(self, document: Object) -> Iterator[Event]:
         self._last_message_at = time.monotonic()
         return super().on_page(document)
+
+
+def _create_egress_names(
+    settings: NpcSettings, client: KubeClient, controller: Controller, log: logging.Logger
+) -> EgressNames:
+    def select_used(addresses: Collection[bytes]) -> set[bytes]:
+        return {tracked.flow.destination for tracked in list_tracked_flows(addresses)}.intersection(addresses)
+
+    async def update_names() -> None:
+        planner = controller.planner
+        await names.update(NameRules(frozenset(planner.name_patterns), frozenset(planner.name_clients)))
+
+    # Only in a pod has the kubelet written this file.
+    resolv_conf = None if settings.api_server_url else _RESOLV_CONF
+    servers = TrustedServers(client, settings.dns_servers, resolv_conf)
+    enforcement = Enforcement(controller.warnings, lambda: controller.cleared, select_used)
+    names = EgressNames(servers, settings.dns_min_ttl, enforcement, log)
+    controller.after_commit.append(update_names)
+    controller.table.pause_learning = names.pause_learning
+    return names
 
 
 class NpcDaemon:
@@ -205,10 +233,11 @@ class NpcDaemon:
         report_forbidden = partial(self.events.record_node_event, "PolicyForbidden")
         self._cluster_policies = ClusterPolicyWatch(client, self.controller, log, report_forbidden)
         self._node = NodeMonitor(self.controller, options, settings.hook, log)
-        handlers = RequestHandlers(self.controller, self._node, log, closed=settings.startup_closed)
+        self.names = _create_egress_names(settings, client, self.controller, log)
+        handlers = RequestHandlers(self.controller, self._node, self.names, log, closed=settings.startup_closed)
         self._server = ControlServer(settings.socket_path, handlers.answer, handlers.follow, log)
         self._http_server: HttpServer | None = None
-        self._metrics.register(self.controller, self._node, self._watch_ages)
+        self._metrics.register(self.controller, self._node, self.names, self._watch_ages)
 
     async def start(self) -> None:
         """Listen, and check the node. Raises OSError."""
@@ -222,6 +251,7 @@ class NpcDaemon:
     def jobs(self) -> list[Coroutine[None, None, None]]:
         """The coroutines to run as tasks."""
         return [
+            self.names.run(),
             self.controller.run(),
             self._node.run(),
             self._monitor_api_server(),
@@ -314,6 +344,7 @@ class NpcDaemon:
         return routes
 
     async def _get_metrics(self, request: Request) -> Response:
+        await self.names.collect_counts()
         return Response(self._metrics.render(), kind=CONTENT_TYPE)
 
     async def _get_health(self, request: Request) -> Response:

@@ -141,7 +141,7 @@ def daemons(site: Site, url: str, *flags: str, nodes: Sequence[str] = ("n1", "n2
         finally:
             for daemon in made:
                 daemon.stop()
-                for table in ("weave_npc", "weave_npc_ended"):
+                for table in ("weave_npc", "weave_npc_ended", "weave_npc_names"):
                     command = ["ip", "netns", "exec", site.hosts[daemon.node], "nft", "delete", "table", "inet", table]
                     subprocess.run(command, capture_output=True, check=False)
 

@@ -89,7 +89,8 @@ class QueueTable:
                 change.add_set(name, ADDRESS_KEYS[size])
                 change.flush_set(name)
                 change.add_members(name, ADDRESS_KEYS[size], (Member(key) for key in addresses if len(key) == size))
-            change.add_rule(_SELECT, nf.in_set([destination], pod_set), nf.in_set([source], server_set), nf.jump(_TRUST))
+            is_selected = nf.in_set([destination], pod_set) + nf.in_set([source], server_set)
+            change.add_rule(_SELECT, is_selected, nf.jump(_TRUST))
         self._add_trust_rules(change)
         self._add_hold_rules(change)
         return change

@@ -10,6 +10,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, MutableMapping
+from ipaddress import ip_address
 from typing import NamedTuple
 
 from linux.netlink.codec import NLMSG_OVERRUN
@@ -25,6 +26,7 @@ from weave_py.npc.names.servers import TrustedServers
 from weave_py.npc.names.sets import POLICY_TABLE
 from weave_py.npc.timing import TIMING
 
+EVENTS = ("responses", "malformed", "evictions", "restarts")
 _WARNING, _SERVERS_WARNING = "names", "dns-servers"
 
 
@@ -40,10 +42,10 @@ class Enforcement(NamedTuple):
 
 
 class EgressNames:
-    """`counts` has the totals of responses, malformed ones, evictions and restarts."""
+    """`counts` has the totals of `EVENTS`."""
 
     def __init__(self, servers: TrustedServers, min_ttl: int, enforcement: Enforcement, log: logging.Logger) -> None:
-        self.servers = servers
+        self._servers = servers
         self.counts: Counter[str] = Counter()
         self._min_ttl = min_ttl
         self._enforcement = enforcement
@@ -51,7 +53,7 @@ class EgressNames:
         self._loop = asyncio.get_running_loop()
         self._table = QueueTable()
         # None until the cluster has been listed. The previous process's table and sets apply meanwhile.
-        self.rules: NameRules | None = None
+        self._rules: NameRules | None = None
         self._synced_patterns: frozenset[str] | None = None
         self._learner: LearnerProcess | None = None
         self._index: NameIndex | None = None
@@ -65,9 +67,16 @@ class EgressNames:
         self._retry_at = 0.0
         self.is_learning = False
 
-    @property
-    def learner_pid(self) -> int | None:
-        return None if self._learner is None else self._learner.pid
+    def describe_state(self) -> dict[str, object]:
+        """This feature's part of `weave npc status`."""
+        return {
+            "learning": self.is_learning,
+            "pid": None if self._learner is None else self._learner.pid,
+            "patterns": 0 if self._rules is None else len(self._rules.patterns),
+            "addresses": self.count_addresses(),
+            "servers": sorted(str(ip_address(address)) for address in self._servers.addresses),
+            **{event: self.counts[event] for event in EVENTS},
+        }
 
     def count_addresses(self) -> int:
         return 0 if self._index is None else len(self._index)
@@ -83,11 +92,11 @@ class EgressNames:
 
     async def update(self, rules: NameRules) -> None:
         """Call this after each commit. It returns when responses to these pods are held, so that a pod may start."""
-        if rules == self.rules:
+        if rules == self._rules:
             return
         # The learner may miss that a set was deleted and created again.
         self._needs_repair |= not self._settled.is_set()
-        self.rules = rules
+        self._rules = rules
         self._schedule_reconcile()
         await self._await_settled()
 
@@ -161,7 +170,7 @@ class EgressNames:
             self._table.close()
 
     async def _reconcile(self) -> None:
-        rules = self.rules
+        rules = self._rules
         is_needed = self._table.exists() if rules is None else bool(rules.patterns and rules.pods)
         if not is_needed or self._enforcement.is_cleared():
             await self._stop_learning()
@@ -176,9 +185,9 @@ class EgressNames:
                 return
             await self._start_learner()
         if rules is not None:
-            if not self.servers.addresses:
+            if not self._servers.addresses:
                 await self._refresh_servers()
-            self._table.write(rules.pods, self.servers.addresses)
+            self._table.write(rules.pods, self._servers.addresses)
         await self._sync_learner(None if rules is None else rules.patterns)
 
     async def _sync_learner(self, patterns: frozenset[str] | None) -> None:
@@ -274,7 +283,7 @@ class EgressNames:
     async def _run_maintenance(self) -> None:
         while True:
             await asyncio.sleep(TIMING.name_expiry_interval)
-            if (learner := self._learner) is None or self.rules is None:
+            if (learner := self._learner) is None or self._rules is None:
                 continue
             if self.is_learning:
                 self._failures = 0
@@ -286,8 +295,8 @@ class EgressNames:
                 self._log.warning("unable to expire the addresses of names: %s", error)
 
     async def _refresh_servers(self) -> None:
-        await self.servers.refresh()
-        self._set_warning(_SERVERS_WARNING, self.servers.problem)
+        await self._servers.refresh()
+        self._set_warning(_SERVERS_WARNING, self._servers.problem)
 
     async def _expire_addresses(self, learner: LearnerProcess) -> None:
         if candidates := (await learner.ask("candidates"))["candidates"]:
