@@ -59,6 +59,10 @@ class NpcSettings(FlagSet):
         default_text="the cluster's DNS and NodeLocal DNS")
     dns_min_ttl = Flag("--dns-min-ttl", _parse_ttl, "least time for which a lookup allows its addresses", "seconds",
         default="300")
+    counts_flows = Flag("--flows", _parse_switch, "count flows for 'weave npc flows'; =false turns it off",
+        default="true")
+    flow_history = Flag("--flow-history", str, "file that keeps the observed flows", "file",
+        default_text="$WEAVE_FLOW_HISTORY, or beside the socket")
     socket_path = Flag("--socket", str, "unix socket for the router and 'weave npc'", "path", default=SOCKET)
     api_server_url = Flag("--api-server", str, "URL of the API server", "url",
         default_text="from the pod's environment")
@@ -82,6 +86,7 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     settings.texts = {
         NpcSettings.node_name: environment.get("HOSTNAME", ""),
         NpcSettings.pod_ranges: _read_ranges(environment),
+        NpcSettings.flow_history: environment.get("WEAVE_FLOW_HISTORY", ""),
     }
     extra_arguments = shlex.split(environment.get("EXTRA_ARGS", ""))
     for flag, text in scan_arguments([*arguments, *extra_arguments], NpcSettings.list_flags(), Syntax.NPC):

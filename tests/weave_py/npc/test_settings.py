@@ -35,6 +35,8 @@ def test_extra_args_win_and_ignored_flags_are_listed() -> None:
     [
         ("--log-level=loud", "--log-level: expected one of debug, info, .*, got 'loud'"),
         ("--nod-name=n1", "flag provided but not defined: --nod-name=n1"),
+        ("--dns-servers=10.96.0.10,kube-dns", "--dns-servers: expected IP addresses, comma-separated, got '10"),
+        ("--dns-min-ttl=5m", "--dns-min-ttl: expected 1 to 604800 seconds, got '5m'"),
         ("stray", "flag provided but not defined: stray"),
         ("--bridge --hook=forward", "--bridge needs a value"),
         ("--node-name=", "no node name: give --node-name or HOSTNAME"),

@@ -144,8 +144,8 @@ def query_name(client: socket.socket, name: str, version: int = 4) -> bytes:
         return stream.read(int.from_bytes(stream.read(2), "big"))
 
 
-def look_up(name: str, version: int = 4, server: str = SERVICE[0], *, tcp: bool = False) -> bytes:
-    with open_client(server, tcp=tcp) as client:
+def look_up(name: str, version: int = 4, server: str = SERVICE[0], **options: Any) -> bytes:
+    with open_client(server, **options) as client:
         return query_name(client, name, version)
 
 

@@ -163,15 +163,14 @@ def test_lookup_is_answered_and_learning_resumes_after_the_learner_fails(node: N
 )
 def test_learned_addresses_survive_changes_by_other_programs(node: Node, command: str) -> None:
     def is_restored() -> bool:
-        return node.is_learned(known) and node.is_learned(node.learn_address()) and not check()
-
-    def check() -> Any:
-        return node.daemon.ask({"ask": "check"})["answer"]
+        # The removal of a base chain drops the responses that wait.
+        with contextlib.suppress(TimeoutError):
+            is_equal = not node.daemon.ask({"ask": "check"})["answer"]
+            return is_equal and node.is_learned(known) and node.is_learned(node.learn_address(timeout=1))
+        return False
 
     known = node.learn_address()
     nft(node.place, command)
-    # The removal of a base chain drops the responses that wait.
-    wait_until("the policy table is restored", lambda: not check(), _TIMEOUT_S)
     wait_until("learning works again", is_restored, _TIMEOUT_S)
     assert node.reaches(known)
 
