@@ -15,6 +15,7 @@ from functools import partial
 from fastdp.inherited import stop_flooding
 from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import Pacer, until_aligned_tick
+from mesh.nat.interfaces import DatagramPort
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
@@ -60,6 +61,8 @@ class DataPaths:
         self.frames = self._build_frame_router()
         for path in paths:
             path.attach(self.frames)
+            if isinstance(path, DatagramPort):
+                service.router.nat.attach_port(path)
         service.attach_overlay(self._selection)
         self.frames.rewrite_tables()
         tap.start(self.frames.on_captured, context.packets.flush)
