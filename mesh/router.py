@@ -86,6 +86,7 @@ class Router:
         self.passwords = config.passwords
         self._context = context = Context(scheduler, rng, timing, limits, log)
         self._scheduler, self._rng, self._timing, self._limits, self._log = context
+        self.now = scheduler.now
         self._entropy = entropy
         self.topology = topology or Topology(config.name, config.nickname, uid, rng=rng)
         self.routes = Routes(self.topology)

@@ -105,7 +105,7 @@ class LinkDetector:
         return any(silence.replies for silence in self._silent.values())
 
     def request_probe(self) -> None:
-        """Probe the link at the next tick, even if it carries no frames."""
+        """Probe the link even if we send no frames, at the next tick in which none of the peer's arrives."""
         self._requested = True
 
     def on_reply(self, prober: Prober, serial: int, now: float) -> None:
@@ -117,7 +117,6 @@ class LinkDetector:
         """Advance by one tick. `routed` if frames are routed over the link. Return whether to tick again."""
         activity = {prober: prober.take_activity() for prober in self._probers}
         replied, self._replied = self._replied, set()
-        requested, self._requested = self._requested, False
         sent = any(frames.sent for frames in activity.values())
         received = any(frames.received for frames in activity.values())
         self._quiet_ticks = 0 if received or replied else self._quiet_ticks + 1
@@ -134,7 +133,8 @@ class LinkDetector:
         if current in self._streaming:
             if now - self._sampled_at >= self._timing.probe_sample and sent:
                 self._send_probe(current, ProbePurpose.FIRST, now)
-        elif current is not None and (self._misses or requested or self._awaits_reply(sent, current in replied, now)):
+        elif current is not None and (self._misses or self._awaits_reply(sent, current in replied, now)):
+            self._requested = False
             self._count_miss(current, now, late=late)
         return bool(sent or received or self._misses or self._silent or now < self._probe_until)
 
@@ -145,8 +145,8 @@ class LinkDetector:
         )
 
     def _awaits_reply(self, sent: bool, replied: bool, now: float) -> bool:
-        """Return whether this tick's traffic calls for a probe."""
-        if now < self._probe_until:
+        """Return whether this tick calls for a probe."""
+        if self._requested or now < self._probe_until:
             return True
         return sent and (not replied or now - self._sampled_at >= self._timing.probe_sample)
 

@@ -6,6 +6,8 @@ from mesh.base.probing import MAX_SERIAL, Prober
 
 _KEPT_PROBES = 100
 _MIN_SAMPLES = 10
+# Fewer lost probes are no sign of a lossy link: each outage costs one.
+_MIN_LOSSES = 3
 # An unanswered probe counts as lost after this many seconds, beyond the round-trip time.
 _LOST_AFTER_S = 2.0
 # The weight of a new sample in the smoothed round-trip time. Samples are rarer than TCP's, so it exceeds RFC 6298's.
@@ -50,4 +52,7 @@ class ProbeHistory:
         """Return the share of probes that were lost on the way there or back, or None if there were too few."""
         sent_by = now - _LOST_AFTER_S - (self.round_trip or 0.0)
         results = [probe.answered for probe in self._probes.values() if probe.is_sample and probe.sent_at <= sent_by]
-        return results.count(False) / len(results) if len(results) >= _MIN_SAMPLES else None
+        if len(results) < _MIN_SAMPLES:
+            return None
+        lost = results.count(False)
+        return lost / len(results) if lost >= _MIN_LOSSES else 0.0
