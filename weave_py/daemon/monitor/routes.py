@@ -1,4 +1,4 @@
-"""The HTTP routes of the mesh monitor: `/status/mesh`, `/events`, `/ping`, and the web UI under `/ui`.
+"""The HTTP routes of the mesh monitor: `/status/mesh`, `/events`, `/flows`, `/ping`, and the web UI under `/ui`.
 
 A Content Security Policy lets the web UI load only its own files, and keeps other pages from embedding it. The modules
 that render responses are imported at the first request, to save start-up time.
@@ -66,6 +66,8 @@ def add_routes(routes: Routes, monitor: "MeshMonitor", *, read_only: bool) -> No
     routes.add("GET", "/ui/{file}", _serve_file)
     routes.add("GET", "/ui/", _redirect_to_ui)
     if not read_only:
+        # Flows show who talks to whom, which is not for the unauthenticated status port.
+        routes.add("GET", "/flows", partial(_list_flows, monitor))
         routes.add("POST", "/ping/{target}", partial(_ping_target, monitor))
         routes.add("POST", "/ping/{namespace}/{pod}", partial(_ping_target, monitor))
 
@@ -122,6 +124,13 @@ async def _list_events(monitor: "MeshMonitor", request: Request) -> Response:
         return _json_response({"Events": rows, "Silent": silent}, request)
 
     return await request.client.run_in_thread(render)
+
+
+async def _list_flows(monitor: "MeshMonitor", request: Request) -> Response:
+    from weave_py.daemon.monitor import flows
+
+    document = await flows.list_flows(monitor, request)
+    return await request.client.run_in_thread(partial(_json_response, document, request))
 
 
 async def _ping_target(monitor: "MeshMonitor", request: Request) -> Response:

@@ -93,6 +93,7 @@ class MeshMonitor:
         self._next_echo = self._next_measure = 0.0
         self.handlers: dict[str, QueryHandler] = {
             "events": journal.answer_query,
+            "flows": sources.policy.read_flows,
             "probe": self._answer_probe,
             "refused": sources.policy.list_drops,
         }
