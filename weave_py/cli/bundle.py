@@ -149,7 +149,7 @@ def _describe_host() -> str:
 def _query_policy_controller(query: str) -> str:
     import json
 
-    from weave_py.cli.npc import send_request
+    from weave_py.cli.npc_client import send_request
 
     return json.dumps(send_request({"ask": query}), indent=2)
 

@@ -39,6 +39,7 @@ class Command:
 
     The number of operands follows from their synopsis: `[...]` is optional, and `...` repeats. `subcommands` has the
     valid first operands. With `passes_through`, unknown options and surplus operands go to the function unchecked.
+    With `reads_stdin`, a single `-` is an operand.
     """
 
     def __init__(
@@ -53,10 +54,11 @@ class Command:
         subcommands: Mapping[str, str] | None = None,
         notes: Sequence[str] = (),
         passes_through: bool = False,
+        reads_stdin: bool = False,
     ) -> None:
         self.name, self.help, self.examples, self.notes = name, help, examples, notes
         self.function, self.operands, self.options = function, operands, options
-        self.subcommands, self.passes_through = subcommands or {}, passes_through
+        self.subcommands, self.passes_through, self.reads_stdin = subcommands or {}, passes_through, reads_stdin
 
 
 _JSON = CommandOption("--json", "print JSON, for programs", keyword="as_json")
@@ -334,7 +336,8 @@ _DIAGNOSIS = (
         examples=("weave report -f '{{.Router.Name}}'", "weave report --bundle"),
     ),
     Command(
-        "npc", "show what network policy does and why, and who talks to whom", "npc:run_subcommand", "[<subcommand> ...]",
+        "npc", "show what network policy does and why, and who talks to whom", "npc:run_subcommand",
+        "[<subcommand> ...]",
         options=(
             _JSON,
             CommandOption("-f", "follow new ones", aliases=["--follow"], keyword="follow", only_with="drops, flows"),
@@ -359,6 +362,7 @@ _DIAGNOSIS = (
         },
         examples=("weave npc explain default/web default/db 5432", "weave npc drops -f", "weave npc flows --denied"),
         notes=("try exits with 1 if a flow would break, 2 after an error, and 3 if a node's flows are missing.",),
+        reads_stdin=True,
     ),
     Command(
         "completion", "print the completion script of a shell", "completion:print_script", "<shell>",

@@ -65,7 +65,7 @@ def parse_command(command: Command, arguments: Sequence[str]) -> tuple[list[str]
     keywords: dict[str, object] = {}
     for option, text in scanned:
         if isinstance(option, Other):
-            if option is Other.UNKNOWN_OPTION and not command.passes_through:
+            if option is Other.UNKNOWN_OPTION and not (command.passes_through or (command.reads_stdin and text == "-")):
                 raise SynopsisError(f"'weave {command.name}' has no option {text}")
         elif option.only_with and "".join(operands[:1]) not in option.only_with.split(", "):
             raise SynopsisError(f"{option.name} is an option of 'weave {command.name} {option.only_with}' only")
