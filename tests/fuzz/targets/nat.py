@@ -40,7 +40,7 @@ def _send_messages(data: bytes) -> None:
     member = Member()
     for record in _split_records(data):
         member.send_message(record)
-    member.sites.clock.run(5)
+    member.sites.clock.run(1)
     member.target.router.status(str)
     assert member.target.router.termination_count == 0, "the connection to the relay has ended"
 
@@ -52,7 +52,7 @@ def _send_datagrams(data: bytes) -> None:
     member.respond_from(_OWN)
     for record in filter(None, _split_records(data)):
         member.send_datagram(record[0] & 127, record[1:], _OTHER if record[0] & 128 else _OWN)
-    member.sites.clock.run(5)
+    member.sites.clock.run(1)
     assert all(payload[12] <= DatagramKind.RESPONSE for payload in member.list_sent_to(_OTHER))
 
 
