@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from ipaddress import ip_address
 
 from linux.nft.wire import NftError
@@ -38,6 +38,8 @@ class RequestHandlers:
         self._log = log
         self._fail_closed = closed
         self._started = time.time()
+        # The topics that other parts of weave-npc answer.
+        self.topics: dict[str, Callable[[Request], Awaitable[object]]] = {}
 
     async def answer(self, request: Request) -> Answer:
         if "wait" in request:
@@ -61,6 +63,8 @@ class RequestHandlers:
             return {"answer": await self._controller.audit(repair=False)}
         if topic == "clear":
             return {"answer": await self._controller.clear()}
+        if isinstance(topic, str) and topic in self.topics:
+            return {"answer": await self.topics[topic](request)}
         raise RequestError(f"unknown request {topic!r}")
 
     async def follow(self, request: Request) -> AsyncIterator[Answer]:

@@ -18,7 +18,8 @@ from typing import Any
 
 Request = Mapping[str, Any]
 Answer = Mapping[str, object]
-_MAX_LINE_BYTES = 1 << 20
+# `weave npc try` sends a file of policies with a page of flows.
+_MAX_LINE_BYTES = 16 << 20
 _SOCKET_MODE = 0o600
 
 

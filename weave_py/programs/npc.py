@@ -44,6 +44,8 @@ from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
+from weave_py.npc.flows.recorder import FlowRecorder
+from weave_py.npc.flows.requests import FLOW_TOPICS, FlowRequests
 from weave_py.npc.handlers import RequestHandlers
 from weave_py.npc.kernel.flows import list_tracked_flows
 from weave_py.npc.kernel.table import PolicyTable
@@ -211,7 +213,9 @@ class NpcDaemon:
     """Assembles and runs the parts of weave-npc."""
 
     def __init__(self, settings: NpcSettings, hook: Hook, client: KubeClient, log: logging.Logger) -> None:
-        options = Options(hook, settings.bridge, settings.allow_multicast, settings.closed_networks)
+        options = Options(
+            hook, settings.bridge, settings.allow_multicast, settings.closed_networks, settings.counts_flows
+        )
         self._settings = settings
         self._client = client
         self._log = log
@@ -235,6 +239,11 @@ class NpcDaemon:
         self._node = NodeMonitor(self.controller, options, settings.hook, log)
         self.names = _create_egress_names(settings, client, self.controller, log)
         handlers = RequestHandlers(self.controller, self._node, self.names, log, closed=settings.startup_closed)
+        self._flows: FlowRecorder | None = None
+        if settings.counts_flows:
+            history = Path(settings.flow_history or Path(settings.socket_path).with_suffix(".flows.jsonl.gz"))
+            self._flows = FlowRecorder(self.controller, options, history, self.names.find_names, log)
+        handlers.topics |= dict.fromkeys(FLOW_TOPICS, FlowRequests(self.controller, options, self._flows).answer)
         self._server = ControlServer(settings.socket_path, handlers.answer, handlers.follow, log)
         self._http_server: HttpServer | None = None
         self._metrics.register(self.controller, self._node, self.names, self._watch_ages)
@@ -258,6 +267,7 @@ class NpcDaemon:
             self._record_refusals(),
             self._freeze_heap(),
             self._cluster_policies.run(),
+            *([self._flows.run()] if self._flows else []),
             *map(self._watch_kind, KINDS),
         ]
 
@@ -266,6 +276,8 @@ class NpcDaemon:
         await self._server.stop()
         if self._http_server is not None:
             await self._http_server.cleanup()
+        if self._flows is not None:
+            await self._flows.stop()
         self._table.close()
 
     # --- the cluster ---

@@ -1,0 +1,116 @@
+"""Turns the kernel's sightings, which have addresses, into records of workloads with their rules. Sans-IO."""
+
+from collections.abc import Callable, Collection, Sequence
+
+from weave_py.npc.flows.counters import Sighting
+from weave_py.npc.flows.evaluation import Decision, PolicySet
+from weave_py.npc.flows.history import FlowHistory
+from weave_py.npc.flows.owners import AddressOwners
+from weave_py.npc.flows.records import MAX_RECORDS, Endpoint, EndpointKind, FlowKey, FlowRecord
+from weave_py.npc.flows.timing import TIMING
+from weave_py.npc.flows.wire import MAX_DNS_NAMES
+from weave_py.npc.flows.workloads import identify_workload
+from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.traffic import Direction
+from weave_py.npc.model.verdict import Connection, Ends
+
+# Returns the DNS names under which an address was given to this node's pods.
+FindNames = Callable[[bytes], Sequence[str]]
+
+
+class FlowAttribution:
+    """Adds the sightings of one node to its history. Set `node_addresses` to all addresses of that node."""
+
+    def __init__(self, node: str, policies: PolicySet, history: FlowHistory, find_names: FindNames) -> None:
+        self.owners = AddressOwners(policies.model, node)
+        self.history = history
+        self.node_addresses: Collection[bytes] = ()
+        self._node = node
+        self._policies = policies
+        self._find_names = find_names
+        self._workloads: dict[str, tuple[Pod, Endpoint]] = {}
+        # A flow is evaluated once for each version of the policies.
+        self._decisions: dict[tuple[object, ...], Decision] = {}
+        self._policy_version = -1
+
+    def must_wait(self, sighting: Sighting, now: float) -> bool:
+        """Whether an unknown address may yet turn out to belong to a pod that is starting on another node."""
+        if not self.owners.starting or now - sighting.at > TIMING.status_delay:
+            return False
+        ends = (sighting.source, sighting.destination)
+        return not all(self.owners.find_pod(end, sighting.at) or self._find_node(end) for end in ends)
+
+    def add_sighting(self, sighting: Sighting) -> None:
+        """Record a flow, unless it has no pod of this node at either end. A node's flows to its pods always pass."""
+        source, destination = (self.owners.find_pod(address, sighting.at) for address in sighting[:2])
+        is_outbound, is_inbound = (pod is not None and pod.node == self._node for pod in (source, destination))
+        if not (is_outbound or is_inbound) or sighting.source in self.node_addresses:
+            return
+        names = () if destination else tuple(self._find_names(sighting.destination)[:MAX_DNS_NAMES])
+        to_own_node = sighting.destination in self.node_addresses
+        key = FlowKey(
+            self._identify_endpoint(source, sighting.source),
+            self._identify_endpoint(destination, sighting.destination),
+            4 if len(sighting.source) == 4 else 6,
+            sighting.protocol,
+            sighting.port,
+            sighting.denied,
+        )
+        decision = self._decide_flow(key, sighting, Ends(source, destination, names), to_own_node)
+        if not key.denied and destination is not None and not is_inbound:
+            # This node has let the packet go, and can only predict the verdict of the destination's node.
+            is_refused = not decision.allowed and decision.direction is Direction.INGRESS
+            key = FlowKey(*key[:5], denied=is_refused, provisional=True)
+        record = FlowRecord(key, key.port, key.port, sighting.packets, sighting.at, sighting.at, *sighting[:2])
+        record.to_own_node, record.dns_names = to_own_node, names
+        record.port_name = _find_port_name(destination, sighting)
+        # The policies may have changed since the packet.
+        record.rule = decision.rule if decision.allowed != key.denied else ""
+        if sighting.packets:
+            self.history.add(record)
+        elif decision.allowed:
+            self._add_tracked_flow(record)
+
+    def _add_tracked_flow(self, record: FlowRecord) -> None:
+        """A conntrack entry has no age: it may have been counted already, or belong to an address's former owner."""
+        if any(map(self.owners.has_changed_hands, (record.source_address, record.destination_address))):
+            return
+        known = self.history.find(record.key)
+        if known is None:
+            record.count = 1
+        if known is None or record.last - known.last > TIMING.renewal:
+            self.history.add(record)
+
+    def _identify_endpoint(self, pod: Pod | None, address: bytes) -> Endpoint:
+        if pod is None:
+            node = self._find_node(address)
+            return Endpoint(EndpointKind.NODE if node else EndpointKind.ADDRESS, name=node, address=address)
+        cached = self._workloads.get(pod.uid)
+        if cached is None or cached[0] is not pod:
+            cached = self._workloads[pod.uid] = pod, identify_workload(pod)
+        return cached[1]
+
+    def _find_node(self, address: bytes) -> str:
+        return self._node if address in self.node_addresses else self._policies.model.node_of(address)
+
+    def _decide_flow(self, key: FlowKey, sighting: Sighting, ends: Ends, to_own_node: bool) -> Decision:
+        version = self._policies.model.policy_version
+        if version != self._policy_version or len(self._decisions) >= MAX_RECORDS:
+            self._policy_version = version
+            self._decisions.clear()
+        case = (*key[:5], ends.names, sighting.source == sighting.destination)
+        if case not in self._decisions:
+            self._decisions[case] = self._policies.decide(Connection(*sighting[:4]), ends, to_own_node=to_own_node)
+        return self._decisions[case]
+
+    def expire(self, now: float) -> None:
+        self._workloads.clear()
+        self.owners.expire(now)
+        self.history.expire(now)
+
+
+def _find_port_name(pod: Pod | None, sighting: Sighting) -> str:
+    for named, number in () if pod is None else pod.ports:
+        if (named.protocol, number) == (sighting.protocol, sighting.port):
+            return named.name
+    return ""

@@ -1,0 +1,115 @@
+"""Evaluates policies for recorded flows, whose pods may be gone. Sans-IO.
+
+A workload is represented by its present pods, since a policy can select by labels that replicas do not share. A flow
+changes its verdict if it does so for any of them. A workload without pods, such as a CronJob between two runs, is
+represented by its recorded labels and port name. A record of several ports is evaluated for its lowest and its highest.
+"""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from sys import intern
+from typing import NamedTuple
+
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.flows.records import Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.wire import MAX_TEXT
+from weave_py.npc.flows.workloads import identify_workload
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.policy import NamedPort
+from weave_py.npc.model.traffic import Direction, Protocol
+from weave_py.npc.model.verdict import Connection, Ends, Exemption, judge
+
+# The replicas of a workload that are evaluated, among those that differ in labels or named ports.
+_MAX_VARIANTS = 16
+
+
+class Decision(NamedTuple):
+    """A verdict, the rule that gave it, and the direction of that rule."""
+
+    allowed: bool
+    rule: str
+    direction: Direction | None
+
+
+class PolicySet(NamedTuple):
+    """The policies of a model, with a node's options. With `audit`, audited policies count as enforced."""
+
+    model: Model
+    options: Options
+    audit: bool = False
+
+    def decide(self, connection: Connection, ends: Ends, *, to_own_node: bool) -> Decision:
+        multicast, closed = self.options.multicast, self.options.closed
+        if ends.source is not None:
+            # The recorded pod may have run on another node than the one that represents it.
+            node = self.model.node_of(connection.destination) if to_own_node else ""
+            ends = Ends(replace(ends.source, node=node), ends.destination, ends.names)
+        elif ends.destination is not None:
+            ends = Ends(None, replace(ends.destination, node=""), ends.names)
+        verdict = judge(self.model, connection, multicast=multicast, closed=closed, audit=self.audit, ends=ends)
+        # A node has addresses that the cluster does not know, such as that of NodeLocal DNS.
+        if to_own_node and not verdict.egress.denied_by_tier:
+            return Decision(True, Exemption.OWN_NODE.value, None)
+        reason = verdict.reason
+        text = f"{reason.direction.name.lower()}: {reason}" if reason.direction else str(reason)
+        text = text.encode("ascii", "backslashreplace").decode()[:MAX_TEXT]
+        return Decision(verdict.allowed, intern(text), reason.direction)
+
+
+class WorkloadIndex:
+    """The workloads that have pods in a model. A namespace is indexed when it is first needed."""
+
+    def __init__(self, model: Model) -> None:
+        self._model = model
+        self._namespaces: dict[str, dict[Endpoint, list[Pod]]] = {}
+
+    def list_workloads(self, namespace: str) -> dict[Endpoint, list[Pod]]:
+        """Each workload, with those of its pods that policies can tell apart."""
+        if namespace not in self._namespaces:
+            workloads = self._namespaces[namespace] = {}
+            for key in sorted(self._model.pods_in.get(namespace, ())):
+                pod = self._model.pods[key]
+                if pod.host_network or pod.finished:
+                    continue
+                variants = workloads.setdefault(identify_workload(pod), [])
+                if len(variants) < _MAX_VARIANTS and all(_differs(pod, variant) for variant in variants):
+                    variants.append(pod)
+        return self._namespaces[namespace]
+
+    def find_change(self, record: FlowRecord, before: PolicySet, after: PolicySet) -> Decision | None:
+        """Return the decision of `after` if it denies an allowed flow or allows a denied one, unlike `before`."""
+        for connection, ends in self._list_cases(record):
+            decision = after.decide(connection, ends, to_own_node=record.to_own_node)
+            if decision.allowed != record.key.denied:
+                continue
+            if before.decide(connection, ends, to_own_node=record.to_own_node).allowed != decision.allowed:
+                return decision
+        return None
+
+    def _list_cases(self, record: FlowRecord) -> Iterator[tuple[Connection, Ends]]:
+        key = record.key
+        source, *other_sources = self._represent_endpoint(key.source, ())
+        destinations = self._represent_endpoint(key.destination, _list_named_ports(record))
+        # One end varies at a time, which keeps the cost linear.
+        pairs = [(source, pod) for pod in destinations] + [(pod, destinations[0]) for pod in other_sources]
+        for port in {record.lowest_port, record.highest_port}:
+            connection = Connection(record.source_address, record.destination_address, key.protocol, port)
+            yield from ((connection, Ends(*pair, record.dns_names)) for pair in pairs)
+
+    def _represent_endpoint(self, endpoint: Endpoint, ports: Iterable[tuple[NamedPort, int]]) -> list[Pod | None]:
+        if endpoint.kind is not EndpointKind.WORKLOAD:
+            return [None]
+        if present := self.list_workloads(endpoint.namespace).get(endpoint):
+            return [*present]
+        key, labels = (endpoint.namespace, endpoint.name), dict(endpoint.labels)
+        return [Pod(key, "", "", labels, (), "", host_network=False, finished=False, ports=tuple(ports))]
+
+
+def _differs(one: Pod, other: Pod) -> bool:
+    return one.labels != other.labels or one.ports != other.ports
+
+
+def _list_named_ports(record: FlowRecord) -> Iterator[tuple[NamedPort, int]]:
+    if record.port_name and record.key.protocol in tuple(Protocol):
+        yield NamedPort(record.port_name, Protocol(record.key.protocol)), record.lowest_port

@@ -1,0 +1,196 @@
+"""Records this node's flows: reads the kernel at intervals, and keeps the history in a file.
+
+Nothing here affects a verdict. A fault is therefore a warning in the status, and never stops weave-npc. Extra readings
+and conntrack dumps pause in proportion to their CPU time, so that a busy node gets fewer instead of a higher load.
+"""
+
+import asyncio
+import contextlib
+import logging
+import math
+import time
+from collections.abc import AsyncIterator, Iterable
+from pathlib import Path
+from typing import TypeVar
+
+from linux.nft.wire import NftError
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.flow_counters import DENIED
+from weave_py.npc.controller import Controller
+from weave_py.npc.flows import storage
+from weave_py.npc.flows.attribution import FindNames, FlowAttribution
+from weave_py.npc.flows.counters import CounterReader, Sighting, list_tracked_flows
+from weave_py.npc.flows.evaluation import PolicySet
+from weave_py.npc.flows.history import Coverage, FlowHistory
+from weave_py.npc.flows.timing import TIMING
+from weave_py.npc.kernel import bridge
+from weave_py.npc.model.cluster import DirtyKeys
+
+T = TypeVar("T")
+
+
+async def iterate_in_slices(items: Iterable[T]) -> AsyncIterator[T]:
+    """Yield items, and let other tasks run at short intervals: a starting pod must not wait for this work."""
+    slice_started = time.monotonic()
+    for item in items:
+        yield item
+        if time.monotonic() - slice_started > TIMING.time_slice:
+            await asyncio.sleep(0)
+            slice_started = time.monotonic()
+
+
+class _Pace:
+    """When a task last ended, and the CPU seconds that it took."""
+
+    def __init__(self) -> None:
+        self._ended = -math.inf
+        self._cost = 0.0
+
+    def record_run(self, cpu_started: float) -> None:
+        self._ended, self._cost = time.monotonic(), time.process_time() - cpu_started
+
+    def remaining_pause(self, factor: float, longest: float) -> float:
+        return max(0.0, self._ended + min(factor * self._cost, longest) - time.monotonic())
+
+
+class FlowRecorder:
+    """Records the flows of the controller's node. The history is kept in the file at `path`."""
+
+    def __init__(
+        self, controller: Controller, options: Options, path: Path, find_names: FindNames, log: logging.Logger
+    ) -> None:
+        self._controller = controller
+        self._path = path
+        self._log = log
+        self._may_save = True
+        self.history, self._reader = self._load_history()
+        policies = PolicySet(controller.model, options)
+        self._attribution = FlowAttribution(controller.node, policies, self.history, find_names)
+        self._waiting: list[Sighting] = []
+        self._reading, self._dump = _Pace(), _Pace()
+        self._lock = asyncio.Lock()
+        self._pod_ended = asyncio.Event()
+        controller.on_model_changed = self._on_model_changed
+        controller.before_table_replaced = self._read_old_table
+
+    def _load_history(self) -> tuple[FlowHistory, CounterReader]:
+        loaded = None
+        try:
+            loaded = storage.load_history(self._path)
+        except storage.UnreadableHistoryError as error:
+            self._set_warning("flow history", f"{error}; a new history begins")
+        except OSError as error:
+            # The file may be intact, and must not be replaced by a shorter history.
+            self._may_save = False
+            self._set_warning("flow history", f"{error}; flows are kept in memory only")
+        history, baselines = loaded or (FlowHistory(Coverage(time.time())), {})
+        return history, CounterReader(baselines)
+
+    def _on_model_changed(self, dirty: DirtyKeys) -> None:
+        if self._attribution.owners.update(dirty.pods, time.time()):
+            self._pod_ended.set()
+
+    def _read_old_table(self) -> None:
+        with contextlib.suppress(NftError, OSError):
+            self._reader.read(is_last=True)
+
+    async def run(self) -> None:
+        """Read and save at intervals until cancelled."""
+        next_save = time.monotonic() + TIMING.save_interval
+        while True:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TIMING.read_interval):
+                    await self._pod_ended.wait()
+                    pause = self._reading.remaining_pause(TIMING.pod_end_pause_factor, TIMING.read_interval)
+                    await asyncio.sleep(max(pause, TIMING.pod_end_pause))
+            self._pod_ended.clear()
+            await self._update_history(TIMING.dump_pause_factor)
+            if time.monotonic() >= next_save:
+                next_save = time.monotonic() + TIMING.save_interval
+                await self._save_history()
+
+    async def refresh(self) -> None:
+        """Bring the history up to date for a query."""
+        await asyncio.sleep(self._reading.remaining_pause(TIMING.query_pause_factor, TIMING.max_query_wait))
+        await self._update_history(TIMING.query_pause_factor)
+
+    async def stop(self) -> None:
+        """Read once more and save. A process that has not listed the cluster has nothing new, and leaves the file."""
+        if self._controller.synced:
+            await self._update_history(TIMING.dump_pause_factor)
+            await self._save_history()
+
+    async def _update_history(self, dump_pause_factor: float) -> None:
+        if not self._controller.synced:
+            return
+        async with self._lock:
+            try:
+                # The dump comes first, so that each of its connections that the counters can see has been counted.
+                is_dump_due = not self._dump.remaining_pause(dump_pause_factor, TIMING.max_dump_interval)
+                tracked = await self._dump_connections() if is_dump_due else []
+                await self._read_counters(tracked)
+            except (NftError, OSError) as error:
+                self._set_warning("flows", f"{error}; flows may be missing")
+            except Exception:
+                self._log.exception("unexpected error while recording flows")
+                self.history.coverage.record_loss(time.time(), denied=False)
+            else:
+                self._set_warning("flows", "")
+
+    async def _dump_connections(self) -> list[Sighting]:
+        """Find what the counters miss: connections that are older than the sets, and those to this node."""
+        cpu_started = time.process_time()
+        tracked = await asyncio.to_thread(list_tracked_flows, self._attribution.owners.list_local_addresses())
+        self._dump.record_run(cpu_started)
+        return tracked
+
+    async def _read_counters(self, tracked: list[Sighting]) -> None:
+        cpu_started, attribution = time.process_time(), self._attribution
+        attribution.node_addresses = await asyncio.to_thread(bridge.list_node_addresses)
+        await asyncio.to_thread(self._reader.read)
+        sightings, overflowed = self._reader.take_sightings()
+        now = time.time()
+        for verdict in overflowed:
+            self.history.coverage.record_loss(now, denied=verdict == DENIED)
+        sightings += self._waiting
+        counted = {sighting[:4] for sighting in sightings} if tracked else ()
+        sightings += (sighting for sighting in tracked if sighting[:4] not in counted)
+        # Repeated and earlier flows are taken first, so that they get records of their own before those of a scan.
+        sightings.sort(key=lambda sighting: (sighting.packets, -sighting.at))
+        self._waiting = []
+        try:
+            async for sighting in iterate_in_slices(_drain_list(sightings)):
+                if sighting.packets and attribution.must_wait(sighting, now):
+                    self._waiting.append(sighting)
+                else:
+                    attribution.add_sighting(sighting)
+        finally:
+            # If this task is cancelled, the last reading takes the rest.
+            self._waiting += sightings
+        attribution.expire(now)
+        self._reading.record_run(cpu_started)
+
+    async def _save_history(self) -> None:
+        if not self._may_save:
+            return
+        async with self._lock:
+            records, baselines = list(self.history.records.values()), self._reader.copy_baselines()
+            try:
+                await asyncio.to_thread(storage.save_history, self._path, self.history.coverage, records, baselines)
+            except OSError as error:
+                self._set_warning("flow history", f"unable to save {self._path}: {error.strerror or error}")
+            else:
+                self._set_warning("flow history", "")
+
+    def _set_warning(self, subject: str, text: str) -> None:
+        warnings = self._controller.warnings
+        if text and warnings.get(subject) != text:
+            self._log.warning("%s", text)
+            warnings[subject] = text
+        elif not text:
+            warnings.pop(subject, None)
+
+
+def _drain_list(items: list[T]) -> Iterable[T]:
+    while items:
+        yield items.pop()

@@ -1,0 +1,121 @@
+"""The records of observed flows, and their endpoints."""
+
+from dataclasses import dataclass
+from enum import StrEnum
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from weave_py.npc.kernel.packet import NAMES as PROTOCOL_NAMES
+
+# The records of one node.
+MAX_RECORDS = 20_000
+# In a key, it stands for all ports that have no record of their own.
+OTHER_PORTS = -1
+
+
+class EndpointKind(StrEnum):
+    """An `address` belongs to no pod or node. `world` stands for all such addresses that have no record."""
+
+    WORKLOAD = "workload"
+    NODE = "node"
+    ADDRESS = "address"
+    WORLD = "world"
+
+
+class Endpoint(NamedTuple):
+    """One end of a flow. A workload has sorted labels, and no address."""
+
+    kind: EndpointKind
+    namespace: str = ""
+    name: str = ""
+    labels: tuple[tuple[str, str], ...] = ()
+    address: bytes = b""
+
+    def __str__(self) -> str:
+        match self.kind:
+            case EndpointKind.WORKLOAD:
+                return f"{self.namespace}/{self.name}"
+            case EndpointKind.NODE:
+                return f"node:{self.name} ({ip_address(self.address)})"
+            case EndpointKind.ADDRESS:
+                return str(ip_address(self.address))
+        return self.kind.value
+
+
+WORLD = Endpoint(EndpointKind.WORLD)
+
+
+class FlowKey(NamedTuple):
+    """Identifies a record. `port` is 0 for a protocol without ports.
+
+    A `provisional` record comes from the source's node of a flow to a pod on another node, which has the last word.
+    """
+
+    source: Endpoint
+    destination: Endpoint
+    version: int
+    protocol: int
+    port: int
+    denied: bool = False
+    provisional: bool = False
+
+    def involves(self, namespace: str) -> bool:
+        return namespace in (self.source.namespace, self.destination.namespace)
+
+
+@dataclass(slots=True)
+class FlowRecord:
+    """What is known of a flow: its number of first packets, and the Unix times of the first and the last.
+
+    The addresses are those of one connection. `to_own_node` is set if all connections went to the source's own node.
+    `port_name` is the destination pod's name for the port, and `dns_names` are those of an outside destination.
+    `rule` gave the last verdict, and is empty if unknown. `audit_rule` is set if audited policies would reverse it.
+    """
+
+    key: FlowKey
+    lowest_port: int
+    highest_port: int
+    count: int
+    first: float
+    last: float
+    source_address: bytes
+    destination_address: bytes
+    to_own_node: bool = False
+    port_name: str = ""
+    dns_names: tuple[str, ...] = ()
+    rule: str = ""
+    audit_rule: str = ""
+    # Neither is stored or sent: the position in its history, and the policies' version that `audit_rule` is for.
+    serial: int = 0
+    audit_version: int = -1
+
+    def absorb(self, other: "FlowRecord") -> None:
+        """Add another record of the same flow. The later one supplies the details."""
+        self.lowest_port = min(self.lowest_port, other.lowest_port)
+        self.highest_port = max(self.highest_port, other.highest_port)
+        self.count += other.count
+        self.to_own_node &= other.to_own_node
+        # A pod always reaches itself, so such a connection says nothing about those between replicas.
+        if other.source_address != other.destination_address:
+            self.source_address, self.destination_address = other.source_address, other.destination_address
+        if other.last >= self.last:
+            self.port_name, self.dns_names = other.port_name, other.dns_names or self.dns_names
+            self.rule = other.rule or self.rule
+        self.audit_rule = self.audit_rule or other.audit_rule
+        self.first, self.last = min(self.first, other.first), max(self.last, other.last)
+
+    @property
+    def protocol_name(self) -> str:
+        return PROTOCOL_NAMES.get(self.key.protocol, f"protocol {self.key.protocol}")
+
+    def describe_port(self) -> str:
+        """For example `443/TCP`, `1024-9000/UDP` or `ICMP`."""
+        if not self.key.port:
+            return self.protocol_name
+        last = f"-{self.highest_port}" if self.highest_port > self.lowest_port else ""
+        return f"{self.lowest_port}{last}/{self.protocol_name}"
+
+    def describe_destination(self) -> str:
+        destination = self.key.destination
+        is_named = self.dns_names and destination.kind is EndpointKind.ADDRESS
+        return f"{self.dns_names[0]} ({destination})" if is_named else str(destination)

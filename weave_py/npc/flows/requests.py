@@ -1,0 +1,110 @@
+"""Answers the requests about flows on weave-npc's control socket.
+
+{"ask": "flows", "seconds": 60, "namespace": "", "after": 0}   a page of this node's history
+{"ask": "nodes"}                                               the cluster's nodes that have pods
+{"ask": "try", "policies": [...], "table": {...}}              [index, rule] of each record whose verdict changes
+{"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
+"""
+
+import secrets
+import time
+from dataclasses import replace
+from typing import Any
+
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.controller import Controller
+from weave_py.npc.flows import wire
+from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
+from weave_py.npc.flows.gathering import FlowQuery
+from weave_py.npc.flows.recorder import FlowRecorder, iterate_in_slices
+from weave_py.npc.flows.records import FlowRecord
+from weave_py.npc.flows.timing import TIMING
+from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
+from weave_py.npc.server import Request, RequestError
+
+FLOW_TOPICS = ("flows", "nodes", "try", "workloads")
+_POLICY_PARSERS = {kind.name: kind.parse for kind in (NETWORK_POLICY, CLUSTER_POLICY)}
+
+
+class FlowRequests:
+    """`recorder` is None if this node counts no flows; it can still evaluate those of other nodes."""
+
+    def __init__(self, controller: Controller, options: Options, recorder: FlowRecorder | None) -> None:
+        self._controller = controller
+        self._model = controller.model
+        self._enforced = PolicySet(controller.model, options)
+        self._recorder = recorder
+        # Serial numbers are valid within one process.
+        self._run = secrets.randbits(48)
+
+    async def answer(self, request: Request) -> object:
+        """Answer a request with one of the `FLOW_TOPICS`. Raises RequestError."""
+        if not self._controller.synced:
+            raise RequestError("weave-npc has not listed the cluster yet")
+        try:
+            match request["ask"]:
+                case "flows":
+                    return await self._make_page(FlowQuery.parse(request))
+                case "try":
+                    return await self._try_policies(request["policies"], wire.decode_table(request["table"]))
+                case "workloads":
+                    return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
+        except wire.FormatError as error:
+            raise RequestError(str(error)) from error
+        pods = self._model.pods.values()
+        return sorted(
+            {pod.node for pod in pods if not pod.host_network and not pod.finished} & self._model.nodes.keys()
+        )
+
+    async def _make_page(self, query: FlowQuery) -> dict[str, object]:
+        if self._recorder is None:
+            raise RequestError("it counts no flows (--flows=false)")
+        if self._controller.cleared:
+            raise RequestError("it counts no flows, since its rules were removed by 'weave npc clear'")
+        if not query.after:
+            await self._recorder.refresh()
+        history, since = self._recorder.history, time.time() - min(query.seconds, TIMING.retention)
+        page = next(wire.split_pages(history.select(since, query.namespace, query.after)), [])
+        has_more = bool(page) and any(history.select(since, query.namespace, page[-1].serial))
+        await self._apply_audit(page)
+        return {
+            "node": self._controller.node,
+            "run": self._run,
+            "next": page[-1].serial if has_more else 0,
+            "since": history.coverage.since,
+            "allowed_lost": history.coverage.allowed_lost > since,
+            "denied_lost": history.coverage.denied_lost > since,
+            **wire.encode_table(page),
+        }
+
+    async def _apply_audit(self, records: list[FlowRecord]) -> None:
+        version, is_audited = self._model.policy_version, self._model.has_audited_policies()
+        workloads, audited = WorkloadIndex(self._model), self._enforced._replace(audit=True)
+        async for record in iterate_in_slices(record for record in records if record.audit_version != version):
+            decision = workloads.find_change(record, self._enforced, audited) if is_audited else None
+            record.audit_rule, record.audit_version = decision.rule if decision else "", version
+
+    async def _try_policies(self, documents: Any, records: list[FlowRecord]) -> list[tuple[int, str]]:
+        policies = [replace(_POLICY_PARSERS[document["kind"]](document), audit=False) for document in documents]
+        workloads, changed = (
+            WorkloadIndex(self._model),
+            self._enforced._replace(model=self._model.with_policies(policies)),
+        )
+        return [
+            (index, decision.rule)
+            async for index, record in iterate_in_slices(enumerate(records))
+            if (decision := workloads.find_change(record, self._enforced, changed))
+        ]
+
+    def _list_workloads(self, namespaces: list[str]) -> dict[str, object]:
+        index = WorkloadIndex(self._model)
+        return {
+            namespace: {
+                "workloads": [[end.name, dict(end.labels)] for end in index.list_workloads(namespace)],
+                "enforced": [
+                    key[1] for key, one in self._model.policies.items() if key[0] == namespace and not one.audit
+                ],
+            }
+            for namespace in namespaces
+            if namespace in self._model.namespaces
+        }

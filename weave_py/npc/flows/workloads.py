@@ -1,0 +1,44 @@
+"""Finds a pod's workload: its namespace, a name, and the labels that its replicas and successors have too. Sans-IO."""
+
+import re
+from functools import lru_cache
+
+from weave_py.npc.flows.records import Endpoint, EndpointKind
+from weave_py.npc.flows.wire import MAX_LABELS
+from weave_py.npc.model.objects import Pod
+
+# Labels that belong to one pod, one run, one place or one release.
+_VOLATILE = re.compile(
+    r"(.*/)?(version|chart|controller-uid|job-name|job-completion-index|pod-name|pod-index|pod-template-generation)"
+    r"|.*-hash|topology\.kubernetes\.io/.*"
+)
+_NAME_LABELS = ("app.kubernetes.io/name", "app", "k8s-app", "name", "run")
+# A CronJob's Jobs end in their scheduled time, in minutes since 1970.
+_SCHEDULED_TIME = re.compile(r"-\d{8,}$")
+
+
+def identify_workload(pod: Pod) -> Endpoint:
+    labels = tuple(sorted(pair for pair in pod.labels.items() if not _is_volatile(pair[0])))[:MAX_LABELS]
+    own_names = (*(pod.labels.get(key) for key in _NAME_LABELS), *(value for _, value in labels))
+    name = _name_controller(pod) or next(filter(None, own_names), pod.name)
+    return _make_workload(pod.namespace, name, labels)
+
+
+@lru_cache(maxsize=1024)
+def _is_volatile(label: str) -> bool:
+    return bool(_VOLATILE.fullmatch(label))
+
+
+@lru_cache(maxsize=4096)
+def _make_workload(namespace: str, name: str, labels: tuple[tuple[str, str], ...]) -> Endpoint:
+    """The cache lets the records of a workload share one object."""
+    return Endpoint(EndpointKind.WORKLOAD, namespace, name, labels)
+
+
+def _name_controller(pod: Pod) -> str:
+    """The name of the pod's Job, CronJob, Deployment, StatefulSet or DaemonSet, by their conventions for pod names."""
+    if job := pod.labels.get("batch.kubernetes.io/job-name") or pod.labels.get("job-name"):
+        return _SCHEDULED_TIME.sub("", job)
+    if template := pod.labels.get("pod-template-hash"):
+        return pod.name.rpartition(f"-{template}-")[0]
+    return pod.name.rpartition("-")[0] if "controller-revision-hash" in pod.labels else ""
