@@ -27,6 +27,8 @@ case "$*" in
     *"containers[0].image"*) echo weave-py:test ;;
     *"old "*"weave doctor"* | *"old "*"weave report --bundle"*) exec sleep 600 ;;
     *summarise-doctor*) cat ;;
+    "config view "*) echo of-context ;;
+    *"weave npc try"*) cat; exit 1 ;;
     *" one "*"test -e"*) exit "${IMAGE_TEST:-${NEWEST_ROUTER_TEST:-0}}" ;;
     *"test -e"*) exit "${IMAGE_TEST:-0}" ;;
     *"-- weave status agree") echo differs; printf '%s\n' reason "command terminated with exit code 7" >&2; exit 7 ;;
@@ -204,3 +206,26 @@ def test_uninstall_names_nodes_that_are_not_clean_and_deletes_only_with_force(pl
     assert [call for call in plugin.calls if call[0] == "delete"] == []
     assert plugin.run("uninstall", "--yes", "--force")[0] == 1
     assert plugin.calls[-1][:3] == ["delete", "--namespace=kube-system", "daemonset/weave-net"]
+
+
+def test_try_sends_a_local_file_and_keeps_exit_code_1_for_broken_flows(plugin: Plugin) -> None:
+    (plugin.directory / "my $(id) *.yaml").write_text("policies\n")
+    assert plugin.run("npc", "try", "--since", "2h", "my $(id) *.yaml")[:2] == (1, "policies\n")
+    options = ["--since=2h", "-", "--namespace=of-context", "--file-name=my $(id) *.yaml"]
+    assert plugin.last_exec == ("one", ["weave", "npc", "try", *options])
+    assert plugin.run("npc", "try", "-", "-n", "shop")[:2] == (1, "y\n")
+    assert plugin.last_exec[1] == ["weave", "npc", "try", "-", "--namespace=shop"]
+    assert plugin.run("npc", "try", "absent.yaml") == (2, "", "kubectl weave: absent.yaml: no readable file\n")
+    assert plugin.run("npc", "try", "-", "--node=n3")[0] == 2
+
+
+def test_flows_and_learn_get_the_namespace_option(plugin: Plugin) -> None:
+    for arguments, expected in (
+        (["flows", "--denied"], ["flows", "--denied"]),
+        (["flows", "-n", "shop"], ["flows", "--namespace=shop"]),
+        (["learn", "shop", "--since", "1h"], ["learn", "--since=1h", "shop"]),
+        (["learn", "-nshop"], ["learn", "shop"]),
+    ):
+        assert plugin.run("npc", *arguments)[0] == 0
+        assert plugin.last_exec[1] == ["weave", "npc", *expected]
+    assert plugin.run("npc", "learn", "shop", "-n", "blog")[0] == 2

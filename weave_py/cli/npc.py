@@ -3,24 +3,24 @@
 import contextlib
 import json
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Sequence
 from typing import Any
 
 from weave_py.cli.client import CliError, SynopsisError
-from weave_py.cli.timing import TIMING
-from weave_py.npc import client
+from weave_py.cli.npc_client import EXIT_FAILED, NotRunningError, send_request, stream_responses
 
-_EXIT_DENIED, _EXIT_UNKNOWN = 1, 2
-Document = Mapping[str, Any]
+_EXIT_DENIED = 1
 
 
-class _NotRunningError(CliError):
-    """weave-npc does not listen on its socket."""
-
-
-def run_subcommand(*operands: str, as_json: bool = False, follow: bool = False, why_not: bool = False) -> int:
-    """`weave npc`."""
+def run_subcommand(
+    *operands: str, as_json: bool = False, follow: bool = False, why_not: bool = False, **options: Any
+) -> int:
+    """`weave npc`. The further `options` are those of the subcommands for flows."""
+    if "file_name" in options and operands != ("try", "-"):
+        raise SynopsisError("--file-name is an option of 'weave npc try -' only")
     match operands:
+        case ["flows" | "try" | "learn", *_]:
+            return _run_flow_command(operands, as_json, follow, options)
         case [] | ["status"]:
             return _show_status(as_json)
         case ["list", "pods" | "policies" as kind]:
@@ -34,6 +34,24 @@ def run_subcommand(*operands: str, as_json: bool = False, follow: bool = False, 
         case ["clear"]:
             return _clear_rules(as_json)
     raise SynopsisError(f"invalid subcommand or arguments: {' '.join(operands)}")
+
+
+def _run_flow_command(operands: Sequence[str], as_json: bool, follow: bool, options: dict[str, Any]) -> int:
+    from weave_py.cli import flows
+
+    try:
+        match operands:
+            case ["flows"]:
+                return flows.show_flows(as_json=as_json, follow=follow, **options)
+            case ["try", path]:
+                return flows.try_policies(path, as_json=as_json, **options)
+            case ["learn", namespace]:
+                return flows.learn_policies(namespace, as_json=as_json, **options)
+    except CliError as error:
+        # Exit code 1 means that a flow would break.
+        raise CliError(str(error), EXIT_FAILED) from error
+    usage = {"flows": "no arguments", "try": "one file, or - for standard input", "learn": "one namespace"}
+    raise CliError(f"'weave npc {operands[0]}' takes {usage[operands[0]]}", EXIT_FAILED)
 
 
 def _show_status(as_json: bool) -> int:
@@ -90,8 +108,8 @@ def _list_objects(kind: str, as_json: bool) -> int:
 
 def _show_drops(follow: bool, as_json: bool) -> int:
     try:
-        drops = _stream_responses({"follow": "drops"}) if follow else iter(send_request({"ask": "drops"}))
-    except _NotRunningError as error:
+        drops = stream_responses({"follow": "drops"}) if follow else iter(send_request({"ask": "drops"}))
+    except NotRunningError as error:
         # Anti-spoofing works without network policy.
         if as_json or not _print_spoofing_drops():
             raise
@@ -157,26 +175,6 @@ def _explain_verdict(source: str, destination: str, port: str, why_not: bool, as
     else:
         print("\n".join(line for explanation in explanations for line in explanation["text"]))
     return 0 if all(explanation["verdict"] == "allow" for explanation in explanations) else _EXIT_DENIED
-
-
-def send_request(request: Document) -> Any:
-    """The response of weave-npc. Raises CliError."""
-    return next(_stream_responses(request))
-
-
-def _stream_responses(request: Document) -> Iterator[Any]:
-    """Yield responses until weave-npc closes the connection or the user interrupts. Raises CliError."""
-    path = client.find_socket()
-    try:
-        for response in client.stream_responses(path, request, None if "follow" in request else TIMING.request_timeout):
-            if "error" in response:
-                raise CliError(str(response["error"]), _EXIT_UNKNOWN)
-            yield response["answer"]
-    except (FileNotFoundError, ConnectionRefusedError) as error:
-        raise _NotRunningError(f"weave-npc does not run here: nobody answers at {path}") from error
-    except (OSError, ValueError) as error:
-        raise CliError(f"weave-npc does not answer at {path}: {error}") from error
-    raise CliError("weave-npc ended")
 
 
 def _print_json(document: object) -> None:
