@@ -30,8 +30,9 @@ from weave_py.host.firewall.underlay_bridges import Underlay
 
 TABLE = "weave"
 POLICY_TABLE = "weave_npc"
-# weave-npc's tables: policies, terminated connections, and the stand-in that filters while the first is replaced.
-POLICY_TABLES = (POLICY_TABLE, "weave_npc_ended", "weave_npc_stand_in")
+# weave-npc's tables: policies, terminated connections, the stand-in that filters while the first is replaced, and the
+# queue of DNS responses.
+POLICY_TABLES = (POLICY_TABLE, "weave_npc_ended", "weave_npc_stand_in", "weave_npc_names")
 INPUT, FORWARD, NAT = "input", "forward", "postrouting"
 PREROUTING, OUTPUT, UNROUTABLE = "prerouting", "output", "nowhere"
 # The regular chain for packets from a bridge to the mesh's ports.
