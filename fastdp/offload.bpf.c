@@ -8,7 +8,8 @@
 //                  and the copies that renew their flows enter the bridge here too
 //   tunnel_out     the same device's egress: learn the flow of a traced packet; route directly or encapsulate
 //   underlay_in    the underlay's interface: decapsulate or deliver a cached flow; receive direct routing and its probes
-//   weave_sink     every other way out of the bridge: drop the copies that renew leases
+//   weave_host_in  the bridge's own interface: forward the packets of closing flows, and drop the copies that renew leases
+//   weave_sink     every other way out of the bridge: drop those copies
 //   features       never attached: shows which flags this kernel has
 //
 // A flow names a peer, never a path. The path is looked up for each packet, and only a link that the daemon has written
@@ -23,7 +24,7 @@ enum feature { CAN_ENCAPSULATE = 1, CAN_DECAPSULATE_GSO = 2, CAN_DECAPSULATE_IPV
 
 INLINE int is_untagged(struct __sk_buff *skb)
 {
-    return !READ_CONTEXT(skb, vlan_present);
+    return LIKELY(!READ_CONTEXT(skb, vlan_present));
 }
 
 // Returns the verdict for a packet that leaves the bridge with this tag.
@@ -40,7 +41,7 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
     count_frames_out(route, count_segments(skb), READ_CONTEXT(skb, len));
     const struct link *link = find_link(peer, route);
     if (link) {
-        if (action->routable && choose_direct(skb, context, packet, route, link))
+        if (LIKELY(action->routable) && choose_direct(skb, context, packet, route, link))
             return send_direct(skb, link);
         int verdict = encapsulate(skb, context, packet, &action->macs_after, link, vni);
         if (verdict != NEXT)
@@ -68,19 +69,25 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
-    if (!is_untagged(skb) || !load_context(&context) || !parse_packet(skb, 0, &packet))
+    __u32 port = READ_CONTEXT(skb, ifindex);
+    if (!is_untagged(skb) || !load_context(&context) || !parse_packet(skb, 0, port, &packet))
         return drop_if_copy(skb, 0);
-    __u32 port = packet.key.port = READ_CONTEXT(skb, ifindex);
-    if (READ_CONTEXT(skb, tc_index) == RENEWAL) {
+    if (RARELY(READ_CONTEXT(skb, tc_index) == RENEWAL)) {
         trace_packet(skb, &context, &packet, NO_SHORT, 1);
         return NEXT;
     }
     struct flow *flow = find_flow(&context, &packet);
     const struct peer *route = 0;
-    if (!flow || flow->closing || !same_macs(&flow->action.macs_before, &packet.macs) ||
-        (!flow->action.port && !(route = find_route(flow->action.to_peer)))) {
+    if (!flow || !same_macs(&flow->action.macs_before, &packet.macs) ||
+        (!flow->action.port && !(route = find_route(flow->action.to_peer))) ||
+        (RARELY(flow->closing) && !needs_only_conntrack(&context, &packet, flow))) {
         trace_packet(skb, &context, &packet, NO_SHORT, 0);
         return NEXT;
+    }
+    if (RARELY(flow->closing)) {
+        struct macs macs = address_to_bridge(&context, flow);
+        skb->priority = CLOSING | port;
+        return write_macs(skb, &macs) ? TC_ACT_SHOT : NEXT;
     }
     if (apply_flow(skb, &context, &packet, flow, port, RENEWAL))
         return TC_ACT_SHOT;
@@ -92,7 +99,7 @@ SECTION("weave_port_out") int packet_to_port(struct __sk_buff *skb)
     struct context context;
     struct packet packet;
     __u32 tag = take_tag(skb), port = READ_CONTEXT(skb, ifindex);
-    if (tag && is_untagged(skb) && load_context(&context) && parse_packet(skb, 0, &packet) &&
+    if (tag && is_untagged(skb) && load_context(&context) && parse_packet(skb, 0, 0, &packet) &&
         matches_trace(skb, &context.cpu->trace, &packet, tag)) {
         // The bridge floods some frames to all ports, so only the port of the destination's owner counts.
         const struct binding *owner = map_lookup(&bindings, &packet.key.addresses.destination);
@@ -108,7 +115,7 @@ INLINE int enter_bridge(struct __sk_buff *skb, __u32 tag)
     struct context context;
     struct packet packet;
     int is_copy = (tag & ~SHORT_MASK) == RENEWAL_FROM;
-    if (!load_context(&context) || !parse_packet(skb, 0, &packet))
+    if (!load_context(&context) || !parse_packet(skb, 0, 0, &packet))
         return TC_ACT_SHOT;
     __u64 source = get_source_mac(&packet.macs);
     if (!(source & GROUP))
@@ -130,10 +137,14 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     // Every packet from the network has a tunnel key, so no sender can forge the tags.
     if (read_tunnel_key(skb, &key, &remote)) {
         __u32 tag = READ_CONTEXT(skb, tc_index), kind = tag & ~SHORT_MASK;
+        if (tag == CLOSING_FROM_PEER) {
+            skb->priority = CLOSING;
+            return TC_ACT_OK;
+        }
         return kind == PACKET_FROM || kind == RENEWAL_FROM ? enter_bridge(skb, tag) : NEXT;
     }
     if (!is_untagged(skb) || !load_context(&context) || key.tunnel_id >> 12 != context.config->ourself ||
-        marks_flood(key.tunnel_ttl) || !parse_packet(skb, 0, &packet))
+        marks_flood(key.tunnel_ttl) || !parse_packet(skb, 0, 0, &packet))
         return NEXT;
     __u32 peer = key.tunnel_id & SHORT_MASK;
     const struct peer *route = find_route(peer);
@@ -152,7 +163,7 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
     struct packet packet;
     __u32 tag = take_tag(skb);
     if (READ_CONTEXT(skb, tc_index) == HAS_KEY || !is_untagged(skb) || !load_context(&context) ||
-        !parse_packet(skb, 0, &packet))
+        !parse_packet(skb, 0, 0, &packet))
         return drop_if_copy(skb, tag);
     __u64 destination = get_destination_mac(&packet.macs), source = get_source_mac(&packet.macs);
     const struct address *entry = map_lookup(&remotes, &destination);
@@ -189,7 +200,7 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
 INLINE struct flow *decapsulate_flow(struct __sk_buff *skb, const struct context *context, const struct outer *outer,
                                      __u32 peer, struct packet *packet)
 {
-    if (marks_flood(outer->ttl) || !parse_packet(skb, VXLAN_OVERHEAD, packet) || !is_plain(skb, outer, packet))
+    if (marks_flood(outer->ttl) || !parse_packet(skb, VXLAN_OVERHEAD, 0, packet) || !is_plain(skb, outer, packet))
         return 0;
     struct flow *flow = find_flow(context, packet);
     if (!flow || flow->action.from_peer != peer || !same_macs(&flow->action.macs_before, &packet->macs))
@@ -204,17 +215,17 @@ SECTION("underlay_in") int packet_from_underlay(struct __sk_buff *skb)
     struct flow *flow;
     const struct peer *route;
     const struct link *link;
-    if (READ_CONTEXT(skb, pkt_type) != HOST || !is_untagged(skb) || !load_context(&context) ||
-        context.cpu->now >= context.settings->accept_until)
+    if (RARELY(READ_CONTEXT(skb, pkt_type) != HOST) || !is_untagged(skb) || !load_context(&context) ||
+        RARELY(context.cpu->now >= context.settings->accept_until))
         return NEXT;
     pull_headers(skb);
     const struct outer *outer = find_outer(skb, &context);
     __u32 peer = outer ? NET32(outer->vni) >> 8 & SHORT_MASK : 0;
-    if (outer && (route = find_route(peer)) && (link = find_link(peer, route)) && is_from_link(outer, link)) {
+    if (RARELY(outer) && (route = find_route(peer)) && (link = find_link(peer, route)) && is_from_link(outer, link)) {
         if (!(flow = decapsulate_flow(skb, &context, outer, peer, &packet)))
             return NEXT;
     } else {
-        if (!parse_packet(skb, 0, &packet))
+        if (!parse_packet(skb, 0, 0, &packet))
             return NEXT;
         flow = find_flow(&context, &packet);
         if (!flow || !(route = find_route(peer = flow->action.from_peer)) || !(link = find_link(peer, route)) ||
@@ -222,10 +233,36 @@ SECTION("underlay_in") int packet_from_underlay(struct __sk_buff *skb)
             return receive_direct(skb, &context, &packet);
         count_direct_in(skb, &context, route);
     }
-    if (!flow->closing)
+    if (LIKELY(!flow->closing))
         return receive_flow(skb, &context, &packet, flow, route, context.settings->bridged_underlay);
     count_frame_in(skb, route);
-    return redirect_to_bridge(skb, &context, &flow->action.macs_before, peer);
+    if (!needs_only_conntrack(&context, &packet, flow))
+        return redirect_to_bridge(skb, &context, &flow->action.macs_before, PACKET_FROM | (peer & SHORT_MASK));
+    struct macs macs = address_to_bridge(&context, flow);
+    return redirect_to_bridge(skb, &context, &macs, CLOSING_FROM_PEER);
+}
+
+SECTION("weave_host_in") int packet_to_host(struct __sk_buff *skb)
+{
+    struct context context;
+    struct packet packet;
+    __u32 tag = READ_CONTEXT(skb, priority);
+    if ((tag & ~PORT_MASK) != CLOSING)
+        return drop_if_copy(skb, take_tag(skb));
+    skb->priority = 0;
+    __u64 hash;
+    const struct flow *flow;
+    const struct peer *route = 0;
+    // The flow was valid a moment ago. If it has gone, TCP sends the segment again.
+    if (!load_context(&context) || !parse_packet(skb, 0, tag & PORT_MASK, &packet) ||
+        !(flow = lookup_flow(&packet.key, &hash)) || !flow->closing ||
+        (!flow->action.port && !(route = find_route(flow->action.to_peer))))
+        return TC_ACT_SHOT;
+    context.cpu->counts[HITS]++;
+    int verdict = route ? send_flow(skb, &context, &packet, &flow->action, route) : deliver_flow(skb, &flow->action, 1);
+    if (!(packet.tcp_flags & FIN))
+        delete_if_closed(flow, &hash);
+    return verdict;
 }
 
 SECTION("weave_sink") int packet_to_sink(struct __sk_buff *skb)

@@ -1,7 +1,8 @@
 """Loads, attaches and configures the programs of offload.bpf.c: the flow cache, direct routing, VXLAN encapsulation.
 
-Maps are created at their first use and programs are verified at their first attachment, so a router's start waits for
-neither. Both outlive the router. The next one finds the maps through the programs on the VXLAN device.
+Maps are created at their first use, and programs are verified at their first attachment. Only a host's first router
+waits for that at its start (`fastdp.underlay_programs.attach_ahead`). Maps and programs outlive the router. The next
+one finds the maps through the programs on the VXLAN device.
 """
 
 import os
@@ -16,6 +17,7 @@ from fastdp.errors import KernelError, translate_errors
 from fastdp.maps import KEY
 from fastdp.offload_filters import (
     FILTER_NAME,
+    HOST_IN,
     PORT_IN,
     PORT_OUT,
     PRIORITIES,
@@ -81,6 +83,8 @@ class Offload:
         self._bridged_underlays: list[int] = []
         self._features: KernelFeature | None = None
         self._links: dict[int, bytes] = {}
+        # For each key of the map `senders`, the short ids of the links that have it.
+        self._senders: dict[bytes, set[int]] = {}
         self._closed = False
         # The first lock is held while programs are verified and attached, the second only for a map's system calls.
         self._attach_lock = threading.Lock()
@@ -100,6 +104,9 @@ class Offload:
         self._links = {
             short_id: link for short_id, link in enumerate(self._maps["links"].values()) if link != NO_KERNEL_LINK
         }
+        for short_id, link in self._links.items():
+            for key in offload_maps.list_sender_keys(link):
+                self._senders.setdefault(key, set()).add(short_id)
         for short_id, link in tuple(self._links.items()):
             self._write_link(short_id, offload_maps.restrict_to_accepting(link))
 
@@ -135,9 +142,19 @@ class Offload:
             return ensure_bridge_program(index, "egress", self._load_program(SINK)) | removed
 
     def attach_bridge(self, index: int) -> bool:
-        """Keep the copies that renew leases away from the host's IP stack."""
+        """Keep the copies that renew leases away from the host's IP stack, and forward the packets of closing flows.
+
+        Call it again when the bridge's MAC address changes, since those packets are addressed to it.
+        """
         with self._attach_lock, translate_errors():
-            return ensure_bridge_program(index, "ingress", self._load_program(SINK))
+            mac = b""
+            try:
+                changed = ensure_bridge_program(index, "ingress", self._load_program(HOST_IN))
+                if bridge := get_link_by_index(index):
+                    mac = bytes.fromhex(bridge.mac.replace(":", ""))
+            finally:
+                self._change_settings(lambda old: old._replace(bridge_mac=mac))
+            return changed
 
     def attach_underlay(self, index: int) -> bool:
         """Let links use an interface."""
@@ -268,15 +285,15 @@ class Offload:
             if link == NO_KERNEL_LINK:
                 del self._links[short_id]
             for key in set(offload_maps.list_sender_keys(previous)) ^ set(offload_maps.list_sender_keys(link)):
-                self._update_sender(key)
+                self._toggle_sender(key, short_id)
 
-    def _update_sender(self, key: bytes) -> None:
-        """Let a key of `senders` name a link that has it. Several hosts can share a MAC address, as with ipvlan."""
-        owners = (short_id for short_id, link in self._links.items() if key in offload_maps.list_sender_keys(link))
-        if (short_id := next(owners, None)) is None:
-            self._get_map("senders").delete(key)
+    def _toggle_sender(self, key: bytes, short_id: int) -> None:
+        """Give a link a key of `senders`, or take it away. Several hosts can share a MAC address, as with ipvlan."""
+        if owners := self._senders.pop(key, set()) ^ {short_id}:
+            self._senders[key] = owners
+            self._get_map("senders").set(key, KEY.pack(min(owners)))
         else:
-            self._get_map("senders").set(key, KEY.pack(short_id))
+            self._get_map("senders").delete(key)
 
     # --- counters ---
 

@@ -14,8 +14,9 @@ FILTER_NAME = "weave-offload"
 # At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
 # renews a lease.
 PRIORITIES = {"ingress": 0xFFF0, "egress": 3}
-UNDERLAY_PROGRAM, PORT_IN, PORT_OUT, SINK = "underlay_in", "weave_port_in", "weave_port_out", "weave_sink"
-_TCX_PROGRAMS = {"ingress": (PORT_IN, SINK), "egress": (PORT_OUT, SINK)}
+UNDERLAY_PROGRAM, HOST_IN, SINK = "underlay_in", "weave_host_in", "weave_sink"
+PORT_IN, PORT_OUT = "weave_port_in", "weave_port_out"
+_TCX_PROGRAMS = {"ingress": (PORT_IN, HOST_IN, SINK), "egress": (PORT_OUT, SINK)}
 
 
 def ensure_filter(index: int, direction: str, program: int, priority: int) -> bool:

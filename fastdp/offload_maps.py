@@ -18,17 +18,17 @@ PROBE_REQUEST, PROBE_REPLY = b"\0\1\0\0", b"\0\0\0\1"
 
 # Names of the counters, in the order of `enum offload_count`.
 OFFLOAD_COUNTS = (
-    "hits", "misses", "learned", "renewals", "direct-out", "direct-in", "encapsulated", "decapsulated", "strangers",
-    "probes",
+    "hits", "misses", "learned", "renewals", "direct-out", "direct-in", "encapsulated", "decapsulated",
+    "wrong-sender", "probes",
 )  # fmt: skip
 
-_SETTINGS = struct.Struct("=3QI2H4?4x")
+_SETTINGS = struct.Struct("=3Q6s2xI2H4?4x")
 _LINK = struct.Struct("=3?xI2Q8s8s16s16s6s6sH2s")
 _BINDING = struct.Struct("=6s2x8sI4x")
 _COUNTS = struct.Struct("=16Q")
 _DIRECT = struct.Struct("=3Q")
 # `struct offload_cpu`: the counters, the clock and the trace, then the traffic of every link.
-_DIRECT_OFFSET = _COUNTS.size + 112
+_DIRECT_OFFSET = _COUNTS.size + 120
 OFFLOAD_CPU_SIZE = _DIRECT_OFFSET + MAX_LINKS * _DIRECT.size
 NO_KERNEL_LINK = bytes(_LINK.size)
 _THIS_HOST = bytes(8)
@@ -49,6 +49,7 @@ class OffloadSettings(NamedTuple):
     encapsulate_until: int
     reflect_until: int
     accept_until: int
+    bridge_mac: bytes
     generation: int
     first_port: int
     port_count: int

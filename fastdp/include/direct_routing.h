@@ -33,11 +33,11 @@ INLINE int is_routable(const struct packet *packet, const struct link *link)
 INLINE int choose_direct(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
                          const struct peer *route, const struct link *link)
 {
-    if (route->upstream & RETAINED || get_wire_size(skb, packet) > link->mtu ||
-        (link->routed && (packet->ttl < MIN_ROUTED_TTL || packet->ttl == MAX_TTL)))
+    if (RARELY(route->upstream & RETAINED || get_wire_size(skb, packet) > link->mtu) ||
+        (RARELY(link->routed) && (packet->ttl < MIN_ROUTED_TTL || packet->ttl == MAX_TTL)))
         return 0;
     struct direct_traffic *traffic = &context->cpu->links[route->link % MAX_LINKS];
-    if (context->cpu->now >= link->direct_until[packet->key.is_ipv6 & 1]) {
+    if (RARELY(context->cpu->now >= link->direct_until[packet->key.is_ipv6 & 1])) {
         traffic->missed += count_segments(skb);
         return 0;
     }
@@ -54,8 +54,9 @@ INLINE int send_direct(struct __sk_buff *skb, const struct link *link)
 // Returns whether a directly routed packet may have come over a link. Behind a gateway, the MAC address proves nothing.
 INLINE int accepts_direct(struct __sk_buff *skb, const struct link *link, const struct packet *packet)
 {
-    return link->accept && (link->routed || (link->ifindex == READ_CONTEXT(skb, ifindex) &&
-                                             get_destination_mac(&link->macs) == get_source_mac(&packet->macs)));
+    return LIKELY(link->accept) &&
+           (RARELY(link->routed) || LIKELY(link->ifindex == READ_CONTEXT(skb, ifindex) &&
+                                           get_destination_mac(&link->macs) == get_source_mac(&packet->macs)));
 }
 
 INLINE void count_direct_in(struct __sk_buff *skb, const struct context *context, const struct peer *route)
@@ -118,7 +119,7 @@ INLINE int receive_direct(struct __sk_buff *skb, const struct context *context, 
         // The peer's binding has not arrived yet. Its name is the MAC address of its bridge, and stands in.
         sender.mac = sender.link->name & ~(NAME_FLAG | GROUP);
     } else {
-        context->cpu->counts[STRANGERS] += has_owner;
+        context->cpu->counts[WRONG_SENDER] += has_owner;
         return has_owner || is_probe ? TC_ACT_SHOT : NEXT;
     }
     if (is_probe)
@@ -128,7 +129,7 @@ INLINE int receive_direct(struct __sk_buff *skb, const struct context *context, 
     struct macs macs = join_macs(destination_mac, sender.mac);
     const struct address *local = map_lookup(&locals, &destination_mac);
     if (!local || !local->port)
-        return redirect_to_bridge(skb, context, &macs, sender.short_id);
+        return redirect_to_bridge(skb, context, &macs, PACKET_FROM | (sender.short_id & SHORT_MASK));
     // The container bypasses the bridge.
     learn_remote(sender.mac, sender.short_id, context->cpu->now);
     increment(BYPASSED);

@@ -7,6 +7,9 @@
 #define SECTION(name) __attribute__((section(name), used))
 #define DATA(name) SECTION(name) __attribute__((nodebug))
 #define INLINE static inline __attribute__((always_inline))
+// The compiler then puts the path of a cached packet in one piece, which takes fewer lines of the instruction cache.
+#define LIKELY(condition) __builtin_expect(!!(condition), 1)
+#define RARELY(condition) __builtin_expect(!!(condition), 0)
 // With BTF, the kernel verifies a global function once, on its own. For kernels that refuse BTF it is inlined.
 #ifdef WITH_BTF
 #define GLOBAL __attribute__((noinline))

@@ -12,20 +12,25 @@
 #define RENEWAL 0x7ea8                  // a copy that renews a lease, and must not be delivered
 #define PACKET_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a packet that no device has received
 #define RENEWAL_FROM 0xe000             // the same for a copy of a packet from that peer
-// The tag in `priority`, which a veth clears, so no container can set it. The lowest bits would select a qdisc's band.
+#define CLOSING_FROM_PEER 0x7ea9        // on the way to the VXLAN device, which gives it the tag CLOSING
+// The tags in `priority`, which a veth clears, so no container can set them. The lowest bits would select a qdisc's band.
 #define TRACED 0x7e400000
 #define TRACED_COPY 0x00100000          // repeats RENEWAL, which a foreign tc filter would overwrite
 #define SERIAL_MASK 0x000ffff0
 #define SERIAL_STEP 0x10
+#define CLOSING 0x7d000000              // plus the `port` of the flow's key: a packet that only conntrack must see
+#define PORT_MASK 0x00ffffff
 
 // fastdp/offload_maps.py has the names of these counters, in the same order.
 enum offload_count {
-    HITS, MISSES, LEARNED, RENEWALS, DIRECT_OUT, DIRECT_IN, ENCAPSULATED, DECAPSULATED, STRANGERS, PROBES, OFFLOAD_COUNTS
+    HITS, MISSES, LEARNED, RENEWALS, DIRECT_OUT, DIRECT_IN, ENCAPSULATED, DECAPSULATED, WRONG_SENDER, PROBES,
+    OFFLOAD_COUNTS
 };
 
 // Times are in nanoseconds of the monotonic clock. The UDP source ports of VXLAN are `port_count` from `first_port`.
+// `bridge_mac` is 0 until the bridge has its program.
 struct settings {
-    __u64 encapsulate_until, reflect_until, accept_until;
+    __u64 encapsulate_until, reflect_until, accept_until, bridge_mac;
     __u32 generation;
     __u16 first_port, port_count;
     __u8 cache_tcp, cache_udp, decapsulate_gso, bridged_underlay, spare[4];
@@ -53,7 +58,13 @@ struct action {
     struct ip_pair addresses;
 } __attribute__((aligned(8)));
 // `renewing` is set once the copy has been sent, and `closing` by a FIN or RST.
-struct flow { __u64 expires; __u32 generation, sum_difference; __u8 renewing, closing, spare[6]; struct action action; };
+struct flow {
+    struct flow_key key;
+    __u64 expires;
+    __u32 generation, sum_difference;
+    __u8 renewing, closing, spare[6];
+    struct action action;
+};
 // The packet that this CPU last sent along the full path, as it was before the bridge.
 struct trace { struct packet packet; __u32 tag, generation, mark, from_peer; };
 // `missed` counts frames that could have been routed directly, had the path been proven.
@@ -71,25 +82,35 @@ struct map DATA("maps") links = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct link), 40
 // The short ids of the links that accept direct routing, by the peer's name and by the MAC address of its host.
 struct map DATA("maps") senders = { BPF_MAP_TYPE_HASH, 8, 4, 8192, BPF_F_NO_PREALLOC };
 struct map DATA("maps") bindings = { BPF_MAP_TYPE_HASH, sizeof(struct ip), sizeof(struct binding), 65536, BPF_F_NO_PREALLOC };
-struct map DATA("maps") flows = { BPF_MAP_TYPE_LRU_HASH, sizeof(struct flow_key), sizeof(struct flow), 32768, 0 };
+// The flows by `hash_key`. The kernel would take longer to hash and compare a whole key.
+struct map DATA("maps") flows = { BPF_MAP_TYPE_LRU_HASH, 8, sizeof(struct flow), 32768, 0 };
 struct map DATA("maps") offload_cpus = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct offload_cpu), 1, 0 };
 
 // What every program needs.
 struct context { const struct config *config; const struct settings *settings; struct offload_cpu *cpu; };
+
+// Returns whether two values differ, which have a size that is a multiple of 8.
+INLINE int differ(const void *left, const void *right, const int size)
+{
+    __u64 difference = 0;
+    for (int i = 0; i < size / 8; i++)
+        difference |= ((const __u64 *)left)[i] ^ ((const __u64 *)right)[i];
+    return difference != 0;
+}
 
 // Returns 0 if the programs must be inert, since a router of another release has taken over.
 INLINE int load_context(struct context *context)
 {
     __u32 zero = 0;
     const struct config *shared = context->config = get_config();
-    if (!shared || shared->offload_layout != OFFLOAD_LAYOUT || !(context->settings = map_lookup(&settings, &zero)))
+    if (RARELY(!shared || shared->offload_layout != OFFLOAD_LAYOUT || !(context->settings = map_lookup(&settings, &zero))))
         return 0;
     struct offload_cpu *cpu = context->cpu = map_lookup(&offload_cpus, &zero);
-    if (!cpu)
+    if (RARELY(!cpu))
         return 0;
     // Reading the clock costs more than a map look-up, and a jiffy is precise enough.
     __u64 tick = jiffies();
-    if (cpu->tick != tick)
+    if (RARELY(cpu->tick != tick))
         cpu->tick = tick, cpu->now = now_ns();
     return 1;
 }
@@ -98,21 +119,22 @@ INLINE int load_context(struct context *context)
 INLINE const struct peer *find_route(__u32 short_id)
 {
     const struct peer *route = map_lookup(&peers, &short_id);
-    return route && route->kind == FAST ? route : 0;
+    return LIKELY(route && route->kind == FAST) ? route : 0;
 }
 
 // Returns the link to a peer if its route leads over that link.
 INLINE const struct link *find_link(__u32 short_id, const struct peer *route)
 {
     const struct link *link = map_lookup(&links, &short_id);
-    return link && link->ifindex && route->is_neighbour && same_host(&link->remote, &route->next_hop) ? link : 0;
+    int is_used = link && link->ifindex && route->is_neighbour && !differ(&link->remote, &route->next_hop, sizeof(link->remote));
+    return LIKELY(is_used) ? link : 0;
 }
 
 // Counts a unicast frame in the counters of fastdp.bpf.c, whose programs do not see it.
 INLINE void count_frames_out(const struct peer *route, __u32 frames, __u32 bytes)
 {
     struct cpu *cpu = this_cpu();
-    if (cpu) {
+    if (LIKELY(cpu)) {
         add_sent(cpu, route->link, frames, bytes);
         cpu->counts[OUT_UNICAST]++;
     }
@@ -121,18 +143,18 @@ INLINE void count_frames_out(const struct peer *route, __u32 frames, __u32 bytes
 INLINE void count_frame_in(struct __sk_buff *skb, const struct peer *route)
 {
     struct cpu *cpu = this_cpu();
-    if (cpu) {
+    if (LIKELY(cpu)) {
         count_received(skb, cpu, route->link);
         cpu->counts[IN_UNICAST]++;
     }
 }
 
 // Passes a frame from a peer to the bridge, with these MAC addresses and as if the VXLAN device had received it.
-INLINE int redirect_to_bridge(struct __sk_buff *skb, const struct context *context, const struct macs *macs, __u32 peer)
+INLINE int redirect_to_bridge(struct __sk_buff *skb, const struct context *context, const struct macs *macs, __u32 tag)
 {
     if (write_macs(skb, macs))
         return TC_ACT_SHOT;
-    skb->tc_index = PACKET_FROM | (peer & SHORT_MASK);
+    skb->tc_index = tag;
     return redirect(context->config->vxlan_ifindex, BPF_F_INGRESS);
 }
 
@@ -140,7 +162,7 @@ INLINE int redirect_to_bridge(struct __sk_buff *skb, const struct context *conte
 // A frame that has crossed a bridge can have a conntrack entry, which only the veth removes before Linux 6.15.
 INLINE int redirect_to_container(struct __sk_buff *skb, __u32 port, int tracked)
 {
-    if (tracked)
+    if (RARELY(tracked))
         return redirect(port, 0);
     if (READ_CONTEXT(skb, pkt_type) != HOST)
         change_type(skb, HOST);

@@ -30,12 +30,12 @@ enum protocol { ICMP = 1, TCP = 6, UDP = 17, ICMPV6 = 58 };
 enum tcp_flag { FIN = 1, SYN = 2, RST = 4, ACK = 16 };
 
 // An IPv6 address, or an IPv4-mapped one (RFC 4291, section 2.5.5.2).
-struct ip { __u32 word[4]; };
+struct ip { union { __u32 word[4]; __u64 half[2]; }; };
 struct ip_pair { struct ip source, destination; };
 // The destination and the source of a frame.
 struct macs { __u32 word[3]; };
 // `port` is the ifindex of the bridge port on which the flow enters, or 0 if it comes from another host.
-struct flow_key { struct ip_pair addresses; __u32 ports, port; __u8 protocol, is_ipv6; __u16 spare; };
+struct flow_key { struct ip_pair addresses; __u32 ports, port; __u8 protocol, is_ipv6, spare[6]; };
 // `fingerprint` has the fields of the IP header that NAT leaves alone, among them TOS, length and TTL.
 // `header_size` is that of the IP and transport headers.
 struct packet {
@@ -47,7 +47,7 @@ struct packet {
 
 INLINE int same_macs(const struct macs *left, const struct macs *right)
 {
-    return !((left->word[0] ^ right->word[0]) | (left->word[1] ^ right->word[1]) | (left->word[2] ^ right->word[2]));
+    return LIKELY(left->word[0] == right->word[0] && left->word[1] == right->word[1] && left->word[2] == right->word[2]);
 }
 
 INLINE __u64 get_destination_mac(const struct macs *macs)
@@ -69,7 +69,7 @@ INLINE struct macs join_macs(__u64 destination, __u64 source)
 INLINE long write_macs(struct __sk_buff *skb, const struct macs *macs)
 {
     __u8 *frame = FRAME(skb);
-    if (frame + ETHERNET > FRAME_END(skb))
+    if (RARELY(frame + ETHERNET > FRAME_END(skb)))
         return -1;
     *(struct macs *)frame = *macs;
     return 0;
@@ -77,60 +77,63 @@ INLINE long write_macs(struct __sk_buff *skb, const struct macs *macs)
 
 INLINE void map_ipv4(struct ip *address, __u32 ipv4)
 {
-    address->word[0] = 0, address->word[1] = 0, address->word[2] = NET32(0xffff), address->word[3] = ipv4;
+    address->half[0] = 0, address->half[1] = NET32(0xffff) | (__u64)ipv4 << 32;
 }
 
-INLINE int parse_transport(const __u8 *header, const __u8 *end, __u8 protocol, int is_ipv6, struct packet *packet)
+INLINE int parse_transport(const __u8 *header, const __u8 *end, __u8 protocol, int is_ipv6, __u32 port, struct packet *packet)
 {
     __u8 size = UDP_HEADER, flags = 0;
     if (protocol == TCP) {
-        if (header + TCP_FLAGS_END > end)
+        if (RARELY(header + TCP_FLAGS_END > end))
             return 0;
         size = header[12] >> 4 << 2, flags = header[13];
-    } else if (protocol != UDP && (is_ipv6 ? protocol != ICMPV6 || header[0] >= FIRST_LINK_LOCAL_TYPE : protocol != ICMP)) {
+    } else if (RARELY(protocol != UDP) &&
+               (is_ipv6 ? protocol != ICMPV6 || header[0] >= FIRST_LINK_LOCAL_TYPE : protocol != ICMP)) {
         return 0;
     }
-    packet->key.ports = *(const __u32 *)header;
-    packet->key.port = 0;
-    packet->key.protocol = protocol, packet->key.is_ipv6 = is_ipv6, packet->key.spare = 0;
+    // The key is compared in words of 8 bytes, and the CPU stalls when it reads a word that it has just written in parts.
+    *(__u64 *)&packet->key.ports = *(const __u32 *)header | (__u64)port << 32;
+    *(__u64 *)&packet->key.protocol = protocol | is_ipv6 << 8;
     packet->tcp_flags = flags;
     packet->header_size = size + (is_ipv6 ? IPV6_HEADER : IPV4_HEADER);
     return 1;
 }
 
 // Reads the frame that begins at `offset`. Returns whether it has a TCP, UDP or ICMP packet that is no fragment and has
-// neither options nor extension headers.
-INLINE int parse_packet(struct __sk_buff *skb, const int offset, struct packet *packet)
+// neither options nor extension headers. `port` is that of the key.
+INLINE int parse_packet(struct __sk_buff *skb, const int offset, __u32 port, struct packet *packet)
 {
     const __u8 *frame = FRAME(skb) + offset, *end = FRAME_END(skb), *ip = frame + ETHERNET;
-    if (ip + IPV4_HEADER + UDP_HEADER > end)
+    if (RARELY(ip + IPV4_HEADER + UDP_HEADER > end))
         return 0;
     __u16 type = *(const __u16 *)(frame + 12);
     packet->macs = *(const struct macs *)frame;
-    if (type == TYPE_IPV4) {
-        if (ip[0] != NO_OPTIONS || *(const __u16 *)(ip + 6) & IS_FRAGMENT)
+    if (LIKELY(type == TYPE_IPV4)) {
+        if (RARELY(ip[0] != NO_OPTIONS || *(const __u16 *)(ip + 6) & IS_FRAGMENT))
             return 0;
         map_ipv4(&packet->key.addresses.source, *(const __u32 *)(ip + 12));
         map_ipv4(&packet->key.addresses.destination, *(const __u32 *)(ip + 16));
         packet->fingerprint = *(const __u32 *)ip | (__u64)*(const __u16 *)(ip + 4) << 32 | (__u64)ip[8] << 48;
         packet->ttl = ip[8], packet->ecn = ip[1] & ECN_MASK;
-        return parse_transport(ip + IPV4_HEADER, end, ip[9], 0, packet);
+        return parse_transport(ip + IPV4_HEADER, end, ip[9], 0, port, packet);
     }
     if (type != TYPE_IPV6 || ip + IPV6_HEADER + UDP_HEADER > end)
         return 0;
     packet->key.addresses = *(const struct ip_pair *)(ip + 8);
     packet->fingerprint = *(const __u32 *)ip | (__u64)*(const __u32 *)(ip + 4) << 32;
     packet->ttl = ip[7], packet->ecn = ip[1] >> 4 & ECN_MASK;
-    return parse_transport(ip + IPV6_HEADER, end, ip[6], 1, packet);
+    return parse_transport(ip + IPV6_HEADER, end, ip[6], 1, port, packet);
 }
 
 // Moves the headers that `parse_packet` reads into the linear part of the buffer. Some drivers leave them in a page.
 INLINE void pull_headers(struct __sk_buff *skb)
 {
+    if (LIKELY(FRAME(skb) + ETHERNET + IPV6_HEADER + TCP_FLAGS_END <= FRAME_END(skb)))
+        return;
     __u32 size = ETHERNET + (skb->protocol == TYPE_IPV6 ? IPV6_HEADER : IPV4_HEADER) + TCP_FLAGS_END, length = skb->len;
     if (size > length)
         size = length;
-    if (FRAME_END(skb) - FRAME(skb) < size)
+    if (RARELY(FRAME_END(skb) - FRAME(skb) < size))
         pull_data(skb, size);
 }
 

@@ -97,14 +97,21 @@ INLINE int is_plain(struct __sk_buff *skb, const struct outer *outer, const stru
            !(outer->vni >> 24) && (!ecn || ecn == inner->ecn) && sum_ip_header(outer) == 0xffff;
 }
 
+INLINE int is_acknowledgement(struct __sk_buff *skb, const struct packet *inner)
+{
+    __u32 headers = VXLAN_OVERHEAD + ETHERNET + inner->header_size;
+    return !(inner->tcp_flags & (SYN | FIN | RST)) && READ_CONTEXT(skb, len) == headers;
+}
+
 // Removes the outer headers, and leaves the MAC addresses to the caller. Returns non-zero if a device must do it.
 INLINE long decapsulate(struct __sk_buff *skb, const struct context *context, const struct packet *inner)
 {
     __u64 flags = DECAP_FLAGS | (inner->key.is_ipv6 ? DECAP_L3_IPV6 : 0);
-    // Without this flag a GSO packet would remain marked as a tunnel's. To take only the other packets would reorder TCP.
+    // Without this flag a GSO packet would remain marked as a tunnel's. The other packets overtake it, which TCP takes
+    // for a loss unless they are mere acknowledgements.
     if (context->settings->decapsulate_gso)
         flags |= DECAP_L4_UDP;
-    else if (inner->key.protocol == TCP || READ_CONTEXT(skb, gso_size))
+    else if (READ_CONTEXT(skb, gso_size) || (inner->key.protocol == TCP && !is_acknowledgement(skb, inner)))
         return -1;
     if (adjust_room(skb, -VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, flags))
         return -1;

@@ -33,6 +33,7 @@ HOMES = {1: 1, 2: 2, 3: 1}
 SERVICES = {4: "10.96.0.10", 6: "fd96::10"}
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _ALL_PROTOCOLS = 3
+_FLOW_KEY_SIZE = 48
 
 
 def address_of(container: int, version: int = 4) -> str:
@@ -177,7 +178,8 @@ class Node:
         """Let all leases end after this time, so that a test need not race the clock."""
         for key in self.flows.list_keys():
             expires = struct.pack("=Q", int((time.monotonic() + seconds) * 1e9))
-            self.flows.set(key, expires + self.flows.get(key)[8:])
+            if flow := self.flows.get(key):
+                self.flows.set(key, flow[:_FLOW_KEY_SIZE] + expires + flow[_FLOW_KEY_SIZE + len(expires) :])
 
     def set_rules(self, rules: str) -> None:
         run(*inside(self.namespace, "nft", "-f", "-"), stdin=f"table inet test {{\n{rules}\n}}")

@@ -30,6 +30,7 @@ from fastdp.offload_filters import detach_offload, has_offload, list_underlays
 from fastdp.offload_maps import PROBE_MAGIC, PROBE_OFFSET, PROBE_REPLY, PROBE_REQUEST, KernelBinding, KernelFeature
 from lab.net import inside, run
 from linux.bpf import syscall, tc, tcx
+from tests.conntrack import TIME_WAIT, read_states
 from tests.fastdp.offload_lab import (
     FOREVER,
     PATIENCE_S,
@@ -169,7 +170,24 @@ def test_segments_that_the_underlay_splits_and_merges_arrive_intact(lab):
         transfer(client, server, 1_000_000)
     for command in ((*sender, "tx-udp_tnl-segmentation", "on"), (*switch, "tso", "on"), (*receiver, "gro", "off")):
         run(*command)
-    assert bool(counts["decapsulated"]) == has_feature(lab, KernelFeature.DECAPSULATE_GSO)
+    # The client may still have owed one acknowledgement.
+    assert (counts["decapsulated"] > 1) == has_feature(lab, KernelFeature.DECAPSULATE_GSO)
+
+
+def test_kernel_that_cannot_decapsulate_gso_decapsulates_only_the_acknowledgements_of_tcp(lab):
+    lab.choose_path("encapsulation")
+    client, server = lab.connect(TCP)
+    for node in lab.nodes.values():
+        node.offload._change_settings(lambda old: old._replace(decapsulate_gso=False))
+    with lab.count(1) as sender, lab.count(2) as receiver:
+        transfer(client, server, 200_000)
+        transfer(client, server, 1)
+        client.shutdown(socket.SHUT_WR)
+        assert server.recv(1) == b""
+    for node in lab.nodes.values():
+        node.attach_programs()
+    # The client may still have owed one acknowledgement.
+    assert sender["decapsulated"] > 1 >= receiver["decapsulated"]
 
 
 def run_with_complete_checksum(node, program, interface, frame):
@@ -283,14 +301,78 @@ def test_frames_with_other_macs_or_a_vlan_tag_do_not_match_a_flow(lab):
     assert counts["hits"] == 3
 
 
-def test_both_fins_and_the_last_ack_take_the_full_path(lab):
-    client, server = lab.connect(TCP, 3)
-    offload = lab.nodes[1].offload
-    before = offload.read_counts()["misses"]
+def close_both_ends(client, server):
     for end, other in ((client, server), (server, client)):
         end.shutdown(socket.SHUT_WR)
         assert other.recv(1) == b""
-    repeat_until(lambda: None, lambda: offload.read_counts()["misses"] >= before + 3)
+
+
+def list_tcp_flows(node):
+    """The pairs of ports of a host's TCP flows."""
+    flows = filter(None, map(node.flows.get, node.flows.list_keys()))
+    return {struct.unpack_from("!2H", flow, 32) for flow in flows if flow[40] == socket.IPPROTO_TCP}
+
+
+@both_families
+@pytest.mark.parametrize("by_service", [False, True])
+@pytest.mark.parametrize("path", [*PATHS, "same host"])
+def test_closed_connection_reaches_time_wait_in_conntrack_and_leaves_the_cache(lab, path, by_service, version):
+    lab.choose_path(path)
+    nodes = [lab.nodes[1]] if path == "same host" else lab.nodes.values()
+    for node in nodes:
+        node.set_rules(FORWARD.format("ct state invalid drop"))
+    client, server = lab.connect(TCP, 3 if path == "same host" else 2, version, by_service=by_service)
+    port = client.getsockname()[1]
+    assert all(sum(port in ports for ports in list_tcp_flows(node)) == 2 for node in nodes)
+    close_both_ends(client, server)
+    for node in nodes:
+        repeat_until(lambda: None, lambda: all(port not in ports for ports in list_tcp_flows(node)))  # noqa: B023
+        assert read_states(node.namespace)[port] == TIME_WAIT
+
+
+@pytest.mark.parametrize("target", [2, 3])
+def test_half_closed_connection_skips_the_forward_hook_but_a_reset_does_not(lab, target):
+    lab.choose_path("direct")
+    client, server = lab.connect(TCP, target)
+    rules = "tcp flags rst counter accept; meta l4proto tcp drop"
+    for node in lab.nodes.values():
+        node.set_rules(FORWARD.format(rules))
+    client.shutdown(socket.SHUT_WR)
+    assert server.recv(1) == b""
+    transfer(server, client, 200_000)
+    server.close()
+    with pytest.raises(ConnectionResetError):
+        client.recv(1)
+    assert "packets 0" not in run(*inside(lab.nodes[1].namespace, "nft", "list chain inet test forward"))
+
+
+@pytest.mark.parametrize("fault", ["no program", "another MAC address", "input rule"])
+def test_fin_that_the_bridge_does_not_return_arrives_after_the_lease(lab, fault):
+    client, server = lab.connect(TCP, 3)
+    node, ip_link = lab.nodes[1], ("ip", "-n", lab.nodes[1].namespace, "link", "set", "weave", "address")
+    if fault == "no program":
+        within(node.namespace, lambda: detach_offload(node.indexes["weave"]))
+    elif fault == "another MAC address":
+        run(*ip_link, "02:00:00:00:00:99")
+    else:
+        chain = "chain input { type filter hook input priority 0; ip protocol tcp drop; }"
+        run(*inside(node.namespace, "nft", f"table bridge test {{ {chain}; }}"))
+    client.shutdown(socket.SHUT_WR)
+    node.set_leases(-1)
+    assert server.recv(1) == b""
+    run(*ip_link, name_of(1).to_bytes(6, "big").hex(":"))
+    node.attach_programs()
+
+
+def test_flow_that_has_the_hash_of_another_does_not_get_its_action(lab):
+    client, server = lab.connect(UDP, 3)
+    flows = lab.nodes[1].flows
+    for key in flows.list_keys():
+        flow = flows.get(key)
+        flows.set(key, flow[:32] + bytes(4) + flow[36:])
+    with lab.count(1) as counts:
+        exchange(client, server)
+    assert (counts["misses"], counts["hits"], counts["learned"]) == (2, 0, 2)
 
 
 def test_syn_with_the_ports_of_a_cached_flow_ends_its_lease(lab):
@@ -582,7 +664,7 @@ def test_containers_address_is_refused_from_another_mac_address(lab, cached):
         lab.capture(lab.nodes[1].namespace).send(underlay_mac(2) + underlay_mac(9) + packet)
         client.send(b"last")
         assert read_until(server, b"last") == [b"last"]
-    assert counts["strangers"] == 1
+    assert counts["wrong-sender"] == 1
 
 
 def test_source_without_a_binding_gets_the_mac_address_of_its_peer(uncached):
