@@ -8,8 +8,9 @@ All data paths that both ends have run in parallel while a connection lasts. Eac
     on hold       it reports a fault; left when that ends        no
     failed        `prepare` raises, or the forwarder gives up    no; this state is final
 
-The choice is repeated after every event. If all slots are on hold or have failed, the connection ends. Control messages
-number the slots in our order of preference, which is always `fastdp` before `sleeve`, as Weave Net 2.8 assumes.
+The slot `tcp` is the exception: it begins on hold, and carries the frames whenever `mesh.overlay.tcp_fallback` releases
+it. The choice is repeated after every event. If all slots are on hold or have failed, the connection ends. Control
+messages number the slots that both ends have, always in the order `fastdp`, `sleeve`, `tcp`, as Weave Net 2.8 assumes.
 Source: docs/protocol/gossip.md, "Overlay control".
 """
 
@@ -24,6 +25,9 @@ from mesh.base.probing import Probed, Prober
 from mesh.overlay.interfaces import DataPath, Forwarder
 
 OVERLAYS_FEATURE = "Overlays"
+TCP_PATH = "tcp"
+PUNCHED_REASON = "NAT permits no TCP connection"
+TCP_REASON = "UDP does not pass, and no relay reaches the peer"
 # Peers with this feature mark flooded unicast by the destination FLOODED, where VXLAN has its outer TTL.
 FLOOD_MARK_FEATURE = "FloodMark"
 FLOODED = UNKNOWN
@@ -66,9 +70,9 @@ def find_common_overlays(ours: Sequence[str], feature: str) -> list[str]:
 
 
 def choose_best(slots: Sequence[Slot]) -> int | None:
-    """Return the index of the first usable slot that is established, else of the first usable one, else None."""
+    """Return the index of the best usable slot: `tcp`, else the first that is established, else the first."""
     usable = [index for index, slot in enumerate(slots) if slot.usable]
-    return min(usable, key=lambda index: not slots[index].established, default=None)
+    return min(usable, key=lambda index: (slots[index].name != TCP_PATH, not slots[index].established), default=None)
 
 
 class _SlotEvents:
@@ -122,26 +126,37 @@ class DataPathConnection:
         self.label = peer_label(params.remote, params.remote_nickname)
         self.legacy = OVERLAYS_FEATURE not in params.features
         self.marks_floods = FLOOD_MARK_FEATURE in params.features
+        self._punched = params.punched
         self.stopped = False
         self._confirmed = False
         self._best: int | None = None
         self._logged_choice: str | None = None
         names = ["sleeve"] if self.legacy else find_common_overlays(selection.names, params.features[OVERLAYS_FEATURE])
-        self.slots: list[Slot] = [Slot(name, None) for name in names]
+        self.slots: list[Slot] = [Slot(name, None, on_hold=name == TCP_PATH) for name in names]
         for index, name in enumerate(names):
             try:
                 self.slots[index].forwarder = selection.find_path(name).prepare(params, _SlotEvents(self, index))
             except OverlayError as error:
                 self.slots[index].problem = str(error)
                 self.log_event(f"{name} {error}")
-        if all(slot.forwarder is None for slot in self.slots):
-            raise OverlayError(f"no working forwarders to {self.label}")
         self._best = choose_best(self.slots)
+        if self._best is None:
+            raise OverlayError(f"no working forwarders to {self.label}")
 
     @property
     def forwarder(self) -> Forwarder | None:
         """The data path in use, or None. It may refuse some frames."""
         return None if self._best is None else self.slots[self._best].forwarder
+
+    @property
+    def path_name(self) -> str:
+        """The name of the data path in use."""
+        return "none" if self._best is None else self.slots[self._best].name
+
+    @property
+    def has_udp_path(self) -> bool:
+        """Whether a data path other than `tcp` is established and not on hold."""
+        return any(slot.usable and slot.established for slot in self.slots if slot.name != TCP_PATH)
 
     # --- calls from the mesh ---
 
@@ -203,6 +218,10 @@ class DataPathConnection:
 
     def _explain_choice(self) -> str:
         """Return why our most preferred data path does not carry this connection's frames, or "" if it does."""
+        if self.path_name == TCP_PATH:
+            return TCP_REASON
+        if self._punched:
+            return f"hole-punched: {PUNCHED_REASON}"
         if self._selection.unavailable_reason:
             return self._selection.unavailable_reason
         preferred = self._selection.names[0]
@@ -292,7 +311,7 @@ class DataPathSelection:
 
     def diagnostics(self) -> Mapping[str, object]:
         """Return the report's `OverlayDiagnostics`. Only its keys remain from Weave Net; see `DataPath.report`."""
-        return dict.fromkeys(self._paths)
+        return dict.fromkeys(name for name in self._paths if name != TCP_PATH)
 
     def register(self, connection: DataPathConnection) -> None:
         """Add a confirmed connection. It replaces an older one to the same peer, which is about to end."""

@@ -161,23 +161,27 @@ class Routes:
             self._sources[receiver] = {parent: frozenset(sources) for parent, sources in groups.items()}
         return self._sources[receiver].get(neighbour, frozenset())
 
-    def find_component(self, start: PeerName, without: Iterable[tuple[PeerName, PeerName]]) -> set[PeerName]:
-        """The peers that `start` would reach without these links, including itself."""
+    def has_link(self, one: PeerName, other: PeerName) -> bool:
         index = self._index
-        if start not in index:
-            return {start}
-        removed: dict[int, int] = {}
+        return one in index and other in index and bool(self._links_of(index[one], symmetric=True) >> index[other] & 1)
+
+    def label_components(self, without: Iterable[tuple[PeerName, PeerName]]) -> dict[PeerName, int]:
+        """A number for each peer, which it shares with those that it would reach without these links."""
+        index, removed = self._index, [0] * len(self._names)
         for one, other in without:
             if one in index and other in index:
-                for near, far in ((index[one], index[other]), (index[other], index[one])):
-                    removed[near] = removed.get(near, 0) | 1 << far
-        reached = level = 1 << index[start]
-        while level:
-            before = reached
-            for number in _set_bits(level):
-                reached |= self._links_of(number, symmetric=True) & ~removed.get(number, 0)
-            level = reached & ~before
-        return {self._names[number] for number in _set_bits(reached)}
+                removed[index[one]] |= 1 << index[other]
+                removed[index[other]] |= 1 << index[one]
+        labels: dict[PeerName, int] = {}
+        for name, start in index.items():
+            reached = level = 0 if name in labels else 1 << start
+            while level:
+                before = reached
+                for number in _set_bits(level):
+                    labels[self._names[number]] = start
+                    reached |= self._links_of(number, symmetric=True) & ~removed[number]
+                level = reached & ~before
+        return labels
 
     # --- rows ---
 

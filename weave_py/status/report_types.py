@@ -63,6 +63,22 @@ class ConnectionCounters(TypedDict):
     KeyRenewals: int
 
 
+class PathReport(TypedDict):
+    """How frames reach a peer (`mesh.overlay.peer_paths.PeerPath`). Relays are given by their nicknames."""
+
+    Peer: str
+    NickName: str
+    Kind: str  # direct, punched, tcp, relayed or none
+    Via: str
+    InsteadOf: str
+    Reason: str
+    Address: str
+    Connected: bool
+    AcrossNAT: bool
+    RoundTripSeconds: float | None
+    Loss: float | None  # the share of probes without an answer
+
+
 class ConnectionReport(TypedDict):
     Address: str
     Outbound: bool
@@ -70,6 +86,7 @@ class ConnectionReport(TypedDict):
     Info: str
     Attrs: dict[str, AttrValue] | None
     Counters: NotRequired[ConnectionCounters]
+    Paths: NotRequired[list[PathReport]]  # several if peers share the address of a NAT gateway
 
 
 class MeshReport(TypedDict):
@@ -107,6 +124,19 @@ class NameCollision(TypedDict):
     Addresses: list[str]
 
 
+class NatReport(TypedDict):
+    """This host as its neighbours see it (`mesh.nat.status.NatStatus`)."""
+
+    Traversal: bool
+    BehindNAT: bool | None
+    LocalAddresses: list[str]
+    PublicAddresses: list[str]
+    ReflexiveAddresses: list[str]
+    Mapping: str
+    PreservesPort: bool | None
+    AcceptsConnections: bool
+
+
 class ForwardingReport(TypedDict, total=False):
     """The fields of `Router` that the daemon adds. Each data path provides its own."""
 
@@ -119,6 +149,10 @@ class ForwardingReport(TypedDict, total=False):
     Fastdp: FastdpReport | None
     FastdpProblem: str
     Sleeve: SleeveReport
+    TCPFallback: dict[str, int]
+    Paths: list[PathReport] | None
+    NAT: NatReport
+    Failover: dict[str, int]
 
 
 class RouterReport(MeshReport, ForwardingReport):

@@ -25,6 +25,7 @@ from mesh.tcp import MeshService
 from sleeve.path import SleevePort
 from sleeve.select_path import open_packet_path
 from weave_py.config.settings import Settings, SettingsError
+from weave_py.daemon.datapaths import path_report
 from weave_py.daemon.datapaths.builders import BUILDERS, BuildContext, Builder
 from weave_py.daemon.datapaths.inherited import remove_devices, retire_datapath
 from weave_py.daemon.datapaths.restorers import restore_sleeve_tap
@@ -170,6 +171,7 @@ class DataPaths:
         sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": self._context.host.fastdp_problem}
         for path in self._paths:
             sections.update(path.report())
+        sections.update(path_report.build_sections(self._service.router))
         return sections
 
 
@@ -194,7 +196,7 @@ def build_datapaths(
         raise UdpBindError(*error.args) from error
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    context = BuildContext(loop, settings, host, service.router, packets, [], [], log)
+    context = BuildContext(loop, settings, host, service.router, packets, [], [], log, service)
     tap, tap_index = packets.open_port(host.tap), socket.if_nametoindex(TAP_NAME)
     context.restorers.append(partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host.tap, tap_index))
     paths = [path for build in builders if (path := build(context)) is not None]

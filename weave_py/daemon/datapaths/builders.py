@@ -14,11 +14,15 @@ from fastdp.datapath import EbpfDataPath
 from fastdp.per_peer import PerPeerDataPath
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.interfaces import DataPath, ForwardingTopology
+from mesh.overlay.tcp_fallback import TcpFallback
+from mesh.overlay.tcp_path import TcpDataPath
+from mesh.tcp import LoopScheduler, MeshService
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
 from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths.restorers import Restorer, restore_control_tap
 from weave_py.daemon.datapaths.setup import HostDatapath, read_underlay_options
+from weave_py.daemon.datapaths.tcp_streams import TcpStreams
 from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
 
 
@@ -37,6 +41,7 @@ class BuildContext(NamedTuple):
     restorers: list[Restorer]
     binding_readers: list[Callable[[BindingTable], None]]
     log: logging.Logger
+    service: MeshService
 
 
 # A builder returns None if its data path is turned off, or if this host cannot run it.
@@ -75,5 +80,14 @@ def _build_sleeve(context: BuildContext) -> DataPath:
     return SleeveDataPath(context.loop, context.topology, context.packets, log=context.log)
 
 
+def _build_tcp(context: BuildContext) -> DataPath | None:
+    if not context.settings.tcp_fallback:
+        return None
+    path = TcpDataPath(TcpStreams(context.service))
+    # The router keeps it alive as the gossiper of its channel.
+    TcpFallback(context.service.router, path, LoopScheduler(context.loop))
+    return path
+
+
 # Control messages identify a data path by its position, so all releases must agree on this order.
-BUILDERS: Sequence[Builder] = (_build_ebpf_vxlan, _build_per_peer_vxlan, _build_sleeve)
+BUILDERS: Sequence[Builder] = (_build_ebpf_vxlan, _build_per_peer_vxlan, _build_sleeve, _build_tcp)

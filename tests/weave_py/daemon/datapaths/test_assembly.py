@@ -1,4 +1,4 @@
-"""A third data path needs only the `DataPath` interface and an entry in the list of builders."""
+"""A further data path needs only the `DataPath` interface and an entry in the list of builders."""
 
 import asyncio
 import logging
@@ -73,9 +73,11 @@ class PigeonPath(FakePath):
 
 
 @pytest.mark.parametrize(
-    ("flags", "overlays"), [((), "fastdp sleeve pigeon"), (("--no-fastdp",), "sleeve pigeon")], ids=["fastdp", "sleeve"]
+    ("flags", "overlays"),
+    [((), "fastdp sleeve tcp pigeon"), (("--no-fastdp", "--no-tcp-fallback"), "sleeve pigeon")],
+    ids=["all", "sleeve"],
 )
-def test_third_data_path_is_announced_selected_reported_and_closed(flags, overlays):
+def test_further_data_path_is_announced_selected_reported_and_closed(flags, overlays):
     settings, pigeon = Settings(flags, {}), PigeonPath()
 
     def build_pigeon(context):
@@ -100,7 +102,7 @@ def test_third_data_path_is_announced_selected_reported_and_closed(flags, overla
             assert pigeon.table.owners == {mac(1): OURSELF}
 
             report = datapaths.report()
-            assert list(report) == ["Fastdp", "FastdpProblem", "Sleeve", "Pigeon"]
+            assert report["Pigeon"] == {"Birds": 3} and ("TCPFallback" in report) == ("tcp" in overlays)
             assert (report["Fastdp"] is not None) == ("fastdp" in overlays)
             assert [fault for restore in datapaths.restorers for fault in restore()] == ["the loft was open"]
 

@@ -1,0 +1,106 @@
+"""Describes how frames reach each peer, and why: the source of status texts, metrics and events. Sans-IO."""
+
+from collections.abc import Mapping, Sequence
+from enum import StrEnum
+from functools import cached_property
+from typing import NamedTuple
+
+from mesh.base.names import PeerName
+from mesh.base.status import ConnectionRow
+from mesh.overlay.datapath_selection import PUNCHED_REASON, TCP_PATH, TCP_REASON, DataPathConnection
+from mesh.router import Router
+from mesh.session.connection import Connection
+
+# A link that has been pending for this many seconds is not merely being set up.
+_SETUP_S = 5.0
+_FAILED = ("failed", "retrying")
+
+
+class PathKind(StrEnum):
+    DIRECT = "direct"
+    PUNCHED = "punched"
+    TCP = "tcp"
+    RELAYED = "relayed"
+    NONE = "none"
+
+
+class PeerPath(NamedTuple):
+    """The way to one peer.
+
+    `via` is the first relay, and `instead_of` the one that the lowest name would give, if that is another. `reason`
+    says why there is no ordinary direct link; it is empty if none is expected, or if one is being set up. `address` is
+    that of the connection or the target that stands for the peer in the status.
+    """
+
+    peer: PeerName
+    kind: PathKind
+    via: PeerName | None = None
+    instead_of: PeerName | None = None
+    reason: str = ""
+    address: str = ""
+    across_nat: bool = False
+
+
+def list_peer_paths(router: Router) -> list[PeerPath]:
+    """Return the paths to all other peers, by name."""
+    describe = _PathDescriber(router).describe_path
+    return [describe(name) for name in sorted(router.names()) if name != router.ourself]
+
+
+class _PathDescriber:
+    def __init__(self, router: Router) -> None:
+        self._router = router
+
+    def describe_path(self, peer: PeerName) -> PeerPath:
+        router = self._router
+        hop, connection = router.unicast(peer), router.connections.get(peer)
+        if hop == peer and connection is not None:
+            kind, reason = _classify_link(connection)
+            return PeerPath(peer, kind, reason=reason, address=connection.address, across_nat=connection.punched)
+        default = router.routes.default_hops.get(peer)
+        path = PeerPath(peer, PathKind.NONE)
+        if hop not in (None, peer):
+            path = PeerPath(peer, PathKind.RELAYED, hop, None if default == hop else default)
+        if connection is not None:
+            return path._replace(reason=self._explain_unused_link(connection), address=connection.address)
+        target, nat_reason = self._find_target(peer), router.nat.explain_missing_link(peer)
+        failed = target is not None and target.state in _FAILED
+        reason = nat_reason or ("no TCP connection can be made" if failed else "")
+        return path._replace(reason=reason, address=target.address if target else "", across_nat=bool(nat_reason))
+
+    def _explain_unused_link(self, connection: Connection) -> str:
+        router = self._router
+        status = router.failover.read_status(connection.name)
+        if status is not None and status.reason:
+            return status.reason
+        if router.now() - connection.opened_at < _SETUP_S + router.congestion_delay():
+            return ""
+        return "the peer finds that UDP does not pass" if connection.established else "UDP does not pass"
+
+    def _find_target(self, peer: PeerName) -> ConnectionRow | None:
+        """Return the target without a connection that has a host address under which others list the peer."""
+        if not self._targets:
+            return None
+        return next((self._targets[host] for host in self._hosts.get(peer, ()) if host in self._targets), None)
+
+    @cached_property
+    def _targets(self) -> Mapping[str, ConnectionRow]:
+        rows = self._router.connection_maker.status_rows(lambda when: "")
+        # Of several targets on one host, a failed one explains more.
+        return {row.address.rpartition(":")[0]: row for row in sorted(rows, key=lambda row: row.state in _FAILED)}
+
+    @cached_property
+    def _hosts(self) -> Mapping[PeerName, Sequence[str]]:
+        router, hosts = self._router, dict[PeerName, list[str]]()
+        for entry in router.topology.entries():
+            for peer in entry.links.keys() - router.connections.keys() - {router.ourself}:
+                hosts.setdefault(peer, []).append(entry.links[peer].address.rpartition(":")[0])
+        return hosts
+
+
+def _classify_link(connection: Connection) -> tuple[PathKind, str]:
+    if connection.punched:
+        return PathKind.PUNCHED, PUNCHED_REASON
+    if isinstance(connection.overlay, DataPathConnection) and connection.overlay.path_name == TCP_PATH:
+        return PathKind.TCP, TCP_REASON
+    return PathKind.DIRECT, ""

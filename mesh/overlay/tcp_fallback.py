@@ -1,0 +1,227 @@
+"""Decides which links carry frames over TCP. Sans-IO.
+
+Theory of operation. Routes count hops, so a link over TCP would beat any relay over UDP. It is therefore used only
+where nothing else leads to the peer. The links that pass UDP divide the mesh into *components*:
+
+- A link whose UDP has failed for some seconds is requested if its ends are in different components, and no link over
+  TCP joins these two yet.
+- The request is withdrawn when UDP works again, when the components have merged, or when a link with lower names joins
+  them too. All routers order links alike, so of several that were requested at once exactly one stays.
+
+The topology does not say which of its links lack UDP, so their ends broadcast them on the channel `tcp-links`. That is
+soft state. While every link passes UDP, nothing is sent and no timer runs. Source: docs/protocol/tcp-frames.md.
+"""
+
+from collections.abc import Collection, Iterable, Mapping
+from math import inf
+from typing import NamedTuple
+
+from mesh.base.errors import ProtocolError
+from mesh.base.interfaces import GossipError
+from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
+from mesh.base.timers import CoalescedCall, ScaledWait, Scheduler
+from mesh.overlay.datapath_selection import DataPathConnection
+from mesh.overlay.tcp_path import TcpDataPath, TcpForwarder
+from mesh.router import Router
+
+CHANNEL = "tcp-links"
+MAX_ANNOUNCED = 1024
+_ROW_SIZE = NAME_SIZE + 1
+
+# The two ends of a link, the lower name first.
+Link = tuple[PeerName, PeerName]
+
+
+class Timing(NamedTuple):
+    """All times are in seconds."""
+
+    # Between two decisions, and between two keep-alives on a link over TCP.
+    tick: float = 0.25
+    # The same while relays serve all links without UDP.
+    idle_tick: float = 1.0
+    # How long a new link waits for UDP; and a link that fell silent, which took another second to notice.
+    pending_wait: float = 2.5
+    silent_wait: float = 1.5
+    # Between two announcements. One is valid for three intervals.
+    announce: ScaledWait = ScaledWait(2.0, 0.02)
+    # A link is released once another way has lasted for an interval of announcements and this margin: that way may
+    # use TCP itself, and its first announcement may have been lost.
+    release_margin: float = 0.5
+
+
+TIMING = Timing()
+
+
+def encode_announcement(links: Mapping[PeerName, bool]) -> bytes:
+    """Encode our links without UDP. Each is True if it carries frames over TCP."""
+    rows = sorted(links.items())[:MAX_ANNOUNCED]
+    return b"\1" + b"".join(peer_name_to_bytes(peer) + bytes((over_tcp,)) for peer, over_tcp in rows)
+
+
+def decode_announcement(message: bytes) -> dict[PeerName, bool] | None:
+    """Return the links of an announcement, or None for a message of a later release. Raises ProtocolError."""
+    if message[:1] != b"\1":
+        return None
+    count, rest = divmod(len(message) - 1, _ROW_SIZE)
+    if rest or count > MAX_ANNOUNCED:
+        raise ProtocolError(f"an announcement of links over TCP has {len(message)} bytes")
+    rows = (message[at : at + _ROW_SIZE] for at in range(1, len(message), _ROW_SIZE))
+    return {PeerName(int.from_bytes(row[:NAME_SIZE])): row[NAME_SIZE] == 1 for row in rows}
+
+
+def _order_ends(one: PeerName, other: PeerName) -> Link:
+    return (one, other) if one < other else (other, one)
+
+
+class _Announcement(NamedTuple):
+    links: Mapping[PeerName, bool]
+    expires_at: float
+
+
+class TcpFallback:
+    """The decisions of one router, and the gossiper of the channel (`mesh.base.interfaces.Gossiper`)."""
+
+    def __init__(self, router: Router, path: TcpDataPath, scheduler: Scheduler) -> None:
+        self._router = router
+        self._path = path
+        self._scheduler = scheduler
+        # The links without UDP, with the time from which each may be requested.
+        self._due_at: dict[PeerName, float] = {}
+        # The active links that another way makes needless, and since when.
+        self._needless_since: dict[PeerName, float] = {}
+        self._announcements: dict[PeerName, _Announcement] = {}
+        self._announced: Mapping[PeerName, bool] = {}
+        self._announced_at = -inf
+        self._tick = CoalescedCall(scheduler, TIMING.tick, self._on_tick)
+        self._channel = router.open_channel(CHANNEL, self)
+        path.on_added, path.on_changed = self._on_added, self._on_active_changed
+        router.failover.listeners.append(self._watch_link)
+
+    # --- events ---
+
+    def _on_added(self, peer: PeerName) -> None:
+        self._due_at[peer] = self._scheduler.now() + TIMING.pending_wait
+        self._needless_since.pop(peer, None)
+        self._tick.request()
+
+    def _watch_link(self, peer: PeerName) -> None:
+        if peer in self._path.forwarders and self._lacks_udp(peer):
+            self._due_at.setdefault(peer, self._scheduler.now() + TIMING.silent_wait)
+            self._tick.request()
+
+    def _on_active_changed(self, forwarder: TcpForwarder) -> None:
+        if self._path.forwarders.get(forwarder.peer) is forwarder:
+            self._router.failover.set_tcp_carrier(forwarder.peer, forwarder.active)
+        self._tick.cancel()
+        self._tick.request()
+
+    def _on_tick(self) -> None:
+        now, forwarders = self._scheduler.now(), self._path.forwarders
+        self._due_at = {peer: at for peer, at in self._due_at.items() if peer in forwarders and self._lacks_udp(peer)}
+        # Links of an overloaded mesh take long to be established, although UDP works.
+        horizon = now - self._router.congestion_delay()
+        due = [peer for peer, at in self._due_at.items() if at <= horizon and self._may_pass_tcp(peer)]
+        needed = self._find_needed_links(due, now)
+        # Sending may close a connection, which changes `forwarders`.
+        for forwarder in list(forwarders.values()):
+            if forwarder.active:
+                forwarder.send_keepalive()
+            forwarder.set_requested(forwarder.peer in needed)
+        # Others would mistake a silent link for a way as long as the routes use it.
+        announced = needed | {peer for peer in due if self._router.routes.has_link(self._router.ourself, peer)}
+        links = {peer: link.working for peer, link in forwarders.items() if link.active or peer in announced}
+        self._announce_links(links, now)
+        if links or any(at > horizon for at in self._due_at.values()):
+            self._tick.request()
+        elif self._due_at:
+            self._tick.request(TIMING.idle_tick)
+
+    # --- the decision ---
+
+    def _lacks_udp(self, peer: PeerName) -> bool:
+        connection = self._router.connections.get(peer)
+        if connection is None or not isinstance(connection.overlay, DataPathConnection):
+            return False
+        return not connection.overlay.has_udp_path or self._router.failover.is_silent(peer)
+
+    def _may_pass_tcp(self, peer: PeerName) -> bool:
+        """A host that has failed must not make all its neighbours request and announce their links."""
+        return self._path.forwarders[peer].active or not self._router.failover.is_stalled(
+            self._router.connections[peer]
+        )
+
+    def _find_needed_links(self, due: Collection[PeerName], now: float) -> set[PeerName]:
+        """Return the neighbours to which we request TCP, of those whose UDP has failed for long enough."""
+        needless = self._find_needless_links(due, now) if due else set()
+        # Only a link that works is held: it loses nothing while the other way proves itself.
+        forwarders = self._path.forwarders
+        held = (peer for peer in needless if forwarders[peer].requested and forwarders[peer].working)
+        self._needless_since = {peer: self._needless_since.get(peer, now) for peer in held}
+        hold = self._announce_interval + TIMING.release_margin
+        return {peer for peer in due if peer not in needless or now - self._needless_since.get(peer, -inf) < hold}
+
+    def _find_needless_links(self, peers: Iterable[PeerName], now: float) -> set[PeerName]:
+        """Return those of the neighbours to which another way leads."""
+        ourself, routes, forwarders = self._router.ourself, self._router.routes, self._path.forwarders
+        self._announcements = {origin: row for origin, row in self._announcements.items() if row.expires_at > now}
+        over_tcp: dict[Link, bool] = {}
+        for origin, announcement in self._announcements.items():
+            for peer, carries in announcement.links.items():
+                link = _order_ends(origin, peer)
+                over_tcp[link] = carries or over_tcp.get(link, False)
+        for peer, forwarder in forwarders.items():
+            if forwarder.active or peer in self._due_at:
+                over_tcp[_order_ends(ourself, peer)] = forwarder.working
+        components = routes.label_components(without=over_tcp)
+        joining = self._find_joining_links(filter(over_tcp.__getitem__, over_tcp), components)
+        needless = set()
+        for peer in peers:
+            component = components.get(peer)
+            first = None if component is None else joining.get(component)
+            outranked = first is not None and (first < _order_ends(ourself, peer) or not forwarders[peer].working)
+            if outranked or component == components.get(ourself, -1):
+                needless.add(peer)
+        return needless
+
+    def _find_joining_links(self, links: Iterable[Link], components: Mapping[PeerName, int]) -> dict[int, Link]:
+        """Return, for each other component, the first of the usable links that join it to ours."""
+        ours, joining = components.get(self._router.ourself), dict[int, Link]()
+        for link in links:
+            for near, far in (link, link[::-1]):
+                if components.get(near) == ours and self._router.routes.has_link(near, far):
+                    joining[components[far]] = min(link, joining.get(components[far], link))
+        return joining
+
+    # --- the channel ---
+
+    @property
+    def _announce_interval(self) -> float:
+        return TIMING.announce.for_peers(len(self._router.topology))
+
+    def _announce_links(self, links: Mapping[PeerName, bool], now: float) -> None:
+        if links != self._announced or (links and now - self._announced_at >= self._announce_interval):
+            self._announced, self._announced_at = links, now
+            self._channel.broadcast(encode_announcement(links))
+
+    def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
+        try:
+            links = decode_announcement(message)
+        except ProtocolError as error:
+            raise GossipError(str(error)) from error
+        topology = self._router.topology
+        if links is not None and topology.knows(source):
+            expires_at = self._scheduler.now() + 3 * self._announce_interval
+            known = {peer: over_tcp for peer, over_tcp in links.items() if topology.knows(peer)}
+            self._announcements[source] = _Announcement(known, expires_at)
+            if len(self._announcements) > len(topology):
+                self._announcements = {name: row for name, row in self._announcements.items() if topology.knows(name)}
+        return message
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        """This channel has no unicasts."""
+
+    def on_gossip(self, message: bytes) -> None:
+        """This channel has no gossip between neighbours."""
+
+    def gossip(self) -> None:
+        """This channel has only soft state."""

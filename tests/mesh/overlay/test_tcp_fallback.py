@@ -1,0 +1,128 @@
+"""Frames over TCP in simulated meshes: when a link begins to carry them, and when it stops."""
+
+import pytest
+
+from mesh.base.errors import ProtocolError
+from mesh.base.names import PeerName, parse_peer_name
+from mesh.overlay.peer_paths import PathKind, list_peer_paths
+from mesh.overlay.tcp_fallback import MAX_ANNOUNCED, decode_announcement, encode_announcement
+from tests.mesh.overlay.sites import Sites
+from tests.vectors import vectors
+
+
+def test_mesh_with_udp_never_uses_tcp():
+    sites = Sites(3)
+    sites.clock.run(10)
+    assert sites.keep_frames(1)
+    assert not any(host.tcp.counts for host in sites.nodes.values())
+
+
+@pytest.mark.parametrize("blocked_later", [False, True], ids=["from the start", "while in use"])
+def test_host_without_udp_gets_frames_within_five_seconds_and_returns_to_udp(blocked_later):
+    sites = Sites(4)
+    if blocked_later:
+        sites.clock.run(10)
+        assert sites.keep_frames(1)
+    sites.block_udp([4], [1, 2, 3])
+    assert sites.await_frames(5)
+    sites.clock.run(10)
+    assert sites.list_tcp_links() == {(1, 4)}
+    # Sleeve's hold time ends the other connections, but not this one.
+    connection = sites.nodes[4].router.connections[1]
+    sites.clock.run(130)
+    assert sites.keep_frames(1) and connection.active and sites.list_tcp_links() == {(1, 4)}
+    paths = list_peer_paths(sites.nodes[4].router)
+    assert [(path.kind, path.via) for path in paths] == [(PathKind.TCP, None), *[(PathKind.RELAYED, 1)] * 2]
+
+    sites.udp_drops.clear()
+    assert sites.clock.run(5, lambda: not sites.list_tcp_links())
+    assert sites.await_frames(2) and connection.active
+
+
+def test_udp_that_fails_in_one_direction_falls_back_to_tcp():
+    sites = Sites(2)
+    sites.clock.run(2)
+    sites.udp_drops.add((1, 2))
+    assert sites.await_frames(5) and sites.list_tcp_links() == {(1, 2)}
+
+
+@pytest.mark.parametrize("blocked_later", [False, True], ids=["from the start", "while in use"])
+def test_relay_with_udp_is_preferred_to_tcp(blocked_later):
+    sites = Sites(3)
+    if blocked_later:
+        sites.clock.run(10)
+    sites.block_udp([2], [3])
+    assert sites.await_frames(3)
+    sites.clock.run(10)
+    assert sites.keep_frames(5)
+    assert not any(host.tcp.counts for host in sites.nodes.values())
+    _, path = list_peer_paths(sites.nodes[2].router)
+    assert (path.kind, path.via) == (PathKind.RELAYED, 1) and "UDP" in path.reason
+
+
+def test_link_over_tcp_is_left_when_a_relay_with_udp_appears():
+    sites = Sites(3)
+    sites.block_udp([3], [1, 2])
+    sites.clock.run(15)
+    assert sites.list_tcp_links() == {(1, 3)}
+    sites.udp_drops -= {(2, 3), (3, 2)}
+    assert sites.clock.run(5, lambda: not sites.list_tcp_links())
+    assert sites.await_frames(1) and sites.nodes[1].router.unicast(PeerName(3)) == 2
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+@pytest.mark.parametrize("blocked_later", [False, True], ids=["from the start", "while in use"])
+def test_two_sites_keep_exactly_one_link_over_tcp(seed, blocked_later):
+    sites = Sites(6, seed)
+    if blocked_later:
+        sites.clock.run(10)
+    sites.block_udp([1, 2, 3], [4, 5, 6])
+    assert sites.await_frames(10)
+    for _ in range(100):
+        sites.exchange_frames()
+    links = sites.list_tcp_links()
+    assert len(links) == 1 and sites.keep_frames(5) and sites.list_tcp_links() == links
+
+
+def test_hosts_that_all_lack_udp_reach_each_other_directly():
+    sites = Sites(3)
+    sites.block_udp([1, 2, 3], [1, 2, 3])
+    sites.clock.run(15)
+    assert sites.list_tcp_links() == {(1, 2), (1, 3), (2, 3)}
+
+
+def test_link_over_tcp_that_falls_silent_is_replaced_by_another():
+    sites = Sites(3)
+    sites.block_udp([3], [1, 2])
+    sites.clock.run(15)
+    sites.tcp_drops |= {(1, 3), (3, 1)}
+    assert sites.await_frames(2)
+    assert sites.nodes[3].router.unicast(PeerName(1)) == 2
+
+
+def test_link_that_passes_nothing_is_not_activated():
+    sites = Sites(2)
+    sites.clock.run(2)
+    sites.partition([1], [2])
+    assert not sites.await_frames(10) and not sites.list_tcp_links()
+
+
+def test_peer_without_the_data_path_stays_pending():
+    sites = Sites(2, older=[1])
+    sites.block_udp([1], [2])
+    sites.clock.run(20)
+    connection = sites.nodes[2].router.connections[1]
+    assert [slot.name for slot in connection.overlay.slots] == ["sleeve"] and not connection.established
+
+
+@vectors("overlay", "tcp-links.json")
+def test_announcement_has_the_documented_bytes(vector):
+    links = {parse_peer_name(name): over_tcp for name, over_tcp in vector["links"].items()}
+    assert encode_announcement(links).hex() == vector["message"]
+    assert decode_announcement(bytes.fromhex(vector["message"])) == links
+
+
+@pytest.mark.parametrize("size", [1, 6, 8, 7 * (MAX_ANNOUNCED + 1)])
+def test_announcement_of_a_wrong_size_is_refused(size):
+    with pytest.raises(ProtocolError):
+        decode_announcement(b"\1" + bytes(size))
