@@ -3,13 +3,14 @@
 import errno
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 from linux.errors import HostError
 from linux.nft.wire import NftError
 from weave_py.doctor.check import Check, CheckedHost
 from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.finding import Finding, Severity, pluralize
+from weave_py.doctor.paths import describe_nat
 from weave_py.log import escape_unprintable
 
 
@@ -19,6 +20,8 @@ class CheckResult:
 
     findings: tuple[Finding, ...]
     not_checked: Mapping[str, str]
+    # What is known about this host's place in the network. It is no problem, so it does not affect the exit code.
+    network: Sequence[str] = ()
 
 
 class FindingRow(TypedDict):
@@ -36,6 +39,7 @@ class DoctorDocument(TypedDict):
     Checked: list[str]
     NotChecked: dict[str, str]
     Repaired: list[str]
+    Network: NotRequired[list[str]]
 
 
 def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResult:
@@ -56,9 +60,8 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
         skipped.setdefault(check.subject, reason)
     order = (Severity.ERROR, Severity.WARNING)
     findings.sort(key=lambda finding: (order.index(finding.severity), SUBJECTS.index(finding.check)))
-    return CheckResult(
-        tuple(findings), {subject: reason for subject, reason in skipped.items() if subject not in checked}
-    )
+    not_checked = {subject: reason for subject, reason in skipped.items() if subject not in checked}
+    return CheckResult(tuple(findings), not_checked, describe_nat(host))
 
 
 def _reason_to_skip(check: Check, host: CheckedHost) -> str:
@@ -95,6 +98,7 @@ def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorD
         "Checked": [subject for subject in SUBJECTS if subject not in result.not_checked],
         "NotChecked": dict(result.not_checked),
         "Repaired": list(repaired),
+        "Network": list(result.network),
     }
 
 
@@ -106,6 +110,7 @@ def format_document(document: DoctorDocument) -> str:
         lines.append(f"        remedy: {escape_unprintable(finding['Remedy'])}")
         if finding["Fixable"]:
             lines.append("        or: weave doctor --fix")
+    lines += [f"network: {escape_unprintable(line)}" for line in document.get("Network", ())]
     total = pluralize(len(document["Findings"]), "finding") if document["Findings"] else "no findings"
     lines.append(f"checked: {', '.join(document['Checked'])}; {total}")
     reasons: dict[str, list[str]] = {}

@@ -86,6 +86,9 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
     """Connections that have failed, or carry no frames yet."""
     for row in _list_connections(host):
         info = str(row["Info"])
+        # A peer behind NAT cannot be dialled, which is no error while a relay reaches it.
+        if row["State"] in _FAILED and "dial tcp" in info and _is_relayed_across_nat(row):
+            continue
         if row["State"] in _FAILED and not any(text in info for text in (*_HARMLESS, _COLLISION)):
             yield _describe_failure(row["Address"], info)
         elif row["State"] == "pending":
@@ -93,6 +96,10 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
                 f"the connection to {row['Address']} ({info.split()[-1]}) carries no frames yet",
                 "if this lasts for a minute, UDP 6783 is blocked between the hosts: open the port on both",
             )
+
+
+def _is_relayed_across_nat(row: "ConnectionReport") -> bool:
+    return any(path["Kind"] == "relayed" and path["AcrossNAT"] for path in row.get("Paths", ()))
 
 
 def explain_failed_connections(rows: Iterable[tuple[str, str, str]]) -> str:

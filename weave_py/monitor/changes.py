@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator, Mapping
 
 from mesh.base.names import PeerName, format_peer_name
+from mesh.overlay.datapath_selection import PUNCHED_REASON
 from weave_py.monitor.mesh import coerce_values, strip_addresses, strip_port
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
@@ -12,7 +13,7 @@ from weave_py.store.events import StoredEvent
 # The defaults of a link's field: state, data path, reason, MTU, encryption, address.
 _LINK = ("", "", "", 0, "", "")
 # Where a data path runs. One that is not listed here is described by its name.
-PATH_LOCATIONS = {"fastdp": "in the kernel", "sleeve": "in user space"}
+PATH_LOCATIONS = {"fastdp": "in the kernel", "sleeve": "in user space", "tcp": "over TCP"}
 
 
 def diff_states(
@@ -23,6 +24,7 @@ def diff_states(
     `ended` gives, by peer, the reason why a link went down between the two states. It may be up again.
     """
     yield from _diff_links(before, after, now, ended or {})
+    yield from _diff_relays(before, after, now)
     current, previous = dict(select_fields("finding:", after)), dict(select_fields("finding:", before))
     for key in current.keys() - previous.keys():
         severity, check, what, remedy = coerce_values(current[key], "", "", "", "")
@@ -58,6 +60,9 @@ def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, s
         old_state, old_path, old_reason, old_mtu, *_ = coerce_values(old_link, *_LINK)
         transition = _encode_link(old_link), _encode_link(new_link)
         location, why = PATH_LOCATIONS.get(str(path), path), f": {reason}" if reason else ""
+        if _is_punched(new_link):
+            location = f"{location}, hole-punched"
+            why = f": {PUNCHED_REASON}"
         if old_link is None or state != old_state:
             how = location if state == "established" and path != "none" else "no data path yet"
             yield StoredEvent(now, "link", peer, f"link up, {how}{why}", *transition)
@@ -69,9 +74,25 @@ def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, s
             yield StoredEvent(now, "path", peer, f"still {location}: {reason or 'no reason left'}", *transition)
 
 
+def _diff_relays(before: Fields, after: Fields, now: float) -> Iterator[StoredEvent]:
+    old, new = dict(select_fields("via:", before)), dict(select_fields("via:", after))
+    for peer in sorted(old.keys() | new.keys()):
+        old_relay, old_nickname, old_reason = coerce_values(old.get(peer), "", "", "")
+        relay, nickname, reason = coerce_values(new.get(peer), "", "", "")
+        if not relay:
+            yield StoredEvent(now, "relay", peer, f"no longer relayed via {old_nickname or old_relay}", str(old_relay))
+        elif (relay, reason) != (old_relay, old_reason):
+            text = f"relayed via {nickname or relay}: {reason or 'it is the better of several relays'}"
+            yield StoredEvent(now, "relay", peer, text, str(old_relay), str(relay))
+
+
+def _is_punched(link: FieldValue | None) -> bool:
+    return link is not None and link[8:9] == ("punched",)
+
+
 def _encode_link(link: FieldValue | None) -> str:
     """A link's state, data path, reason, MTU and encryption as JSON, from which the web UI replays the past."""
-    return "" if link is None else json.dumps(link[:5])
+    return "" if link is None else json.dumps((*link[:5], "punched") if _is_punched(link) else link[:5])
 
 
 def _diff_address_space(before: FieldValue | None, after: FieldValue | None, now: float) -> Iterator[StoredEvent]:

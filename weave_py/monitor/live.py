@@ -87,7 +87,7 @@ class UpdateFeed:
         columns: list[list[str]] = [[encode_number(0)] * len(states) for _ in SCALES]
         for peer, state, statistics in mesh.list_node_links(node):
             self._set_link(states, columns, peer, state, statistics)
-        for peer, state in mesh.list_failed_dials(node, peers_by_host):
+        for peer, state in mesh.list_missing_links(node, peers_by_host).items():
             self._set_link(states, columns, peer, state, LinkStatistics())
         row: dict[str, Any] = {
             "i": self._numbers[node.name],
@@ -99,6 +99,7 @@ class UpdateFeed:
             "problems": [list(problem) for problem in node.problems],
             "about": node.read_field("about", "", "", 0, ""),
             "space": node.read_field("space", "", 0, 0, ""),
+            "nat": node.read_field("nat", 0, "", ""),
             "policy": node.read_field("policy", "")[0],
             "ahead": round(node.skew, 2),
             "pods": sum(1 for _ in select_fields("pod:", node.fields or {})),

@@ -6,12 +6,13 @@ type is replaced by a default.
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import lru_cache
 from typing import NamedTuple
 
-from mesh.base.names import PeerName, format_peer_name
+from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.topology.peers import PeerEntry
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
@@ -36,7 +37,8 @@ class LinkState(NamedTuple):
     """The properties of a link as one end reports them. Many links have the same ones.
 
     `reason` explains why no better data path is in use, or none at all. `direct_reason` explains why packets are
-    encapsulated; that is normal in many networks, and does not affect `health`.
+    encapsulated; that is normal in many networks, and does not affect `health`. `nat` is `punched`, `nat` for
+    another link through NAT, or empty. `via` names the relay that carries the frames in the link's place.
     """
 
     health: Health
@@ -46,10 +48,22 @@ class LinkState(NamedTuple):
     encryption: str = ""
     direct: bool = False
     direct_reason: str = ""
+    nat: str = ""
+    via: str = ""
+
+    @property
+    def kind(self) -> str:
+        """How frames pass between the ends (`mesh.overlay.peer_paths.PathKind`)."""
+        if self.via or self.health is Health.BROKEN:
+            return "relayed" if self.via else "none"
+        return "punched" if self.nat == "punched" else "tcp" if self.path == "tcp" else "direct"
 
     def describe_path(self) -> str:
         """The data path with its qualifier, such as `fastdp direct` or `fastdp IPsec`."""
-        return " ".join(filter(None, (self.path, "direct" if self.direct else "", self.encryption)))
+        if self.via:
+            return f"relayed via {self.via}"
+        qualifier = "direct" if self.direct else "hole-punched" if self.nat == "punched" else ""
+        return " ".join(filter(None, (self.path, qualifier, self.encryption)))
 
 
 class LinkStatistics(NamedTuple):
@@ -154,7 +168,7 @@ def list_node_links(node: Node) -> Iterator[tuple[PeerName, LinkState, LinkStati
         rate = fields.get(f"rate:{name}")
         statistics = _IDLE if rate is None else _parse_statistics(rate[:4])
         # The address is omitted, since it differs between links and would defeat the cache.
-        state = _parse_link_state(reported[:5] + reported[6:8])
+        state = _parse_link_state(reported[:5] + reported[6:9])
         if state.health is Health.WELL and statistics.loss >= _LOSSY:
             state = state._replace(health=Health.POOR)
         yield peer, state, statistics
@@ -168,12 +182,12 @@ def _parse_statistics(reported: FieldValue) -> LinkStatistics:
 
 @lru_cache(maxsize=1024)
 def _parse_link_state(reported: FieldValue) -> LinkState:
-    phase, path, reason, mtu, encryption, direct, direct_reason = coerce_values(reported, "", "", "", 0, "", 0, "")
+    phase, path, reason, mtu, encryption, direct, *texts = coerce_values(reported, "", "", "", 0, "", 0, "", "")
     if phase != "established":
         # The reason explains only why fastdp is not used, as on a kernel without ESP, and not why sleeve fails too.
         return UNESTABLISHED
     health = Health.POOR if reason else Health.WELL
-    return LinkState(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), str(direct_reason))
+    return LinkState(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), *map(str, texts))
 
 
 def list_failed_dials(node: Node, peers_by_host: Mapping[str, PeerName]) -> Iterator[tuple[PeerName, LinkState]]:
@@ -183,6 +197,27 @@ def list_failed_dials(node: Node, peers_by_host: Mapping[str, PeerName]) -> Iter
         if peer is not None and peer != node.name and peer not in node.topology.links:
             reason = strip_addresses(str(coerce_values(value, "", "")[1]))
             yield peer, LinkState(Health.BROKEN, "none", f"no connection: {reason}")
+
+
+def list_relayed_links(node: Node) -> Iterator[tuple[PeerName, LinkState]]:
+    """The links that a node expects but lacks or does not use, each with the relay that takes its place."""
+    for name, value in select_fields("via:", node.fields or _NO_FIELDS):
+        relay, nickname, reason, across_nat = coerce_values(value, "", "", "", 0)
+        # Between some kinds of NAT a relay is the only way, so nothing is broken.
+        health = Health.POOR if across_nat else Health.BROKEN
+        with suppress(InvalidPeerNameError):
+            if reason:
+                state = LinkState(health, "none", str(reason), nat="nat" * bool(across_nat), via=str(nickname or relay))
+                yield parse_peer_name(name), state
+
+
+def list_missing_links(node: Node, peers_by_host: Mapping[str, PeerName]) -> dict[PeerName, LinkState]:
+    """The results of `list_failed_dials` and `list_relayed_links` together."""
+    links = dict(list_failed_dials(node, peers_by_host))
+    for peer, state in list_relayed_links(node):
+        # Unless NAT is the cause, the error of the dial says more.
+        links[peer] = links[peer]._replace(via=state.via) if peer in links and not state.nat else state
+    return links
 
 
 def strip_addresses(reason: str) -> str:
@@ -238,8 +273,8 @@ def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
     for node in nodes.values():
         for peer, state, statistics in list_node_links(node):
             merge_link(node.name, peer, state, statistics)
-        for peer, state in list_failed_dials(node, peers_by_host):
-            if peer in nodes and node.name not in nodes[peer].topology.links:
+        for peer, state in list_missing_links(node, peers_by_host).items():
+            if peer in nodes and peer != node.name and (state.via or node.name not in nodes[peer].topology.links):
                 merge_link(node.name, peer, state, LinkStatistics())
     links = [
         MergedLink(nodes[one], nodes[other], state, statistics) for (one, other), (state, statistics) in merged.items()
@@ -251,7 +286,8 @@ def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
 
 
 def _rank_end(end: LinkState) -> tuple[int, ...]:
-    return end.health, bool(end.reason), bool(end.path), bool(end.direct_reason)
+    # The end that names a relay knows more than one that only fails to dial.
+    return bool(end.via), end.health, bool(end.reason), bool(end.path), bool(end.direct_reason), bool(end.nat)
 
 
 @lru_cache(maxsize=4096)

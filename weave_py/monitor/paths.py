@@ -1,6 +1,7 @@
 """Finds the route of frames between two nodes, and resolves the names of nodes and pods that users give. Sans-IO.
 
-Routes follow from the topology alone (`mesh/topology/routes.py`), so each node can compute those of others.
+Routes follow from the topology (`mesh/topology/routes.py`) and from the relays that nodes report to prefer, so each
+node can compute those of others.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -51,6 +52,9 @@ def find_next_hop(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerN
         return [other for other in established(name) if other in nodes and name in established(other)]
 
     hops = {other: other for other in neighbours(start)}
+    (preferred,) = nodes[start].read_field(f"via:{format_peer_name(target)}", "")
+    if target not in hops and (relays := [other for other in hops if format_peer_name(other) == preferred]):
+        return relays[0]
     level, reached = sorted(hops), {start, *hops}
     while level and target not in hops:
         next_level = []
@@ -64,9 +68,11 @@ def find_next_hop(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerN
     return hops.get(target)
 
 
-def trace_route(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName) -> list[PeerName]:
+def trace_route(
+    nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName, first_hop: PeerName | None = None
+) -> list[PeerName]:
     """The nodes on the route, including both ends, or only `start` if there is no route."""
-    route = [start]
+    route = [start] if first_hop is None else [start, first_hop]
     while route[-1] != target:
         hop = find_next_hop(nodes, route[-1], target)
         if hop is None or hop in route:
@@ -84,6 +90,9 @@ def describe_route(nodes: Mapping[PeerName, Node], route: Sequence[PeerName], ta
     if len(route) == 1:
         return f"{ends}: no path; 'weave status mesh' shows what is broken\n"
     lines = [f"{ends}: {'direct' if len(route) == 2 else f'{len(route) - 1} hops'}"]
+    _, _, why_relayed = nodes[start].read_field(f"via:{format_peer_name(target)}", "", "", "")
+    if why_relayed and len(route) > 2:
+        lines.append(f"  why relayed: {why_relayed}")
     for one, other in pairwise(route):
         for here, there in ((one, other), (other, one)):
             links = {peer: (state, statistics) for peer, state, statistics in list_node_links(nodes[here])}

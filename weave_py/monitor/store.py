@@ -48,6 +48,8 @@ class StateStore:
         self._published: dict[str, FieldValue] = {}
         self.own: dict[str, FieldValue] = {}
         self.changes = 0
+        # The number of other nodes' updates and removals.
+        self.applied = 0
         # How `own` differs from `_published`, and the `changes` and version for which that was computed.
         self._difference: tuple[tuple[str, ...], dict[str, FieldValue]] = (), {}
         self._compared = 0, 0
@@ -149,12 +151,14 @@ class StateStore:
         if too_many or state.size > MAX_BYTES or self._size > MAX_ALL_BYTES:
             self.dropped += 1
             self.drop(origin)
+        self.applied += 1
         self._on_change()
 
     def drop(self, origin: PeerName) -> None:
         if origin in self.others:
             self._weight -= self.others.pop(origin).weight
             self._size -= self._sizes.pop(origin, 0)
+            self.applied += 1
 
 
 def select_fields(prefix: str, fields: Fields) -> Iterator[tuple[str, FieldValue]]:

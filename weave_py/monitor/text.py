@@ -26,6 +26,8 @@ def build_document(nodes: Mapping[PeerName, Node], ourself: PeerName, now: float
                 "Other": format_peer_name(link.other.name),
                 "State": STATES[link.state.health],
                 "Path": link.state.path or None,
+                "Kind": link.state.kind,
+                "Via": link.state.via or None,
                 "Reason": link.state.reason,
                 "MTU": link.state.mtu or None,
                 "Encryption": link.state.encryption or None,
@@ -44,6 +46,7 @@ def build_document(nodes: Mapping[PeerName, Node], ourself: PeerName, now: float
 def _describe_node(node: Node, now: float) -> dict[str, Any]:
     version, kernel, started, machine = node.read_field("about", "", "", 0, "")
     cidr, owned, used, ipam_problem = node.read_field("space", "", 0, 0, "")
+    behind_nat, public_address = node.read_field("nat", 0, "")
     return {
         "Name": format_peer_name(node.name),
         "NickName": node.nickname,
@@ -53,6 +56,8 @@ def _describe_node(node: Node, now: float) -> dict[str, Any]:
         "Kernel": kernel or None,
         "Machine": machine or None,
         "UpSeconds": round(now + node.skew - float(started)) if started else None,
+        "PublicAddress": public_address or None,
+        "BehindNAT": bool(behind_nat) if public_address else None,
         "Range": cidr or None,
         "OwnedIPs": owned,
         "ActiveIPs": used,

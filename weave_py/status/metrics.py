@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 if TYPE_CHECKING:
     from dns.service import DnsMetrics
     from fastdp.report_types import FastdpReport
-    from weave_py.status.report_types import Report, RouterReport
+    from weave_py.status.report_types import PathReport, Report, RouterReport
 
 # A single value; or the values by label value, which is a tuple if there are several labels.
 _Values = float | Mapping[Any, float]
@@ -28,6 +28,7 @@ _IPAM_GAUGES = (
     ("weave_ipam_orphans", "Number of owners of addresses that are not seen on this host."),
     ("weave_ipam_ring_entries", "Number of entries of the ring of address ranges."),
 )
+_PATH_KINDS = ("direct", "punched", "tcp", "relayed", "none")
 # The counters of a sleeve link that count refused datagrams.
 _SLEEVE_REFUSALS = ("malformed", "replayed", "foreign-address")
 
@@ -68,6 +69,7 @@ def list_families(report: "Report", contributed: Iterable[Family]) -> Iterator[F
     yield gauge("weave_flows", "Number of forwarding entries in use.", len(router.get("MACs") or ()))
     yield from contributed
     yield from _count_traffic(router)
+    yield from _count_paths(router)
     yield counter("weave_mesh_guards", "Refused calls and messages of peers.", router.get("Guards") or {}, "guard")
     if fastdp := router.get("Fastdp"):
         yield from _count_fastdp_events(fastdp)
@@ -139,6 +141,27 @@ def _count_traffic(router: "RouterReport") -> Iterator[Family]:
     help_text = "Bytes of a connection; plane is data or control."
     yield counter("weave_connection_bytes", help_text, volume, "peer", "direction", "plane")
     yield counter("weave_connection_packets", "Datagrams of a connection.", packets, "peer", "direction")
+
+
+def _count_paths(router: "RouterReport") -> Iterator[Family]:
+    """How peers are reached, the loss on links, and how often links were left."""
+    paths = router.get("Paths") or ()
+    kinds = Counter(path["Kind"] for path in paths)
+    help_text = "Number of peers, by how frames reach them."
+    yield gauge("weave_paths", help_text, {kind: kinds[kind] for kind in _PATH_KINDS}, "kind")
+    detours = {(path["Peer"], path["Kind"], path["Via"], _name_cause(path)): 1 for path in paths if path["Reason"]}
+    help_text = "1 for each peer that lacks an ordinary direct link because of a fault or NAT."
+    yield gauge("weave_path_info", help_text, detours, "peer", "kind", "via", "cause")
+    losses = {path["Peer"]: path["Loss"] for path in paths if path["Loss"] is not None}
+    yield gauge("weave_link_loss_ratio", "Share of a link's recent probes that were not answered.", losses, "peer")
+    yield counter("weave_failover_events", "Links that fell silent or were left.", router.get("Failover", {}), "event")
+    help_text = "Activations of frames over TCP, and frames that were dropped there."
+    yield counter("weave_tcp_fallback_events", help_text, router.get("TCPFallback", {}), "event")
+
+
+def _name_cause(path: "PathReport") -> str:
+    """A path's reason in one word: its text has addresses and times, which would multiply the time series."""
+    return "nat" if path["AcrossNAT"] else "udp-blocked" if path["Connected"] else "no-connection"
 
 
 def _count_fastdp_events(fastdp: "FastdpReport") -> Iterator[Family]:

@@ -28,11 +28,16 @@ class VersionCheck(dict[str, bool | str]):
 
 def build_report(status: MeshStatus, forwarding: "ForwardingReport", version: str) -> "Report":
     """The sections that every report has. Components add theirs."""
+    mesh = build_mesh_report(status)
+    rows = {row["Address"]: row for row in mesh["Connections"] or ()}
+    for path in forwarding.get("Paths") or ():
+        if path["Address"] in rows:
+            rows[path["Address"]].setdefault("Paths", []).append(path)
     return {
         "Ready": True,
         "Version": version,
         "VersionCheck": VersionCheck(Enabled=False, Success=False, NewVersion="", NextCheckAt="0001-01-01T00:00:00Z"),
-        "Router": {**build_mesh_report(status), **forwarding},
+        "Router": {**mesh, **forwarding},
     }
 
 

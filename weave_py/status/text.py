@@ -13,11 +13,18 @@ if TYPE_CHECKING:
     from dns.report_types import DnsReport
     from fastdp.report_types import EspReport
     from weave_py.ipam.report_types import IpamReport
-    from weave_py.status.report_types import PeerConnection, PeerReport, Report, RouterReport
+    from weave_py.status.report_types import (
+        ConnectionReport,
+        PathReport,
+        PeerConnection,
+        PeerReport,
+        Report,
+        RouterReport,
+    )
 
 _LABEL_WIDTH = 15
 _ID_WIDTH = 12
-_MAX_WAITING = 3
+_MAX_WAITING = _MAX_RELAYED = 3
 _STATES = ("established", "pending", "retrying", "failed", "connecting")
 
 
@@ -135,12 +142,29 @@ def format_connections(report: "Report") -> str:
         keys = attrs.keys() - {"name", "reason", "direct", "direct-reason"}
         attributes = "".join(f"{key}={_format_attribute(attrs[key])}" for key in sorted(keys))
         # The reason comes last, after the fields that scripts read.
-        reason = f" ({escape_unprintable(str(attrs['reason']))})" if "reason" in attrs else ""
+        remark = explain_connection(row)
+        reason = f" ({escape_unprintable(remark)})" if remark else ""
         arrow = "->" if row["Outbound"] else "<-"
         lines.append(
             f"{arrow} {row['Address']:<21} {row['State']:<11} {escape_unprintable(row['Info'])} {attributes}{reason}\n"
         )
     return "".join(lines)
+
+
+def explain_connection(row: "ConnectionReport") -> str:
+    """Why a connection or a target does not carry its peers' frames in the best way; empty if it does."""
+    relayed = [path for path in row.get("Paths", ()) if path["Kind"] == "relayed" and path["Reason"]]
+    if not relayed:
+        return str((row["Attrs"] or {}).get("reason", ""))
+    if row["Attrs"] is not None:
+        return describe_relay(relayed[0])
+    return "; ".join(f"{path['NickName'] or path['Peer']} is {describe_relay(path)}" for path in relayed[:_MAX_RELAYED])
+
+
+def describe_relay(path: "PathReport") -> str:
+    """The relay of a peer's frames, and the reason for it."""
+    choice = f" in preference to {path['InsteadOf']}" if path["InsteadOf"] else ""
+    return f"relayed via {path['Via']}{choice}" + (f": {path['Reason']}" if path["Reason"] else "")
 
 
 def _format_attribute(value: object) -> str:

@@ -4,7 +4,10 @@ about           version, kernel, start time, machine
 space           the IPAM range, addresses owned, addresses in use, problems
 policy          state, problems, repairs
 link:PEER       state, data path, the reason why no better one is used, MTU, encryption, address; on fastdp also
-                whether it routes directly (1 or 0), and why not
+                whether it routes directly (1 or 0), and why not; last, `punched` or `nat` if it crosses NAT
+via:PEER        the relay of frames to this peer, its nickname, why there is no direct link, whether NAT is the cause
+nat             whether this host is behind NAT, its public address, the kind of mapping
+relay           1: this node marks flooded unicast, so others may choose it as their relay
 rate:PEER       round-trip time in seconds, lost segments per thousand, bytes a second received and sent
 call:ADDRESS    state, and the reason why this target is not connected
 pod:IDENT       the pod's addresses; `exposed` has those of the host
@@ -26,6 +29,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.overlay.interfaces import LinkTraffic
+from mesh.overlay.peer_paths import list_peer_paths
 from mesh.session.connection import Connection
 from mesh.tcp import MeshService
 from weave_py import __version__
@@ -57,6 +61,7 @@ _MIN_BYTES_PER_S, _MIN_RTT_S = 2000.0, 0.0005
 _MAX_TOTAL_LINKS, _MIN_LINKS = 150_000, 32
 _MAX_PODS, _MAX_POD_ADDRESSES, _MAX_ID_LENGTH = 2000, 4, 80
 _MAX_FINDINGS_PER_CHECK = 5
+_MAX_RELAYED = 64
 _Statistics = tuple[float, ...]
 _SPI = re.compile(r"association [0-9a-f]{8}\b")
 
@@ -113,13 +118,19 @@ class StateCollector:
         self.links: Fields = {}
         self._reported: dict[str, FieldValue] = {}
         self._inputs: object = None
+        # The same for the fields of relayed peers.
+        self._relays: dict[str, FieldValue] = {}
+        self._relay_inputs: object = None
         # Round-trip times in seconds, as measured by echoes.
         self.round_trips: dict[PeerName, float] = {}
         self._pod_names = PodNameCache(partial(read_port_names, sources.bridge))
 
     def collect_fields(self, now: float, *, measure: bool) -> Fields:
         """All current fields at the Unix time `now`. Without `measure`, links keep their last statistics."""
-        fields: dict[str, FieldValue] = {"about": self._about}
+        fields: dict[str, FieldValue] = {"about": self._about, "relay": (1,)}
+        nat = self._sources.service.router.nat.status()
+        if nat.public_hosts:
+            fields["nat"] = (int(bool(nat.behind_nat)), nat.public_hosts[0], nat.mapping.value)
         if self._sources.policy.state is not None:
             fields["policy"] = self._sources.policy.state
         fields |= self._collect_links(now, measure=measure)
@@ -136,19 +147,37 @@ class StateCollector:
         if measure:
             self._measure_links(now)
         limit = max(_MIN_LINKS, _MAX_TOTAL_LINKS // max(1, len(router.topology)))
-        inputs = router.topology.ourself.version, datapaths.revision, limit
+        revisions = datapaths.revision, router.failover.revision, router.nat.revision
+        inputs = router.topology.ourself.version, revisions, limit
         if measure or inputs != self._inputs:
             self._inputs = inputs
-            connections = router.connections.items()
-            self._select_links(
-                {peer: _describe_link(link, datapaths.find_cipher(peer)) for peer, link in connections}, limit
-            )
-        fields = dict(self._reported)
+            links = {
+                peer: _describe_link(link, datapaths.find_cipher(peer), translated=router.nat.is_translated(peer))
+                for peer, link in router.connections.items()
+            }
+            self._select_links(links, limit)
+            self._relay_inputs = None
+        fields: dict[str, FieldValue] = {}
         for target in router.connection_maker.status_rows(lambda when: ""):
             if target.state in ("failed", "retrying"):
                 reason = target.info.rpartition(", retry: ")[0] if target.state == "failed" else target.info
                 # An attempt that is in progress is not reported.
                 fields[f"call:{target.address}"] = ("failed", truncate_text(reason))
+        if (router.routes.unicast, fields) != self._relay_inputs:
+            self._relay_inputs, self._relays = (router.routes.unicast, fields), self._collect_relays()
+        return self._reported | fields | self._relays
+
+    def _collect_relays(self) -> dict[str, FieldValue]:
+        """The peers whose relay has a reason that the topology does not show."""
+        router = self._sources.service.router
+        if len(router.routes.unicast) == len(router.routes.list_neighbours(router.ourself)) + 1:
+            return {}
+        paths = [path for path in list_peer_paths(router) if path.reason or path.instead_of]
+        fields: dict[str, FieldValue] = {}
+        for path in sorted(paths, key=lambda path: not path.reason):
+            if path.via is not None and len(fields) < _MAX_RELAYED:
+                relay = format_peer_name(path.via), truncate_text(router.nickname(path.via))
+                fields[f"via:{format_peer_name(path.peer)}"] = *relay, truncate_text(path.reason), int(path.across_nat)
         return fields
 
     def _select_links(self, links: Mapping[PeerName, FieldValue], limit: int) -> None:
@@ -266,17 +295,19 @@ def _format_addresses(families: Families, cidr: Cidr) -> tuple[str, ...]:
     return tuple(map(str, families.interfaces(ip_interface(str(cidr)))))
 
 
-def _describe_link(connection: Connection, cipher: str) -> FieldValue:
+def _describe_link(connection: Connection, cipher: str, *, translated: bool) -> FieldValue:
     attrs = connection.overlay.attrs() if connection.overlay is not None else {}
     path = str(attrs.get("name", "none"))
     encryption = cipher or "encrypted" if connection.encrypted_overlay else ""
     state = "established" if connection.established else "pending"
     # Why fastdp is not used does not explain a link on which no data path works.
-    reason = _strip_spi(str(attrs.get("reason", ""))) if connection.established else ""
+    # A punched link has no better data path.
+    reason = _strip_spi(str(attrs.get("reason", ""))) if connection.established and not connection.punched else ""
     link = state, path, reason, attrs.get("mtu", 0), encryption, connection.address
-    if "direct" not in attrs:
-        return link
-    return *link, int(attrs["direct"]), truncate_text(str(attrs.get("direct-reason", "")))
+    direct = int(attrs.get("direct", 0)), truncate_text(str(attrs.get("direct-reason", "")))
+    if connection.punched or translated:
+        return *link, *direct, "punched" if connection.punched else "nat"
+    return (*link, *direct) if "direct" in attrs else link
 
 
 @lru_cache(maxsize=256)

@@ -11,6 +11,7 @@ from typing import Any, Protocol, TypeVar
 from linux.netlink.links import list_links
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.interfaces import Forwarder
+from mesh.overlay.peer_paths import PathKind, PeerPath
 from weave_py.daemon.monitor import probe
 from weave_py.log import escape_unprintable
 from weave_py.monitor import wire
@@ -29,6 +30,12 @@ from weave_py.monitor.timing import TIMING
 from weave_py.status.text import explain_direct_routing
 
 _MAX_PROBES = 8
+_KINDS = {
+    PathKind.DIRECT: "direct",
+    PathKind.PUNCHED: "hole-punched",
+    PathKind.TCP: "over TCP",
+    PathKind.RELAYED: "relayed",
+}
 T = TypeVar("T")
 
 
@@ -47,6 +54,8 @@ class PingContext(Protocol):
     def list_forwarders(self, neighbour: PeerName) -> dict[str, Forwarder] | None: ...
 
     def find_active_path(self, neighbour: PeerName) -> str: ...
+
+    def find_path(self, peer: PeerName) -> PeerPath | None: ...
 
     async def query(
         self, name: PeerName, kind: str, arguments: Mapping[str, Any], timeout: float = ...
@@ -154,12 +163,15 @@ async def _ping_node(
     monitor: PingContext, nodes: Mapping[PeerName, Node], target: PeerName, lines: list[str], for_root: bool
 ) -> bool:
     label, bridge = nodes[target].label, monitor.bridge
-    route = trace_route(nodes, monitor.ourself, target)
+    way = monitor.find_path(target)
+    route = trace_route(nodes, monitor.ourself, target, way.via if way is not None and way.via in nodes else None)
     if len(route) == 1:
         lines.append(f"BROKEN: there is no path for frames to {label}; 'weave status connections' says why")
         return False
     if len(route) > 2:
         lines.append(f"by way of {', '.join(nodes[hop].label for hop in route[1:-1])}")
+    if way is not None and way.kind is not PathKind.NONE:
+        lines.append(f"  link: {_describe_kind(way, nodes)}")
     nonce = os.urandom(8)
     try:
         refusal, _ = await monitor.query(target, "probe", {"nonce": nonce.hex(), "begin": 1})
@@ -201,6 +213,14 @@ async def _ping_node(
         state = explain_direct_routing(bool(attrs["direct"]), str(attrs.get("direct-reason", "")))
         lines.append(f"  direct routing: {state}")
     return works
+
+
+def _describe_kind(path: PeerPath, nodes: Mapping[PeerName, Node]) -> str:
+    text = _KINDS[path.kind]
+    if path.via in nodes and path.instead_of in nodes:
+        text += f" via {nodes[path.via].label} in preference to {nodes[path.instead_of].label}"
+    reason = path.reason or ("there is no direct link" if path.kind is PathKind.RELAYED else "")
+    return f"{text}: {reason}" if reason else text
 
 
 def _read_bridge_mtu(bridge: str) -> int:

@@ -19,9 +19,11 @@ from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, pa
 from mesh.base.rate_limit import SourceLimiter
 from mesh.base.timers import interval_scale, until_aligned_tick
 from mesh.gossip.replication import Replica
-from mesh.overlay.datapath_selection import DataPathConnection
+from mesh.overlay.datapath_selection import TCP_PATH, DataPathConnection
 from mesh.overlay.interfaces import Forwarder
+from mesh.overlay.peer_paths import PeerPath, list_peer_paths
 from mesh.topology.peers import PeerEntry
+from mesh.topology.relays import RelayChooser
 from weave_py import __version__
 from weave_py.daemon.monitor.collect import MonitorSources, StateCollector
 from weave_py.daemon.monitor.journal import Journal
@@ -30,6 +32,7 @@ from weave_py.monitor import wire
 from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.mesh import Node, build_gone_node, build_node
+from weave_py.monitor.relay_metrics import RelayMetrics
 from weave_py.monitor.store import StateStore
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import AnyUpdate, Fields
@@ -73,6 +76,9 @@ class MeshMonitor:
         self.store = StateStore(self.ourself, sources.service.topology.ourself.uid, clock, self._wake_readers)
         self.collector = StateCollector(sources, clock())
         self.replica: Replica[AnyUpdate] | None = None
+        self._relays: RelayChooser | None = None
+        # What the last choice of relays was based on.
+        self._relay_inputs: object = None
         self.readers = ReaderLimits()
         # Incremented whenever readers may find something new.
         self.serial = 0
@@ -127,6 +133,7 @@ class MeshMonitor:
         )
         self._journal.record([StoredEvent(self._clock(), "start", "", f"router {__version__} started")])
         router.on_link_ended = self._on_link_ended
+        self._relays = RelayChooser(self.ourself, router.routes, RelayMetrics(self.ourself, self.store).read_metrics)
 
     def _on_link_ended(self, name: PeerName, error: Exception) -> None:
         self._link_errors.setdefault(format_peer_name(name), wire.truncate_text(str(error)))
@@ -183,6 +190,7 @@ class MeshMonitor:
         measure = now >= self._next_measure or bool(self.readers.streams)
         if measure:
             self._next_measure = now + self.store.statistics_interval
+        self._choose_relays()
         fields = self.collector.collect_fields(now, measure=measure)
         self._gone_entries = {
             name: self._gone_entries.get(name) or PeerEntry(name, nickname)
@@ -193,6 +201,20 @@ class MeshMonitor:
         if (update := self.store.take_due_update(now, len(topology) - 1)) is not None:
             self.replica.publish(update)
         self._wake_readers()
+
+    def _choose_relays(self) -> None:
+        """Update the preferred next hops, if a node's state or the routes have changed."""
+        router = self._service.router
+        inputs = self.store.changes, self.store.applied, router.routes.default_hops, router.topology.digest
+        if self._relays is not None and inputs != self._relay_inputs:
+            # Routes that lag behind the topology are recalculated soon, and then need another choice.
+            self._relay_inputs = None if router.topology.changed else inputs
+            if self._relays.update():
+                router.overlay.on_routes_changed()
+
+    def find_path(self, peer: PeerName) -> PeerPath | None:
+        """How frames reach a peer; None if it is unknown."""
+        return next((path for path in list_peer_paths(self._service.router) if path.peer == peer), None)
 
     def _record_events(self, fields: Fields, now: float) -> None:
         """Record the changes since the last tick as events."""
@@ -243,7 +265,8 @@ class MeshMonitor:
         if connection is None:
             return None
         slots = connection.overlay.slots if isinstance(connection.overlay, DataPathConnection) else ()
-        return {slot.name: slot.forwarder for slot in slots if slot.forwarder is not None}
+        offered = (slot for slot in slots if slot.name != TCP_PATH or slot.usable)
+        return {slot.name: slot.forwarder for slot in offered if slot.forwarder is not None}
 
     def find_active_path(self, neighbour: PeerName) -> str:
         """The name of the data path that carries frames to a neighbour."""

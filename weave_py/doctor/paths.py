@@ -1,0 +1,98 @@
+"""The checks of how peers are reached: lossy links, frames over TCP, relays, and the NAT in front of this host."""
+
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
+from typing import TYPE_CHECKING
+
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.finding import Finding, abbreviate_names, warning
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import NatReport, PathReport
+
+# The share of lost probes from which a link is reported. A probe crosses the link twice.
+_LOSSY = 0.04
+# RFC 1918, RFC 6598, RFC 4193 and loopback. `is_private` would include the ranges for documentation.
+_PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7", "127.0.0.0/8", "::1/128")
+_MAPPINGS = {
+    "endpoint-independent": "endpoint-independent mapping (cone NAT)",
+    "endpoint-dependent": "endpoint-dependent mapping (symmetric NAT)",
+}
+_UNKNOWN_MAPPING = "a mapping that is unknown until two neighbours outside see it"
+
+
+def _list_paths(host: CheckedHost) -> "list[PathReport]":
+    return host.sections["Router"].get("Paths") or []
+
+
+def _format_label(path: "PathReport") -> str:
+    return path["NickName"] or path["Peer"]
+
+
+def find_lossy_links(host: CheckedHost) -> Iterator[Finding]:
+    """Links in use that lose probes."""
+    for path in _list_paths(host):
+        if path["Kind"] in ("direct", "punched") and (loss := path["Loss"] or 0.0) >= _LOSSY:
+            address = path["Address"].rpartition(":")[0].strip("[]")
+            yield warning(
+                f"the link to {_format_label(path)} loses {loss:.0%} of its probes, there and back",
+                f"check for a saturated uplink or a faulty hop: mtr --udp {address}; routes do not avoid lossy links",
+                key=f"loss {path['Peer']}",
+            )
+
+
+def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
+    """Connections whose frames go over TCP or through a relay, because UDP does not pass."""
+    router = host.sections["Router"]
+    established = {row["Address"] for row in router["Connections"] or () if row["State"] == "established"}
+    remedy = f"let UDP {router['Port']} pass in both directions between the hosts"
+    for path in _list_paths(host):
+        label, key = _format_label(path), f"udp {path['Peer']}"
+        if path["Kind"] == "tcp":
+            yield warning(f"frames to {label} go over TCP, which is slow: {path['Reason']}", remedy, key=key)
+        elif path["Kind"] == "relayed" and path["Reason"] and path["Address"] in established:
+            yield warning(f"frames to {label} are relayed via {path['Via']}: {path['Reason']}", remedy, key=key)
+
+
+def find_nat_relays(host: CheckedHost) -> Iterator[Finding]:
+    """Peers that are relayed because NAT traversal has found no direct link."""
+    paths = [path for path in _list_paths(host) if path["Kind"] == "relayed" and path["AcrossNAT"]]
+    if paths:
+        yield warning(
+            f"frames to {abbreviate_names([*map(_format_label, paths)])} are relayed via {paths[0]['Via']}: "
+            + paths[0]["Reason"],
+            f"for a direct link, forward TCP and UDP {host.sections['Router']['Port']} on the gateway of either host",
+            key="nat relays",
+        )
+
+
+def describe_nat(host: CheckedHost) -> list[str]:
+    """Return lines on the public address, the kind of NAT, and what to open; none within a private network."""
+    router = None if host.report is None else host.report["Router"]
+    nat = None if router is None else router.get("NAT")
+    if router is None or nat is None or nat["BehindNAT"] is None:
+        return []
+    port, public, local = router["Port"], ", ".join(nat["PublicAddresses"]), ", ".join(nat["LocalAddresses"])
+    if nat["BehindNAT"]:
+        kind = _MAPPINGS.get(nat["Mapping"], _UNKNOWN_MAPPING)
+        kind += {True: ", port preserved", False: ", port changed", None: ""}[nat["PreservesPort"]]
+        return [f"public address {public}, behind NAT with {kind}", _advise_behind_nat(nat, port, local)]
+    if all(map(_is_private, nat["PublicAddresses"])):
+        return []
+    ports = f"TCP {port}, and UDP {port}-{port + 1}"
+    return [f"public address {public}, no NAT", f"open {ports} to the peers' public addresses"]
+
+
+def _advise_behind_nat(nat: "NatReport", port: int, local: str) -> str:
+    forward = f"forward TCP and UDP {port} on the gateway to {local}"
+    if nat["AcceptsConnections"]:
+        return f"the gateway forwards TCP {port} to this host; it has to forward UDP {port} too"
+    if not nat["Traversal"]:
+        return f"NAT traversal is off, so peers behind NAT are relayed; for direct links, {forward}"
+    if nat["Mapping"] == "endpoint-dependent":
+        return f"most peers behind NAT are relayed; for direct links, {forward}"
+    return f"allow outgoing TCP and UDP; for direct links to peers behind symmetric NAT, {forward}"
+
+
+def _is_private(address: str) -> bool:
+    return any(ip_address(address) in ip_network(network) for network in _PRIVATE)
