@@ -82,6 +82,9 @@ def main() -> None:
                 page.colours(scheme)
                 take_screenshots(page, served, views, f"{directory}/{count}-{name}")
             page.size(1280, 800)
+            if count > 3:
+                served.do(served.mesh.spread_over_sites)
+                take_screenshots(page, served, ("Map", "Links"), f"{directory}/{count}-sites")
             served.stop()
     print(f"pictures are in {directory}")
 

@@ -12,6 +12,7 @@ from ipaddress import IPv4Address
 from random import Random
 
 from mesh.base.names import PeerName, format_peer_name
+from mesh.overlay.datapath_selection import TCP_REASON
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from weave_py.daemon.api import server
@@ -100,6 +101,31 @@ class SyntheticMesh:
         for here, there in ((one, other), (other, one)):
             self.parts[here].pop(f"call:{_format_address(there)}", None)
             self.link(here, there)
+
+    def spread_over_sites(self) -> None:
+        """Make a cloud of the first 40 % of the nodes, an office of the next 40 %, and a home of each other node.
+
+        The last home is behind symmetric NAT, and the one before it passes only TCP.
+        """
+        count, hub = len(self.peers), self.ourself
+        sites = {name: min(place * 5 // (2 * count), 2) for place, name in enumerate(self.peers)}
+        sites = {name: site if site < 2 else place for place, (name, site) in enumerate(sites.items())}
+        for place, one in enumerate(self.peers):
+            parts = self.parts[one]
+            address = f"203.0.113.{sites[one]}" if sites[one] else f"198.51.100.{place + 1}"
+            parts["nat"] = (int(sites[one] > 0), address, "endpoint-independent" if sites[one] else "none")
+            for other in (other for other in self.peers if sites[other] != sites[one]):
+                name, edges = format_peer_name(other), bool(sites[one] and sites[other])
+                link = ("established", "sleeve", "", 1376, "aegis-256", _format_address(other), 0, "")
+                parts[f"link:{name}"] = (*link, "punched" if edges else "nat")
+                parts[f"rate:{name}"] = (0.02 * (1 + edges), 0, 0, 0)
+                if {one, other} == {hub, self.peers[-2]}:
+                    parts[f"link:{name}"] = ("established", "tcp", TCP_REASON, *link[3:], "nat")
+                elif self.peers[-2] in (one, other):
+                    del parts[f"link:{name}"]
+                elif edges and self.peers[-1] in (one, other):
+                    del parts[f"link:{name}"]
+                    parts[f"via:{name}"] = (format_peer_name(hub), self.nicknames[hub], "hole punching failed", 1)
 
     def notify(self) -> None:
         self.serial += 1

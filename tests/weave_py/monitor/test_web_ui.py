@@ -62,6 +62,22 @@ def test_map_selects_nodes_by_mouse_and_keyboard(page: Page, served: Served) -> 
     page.wait("a click on the top chooses node1", lambda: page.text("#side h2") == "node1")
 
 
+def test_mesh_that_spans_sites_is_grouped_and_shows_the_kinds_of_links(page: Page) -> None:
+    served = Served(15)
+    try:
+        served.do(served.mesh.spread_over_sites)
+        page.open(served.address)
+        canvas = page.driver.find_element(By.CSS_SELECTOR, ".picture canvas")
+        page.wait("a cloud, an office and three homes", lambda: "on 5 sites" in str(canvas.get_attribute("aria-label")))
+        page.press("Links")
+        kinds = ("direct", "hole-punched", "over TCP", "relayed via node1", "hole punching failed")
+        page.wait("every kind is listed", lambda: all(kind in page.text("#stage") for kind in kinds))
+        assert page.text("#verdict") == "8 links poor"
+        assert page.complaints() == []
+    finally:
+        served.stop()
+
+
 def test_search_finds_pods_and_names(page: Page, served: Served) -> None:
     page.open(served.address)
     query = page.driver.find_element(By.ID, "query")

@@ -1,6 +1,6 @@
 // The panel next to the map: the problems of the whole mesh, or details of the selected node or link.
 
-import { HEALTH, PATH_LOCATIONS, renderBadge, formatCount, formatDuration, create, formatRtt, formatRate, createSvg, renderTable } from "./dom.js";
+import { HEALTH, PATH_LOCATIONS, describeKind, renderBadge, formatCount, formatDuration, create, formatRtt, formatRate, createSvg, renderTable } from "./dom.js";
 import { renderHistory } from "./past.js";
 
 const renderHeading = (text) => create("h2", { tabindex: -1 }, text);
@@ -91,12 +91,13 @@ function renderLink(mesh, [one, other], select, { past, samples }) {
   const names = [one, other].map((end) =>
     create("button", { type: "button", class: "link", "data-key": `end${end}`, onclick: () => select({ node: end }) }, mesh.label(end)));
   if (!link) return [renderHeading("No link"), create("p", {}, names[0], " and ", names[1], " are not connected.")];
-  const describeEnd = (end, reported) => [`${mesh.label(end)} reports`, reported ? [describePath(reported.path), reported.reason && `: ${reported.reason}`].filter(Boolean).join("") : "no connection"];
+  const describeEnd = (end, reported) => [`${mesh.label(end)} reports`, reported ? [reported.via ? describeKind(reported) : describePath(reported.path), reported.reason && `: ${reported.reason}`].filter(Boolean).join("") : "no connection"];
   return [
     renderHeading("Link"),
     create("p", { class: "ends" }, names[0], " – ", names[1]),
     create("p", {}, renderBadge(link.health)),
-    link.health === 2 ? create("p", {}, link.reason) : renderFacts([
+    link.via ? renderFacts([["Kind", describeKind(link)], ["Reason", link.reason]]) : link.health === 2 ? create("p", {}, link.reason) : renderFacts([
+      ["Kind", describeKind(link) + (link.nat === "punched" ? ": NAT permits no TCP connection" : "")],
       ["Data path", describePath(link.path)],
       ["Fallback reason", link.reason],
       ["Direct routing", link.directReason ? `${link.direct ? "in use, but" : "not used:"} ${link.directReason}` : link.direct ? "in use" : ""],
@@ -124,6 +125,7 @@ function renderNode(mesh, index, select, { pods, past }) {
     node.problems.map(([, check, what, remedy]) => create("div", { class: "finding" }, create("p", {}, create("strong", {}, `${check}: `), what), create("p", {}, "Remedy: ", create("code", {}, remedy)))),
     renderFacts([
       ["Name", node.name],
+      ["Public address", node.nat?.[1] && `${node.nat[1]}${node.nat[0] ? `, behind NAT (mapping: ${node.nat[2]})` : ""}`],
       ["Version", version],
       ["Kernel", kernel && `${kernel} ${machine}`],
       ["Uptime", started ? formatDuration(mesh.now + node.ahead - started) : ""],

@@ -47,7 +47,14 @@ export function renderTable(caption, headings, rows) {
 }
 
 // Where a data path runs. One that is not listed here is described by its name.
-export const PATH_LOCATIONS = { fastdp: "in the kernel", sleeve: "in user space" };
+export const PATH_LOCATIONS = { fastdp: "in the kernel", sleeve: "in user space", tcp: "over TCP" };
+
+/** How frames pass between the ends of a link. */
+export function describeKind(link) {
+  if (link.via) return `relayed via ${link.via}`;
+  if (link.health === 2) return "none";
+  return link.nat === "punched" ? "hole-punched" : link.path === "tcp" ? "over TCP" : "direct";
+}
 export const HEALTH = ["well", "poor", "broken"];
 const SYMBOLS = ["✓", "▲", "✕"];
 

@@ -8,6 +8,9 @@ const NO_LINK = -1;
 const decodeNumber = (code) => (code === 32 ? NO_LINK : code < FURTHER ? code - FIRST : code - FURTHER + COMMON);
 const dequantize = (level, [unit, factor]) => (level ? unit * factor ** (level - 1) : 0);
 
+// The end that names a relay knows more than one that only fails to dial.
+const rankState = (linkState) => (linkState.via ? 4 : 0) + linkState.health;
+
 /** All nodes by index, and matrices of links in which a row holds what one node reports about the others. */
 export class Mesh {
   nodes = new Map();
@@ -24,8 +27,8 @@ export class Mesh {
   apply(update) {
     this.now = update.now;
     this.self = update.self ?? this.self;
-    this.linkStates.push(...(update.ways ?? []).map(([health, path, reason, mtu, encryption, direct, directReason]) =>
-      ({ health, path, reason, mtu, encryption, direct, directReason })));
+    this.linkStates.push(...(update.ways ?? []).map(([health, path, reason, mtu, encryption, direct, directReason, nat, via]) =>
+      ({ health, path, reason, mtu, encryption, direct, directReason, nat, via })));
     if (update.ring) this.ring = update.ring;
     for (const gone of update.gone ?? []) {
       this.nodes.delete(gone);
@@ -74,7 +77,7 @@ export class Mesh {
     const there = this.reportedLink(one, other), back = this.reportedLink(other, one);
     if (!there && !back) return null;
     const rank = (report) =>
-      (report ? report.health * 8 + (report.reason ? 4 : 0) + (report.path ? 2 : 0) + (report.directReason ? 1 : 0) : -1);
+      (report ? rankState(report) * 16 + (report.reason ? 8 : 0) + (report.path ? 4 : 0) + (report.directReason ? 2 : 0) + (report.nat ? 1 : 0) : -1);
     const worse = rank(back) > rank(there) ? back : there;
     const trips = [there?.trip, back?.trip].filter(Boolean);
     return {
@@ -90,17 +93,16 @@ export class Mesh {
   scan(limit = 1300) {
     if (this.#scanCache.has(limit)) return this.#scanCache.get(limit);
     const size = this.#size, matrix = this.#stateMatrix, { in: received, out: sent } = this.#levels;
-    const health = this.linkStates.map((linkState) => linkState.health), counts = [0, 0, 0], reasons = new Map();
+    const stateRanks = this.linkStates.map(rankState), counts = [0, 0, 0], reasons = new Map();
     const numbers = [...this.nodes.keys()].sort((a, b) => a - b), ranks = new Uint32Array(256), ranked = [];
     for (let a = 0; a < numbers.length; a++) {
       for (let b = a + 1; b < numbers.length; b++) {
         const one = numbers[a], other = numbers[b], there = one * size + other, back = other * size + one;
         const first = matrix[there], second = matrix[back];
         if (first === NO_LINK && second === NO_LINK) continue;
-        const worst = Math.max(health[first] ?? 0, health[second] ?? 0);
+        const { health: worst, reason } = this.linkStates[(stateRanks[first] ?? -1) >= (stateRanks[second] ?? -1) ? first : second];
         counts[worst]++;
         if (worst) {
-          const reason = this.linkStates[health[first] === worst ? first : second].reason;
           const group = reasons.get(reason) ?? { reason, health: worst, count: 0, links: [] };
           group.health = Math.max(group.health, worst);
           if (group.count++ < 50) group.links.push([one, other]);

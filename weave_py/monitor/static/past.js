@@ -70,8 +70,8 @@ export class EventHistory {
 
 function parseLinkState(json) {
   if (!json) return null;
-  const [state, path, reason, mtu, encryption] = JSON.parse(json), works = state === "established";
-  return { health: works ? (reason ? 1 : 0) : 2, path: works ? path : "none", reason, mtu, encryption };
+  const [state, path, reason, mtu, encryption, nat] = JSON.parse(json), works = state === "established";
+  return { health: works ? (reason ? 1 : 0) : 2, path: works ? path : "none", reason, mtu, encryption, nat };
 }
 
 function undoFinding(node, event) {
@@ -84,7 +84,8 @@ function undoFinding(node, event) {
 /** The severity of an event, as a health state. A problem's resolution has none. */
 export function rateSeverity(event) {
   if (event.Kind === "finding") return event.After === "error" ? 2 : event.After ? 1 : 0;
-  if (event.Kind === "path") return /: no (?!reason left)/.test(event.Text) ? 1 : 0;
+  if (event.Kind === "relay") return event.After ? 1 : 0;
+  if (event.Kind === "path") return /: no (?!reason left)|over TCP/.test(event.Text) ? 1 : 0;
   if (event.Kind === "link") return event.After ? 0 : 2;
   return event.Kind === "peer" && event.Before ? 2 : 0;
 }

@@ -1,6 +1,7 @@
-// The map: nodes on a circle, with links across it. Problems are drawn last, with thick lines and symbols.
+// The map: nodes on a circle for each site, and links. Problems are drawn last, with thick lines and symbols.
 
-import { HEALTH, PATH_LOCATIONS, byId, formatCount, create, formatRtt, formatRate } from "./dom.js";
+import { HEALTH, PATH_LOCATIONS, byId, describeKind, formatCount, create, formatRtt, formatRate } from "./dom.js";
+import { SITE_MARGIN, findSites, layOutSites } from "./sites.js";
 
 // With more links than this, only the important ones are drawn.
 const ALL_LINKS = 1300, MAX_LINKS = 200, MAX_LABELS = 48, MAX_NODES_WITH_STATISTICS = 6, TURN = 2 * Math.PI;
@@ -13,6 +14,7 @@ export class MeshMap {
   #tooltip = create("div", { class: "tip", hidden: true });
   #note = create("span");
   #positions = new Map();
+  #discs = [];
   #drawn = [];
   #mesh = null;
   #selected = null;
@@ -52,7 +54,7 @@ export class MeshMap {
       [canvas.style.width, canvas.style.height] = [`${canvasWidth}px`, `${canvasHeight}px`];
     }
     const ctx = canvas.getContext("2d"), style = getComputedStyle(this.element);
-    const colour = Object.fromEntries(["text", "muted", "accent", "background", ...HEALTH].map((name) =>
+    const colour = Object.fromEntries(["text", "muted", "accent", "background", "panel", "border", ...HEALTH].map((name) =>
       [name, style.getPropertyValue(`--${name}`)]));
     ctx.setTransform(scale, 0, 0, scale, 0, 0);
     ctx.clearRect(0, 0, canvasWidth, canvasHeight);
@@ -61,11 +63,13 @@ export class MeshMap {
     const all = mesh.scan(ALL_LINKS), scan = all.all > ALL_LINKS ? { ...all, shown: all.shown.slice(0, MAX_LINKS) } : all;
     this.#note.textContent = scan.shown.length < scan.all
       ? `Showing the ${scan.shown.length} worst and busiest of ${formatCount(scan.all, "link")}.` : "";
+    this.#drawSites(ctx, colour);
     this.#drawLinks(ctx, colour, scan);
     this.#drawNodes(ctx, colour);
     // Above the nodes, which are close together in a large mesh. The worst are drawn last.
     for (const [x, y, health] of this.#symbols.reverse()) drawSymbol(ctx, colour, x, y, health, this.#symbolScale());
-    canvas.setAttribute("aria-label", `${formatCount(mesh.nodes.size, "node")} on a circle and ${formatCount(scan.all, "link")}: ` +
+    const arrangement = this.#discs.length ? `on ${this.#discs.length} sites` : "on a circle";
+    canvas.setAttribute("aria-label", `${formatCount(mesh.nodes.size, "node")} ${arrangement} and ${formatCount(scan.all, "link")}: ` +
       `${scan.counts[2]} broken, ${scan.counts[1]} poor`);
   }
 
@@ -73,6 +77,13 @@ export class MeshMap {
     const numbers = [...mesh.nodes.keys()].sort((a, b) => compareLabels(mesh.label(a), mesh.label(b)));
     const labelled = numbers.length <= MAX_LABELS;
     const longest = labelled ? Math.max(0, ...numbers.map((one) => ctx.measureText(truncateLabel(mesh.label(one))).width)) : 70;
+    const sites = findSites(mesh, numbers);
+    this.#discs = [];
+    if (sites.length > 1) {
+      const { discs, positions, gap } = layOutSites(sites, canvasWidth, canvasHeight, longest);
+      [this.#discs, this.#positions, this.size] = [discs, positions, Math.max(2.5, Math.min(8, gap / 4))];
+      return;
+    }
     // Two nodes are drawn side by side, which is easier to read.
     const begin = numbers.length === 2 ? Math.PI : -TURN / 4, down = Math.max(60, canvasHeight / 2 - 36);
     const radius = [Math.max(60, Math.min(canvasWidth / 2 - Math.min(longest, canvasWidth / 5) - 26, numbers.length > 12 ? down : down * 1.4)), down];
@@ -87,6 +98,20 @@ export class MeshMap {
         x: canvasWidth / 2 + radius[0] * Math.cos(angle), y: canvasHeight / 2 + radius[1] * spread * (Math.sin(angle) - shift), angle,
       }];
     }));
+  }
+
+  #drawSites(ctx, colour) {
+    [ctx.textAlign, ctx.textBaseline, ctx.strokeStyle, ctx.lineWidth] = ["center", "middle", colour.border, 1];
+    for (const { x, y, radius, label, above } of this.#discs) {
+      ctx.fillStyle = colour.panel;
+      ctx.beginPath();
+      ctx.arc(x, y, radius + SITE_MARGIN, 0, TURN);
+      ctx.fill();
+      ctx.stroke();
+      ctx.fillStyle = colour.muted;
+      const half = ctx.measureText(label).width / 2, across = Math.max(half, Math.min(this.frame.clientWidth - half, x));
+      ctx.fillText(label, across, y + (above ? -1 : 1) * (radius + SITE_MARGIN + 11));
+    }
   }
 
   #drawLinks(ctx, colour, scan) {
@@ -118,8 +143,7 @@ export class MeshMap {
       ctx.globalAlpha = picked || near || (emphasized && !selected) ? 1 : selected ? baseAlpha / 3 : busy ? Math.max(baseAlpha, this.#positions.size > MAX_LABELS ? 0.25 : 0.45) : baseAlpha;
       ctx.strokeStyle = link.health ? colour[HEALTH[link.health]] : busy || near || picked ? colour.accent : colour.well;
       ctx.lineWidth = (picked ? 4 : link.health === 2 ? 3 : emphasized ? 2.2 : near ? 1.6 : 1) + busy;
-      // The line shows the data path: solid for the kernel, dashed for user space, dotted for none.
-      ctx.setLineDash(link.health === 2 ? [1, 7] : PATH_LOCATIONS[link.path] === "in user space" ? [8, 6] : []);
+      ctx.setLineDash(chooseDashes(link));
       ctx.beginPath();
       ctx.moveTo(from.x, from.y);
       ctx.lineTo(to.x, to.y);
@@ -137,7 +161,7 @@ export class MeshMap {
       const [from, to] = [this.#positions.get(link.one), this.#positions.get(link.other)];
       const x = (from.x + to.x) / 2, y = (from.y + to.y) / 2;
       if (showStatistics) {
-        const text = link.health === 2 ? "broken" : [link.trip && formatRtt(link.trip), formatRate(link.in + link.out)].filter(Boolean).join(" · ");
+        const text = link.via ? describeKind(link) : link.health === 2 ? "broken" : [describeKind(link).replace("direct", ""), link.trip && formatRtt(link.trip), formatRate(link.in + link.out)].filter(Boolean).join(" · ");
         const at = (share) => [from.x + (to.x - from.x) * share, from.y + (to.y - from.y) * share + (link.health ? 24 : 0)];
         // In the middle of the link, or next to it if another label is there.
         [0.5, 0.72, 0.28].some((share) => this.#drawLabel(ctx, colour, text, ...at(share)));
@@ -295,6 +319,13 @@ export class MeshMap {
 
 const truncateLabel = (text) => (text.length > 24 ? `${text.slice(0, 23)}…` : text);
 
+/** The pattern of a link's line, as in the legend. */
+function chooseDashes(link) {
+  if (link.health === 2 || link.via) return [1, 7];
+  if (link.nat === "punched") return [12, 5, 1, 5];
+  return link.path === "tcp" ? [20, 6] : PATH_LOCATIONS[link.path] === "in user space" ? [8, 6] : [];
+}
+
 function distanceToSegment(x, y, from, to) {
   const [dx, dy] = [to.x - from.x, to.y - from.y];
   const along = Math.max(0, Math.min(1, ((x - from.x) * dx + (y - from.y) * dy) / (dx * dx + dy * dy || 1)));
@@ -323,5 +354,6 @@ function drawSymbol(ctx, colour, x, y, health, scale) {
 }
 
 const renderLegend = () => create("ul", { "aria-label": "Legend" },
-  [["kernel", "in the kernel"], ["user", "in user space"], ["poor", "▲ poor"], ["broken", "✕ broken"]]
+  [["kernel", "in the kernel"], ["user", "in user space"], ["punched", "hole-punched"], ["tcp", "over TCP"], ["relayed", "relayed"],
+    ["poor", "▲ poor"], ["broken", "✕ broken"]]
     .map(([kind, text]) => create("li", {}, create("span", { class: `line ${kind}`, "aria-hidden": "true" }), text)));

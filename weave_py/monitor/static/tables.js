@@ -1,16 +1,17 @@
 // The map's contents as tables, for keyboards, screen readers and phones.
 
-import { HEALTH, renderBadge, formatCount, formatDuration, create, formatRtt, formatRate, renderTable } from "./dom.js";
+import { HEALTH, describeKind, renderBadge, formatCount, formatDuration, create, formatRtt, formatRate, renderTable } from "./dom.js";
 
 const MAX_ROWS = 300;
 
 export function renderNodes(mesh, select) {
   const rows = [...mesh.nodes.values()].sort((a, b) => b.health - a.health || mesh.label(a.i).localeCompare(mesh.label(b.i), "en", { numeric: true }));
-  return renderTable(formatCount(rows.length, "node"), ["Node", "State", "Pods", "Addresses", "Version", "Kernel", "Uptime"],
+  return renderTable(formatCount(rows.length, "node"), ["Node", "State", "Public address", "Pods", "Addresses", "Version", "Kernel", "Uptime"],
     rows.map((node) => ({
       key: `node${node.i}`, action: () => select({ node: node.i }),
       cells: [
-        mesh.label(node.i), node.gone ? renderBadge(2, "gone") : node.tells ? renderBadge(node.health) : "not reporting", node.tells ? String(node.pods) : "–",
+        mesh.label(node.i), node.gone ? renderBadge(2, "gone") : node.tells ? renderBadge(node.health) : "not reporting",
+        node.nat?.[1] ? `${node.nat[1]}${node.nat[0] ? " (NAT)" : ""}` : "–", node.tells ? String(node.pods) : "–",
         node.space[1] ? `${node.space[2]} of ${node.space[1].toLocaleString("en")}` : "–",
         node.about[0] || "–", node.about[1] || "–", node.about[2] ? formatDuration(mesh.now + node.ahead - node.about[2]) : "–",
       ],
@@ -20,13 +21,13 @@ export function renderNodes(mesh, select) {
 export function renderLinks(mesh, select) {
   const { shown, all } = mesh.scan(), rows = shown.slice(0, MAX_ROWS);
   const title = rows.length < all ? `The worst and busiest ${rows.length} of ${all.toLocaleString("en")} links` : formatCount(all, "link");
-  return renderTable(title, ["Link", "State", "Reason", "Data path", "Round trip", "Loss", "Traffic"],
+  return renderTable(title, ["Link", "State", "Kind", "Reason", "Data path", "Round trip", "Loss", "Traffic"],
     rows.map(({ one, other }) => {
       const link = mesh.link(one, other);
       return {
         key: `${one}-${other}`, action: () => select({ link: [one, other] }),
         cells: [
-          `${mesh.label(one)} – ${mesh.label(other)}`, renderBadge(link.health, HEALTH[link.health]),
+          `${mesh.label(one)} – ${mesh.label(other)}`, renderBadge(link.health, HEALTH[link.health]), describeKind(link),
           link.reason ? create("span", { class: "long" }, link.reason) : "–",
           link.direct ? `${link.path} direct` : link.path || "not reported",
           formatRtt(link.trip), link.loss ? `${(link.loss / 10).toFixed(1)} %` : "–", formatRate(link.in + link.out),
