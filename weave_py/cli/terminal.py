@@ -18,6 +18,7 @@ STATE_COLOURS = {
     "retrying": "red",
     "failed": "red",
 }
+_MAX_RELAYED = 10
 Row = Sequence[str]
 
 
@@ -64,12 +65,14 @@ def print_status_table(subcommand: str, report: "Report", text: str) -> bool:
 
 
 def _list_connections(report: "Report") -> Iterable[Row]:
+    from weave_py.status.text import describe_relay, explain_connection
+
     for connection in report["Router"]["Connections"] or ():
         attributes = dict(connection["Attrs"] or {})
-        reason = str(attributes.pop("reason", ""))
+        reason = explain_connection(connection)
         # The column before the details names the data path and shows whether it is encrypted.
         # Why a link does not use direct routing is in `weave status fastdp`.
-        for key in ("name", "encrypted", "direct-reason"):
+        for key in ("name", "encrypted", "reason", "direct-reason"):
             attributes.pop(key, None)
         details = ["direct routing"] if attributes.pop("direct", False) else []
         details += [f"{key} {_format_value(value)}" for key, value in sorted(attributes.items())]
@@ -82,6 +85,13 @@ def _list_connections(report: "Report") -> Iterable[Row]:
             description,
             ", ".join(filter(None, (*details, reason))),
         )
+    # These peers have no row above that names their relay.
+    paths = report["Router"].get("Paths") or ()
+    relayed = [path for path in paths if path["Kind"] == "relayed" and not (path["Address"] and path["Reason"])]
+    for path in relayed[:_MAX_RELAYED]:
+        yield "", "", "relayed", f"{path['Peer']}({path['NickName']})", describe_relay(path)
+    if len(relayed) > _MAX_RELAYED:
+        yield "", "", "relayed", f"{len(relayed) - _MAX_RELAYED} more", "see Router.Paths of 'weave report'"
 
 
 def _format_value(value: object) -> str:
