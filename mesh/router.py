@@ -5,7 +5,7 @@ hundreds of routers on a virtual clock. Source: docs/protocol/handshake.md, "Add
 """
 
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from random import Random
 
 from mesh import report
@@ -16,33 +16,29 @@ from mesh.base.context import Context
 from mesh.base.counters import RefusalReason, zeroed_counters
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
-from mesh.base.names import PeerName, address_text, peer_label
+from mesh.base.names import PeerName, address_text
 from mesh.base.passwords import NO_PASSWORD
-from mesh.base.probing import FAILOVER_FEATURE
 from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing
 from mesh.failover.links import Failover
 from mesh.gossip.channels import Channels, GossipChannel
-from mesh.gossip.membership import REPLICATION_EXTENSION
+from mesh.handshakes import HandshakeFactory
 from mesh.nat.traversal import NatTraversal
-from mesh.nat.wire import NAT_CHANNEL, NAT_EXTENSION, PUNCHED_FEATURES
+from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
 from mesh.peering import admission
 from mesh.peering.connection_maker import ConnectionMaker, LostConnection
-from mesh.peering.name_collisions import COLLISION_EXTENSION, NameCollisions
+from mesh.peering.name_collisions import NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import Connection, Wire
-from mesh.session.features import EXTENSIONS_FEATURE, has_extension
-from mesh.session.handshake import VERSIONS_FEATURE, Handshake
+from mesh.session.features import has_extension
+from mesh.session.handshake import Handshake
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.rekeying import KEY_EXTENSION, Rekeying
 from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, TopologyGossip
-from mesh.topology.peers import Topology, TopologyMerge
+from mesh.topology.peers import PeerEntry, Topology, TopologyMerge
+from mesh.topology.removal import PeerRemoval
 from mesh.topology.routes import Routes
-
-_EXTENSIONS = (
-    SUMMARY_EXTENSION, COLLISION_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION, NAT_EXTENSION,
-)  # fmt: skip
 
 
 class _OverlayEvents:
@@ -96,6 +92,7 @@ class Router:
         self.broadcast = self.routes.broadcast
         # Connections that are part of the mesh, by peer.
         self.connections: dict[PeerName, Connection] = {}
+        self._handshakes = HandshakeFactory(config, self.topology, entropy, context)
         self._handshaking: set[Connection] = set()
         self._pending_handshakes = PendingHandshakes(limits)
         self._congestion = Congestion(timing)
@@ -114,9 +111,7 @@ class Router:
         self._recalculation = CoalescedCall(
             scheduler, timing.route_delay.base, self._recalculate_routes, prompt=timing.prompt_delay
         )
-        # Peers whose entry arrived before the entries that link to them, and until when they are kept.
-        self._unlinked_peers: dict[PeerName, float] = {}
-        self._removal = CoalescedCall(scheduler, timing.removal_delay, self._remove_unreachable_peers)
+        self._removal = PeerRemoval(self.topology, self._on_peers_removed, context)
         self._gossip_timer: Timer | None = None
         self._heartbeat_timer: Timer | None = None
         self._phase = 0.0
@@ -206,7 +201,7 @@ class Router:
     ) -> Connection:
         """Start the handshake on an open stream. `attempt` numbers the attempts at a target; 0 means inbound."""
         outbound = attempt > 0
-        handshake = self._make_handshake(remote, outbound, attempt, punched)
+        handshake = self._make_handshake(remote, attempt, punched)
         connection = Connection(self, wire, handshake, self._context, local=local, remote=remote, outbound=outbound)
         connection.punched = punched
         self._handshaking.add(connection)
@@ -269,43 +264,15 @@ class Router:
                 connection.close(errors.AddressGoneError(f"this host no longer has the address {connection.local[0]}"))
         self.connection_maker.redial_lost_peers()
 
-    def _make_handshake(self, remote: tuple[str, int], outbound: bool, attempt: int, punched: bool) -> Handshake:
-        config = self.config
-        passwords = tuple(filter(None, self.passwords))
+    def _make_handshake(self, remote: tuple[str, int], attempt: int, punched: bool) -> Handshake:
         optional = self._accepts_unencrypted()
-        if optional and outbound:
-            # A second connection to an address is only worth having if it is encrypted.
-            optional = all(
-                other.remote != remote or self.failover.is_stalled(other) for other in self.connections.values()
-            )
-        replaced = self.connection_maker.lost_connection(address_text(remote)) if outbound else LostConnection()
-        if passwords and outbound:
-            # Each attempt begins with another of the valid passwords, since the last one may have been refused.
-            first = (attempt - 1) % len(passwords)
-            passwords = passwords[first:] + passwords[:first]
-        return Handshake(
-            outbound=outbound,
-            name=config.name,
-            nickname=config.nickname,
-            uid=self.topology.ourself.uid,
-            conn_id=self._rng.getrandbits(64),
-            short_id=self.topology.ourself.short_id,
-            trusted=config.trusts(remote[0]),
-            extra={
-                **self.overlay.features(),
-                **(PUNCHED_FEATURES if punched else {}),
-                EXTENSIONS_FEATURE: " ".join(_EXTENSIONS),
-                FAILOVER_FEATURE: "1",
-                VERSIONS_FEATURE: f"{config.min_protocol_version} {MAX_PROTOCOL_VERSION}",
-                **({admission.REPLACES_FEATURE: str(replaced.uid)} if replaced.uid else {}),
-            },
-            passwords=passwords,
-            min_version=config.min_protocol_version,
-            key_seed=self._entropy(32) if passwords else b"",
-            uid_bound=replaced.uid_bound,
-            optional=optional,
-            timing=self._timing,
-        )
+        if optional and attempt:
+            # A second connection to an address is only worth having if it is encrypted, or replaces a stalled one.
+            others = (other for other in self.connections.values() if other.remote == remote)
+            optional = all(map(self.failover.is_stalled, others))
+        replaced = self.connection_maker.lost_connection(address_text(remote)) if attempt else LostConnection()
+        features = {**self.overlay.features(), **(PUNCHED_FEATURES if punched else {})}
+        return self._handshakes.create(remote[0], attempt, self.passwords, features, replaced, optional=optional)
 
     # --- calls from connections (ConnectionOwner) ---
 
@@ -412,7 +379,7 @@ class Router:
             if connection.established:
                 self.on_link_ended(name, error)
             if not self._stopped:
-                self._remove_unreachable_peers()
+                self._removal.remove_unreachable()
                 self._recalculation.request()
                 self._topology_gossip.announce_loss(name)
         if connection.overlay is not None:
@@ -448,9 +415,8 @@ class Router:
             established = (name for name, connection in self.connections.items() if connection.established)
             self._topology_gossip.send_early_entry(established)
             self._topology_gossip.announce()
-        for name in merge.new.difference(self.routes.unicast_all, stale_entries):
-            grace = self._timing.unlinked_peer_grace + self._topology_gossip.longest_delay
-            self._unlinked_peers.setdefault(name, self._scheduler.now() + grace)
+        if unlinked := merge.new.difference(self.routes.unicast_all, stale_entries):
+            self._removal.spare(unlinked, self._timing.unlinked_peer_grace + self._topology_gossip.longest_delay)
         if merge.new or merge.our_version_bumped:
             self._recalculation.request()
             self.connection_maker.request_search()
@@ -463,29 +429,19 @@ class Router:
             self._topology_gossip.announce(urgent=True)
             self._recalculation.request()
 
-    def _remove_unreachable_peers(self) -> None:
-        """Forget the peers that no chain of links leads to (docs/protocol/topology.md, "Merge")."""
-        now = self._scheduler.now()
-        self._unlinked_peers = {name: until for name, until in self._unlinked_peers.items() if until > now}
-        removed = self.topology.remove_unreachable(self._unlinked_peers)
+    def _on_peers_removed(self, removed: Sequence[PeerEntry]) -> None:
         for entry in removed:
-            self._log.info("Removed unreachable peer %s", peer_label(entry.name, entry.nickname))
             self._topology_gossip.add_tombstone(entry.name, entry.uid, entry.version)
             if self._overlay is not None:
                 self._overlay.on_peer_removed(entry.name)
-        if self._unlinked_peers:
-            self._removal.request()
-        if removed:
-            self._recalculation.request()
-            self.connection_maker.request_search()
-            if self.topology.lacks_short_id:
-                self._choose_short_id()
+        self._recalculation.request()
+        self.connection_maker.request_search()
+        if self.topology.lacks_short_id:
+            self._choose_short_id()
 
     def _recalculate_routes(self) -> None:
         self.routes.recalculate()
-        # A peer that was reached once is removed without delay when its links end.
-        for name in self._unlinked_peers.keys() & self.routes.unicast_all.keys():
-            del self._unlinked_peers[name]
+        self._removal.on_reached(self.routes.unicast_all.keys())
         self._recalculation.delay = self._timing.route_delay.for_peers(len(self.topology))
         if self._overlay is not None:
             self._overlay.on_routes_changed()

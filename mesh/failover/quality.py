@@ -10,6 +10,8 @@ _MIN_SAMPLES = 10
 _MIN_LOSSES = 3
 # An unanswered probe counts as lost after this many seconds, beyond the round-trip time.
 _LOST_AFTER_S = 2.0
+# A link that has become idle keeps its estimate of the loss for this many seconds.
+_MAX_AGE_S = 120.0
 # The weight of a new sample in the smoothed round-trip time. Samples are rarer than TCP's, so it exceeds RFC 6298's.
 _GAIN = 0.25
 
@@ -51,7 +53,8 @@ class ProbeHistory:
     def estimate_loss(self, now: float) -> float | None:
         """Return the share of probes that were lost on the way there or back, or None if there were too few."""
         sent_by = now - _LOST_AFTER_S - (self.round_trip or 0.0)
-        results = [probe.answered for probe in self._probes.values() if probe.is_sample and probe.sent_at <= sent_by]
+        samples = (probe for probe in self._probes.values() if probe.is_sample)
+        results = [probe.answered for probe in samples if now - _MAX_AGE_S <= probe.sent_at <= sent_by]
         if len(results) < _MIN_SAMPLES:
             return None
         lost = results.count(False)

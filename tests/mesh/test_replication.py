@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from mesh import router as mesh_router
+from mesh import handshakes
 from mesh.base.names import PeerName
 from mesh.gossip import replication
 from mesh.gossip.membership import REPLICATION_EXTENSION
@@ -92,8 +92,8 @@ class Mesh:
     def _without_extension(self, handshake):
         def make(*arguments):
             with self._monkeypatch.context() as patch:
-                others = [name for name in mesh_router._EXTENSIONS if name != REPLICATION_EXTENSION]
-                patch.setattr(mesh_router, "_EXTENSIONS", others)
+                others = [name for name in handshakes._EXTENSIONS if name != REPLICATION_EXTENSION]
+                patch.setattr(handshakes, "_EXTENSIONS", others)
                 return handshake(*arguments)
 
         return make

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from mesh import router
+from mesh import handshakes
 from mesh.base.errors import MeshError
 from mesh.base.names import PeerName
 from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION
@@ -62,7 +62,7 @@ def test_hub_passes_changes_to_all_its_neighbours(
 ) -> None:
     """The hub has more neighbours than random gossip serves. Without extensions it uses Weave Net's messages only."""
     if extensions is not None:
-        monkeypatch.setattr(router, "_EXTENSIONS", extensions)
+        monkeypatch.setattr(handshakes, "_EXTENSIONS", extensions)
     mesh = Mesh(Shape.STAR, 40)
     mesh.checks_every_event = False
     measure(mesh, REACTS_WITHIN_S, mesh.is_complete)
@@ -74,7 +74,7 @@ def test_hub_passes_changes_to_all_its_neighbours(
 
 def test_notice_of_neighbours_own_entry_is_followed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Earlier releases announce their entry by a notice, and to some of their neighbours only."""
-    monkeypatch.setattr(router, "_EXTENSIONS", tuple(set(router._EXTENSIONS) - {EARLY_ENTRY_EXTENSION}))
+    monkeypatch.setattr(handshakes, "_EXTENSIONS", tuple(set(handshakes._EXTENSIONS) - {EARLY_ENTRY_EXTENSION}))
     mesh = Mesh(Shape.FULL, 5)
     measure(mesh, REACTS_WITHIN_S, mesh.is_complete)
     mesh.clock.run(5)
@@ -88,7 +88,7 @@ def test_notice_of_neighbours_own_entry_is_followed(monkeypatch: pytest.MonkeyPa
 
 def test_earlier_release_gets_entries_of_others_without_a_request(monkeypatch: pytest.MonkeyPatch) -> None:
     """It ignores notices about a peer that restarted with a lower version."""
-    monkeypatch.setattr(router, "_EXTENSIONS", (SUMMARY_EXTENSION,))
+    monkeypatch.setattr(handshakes, "_EXTENSIONS", (SUMMARY_EXTENSION,))
     mesh = Mesh(Shape.CHAIN, 3)
     measure(mesh, REACTS_WITHIN_S, mesh.is_complete)
     monkeypatch.setattr(mesh.host(1).router._topology_gossip, "on_extension", lambda *arguments: None)

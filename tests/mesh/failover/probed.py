@@ -162,7 +162,7 @@ class ProbedHost(Host):
         self.router.attach_overlay(ProbedOverlay(self))
 
     def _add_stream(self, wire: SimWire, local: tuple[str, int], remote: tuple[str, int], attempt: int) -> None:
-        with mock.patch("mesh.router.FAILOVER_FEATURE", "Unknown" if self.is_older else FAILOVER_FEATURE):
+        with mock.patch("mesh.handshakes.FAILOVER_FEATURE", "Unknown" if self.is_older else FAILOVER_FEATURE):
             super()._add_stream(wire, local, remote, attempt)
 
     def _find_link(self, hop: PeerName) -> _Link | None:
