@@ -15,10 +15,10 @@ _LOSSY = 0.04
 # RFC 1918, RFC 6598, RFC 4193 and loopback. `is_private` would include the ranges for documentation.
 _PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7", "127.0.0.0/8", "::1/128")
 _MAPPINGS = {
-    "endpoint-independent": "endpoint-independent mapping (cone NAT)",
-    "endpoint-dependent": "endpoint-dependent mapping (symmetric NAT)",
+    "endpoint-independent": "cone NAT (endpoint-independent mapping)",
+    "endpoint-dependent": "symmetric NAT (endpoint-dependent mapping)",
 }
-_UNKNOWN_MAPPING = "a mapping that is unknown until two neighbours outside see it"
+_UNKNOWN_MAPPING = "NAT (it takes a second peer outside to tell its kind)"
 
 
 def _list_paths(host: CheckedHost) -> "list[PathReport]":
@@ -44,6 +44,7 @@ def find_lossy_links(host: CheckedHost) -> Iterator[Finding]:
 def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
     """Connections whose frames go over TCP or through a relay, because UDP does not pass."""
     router = host.sections["Router"]
+    # A pending connection has a finding of its own.
     established = {row["Address"] for row in router["Connections"] or () if row["State"] == "established"}
     remedy = f"let UDP {router['Port']} pass in both directions between the hosts"
     for path in _list_paths(host):
@@ -76,7 +77,7 @@ def describe_nat(host: CheckedHost) -> list[str]:
     if nat["BehindNAT"]:
         kind = _MAPPINGS.get(nat["Mapping"], _UNKNOWN_MAPPING)
         kind += {True: ", port preserved", False: ", port changed", None: ""}[nat["PreservesPort"]]
-        return [f"public address {public}, behind NAT with {kind}", _advise_behind_nat(nat, port, local)]
+        return [f"public address {public}, behind {kind}", _advise_behind_nat(nat, port, local)]
     if all(map(_is_private, nat["PublicAddresses"])):
         return []
     ports = f"TCP {port}, and UDP {port}-{port + 1}"
