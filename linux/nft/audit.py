@@ -6,16 +6,22 @@ Source: linux/netfilter/nf_tables.h.
 """
 
 import errno
+import struct
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from itertools import filterfalse
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
-from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET, parse_expressions
+from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET
 from linux.nft.ruleset import DELTABLE, NEWCHAIN, NEWELEMENT, NEWOBJ, NEWRULE, NEWSET, SET_DYNAMIC, Family
 from linux.nft.wire import NftError, NftMessage, NftSession
 
 _SET_ANONYMOUS, _SET_FLAGS_MASK = 0x1, 0xFF
+_CACHED_EXPRESSIONS = 8192
+# The size of an attribute, the low byte of its type (the high one has flags), and the size of the attribute in it.
+_KEY_HEADERS = struct.Struct("<HBxH" if sys.byteorder == "little" else ">HxBH")
 # The attributes of an expression that hold a value or a verdict.
 _DATA_ATTRIBUTES = {"cmp": (3,), "immediate": (2,), "bitwise": (4, 5), "range": (3, 4)}
 
@@ -139,8 +145,22 @@ def _record_chain(contents: TableContents, chain: Attributes) -> None:
 
 
 def _record_rule(contents: TableContents, rule: Attributes, elements: Mapping[str, Iterable[NormalElement]]) -> None:
-    expressions = tuple(_normalize_expression(name, options, elements) for name, options in parse_expressions(rule))
+    expressions = tuple(
+        _decode_expression(encoded, elements) if b"__set" in encoded else _decode_plain_expression(encoded)
+        for _, encoded in split_attributes(rule.get(4, b""))
+    )
     contents.rules.setdefault(decode_string(rule[2]), []).append(expressions)
+
+
+@lru_cache(_CACHED_EXPRESSIONS)
+def _decode_plain_expression(encoded: bytes) -> NormalExpression:
+    """Decode an expression without an anonymous set. Most of them occur in many rules."""
+    return _decode_expression(encoded, {})
+
+
+def _decode_expression(encoded: bytes, elements: Mapping[str, Iterable[NormalElement]]) -> NormalExpression:
+    expression = parse_attributes(encoded)
+    return _normalize_expression(decode_string(expression[1]), parse_attributes(expression.get(2, b"")), elements)
 
 
 def _normalize_set(attributes: Attributes) -> tuple[int, int, int]:
@@ -155,6 +175,10 @@ def _qualify_set_name(encoded_name: bytes, set_id: bytes | None) -> str:
 
 def _normalize_elements(message: Attributes) -> Iterator[NormalElement]:
     for _, encoded in split_attributes(message.get(3, b"")):
+        # Most elements have nothing but a key: two nested headers, the inner one with the size of the rest.
+        if len(encoded) > 8 and _KEY_HEADERS.unpack_from(encoded) == (len(encoded), 1, len(encoded) - 4):
+            yield encoded[8:], encoded[8:], 0, b""
+            continue
         element = parse_attributes(encoded)
         key, last = (parse_attributes(element.get(kind, b"")).get(1, b"") for kind in (1, 10))
         # The kernel returns a single value in a set of ranges either as a value or as a range.

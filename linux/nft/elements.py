@@ -7,6 +7,7 @@ keys. Source: linux/netfilter/nf_tables.h, libnftnl (user data).
 
 from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
+from functools import cache
 from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
@@ -105,6 +106,8 @@ def encode_members(members: Iterable[Member], key_type: KeyType, *, interval: bo
 
 
 def _encode_element(member: Member, end: bytes = b"") -> bytes:
+    if member.verdict is None and not (member.comment or end or len(member.key) % 4):
+        return _encode_key_headers(len(member.key)) + member.key
     attributes = [nested(1, attribute(1, member.key))]
     if member.verdict is not None:
         attributes.append(nested(2, encode_verdict_data(member.verdict)))
@@ -113,6 +116,12 @@ def _encode_element(member: Member, end: bytes = b"") -> bytes:
     if end:
         attributes.append(nested(10, attribute(1, end)))
     return nested(1, *attributes)
+
+
+@cache
+def _encode_key_headers(size: int) -> bytes:
+    """What precedes the key in an element that has nothing else. Large tables have 100,000 such elements."""
+    return nested(1, nested(1, attribute(1, bytes(size))))[:-size]
 
 
 def chunk_elements(elements: Iterable[bytes]) -> Iterator[Sequence[bytes]]:

@@ -5,6 +5,7 @@ still drops the packets, and rules that use a refused set are omitted.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import lru_cache
 
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, KeyType, Member
@@ -36,6 +37,8 @@ _HOOKS = {
     plan.Hook.POSTROUTING: Hook.POSTROUTING,
 }
 _PORTS: KeyType = (Key.PROTOCOL, Key.PORT)
+# Thousands of rules are made of far fewer matches and actions, and encoding one takes longer than its look-up.
+_CACHED_EXPRESSIONS = 8192
 _PORT_FIELDS = (nf.PacketField.PROTOCOL, nf.PacketField.DESTINATION_PORT)
 
 CounterValues = Mapping[str, tuple[int, int]]
@@ -167,12 +170,24 @@ def _add_chain(transaction: Transaction, name: str, base: plan.Base | None) -> N
 
 def _add_rules(transaction: Transaction, chain: str, rules: Iterable[Rule], without: Collection[str] = ()) -> None:
     for rule in rules:
-        if not any(isinstance(match, plan.InSet) and match.name in without for match in rule.matches):
+        if not without or not any(isinstance(match, plan.InSet) and match.name in without for match in rule.matches):
             matches = [_translate_match(transaction, match) for match in rule.matches]
             transaction.add_rule(chain, *matches, *map(_translate_action, rule.actions), comment=rule.comment)
 
 
 def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expression:
+    if isinstance(match, plan.Icmp6Types):
+        types = [Member(bytes((first,)), bytes((last,))) for first, last in match.ranges]
+        anonymous_set = transaction.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
+        return nf.protocol(ICMP6) + nf.in_set((nf.PacketField.ICMPV6_TYPE,), anonymous_set)
+    if isinstance(match, plan.PortsIn) and len(match.ranges) > 1:
+        return _translate_port_set(transaction, match.ranges)
+    return _translate_plain_match(match)
+
+
+@lru_cache(_CACHED_EXPRESSIONS)
+def _translate_plain_match(match: plan.Match) -> nf.Expression:
+    """Translate a match that needs no anonymous set."""
     match match:
         case plan.Established():
             return nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED)
@@ -180,27 +195,21 @@ def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expressi
             return nf.from_this_host()
         case plan.InInterface(name):
             return nf.in_interface(name)
-        case plan.Icmp6Types(ranges):
-            types = [Member(bytes((first,)), bytes((last,))) for first, last in ranges]
-            anonymous_set = transaction.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
-            return nf.protocol(ICMP6) + nf.in_set((nf.PacketField.ICMPV6_TYPE,), anonymous_set)
         case plan.ToNetwork(network):
             return nf.ip_destination(network)
         case plan.InSet(fields, name, negate):
             return nf.in_set([_FIELDS[field] for field in fields], name, negate=negate)
-        case plan.PortsIn(ranges):
-            return _translate_ports(transaction, ranges)
+        case plan.PortsIn((ports,)):
+            if (ports.first, ports.last) == ALL_PORTS:
+                return nf.protocol(ports.protocol)
+            port = nf.port(ports.first) if ports.first == ports.last else nf.port_range(ports.first, ports.last)
+            return nf.protocol(ports.protocol) + port
+    raise AssertionError(f"{match} needs an anonymous set")
 
 
-def _translate_ports(transaction: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:
-    """One port or one range needs no set; several ports use a hash set, and several ranges an interval set."""
-    first = ranges[0]
-    if len(ranges) == 1 and (first.first, first.last) == ALL_PORTS:
-        return nf.protocol(first.protocol)
+def _translate_port_set(transaction: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:
+    """Single ports use a hash set, and ranges an interval set."""
     interval = any(ports.first != ports.last for ports in ranges)
-    if len(ranges) == 1:
-        port = nf.port_range(first.first, first.last) if interval else nf.port(first.first)
-        return nf.protocol(first.protocol) + port
     members = [Member(_port_key(ports, ports.first), _port_key(ports, ports.last)) for ports in ranges]
     return nf.in_set(_PORT_FIELDS, transaction.add_anonymous_set(_PORTS, members, interval=interval))
 
@@ -209,6 +218,7 @@ def _port_key(ports: PortRange, port: int) -> bytes:
     return plan.element(bytes((ports.protocol,)), port.to_bytes(2, "big"))
 
 
+@lru_cache(_CACHED_EXPRESSIONS)
 def _translate_action(action: plan.Action) -> nf.Expression:
     match action:
         case plan.Accept(counted):

@@ -5,9 +5,10 @@ destination ports. A rule without peers and ports accepts both address families 
 """
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 
 from weave_py.npc.compiler.base_chains import make_accept
-from weave_py.npc.compiler.plan import Field, InSet, Match, PortsIn, Rule
+from weave_py.npc.compiler.plan import Field, InSet, Match, PortsIn, Rule, ToNetwork
 from weave_py.npc.compiler.pod_sets import IpBlocks, NamedPorts, SetIdentity
 from weave_py.npc.model.policy import IpBlockPeer, NamePeer, NodePeer, PodPeer, Policy, PolicyRule
 from weave_py.npc.model.ranges import merge_ip_blocks
@@ -20,6 +21,7 @@ _PEER = {
 }
 _DESTINATION = {4: Field.DESTINATION4, 16: Field.DESTINATION6}
 _VERSIONS = {4: 4, 16: 6}
+_MAX_SEPARATE_PORTS = 2
 
 # Returns the name of the set with this content, for addresses of this size in bytes.
 SetName = Callable[[SetIdentity, int], str]
@@ -32,17 +34,45 @@ def compile_rules(policy: Policy, direction: Direction, set_name: SetName) -> tu
     return tuple(
         Rule(matches, (make_accept(direction),), f"{policy}#{policy.label_rule(direction, number)}")
         for number, rule in enumerate(policy.rules.get(direction, ()))
-        for matches, _ in combine_conditions(rule, direction, set_name)
+        for matches in _combine_conditions(rule, direction, set_name)
     )
 
 
-def combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
+def _combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[tuple[Match, ...]]:
     """Combine each peer with each port condition of the same address family."""
     ports = list(_port_conditions(rule, direction, set_name))
     for peer, peer_size in _peer_conditions(rule, direction, set_name):
         for port, port_size in ports:
             if peer_size is None or port_size is None or peer_size == port_size:
-                yield (*peer, *port), peer_size or port_size
+                yield (*peer, *port)
+
+
+def combine_cluster_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
+    """Combine the peers and ports of a cluster policy's rule. A packet may have to pass thousands of these.
+
+    The port comes first, since it is cheaper to compare than a set. A few ports, or a single network of a family, are
+    compared without a set: the kernel searches a list of all sets for each rule that it adds.
+    """
+    ports = list(_port_conditions(replace(rule, ports=()), direction, set_name)) if rule.named or rule.portless else []
+    if len(rule.ports) > _MAX_SEPARATE_PORTS:
+        ports.append(((PortsIn(rule.ports),), None))
+    else:
+        ports += [((PortsIn((single,)),), None) for single in rule.ports]
+    for peer, peer_size in _cluster_peer_conditions(rule, direction, set_name):
+        for port, port_size in ports:
+            if peer_size is None or port_size is None or peer_size == port_size:
+                yield (*port, *peer), peer_size or port_size
+
+
+def _cluster_peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
+    blocks = [peer for peer in rule.peers if isinstance(peer, IpBlockPeer)]
+    versions = [block.network.version for block in blocks]
+    single = [block for block in blocks if versions.count(block.network.version) == 1]
+    for block in single:
+        yield (ToNetwork(str(block.network)),), block.network.max_prefixlen // 8
+    others = tuple(peer for peer in rule.peers if peer not in single)
+    if others or not single:
+        yield from _peer_conditions(replace(rule, peers=others) if single else rule, direction, set_name)
 
 
 def _peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:

@@ -23,7 +23,7 @@ from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.plan import Chain, Change, ElementSet, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity, SetUser
-from weave_py.npc.compiler.policy_rules import combine_conditions
+from weave_py.npc.compiler.policy_rules import combine_cluster_conditions
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
 from weave_py.npc.model.objects import PodKey
@@ -165,11 +165,11 @@ class Tiers:
         tier_rules = [Rule((subject,), (plan.Jump(active.chain),), str(policy)) for subject in subjects.values()]
         rules = []
         for number, rule in enumerate(policy.rules[direction]):
-            for matches, size in combine_conditions(rule.traffic, direction, set_name) if rule.traffic else ():
+            for matches, size in combine_cluster_conditions(rule.traffic, direction, set_name) if rule.traffic else ():
                 rules.append(Rule(matches, verdicts[rule.action], f"{policy}#{number}"))
                 if rule.action is Action.PASS:
                     assert size is not None, "a Pass rule has peers"
-                    tier_rules.append(Rule((subjects[size], *matches), verdicts[rule.action], f"{policy}#{number}"))
+                    tier_rules.append(Rule((*matches, subjects[size]), verdicts[rule.action], f"{policy}#{number}"))
         self._sets.hold(_as_set_user((policy.name, direction)), held)
         self._editor.put_chain(Chain(active.chain, tuple(rules)))
         active.tier_rules = tuple(tier_rules)

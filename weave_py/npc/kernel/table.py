@@ -126,8 +126,11 @@ class PolicyTable:
 
     def audit(self, plan: Plan) -> list[str]:
         """The objects that differ from the plan; empty if none. Raises NftError."""
+        present = self._list_tables()
+        if TABLE not in present:
+            return ["the table is gone"]
         intended = audit.replay_messages(rules.full_table(plan, None, self.refused).messages)
-        leftovers = [f"table {STAND_IN}: left over"] if STAND_IN in self._list_tables() else []
+        leftovers = [f"table {STAND_IN}: left over"] if STAND_IN in present else []
         return leftovers + audit.list_differences(
             intended, audit.read_table(self._channel, TABLE, as_empty=is_name_set)
         )

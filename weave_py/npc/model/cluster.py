@@ -326,16 +326,16 @@ class Model:
         """All pods that the peer selects, with or without an address."""
         for key in self._candidate_pods(peer):
             pod = self.pods[key]
-            if self.is_peer(peer, pod):
+            if peer.pods.matches(pod.labels):
                 yield pod
 
     def _candidate_pods(self, peer: PodPeer) -> Iterable[PodKey]:
-        pair = peer.pods.required_label()
+        """Pods of the peer's namespaces, among which are all that it selects."""
         if peer.namespace is not None:
             return self.pods_in.get(peer.namespace, ())
-        if pair is not None:
-            return self.pods_with.get(pair, ())
-        selected = (name for name in self.namespaces if self.in_namespaces(peer, name))
+        selected = {name for name in self.namespaces if self.in_namespaces(peer, name)}
+        if (pair := peer.pods.required_label()) is not None:
+            return (key for key in self.pods_with.get(pair, ()) if key[0] in selected)
         return (key for name in selected for key in self.pods_in.get(name, ()))
 
 

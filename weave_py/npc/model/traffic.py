@@ -12,6 +12,9 @@ class Direction(Enum):
     INGRESS = "i"
     EGRESS = "e"
 
+    # Directions are parts of many keys, and Enum computes its hash in Python.
+    __hash__ = object.__hash__
+
 
 class Protocol(IntEnum):
     """The transport protocols that a policy can name, with their IP protocol numbers."""
