@@ -1,9 +1,10 @@
-"""Measures the planner of network policy for a large cluster: the whole plan, single changes, memory.
+"""Measures network policy for a large cluster: the planner by itself, then weave-npc with cluster policies.
 
     python -m bench.npc                     10,000 pods, 100 of them ours, 1,000 policies, 100 namespaces
     python -m bench.npc --pods 1000         a smaller cluster, in which a change should cost the same
+    python -m bench.npc --only cluster      100 cluster policies: first sync, changes, packets; needs root
 
-Changes are measured in CPU time of this process, and compared with recorded times of Weave Net 2.8's controller.
+The planner's changes are measured in CPU time, and compared with recorded times of Weave Net 2.8's controller.
 """
 
 import argparse
@@ -28,7 +29,20 @@ def main() -> None:
     parser.add_argument("--policies", type=int, default=1_000)
     parser.add_argument("--namespaces", type=int, default=100)
     parser.add_argument("--changes", type=int, default=1_000)
+    parser.add_argument("--cluster-policies", type=int, default=100)
+    parser.add_argument("--only", choices=("planner", "cluster"))
     options = parser.parse_args()
+    if options.only != "cluster":
+        measure_planner(options)
+    if options.only != "planner":
+        # Late, so that its modules do not count as the planner's memory.
+        from bench.npc_cluster import measure_cluster_policies
+
+        measure_cluster_policies(options)
+
+
+def measure_planner(options: argparse.Namespace) -> None:
+    """Measure the whole plan, its memory, and single changes."""
     before = read_rss()
     trimmed: dict[Kind[Any, Any], Iterable[Any]] = {
         NAMESPACE: [NAMESPACE.trim(document) for document in npc_objects.namespaces(options.namespaces)],

@@ -89,3 +89,54 @@ def _build_spec(kind: int, namespace: int) -> Document:
         {"podSelector": app(0), "egress": [{"to": [{"podSelector": app(kind)}], "ports": [{"port": "http"}]}]},
     ]
     return specs[kind % len(specs)]
+
+
+def nodes(count: int) -> Iterator[Document]:
+    """Yield nodes, of which every tenth belongs to the control plane."""
+    for number in range(count):
+        labels = {"role": "worker" if number % 10 else "control"}
+        addresses = [{"type": "InternalIP", "address": f"192.168.{number >> 8}.{number & 255}"}]
+        yield {"metadata": {"name": f"node-{number}", "labels": labels}, "status": {"addresses": addresses}}
+
+
+def cluster_policy(number: int, namespaces: int, revision: int = 0) -> Document:
+    """Return a ClusterNetworkPolicy of 25 rules, all of which differ between revisions.
+
+    Half of the policies select every pod, and the others a fifth. Every fifth is in the Baseline tier.
+    """
+    subject = {"matchLabels": {"team": f"team-{number // 2 % 5}"}} if number % 2 else {}
+    rules = [_build_cluster_rule(number * 25 + index + revision, namespaces, index >= 13) for index in range(25)]
+    spec = {
+        "tier": "Admin" if number % 5 else "Baseline",
+        "priority": (number + revision) % 1000,
+        "subject": {"namespaces": subject},
+        "ingress": rules[:13],
+        "egress": rules[13:],
+    }
+    return {"metadata": {"name": f"cluster-{number}"}, "spec": spec}
+
+
+def _build_cluster_rule(number: int, namespaces: int, is_egress: bool) -> Document:
+    team = {"matchLabels": {"team": f"team-{number // 7 % 5}"}}
+    peers: list[Document] = [
+        {"namespaces": {"matchLabels": {"kubernetes.io/metadata.name": f"ns-{number // 3 % namespaces:03}"}}},
+        {"namespaces": team},
+        {"pods": {"namespaceSelector": team, "podSelector": {"matchLabels": {"app": f"app-{number // 35 % _APPS}"}}}},
+    ]
+    if is_egress:
+        peers += [
+            {"networks": [f"172.{16 + (number >> 8) % 16}.{number & 255}.0/24", f"2001:db8:{number:x}::/48"]},
+            {"nodes": {"matchLabels": {"role": "control"}}},
+        ]
+    port = 10_000 + 10 * (number % 5000)
+    protocols: list[list[Document]] = [
+        [{"tcp": {"destinationPort": {"number": port}}}],
+        [{"tcp": {"destinationPort": {"range": {"start": port, "end": port + 9}}}}],
+        [{"udp": {"destinationPort": {"number": port}}}],
+        [{name: {"destinationPort": {"number": port}}} for name in ("tcp", "udp")],
+    ]
+    return {
+        "action": ("Accept", "Deny", "Accept", "Deny", "Accept", "Deny", "Pass")[number % 7],
+        "to" if is_egress else "from": [peers[number % len(peers)]],
+        "protocols": protocols[number % len(protocols)],
+    }

@@ -467,6 +467,8 @@ async def _main() -> None:
     async with ApiServer(bind=(host, int(port))) as server:
         if arguments.load:
             for plural, documents in json.loads(arguments.load.read_text()).items():
+                if plural == resources.CLUSTER_POLICIES.plural:
+                    server.objects.install(resources.CLUSTER_POLICIES)
                 for document in documents:
                     server.objects.put(plural, document)
         print(server.url, flush=True)
