@@ -185,6 +185,8 @@ class Objects:
             fresh = copy.deepcopy(before if part == "status" else document)
             if part == "status":
                 fresh["status"] = copy.deepcopy(document.get("status", {}))
+                # Of a Node, only the spec is protected from this subresource.
+                fresh |= {"metadata": copy.deepcopy(meta)} if resource.plural == "nodes" and meta else {}
             elif resource.status and part != "*":
                 fresh.pop("status", None)
                 fresh |= {"status": before["status"]} if "status" in before else {}

@@ -115,6 +115,47 @@ changes = st.one_of(
     st.tuples(st.just("release"), names),
     st.tuples(st.just("node"), st.sampled_from((None, NODES["n3"], OUTSIDE[-1]))),
 )
+cluster_subjects = st.one_of(
+    st.fixed_dictionaries({"namespaces": namespace_selectors}),
+    st.fixed_dictionaries({"pods": st.fixed_dictionaries({"podSelector": selectors})}),
+)
+_networks = st.sampled_from(("0.0.0.0/0", "10.32.0.0/30", "10.32.0.6/32", "192.0.2.0/24", "fd00::/126", "::/0"))
+cluster_egress_peers = st.one_of(
+    cluster_subjects,
+    st.fixed_dictionaries({"networks": st.lists(_networks, min_size=1, max_size=3)}),
+    st.sampled_from(({"nodes": {}}, {"domainNames": ["a.example.com"]})),
+)
+cluster_protocols = st.sampled_from(
+    (
+        {"tcp": {"destinationPort": {"number": 80}}},
+        {"tcp": {"destinationPort": {"range": {"start": 8000, "end": 8080}}}},
+        {"udp": {"destinationPort": {"number": 53}}},
+        {"destinationNamedPort": "http"},
+    )
+)
+
+
+def cluster_rules(peers_field: str, kinds: st.SearchStrategy[Any]) -> st.SearchStrategy[list[Document]]:
+    required = {
+        "action": st.sampled_from(("Accept", "Deny", "Pass")),
+        peers_field: st.lists(kinds, min_size=1, max_size=2),
+    }
+    optional = {"protocols": st.lists(cluster_protocols, min_size=1, max_size=4)}
+    return st.lists(st.fixed_dictionaries(required, optional=optional), max_size=3)
+
+
+cluster_specs = st.fixed_dictionaries(
+    {
+        "tier": st.sampled_from(("Admin", "Baseline")),
+        "priority": st.integers(0, 1),
+        "subject": cluster_subjects,
+        "ingress": cluster_rules("from", cluster_subjects),
+        "egress": cluster_rules("to", cluster_egress_peers),
+    }
+)
+cluster_changes = st.tuples(
+    st.just("cluster policy"), st.sampled_from("uvw"), cluster_specs | cluster_specs | st.none()
+)
 addresses = st.sampled_from(POD_ADDRESSES).flatmap(lambda pair: st.sampled_from(pair))
 elsewhere = st.sampled_from((*OUTSIDE, *NODES.values(), "224.0.0.5"))
 kinds = st.sampled_from(
@@ -184,13 +225,17 @@ class World:
             self.change(("policy", key, spec))
 
     def change(self, change: tuple[Any, ...]) -> None:
-        """One of `changes`."""
+        """One of `changes` or `cluster_changes`."""
         kind = change[0]
         if kind == "pod":
             self._put_pod(change[1], change[2])
         elif kind == "policy":
             namespace, name = change[1]
             self._apply_object("NetworkPolicy", namespace, name, {"spec": change[2]})
+        elif kind == "cluster policy" and change[2] is None:
+            self._delete_object("ClusterNetworkPolicy", "", change[1])
+        elif kind == "cluster policy":
+            self._apply_object("ClusterNetworkPolicy", "", change[1], {"spec": change[2]})
         elif kind == "namespace":
             labelled = {**change[2], "kubernetes.io/metadata.name": change[1]}
             self._apply_object("Namespace", "", change[1], {}, labels=labelled)

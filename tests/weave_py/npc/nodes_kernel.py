@@ -12,6 +12,7 @@ from functools import partial
 from linux.netns import run_in_namespace
 from tests.weave_py.npc.site import BRIDGE, Site
 from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.plan import Plan
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge
 from weave_py.npc.kernel.table import PolicyTable
@@ -28,6 +29,10 @@ class Node:
         self._planner = Planner(model, name, options)
         self.table: PolicyTable = made.on_host(name, PolicyTable)
         made.on_host(name, lambda: bridge.ensure_br_netfilter(BRIDGE))
+
+    @property
+    def plan(self) -> Plan:
+        return self._planner.plan
 
     def start(self, dirty: DirtyKeys) -> None:
         """Write the first plan as a whole."""

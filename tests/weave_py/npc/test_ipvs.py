@@ -20,6 +20,7 @@ from pyroute2.netlink.exceptions import NetlinkError
 from lab.net import run
 from linux.netns import run_in_namespace
 from tests.weave_py.npc.cases import CASES, Cluster, policy
+from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, namespace
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.populated import populated
 from tests.weave_py.npc.probing import count_received
@@ -138,6 +139,22 @@ ROWS = [
 
 def test_policy_applies_to_the_endpoints_of_an_ipvs_service(place: Site, node: Node) -> None:
     assert arrived(place, ROWS) == sources([row for row in ROWS if row[-1]])
+
+
+def test_cluster_policy_that_denies_the_node_leaves_its_ipvs_services_open(place: Site) -> None:
+    """A packet for a service is addressed to this node until IPVS takes it at INPUT."""
+    rules = egress("Accept", namespace("shop")), egress("Deny", EVERYWHERE)
+    model = Model()
+    Cluster({"fixture": "base", "policies": [cluster_policy("closed", *rules)]}, model)
+    made = Node(place, "n1", model, Options(hook=Hook.POSTROUTING))
+    made.start(model.take_dirty())
+    try:
+        made.check()
+        targets = ((SERVICE, 80), (NODE, NODE_PORT), (NODE, 10250))
+        probes = [Probe(place.pods[FRIEND], FRIEND, address, "TCP", port) for address, port in targets]
+        assert place.reached(probes, [True, True, False]) == [True, True, False]
+    finally:
+        made.close()
 
 
 def test_without_the_table_every_client_is_served(place: Site) -> None:

@@ -16,9 +16,11 @@ import pytest
 from lab.router import socket_in, wait_until
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc import cases
 from tests.weave_py.npc.cases import CASES, FIXTURES
-from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon
+from tests.weave_py.npc.cluster_policies import cluster_policy, ingress, namespace
+from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon, daemons
 from tests.weave_py.npc.nodes_kernel import Node, traffic
 from tests.weave_py.npc.populated import foreign, populate
 from tests.weave_py.npc.probing import run_case
@@ -108,6 +110,29 @@ def test_weave_npc_cuts_a_cached_connection(
         wait_until("the connection is cut", lambda: both[0].status()["flowsCut"] > 0 and has_stalled(), 30)
         api[0].objects.put("networkpolicies", cases.policy("front", {"matchLabels": {"app": "front"}}))
     assert seen.tried > 0 and seen.leaked == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("routers", ["cached"], indirect=True)
+def test_new_cluster_deny_cuts_a_cached_connection(routers: Cluster, place: Site, api: tuple[ApiServer, str]) -> None:
+    def count_hits() -> int:
+        return sum(cache["Counts"]["hits"] for cache in _read_caches(routers))
+
+    def has_stalled() -> bool:
+        echoed = seen.echoed
+        time.sleep(1.5)
+        return seen.echoed == echoed
+
+    objects, hits = api[0].objects, count_hits()
+    objects.install(CLUSTER_POLICIES)
+    with (
+        daemons(place, api[1], nodes=("n1",)) as (daemon,),
+        traffic(place.pods[ALLOWED_CLIENT], [], (place.pods[SERVER], SERVER), cases.PORT) as seen,
+    ):
+        wait_until("the connection is cached", lambda: seen.echoed > 100 and count_hits() > hits + 200, 30)
+        objects.put(CLUSTER_POLICIES.plural, cluster_policy("closed", ingress("Deny", namespace("shop"))))
+        wait_until("the connection is cut", lambda: daemon.status()["flowsCut"] > 0 and has_stalled(), 30)
+        objects.remove(CLUSTER_POLICIES.plural, "closed")
 
 
 def test_denied_multicast_group_reaches_no_node(place: Site) -> None:

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.effort import effort
-from tests.weave_py.npc.clusters import PAIRS, World, changes, connections
+from tests.weave_py.npc.clusters import PAIRS, World, changes, cluster_changes, connections
 from tests.weave_py.npc.nodes import Nodes
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
@@ -17,13 +17,20 @@ from weave_py.npc.model.verdict import Connection, judge
 
 RANGES = (ip_network("10.32.0.0/16"), ip_network("fd00::/64"))
 histories = st.lists(st.lists(changes, min_size=1, max_size=4), min_size=2, max_size=8)
+tiered_histories = st.lists(
+    st.tuples(st.lists(cluster_changes, max_size=2), st.lists(changes, max_size=3)).map(
+        lambda parts: parts[0] + parts[1]
+    ),
+    min_size=3,
+    max_size=8,
+)
 options = st.builds(Options, st.sampled_from((Hook.FORWARD, Hook.POSTROUTING)), closed=st.sampled_from(((), RANGES)))
 probes = st.lists(connections(), min_size=5, max_size=15).map(lambda drawn: [*PAIRS, *drawn])
 
 
 @pytest.mark.timeout(600)
-@settings(max_examples=effort(40, 6), deadline=None)
-@given(histories, probes, st.lists(st.integers(0, 99), max_size=10), options)
+@settings(max_examples=effort(60, 8), deadline=None)
+@given(histories | tiered_histories, probes, st.lists(st.integers(0, 99), max_size=10), options)
 def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
     history: list[list[tuple[Any, ...]]], probes: list[Connection], order: list[int], options: Options
 ) -> None:

@@ -1,0 +1,121 @@
+"""The table of cases for cluster policies in the kernel: real packets on two hosts, IPv4 and IPv6, with Services."""
+
+import contextlib
+import json
+import re
+from collections.abc import Iterator
+from ipaddress import ip_address
+from typing import Any
+
+import pytest
+
+from lab.net import run
+from linux.nft.elements import Key, Member
+from linux.nft.readback import list_elements
+from linux.nft.ruleset import Transaction
+from tests.weave_py.npc.cases import CLUSTER_CASES, OUTSIDE6, Cluster
+from tests.weave_py.npc.nodes_kernel import Node
+from tests.weave_py.npc.site import Probe, Site, site
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.plan import TABLE, Hook
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.names.patterns import make_set_name
+
+Document = dict[str, Any]
+_FIXTURE = CLUSTER_CASES[0]["fixture"]
+# The cases that run in a quick run, and at POSTROUTING without --long.
+_QUICK = ("pass-skips-the-whole-tier", "own-node-between-the-tiers", "hairpin-admin", "name-exact")
+
+
+def _name_service(backend: str) -> str:
+    return backend.replace("10.32.", "10.96.").replace("fd00:32:", "fd00:96:")
+
+
+@pytest.fixture(scope="module")
+def place() -> Iterator[Site]:
+    """Each pod is also the only backend of a Service, to which kube-proxy's rules would translate."""
+    nodes = {name: node["ips"] for name, node in _FIXTURE["nodes"].items()}
+    named = {*re.findall(r'"ext:([^"]+)"', json.dumps(CLUSTER_CASES)), OUTSIDE6.removeprefix("ext:")}
+    with site(nodes, sorted(named - {address for own in nodes.values() for address in own})) as made:
+        made.make_bridges()
+        translate, masquerade = [], []
+        for pod in _FIXTURE["pods"]:
+            made.add_pod(pod["node"], pod["ips"])
+            port = made.ports[pod["ips"][0]]
+            run("ip", "-n", made.hosts[pod["node"]], "link", "set", port, "type", "bridge_slave", "hairpin", "on")
+            for family, address in zip(("ip", "ip6"), pod["ips"], strict=True):
+                translate.append(f"{family} daddr {_name_service(address)} dnat {family} to {address};")
+                masquerade.append(f"{family} saddr {address} {family} daddr {address} masquerade;")
+        rules = f"""table inet proxy {{
+            chain services {{ type nat hook prerouting priority -100; {" ".join(translate)} }}
+            chain hairpin {{ type nat hook postrouting priority 100; {" ".join(masquerade)} }}
+        }}"""
+        for host in made.hosts.values():
+            run("ip", "netns", "exec", host, "nft", "-f", "-", stdin=rules)
+        yield made
+
+
+def _list_runs() -> Iterator[Any]:
+    for case in CLUSTER_CASES:
+        is_quick = case["name"] in _QUICK
+        yield pytest.param(case, Hook.FORWARD, id=case["name"], marks=() if is_quick else pytest.mark.slow)
+        mark = pytest.mark.slow if is_quick else pytest.mark.long
+        yield pytest.param(case, Hook.POSTROUTING, id=f"{case['name']}-postrouting", marks=mark)
+
+
+@pytest.mark.parametrize(("case", "hook"), list(_list_runs()))
+def test_cluster_policies_give_the_expected_verdicts(place: Site, case: Document, hook: Hook) -> None:
+    cluster = Cluster(case, Model())
+    with _start_nodes(place, cluster.model, hook) as nodes:
+        for number, probes in enumerate(cluster.steps(case)):
+            dirty = cluster.model.take_dirty()
+            for node in nodes:
+                node.follow(dirty)
+                place.on_host(node.name, lambda node=node: _write_learned(node, cluster.model))  # type: ignore[misc]
+                node.check()
+            wanted = [probe["expect"] == "allow" for probe in probes]
+            found = place.reached([_make_probe(place, cluster, probe) for probe in probes], wanted)
+            wrong = [probe for probe, was, should in zip(probes, found, wanted, strict=True) if was != should]
+            assert wrong == [], f"step {number}"
+
+
+def test_learned_addresses_survive_the_replacement_of_the_table(place: Site) -> None:
+    case = next(case for case in CLUSTER_CASES if case["name"] == "name-exact")
+    cluster, learned = Cluster(case, Model()), ip_address("203.0.113.21").packed
+    cluster.model.learned = {"api.example.com": frozenset((learned,))}
+    name = make_set_name("api.example.com", 4)
+    with _start_nodes(place, cluster.model, Hook.FORWARD) as (node, _):
+        place.on_host("n1", lambda: _write_learned(node, cluster.model))
+        node.rewrite()
+        node.check()
+        assert node.table.read_learned(node.plan) == cluster.model.learned
+        assert [kept.comment for kept in place.on_host("n1", lambda: list_elements(TABLE, name))] == ["api.example.com"]
+
+
+@contextlib.contextmanager
+def _start_nodes(place: Site, model: Model, hook: Hook) -> Iterator[list[Node]]:
+    with contextlib.ExitStack() as stack:
+        nodes = [Node(place, name, model, Options(hook=hook)) for name in place.hosts]
+        dirty = model.take_dirty()
+        for node in nodes:
+            stack.callback(node.close)
+            node.start(dirty)
+        yield nodes
+
+
+def _write_learned(node: Node, model: Model) -> None:
+    """Add the model's learned addresses to the node's sets, as the learner would."""
+    with Transaction(TABLE) as change:
+        for pattern, addresses in model.learned.items():
+            for address in addresses:
+                if (name := make_set_name(pattern, len(address))) in node.plan.sets:
+                    change.add_members(
+                        name, Key.IPV4 if len(address) == 4 else Key.IPV6, [Member(address, comment=pattern)]
+                    )
+
+
+def _make_probe(place: Site, cluster: Cluster, probe: Document) -> Probe:
+    connection = cluster.connection(probe)
+    source, destination = str(ip_address(connection.source)), str(ip_address(connection.destination))
+    destination = _name_service(destination) if "via" in probe else destination
+    return Probe(place.namespace_of(source), source, destination, probe["protocol"], connection.port)
