@@ -8,7 +8,7 @@ import { EventHistory, TimeSlider, updateBanner, renderEventTable } from "./past
 import { renderRing } from "./ring.js";
 import { renderDrops, renderLinks, renderNodes } from "./tables.js";
 
-const VIEWS = { map: "Map", nodes: "Nodes", links: "Links", addresses: "Addresses", events: "Events", refused: "Refused" };
+const VIEWS = { map: "Map", nodes: "Nodes", links: "Links", addresses: "Addresses", events: "Events", refused: "Refused", services: "Services" };
 // `now` is the live mesh. `mesh` is the displayed one: the live one, or its state at the past `time`.
 const state = {
   now: null, mesh: null, time: null, view: "map", selected: null, route: [], results: null, pods: null, refused: null,
@@ -20,7 +20,7 @@ const slider = new TimeSlider(state.past, (time) => {
   state.time = time;
   refresh();
 });
-let frameRequest = 0, searchTimer = 0;
+let frameRequest = 0, searchTimer = 0, serviceMap = null;
 
 function refresh() {
   if (!state.now) return;
@@ -105,10 +105,13 @@ function scheduleDraw() {
     if (state.view === "map") {
       if (meshMap.element.parentNode !== stage) stage.replaceChildren(meshMap.element);
       meshMap.show(mesh, state.selected, state.route);
+    } else if (state.view === "services") {
+      if (serviceMap && serviceMap.element.parentNode !== stage) stage.replaceChildren(serviceMap.element);
     } else {
       replaceContent(stage, TABLES[state.view](mesh, select));
     }
-    replaceContent(byId("side"), renderDetails(state, select));
+    const showsServices = state.view === "services" && !state.results;
+    replaceContent(byId("side"), showsServices ? serviceMap?.renderDetails() : renderDetails(state, select));
   });
 }
 
@@ -126,6 +129,10 @@ async function navigate(view) {
   if (view === "refused") {
     state.refused = await fetchJson("ui/refused");
     scheduleDraw();
+  } else if (view === "services") {
+    const { ServiceMap } = await import("./services.js");
+    serviceMap ??= new ServiceMap(scheduleDraw);
+    serviceMap.poll();
   }
 }
 

@@ -1,0 +1,105 @@
+"""Records, pods and a node's recording, for the tests of flows."""
+
+from ipaddress import ip_address
+from typing import Any
+
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.flows import wire
+from weave_py.npc.flows.attribution import FlowAttribution
+from weave_py.npc.flows.counters import Sighting
+from weave_py.npc.flows.evaluation import PolicySet
+from weave_py.npc.flows.history import Coverage, FlowHistory
+from weave_py.npc.flows.records import Endpoint, EndpointKind, FlowKey, FlowRecord
+from weave_py.npc.kinds import NETWORK_POLICY
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import Pod
+
+NOW = 1_800_000_000.0
+TCP, UDP = 6, 17
+
+
+def pack(address: str) -> bytes:
+    return ip_address(address).packed
+
+
+def make_endpoint(text: str) -> Endpoint:
+    """`NAMESPACE/NAME` is a workload with the label `app`; anything else is an address."""
+    namespace, slash, name = text.partition("/")
+    if not slash:
+        return Endpoint(EndpointKind.ADDRESS, address=pack(text))
+    return Endpoint(EndpointKind.WORKLOAD, namespace, name, (("app", name),))
+
+
+def make_record(
+    source: str | Endpoint,
+    destination: str | Endpoint,
+    port: int = 80,
+    *,
+    protocol: int = TCP,
+    denied: bool = False,
+    provisional: bool = False,
+    count: int = 1,
+    at: float = NOW,
+    **details: Any,
+) -> FlowRecord:
+    ends = [make_endpoint(end) if isinstance(end, str) else end for end in (source, destination)]
+    addresses = [end.address or pack(f"10.32.0.{number}") for number, end in enumerate(ends, 1)]
+    key = FlowKey(*ends, 4, protocol, port, denied, provisional)
+    return FlowRecord(key, port, port, count, at, at, *addresses, **details)
+
+
+def make_page(node: str, records: list[FlowRecord], **fields: Any) -> dict[str, Any]:
+    return {"node": node, "run": 1, "next": 0, "since": NOW, **wire.encode_table(records), **fields}
+
+
+def make_pod(name: str, address: str, node: str = "n1", labels: dict[str, str] | None = None, **fields: Any) -> Pod:
+    """`name` is `NAMESPACE/NAME`. The label `app` is the name up to its first dash, unless labels are given."""
+    namespace, _, own_name = name.partition("/")
+    labels = {"app": own_name.partition("-")[0]} if labels is None else labels
+    addresses = (pack(address),) if address else ()
+    fields = {"host_network": False, "finished": False, "ports": (), **fields}
+    return Pod((namespace, own_name), f"uid of {name}", "", labels, addresses, node, **fields)
+
+
+def make_model(*pods: Pod) -> Model:
+    model = Model()
+    for pod in pods:
+        model.set_namespace(pod.namespace, {"kubernetes.io/metadata.name": pod.namespace})
+        model.put_pod(pod)
+    return model
+
+
+def make_policy(name: str, spec: dict[str, Any], **metadata: Any) -> dict[str, Any]:
+    metadata = {"name": name, "namespace": "shop", **metadata}
+    return {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec}
+
+
+class Recording:
+    """What one node records, without a kernel."""
+
+    def __init__(self, model: Model, node: str = "n1", names: dict[str, tuple[str, ...]] | None = None) -> None:
+        self.model = model
+        self.history = FlowHistory(Coverage(NOW))
+        known = {pack(address): found for address, found in (names or {}).items()}
+        policies = PolicySet(model, Options())
+        self.attribution = FlowAttribution(node, policies, self.history, lambda address: known.get(address, ()))
+        self.attribution.owners.update(model.pods, NOW)
+        model.take_dirty()
+
+    def commit(self, at: float) -> bool:
+        return self.attribution.owners.update(self.model.take_dirty().pods, at)
+
+    def apply(self, policy: dict[str, Any]) -> None:
+        NETWORK_POLICY.apply(self.model, policy)
+
+    def see(
+        self, source: str, destination: str, port: int = 80, *, denied: bool = False, packets: int = 1, at: float = NOW
+    ) -> None:
+        self.attribution.add_sighting(Sighting(pack(source), pack(destination), TCP, port, denied, packets, at))
+
+    @property
+    def records(self) -> list[FlowRecord]:
+        return list(self.history.records.values())
+
+    def list_pairs(self) -> list[tuple[str, str]]:
+        return [(str(record.key.source), record.describe_destination()) for record in self.records]
