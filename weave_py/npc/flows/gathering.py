@@ -131,7 +131,7 @@ class NodePages:
         self._run, self._pages, self._records = run, self._pages + 1, self._records + len(records)
         self.query = self.query._replace(after=after) if after else None
         for record in records:
-            record.first, record.last = max(0.0, record.first - skew), max(0.0, record.last - skew)
+            record.first, record.last = (wire.shift_time(at, -skew) for at in (record.first, record.last))
             if not self._flows.add_record(record):
                 self.fail(f"the cluster has more than {MAX_MERGED_RECORDS} flows: select a namespace or a shorter time")
         # A history can change while it is read, so the limit has a margin.

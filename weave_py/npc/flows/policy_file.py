@@ -20,8 +20,9 @@ from weave_py.npc.model.errors import PolicyError
 
 MAX_FILE_BYTES = 4 << 20
 _MAX_VALUES = 500_000
-_MAX_MESSAGE = 500
+_MAX_MESSAGE, _MAX_INDENTATION = 500, 200
 _API_GROUPS = {"NetworkPolicy": "networking.k8s.io", "ClusterNetworkPolicy": "policy.networking.k8s.io"}
+_TEXT_AFTER_BLANKS = re.compile(r"[ \t]*[^\s#\0]")
 _JSON_SPACE = re.compile(r"[ \t\r\n]*")
 
 
@@ -51,28 +52,27 @@ class _KubectlLoader(yaml.SafeLoader):
             return "tag:yaml.org,2002:bool"
         return self.DEFAULT_SCALAR_TAG if ":" in value or tag.endswith((":timestamp", ":value")) else tag
 
+    def construct_object(self, node: yaml.Node, deep: bool = False) -> Any:
+        """PyYAML raises all kinds of errors for a value that does not fit its tag, as in `!!bool 7`."""
+        try:
+            return super().construct_object(node, deep)
+        except (LookupError, AttributeError, TypeError, ValueError):
+            raise yaml.MarkedYAMLError(problem=f"this is no valid {node.tag}", problem_mark=node.start_mark) from None
+
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
         """Merge keys (`<<`) copy their fields, which nested aliases would repeat exponentially often."""
         super().flatten_mapping(node)
         node.value = list({id(key): (key, value) for key, value in node.value}.values())
 
-    def scan_to_next_token(self) -> None:
-        """A tab separates tokens like a space, except as the indentation of a block."""
-        super().scan_to_next_token()  # type: ignore[no-untyped-call]
-        while self.peek() == "\t":  # type: ignore[no-untyped-call]
-            blanks = _count_blanks(self)
-            is_last = self.peek(blanks) in "#\r\n\0"  # type: ignore[no-untyped-call]
-            if not (is_last or self.flow_level or not self.allow_simple_key):
-                return
-            self.forward(blanks)  # type: ignore[no-untyped-call]
-            super().scan_to_next_token()  # type: ignore[no-untyped-call]
-
-
-def _count_blanks(reader: Any) -> int:
-    count = 0
-    while reader.peek(count) in " \t":
-        count += 1
-    return count
+    def peek(self, index: int = 0) -> str:
+        """PyYAML takes a tab for white space only within quotes. Indentation by tabs stays an error."""
+        character: str = super().peek(index)  # type: ignore[no-untyped-call]
+        if character != "\t":
+            return character
+        position = self.pointer + index
+        preceding = self.buffer[max(0, position - _MAX_INDENTATION) : position].rstrip(" ")[-1:]
+        is_indentation = not self.flow_level and preceding in ("", "\r", "\n")
+        return character if is_indentation and _TEXT_AFTER_BLANKS.match(self.buffer, position) else " "
 
 
 def read_policy_file(content: bytes, name: str, namespace: str) -> PolicyFile:
@@ -90,7 +90,7 @@ def read_policy_file(content: bytes, name: str, namespace: str) -> PolicyFile:
             for path, item in _list_objects(document):
                 place = f"{name}: document {number}{path}"
                 _add_object(result, item, namespace, validator)
-    except (PolicyError, yaml.YAMLError, ValueError, RecursionError) as error:
+    except (PolicyError, yaml.YAMLError, ValueError, OverflowError, RecursionError) as error:
         raise PolicyFileError(sanitise_text(f"{place}: {_describe_error(error)}", _MAX_MESSAGE)) from None
     if not result.policies:
         raise PolicyFileError(sanitise_text(f"{name}: there is no NetworkPolicy or ClusterNetworkPolicy", _MAX_MESSAGE))
@@ -100,9 +100,11 @@ def read_policy_file(content: bytes, name: str, namespace: str) -> PolicyFile:
 def _decode_text(content: bytes) -> str:
     is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     try:
-        return content.decode("utf-16" if is_utf16 else "utf-8-sig")
+        text = content.decode("utf-16" if is_utf16 else "utf-8")
     except UnicodeDecodeError as error:
         raise PolicyError(f"byte {error.start} is not {error.encoding.upper()}; save the file as UTF-8") from None
+    # Concatenated files have a byte order mark each.
+    return re.sub("(?m)^\ufeff", "", text)
 
 
 def _parse_documents(text: str) -> Iterator[Any]:
@@ -174,8 +176,19 @@ def _add_object(result: PolicyFile, item: Any, namespace: str, validator: policy
         parsed = cluster_policy.parse(document)
     if fault := getattr(parsed, "error", "") or next(iter(parsed.faults), ""):
         raise PolicyError(fault)
+    _check_port_names(document.get("spec", {}))
     result.policies.append(document)
     result.has_names |= bool(parsed.name_patterns)
+
+
+def _check_port_names(spec: dict[str, Any]) -> None:
+    """A number in quotes would be taken for a name that no pod has. The API server refuses it."""
+    for section in ("ingress", "egress"):
+        for number, rule in enumerate(spec.get(section, ())):
+            for index, entry in enumerate(rule.get("ports", ())):
+                if isinstance(port := entry.get("port"), str) and not re.search("[a-z]", port):
+                    path = f"spec.{section}[{number}].ports[{index}].port"
+                    raise PolicyError(f"{path}: {quoted(port)!r} is no name of a port; write a number without quotes")
 
 
 def _describe_error(error: Exception) -> str:
@@ -183,4 +196,6 @@ def _describe_error(error: Exception) -> str:
         return f"line {mark.line + 1}, column {mark.column + 1}: {error.problem}"
     if isinstance(error, json.JSONDecodeError):
         return f"line {error.lineno}, column {error.colno}: {error.msg}"
-    return "it is nested too deeply" if isinstance(error, RecursionError) else str(error).partition("\n")[0]
+    if isinstance(error, yaml.YAMLError):
+        return str(error).partition("\n")[0]
+    return "it is nested too deeply" if isinstance(error, RecursionError) else str(error)

@@ -150,6 +150,11 @@ def read_seconds(value: Any) -> float:
     return float(value)
 
 
+def shift_time(at: float, seconds: float) -> float:
+    """Add seconds to a time, within the range that a table can hold."""
+    return min(max(0.0, at + seconds), _MAX_SECONDS - 1)
+
+
 def read_text(value: Any) -> str:
     if not isinstance(value, str):
         raise FormatError("expected a string")

@@ -1,0 +1,115 @@
+"""From the kernel's addresses to workloads, verdicts and rules."""
+
+import pytest
+
+from tests.weave_py.npc.flows.samples import NOW, TCP, Recording, make_model, make_pod, make_policy, pack
+from weave_py.npc.flows import counters
+from weave_py.npc.flows.counters import CounterReader, Sighting
+from weave_py.npc.flows.timing import TIMING
+from weave_py.npc.flows.workloads import identify_workload
+
+WEB, DB, REMOTE, OUTSIDE = "10.32.0.1", "10.32.0.2", "10.40.0.1", "203.0.113.9"
+ISOLATE_ALL = make_policy("closed", {"podSelector": {}})
+
+
+@pytest.fixture
+def node() -> Recording:
+    pods = make_pod("shop/web", WEB), make_pod("shop/db", DB), make_pod("shop/cart", REMOTE, "n2")
+    return Recording(make_model(*pods), names={OUTSIDE: ("api.example.com",)})
+
+
+@pytest.mark.parametrize(
+    ("pod", "labels", "name", "kept"),
+    [
+        ("web-api-6d4b7-x2x9z", {"app": "shop", "pod-template-hash": "6d4b7", "version": "v2"}, "web-api", ["app"]),
+        ("db-0", {"controller-revision-hash": "1", "statefulset.kubernetes.io/pod-name": "db-0"}, "db", []),
+        ("agent-k2j4h", {"controller-revision-hash": "1", "pod-template-generation": "3"}, "agent", []),
+        ("dump-29012345-abcde", {"job-name": "dump-29012345", "batch.kubernetes.io/controller-uid": "1"}, "dump", []),
+        ("x7", {"a": "b", "run": "ci", "helm.sh/chart": "c", "app.kubernetes.io/version": "1"}, "ci", ["a", "run"]),
+        ("bare", {}, "bare", []),
+    ],
+)  # fmt: skip
+def test_workload_has_its_controllers_name_and_only_lasting_labels(
+    pod: str, labels: dict[str, str], name: str, kept: list[str]
+) -> None:
+    workload = identify_workload(make_pod(f"shop/{pod}", WEB, labels=labels))
+    assert (workload.name, [key for key, _ in workload.labels]) == (name, kept)
+
+
+def test_only_flows_of_local_pods_are_recorded_and_outside_peers_get_their_names(node: Recording) -> None:
+    node.attribution.node_addresses = {pack("10.32.0.254")}
+    for pair in ((WEB, OUTSIDE), (OUTSIDE, REMOTE), ("10.32.0.254", WEB), (WEB, "10.32.0.254"), (REMOTE, DB)):
+        node.see(*pair)
+    assert node.list_pairs() == [
+        ("shop/web", "api.example.com (203.0.113.9)"),
+        ("shop/web", "node:n1 (10.32.0.254)"),
+        ("shop/cart", "shop/db"),
+    ]
+
+
+def test_time_of_the_packet_selects_the_owner_of_a_reused_address(node: Recording) -> None:
+    node.model.delete_pod(("shop", "web"))
+    assert node.commit(NOW + 10)
+    node.model.put_pod(make_pod("shop/job", WEB))
+    assert not node.commit(NOW + 20)
+    for port, at in enumerate((NOW + 9, NOW + 12, NOW + 21), 1):
+        node.see(WEB, DB, port, at=at)
+    node.see(WEB, DB, 4, packets=0, at=NOW + 30)
+    assert [source for source, _ in node.list_pairs()] == ["shop/web", WEB, "shop/job"]
+
+
+def test_unknown_address_waits_only_while_a_remote_pod_is_starting(node: Recording) -> None:
+    sighting = Sighting(pack("10.40.0.2"), pack(DB), TCP, 80, False, 1, NOW)
+    assert not node.attribution.must_wait(sighting, NOW)
+    node.model.put_pod(make_pod("shop/job", "", "n2"))
+    node.commit(NOW - 1)
+    assert node.attribution.must_wait(sighting, NOW + 1)
+    assert not node.attribution.must_wait(sighting, NOW + TIMING.status_delay + 1)
+    node.model.put_pod(make_pod("shop/job", "10.40.0.2", "n2"))
+    node.commit(NOW + 2)
+    node.attribution.add_sighting(sighting)
+    assert node.list_pairs() == [("shop/job", "shop/db")]
+
+
+def test_kernels_verdict_stands_when_the_policies_have_changed_since(node: Recording) -> None:
+    node.apply(ISOLATE_ALL)
+    node.see(WEB, DB)
+    node.see(WEB, DB, denied=True)
+    assert [(record.key.denied, record.rule) for record in node.records] == [
+        (False, ""),
+        (True, "ingress: isolated by shop/closed"),
+    ]
+
+
+def test_source_node_predicts_the_verdict_of_the_destinations_node(node: Recording) -> None:
+    node.see(WEB, REMOTE)
+    node.apply(ISOLATE_ALL)
+    node.see(WEB, REMOTE)
+    assert [(record.key.denied, record.key.provisional) for record in node.records] == [(False, True), (True, True)]
+
+
+def test_open_connection_renews_its_record_without_being_counted_again(node: Recording) -> None:
+    for seconds, last in ((0, 0), (120, 0), (TIMING.renewal + 1, TIMING.renewal + 1)):
+        node.see(WEB, DB, packets=0, at=NOW + seconds)
+        assert [(record.count, record.last - NOW) for record in node.records] == [(1, last)]
+
+
+def test_counter_growth_survives_skipped_repeated_and_expired_elements(monkeypatch: pytest.MonkeyPatch) -> None:
+    key = pack(WEB) + pack(DB) + bytes((TCP, 0, 0, 0, 0, 80, 0, 0))
+    reader, growth = CounterReader({}), []
+    monkeypatch.setattr(counters, "list_rules", lambda *_: ())
+    # The time of each reading, and the element's packets and remaining lifetime each time that the dump has it.
+    for seconds, dumped in (
+        (0, [(2, 300), (2, 300)]),
+        (30, []),
+        (60, [(3, 290)]),
+        (330, [(3, 20)]),
+        (360, [(3, 299)]),
+        (390, [(1, 299)]),
+    ):
+        elements = {"allowed4": [(key, *element) for element in dumped]}
+        monkeypatch.setattr(counters, "list_counted_elements", lambda _, __, name, known=elements: known.get(name, ()))
+        monkeypatch.setattr(counters, "time", type("Clock", (), {"time": lambda now=NOW + seconds: now}))
+        reader.read()
+        growth += [(sighting.packets, sighting.at - NOW) for sighting in reader.take_sightings()[0]]
+    assert growth == [(2, 0), (1, 50), (3, 359), (1, 389)]

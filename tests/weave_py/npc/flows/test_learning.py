@@ -1,0 +1,158 @@
+"""Policies that are learned from flows, and policies that are tried on them."""
+
+import itertools
+from dataclasses import replace
+from random import Random
+from typing import Any
+
+import pytest
+
+from tests.weave_py.npc.flows.samples import (
+    TCP,
+    Recording,
+    make_endpoint,
+    make_model,
+    make_pod,
+    make_policy,
+    make_record,
+    pack,
+)
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
+from weave_py.npc.flows.learning import format_policies, learn_policies
+from weave_py.npc.flows.policy_file import read_policy_file
+from weave_py.npc.flows.records import OTHER_PORTS, WORLD, Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY, NODE
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.policy import NamedPort
+from weave_py.npc.model.traffic import Protocol
+from weave_py.npc.model.verdict import Connection, judge
+
+
+def enforce(model: Model, documents: list[dict[str, Any]]) -> Model:
+    kinds = {kind.name: kind for kind in (NETWORK_POLICY, CLUSTER_POLICY)}
+    return model.with_policies(replace(kinds[one["kind"]].parse(one), audit=False) for one in documents)
+
+
+def is_changed(model: Model, record: FlowRecord, *documents: dict[str, Any]) -> bool:
+    before, after = (PolicySet(one, Options()) for one in (model, enforce(model, list(documents))))
+    return WorkloadIndex(model).find_change(record, before, after) is not None
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_learned_policies_allow_exactly_the_observed_flows_between_all_replicas(seed: int) -> None:
+    random, ports = Random(seed), (80, 443, 5432)
+    workloads = [f"{namespace}/w{number}" for namespace in ("shop", "blog") for number in range(4)]
+    replicas = {name: [f"10.32.{number}.1", f"10.32.{number}.2"] for number, name in enumerate(workloads)}
+    model = make_model(*(make_pod(f"{name}-{one[-1]}", one) for name, both in replicas.items() for one in both))
+    replicas |= {address: [address] for address in ("203.0.113.1", "203.0.113.2")}
+    possible = [flow for flow in itertools.product(replicas, replicas, ports) if "shop/" in flow[0] + flow[1]]
+    observed, node = set(random.sample(possible, 40)), Recording(model)
+    for source, destination, port in observed:
+        node.see(replicas[source][0], replicas[destination][-1], port)
+    node.see("10.32.4.1", "10.32.0.1", 22, denied=True)
+
+    text = format_policies(learn_policies("shop", node.records, WorkloadIndex(model).list_workloads("shop")))
+    documents = read_policy_file(text.encode(), "learned", "default").policies
+    enforced = enforce(model, documents)
+    assert all(NETWORK_POLICY.parse(document).audit for document in documents)
+    assert not any(is_changed(model, record, *documents) for record in node.records)
+    for source, destination, port in [*possible, ("blog/w0", "shop/w0", 22)]:
+        for one, other in itertools.product(replicas[source], replicas[destination]):
+            allowed = judge(enforced, Connection(pack(one), pack(other), TCP, port)).allowed
+            assert one == other or allowed == ((source, destination, port) in observed), (one, other, port)
+
+
+def test_peers_with_equal_ports_share_a_rule() -> None:
+    flows = [("shop/a", 80), ("blog/b", 80), ("203.0.113.1", 80), ("203.0.113.1", 443)]
+    _, policy = learn_policies("shop", [make_record(peer, "shop/web", port) for peer, port in flows], [])
+    in_blog = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "blog"}}}
+    assert policy.document["spec"]["ingress"] == [
+        {
+            "from": [
+                {**in_blog, "podSelector": {"matchLabels": {"app": "b"}}},
+                {"podSelector": {"matchLabels": {"app": "a"}}},
+            ],
+            "ports": [{"protocol": "TCP", "port": 80}],
+        },
+        {
+            "from": [{"ipBlock": {"cidr": "203.0.113.1/32"}}],
+            "ports": [{"protocol": "TCP", "port": n} for n in (80, 443)],
+        },
+    ]
+    assert policy.warnings == []
+
+
+def test_each_rule_that_is_wider_than_its_flows_gets_a_warning() -> None:
+    web, scan = make_endpoint("shop/web"), make_record("blog/scanner", "shop/web", OTHER_PORTS)
+    canary = web._replace(name="canary", labels=(*web.labels, ("track", "canary")))
+    records = [
+        replace(scan, lowest_port=100, highest_port=9000),
+        make_record("blog/ping", web, 0, protocol=1),
+        make_record(WORLD, web),
+        make_record(Endpoint(EndpointKind.NODE, name="n2", address=pack("10.40.0.0")), web),
+        make_record(Endpoint(EndpointKind.WORKLOAD, "ops", "job"), web),
+        make_record(web, "203.0.113.1", dns_names=("api.example.com",)),
+    ]
+    idle, busy = learn_policies("shop", records, [canary], enforced=["learned-web"])
+    assert idle.warnings == ["no flow of shop/canary was observed, so this policy allows nothing"]
+    expected = ["also select canary", "100-9000/TCP", "ICMP", "all addresses", "NAT by the node", "every pod of ops"]
+    for words, warning in zip([*expected, "api.example.com", "enforced now"], busy.warnings, strict=True):
+        assert words in warning
+    model = make_model(make_pod("blog/ping", ""), make_pod("ops/other", ""), make_pod("shop/web", ""))
+    assert not any(is_changed(model, record, busy.document) for record in records)
+
+
+def test_labels_stay_text_and_policy_names_are_valid_and_unique() -> None:
+    values = ("y", "no", "1e3", "0x1f", "null", "1.0", "12:30", "", "a: b # c", "True")
+    present = [Endpoint(EndpointKind.WORKLOAD, "shop", "My_App" * 20, (("on", value),)) for value in values]
+    documents = read_policy_file(format_policies(learn_policies("shop", [], present)).encode(), "f", "x").policies
+    assert sorted(one["spec"]["podSelector"]["matchLabels"]["on"] for one in documents) == sorted(values)
+    names = {one["metadata"]["name"] for one in documents}
+    assert len(names) == len(values) and all(name.startswith("learned-my-appmy-app") for name in names)
+
+
+def allow_ingress(**rule: Any) -> dict[str, Any]:
+    return make_policy("db", {"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [rule]})
+
+
+def test_flow_of_pods_that_are_gone_is_judged_by_its_labels_and_port_name() -> None:
+    ports = ((NamedPort("sql", Protocol.TCP), 5432),)
+    node = Recording(make_model(make_pod("shop/job", "10.32.0.1"), make_pod("shop/db", "10.32.0.2", ports=ports)))
+    node.see("10.32.0.1", "10.32.0.2", 5432)
+    for name in ("job", "db"):
+        node.model.delete_pod(("shop", name))
+    for app, port, breaks in (("job", "sql", False), ("job", "http", True), ("web", "sql", True)):
+        policy = allow_ingress(ports=[{"port": port}], **{"from": [{"podSelector": {"matchLabels": {"app": app}}}]})
+        assert is_changed(node.model, node.records[0], policy) == breaks
+
+
+def test_flow_breaks_if_it_does_for_any_replica() -> None:
+    pods = [make_pod(f"shop/web-{n}", f"10.32.0.{n}", labels={"app": "web", "version": f"v{n}"}) for n in (1, 2)]
+    policy = allow_ingress(**{"from": [{"podSelector": {"matchLabels": {"version": "v1"}}}]})
+    record = make_record("shop/web", "shop/db")
+    assert [is_changed(make_model(*present), record, policy) for present in (pods[:1], pods)] == [False, True]
+
+
+def test_flow_to_a_node_is_exempt_only_if_it_came_from_that_node_and_no_cluster_policy_denies_it() -> None:
+    model = make_model(make_pod("shop/web", "10.32.0.1"))
+    NODE.apply(model, {"metadata": {"name": "n1"}, "status": {"addresses": [{"address": "192.0.2.1"}]}})
+    node = Endpoint(EndpointKind.NODE, name="n1", address=pack("192.0.2.1"))
+    isolation = make_policy("closed", {"podSelector": {}, "policyTypes": ["Egress"]})
+    rules = {"subject": {"namespaces": {}}, "egress": [{"action": "Deny", "to": [{"nodes": {}}]}]}
+    denial = {
+        "kind": "ClusterNetworkPolicy",
+        "metadata": {"name": "a"},
+        "spec": {"tier": "Admin", "priority": 1, **rules},
+    }
+    own, foreign = (make_record("shop/web", node, to_own_node=is_own) for is_own in (True, False))
+    assert [is_changed(model, record, isolation) for record in (own, foreign)] == [False, True]
+    assert is_changed(model, own, denial)
+
+
+def test_rule_with_a_dns_name_matches_the_recorded_names() -> None:
+    names = {"weave.works/egress-names": "*.example.com:80"}
+    policy = make_policy("web", {"podSelector": {}, "policyTypes": ["Egress"]}, annotations=names)
+    model = make_model(make_pod("shop/web", "10.32.0.1"))
+    records = [make_record("shop/web", "203.0.113.1", dns_names=known) for known in (("api.example.com",), ())]
+    assert [is_changed(model, record, policy) for record in records] == [False, True]
