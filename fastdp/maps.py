@@ -15,7 +15,7 @@ MAX_HOPS = 256
 MAX_LINKS = 512
 NO_LINK = 0x3FFF
 # Enables the programs of offload.bpf.c that have the same number. Earlier releases write 0, which makes them inert.
-OFFLOAD_LAYOUT = 1
+OFFLOAD_LAYOUT = 2
 # Flags in `upstream` of `struct peer`.
 _RETAINED, _BEHIND_RELAY = 0x8000, 0x4000
 KEY = struct.Struct("=I")

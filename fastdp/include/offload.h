@@ -3,7 +3,7 @@
 #include "packet.h"
 
 // Raise this with every change to the maps or tags, here and in fastdp/maps.py. Programs with another number are inert.
-#define OFFLOAD_LAYOUT 1
+#define OFFLOAD_LAYOUT 2
 #define NEXT TC_ACT_UNSPEC
 #define THIS_HOST 0                     // as the `host` of a binding
 #define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from a MAC address, and from THIS_HOST
