@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fastdp import underlay, underlay_programs
+from fastdp import direct_prober, underlay_hops, underlay_programs
 from fastdp.direct_codec import FEATURE, ON_LINK, ROUTED
 from fastdp.kernel import KernelError
 from fastdp.maps import KernelRoute, PathKind, pack_host
@@ -39,9 +39,9 @@ class Host:
         self.probes, self.in_flight, self.passes = Counter(), [], lambda frame: True
         self.attach_error = ""
         watch = SimpleNamespace(read_outdated=self._read_outdated)
-        monkeypatch.setattr(underlay, "NextHopWatch", lambda: watch)
-        monkeypatch.setattr(underlay, "_open_packet_socket", lambda: self)
-        monkeypatch.setattr(underlay, "resolve_next_hops", self._resolve)
+        monkeypatch.setattr(underlay_hops, "NextHopWatch", lambda: watch)
+        monkeypatch.setattr(direct_prober, "_open_packet_socket", lambda: self)
+        monkeypatch.setattr(underlay_hops, "resolve_next_hops", self._resolve)
         monkeypatch.setattr(underlay_programs, "list_underlays", lambda: list(self.programs))
         monkeypatch.setattr(underlay_programs, "remove_filter", lambda ifindex, _: self.programs.remove(ifindex))
         self.set_link, self.delete_link = self.entries.__setitem__, self.entries.pop

@@ -1,0 +1,149 @@
+"""Sends the probes that prove direct routing (`fastdp.direct_link`), and decides which link's turn it is.
+
+A link in use is probed once a second. Idle links take turns, so their leases may end; their first packets then use
+VXLAN, and the kernel's count of those packets brings the link back into use. Source: docs/direct-routing.md.
+"""
+
+import contextlib
+import random
+import socket
+from collections import deque
+from collections.abc import Callable, Collection
+from itertools import count
+
+from fastdp.direct_codec import ProbeMarker, encode_direct_probe, parse_direct_reply
+from fastdp.direct_link import DirectPath, DirectState
+from fastdp.next_hops import Ends, NextHop
+from fastdp.timing import TIMING
+from fastdp.underlay_neighbour import FAMILIES, Neighbour
+from mesh.base.names import PeerName
+from mesh.overlay.bindings import BindingTable
+
+TICKS_PER_ROUND = round(TIMING.direct_round / TIMING.kernel_poll)
+
+
+class DirectProber:
+    """The probes of all links. They have `mtu` bytes, and addresses from `bindings`.
+
+    `on_changed` is called when a neighbour's paths may have changed, and `on_fallback` when one of them has failed.
+    """
+
+    def __init__(
+        self,
+        ourself: PeerName,
+        short_id: Callable[[PeerName], int | None],
+        mtu: int,
+        on_changed: Callable[[Neighbour], None],
+        on_fallback: Callable[[Ends], None],
+    ) -> None:
+        self._ourself = ourself
+        self._short_id = short_id
+        self._mtu = mtu
+        self._on_changed = on_changed
+        self._on_fallback = on_fallback
+        self.bindings = BindingTable(ourself)
+        self._turns: deque[Neighbour] = deque()
+        self._probing: set[Neighbour] = set()
+        self._serials = count(1)
+        self._socket: socket.socket | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._socket is not None
+
+    @property
+    def has_neighbours(self) -> bool:
+        return bool(self._turns)
+
+    def open(self) -> None:
+        """Open the socket. Raises OSError."""
+        self._socket = _open_packet_socket()
+
+    def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
+
+    def add_neighbour(self, neighbour: Neighbour) -> None:
+        self._turns.appendleft(neighbour)
+
+    def remove_neighbour(self, neighbour: Neighbour) -> None:
+        self._probing.discard(neighbour)
+        if neighbour in self._turns:
+            self._turns.remove(neighbour)
+
+    def tick(self, phase: int, now: float) -> None:
+        """Send the probes that are due. `phase` counts the ticks of a round."""
+        self._start_rounds(phase, now)
+        for neighbour in tuple(self._probing):
+            self._send_probes(neighbour, now)
+
+    def _start_rounds(self, phase: int, now: float) -> None:
+        """Start this tick's share of the rounds: a quarter of the links in use, and one idle link."""
+        due = [
+            neighbour
+            for neighbour in self._turns
+            if (neighbour.short_id or 0) % TICKS_PER_ROUND == phase and neighbour.is_busy(now)
+        ]
+        # A small mesh leaves some ticks without an idle link, so that none is probed more than once a round.
+        if phase < len(self._turns):
+            self._turns.rotate(-1)
+            if not (idle := self._turns[-1]).is_busy(now):
+                due.append(idle)
+        for neighbour in due:
+            if neighbour.usable and neighbour.entry is not None and neighbour.entry.accept:
+                for size in FAMILIES:
+                    neighbour.paths.setdefault(size, DirectPath()).start_round(next(self._serials) & 0xFFFFFFFF, now)
+                self._probing.add(neighbour)
+
+    def _send_probes(self, neighbour: Neighbour, now: float) -> None:
+        """Make the next attempt of a link's open rounds."""
+        self._probing.discard(neighbour)
+        own_id, link, hop = self._short_id(self._ourself), neighbour.link, neighbour.hop
+        for size, path in tuple(neighbour.paths.items()):
+            if path.serial is None or own_id is None or neighbour.short_id is None:
+                continue
+            sources = self._list_addresses(self._ourself, size)
+            if not sources or not (destinations := self._list_addresses(link.peer, size)):
+                del neighbour.paths[size]
+                continue
+            serial, was_direct = path.serial, path.state is DirectState.DIRECT
+            if (attempt := path.attempt(sources, destinations, now)) is not None:
+                self._probing.add(neighbour)
+                for kind in attempt.kinds:
+                    marker = ProbeMarker(own_id, neighbour.short_id, link.connection_uid, serial, kind)
+                    ends, entropy = (attempt.source, attempt.destination), random.getrandbits(32)
+                    self._send_frame(hop, encode_direct_probe(marker, hop.mac + hop.own_mac, *ends, self._mtu, entropy))
+            elif was_direct:
+                neighbour.fallbacks += 1
+                link.log_event(f"direct routing gives way to VXLAN: {neighbour.explain_paths()}")
+                # The cause may be a change that netlink does not report.
+                self._on_fallback(neighbour.ends)
+        self._on_changed(neighbour)
+
+    def _list_addresses(self, host: PeerName, size: int) -> Collection[bytes]:
+        addresses = self.bindings.full_state(host)
+        return [address for address in addresses if len(address) == size and len(self.bindings.claims(address)) == 1]
+
+    def _send_frame(self, hop: NextHop, frame: bytes) -> None:
+        # A probe that cannot be sent is a lost probe.
+        with contextlib.suppress(OSError):
+            if self._socket is not None:
+                self._socket.sendto(frame, (hop.interface, int.from_bytes(frame[12:14], "big")))
+
+    def on_reply(self, neighbour: Neighbour, frame: bytes) -> None:
+        """Handle a probe that a peer's kernel has reflected."""
+        marker = parse_direct_reply(frame)
+        if marker is None or marker.connection_uid != neighbour.link.connection_uid:
+            return
+        for size, path in neighbour.paths.items():
+            had_failed = path.state is DirectState.FAILED
+            if path.on_reply(marker.serial, marker.kind):
+                if had_failed:
+                    neighbour.link.log_event(f"direct routing of {FAMILIES[size]} works again")
+                self._on_changed(neighbour)
+                return
+
+
+def _open_packet_socket() -> socket.socket:
+    # With protocol 0 it receives nothing, and so costs other packets nothing.
+    return socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
