@@ -6,6 +6,7 @@ import signal
 import socket
 import threading
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,9 @@ from tests.rings import await_one_ring
 pytestmark = pytest.mark.skipif(not uses_offload(), reason="direct routing is off: unset WEAVE_TEST_OFFLOAD")
 TIMEOUT_S = 40
 PROBE_MARK = "weavedrp"
+DROP_PINGS_FROM_BRIDGE = (
+    "table ip t { chain c { type filter hook input priority 0; iif weave ip protocol icmp drop; }; }"
+)
 
 
 def describe_link(testbed: Cluster, number: int) -> dict[str, Any]:
@@ -178,6 +182,35 @@ def test_flags_hand_back_and_reset_remove_the_program_from_the_underlay() -> Non
         assert has_program(testbed, 2)
         testbed.routers[2].weave("reset", "--force")
         assert not has_program(testbed, 2)
+
+
+@pytest.mark.slow
+def test_address_of_the_host_on_the_overlay_does_not_divert_the_underlays_packets() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2)
+        router, host, peer = testbed.routers[1], *(testbed.underlay.host(number).namespace for number in (1, 2))
+
+        def await_bindings(count: int) -> None:
+            wait_until(f"{count} bindings", lambda: router.report()["Bindings"]["Own"] == count, TIMEOUT_S)
+
+        def add_to_container(*addresses: str) -> None:
+            for address in addresses:
+                run("ip", "-n", attached[1], "addr", "add", f"{address}/32", "dev", "ethwe")
+
+        await_direct(testbed)
+        own = router.report()["Bindings"]["Own"]
+        # The host gets one address before a container does, and one afterwards. The last is a marker.
+        router.request_ok("POST", f"/expose/{testbed.address(1)}/24")
+        add_to_container(testbed.address(1), "10.99.0.77", "10.32.0.77")
+        wait_until("the marker is known", lambda: router.report()["Bindings"]["Own"] >= own + 2, TIMEOUT_S)
+        run("ip", "-n", host, "addr", "add", "10.99.0.77/24", "dev", "eth0")
+        run(*inside(host, "nft", "-f", "-"), stdin=DROP_PINGS_FROM_BRIDGE)
+        for address in (testbed.address(1), "10.99.0.77"):
+            wait_until(f"the peer reaches {address}", partial(ping, peer, address, count=1), TIMEOUT_S)
+        await_bindings(own + 1)
+        await_unencapsulated(testbed, attached[2], "10.32.0.1")
+        run("ip", "-n", host, "addr", "del", "10.99.0.77/24", "dev", "eth0")
+        await_bindings(own + 2)
 
 
 class MarkedFlow:

@@ -3,6 +3,9 @@
 One socket receives the notifications of all namespaces that the ports lead to. So no container is entered, none is kept
 alive by a socket of ours, and addresses are found without a gratuitous ARP. Source: netlink(7),
 NETLINK_LISTEN_ALL_NSID.
+
+An address that the host also has on another interface is not reported. With a binding for it, direct routing would take
+the underlay's packets for the host, among them those of the mesh, and put them on the bridge.
 """
 
 import errno
@@ -38,8 +41,10 @@ class AddressMonitor:
         self.index: int | None = None
         # The nsid and the index of each port's veth peer, by the port's index.
         self._peers: dict[int, tuple[int, int]] = {}
-        # The indices that were last reported with addresses.
-        self._reported: set[int] = set()
+        # The addresses of each interface that was last reported, including those that were left out.
+        self._reported: dict[int, tuple[bytes, ...]] = {}
+        # The addresses of the host's other interfaces.
+        self._host_addresses: set[bytes] = set()
 
     def fileno(self) -> int:
         return self._session.fileno()
@@ -59,10 +64,23 @@ class AddressMonitor:
             master = 0 if bridge is None else bridge.index
             if stale is None or master != previous:
                 stale = {master, *self._reported, *(link.index for link in host.list_links() if link.master == master)}
+            if master != previous or not stale <= self._peers.keys():
+                stale |= self._read_host_addresses(host, master)
             interfaces = {index: self._read_port(host, index, master) for index in stale if index}
-        self._reported = (self._reported - stale) | {index for index, interface in interfaces.items() if interface}
+        for index, interface in interfaces.items():
+            self._reported.pop(index, None)
+            if interface is not None:
+                self._reported[index] = interface.addresses
+                kept = tuple(address for address in interface.addresses if address not in self._host_addresses)
+                interfaces[index] = interface._replace(addresses=kept)
         self.index = master
         return interfaces
+
+    def _read_host_addresses(self, host: Rtnetlink, bridge: int) -> set[int]:
+        """Update the host's addresses. Return the interfaces that have one that the host has gained or lost."""
+        addresses = {entry.packed for entry in host.dump_addresses(0, None) if entry.ifindex != bridge}
+        changed, self._host_addresses = addresses ^ self._host_addresses, addresses
+        return {index for index, reported in self._reported.items() if not changed.isdisjoint(reported)}
 
     def _read_stale_indices(self) -> set[int] | None:
         """Return our interfaces that the notifications concern, directly or by their veth peers; None after an
