@@ -31,9 +31,16 @@ class EspLink:
         self._log_event = log_event
         # Why the last trial could not begin.
         self._problem = ""
+        # The bridge's MTU with which ESP in UDP would fit the path, while that is what the link lacks; otherwise 0.
+        self.needed_mtu = 0
         self._trials = EspTrials(self, loop.time(), in_udp=session.receives_in_udp)
         self._timer = LinkTimer(loop, self._trials, self._publish_state)
         self._publish_state()
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the peer is reachable, but no ESP arrives."""
+        return self._trials.fault not in (EspFault.NONE, EspFault.PATH_DOWN)
 
     # --- calls from the forwarder ---
 
@@ -58,6 +65,8 @@ class EspLink:
         self._timer.stop()
 
     def _publish_state(self) -> None:
+        largest = self._session.read_mtu_in_udp() if self.is_blocked and not self._problem else None
+        self.needed_mtu = largest if largest is not None and largest < self._mtu else 0
         self._link.silence_cause = self._describe_fault()
         self._timer.arm()
 
@@ -69,8 +78,8 @@ class EspLink:
         symptom = "nothing is received by ESP, IP protocol 50"
         if self._problem:
             return f"{symptom}, and ESP in UDP cannot be tried: {self._problem}"
-        if (largest := self._session.read_mtu_in_udp()) is not None and largest < self._mtu:
-            return f"{symptom}, and ESP in UDP does not fit the path: it needs --mtu {largest}"
+        if self.needed_mtu:
+            return f"{symptom}, and ESP in UDP does not fit the path: it needs --mtu {self.needed_mtu}"
         port, mtu = self._session.selector.port, self._link.required_mtu_in_udp
         return f"{symptom}, or by ESP in UDP on port {port}: are both blocked, or the path MTU < {mtu}?"
 

@@ -1,14 +1,11 @@
 """Checks of encrypted links whose plain ESP packets do not arrive."""
 
-import re
 from collections.abc import Collection, Iterator
 
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, abbreviate_names, warning
 
 _MAX_NAMED = 4
-# In the reason of a link (`fastdp.esp_link`).
-_NEEDED_MTU = re.compile(r"ESP in UDP .* needs --mtu (\d+)")
 
 
 def find_blocked_esp(host: CheckedHost) -> Iterator[Finding]:
@@ -23,7 +20,7 @@ def find_blocked_esp(host: CheckedHost) -> Iterator[Finding]:
             "allow IP protocol 50 between the hosts, if the network can carry it",
             key="ESP in UDP",
         )
-    needs = {link["Address"]: int(match[1]) for link in links if (match := _NEEDED_MTU.search(link["Reason"]))}
+    needs = {link["Address"]: mtu for link in links if link["ESP"] and (mtu := link["ESP"].get("NeededMTU"))}
     if needs:
         yield warning(
             f"IP protocol 50 is blocked from {_format_addresses(needs)}, and ESP in UDP does not fit the path: "

@@ -101,5 +101,7 @@ def _preferred_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
     link = next((link for link in (fastdp["Links"] if fastdp else None) or () if link["Peer"] == peer), None)
     if link is None:
         return _sleeve_overhead(row)
-    esp_overhead = MAX_OVERHEAD_IN_UDP_BYTES if "ESP in UDP" in link.get("Reason", "") else MAX_OVERHEAD_BYTES
+    esp = link.get("ESP") or {}
+    in_udp = esp.get("Blocked") or esp.get("ReceivesInUDP") or esp.get("SendsInUDP")
+    esp_overhead = MAX_OVERHEAD_IN_UDP_BYTES if in_udp else MAX_OVERHEAD_BYTES
     return OVERHEAD_BYTES + _ipv6_overhead(row) + (esp_overhead if _is_encrypted(row) else 0)

@@ -60,8 +60,8 @@ def test_link_without_large_packets_is_an_error() -> None:
 
 
 def test_remedy_leaves_room_for_esp_in_udp_only_if_plain_esp_is_blocked() -> None:
-    for reason, largest in (("", 1373), ("nothing is received by ESP, IP protocol 50, and ESP in UDP ...", 1365)):
+    for esp, largest in (({"Blocked": False}, 1373), ({"Blocked": True}, 1365), ({"SendsInUDP": True}, 1365)):
         checked = host(1374, encrypted=True)
-        checked.report["Router"]["Fastdp"]["Links"][0]["Reason"] = reason
+        checked.report["Router"]["Fastdp"]["Links"][0]["ESP"] = esp
         (finding,) = mtu.compare_bridge_mtu(checked, 1376)
         assert f"--mtu {largest}," in finding.remedy
