@@ -12,7 +12,8 @@ def test_blocked_udp_is_relayed_around() -> None:
     """Two hosts that only reach each other by TCP stay pending; a third carries their frames until UDP passes."""
     with cluster() as testbed:
         testbed.underlay.block(1, 2)
-        testbed.start_all(3, password="secret")
+        # A late start of the relay would let TCP establish the link for a while.
+        testbed.start_all(3, "--no-tcp-fallback", password="secret")
         testbed.await_links({1: {3}, 2: {3}, 3: {1, 2}})
         one, two = testbed.container(1), testbed.container(2)
         testbed.await_routes()
@@ -45,7 +46,7 @@ def test_packet_loss_ends_no_connection() -> None:
 
 def test_refused_sends_drop_frames_but_keep_the_connection() -> None:
     with cluster() as testbed:
-        testbed.start_all(2, password="secret")
+        testbed.start_all(2, "--no-tcp-fallback", password="secret")
         testbed.await_links(mesh_links(2))
         one, _ = testbed.container(1), testbed.container(2)
         testbed.await_routes()

@@ -170,7 +170,7 @@ def test_suspended_router_does_not_declare_its_peer_silent() -> None:
 def test_link_with_udp_in_one_direction_is_not_established(fast: bool) -> None:
     with cluster(fastdp=fast) as testbed:
         drop(testbed, 1, f"ip saddr {testbed.address(2)} meta l4proto udp")
-        testbed.start(2, [], "--no-discovery")
+        testbed.start(2, [], "--no-discovery", "--no-tcp-fallback")
         testbed.start(1, [2], "--no-discovery")
         testbed.start(3, [1, 2], "--no-discovery")
         testbed.await_links({1: {3}, 2: {3}, 3: {1, 2}})
