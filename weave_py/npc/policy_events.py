@@ -20,7 +20,7 @@ class PolicyEvents:
         """Record the Events that are new since the last call."""
         current: dict[tuple[str, str], Pod | None] = {}
         for policy in self._model.policies.values():
-            if not policy.error:
+            if not policy.error or policy.audit:
                 continue
             text = f"the NetworkPolicy {policy} is invalid, so it isolates its pods and allows nothing: {policy.error}"
             current["", text] = None

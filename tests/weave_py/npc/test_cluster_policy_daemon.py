@@ -34,7 +34,7 @@ def running(place: Site) -> Iterator[tuple[ApiServer, Daemon]]:
 def test_status_list_drops_and_metrics_name_the_cluster_policies(
     place: Site, running: tuple[ApiServer, Daemon], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    _, daemon = running
+    server, daemon = running
     assert (reaches(place, ALLOWED_CLIENT), reaches(place, DENIED_CLIENT)) == (True, False)
     wait_until("the drop is logged", lambda: "policies: Admin/no-ops)" in daemon.log, 10)
     monkeypatch.setenv("WEAVE_NPC_SOCKET", daemon.socket)
@@ -53,6 +53,7 @@ def test_status_list_drops_and_metrics_name_the_cluster_policies(
     ):
         assert text in printed
     assert daemon.ask({"ask": "policies"})["answer"][0]["dropped"] > 0
+    wait_until("the fault has an Event", lambda: "Baseline/typo has a fault" in str(server.objects.all("events")), 30)
     _, metrics = daemon.fetch("/metrics")
     assert 'weavenpc_policy_faults{policy="Baseline/typo"} 1.0' in metrics
     assert 'weavenpc_drops_total{direction="ingress",namespace="",policies="Admin/no-ops"}' in metrics

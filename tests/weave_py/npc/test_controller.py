@@ -9,11 +9,14 @@ from typing import Any, cast
 
 import pytest
 
+from tests.weave_py.kube.members import until
 from weave_py.npc.admitted import AdmittedPods, PodInterfaces
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change, Plan
 from weave_py.npc.controller import Controller
-from weave_py.npc.kinds import KINDS, NODE, POD
+from weave_py.npc.kernel import flows
+from weave_py.npc.kinds import KINDS, NETWORK_POLICY, NODE, POD
+from weave_py.npc.model.annotations import EGRESS_NAMES
 from weave_py.npc.model.cluster import Model
 
 ADDRESS = ip_address("10.32.0.5").packed
@@ -33,6 +36,9 @@ class MemoryTable:
 
     def replace(self, plan: Plan) -> None:
         self.writes += 1
+
+    def read_learned(self, plan: Plan) -> dict[str, frozenset[bytes]]:
+        return {"api.example.com": frozenset((ip_address("203.0.113.1").packed,))}
 
     def apply(self, change: Change, after: Plan) -> None:
         raise RuntimeError("injected fault")
@@ -86,5 +92,38 @@ async def test_release_before_the_policies_are_listed_leaves_the_previous_table_
             controller.mark_listed(kind)
         assert await controller.commit()
         assert (table.writes, controller.ready, admitted.pods) == (1, True, {})
+    finally:
+        running.cancel()
+
+
+async def test_review_keeps_connections_that_a_dns_name_may_have_allowed(
+    table: MemoryTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The addresses are in this node's kernel for its own pods, and unknown here for those of other nodes."""
+    ends = [("10.32.0.5", "203.0.113.1"), ("10.32.0.5", "203.0.113.2"), ("10.32.0.6", "10.32.0.5")]
+    tracked = [
+        flows.TrackedFlow(flows.Flow(ip_address(source).packed, ip_address(target).packed, 6, 443), cast(Any, None))
+        for source, target in ends
+    ]
+    ended: list[flows.TrackedFlow] = []
+    monkeypatch.setattr(flows, "list_tracked_flows", lambda addresses: tracked)
+    monkeypatch.setattr(flows, "terminate_flows", lambda denied, own: ended.extend(denied) or len(denied))  # type: ignore[func-returns-value]
+    monkeypatch.setattr("weave_py.npc.kernel.bridge.list_node_addresses", frozenset)
+    controller = make_controller(table)
+    for name, node, address in (("db", "n1", "10.32.0.5"), ("far", "n2", "10.32.0.6")):
+        pod = {
+            "metadata": {"namespace": "shop", "name": name},
+            "spec": {"nodeName": node},
+            "status": {"podIP": address},
+        }
+        controller.apply(POD, POD.trim(pod))
+    metadata = {"namespace": "shop", "name": "out", "annotations": {EGRESS_NAMES: "api.example.com"}}
+    controller.apply(NETWORK_POLICY, {"metadata": metadata, "spec": {"policyTypes": ["Egress"]}})
+    running = await start(controller)
+    try:
+        for kind in KINDS:
+            controller.mark_listed(kind)
+        await until(lambda: bool(ended))
+        assert ended == [tracked[1]]
     finally:
         running.cancel()
