@@ -15,7 +15,8 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
     if not Path(path).exists():
         return
     try:
-        degraded = next(client.stream_responses(path, {"ask": "status"}, TIMING.npc_timeout), {})["answer"]["degraded"]
+        status = next(client.stream_responses(path, {"ask": "status"}, TIMING.npc_timeout), {})["answer"]
+        degraded = status["degraded"]
     except (OSError, ValueError, KeyError) as failure:
         yield error(
             f"weave-npc does not answer at {path} ({failure}): network policy is not kept up to date",
@@ -23,6 +24,9 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
             key="weave-npc",
         )
         return
+    if unread := status.get("warnings", {}).get("cluster-policies"):
+        what, _, remedy = unread.partition(": ")
+        yield error(what, remedy, key="cluster-policies")
     for reason, text in degraded.items():
         what, _, remedy = text.partition(": ")
         yield error(

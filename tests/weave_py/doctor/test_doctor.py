@@ -406,6 +406,7 @@ def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> Non
     path = tmp_path / "npc.sock"
     assert [*policy.find_unenforced_policy(CheckedHost(), str(path))] == [], "there is no weave-npc here"
     degraded = {"node": "the cluster has no node HOST1: HOSTNAME must be its name there", "other": "no memory"}
+    warnings = {"cluster-policies": "ClusterNetworkPolicies are not enforced: add a rule", "log": "no log"}
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
         server.bind(str(path))
         server.listen()
@@ -414,13 +415,14 @@ def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> Non
             caller, _ = server.accept()
             with caller:
                 assert caller.recv(100) == b'{"ask": "status"}\n'
-                caller.sendall(json.dumps({"answer": {"degraded": degraded}}).encode() + b"\n")
+                caller.sendall(json.dumps({"answer": {"degraded": degraded, "warnings": warnings}}).encode() + b"\n")
 
         thread = threading.Thread(target=answer)
         thread.start()
-        node, other = policy.find_unenforced_policy(CheckedHost(), str(path))
+        forbidden, node, other = policy.find_unenforced_policy(CheckedHost(), str(path))
         thread.join()
     assert node.what == "network policy is not enforced: the cluster has no node HOST1"
+    assert (forbidden.what, forbidden.remedy) == ("ClusterNetworkPolicies are not enforced", "add a rule")
     assert node.remedy == "HOSTNAME must be its name there"
     assert other.remedy.startswith("see 'weave npc status'")
     (gone,) = policy.find_unenforced_policy(CheckedHost(), str(path))
