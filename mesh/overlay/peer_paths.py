@@ -63,7 +63,9 @@ class _PathDescriber:
             path = PeerPath(peer, PathKind.RELAYED, hop, None if default == hop else default)
         if connection is not None:
             return path._replace(reason=self._explain_unused_link(connection), address=connection.address)
-        target, nat_reason = self._find_target(peer), router.nat.explain_missing_link(peer)
+        target = self._find_target(peer)
+        # Without discovery, only the given peers are expected to have links.
+        nat_reason = router.nat.explain_missing_link(peer) if target or router.config.discovery else ""
         failed = target is not None and target.state in _FAILED
         reason = nat_reason or ("no TCP connection can be made" if failed else "")
         return path._replace(reason=reason, address=target.address if target else "", across_nat=bool(nat_reason))
