@@ -30,6 +30,8 @@ _FRAMES_LIMIT_S = 5.0
 # Gossip repairs a lost message within 30 s, and a larger path MTU is found within 60 s. Agreement follows both.
 _STATE_LIMIT_S, _PATHS_LIMIT_S, _AGREE_LIMIT_S = 45.0, 60.0, 75.0
 _DOCTOR_LIMIT_S = 20.0
+# Far below the 60 s after which a silent connection times out.
+_DETOUR_LIMIT_S = 15.0
 # Load delays the routers' work but not their timers, so strict limits grow by a margin, not by a factor.
 _LOAD_MARGIN_S = 5.0
 # A check that takes longer is shown with what it waited for.
@@ -100,6 +102,8 @@ class Runner:
             self._cluster.start_all()
         elif not outcome.unavailable:
             outcome.record("doctor", list(doctor.check_symptom(self._cluster, step)))
+        if step.is_survivable(self._plan.variant):
+            self._check_detours(outcome)
         self._advance_faults(faults, outcome)
         if not step.number:
             self._replenish_containers(2)
@@ -154,6 +158,14 @@ class Runner:
 
     def _extend_limit(self, seconds: float) -> float:
         return seconds + (_LOAD_MARGIN_S if self._strict else seconds) * (load_factor() - 1)
+
+    def _check_detours(self, outcome: Outcome) -> None:
+        """Check, before the healing, that every pair and every flood gets around the fault."""
+        begun = time.monotonic()
+        self._prober.begin_rounds()
+        completions = self._await_round(begun + self._extend_limit(_DETOUR_LIMIT_S))
+        incomplete = [traffic for traffic, completed in completions.items() if completed == math.inf]
+        outcome.record("detours", [f"{traffic}: no complete round while the fault lasted" for traffic in incomplete])
 
     def _check_state(self, outcome: Outcome, healed: float) -> None:
         inspector = self._inspector

@@ -13,7 +13,7 @@ import pytest
 from lab.chaos import checks, delivery, doctor, exemptions
 from lab.chaos.delivery import Delivery, Probe, Traffic
 from lab.chaos.faults import INJECTORS
-from lab.chaos.plan import ROUTER_AWAY, Fault, Kind, Options, Release, Topology, Variant, Verb, make_plan
+from lab.chaos.plan import ROUTER_AWAY, Fault, Kind, Options, Release, Step, Topology, Variant, Verb, make_plan
 from lab.chaos.summary import Outcome, format_summary
 from lab.chaos.workload import Container
 from lab.router import peer_name
@@ -59,6 +59,21 @@ def test_plans_send_no_command_to_a_router_that_is_away() -> None:
             away = {fault.host for fault in step.faults if fault.kind in ROUTER_AWAY}
             commands = [action for action in step.actions if action.verb not in (Verb.END, Verb.GROUP)]
             assert not away & {host for action in commands for host in (action.host, action.other)}, step
+
+
+@pytest.mark.parametrize(
+    ("kinds", "variant", "expected"),
+    [
+        ([Kind.CUT_LINK], PAIR, True),
+        ([Kind.CUT_LINK], replace(PAIR, topology=Topology.CHAIN), False),
+        ([Kind.CUT_UDP], replace(PAIR, topology=Topology.CHAIN), True),
+        ([Kind.CUT_UDP], replace(PAIR, releases=(Release.CURRENT, Release.WEAVE_NET)), False),
+        ([Kind.NAT, Kind.CUT_LINK], PAIR, False),
+        ([Kind.ISOLATE_HOST], PAIR, False),
+    ],
+)
+def test_detours_are_required_only_where_one_exists(kinds: list[Kind], variant: Variant, expected: bool) -> None:
+    assert Step(1, tuple(Fault(kind, 1) for kind in kinds), 1, ()).is_survivable(variant) == expected
 
 
 def test_kinds_that_do_not_apply_are_refused() -> None:
@@ -181,8 +196,9 @@ def test_summary_has_times_counts_and_faults_that_did_not_run() -> None:
         "--seed 1 --topology full --no-password --data-paths mixed --faults cut-udp,remove-vxlan,lower-mtu",
         "--seed 2 --topology chain --no-password --data-paths fastdp --faults kill,suspend,cut-link",
         "--seed 3 --topology full --password --faults state-lost,isolate-host,reboot",
+        "--seed 8 --topology full --password --faults nat,nat-reboot,cut-link",
     ],
-    ids=["full", "chain", "password"],
+    ids=["full", "chain", "password", "nat"],
 )
 def test_fixed_seed_ends_without_a_violation(options: str) -> None:
     done = run_chaos(*options.split(), "--hosts", "5", "--steps", "3", "--longest", "2")
