@@ -61,6 +61,8 @@ class Gateway:
         )
         # A TCP connection whose mapping is lost must not get a new one.
         self._set_conntrack(tcp_loose=0)
+        # If br_netfilter is loaded, the rules would also apply to frames within the LAN.
+        run(*inside(namespace, "sysctl", "-q", "--ignore", "net.bridge.bridge-nf-call-iptables=0"))
 
     def allocate_address(self) -> str:
         """Return the next free address of the LAN."""
