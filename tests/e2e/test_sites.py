@@ -1,0 +1,132 @@
+"""Routers across sites: dead links, NAT gateways and relays. `script/bench sites` measures the times."""
+
+import time
+from functools import partial
+
+import pytest
+
+from lab.router import peer_name, wait_until
+from lab.wan import scenarios, stress
+from lab.wan.gateway import Nat
+from lab.wan.scenarios import build_triangle
+from lab.wan.testbed import PASSWORD, create_wan
+
+# Far below the 60 s after which a silent connection times out.
+LIMIT_S = 20.0
+pytestmark = pytest.mark.slow
+
+
+@pytest.mark.parametrize(
+    ("password", "fastdp", "nat"),
+    [(PASSWORD, True, None), (None, False, None), (None, True, None), (PASSWORD, True, Nat.PORT_PRESERVING)],
+    ids=["encrypted", "sleeve", "vxlan", "punched"],
+)
+def test_dead_link_is_left_for_a_relay_until_it_works(password: str | None, fastdp: bool, nat: Nat | None) -> None:
+    with create_wan(password=password, fastdp=fastdp) as wan:
+        triangle = build_triangle(wan, nat)
+        for udp_from in (triangle.sender, triangle.receiver, None):
+            scenarios.break_link(wan, triangle, udp_from=udp_from, limit=LIMIT_S, hold=0, watch=0)
+        # The tests of false failovers rely on this count.
+        assert sum(router.count_failovers() for router in wan.routers.values()) >= 3
+
+
+def test_dead_link_with_direct_routing_is_left_for_a_relay() -> None:
+    with create_wan(password=None) as wan:
+        triangle = build_triangle(wan, Nat.PORT_PRESERVING, same_lan=True)
+
+        def routes_directly() -> bool:
+            links = wan.routers[triangle.sender].report()["Router"]["Connections"]
+            return any((link["Attrs"] or {}).get("direct") for link in links)
+
+        wait_until("the link routes directly", routes_directly, LIMIT_S)
+        scenarios.break_link(wan, triangle, limit=LIMIT_S, hold=0, watch=0)
+
+
+def test_names_and_address_requests_avoid_a_dead_link() -> None:
+    with create_wan() as wan:
+        hub, owner, asker = map(wan.add_host, ("hub", "owner", "asker"))
+        # Only one router owns addresses, and the containers have theirs outside of its range.
+        flags = ("--ipalloc-range", "10.48.0.0/16", "--ipalloc-init", f"seed={peer_name(owner.number)}")
+        for host in wan.hosts:
+            wan.start(host, [hub] if host is not hub else [], *flags, "--dns-listen-address=127.0.0.1:53", dns=True)
+        wan.await_way(asker, owner, "direct")
+        with wan.ping(asker, owner):
+            wan.drop(asker, owner)
+            wan.await_way(asker, owner, "via hub", timeout=LIMIT_S)
+            address = wan.routers[asker].allocate("web", timeout=LIMIT_S).partition("/")[0]
+            wan.routers[asker].add_name("web.weave.local", "web", address)
+            wait_until("the name arrives", lambda: address in wan.routers[owner].get("/status/dns"), 5)
+
+
+@pytest.mark.parametrize("nat", [Nat.SYMMETRIC, Nat.PORT_PRESERVING], ids=lambda nat: nat.value)
+def test_host_is_reachable_again_after_its_gateway_reboots(nat: Nat) -> None:
+    with create_wan() as wan:
+        scenarios.reboot_gateway(wan, nat, limit=LIMIT_S, watch=0)
+
+
+def test_17_of_30_pairs_of_gateways_get_a_direct_link_and_the_others_a_relay() -> None:
+    with create_wan() as wan:
+        seconds = scenarios.connect_nat_pairs(wan, limit=2 * LIMIT_S)
+        punchable = list(filter(scenarios.can_punch, seconds))
+        assert (len(punchable), len(seconds)) == (17, 30)
+        assert [(one.name, other.name) for one, other in punchable if seconds[one, other] is None] == []
+        # The host behind the full cone could relay too, but is no public host.
+        for pair in [pair for pair in seconds if pair not in punchable]:
+            wan.await_way(*pair, "via hub", timeout=LIMIT_S)
+
+
+def test_hosts_behind_one_gateway_talk_directly_in_the_kernel() -> None:
+    with create_wan(password=None) as wan:
+        pair = scenarios.share_gateway(wan, limit=LIMIT_S)
+        wait_until("the kernel forwards", partial(scenarios.is_forwarded_by_kernel, wan, pair), LIMIT_S, 1.0)
+
+
+def test_hosts_behind_nat_go_on_without_their_hub() -> None:
+    with create_wan() as wan:
+        triangle = build_triangle(wan, Nat.PORT_PRESERVING)
+        scenarios.kill_hub(wan, triangle, limit=LIMIT_S, watch=0)
+        for host in (triangle.sender, triangle.receiver):
+            router = wan.routers[host]
+            wait_until("the hub is gone", lambda router=router: len(router.report()["Router"]["Peers"]) == 2, LIMIT_S)
+        wan.await_way(triangle.sender, triangle.receiver, "direct", timeout=LIMIT_S)
+
+
+def test_frames_use_tcp_until_the_gateway_passes_udp() -> None:
+    with create_wan() as wan:
+        scenarios.block_udp(wan, limit=LIMIT_S, hold=0)
+
+
+def test_near_relay_is_preferred_to_one_with_a_lower_name() -> None:
+    with create_wan() as wan:
+        assert scenarios.choose_relay(wan, limit=3 * LIMIT_S).way == "via near"
+
+
+@pytest.mark.parametrize("password", [PASSWORD, None], ids=["encrypted", "vxlan"])
+def test_blocked_event_loop_does_not_look_like_a_dead_link(password: str | None) -> None:
+    with create_wan(password=password) as wan:
+        stress.install_blocking_hook(wan)
+        assert stress.block_event_loop(wan, build_triangle(wan)) == 0
+
+
+@pytest.mark.long
+def test_lossy_link_is_not_given_up() -> None:
+    with create_wan() as wan:
+        assert stress.lose_packets(wan, build_triangle(wan), 300) == 0
+
+
+@pytest.mark.long
+def test_saturated_link_is_not_given_up() -> None:
+    with create_wan() as wan:
+        assert stress.saturate_uplink(wan, build_triangle(wan), 60) == 0
+
+
+@pytest.mark.long
+def test_idle_host_stays_reachable_behind_a_gateway_with_short_timeouts() -> None:
+    with create_wan() as wan:
+        hub, host = wan.add_host("hub"), wan.add_host("host", Nat.SYMMETRIC)
+        host.gateway.set_timeouts(udp=15, tcp=20)
+        wan.start_star([hub])
+        wan.await_way(hub, host, "direct")
+        for _ in range(3):
+            time.sleep(23)
+            assert wan.trace(hub, host).way == "direct"
