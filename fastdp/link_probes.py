@@ -31,7 +31,7 @@ class ProberEffects(Protocol):
 class FastProber:
     """`mesh.base.probing.Prober`. `mtu` is the bridge's, in bytes. `kernel_answers` if the peer has eBPF."""
 
-    name = "fastdp"
+    hears_peer = True
 
     def __init__(
         self,

@@ -54,7 +54,6 @@ def parse_probe(frame: bytes) -> Probe | None:
 class SleeveProber:
     """`mesh.base.probing.Prober`. `send_special(frame, df)` sends a special frame to the peer."""
 
-    name = "sleeve"
     can_probe = True
 
     def __init__(
@@ -81,6 +80,13 @@ class SleeveProber:
     @property
     def works(self) -> bool:
         return not self._link.reason
+
+    @property
+    def hears_peer(self) -> bool:
+        return self._deaf_at is None or self._deaf_at != self._count_datagrams()
+
+    def _count_datagrams(self) -> int:
+        return self._channel.counts.get("datagrams-in", 0)
 
     def attach(self, events: ProbeEvents) -> None:
         self._events = events
@@ -131,8 +137,7 @@ class SleeveProber:
         """Handle the acknowledgement of an MTU test, which proves only the direction towards the peer."""
         if (tag, payload) != _MTU_TEST_ACK or self._events is None:
             return
-        datagrams = self._channel.counts.get("datagrams-in", 0)
         if self._purpose is ProbePurpose.RETRY:
-            self._deaf_at = datagrams
-        elif self._purpose is ProbePurpose.RECOVERY and datagrams != self._deaf_at:
+            self._deaf_at = self._count_datagrams()
+        elif self._purpose is ProbePurpose.RECOVERY:
             self._events.on_reply(self, self._serial)

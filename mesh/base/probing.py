@@ -52,16 +52,16 @@ class Prober(Protocol):
     """Failure detection's access to one data path of one link."""
 
     @property
-    def name(self) -> str:
-        """The data path's name."""
-
-    @property
     def works(self) -> bool:
         """Whether the data path is established and not on hold."""
 
     @property
     def can_probe(self) -> bool:
         """Whether the peer answers probes on this data path. If not, a later data path's probes stand in."""
+
+    @property
+    def hears_peer(self) -> bool:
+        """False while replies come over TCP only, and the direction towards us is still silent."""
 
     @property
     def min_frames(self) -> float:

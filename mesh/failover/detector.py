@@ -102,7 +102,7 @@ class LinkDetector:
     @property
     def is_recovering(self) -> bool:
         """Whether a silent path has begun to reply again."""
-        return any(silence.replies for silence in self._silent.values())
+        return any(silence.replies and prober.hears_peer for prober, silence in self._silent.items())
 
     def request_probe(self) -> None:
         """Probe the link even if we send no frames, at the next tick in which none of the peer's arrives."""
@@ -223,7 +223,7 @@ class LinkDetector:
             elif now - silence.replied_at > timing.silence + 2 * (self.history.round_trip or 0.0):
                 silence.replies = 0
             left_to_heartbeats = now - silence.since > timing.silence_handover and not prober.works
-            if silence.replies >= round(recovery_s / timing.probe_tick) or left_to_heartbeats:
+            if (silence.replies >= round(recovery_s / timing.probe_tick) and prober.hears_peer) or left_to_heartbeats:
                 del self._silent[prober]
                 if silence.bypassed:
                     prober.set_bypassed(False)

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from mesh.base.probing import MAX_SERIAL, Prober
 
-_KEPT_PROBES = 100
+_KEPT_PROBES = 160
 _MIN_SAMPLES = 10
 # Fewer lost probes are no sign of a lossy link: each outage costs one.
 _MIN_LOSSES = 3

@@ -97,7 +97,11 @@ class Differ:
             return random.randbytes(self.size() % 1600)
         if draw < 0.15:
             return bytes(random.choice((14, 22, 100, 1414)))
-        if draw < 0.2:
+        if draw < 0.17:
+            return random.choice(
+                (bytes(14) + bytes((random.randrange(4),)), bytes(12) + b"\x88\xb5")
+            ) + random.randbytes(2)
+        if draw < 0.22:
             return (b"\xff" * 6 + source + b"\x08\x06" + random.randbytes(8)).ljust(60, b"\0")
         built = bytearray(self.packet(destination, source, self.size() % 9000).to_bytes())
         if random.random() < 0.15:
@@ -260,7 +264,9 @@ class Differ:
                     raise
                 time.sleep(0.002)
             else:
-                return
+                break
+        expected, *others = (stack.take_activity() for stack in self.all())
+        assert others == [expected, expected], "the activity of the links"
 
     def _assert_same(
         self,

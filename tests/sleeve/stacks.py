@@ -14,6 +14,7 @@ from typing import Any
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
+from mesh.base.probing import Activity
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.frames import split_run
@@ -21,6 +22,7 @@ from mesh.overlay.table import TableWriter
 from sleeve.datagram import PlainSession, SealedSession, Session, decode_frames
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
 from sleeve.path import PacketPath
+from sleeve.probes import parse_probe
 from sleeve.python_path import PythonPath
 from tests.sleeve.offload import Vnet, cut
 
@@ -264,9 +266,12 @@ class Stack:
         return frames
 
     def read_sent(self) -> list[Sent]:
-        """Read the frames at the neighbours, except special frames."""
+        """Read the frames at the neighbours, except special frames other than replies to probes."""
         batches = [neighbour.read_sent()[0] for neighbour in self.neighbours.values()]
-        return [sent for sents in batches for sent in sents if any(sent[4][:14])]
+        return [sent for sents in batches for sent in sents if any(sent[4][:14]) or parse_probe(sent[4])]
+
+    def take_activity(self) -> dict[PeerName, Activity]:
+        return {link.peer: link.channel.take_activity() for link in self.data_path.links()}
 
     @property
     def counts(self) -> Counter[str]:

@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.base.names import PeerName
-from mesh.failover.status import LinkState
+from mesh.failover.status import LinkState, LinkStatus
 from tests.mesh.failover.probed import FASTDP, SLEEVE, ProbedMesh
 from tests.mesh.faults import Shape
 from tests.mesh.test_faults import run_steps
@@ -232,21 +232,21 @@ def test_idle_links_get_no_probes_and_no_ticks():
     assert all(node.router.failover._timer is None for node in mesh.nodes.values())
 
 
-def lose_packets_for_ten_minutes(seed: int, older: tuple[int, ...]) -> None:
+def lose_packets_for_ten_minutes(seed: int, older: tuple[int, ...]) -> LinkStatus:
     mesh = ProbedMesh(seed=seed, older=older, round_trip=0.15)
     mesh.loss = 0.05
     mesh.stream(SENDER, RECEIVER, mesh.rng.choice((0.15, 0.5, 1.0)), answered=seed % 2 == 0)
     mesh.clock.run(600)
     assert not mesh.count_events()
-    status = mesh.read_status(SENDER, RECEIVER)
-    assert 0 < status.loss < 0.3
-    assert status.round_trip == pytest.approx(0.15, rel=0.1)
+    return mesh.read_status(SENDER, RECEIVER)
 
 
 @pytest.mark.parametrize("older", RELEASES)
 @pytest.mark.parametrize("seed", [1, 2])
-def test_lossy_link_is_kept(seed, older):
-    lose_packets_for_ten_minutes(seed, older)
+def test_lossy_link_is_kept_and_measured(seed, older):
+    status = lose_packets_for_ten_minutes(seed, older)
+    assert 0.03 < status.loss < 0.2
+    assert status.round_trip == pytest.approx(0.15, rel=0.1)
 
 
 @pytest.mark.long

@@ -1,0 +1,60 @@
+"""Failover on the data paths that `test_sites.py` leaves out, and from fastdp to sleeve."""
+
+import pytest
+
+from lab.router import wait_until
+from lab.traffic import ping
+from tests.clusters import Cluster, cluster, mesh_links
+from tests.e2e.fast_links import NO_BPF, all_fast, containers, filter_vxlan, paths, terminations
+
+LIMIT_S = 20
+
+
+def start_triangle(testbed: Cluster, *flags: str, without: tuple[str, ...] = ()) -> str:
+    """Start three routers, and return the container of the second."""
+    for number in (1, 2, 3):
+        testbed.start(number, list(range(1, number)), *flags, without=without)
+    testbed.await_links(mesh_links(3))
+    attached = containers(testbed)
+    testbed.await_routes()
+    return attached[2]
+
+
+def await_log(testbed: Cluster, sender: str, text: str) -> None:
+    """Send pings from the second host to the third, until one of the two has logged this text."""
+
+    def is_logged() -> bool:
+        ping(sender, "10.32.0.3")
+        return any(text in testbed.routers[number].log for number in (2, 3))
+
+    wait_until(text, is_logged, LIMIT_S)
+    wait_until("pings are answered", lambda: ping(sender, "10.32.0.3"), LIMIT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["sleeve in Python", "per-peer VXLAN", "VXLAN without offloads", "direct routing"])
+def test_link_that_drops_udp_is_left_for_a_relay(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    if path == "sleeve in Python":
+        monkeypatch.setenv("WEAVE_SLEEVE", "python")
+    flags = ("--flow-cache=off", "--direct-routing=off") if path == "VXLAN without offloads" else ()
+    with cluster(fastdp=path != "sleeve in Python") as testbed:
+        sender = start_triangle(testbed, *flags, without=NO_BPF if path == "per-peer VXLAN" else ())
+        testbed.underlay.block(3, 2)
+        await_log(testbed, sender, "link withdrawn")
+        for number in (2, 3):
+            testbed.underlay.clear(number)
+        await_log(testbed, sender, "link works again")
+
+
+def test_blocked_vxlan_port_is_left_for_sleeve_and_not_for_a_relay() -> None:
+    with cluster(fastdp=True) as testbed:
+        sender = start_triangle(testbed, "--direct-routing=off")
+        wait_until("all links use fastdp", lambda: all_fast(testbed), LIMIT_S)
+        ended = terminations(testbed)
+        filter_vxlan(testbed, 3, f"ip saddr {testbed.underlay.host(2).address} drop")
+        await_log(testbed, sender, "on hold: probes are not answered")
+        assert "sleeve" in paths(testbed, 2).values()
+        filter_vxlan(testbed, 3)
+        wait_until("all links use fastdp again", lambda: all_fast(testbed), LIMIT_S)
+        assert terminations(testbed) == ended
+        assert not any("link withdrawn" in router.log for router in testbed.routers.values())

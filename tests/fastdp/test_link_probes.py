@@ -1,0 +1,56 @@
+"""The probes of a fastdp link, and its hold while they are not answered."""
+
+from unittest.mock import Mock, call
+
+import pytest
+
+from fastdp.codec import ControlTag, encode_heartbeat_probe, encode_probe_request
+from fastdp.link_probes import FastProber
+from mesh.base.probing import ProbeKind, ProbePurpose
+from tests.fastdp.test_link import MTU, UID, Side
+
+
+def make_prober(*, kernel_answers: bool = True) -> tuple[FastProber, Mock, Side]:
+    side, effects = Side(weave_py=True), Mock(direct=False)
+    side.establish()
+    prober = FastProber(effects, side.link, UID, MTU, peer_detects=True, kernel_answers=kernel_answers)
+    prober.attach(effects)
+    return prober, effects, side
+
+
+@pytest.mark.parametrize(
+    ("purpose", "kernel_answers", "for_kernel"),
+    [
+        (ProbePurpose.FIRST, True, {1, 2}),
+        (ProbePurpose.RETRY, True, {1}),
+        (ProbePurpose.RECOVERY, True, set()),
+        (ProbePurpose.FIRST, False, set()),
+    ],
+)
+def test_probe_is_for_the_kernel_only_if_that_can_answer(purpose, kernel_answers, for_kernel):
+    prober, effects, _ = make_prober(kernel_answers=kernel_answers)
+    for serial in (1, 2):
+        prober.send_probe(serial, purpose)
+        heartbeat = encode_heartbeat_probe(UID, MTU, True, ProbeKind.REQUEST, serial)
+        effects.send_special.assert_called_with(
+            encode_probe_request(MTU, serial) if serial in for_kernel else heartbeat
+        )
+
+
+def test_heartbeat_probe_is_answered_and_its_reply_reported():
+    prober, effects, _ = make_prober()
+    request, reply = (encode_heartbeat_probe(UID, MTU, True, kind, 9) for kind in ProbeKind)
+    prober.on_heartbeat(request)
+    prober.on_heartbeat(reply)
+    assert effects.mock_calls == [call.send_special(reply), call.on_reply(prober, 9)]
+
+
+def test_bypassed_link_is_on_hold_at_both_ends():
+    (prober, _, ours), (peers_prober, _, theirs) = make_prober(), make_prober()
+    for bypassed in (True, False):
+        ours.events.clear()
+        prober.set_bypassed(bypassed)
+        theirs.link.on_control(*ours.events[0], 0.0)
+        assert ours.events[0][0] == ControlTag.HEALTH
+        assert prober.works == peers_prober.works == (not bypassed)
+        assert theirs.link.reason.startswith("probes are not answered on UDP port 6784") == bypassed

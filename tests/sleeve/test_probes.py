@@ -1,0 +1,86 @@
+"""Both packet paths answer probes without the link's logic, and report the first frame of an idle link."""
+
+from collections.abc import Iterator
+from unittest.mock import Mock, call
+
+import pytest
+
+from mesh.base.names import PeerName
+from mesh.base.probing import Activity, ProbeKind, encode_looped_probe
+from sleeve.datagram import frame_header
+from sleeve.probes import MAX_REPLIES, encode_probe
+from tests.sleeve.nodes import NO_CORE
+from tests.sleeve.offload import Vnet
+from tests.sleeve.stacks import LOCAL, OURSELF, REMOTE, Stack
+
+pytest.importorskip("sleeve._sleeve", reason=NO_CORE)
+ENCRYPTED, PLAIN = PeerName(2), PeerName(3)
+REQUEST, REPLY = (encode_probe(kind, 7) for kind in ProbeKind)
+
+
+@pytest.fixture(params=["native", "python"])
+def stack(request) -> Iterator[Stack]:
+    stack = Stack(request.param)
+    yield stack
+    stack.close()
+
+
+def pack(source: PeerName, destination: PeerName, frame: bytes) -> bytes:
+    return frame_header(source, destination, len(frame)) + frame
+
+
+def attach_events(stack: Stack, peer: PeerName):
+    [prober] = next(link for link in stack.data_path.links() if link.peer == peer).list_probers()
+    events = Mock()
+    prober.attach(events)
+    return prober, events
+
+
+def test_probe_is_answered_and_is_no_activity(stack):
+    prober, events = attach_events(stack, ENCRYPTED)
+    stack.neighbours[ENCRYPTED].send(pack(ENCRYPTED, OURSELF, REQUEST))
+    stack.settle()
+    assert stack.read_sent() == [(ENCRYPTED, True, OURSELF, ENCRYPTED, REPLY)]
+    assert (events.mock_calls, prober.take_activity()) == ([], Activity())
+    assert not stack.path.counts["core-to-python"]
+
+
+def test_reply_goes_to_the_peers_address_only(stack):
+    for peer in (ENCRYPTED, PLAIN):
+        neighbour = stack.neighbours[peer]
+        neighbour.foreign_sock.sendto(neighbour.session.seal(pack(peer, OURSELF, REQUEST), True), neighbour.to)
+    stack.settle()
+    assert [sent[0] for sent in stack.read_sent()] == [ENCRYPTED]
+
+
+def test_replies_are_rate_limited(stack):
+    stack.neighbours[PLAIN].send(pack(PLAIN, OURSELF, REQUEST) * (3 * MAX_REPLIES))
+    stack.settle()
+    assert len(stack.read_sent()) == MAX_REPLIES
+
+
+@pytest.mark.parametrize(
+    "body", [pack(ENCRYPTED, OURSELF, REPLY), pack(OURSELF, OURSELF, encode_looped_probe(7))], ids=["reply", "looped"]
+)
+def test_reply_reaches_the_detector_and_not_the_bridge(stack, body):
+    prober, events = attach_events(stack, ENCRYPTED)
+    stack.neighbours[ENCRYPTED].send(body)
+    stack.settle()
+    assert (events.mock_calls, stack.injected()) == ([call.on_reply(prober, 7)], [])
+
+
+def test_only_the_first_frame_after_an_idle_period_is_reported(stack):
+    prober, events = attach_events(stack, ENCRYPTED)
+
+    def send_frame() -> None:
+        stack.tap.send(Vnet().to_bytes() + REMOTE + LOCAL + bytes(50))
+        stack.settle()
+
+    send_frame()
+    assert prober.take_activity() == Activity(sent=True)
+    stack.neighbours[ENCRYPTED].send(pack(ENCRYPTED, OURSELF, LOCAL + REMOTE + bytes(50)))
+    stack.settle()
+    assert (prober.take_activity(), events.on_activity.call_count) == (Activity(received=1), 1)
+    assert prober.take_activity() == Activity()
+    send_frame()
+    assert events.on_activity.call_count == 2
