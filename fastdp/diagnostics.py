@@ -94,6 +94,8 @@ def _describe_esp(link: FastForwarder) -> "EspReport | None":
         "Out": _describe_association(outbound),
         "ReceivesInUDP": link.esp.receives_in_udp,
         "SendsInUDP": link.esp.sends_in_udp,
+        "Blocked": link.esp_link is not None and link.esp_link.is_blocked,
+        "NeededMTU": 0 if link.esp_link is None else link.esp_link.needed_mtu,
     }
 
 

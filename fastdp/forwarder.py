@@ -126,7 +126,7 @@ class FastForwarder:
             kernel_answers=params.features.get(PER_PEER_FEATURE) != "1",
         )  # fmt: skip
         self.counts: Counter[str] = Counter()
-        self._esp_link: EspLink | None = None
+        self.esp_link: EspLink | None = None
         self._counters_at_start = LinkCounters()
         self._socket = udp.connect_socket(params.local_address[0], remote, port)
         self._timer = LinkTimer(path.loop, self.link)
@@ -154,8 +154,8 @@ class FastForwarder:
             return
         if tag != ControlTag.INIT_SA_REMOTE:
             self.link.on_control(tag, payload, self._path.loop.time())
-            if self._esp_link is not None:
-                self._esp_link.on_control_message(tag, payload)
+            if self.esp_link is not None:
+                self.esp_link.on_control_message(tag, payload)
         elif self.esp is not None:
             try:
                 self.esp.install_outbound_key(payload)
@@ -163,9 +163,9 @@ class FastForwarder:
                 self._events.on_failed(OverlayError(str(error)))
             else:
                 self.link.on_key_installed(self._path.loop.time(), in_udp=self.esp.sends_in_udp)
-                if self.esp.supports_udp and self._esp_link is None and not self._stopped:
+                if self.esp.supports_udp and self.esp_link is None and not self._stopped:
                     loop, mtu = self._path.loop, self._path.mtu
-                    self._esp_link = EspLink(loop, self.esp, self.link, mtu, self.send_control, self.log_event)
+                    self.esp_link = EspLink(loop, self.esp, self.link, mtu, self.send_control, self.log_event)
         self._timer.arm()
 
     def list_probers(self) -> Sequence[Prober]:
@@ -194,8 +194,8 @@ class FastForwarder:
         self._stopped = True
         self.link.stop()
         self._timer.stop()
-        if self._esp_link is not None:
-            self._esp_link.stop()
+        if self.esp_link is not None:
+            self.esp_link.stop()
         self._socket.close()
         if self.link.confirmed:
             self._path.unregister(self)
@@ -254,16 +254,16 @@ class FastForwarder:
         self._timer.arm()
         if valid:
             self.prober.on_heartbeat(frame)
-        if valid and self._esp_link is not None:
-            self._esp_link.on_received()
+        if valid and self.esp_link is not None:
+            self.esp_link.on_received()
         return valid
 
     def on_probe_reply(self) -> None:
         if not self._stopped:
             self.link.on_probe_reply(self._path.loop.time())
             self._timer.arm()
-            if self._esp_link is not None:
-                self._esp_link.on_received()
+            if self.esp_link is not None:
+                self.esp_link.on_received()
 
     # --- effects of the link's state machine and of its prober ---
 

@@ -18,6 +18,8 @@ class EspReport(TypedDict, total=False):
     Out: AssociationReport | None
     ReceivesInUDP: bool  # ESP in UDP, because plain ESP does not arrive here
     SendsInUDP: bool  # because plain ESP does not arrive at the peer
+    Blocked: bool  # the peer is reachable, but no ESP arrives
+    NeededMTU: int  # the --mtu with which ESP in UDP would fit the path, if that is the obstacle; otherwise 0
     Problem: str
 
 

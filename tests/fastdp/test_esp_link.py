@@ -13,6 +13,7 @@ import pytest
 
 from fastdp import esp, udp
 from fastdp.codec import ControlTag
+from fastdp.diagnostics import _describe_esp
 from fastdp.forwarder import HEALTH_FEATURE, FastForwarder
 from fastdp.ipsec import EspSession, IpsecError, Selector
 from fastdp.maps import KernelRoute, LinkCounters, PathKind
@@ -308,7 +309,8 @@ def test_reason_and_doctor_name_the_mtu_that_esp_in_udp_needs(pair: Pair) -> Non
     pair.one.blocked, pair.one.path_mtu, pair.one.known_mtu = {PLAIN}, 1460, 1460
     pair.start(20)
     assert pair.one.forwarder.reason.endswith("ESP in UDP does not fit the path: it needs --mtu 1368")
-    link = {"Address": "10.0.0.2", "ESP": {}, "Reason": pair.one.forwarder.reason}
+    link = {"Address": "10.0.0.2", "ESP": _describe_esp(pair.one.forwarder)}
+    assert link["ESP"]["Blocked"]
     (finding,) = find_blocked_esp(CheckedHost({"Router": {"Fastdp": {"Links": [link]}}}))
     assert "blocked from 10.0.0.2" in finding.what and finding.remedy.endswith("launch all hosts with --mtu 1368")
 
