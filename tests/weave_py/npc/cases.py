@@ -11,11 +11,14 @@ from typing import Any
 
 from tests.vectors import ROOT
 from tests.weave_py.npc.models import apply_object, delete_object
+from tests.weave_py.npc.names.packets import respond
 from weave_py.kube.resource import BRIDGE_ADDRESSES
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Protocol
 from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
-from weave_py.npc.names.patterns import matches_pattern
+from weave_py.npc.names.addresses import LearnedAddresses
+from weave_py.npc.names.patterns import make_set_name
+from weave_py.npc.names.responses import parse_response
 
 Document = dict[str, Any]
 
@@ -80,18 +83,21 @@ class Cluster:
         apply_object(self.model, kind, document)
 
     def _learn_answer(self, answer: Document) -> None:
-        """Stand in for the learner: the addresses at the end of the CNAME chain count for each name on it."""
-        records = {(record["name"].lower(), record["type"], record["value"]) for record in answer["records"]}
-        aliases = {name: value for name, kind, value in records if kind == "CNAME"}
-        chain = [answer["question"].lower()]
-        while chain[-1] in aliases:
-            chain.append(aliases[chain[-1]])
-        addresses = {ip_address(value).packed for name, _, value in records if name == chain[-1]}
-        namespace, name = answer["pod"].split("/")
+        """Pass a response through the learner's parser and table. Which servers are trusted is the kernel's part."""
+        patterns = self.model.name_patterns_of(self.model.pods[tuple(answer["pod"].split("/"))])
+        sets = {make_set_name(pattern, size): pattern for pattern in patterns for size in (4, 16)}
+        addresses = LearnedAddresses(300)
+        for name in sets:
+            addresses.add_set(name, (), 0)
+        records = [
+            f"{each['name']}. 0 {each['type']} {each['value']}{'.' * (each['type'] == 'CNAME')}"
+            for each in answer["records"]
+        ]
+        if answer["server"] == "cluster" and (resolution := parse_response(respond(answer["question"], *records))):
+            addresses.learn(resolution, 0)
         learned = dict(self.model.learned)
-        for pattern in self.model.name_patterns_of(self.model.pods[namespace, name]):
-            if answer["server"] == "cluster" and any(matches_pattern(pattern, link) for link in chain):
-                learned[pattern] = learned.get(pattern, frozenset()) | addresses
+        for name, pattern in sets.items():
+            learned[pattern] = learned.get(pattern, frozenset()).union(addresses.list_addresses(name))
         self.model.learned = learned
 
     def delete(self, kind: str, namespace: str, name: str) -> None:
