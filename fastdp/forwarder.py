@@ -253,7 +253,7 @@ class FastForwarder:
         valid = not self._stopped and self.link.on_heartbeat(frame, self._path.loop.time())
         self._timer.arm()
         if valid:
-            self.prober.on_heartbeat(frame)
+            self.prober.on_heartbeat(frame, self._path.loop.time())
         if valid and self.esp_link is not None:
             self.esp_link.on_received()
         return valid

@@ -10,7 +10,8 @@ from typing import Protocol
 
 from fastdp.codec import encode_heartbeat_probe, encode_probe_request, parse_heartbeat_probe, parse_probe_serial
 from fastdp.link import FastLink
-from mesh.base.probing import RECEIPT, Activity, ProbeEvents, ProbeKind, ProbePurpose
+from mesh.base.probing import MAX_REPLIES, RECEIPT, Activity, ProbeEvents, ProbeKind, ProbePurpose
+from mesh.base.rate_limit import TokenBucket
 
 # Directly routed packets say nothing about VXLAN, on which the link depends. They count only in numbers that may
 # displace probes.
@@ -52,6 +53,7 @@ class FastProber:
         self._events: ProbeEvents | None = None
         self._activity = Activity()
         self._activity_reported = False
+        self._replies = TokenBucket(MAX_REPLIES, MAX_REPLIES)
 
     @property
     def works(self) -> bool:
@@ -99,14 +101,14 @@ class FastProber:
             self._activity_reported = True
             self._events.on_activity()
 
-    def on_heartbeat(self, heartbeat: bytes) -> None:
+    def on_heartbeat(self, heartbeat: bytes, now: float) -> None:
         """Handle a valid heartbeat, which may be a probe or a reply."""
         if self.can_probe and (probe := parse_heartbeat_probe(heartbeat)) is not None:
             kind, serial = probe
-            if kind is ProbeKind.REQUEST:
-                self._send_heartbeat(ProbeKind.REPLY, serial)
-            else:
+            if kind is ProbeKind.REPLY:
                 self.on_reply(serial)
+            elif self._replies.take(now):
+                self._send_heartbeat(ProbeKind.REPLY, serial)
 
     def on_kernel_reply(self, frame: bytes) -> None:
         # The probes of `fastdp.probes` have no serial number.

@@ -26,8 +26,6 @@ from sleeve.link import ControlTag, SleeveLink
 if TYPE_CHECKING:
     from sleeve.path import PacketChannel
 
-# The most probes of one link that are answered in a second; sleeve/core/rx.c has the same.
-MAX_REPLIES = 50
 _PROBE = struct.Struct(">14xBH")
 # An MTU test that is smaller than all those of path MTU discovery, and its acknowledgement.
 _MTU_TEST = bytes(ETHERNET_HEADER + 10)

@@ -15,7 +15,7 @@ from operator import itemgetter
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
-from mesh.base.probing import Activity, ProbeKind
+from mesh.base.probing import MAX_REPLIES, Activity, ProbeKind
 from mesh.overlay.frames import ETHERNET_HEADER, group_into_runs, is_special, split_run
 from mesh.overlay.interfaces import FrameSink
 from sleeve.datagram import (
@@ -31,7 +31,7 @@ from sleeve.datagram import (
 from sleeve.link import HEARTBEAT_SIZE, Address, build_heartbeat
 from sleeve.path import SECRETBOX, ChannelEvents
 from sleeve.pmtu import UNKNOWN_PAYLOAD
-from sleeve.probes import MAX_REPLIES, encode_probe, parse_probe
+from sleeve.probes import encode_probe, parse_probe
 from sleeve.tap import TapPort
 from sleeve.timing import TIMING
 from sleeve.udp import MAX_GSO_BYTES, SourceAddress, UdpSocket, bind_sockets

@@ -11,6 +11,8 @@ from typing import NamedTuple, Protocol, runtime_checkable
 FAILOVER_FEATURE = "Failover"
 # Serial numbers of probes run from 1 to this. A reply with the number 0 is a receipt, which answers no probe.
 MAX_SERIAL, RECEIPT = 0xFFFF, 0
+# The most probes of one link that are answered in a second; sleeve/core/rx.c has the same.
+MAX_REPLIES = 50
 # Zero MAC addresses keep a looped probe off the bridge. With this EtherType (IEEE 802, local experimental) it is no
 # special frame, which routers would not relay.
 _LOOPED_HEADER = bytes(12) + b"\x88\xb5"

@@ -14,7 +14,7 @@
 #define CONTROL_BYTES CMSG_SPACE(sizeof(int))
 /* The minimum time between two reports about one session's bad datagrams. */
 #define REPORT_INTERVAL_NS UINT64_C(60000000000)
-/* The most probes of one session that are answered in a second; sleeve/probes.py has the same. */
+/* The most probes of one session that are answered in a second; mesh/base/probing.py has the same. */
 #define MAX_REPLIES 50
 
 struct rx {

@@ -2,10 +2,11 @@
 
 import pytest
 
-from lab.router import wait_until
+from lab.router import peer_name, wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster, mesh_links
-from tests.e2e.fast_links import NO_BPF, all_fast, containers, filter_vxlan, paths, terminations
+from tests.e2e.esp import NO_ESP
+from tests.e2e.fast_links import NO_BPF, all_fast, containers, filter_vxlan, paths, started, terminations
 
 LIMIT_S = 20
 
@@ -31,6 +32,11 @@ def await_log(testbed: Cluster, sender: str, text: str) -> None:
     wait_until("pings are answered", lambda: ping(sender, "10.32.0.3"), LIMIT_S)
 
 
+def routes_directly(testbed: Cluster) -> bool:
+    routes = testbed.routers[2].report()["Router"]["UnicastRoutes"]
+    return {"Dest": peer_name(3), "Via": peer_name(3)} in routes
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("path", ["sleeve in Python", "per-peer VXLAN", "VXLAN without offloads", "direct routing"])
 def test_link_that_drops_udp_is_left_for_a_relay(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,7 +49,7 @@ def test_link_that_drops_udp_is_left_for_a_relay(path: str, monkeypatch: pytest.
         await_log(testbed, sender, "link withdrawn")
         for number in (2, 3):
             testbed.underlay.clear(number)
-        await_log(testbed, sender, "link works again")
+        wait_until("the link is back", lambda: routes_directly(testbed), LIMIT_S)
 
 
 def test_blocked_vxlan_port_is_left_for_sleeve_and_not_for_a_relay() -> None:
@@ -58,3 +64,14 @@ def test_blocked_vxlan_port_is_left_for_sleeve_and_not_for_a_relay() -> None:
         wait_until("all links use fastdp again", lambda: all_fast(testbed), LIMIT_S)
         assert terminations(testbed) == ended
         assert not any("link withdrawn" in router.log for router in testbed.routers.values())
+
+
+@pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
+def test_encrypted_link_that_drops_everything_is_left_for_a_relay() -> None:
+    with cluster(fastdp=True) as testbed:
+        sender = started(testbed, 3, password="secret", within=2 * LIMIT_S)[2]
+        testbed.underlay.partition([2], [3])
+        await_log(testbed, sender, "link withdrawn")
+        for number in (2, 3):
+            testbed.underlay.clear(number)
+        wait_until("the link is back", lambda: routes_directly(testbed), LIMIT_S)

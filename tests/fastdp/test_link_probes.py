@@ -6,7 +6,7 @@ import pytest
 
 from fastdp.codec import ControlTag, encode_heartbeat_probe, encode_probe_request
 from fastdp.link_probes import FastProber
-from mesh.base.probing import ProbeKind, ProbePurpose
+from mesh.base.probing import MAX_REPLIES, ProbeKind, ProbePurpose
 from tests.fastdp.test_link import MTU, UID, Side
 
 
@@ -37,12 +37,12 @@ def test_probe_is_for_the_kernel_only_if_that_can_answer(purpose, kernel_answers
         )
 
 
-def test_heartbeat_probe_is_answered_and_its_reply_reported():
+def test_heartbeat_probe_is_answered_at_a_limited_rate_and_its_reply_reported():
     prober, effects, _ = make_prober()
     request, reply = (encode_heartbeat_probe(UID, MTU, True, kind, 9) for kind in ProbeKind)
-    prober.on_heartbeat(request)
-    prober.on_heartbeat(reply)
-    assert effects.mock_calls == [call.send_special(reply), call.on_reply(prober, 9)]
+    for heartbeat in [request] * 2 * MAX_REPLIES + [reply]:
+        prober.on_heartbeat(heartbeat, 0.0)
+    assert effects.mock_calls == [call.send_special(reply)] * MAX_REPLIES + [call.on_reply(prober, 9)]
 
 
 def test_bypassed_link_is_on_hold_at_both_ends():

@@ -6,9 +6,9 @@ from unittest.mock import Mock, call
 import pytest
 
 from mesh.base.names import PeerName
-from mesh.base.probing import Activity, ProbeKind, encode_looped_probe
+from mesh.base.probing import MAX_REPLIES, Activity, ProbeKind, encode_looped_probe
 from sleeve.datagram import frame_header
-from sleeve.probes import MAX_REPLIES, encode_probe
+from sleeve.probes import encode_probe
 from tests.sleeve.nodes import NO_CORE
 from tests.sleeve.offload import Vnet
 from tests.sleeve.stacks import LOCAL, OURSELF, REMOTE, Stack
