@@ -14,11 +14,24 @@ _REMOVED = re.compile(
 _PRESERVED = re.compile(r"WEAVE_((TEST|NET|INTEROP)_.*|(MATRIX|GUEST).*|SANITIZE|SLEEVE)")
 # The lab's addresses are unreachable for a proxy. apt does not interpret "*", so it still downloads through one.
 _FIXED = {"LANG": "C.UTF-8", "no_proxy": "*", "NO_PROXY": "*"}
+_OFFLOAD_SETTINGS = {
+    "": {},
+    "on": {"WEAVE_FLOW_CACHE": "on"},
+    "off": {"WEAVE_FLOW_CACHE": "off", "WEAVE_DIRECT_ROUTING": "off"},
+}
+
+
+def read_offload_settings() -> dict[str, str]:
+    """Return the router's variables that WEAVE_TEST_OFFLOAD asks for. Raises ValueError."""
+    mode = os.environ.get("WEAVE_TEST_OFFLOAD", "")
+    if mode not in _OFFLOAD_SETTINGS:
+        raise ValueError(f"WEAVE_TEST_OFFLOAD={mode} is unknown: use on or off, or unset it")
+    return _OFFLOAD_SETTINGS[mode]
 
 
 def uses_offload() -> bool:
     """Return whether routers keep the flow cache and direct routing, which `WEAVE_TEST_OFFLOAD=off` turns off."""
-    return os.environ.get("WEAVE_TEST_OFFLOAD") != "off"
+    return "off" not in read_offload_settings().values()
 
 
 def reset_environment() -> None:

@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from lab.environment import uses_offload
+from lab.environment import read_offload_settings
 from lab.net import Host, LabError, inside, load_factor, run
 
 _HTTP_ADDRESS = "127.0.0.1:6784"
@@ -133,8 +133,9 @@ class Router:
         flags = ["--name", peer_name(self.host.number), "--nickname", self.nickname or f"host{self.host.number}"]
         flags += ["--http-addr", _HTTP_ADDRESS, "--db-prefix", str(self.directory / "weave")]
         flags += [] if self.fastdp else ["--no-fastdp"]
-        if self.foreign is None and self.build is None and not uses_offload():
-            flags += ["--flow-cache=off", "--direct-routing=off"]
+        if self.foreign is None and self.build is None and self.fastdp:
+            for name, value in read_offload_settings().items():
+                flags.append(f"--{name.removeprefix('WEAVE_').lower().replace('_', '-')}={value}")
         flags += ["--ipalloc-range", self.ipam] if self.ipam else []
         return flags if self.dns else [*flags, "--no-dns"]
 

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import os
+import re
 import tempfile
 import time
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,12 +11,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from lab.environment import uses_offload
 from lab.net import LabError, Underlay, attach_veth, load_factor
 from lab.router import Router, peer_name, wait_until, weave
 
 _numbers = itertools.count(1)
 # Timeout in seconds for a router to start. Emulated machines set a longer one.
 _START_TIMEOUT_S = float(os.environ.get("WEAVE_TEST_START", "60"))
+_ASKS_FOR_OFFLOAD = re.compile(r"--(flow-cache|direct-routing)[= ](?!off)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +64,8 @@ class Cluster:
         without: Sequence[str] = (),
     ) -> Router:
         """Start the router of host `number` with these peers (host numbers or addresses), and wait until it answers."""
+        if not uses_offload() and _ASKS_FOR_OFFLOAD.search(" ".join(flags)):
+            pytest.skip("the flow cache and direct routing are off: unset WEAVE_TEST_OFFLOAD")
         router = Router(
             self.underlay.host(number),
             self.directory / f"h{number}",

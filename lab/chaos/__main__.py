@@ -17,7 +17,7 @@ from lab.chaos.cluster import Programs
 from lab.chaos.plan import LONGEST_S, Kind, Options, Plan, Release, Topology, make_plan
 from lab.chaos.runner import Runner
 from lab.chaos.summary import format_summary
-from lab.environment import reset_environment
+from lab.environment import read_offload_settings, reset_environment
 from lab.net import ISOLATE, LabError, require_root, run
 
 
@@ -72,8 +72,9 @@ def main(argv: list[str]) -> int:
         parser.error("--beside-weave-net needs the path of the program weaver of Weave Net 2.8 in WEAVE_NET_ROUTER")
     beside = (Release.EARLIER,) * bool(arguments.beside_build) + (Release.WEAVE_NET,) * arguments.beside_weave_net
     variant = arguments.hosts, arguments.topology, arguments.password, arguments.data_paths
-    options = Options(arguments.steps, arguments.longest, *variant, beside, arguments.faults)
     try:
+        flow_cache = read_offload_settings().get("WEAVE_FLOW_CACHE")
+        options = Options(arguments.steps, arguments.longest, *variant, beside, arguments.faults, flow_cache)
         plan = make_plan(arguments.seed, options)
     except ValueError as error:
         parser.error(str(error))

@@ -133,6 +133,7 @@ class Cluster:
         if node.release is not Release.WEAVE_NET:
             flags += ["--ipalloc-range6", f"{PREFIX6}/64", "--dns-upstream", _UPSTREAM, "--docker-api="]
             flags += ["--mesh-degree", str(variant.degree)] if variant.topology is Topology.DEGREE else []
+        flags += [f"--flow-cache={variant.flow_cache}"] if node.fastdp and not (node.build or node.foreign) else []
         node.start([self.nodes[other].host.address for other in variant.targets(number)], *flags)
         if wait:
             node.await_answer()

@@ -125,6 +125,7 @@ class Options:
     data_paths: str | None = None
     beside: tuple[Release, ...] = ()
     kinds: tuple[Kind, ...] = tuple(Kind)
+    flow_cache: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,6 +137,7 @@ class Variant:
     password: bool
     releases: tuple[Release, ...]
     fast: frozenset[int]
+    flow_cache: str = "auto"
 
     @property
     def hosts(self) -> range:
@@ -157,7 +159,8 @@ class Variant:
             for host in self.hosts
         ]
         shape = f"degree {self.degree}" if self.topology is Topology.DEGREE else self.topology
-        return f"{shape}, {'with' if self.password else 'no'} password, hosts {' '.join(hosts)}"
+        password = "with" if self.password else "no"
+        return f"{shape}, {password} password, flow cache {self.flow_cache}, hosts {' '.join(hosts)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,6 +248,7 @@ def _choose_variant(rng: random.Random, options: Options) -> Variant:
         tuple(older.get(host, Release.CURRENT) for host in hosts),
         # Weave Net's fast data path needs Open vSwitch, which many kernels lack.
         frozenset(host for host in fast if older.get(host) is not Release.WEAVE_NET),
+        options.flow_cache or rng.choice(("auto", "on")),
     )
 
 
