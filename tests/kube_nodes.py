@@ -13,6 +13,7 @@ from typing import Any
 
 import yaml
 
+from lab.environment import read_offload_settings
 from lab.net import inside, run
 from lab.router import Router, peer_name, socket_in, wait_until
 from tests.clusters import Cluster
@@ -41,6 +42,7 @@ def start_node(testbed: Cluster, number: int, *, wait: bool = True, **environmen
         "WEAVE_NO_FASTDP": "1",
         "EXPECT_NPC": "0",
         "EXTRA_ARGS": f"--name {peer_name(number)}",
+        **read_offload_settings(),
         **environment,
     }
     inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "HOME", "LANG") if name in os.environ}
