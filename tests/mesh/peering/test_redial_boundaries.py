@@ -96,7 +96,9 @@ def test_encrypted_connection_is_not_dialled_again_for_encryption() -> None:
 @pytest.mark.parametrize(("ended_by_peer", "bound"), [(False, 1 << 50), (True, 0)])
 def test_redial_needs_a_lower_uid_only_if_the_peer_may_hold_the_connection(ended_by_peer: bool, bound: int) -> None:
     maker = Network().add(1).router.connection_maker
-    maker.on_disconnected(Mock(uid=1 << 50, ended_by_peer=ended_by_peer, outbound=True, address=address_of(2)))
+    maker.on_disconnected(
+        Mock(uid=1 << 50, punched=False, ended_by_peer=ended_by_peer, outbound=True, address=address_of(2))
+    )
     assert maker.lost_connection(address_of(2)).uid_bound == bound
 
 
@@ -110,8 +112,8 @@ def test_redial_needs_a_lower_uid_only_if_the_peer_may_hold_the_connection(ended
     ],
 )
 def test_connection_with_a_higher_uid_wins_only_as_a_replacement(replaces, old_key, new_key, wins: bool) -> None:
-    old = Mock(uid=5, session_key=old_key)
-    new = Mock(uid=6, session_key=new_key, features=Mock(raw={REPLACES_FEATURE: replaces}))
+    old = Mock(uid=5, punched=False, session_key=old_key)
+    new = Mock(uid=6, punched=False, session_key=new_key, features=Mock(raw={REPLACES_FEATURE: replaces}))
     with nullcontext() if wins else pytest.raises(MeshError, match="Multiple connections"):
         check_duplicate(new, old, Network().add(1).router.topology.ourself)
     assert old.close.called == wins
