@@ -19,7 +19,7 @@ from functools import partial
 from math import inf
 
 from mesh.base.context import Context
-from mesh.base.errors import MeshError
+from mesh.base.errors import MeshError, PeerTimeoutError
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import CoalescedCall
 from mesh.nat import wire
@@ -41,7 +41,7 @@ _REFUSAL_TEXTS: dict[int, str] = {
     Refusal.DISABLED: "NAT traversal is off at the peer",
     Refusal.CONNECTED: "the peer still holds an earlier TCP connection",
     Refusal.LIMIT_REACHED: "the peer has reached its connection limit",
-    Refusal.BUSY: "the peer is busy with other attempts at hole punching",
+    Refusal.BUSY: "the peer has postponed hole punching",
     Refusal.NO_PASSWORD: "the peer has no password",
 }
 
@@ -55,8 +55,12 @@ class _PeerState:
     retry_at: float = 0.0
     # Attempts since the last stable link.
     attempts: int = 0
+    paused_until: float = 0.0
     reason: str = ""
     wants_encryption: bool = False
+
+    def reset_backoff(self) -> None:
+        self.retry_at, self.attempts = 0.0, 0
 
 
 @dataclass(slots=True)
@@ -106,12 +110,14 @@ class HolePunching:
 
     def retry_now(self) -> None:
         for state in self._peers.values():
-            state.retry_at, state.attempts = 0.0, 0
+            state.reset_backoff()
         self.request_review()
 
     def on_mapping_changed(self) -> None:
         """A neighbour sees our UDP port at a new address, so the NAT has probably lost all its mappings."""
         self._mapping_changed_at = self._scheduler.now()
+        for state in self._peers.values():
+            state.paused_until = 0.0
         for link in self._links.values():
             link.checks.mapped = None
         self.retry_now()
@@ -141,9 +147,10 @@ class HolePunching:
         if not (self._own.status.behind_nat and self._config.nat_traversal and self._config.discovery):
             return
         now, next_at, due = self._scheduler.now(), inf, []
+        paused_until = self._find_end_of_pause()
         for name in filter(self._needs_link, self._router.routes.unicast_all):
             state = self._state_of(name)
-            at = state.retry_at if name in self._links else max(state.retry_at, state.first_offer_at)
+            at = state.retry_at if name in self._links else max(state.retry_at, state.first_offer_at, paused_until)
             if at <= now:
                 due.append(name)
             else:
@@ -170,7 +177,11 @@ class HolePunching:
                 del self._peers[name]
                 self._state_of(name)
             elif name in self._links and self._is_stable(self._links[name]) and not self._should_replace_link(name):
-                state.retry_at, state.attempts = 0.0, 0
+                state.reset_backoff()
+
+    def _find_end_of_pause(self) -> float:
+        """Return when new links may be attempted again. The pause for a peer ends with its state, if it has died."""
+        return max((state.paused_until for state in self._peers.values()), default=0.0)
 
     def _is_stable(self, link: Association) -> bool:
         connection = link.connection
@@ -240,7 +251,9 @@ class HolePunching:
             return Refusal.NO_PASSWORD
         if not self._has_room(name, 0, degree and degree * self._limits.degree_slack):
             return Refusal.LIMIT_REACHED
-        return Refusal.BUSY if name not in self._attempts and len(self._attempts) >= self._limits.attempts else None
+        paused = connection is None and self._scheduler.now() < self._find_end_of_pause()
+        full = name not in self._attempts and len(self._attempts) >= self._limits.attempts
+        return Refusal.BUSY if paused or full else None
 
     def on_message(self, name: PeerName, kind: int, body: bytes) -> None:
         """Handle an answer, a refusal or a start message; ignore unknown kinds. Raises ProtocolError."""
@@ -384,7 +397,9 @@ class HolePunching:
             del self._links[name]
             state = self._state_of(name)
             state.wants_encryption = False
-            if self._is_stable(association):
-                state.attempts = min(state.attempts, 1)
             error = None if connection is None else connection.error
+            if self._is_stable(association):
+                state.reset_backoff()
+                if isinstance(error, PeerTimeoutError):
+                    state.paused_until = self._scheduler.now() + TIMING.pause_after_timeout
             self._schedule_retry(name, f"the hole-punched link has ended: {error or 'reset by the peer'}")

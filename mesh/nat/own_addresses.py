@@ -97,8 +97,8 @@ class OwnAddresses:
         )
         if mapping is NatMapping.ENDPOINT_DEPENDENT:
             # No mapping serves another peer, but the peer's checks to any of them open an address-dependent filter.
-            # The latest is chosen, since the reports also differ for a moment after a gateway's reboot.
-            reflexive = list(reports.values())[-1:]
+            # The latest is added, since the reports also differ after a gateway's reboot.
+            reflexive = list(dict.fromkeys((reflexive[0], next(reversed(reports.values())))))
         reported = {host for host, _ in reflexive}
         reflexive += [(host, port) for host in public if host not in reported]
         self.candidates = (

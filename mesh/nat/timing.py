@@ -19,6 +19,9 @@ class Timing(NamedTuple):
     # The backoff between attempts. A link that has lived for `stable_link` resets it.
     retry: Backoff = Backoff(2.0, 300.0, jitter=(0.75, 1.25))
     stable_link: float = 10.0
+    # The pause of all attempts after a link to a running peer has timed out. A rebooted NAT without an inbound filter
+    # may have moved the host to a port that nobody knows. Linux gives that port to new flows until 30 s after the last.
+    pause_after_timeout: float = 36.0
     # Consent checks keep the mappings alive, and restore them after a gateway's reboot.
     consent_interval: float = 2.0
     # The interval while a consent check is unanswered.

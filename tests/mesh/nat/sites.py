@@ -66,11 +66,19 @@ class Gateway:
             keeps = self.nat not in (Nat.SYMMETRIC, Nat.PORT_CHANGING) and source[1] not in self._ports.values()
             self._ports[key] = source[1] if keeps else next(self._next_port)
         live = {port: flow[0] for port, to in self._flows if to == remote and (flow := self._find_flow(port, to))}
-        port = next((port for port, inner in live.items() if inner == source), self._ports[key])
+        port = next((port for port, inner in live.items() if inner == source), None) or self._choose_port(source, key)
+        if port not in live:
+            self._flows.pop((port, remote), None)
         if live.get(port, source) != source:
             port = next(self._next_port)
         self._flows[port, remote] = source, self.network.clock.now()
         return self.host, port
+
+    def _choose_port(self, source: Address, key: object) -> int:
+        """Linux gives a new flow the port of the source's newest one, which may be the result of a conflict."""
+        flows = reversed(self._flows) if self.nat is Nat.UNFILTERED else ()
+        inherited = (port for port, to in flows if (flow := self._find_flow(port, to)) and flow[0] == source)
+        return next(inherited, self._ports[key])
 
     def translate_inbound(self, port: int, remote: Address) -> Address | None:
         flow = self._find_flow(port, remote)

@@ -306,7 +306,19 @@ def test_link_survives_a_short_outage_and_is_punched_again_after_a_long_one() ->
     assert sites.await_link(one, other, "none", 35)
     assert str(connection.error) == "the hole-punched path does not answer"
     sites.datagram_loss = 0.0
-    assert sites.await_link(one, other, "punched", 30)
+    assert sites.await_link(one, other, "punched", 45)
+
+
+def test_port_that_a_rebooted_gateway_has_taken_is_regained_after_a_pause() -> None:
+    sites = Sites()
+    hub, one, other, *_ = sites.start_star(Nat.UNFILTERED, KEEP, *[Nat.SYMMETRIC] * 3)
+    sites.clock.run(20)
+    connection, gateway = find_connection(one, other), one.list_gateways()[0]
+    gateway.reboot()
+    gateway.translate_outbound((one.host, PORT), (hub.host, PORT))
+    gateway.translate_inbound(PORT, connection.remote)
+    assert sites.clock.run(35, lambda: connection.closed)
+    assert sites.await_link(one, other, "punched", 45)
 
 
 @pytest.mark.parametrize("degree", [None, 2])
