@@ -144,7 +144,7 @@ def send_connections(sender: socket.socket, connections: Iterable[Connection], r
 
 def read_flows(path: str) -> list[FlowRecord]:
     flows = ClusterFlows()
-    pages = NodePages(flows, _NODE, FlowQuery(3600))
+    pages = NodePages(flows, _NODE, FlowQuery(3600, nonce=time.monotonic_ns()))
     while pages.query is not None:
         pages.add_page(next(client.stream_responses(path, {"ask": "flows", **pages.query._asdict()}, 60))["answer"])
     return flows.list_records()

@@ -5,6 +5,7 @@ their completeness to standard error.
 """
 
 import json
+import os
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
@@ -143,7 +144,7 @@ def _fetch_flows(query: FlowQuery) -> tuple[list[FlowRecord], list[NodeReport]]:
 
 def _fetch_own_flows(query: FlowQuery) -> dict[str, Any]:
     flows = ClusterFlows()
-    pages = NodePages(flows, "this node", query)
+    pages = NodePages(flows, "this node", query._replace(nonce=os.getpid()))
     while pages.query is not None:
         pages.add_page(send_request({"ask": "flows", **pages.query._asdict()}))
     flows.report_absent_nodes(send_request({"ask": "nodes"}), "this node has no router that could ask it")

@@ -68,6 +68,8 @@ def _show_status(as_json: bool) -> int:
             lines.append(f"{objects['clusterPolicies']} cluster policies ({version})")
         lines.append(f"{objects['isolatedAddresses']} addresses isolated here by {objects['chains']} chains, "
                      f"{objects['sets']} sets")  # fmt: skip
+        if flows := status.get("flows"):
+            lines.append(f"{flows['records']} flows recorded, saved in {flows['file']}")
         if (names := status.get("names")) and names["patterns"]:
             lines.append(f"{names['addresses']} addresses learned for {names['patterns']} DNS names, "
                          f"from {', '.join(names['servers'])}")  # fmt: skip

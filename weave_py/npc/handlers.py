@@ -4,7 +4,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping
 from ipaddress import ip_address
 
 from linux.nft.wire import NftError
@@ -14,6 +14,7 @@ from weave_py.npc.explain.explanation import explain_query, format_lines
 from weave_py.npc.explain.listing import list_cluster_policies, name_cluster_policies
 from weave_py.npc.explain.query import QueryError, parse_queries
 from weave_py.npc.explain.simulate import plan_accepts
+from weave_py.npc.flows.requests import FLOW_TOPICS, FlowRequests
 from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.drops import DroppedConnection
 from weave_py.npc.model.objects import Pod, pack_address
@@ -30,16 +31,22 @@ class RequestHandlers:
     """Answers requests from the model, the statistics and the kernel. `closed`: fail closed when a pod starts."""
 
     def __init__(
-        self, controller: Controller, node: NodeMonitor, names: EgressNames, log: logging.Logger, *, closed: bool
+        self,
+        controller: Controller,
+        node: NodeMonitor,
+        names: EgressNames,
+        flow_requests: FlowRequests,
+        log: logging.Logger,
+        *,
+        closed: bool,
     ) -> None:
         self._controller = controller
         self._node = node
         self._names = names
+        self._flows = flow_requests
         self._log = log
         self._fail_closed = closed
         self._started = time.time()
-        # The topics that other parts of weave-npc answer.
-        self.topics: dict[str, Callable[[Request], Awaitable[object]]] = {}
 
     async def answer(self, request: Request) -> Answer:
         if "wait" in request:
@@ -63,8 +70,8 @@ class RequestHandlers:
             return {"answer": await self._controller.audit(repair=False)}
         if topic == "clear":
             return {"answer": await self._controller.clear()}
-        if isinstance(topic, str) and topic in self.topics:
-            return {"answer": await self.topics[topic](request)}
+        if topic in FLOW_TOPICS:
+            return {"answer": await self._flows.answer(request)}
         raise RequestError(f"unknown request {topic!r}")
 
     async def follow(self, request: Request) -> AsyncIterator[Answer]:
@@ -142,6 +149,7 @@ class RequestHandlers:
                 "chains": len(plan.chains),
             },
             "names": self._names.describe_state(),
+            "flows": self._flows.describe_state(),
             "commits": statistics.commits,
             "lastCommitSeconds": (statistics.durations or [0.0])[-1],
             "latencySeconds": _compute_percentiles(statistics.latency),

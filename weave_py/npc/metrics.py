@@ -9,6 +9,7 @@ from prometheus_client.registry import Collector
 from weave_py.npc.compiler.base_chains import UNKNOWN
 from weave_py.npc.compiler.plan import ElementSet
 from weave_py.npc.controller import Controller
+from weave_py.npc.flows.history import FlowHistory
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.names.service import EVENTS, EgressNames
 from weave_py.npc.node import NodeMonitor
@@ -41,9 +42,29 @@ class NpcMetrics:
         self._registry.register(_PolicyCollector(controller, node, ages))
         self._registry.register(_NameCollector(names))
 
+    def register_flows(self, history: FlowHistory) -> None:
+        self._registry.register(_FlowCollector(history))
+
     def render(self) -> bytes:
         """All metrics in the Prometheus text format."""
         return generate_latest(self._registry)
+
+
+class _FlowCollector(Collector):
+    """Only totals: the metrics port has no authentication, and flows show who talks to whom."""
+
+    def __init__(self, history: FlowHistory) -> None:
+        self._history = history
+
+    def collect(self) -> Iterator[Metric]:
+        records, coverage = self._history.records, self._history.coverage
+        yield GaugeMetricFamily("weavenpc_flow_records", "Records in the history of flows.", value=len(records))
+        lost = GaugeMetricFamily(
+            "weavenpc_flow_overflow_timestamp_seconds", "When a limit last cost a flow, or 0.", labels=["verdict"]
+        )
+        lost.add_metric(["allowed"], coverage.allowed_lost)
+        lost.add_metric(["denied"], coverage.denied_lost)
+        yield lost
 
 
 class _NameCollector(Collector):

@@ -45,7 +45,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
 from weave_py.npc.flows.recorder import FlowRecorder
-from weave_py.npc.flows.requests import FLOW_TOPICS, FlowRequests
+from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.handlers import RequestHandlers
 from weave_py.npc.kernel.flows import list_tracked_flows
 from weave_py.npc.kernel.table import PolicyTable
@@ -238,12 +238,13 @@ class NpcDaemon:
         self._cluster_policies = ClusterPolicyWatch(client, self.controller, log, report_forbidden)
         self._node = NodeMonitor(self.controller, options, settings.hook, log)
         self.names = _create_egress_names(settings, client, self.controller, log)
-        handlers = RequestHandlers(self.controller, self._node, self.names, log, closed=settings.startup_closed)
         self._flows: FlowRecorder | None = None
         if settings.counts_flows:
             history = Path(settings.flow_history or Path(settings.socket_path).with_suffix(".flows.jsonl.gz"))
             self._flows = FlowRecorder(self.controller, options, history, self.names.find_names, log)
-        handlers.topics |= dict.fromkeys(FLOW_TOPICS, FlowRequests(self.controller, options, self._flows).answer)
+            self._metrics.register_flows(self._flows.history)
+        flows = FlowRequests(self.controller, options, self._flows)
+        handlers = RequestHandlers(self.controller, self._node, self.names, flows, log, closed=settings.startup_closed)
         self._server = ControlServer(settings.socket_path, handlers.answer, handlers.follow, log)
         self._http_server: HttpServer | None = None
         self._metrics.register(self.controller, self._node, self.names, self._watch_ages)

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import secrets
 from typing import TYPE_CHECKING, Any
 
 from mesh.base.names import PeerName
@@ -23,7 +24,8 @@ async def list_flows(monitor: "MeshMonitor", request: Request) -> dict[str, Any]
     arguments = request.query()
     seconds = arguments.get("seconds", [str(TIMING.retention)])[0]
     try:
-        query = FlowQuery.parse({"seconds": float(seconds), "namespace": arguments.get("namespace", [""])[0]})
+        namespace = arguments.get("namespace", [""])[0]
+        query = FlowQuery.parse({"seconds": float(seconds), "namespace": namespace, "nonce": secrets.randbits(48)})
     except ValueError:
         raise HttpError(400, f"seconds={seconds[:80]!r} is not a time in seconds") from None
     nodes = {name: node for name, node in monitor.list_nodes().items() if _may_have_pods(node)}

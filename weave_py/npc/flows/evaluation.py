@@ -11,12 +11,13 @@ from sys import intern
 from typing import NamedTuple
 
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.flows.records import Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.records import NAMESPACE_LABEL, Endpoint, EndpointKind, FlowRecord
 from weave_py.npc.flows.wire import MAX_TEXT
 from weave_py.npc.flows.workloads import identify_workload
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.cluster_policy import ClusterPolicy
 from weave_py.npc.model.objects import Pod
-from weave_py.npc.model.policy import NamedPort
+from weave_py.npc.model.policy import NamedPort, Policy
 from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Connection, Ends, Exemption, judge
 
@@ -38,6 +39,13 @@ class PolicySet(NamedTuple):
     model: Model
     options: Options
     audit: bool = False
+
+    def adapt_to(self, records: Iterable[FlowRecord], added: Iterable[Policy | ClusterPolicy] = ()) -> "PolicySet":
+        """A copy with further policies. A namespace that is gone gets the label that it would have if it returned."""
+        model = self.model.with_policies(added)
+        names = {end.namespace for record in records for end in (record.key.source, record.key.destination)}
+        model.namespaces = {**{name: {NAMESPACE_LABEL: name} for name in names if name}, **model.namespaces}
+        return self._replace(model=model)
 
     def decide(self, connection: Connection, ends: Ends, *, to_own_node: bool) -> Decision:
         multicast, closed = self.options.multicast, self.options.closed

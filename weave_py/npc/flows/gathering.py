@@ -13,22 +13,28 @@ from weave_py.npc.flows import wire
 from weave_py.npc.flows.records import MAX_RECORDS, FlowKey, FlowRecord
 
 MAX_MERGED_RECORDS = 100_000
-_MAX_PAGES = 100
+_MAX_PAGES, _MAX_BUSY_ANSWERS = 100, 15
 _MAX_SERIAL = 2**63
 
 
 class FlowQuery(NamedTuple):
-    """Asks for the page beyond the serial `after`: flows of the last `seconds`, of one namespace if that is given."""
+    """Asks for the page beyond the serial `after`: flows of the last `seconds`, of one namespace if that is given.
+
+    A node that is not done in time answers `busy`. The same query, with the same random `nonce`, then fetches the page.
+    """
 
     seconds: float
     namespace: str = ""
     after: int = 0
+    nonce: int = 0
 
     @classmethod
     def parse(cls, arguments: Mapping[str, Any]) -> "FlowQuery":
         """Raises FormatError."""
-        namespace, after = wire.read_text(arguments.get("namespace", "")), arguments.get("after", 0)
-        return cls(wire.read_seconds(arguments.get("seconds")), namespace, wire.read_number(after, _MAX_SERIAL))
+        numbers = (wire.read_number(arguments.get(name, 0), _MAX_SERIAL) for name in ("after", "nonce"))
+        return cls(
+            wire.read_seconds(arguments.get("seconds")), wire.read_text(arguments.get("namespace", "")), *numbers
+        )
 
 
 @dataclass(slots=True)
@@ -101,7 +107,7 @@ class NodePages:
         self._flows = flows
         self._report = NodeReport(node)
         self._run: int | None = None
-        self._pages = self._records = 0
+        self._pages = self._records = self._busy_answers = 0
         flows.reports.append(self._report)
 
     def fail(self, problem: str) -> None:
@@ -114,6 +120,10 @@ class NodePages:
                 raise wire.FormatError("expected an object")
             if "error" in answer:
                 self.fail(wire.read_text(answer["error"]))
+            elif "busy" in answer:
+                self._busy_answers += 1
+                if self._busy_answers == _MAX_BUSY_ANSWERS:
+                    self.fail("it is too busy to answer")
             else:
                 self._merge_page(answer, skew)
         except wire.FormatError as error:

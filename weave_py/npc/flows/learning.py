@@ -13,12 +13,11 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from weave_py.npc.flows.records import OTHER_PORTS, Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.records import NAMESPACE_LABEL, OTHER_PORTS, Endpoint, EndpointKind, FlowRecord
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
 from weave_py.npc.model.traffic import PortRange, Protocol
 
 LEARNED = "weave.works/learned"
-_NAMESPACE_LABEL = "kubernetes.io/metadata.name"
 _WORLD = {4: "0.0.0.0/0", 6: "::/0"}
 _SECTIONS = {"ingress": "from", "egress": "to"}
 _MAX_NAME = 63
@@ -139,7 +138,7 @@ def _format_peer(peer: _Peer, namespace: str) -> dict[str, Any]:
     pods = {"podSelector": _make_selector(peer.labels)}
     if peer.namespace == namespace:
         return pods
-    return {"namespaceSelector": {"matchLabels": {_NAMESPACE_LABEL: peer.namespace}}, **pods}
+    return {"namespaceSelector": {"matchLabels": {NAMESPACE_LABEL: peer.namespace}}, **pods}
 
 
 def _format_ports(ports: PortRange) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import os
 import time
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
@@ -73,8 +74,14 @@ class FlowRecorder:
         controller.on_model_changed = self._on_model_changed
         controller.before_table_replaced = self._read_old_table
 
+    def describe_state(self) -> dict[str, object]:
+        """The section `flows` of the status."""
+        return {"records": len(self.history.records), "since": self.history.coverage.since, "file": str(self._path)}
+
     def _load_history(self) -> tuple[FlowHistory, CounterReader]:
         loaded = None
+        with contextlib.suppress(OSError):
+            self._path.parent.mkdir(parents=True, exist_ok=True)
         try:
             loaded = storage.load_history(self._path)
         except storage.UnreadableHistoryError as error:
@@ -83,6 +90,8 @@ class FlowRecorder:
             # The file may be intact, and must not be replaced by a shorter history.
             self._may_save = False
             self._set_warning("flow history", f"{error}; flows are kept in memory only")
+        if not os.access(self._path.parent, os.W_OK):
+            self._set_warning("flow history", f"{self._path.parent} is no writable directory: flows are not saved")
         history, baselines = loaded or (FlowHistory(Coverage(time.time())), {})
         return history, CounterReader(baselines)
 
@@ -117,6 +126,8 @@ class FlowRecorder:
     async def stop(self) -> None:
         """Read once more and save. A process that has not listed the cluster has nothing new, and leaves the file."""
         if self._controller.synced:
+            # No later reading would take the sightings that wait for a starting pod.
+            self._attribution.owners.starting.clear()
             await self._update_history(TIMING.dump_pause_factor)
             await self._save_history()
 

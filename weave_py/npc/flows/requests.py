@@ -1,14 +1,16 @@
 """Answers the requests about flows on weave-npc's control socket.
 
-{"ask": "flows", "seconds": 60, "namespace": "", "after": 0}   a page of this node's history
+{"ask": "flows", "seconds": 60, "namespace": "", "after": 0}   a page of this node's history, or `busy`
 {"ask": "nodes"}                                               the cluster's nodes that have pods
 {"ask": "try", "policies": [...], "table": {...}}              [index, rule] of each record whose verdict changes
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
 """
 
+import asyncio
 import secrets
 import time
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from weave_py.npc.compiler.base_chains import Options
@@ -23,6 +25,7 @@ from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
 from weave_py.npc.server import Request, RequestError
 
 FLOW_TOPICS = ("flows", "nodes", "try", "workloads")
+_MAX_PENDING_PAGES = 16
 _POLICY_PARSERS = {kind.name: kind.parse for kind in (NETWORK_POLICY, CLUSTER_POLICY)}
 
 
@@ -36,6 +39,10 @@ class FlowRequests:
         self._recorder = recorder
         # Serial numbers are valid within one process.
         self._run = secrets.randbits(48)
+        self._pending: dict[FlowQuery, asyncio.Task[dict[str, object]]] = {}
+
+    def describe_state(self) -> dict[str, object] | None:
+        return None if self._recorder is None else self._recorder.describe_state()
 
     async def answer(self, request: Request) -> object:
         """Answer a request with one of the `FLOW_TOPICS`. Raises RequestError."""
@@ -44,7 +51,7 @@ class FlowRequests:
         try:
             match request["ask"]:
                 case "flows":
-                    return await self._make_page(FlowQuery.parse(request))
+                    return await self._await_page(FlowQuery.parse(request))
                 case "try":
                     return await self._try_policies(request["policies"], wire.decode_table(request["table"]))
                 case "workloads":
@@ -56,14 +63,30 @@ class FlowRequests:
             {pod.node for pod in pods if not pod.host_network and not pod.finished} & self._model.nodes.keys()
         )
 
-    async def _make_page(self, query: FlowQuery) -> dict[str, object]:
+    async def _await_page(self, query: FlowQuery) -> dict[str, object]:
+        """A reading after a scan, or an audit with many rules, can take longer than the asker waits."""
         if self._recorder is None:
             raise RequestError("it counts no flows (--flows=false)")
         if self._controller.cleared:
             raise RequestError("it counts no flows, since its rules were removed by 'weave npc clear'")
+        if query not in self._pending:
+            if len(self._pending) == _MAX_PENDING_PAGES:
+                raise RequestError("it is answering too many other queries")
+            self._pending[query] = asyncio.create_task(self._make_page(self._recorder, query))
+        task = self._pending[query]
+        if not (await asyncio.wait([task], timeout=TIMING.busy_after))[0]:
+            forget = partial(
+                asyncio.get_running_loop().call_later, TIMING.page_retention, self._pending.pop, query, None
+            )
+            task.add_done_callback(lambda _: forget())
+            return {"busy": True}
+        self._pending.pop(query, None)
+        return task.result()
+
+    async def _make_page(self, recorder: FlowRecorder, query: FlowQuery) -> dict[str, object]:
         if not query.after:
-            await self._recorder.refresh()
-        history, since = self._recorder.history, time.time() - min(query.seconds, TIMING.retention)
+            await recorder.refresh()
+        history, since = recorder.history, time.time() - min(query.seconds, TIMING.retention)
         page = next(wire.split_pages(history.select(since, query.namespace, query.after)), [])
         has_more = bool(page) and any(history.select(since, query.namespace, page[-1].serial))
         await self._apply_audit(page)
@@ -78,23 +101,28 @@ class FlowRequests:
         }
 
     async def _apply_audit(self, records: list[FlowRecord]) -> None:
-        version, is_audited = self._model.policy_version, self._model.has_audited_policies()
-        workloads, audited = WorkloadIndex(self._model), self._enforced._replace(audit=True)
-        async for record in iterate_in_slices(record for record in records if record.audit_version != version):
-            decision = workloads.find_change(record, self._enforced, audited) if is_audited else None
-            record.audit_rule, record.audit_version = decision.rule if decision else "", version
+        version = self._model.policy_version
+        records = [record for record in records if record.audit_version != version]
+        rules = {}
+        if records and self._model.has_audited_policies():
+            enforced = self._enforced.adapt_to(records)
+            rules = await self._find_changes(records, enforced, enforced._replace(audit=True))
+        for index, record in enumerate(records):
+            record.audit_rule, record.audit_version = rules.get(index, ""), version
 
     async def _try_policies(self, documents: Any, records: list[FlowRecord]) -> list[tuple[int, str]]:
         policies = [replace(_POLICY_PARSERS[document["kind"]](document), audit=False) for document in documents]
-        workloads, changed = (
-            WorkloadIndex(self._model),
-            self._enforced._replace(model=self._model.with_policies(policies)),
-        )
-        return [
-            (index, decision.rule)
+        before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
+        return list((await self._find_changes(records, before, after)).items())
+
+    async def _find_changes(self, records: list[FlowRecord], before: PolicySet, after: PolicySet) -> dict[int, str]:
+        """The new rule of each record whose verdict changes, by its index."""
+        workloads = WorkloadIndex(self._model)
+        return {
+            index: decision.rule
             async for index, record in iterate_in_slices(enumerate(records))
-            if (decision := workloads.find_change(record, self._enforced, changed))
-        ]
+            if (decision := workloads.find_change(record, before, after))
+        }
 
     def _list_workloads(self, namespaces: list[str]) -> dict[str, object]:
         index = WorkloadIndex(self._model)

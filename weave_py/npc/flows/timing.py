@@ -29,6 +29,9 @@ class Timing(NamedTuple):
     time_slice: float = 0.005
     # Between two pages from one node, which keeps below its rate limit on queries.
     page_interval: float = 0.125
+    # weave-npc answers `busy` after this time, and keeps a finished page for the repeated query.
+    busy_after: float = 2.0
+    page_retention: float = 10.0
     # For weave-npc to give its router a page; less than the router's peer waits.
     page_timeout: float = 4.0
     # `weave npc flows -f`: between two queries, and by how much they overlap.

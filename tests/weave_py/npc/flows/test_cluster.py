@@ -2,13 +2,14 @@
 
 import contextlib
 import json
-import os
+import re
 import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.npc import daemons
 from tests.weave_py.npc.cases import FIXTURES, api_pod
 from tests.weave_py.npc.daemons import Daemon
+from tests.weave_py.npc.flows.samples import make_policy
 from tests.weave_py.npc.site import Probe, Site
 
 _FIXTURE = FIXTURES["base"]
@@ -42,10 +44,18 @@ class Nodes:
     api: ApiServer
     daemons: list[Daemon]
 
+    def make_command(self, node: int, *arguments: str) -> list[str]:
+        program = ["env", f"WEAVE_NPC_SOCKET={self.daemons[node - 1].socket}", sys.executable, "-m", "weave_py.cli"]
+        return [*inside(self.site.hosts[f"n{node}"], *program, "npc", *arguments)]
+
     def weave(self, *arguments: str, stdin: str = "", node: int = 1) -> subprocess.CompletedProcess[str]:
-        command = inside(self.site.hosts[f"n{node}"], sys.executable, "-m", "weave_py.cli", "npc", *arguments)
-        environment = {**os.environ, "WEAVE_NPC_SOCKET": self.daemons[node - 1].socket}
-        return subprocess.run(command, input=stdin, env=environment, capture_output=True, text=True, check=False)
+        """The command is repeated if a node on a loaded machine misses its deadline."""
+        command = self.make_command(node, *arguments)
+        for _ in range(10):
+            done = subprocess.run(command, input=stdin, capture_output=True, text=True, check=False)
+            if not re.search("did not answer|timed out|too busy", done.stdout + done.stderr):
+                break
+        return done
 
     def list_flows(self, *options: str, node: int = 1) -> list[dict[str, Any]]:
         done = self.weave("flows", "--json", *options, node=node)
@@ -209,7 +219,7 @@ def test_history_survives_a_restart_and_counts_no_packet_twice(nodes: Nodes, num
     send_datagrams(nodes, _OUTSIDE[0], [port] * 3)
     assert count_connections(nodes, port) == {pair: 3}
     nodes.daemons[0].stop(number)
-    assert "does not answer" in _list_problems(nodes, 2)["n1"]
+    assert "not answer" in _list_problems(nodes, 2)["n1"]
     send_datagrams(nodes, _OUTSIDE[0], [port] * 2)
     nodes.daemons[0].start()
     assert count_connections(nodes, port) == {pair: 5}
@@ -254,6 +264,49 @@ def test_flow_keeps_its_workload_when_the_address_is_reused(nodes: Nodes) -> Non
 
 
 @pytest.mark.slow
+def test_follow_prints_each_new_flow_once(nodes: Nodes) -> None:
+    with subprocess.Popen(nodes.make_command(2, "flows", "-f", "--json"), stdout=subprocess.PIPE, text=True) as process:
+        try:
+            ports = (json.loads(line)["port"] for line in process.stdout)
+            for sent, new in (([7400], 7400), ([7400, 7401], 7401)):
+                send_datagrams(nodes, _OUTSIDE[0], sent)
+                assert next(port for port in ports if port in (7400, 7401)) == new
+        finally:
+            process.terminate()
+
+
+@pytest.mark.slow
+def test_missing_flows_and_bad_input_have_exit_codes_of_their_own(
+    nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    harmless = json.dumps(make_policy("none", {"podSelector": {"matchLabels": {"app": "absent"}}}))
+    (tmp_path / "bad.yaml").write_text(harmless.replace("podSelector", "podselector"))
+    for arguments, message in (
+        (["try", str(tmp_path / "bad.yaml")], "bad.yaml: document 1: spec.podselector: unknown field"),
+        (["try", str(tmp_path / "absent")], "absent: No such file or directory"),
+        (["try", "-", "--since=soon"], "--since: expected a duration"),
+        (["learn", "absent"], "the cluster has no namespace 'absent'"),
+    ):
+        done = nodes.weave(*arguments)
+        assert (done.returncode, done.stdout, done.stderr.count("\n")) == (2, "", 1)
+        assert message in done.stderr
+    with monkeypatch.context() as patch:
+        patch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "no-router"))
+        done = nodes.weave("try", "-", stdin=harmless)
+        assert (done.returncode, "Flows of n2 are missing: this node has no router" in done.stderr) == (3, True)
+    nodes.daemons[1].stop()
+    uncounted = Daemon(nodes.site, "n2", nodes.api.url, Path(nodes.daemons[1].socket).parent, ["--flows=false"])
+    try:
+        uncounted.start()
+        assert "@allowed4" not in daemons.nft(nodes.site, "list table inet weave_npc", "n2")
+        done = nodes.weave("try", "-", stdin=harmless, node=2)
+        assert (done.returncode, "Flows of n2 are missing: it counts no flows" in done.stderr) == (3, True)
+    finally:
+        uncounted.stop()
+        nodes.daemons[1].start()
+
+
+@pytest.mark.slow
 def test_scan_is_reported_and_displaces_no_other_flow(nodes: Nodes) -> None:
     send_datagrams(nodes, _OUTSIDE[0], [7300])
     before = nodes.list_flows()
@@ -263,5 +316,6 @@ def test_scan_is_reported_and_displaces_no_other_flow(nodes: Nodes) -> None:
     flows = nodes.list_flows()
     assert {*map(identify, before), later} <= set(map(identify, flows))
     assert len(flows) <= len(before) + 66
+    assert 'weavenpc_flow_overflow_timestamp_seconds{verdict="allowed"} 1.' in nodes.daemons[0].fetch("/metrics")[1]
     assert "n1 overflowed" in nodes.weave("flows").stderr
     assert nodes.weave("learn", "ops").returncode == 3

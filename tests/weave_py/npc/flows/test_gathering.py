@@ -58,6 +58,7 @@ def test_times_are_corrected_for_clock_skew_and_text_is_made_safe() -> None:
         ([make_page("n", [], next=1)] * 1000, "too long"),
         ([make_page("n", [], flows=[[0] * 14])], "invalid"),
         ([[]], "invalid"),
+        ([{"busy": True}] * 1000, "too busy"),
     ],
 )
 def test_node_with_a_bad_answer_is_reported(pages: list[Any], problem: str) -> None:
@@ -111,6 +112,22 @@ async def test_full_history_arrives_in_pages_and_missing_nodes_are_named(
         ("node4", "it runs an earlier release, which counts no flows", False),
         ("node5", "it runs Weave Net 2.8, or its router has just started", False),
     ]
+
+
+async def test_slow_reading_is_answered_with_busy_and_is_not_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def refresh() -> None:
+        readings.append(asyncio.Event())
+        await readings[-1].wait()
+
+    readings: list[asyncio.Event] = []
+    recorder: Any = SimpleNamespace(history=FlowHistory(Coverage(NOW)), refresh=refresh)
+    controller: Any = SimpleNamespace(model=make_model(), node="n1", synced=True, cleared=False)
+    monkeypatch.setattr("weave_py.npc.flows.requests.TIMING", TIMING._replace(busy_after=0.001, page_retention=1e6))
+    requests, query = FlowRequests(controller, Options(), recorder), {"ask": "flows", "seconds": 60, "nonce": 7}
+    assert [await requests.answer(query) for _ in range(2)] == [{"busy": True}] * 2
+    readings[0].set()
+    await asyncio.sleep(0)
+    assert ((await requests.answer(query))["node"], len(readings)) == ("n1", 1)
 
 
 async def test_route_is_for_root_and_checks_its_arguments() -> None:

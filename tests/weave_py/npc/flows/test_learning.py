@@ -35,7 +35,7 @@ def enforce(model: Model, documents: list[dict[str, Any]]) -> Model:
 
 
 def is_changed(model: Model, record: FlowRecord, *documents: dict[str, Any]) -> bool:
-    before, after = (PolicySet(one, Options()) for one in (model, enforce(model, list(documents))))
+    before, after = (PolicySet(one, Options()).adapt_to([record]) for one in (model, enforce(model, list(documents))))
     return WorkloadIndex(model).find_change(record, before, after) is not None
 
 
@@ -99,7 +99,8 @@ def test_each_rule_that_is_wider_than_its_flows_gets_a_warning() -> None:
     expected = ["also select canary", "100-9000/TCP", "ICMP", "all addresses", "NAT by the node", "every pod of ops"]
     for words, warning in zip([*expected, "api.example.com", "enforced now"], busy.warnings, strict=True):
         assert words in warning
-    model = make_model(make_pod("blog/ping", ""), make_pod("ops/other", ""), make_pod("shop/web", ""))
+    # The namespaces of the peers have been deleted.
+    model = make_model(make_pod("shop/web", ""))
     assert not any(is_changed(model, record, busy.document) for record in records)
 
 
