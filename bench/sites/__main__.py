@@ -16,6 +16,7 @@ If this checkout misses a target, the cell is marked with "!" and the exit statu
 import argparse
 import fnmatch
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -60,8 +61,8 @@ def measure_table(
 ) -> dict[tuple[str, str], Cell]:
     """Measure all cells, by row name and column. Other overlays run only in the rows that apply to Nebula."""
     cells = [(row, column) for row in rows for column in columns if column == _OURS or row.nebula]
-    # The rows with loss take longest, so they begin early.
-    cells.sort(key=lambda cell: (not cell[0].is_heavy, not cell[0].name.startswith("loss")))
+    # Rows of several minutes begin early.
+    cells.sort(key=lambda cell: (not cell[0].is_heavy, not re.search("loss|long", cell[0].name)))
     futures: dict[tuple[str, str], Future[Cell]] = {}
     with ThreadPoolExecutor(jobs) as pool:
         for row, column in cells:

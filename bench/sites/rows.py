@@ -16,6 +16,8 @@ from lab.wan.testbed import PASSWORD, Program, Wan
 _LIMIT_S, _WATCH_S = 100.0, 70.0
 # The limit for outcomes that no timeout brings about.
 _START_LIMIT_S = 25.0
+# Connections time out within it, and dialling backs off.
+_LONG_FAULT_S = 150
 
 
 class Cell(NamedTuple):
@@ -43,10 +45,12 @@ class Row:
     is_heavy: bool = False
 
 
-def _measure_failover(wan: Wan, build: Callable[[Wan], Triangle], only_udp: bool, failback_s: float) -> Cell:
+def _measure_failover(
+    wan: Wan, build: Callable[[Wan], Triangle], only_udp: bool, failback_s: float, hold: float = 10
+) -> Cell:
     triangle = build(wan)
     udp_from = triangle.sender if only_udp else None
-    result = scenarios.break_link(wan, triangle, udp_from=udp_from, limit=_LIMIT_S, hold=10, watch=10)
+    result = scenarios.break_link(wan, triangle, udp_from=udp_from, limit=_LIMIT_S, hold=hold, watch=10)
     text = f"{result.outage:.1f} s; {result.failback:.1f} s{', flaps' if result.flaps else ''}"
     return Cell(text, result.outage <= 2 and result.failback <= failback_s and not result.flaps)
 
@@ -104,6 +108,7 @@ def _list_failover_rows(older: Mapping[str, Program]) -> Iterator[Row]:
             in_lan = partial(measure, build=partial(build_triangle, nat=Nat.PORT_PRESERVING, same_lan=True))
             yield row(f"{name}-direct-routing", "the same, direct routing", measure=in_lan, password=None)
         yield row(f"{name}-punched", "the same, hole-punched", measure=partial(measure, build=punched))
+        yield row(f"{name}-long", f"the same, for {_LONG_FAULT_S} s", measure=partial(measure, hold=_LONG_FAULT_S))
         for release, program in older.items():
             yield row(f"{name}-{release}-relay", f"the same, relay: {release}", programs={"hub": program})
             slower = partial(row, target="2 s; 10 s", measure=partial(measure, failback_s=10))

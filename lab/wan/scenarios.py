@@ -144,6 +144,8 @@ def share_gateway(wan: Wan, *, limit: float) -> Pair:
 
 def is_forwarded_by_kernel(wan: Wan, pair: Pair) -> bool:
     """Whether two hosts still talk directly while their routers are suspended."""
+    # A bridge learns the new port of an address from the first frames, which may pass through the router.
+    wan.trace(*pair)
     with wan.suspend(pair[0]), wan.suspend(pair[1]):
         return wan.trace(*pair).way == "direct"
 

@@ -29,7 +29,7 @@ signal.signal(signal.SIGUSR2, block)
 def _count_failovers(wan: Wan) -> int:
     """Count the links that routers have left for another way, or closed."""
     routers = wan.routers.values()
-    return sum(router.count_failovers() + router.report()["Router"]["TerminationCount"] for router in routers)
+    return sum(router.count_failovers() + router.log.count("connection deleted") for router in routers)
 
 
 def lose_packets(wan: Wan, triangle: Triangle, seconds: float) -> int:
