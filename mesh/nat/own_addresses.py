@@ -96,9 +96,9 @@ class OwnAddresses:
             accepts_connections=any(not connection.outbound and not connection.punched for connection in translated),
         )
         if mapping is NatMapping.ENDPOINT_DEPENDENT:
-            # No mapping serves another peer, but the peer's checks to any of them open an address-dependent filter.
-            # The latest is added, since the reports also differ after a gateway's reboot.
-            reflexive = list(dict.fromkeys((reflexive[0], next(reversed(reports.values())))))
+            # No mapping serves another peer, so more candidates would only waste checks. Two are kept, since an
+            # endpoint-independent NAT may show two ports after a reboot.
+            reflexive = list(dict.fromkeys((next(reversed(reports.values())), *reflexive)))[:2]
         reported = {host for host, _ in reflexive}
         reflexive += [(host, port) for host in public if host not in reported]
         self.candidates = (

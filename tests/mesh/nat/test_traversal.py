@@ -309,16 +309,19 @@ def test_link_survives_a_short_outage_and_is_punched_again_after_a_long_one() ->
     assert sites.await_link(one, other, "punched", 45)
 
 
-def test_port_that_a_rebooted_gateway_has_taken_is_regained_after_a_pause() -> None:
+@pytest.mark.parametrize(("third", "seconds"), [(Nat.FULL_CONE, 6), (Nat.SYMMETRIC, 80)])
+def test_host_that_a_reboot_has_moved_to_another_port_is_found_by_an_observer_or_after_a_pause(
+    third: Nat, seconds: float
+) -> None:
     sites = Sites()
-    hub, one, other, *_ = sites.start_star(Nat.UNFILTERED, KEEP, *[Nat.SYMMETRIC] * 3)
+    hub, one, other, _ = sites.start_star(Nat.UNFILTERED, KEEP, third)
     sites.clock.run(20)
     connection, gateway = find_connection(one, other), one.list_gateways()[0]
     gateway.reboot()
     gateway.translate_outbound((one.host, PORT), (hub.host, PORT))
     gateway.translate_inbound(PORT, connection.remote)
-    assert sites.clock.run(35, lambda: connection.closed)
-    assert sites.await_link(one, other, "punched", 45)
+    assert gateway.translate_outbound((one.host, PORT), connection.remote)[1] != PORT
+    assert sites.clock.run(seconds, lambda: connection.closed and one.describe_link(other) == "punched")
 
 
 @pytest.mark.parametrize("degree", [None, 2])
