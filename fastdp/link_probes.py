@@ -32,7 +32,7 @@ class ProberEffects(Protocol):
 class FastProber:
     """`mesh.base.probing.Prober`. `mtu` is the bridge's, in bytes. `kernel_answers` if the peer has eBPF."""
 
-    hears_peer = True
+    receives = True
 
     def __init__(
         self,

@@ -73,15 +73,15 @@ class SleeveProber:
         self._serial = RECEIPT
         self._purpose = ProbePurpose.FIRST
         # The count of received datagrams when only the direction towards us was found silent; else None.
-        self._deaf_at: int | None = None
+        self._silent_at_count: int | None = None
 
     @property
     def works(self) -> bool:
         return not self._link.reason
 
     @property
-    def hears_peer(self) -> bool:
-        return self._deaf_at is None or self._deaf_at != self._count_datagrams()
+    def receives(self) -> bool:
+        return self._silent_at_count is None or self._silent_at_count != self._count_datagrams()
 
     def _count_datagrams(self) -> int:
         return self._channel.counts.get("datagrams-in", 0)
@@ -95,7 +95,7 @@ class SleeveProber:
     def send_probe(self, serial: int, purpose: ProbePurpose) -> None:
         self._serial, self._purpose = serial, purpose
         if purpose is ProbePurpose.FIRST:
-            self._deaf_at = None
+            self._silent_at_count = None
         else:
             # A NAT may have given us a new address, and the peer follows only heartbeats.
             self._send_special(self._link.heartbeat, True)
@@ -136,6 +136,6 @@ class SleeveProber:
         if (tag, payload) != _MTU_TEST_ACK or self._events is None:
             return
         if self._purpose is ProbePurpose.RETRY:
-            self._deaf_at = self._count_datagrams()
+            self._silent_at_count = self._count_datagrams()
         elif self._purpose is ProbePurpose.RECOVERY:
             self._events.on_reply(self, self._serial)

@@ -62,7 +62,7 @@ class Prober(Protocol):
         """Whether the peer answers probes on this data path. If not, a later data path's probes stand in."""
 
     @property
-    def hears_peer(self) -> bool:
+    def receives(self) -> bool:
         """False while replies come over TCP only, and the direction towards us is still silent."""
 
     @property
@@ -78,7 +78,7 @@ class Prober(Protocol):
     def send_probe(self, serial: int, purpose: ProbePurpose) -> None: ...
 
     def send_receipt(self) -> None:
-        """Tell the peer that its frames arrive."""
+        """Report to the peer that its frames arrive."""
 
     def set_bypassed(self, bypassed: bool) -> None:
         """Put the data path on hold at both ends, because it is silent and a later one is not; or release it."""

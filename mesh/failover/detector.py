@@ -2,14 +2,14 @@
 
 Theory of operation. The detector ticks only while the link carries frames or is in doubt. A tick in which we sent
 frames and had no sign of life is a *miss*, and sends a probe. Signs of life are replies, and the frames of a peer that
-detects failures itself: if only our direction fails, that peer is the one that hears nothing. A router that receives a
-stream and sends nothing back returns receipts, so a flood that displaces our probes does not silence the link.
+detects failures itself: if only our direction fails, that peer is the one that receives nothing. A router that receives
+a stream and sends nothing back returns receipts, so a flood that displaces our probes does not silence the link.
 
     misses in a row, plus a round trip    what happens
     `suspicion`                           the later data paths are probed too, and an echo goes over TCP
     `silence` and another round trip      the verdict, if the echo permits it
 
-The echo tells a silent path from a peer that is only slow:
+The echo distinguishes a silent path from a peer that is only slow:
 
     the echo                                        conclusion
     has returned                                    the peer's router runs and TCP passes, so UDP is silent
@@ -18,7 +18,8 @@ The echo tells a silent path from a peer that is only slow:
     is not acknowledged, and nothing arrives        everything is silent
 
 Time is counted in ticks, and a late tick concludes nothing, since this router was then starved itself. A silent path is
-probed once a second, and works again after a series of replies. Source: docs/protocol/failover.md.
+probed once a second, and works again after a series of replies. A reply to a probe from before the verdict revokes that
+at once, since the probe has only waited in a queue. Source: docs/protocol/failover.md.
 """
 
 from collections.abc import Sequence
@@ -51,7 +52,7 @@ class DetectorEffects(Protocol):
     """The actions that a detector requests."""
 
     def on_suspected(self) -> None:
-        """Send an echo, and look for a relay. It is repeated while the suspicion lasts."""
+        """Send an echo, and search for a relay. It is repeated while the suspicion lasts."""
 
     def read_echo(self) -> EchoState: ...
 
@@ -102,16 +103,22 @@ class LinkDetector:
     @property
     def is_recovering(self) -> bool:
         """Whether a silent path has begun to reply again."""
-        return any(silence.replies and prober.hears_peer for prober, silence in self._silent.items())
+        return any(silence.replies and prober.receives for prober, silence in self._silent.items())
 
     def request_probe(self) -> None:
         """Probe the link even if we send no frames, at the next tick in which none of the peer's arrives."""
         self._requested = True
 
     def on_reply(self, prober: Prober, serial: int, now: float) -> None:
-        sender = prober if serial == RECEIPT else self.history.record_reply(serial, now)
-        if sender is not None:
-            self._replied.add(sender)
+        if serial == RECEIPT:
+            self._replied.add(prober)
+        elif (probe := self.history.record_reply(serial, now)) is not None:
+            self._replied.add(probe.prober)
+            silence = self._silent.get(probe.prober)
+            if silence is not None and probe.sent_at < silence.since:
+                self.history.round_trip = now - probe.sent_at
+                for other in [other for other, each in self._silent.items() if each.since == silence.since]:
+                    self._end_silence(other)
 
     def tick(self, now: float, *, routed: bool, late: bool) -> bool:
         """Advance by one tick. `routed` if frames are routed over the link. Return whether to tick again."""
@@ -223,11 +230,14 @@ class LinkDetector:
             elif now - silence.replied_at > timing.silence + 2 * (self.history.round_trip or 0.0):
                 silence.replies = 0
             left_to_heartbeats = now - silence.since > timing.silence_handover and not prober.works
-            if (silence.replies >= round(recovery_s / timing.probe_tick) and prober.hears_peer) or left_to_heartbeats:
-                del self._silent[prober]
-                if silence.bypassed:
-                    prober.set_bypassed(False)
+            if (silence.replies >= round(recovery_s / timing.probe_tick) and prober.receives) or left_to_heartbeats:
+                self._end_silence(prober)
             elif silence.replies or now - silence.probed_at > timing.probe_sample - timing.probe_tick / 2:
                 silence.probed_at = now
                 self._send_probe(prober, ProbePurpose.RECOVERY, now)
         self._bypass_silent_paths()
+
+    def _end_silence(self, prober: Prober) -> None:
+        silence = self._silent.pop(prober, None)
+        if silence is not None and silence.bypassed:
+            prober.set_bypassed(False)

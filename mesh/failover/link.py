@@ -65,6 +65,8 @@ class MonitoredLink:
         self._echo_end = 0
         self._echo_returned_at = -inf
         self._relay_confirmed_at = -inf
+        # Whether the last relayed echoes went all the way to the peer.
+        self._end_to_end = False
         # The rounds of echoes since the link became silent, and the earliest times for the next actions.
         self._rounds = 0
         self._next_round_at = self._next_dial_at = self._listed_until = -inf
@@ -118,9 +120,10 @@ class MonitoredLink:
     def _send_relayed_echoes(self) -> None:
         """Ask the relay that the routes would choose, and a random one in case that is cut off too."""
         hops, adjacent = self._owner.find_relays(self.connection.name)
+        self._end_to_end = self.peer_detects and adjacent
         for hop in (*hops[:1], *self._rng.sample(hops[1:], len(hops) > 1)):
             self._owner.check_link(hop.name)
-            self._send_echo(hop, to_peer=self.peer_detects and adjacent)
+            self._send_echo(hop, to_peer=self._end_to_end)
 
     def _send_echo(self, hop: Connection, *, to_peer: bool) -> None:
         ourself, peer = self._owner.ourself, self.connection.name
@@ -164,11 +167,16 @@ class MonitoredLink:
     def _has_relay(self) -> bool:
         return bool(self._owner.find_relays(self.connection.name).hops)
 
-    def on_route_lost(self) -> None:
-        """List the withdrawn link again, since it is the last way to the peer."""
-        # All neighbours of a failed host withdraw their links at once, and would do so again at once.
-        self._listed_until = self._scheduler.now() + self._timing.relisting_hold
-        self._owner.set_state(self, LinkState.SILENT)
+    def on_routes_changed(self, *, reachable: bool) -> None:
+        """Search for a relay again; or list the withdrawn link, if it is the last way to the peer."""
+        if self.state is LinkState.WITHDRAWN and not reachable:
+            if not self._end_to_end:
+                # The peer may have failed. All its neighbours would then withdraw their links again at once.
+                self._listed_until = self._scheduler.now() + self._timing.relisting_hold
+            self._relay_confirmed_at = -inf
+            self._owner.set_state(self, LinkState.SILENT)
+        elif self.state is LinkState.SILENT:
+            self._rounds, self._next_round_at = 0, -inf
 
     def set_tcp_carrier(self, carries: bool) -> None:
         self.has_tcp_carrier = carries

@@ -56,8 +56,8 @@ class Failover:
         # For connections that have sent gossip: their `bytes_out` after it.
         self._gossip_ends: dict[Connection, int] = {}
         self._gossip_check = CoalescedCall(self._scheduler, self._timing.gossip_check, self._check_gossip)
-        # The addresses that are being dialled beside a stalled connection.
-        self._redials: dict[str, MonitoredLink] = {}
+        # The addresses that are dialled beside a stalled connection, each with its link and the attempt's deadline.
+        self._redials: dict[str, tuple[MonitoredLink, float]] = {}
         # How often links became "silent" or "withdrawn", and how often a data path was "bypassed" for a later one.
         self.counts = Counter(silent=0, withdrawn=0, bypassed=0)
         # Called with the peer's name after each change of a link's state. `revision` grows with each.
@@ -120,11 +120,11 @@ class Failover:
         if (link := self._links.pop(connection.name, None)) is not None:
             self._busy.pop(link, None)
             self._withdrawn.pop(link, None)
-            self._redials = {address: other for address, other in self._redials.items() if other is not link}
+            self._redials = {address: redial for address, redial in self._redials.items() if redial[0] is not link}
 
     def on_routes_changed(self) -> None:
-        for link in [link for link in self._withdrawn if link.connection.name not in self._router.routes.unicast]:
-            link.on_route_lost()
+        for name, link in [(name, link) for name, link in self._links.items() if link.state is not LinkState.UP]:
+            link.on_routes_changed(reachable=name in self._router.routes.unicast)
         if self._links:
             self._nat_round.request()
 
@@ -151,8 +151,8 @@ class Failover:
 
     def is_redial_obsolete(self, address: str) -> bool:
         """Whether the stream that has just been opened was to replace a connection that has recovered since."""
-        link = self._redials.pop(address, None)
-        return link is not None and not link.is_stalled
+        link, deadline = self._redials.pop(address, (None, 0.0))
+        return link is not None and not link.is_stalled and self._scheduler.now() <= deadline
 
     # --- calls from links ---
 
@@ -206,7 +206,7 @@ class Failover:
         if connection.punched or not (connection.outbound or (config.discovery and not link.peer_detects)):
             return
         address = connection.address if connection.outbound else with_port(connection.address, config.port)
-        self._redials[address] = link
+        self._redials[address] = link, self._scheduler.now() + self._timing.dial_timeout
         self._maker.on_disconnected(connection)
         self._maker.dial_again(address)
 

@@ -17,7 +17,7 @@ _GAIN = 0.25
 
 
 @dataclass(slots=True)
-class _Probe:
+class SentProbe:
     prober: Prober
     sent_at: float
     # Retries follow a loss, and would count one outage many times.
@@ -29,26 +29,30 @@ class ProbeHistory:
     """The latest probes. `round_trip` is in seconds, and None before the first reply."""
 
     def __init__(self) -> None:
-        self._probes: dict[int, _Probe] = {}
+        self._probes: dict[int, SentProbe] = {}
         self._serial = 0
         self.round_trip: float | None = None
 
     def add(self, prober: Prober, now: float, *, is_sample: bool) -> int:
         """Record a probe, and return its serial number."""
         self._serial = self._serial % MAX_SERIAL + 1
-        self._probes[self._serial] = _Probe(prober, now, is_sample)
+        self._probes[self._serial] = SentProbe(prober, now, is_sample)
         if len(self._probes) > _KEPT_PROBES:
             del self._probes[next(iter(self._probes))]
         return self._serial
 
-    def record_reply(self, serial: int, now: float) -> Prober | None:
-        """Return the prober that sent this probe, or None if the probe is unknown or was answered before."""
+    def record_reply(self, serial: int, now: float) -> SentProbe | None:
+        """Return the probe with this number, or None if it is unknown or was answered before."""
         probe = self._probes.get(serial)
         if probe is None or probe.answered:
             return None
         probe.answered, sample = True, now - probe.sent_at
-        self.round_trip = sample if self.round_trip is None else self.round_trip + _GAIN * (sample - self.round_trip)
-        return probe.prober
+        # The delays of a busy router or a full queue must not outlast their cause, or a failure would be noticed late.
+        if self.round_trip is None or sample < self.round_trip / 2:
+            self.round_trip = sample
+        else:
+            self.round_trip += _GAIN * (sample - self.round_trip)
+        return probe
 
     def estimate_loss(self, now: float) -> float | None:
         """Return the share of probes that were lost on the way there or back, or None if there were too few."""

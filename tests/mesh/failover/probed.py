@@ -72,7 +72,7 @@ class SimPath(SleeveProber):
         mesh, direction = self.host.probed, (self.host.number, self.peer)
         mesh.probes += frame != _HEARTBEAT
         if mesh.passes(*direction, self.name) and direction not in mesh.flooded:
-            delay = mesh.base_latency * mesh.rng.uniform(0.9, 1.1)
+            delay = mesh.base_latency * mesh.rng.uniform(0.9, 1.1) + mesh.queues.get(self.host.number, 0.0)
             mesh.clock.call_later(delay, partial(self._arrive, source, destination, frame))
 
     def _arrive(self, source: PeerName, destination: PeerName, frame: bytes) -> None:
@@ -214,6 +214,8 @@ class ProbedMesh(Mesh):
         # Directions in which one data path is blocked, and those in which a flood displaces everything but itself.
         self.blocked: set[tuple[int, int, str]] = set()
         self.flooded: set[tuple[int, int]] = set()
+        # The seconds that datagrams wait in a host's uplink.
+        self.queues: dict[int, float] = {}
         self.probes = 0
         self.streaming = False
         super().__init__(shape, size, seed)

@@ -153,7 +153,7 @@ def test_links_to_a_failed_host_are_not_withdrawn():
     assert mesh.count_events() == {"silent": 5}
 
 
-def test_withdrawn_link_is_listed_again_when_the_relay_ends():
+def test_withdrawn_link_is_listed_while_its_relay_is_away():
     mesh = ProbedMesh()
     mesh.stream(SENDER, RECEIVER)
     break_link(mesh, "udp there")
@@ -162,6 +162,10 @@ def test_withdrawn_link_is_listed_again_when_the_relay_ends():
     mesh.clock.run(1)
     assert mesh.read_status(SENDER, RECEIVER).state is LinkState.SILENT
     assert RECEIVER in mesh.nodes[SENDER].router.routes.unicast_all
+    mesh.start(RELAY)
+    assert mesh.clock.run(10, lambda: len(mesh.nodes[RELAY].router.routes.unicast) == 3)
+    mesh.clock.run(1)
+    assert mesh.read_status(SENDER, RECEIVER).state is LinkState.WITHDRAWN
 
 
 def test_link_stays_listed_while_tcp_carries_its_frames():
@@ -273,6 +277,22 @@ def test_flooded_link_is_kept_although_no_probe_and_no_segment_passes(direction,
     assert not mesh.count_events()
 
 
+def test_idle_link_is_kept_when_other_traffic_has_filled_its_uplink():
+    mesh = ProbedMesh(Shape.CHAIN, 2, paths=(FASTDP, SLEEVE))
+    connection = mesh.nodes[2].router.connections[PeerName(1)]
+    # Large probes find no room in the queue, and the echo is lost. A new connection gets through after 3 s.
+    mesh.queues[2] = 2.0
+    mesh.blocked.add((2, 1, FASTDP))
+    connection.wire._path_is_open = lambda: False
+    mesh.tcp_drops.add((2, 1))
+    mesh.nodes[2].router.failover.check_link(PeerName(1))
+    mesh.clock.run(3)
+    mesh.tcp_drops.clear()
+    mesh.clock.run(10)
+    assert connection.active
+    assert mesh.count_events() == {"silent": 1}
+
+
 @pytest.mark.parametrize("older", RELEASES)
 def test_suspended_peer_does_not_look_silent_even_if_only_its_router_answers(older):
     mesh = ProbedMesh(older=older)
@@ -281,8 +301,9 @@ def test_suspended_peer_does_not_look_silent_even_if_only_its_router_answers(old
     mesh.host(RECEIVER).suspend()
     mesh.clock.run(20)
     mesh.host(RECEIVER).resume()
-    mesh.clock.run(5)
+    mesh.clock.run(2)
     assert not mesh.count_events()
+    assert mesh.read_status(SENDER, RECEIVER).round_trip < 0.1
 
 
 def test_starved_routers_conclude_nothing():
