@@ -181,6 +181,14 @@ class FastLink:
         self._establish_if_ready(now)
         return True
 
+    def on_too_long(self, path_mtu: int | None) -> bool:
+        """Handle the path MTU for which the kernel refused a heartbeat or probe. Return whether that is a fault."""
+        if path_mtu is None or path_mtu >= self.required_mtu:
+            return False
+        self._fitting_heartbeats, self.path_mtu = 0, path_mtu
+        self._update_health()
+        return True
+
     def on_probe_reply(self, now: float) -> None:
         """The peer's kernel returned a probe: frames of the full MTU pass both ways, even if its router is stopped."""
         self._hold_timer.restart(now)
@@ -257,10 +265,7 @@ class FastLink:
     def _send_heartbeat(self, now: float) -> None:
         self._last_sent_at = now
         path_mtu = self._effects.send_heartbeat(self._receiving if self._weave_py else None)
-        if path_mtu is not None and path_mtu < self.required_mtu:
-            self._fitting_heartbeats = 0
-            self.path_mtu = path_mtu
-        elif self.path_mtu is not None:
+        if not self.on_too_long(path_mtu) and self.path_mtu is not None:
             self._fitting_heartbeats += 1
             if self._fitting_heartbeats >= _HEARTBEATS_TO_END_MTU_FAULT:
                 self.path_mtu = None

@@ -23,7 +23,8 @@ class ProberEffects(Protocol):
 
     direct: bool
 
-    def send_special(self, frame: bytes) -> object: ...
+    def send_special(self, frame: bytes) -> int | None:
+        """Send a special frame. Return the path MTU if the kernel refused it as too long."""
 
     def poll_frames(self) -> None:
         """Have `add_frames` called with the frames that the kernel has counted."""
@@ -75,7 +76,7 @@ class FastProber:
     def send_probe(self, serial: int, purpose: ProbePurpose) -> None:
         for_kernel = purpose is ProbePurpose.FIRST or (purpose is ProbePurpose.RETRY and serial % 2)
         if for_kernel and self._kernel_answers:
-            self._effects.send_special(encode_probe_request(self._mtu, serial))
+            self._link.on_too_long(self._effects.send_special(encode_probe_request(self._mtu, serial)))
         else:
             self._send_heartbeat(ProbeKind.REQUEST, serial)
 
@@ -86,7 +87,8 @@ class FastProber:
         self._link.set_unanswered(bypassed)
 
     def _send_heartbeat(self, kind: ProbeKind, serial: int) -> None:
-        self._effects.send_special(encode_heartbeat_probe(self._uid, self._mtu, self._link.receiving, kind, serial))
+        heartbeat = encode_heartbeat_probe(self._uid, self._mtu, self._link.receiving, kind, serial)
+        self._link.on_too_long(self._effects.send_special(heartbeat))
 
     # --- calls from the data path ---
 

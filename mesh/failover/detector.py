@@ -34,6 +34,9 @@ from mesh.failover.quality import ProbeHistory
 
 # Probes for each tick after a miss. At 5 % loss each way, the seven before a verdict are all lost once in ten million.
 _RETRIES = 2
+# On a lossier link, the verdict waits until the loss of all its probes is as unlikely as this. The loss is taken from
+# the latest samples, up to a maximum.
+_FALSE_VERDICT, _LOSS_SAMPLES, _MAX_LOSS = 1e-5, 25, 0.8
 # A verdict needs this many ticks without a frame or reply on any data path, unless the echo has returned.
 _QUIET_TICKS = 3
 # This many failures in quick succession do not yet delay the return.
@@ -178,7 +181,7 @@ class LinkDetector:
         self._misses += 1
         later = self._probers[self._probers.index(current) + 1 :]
         standby = [prober for prober in later if prober.works and prober.can_probe and prober not in self._silent]
-        if self._suspected_ticks and overdue > timing.silence + round_trip and not late and self._is_conclusive():
+        if self._suspected_ticks and overdue > timing.silence + round_trip and not late and self._is_conclusive(now):
             self._declare_silent(current, standby, now)
             return
         if overdue <= 0:
@@ -195,7 +198,10 @@ class LinkDetector:
         for prober in probers * _RETRIES:
             self._send_probe(prober, ProbePurpose.RETRY, now)
 
-    def _is_conclusive(self) -> bool:
+    def _is_conclusive(self, now: float) -> bool:
+        loss = min(self.history.estimate_loss(now, _LOSS_SAMPLES) or 0.0, _MAX_LOSS)
+        if loss ** (_RETRIES * (self._misses - 1) - 1) > _FALSE_VERDICT:
+            return False
         echo = self._effects.read_echo()
         return echo is EchoState.RETURNED or (echo is EchoState.UNACKNOWLEDGED and self._quiet_ticks >= _QUIET_TICKS)
 

@@ -54,11 +54,11 @@ class ProbeHistory:
             self.round_trip += _GAIN * (sample - self.round_trip)
         return probe
 
-    def estimate_loss(self, now: float) -> float | None:
-        """Return the share of probes that were lost on the way there or back, or None if there were too few."""
+    def estimate_loss(self, now: float, latest: int = _KEPT_PROBES) -> float | None:
+        """Return the share of the latest samples that were lost in either direction, or None if there are too few."""
         sent_by = now - _LOST_AFTER_S - (self.round_trip or 0.0)
         samples = (probe for probe in self._probes.values() if probe.is_sample)
-        results = [probe.answered for probe in samples if now - _MAX_AGE_S <= probe.sent_at <= sent_by]
+        results = [probe.answered for probe in samples if now - _MAX_AGE_S <= probe.sent_at <= sent_by][-latest:]
         if len(results) < _MIN_SAMPLES:
             return None
         lost = results.count(False)

@@ -13,6 +13,7 @@ from tests.fastdp.test_link import MTU, UID, Side
 def make_prober(*, kernel_answers: bool = True) -> tuple[FastProber, Mock, Side]:
     side, effects = Side(weave_py=True), Mock(direct=False)
     side.establish()
+    effects.send_special.return_value = None
     prober = FastProber(effects, side.link, UID, MTU, peer_detects=True, kernel_answers=kernel_answers)
     prober.attach(effects)
     return prober, effects, side
@@ -54,3 +55,10 @@ def test_bypassed_link_is_on_hold_at_both_ends():
         assert ours.events[0][0] == ControlTag.HEALTH
         assert prober.works == peers_prober.works == (not bypassed)
         assert theirs.link.reason.startswith("probes are not answered on UDP port 6784") == bypassed
+
+
+def test_probe_that_exceeds_the_path_mtu_puts_the_link_on_hold_at_once():
+    prober, effects, side = make_prober()
+    effects.send_special.return_value = 1400
+    prober.send_probe(1, ProbePurpose.FIRST)
+    assert (prober.works, side.link.reason) == (False, "path MTU 1400 < 1426")

@@ -253,6 +253,16 @@ def test_lossy_link_is_kept_and_measured(seed, older):
     assert status.round_trip == pytest.approx(0.15, rel=0.1)
 
 
+def test_verdict_waits_for_more_probes_on_a_very_lossy_link():
+    mesh = ProbedMesh()
+    mesh.loss = 0.3
+    mesh.stream(SENDER, RECEIVER, 0.5, answered=False)
+    mesh.clock.run(20)
+    before = mesh.count_events()
+    mesh.clock.run(300)
+    assert mesh.count_events() == before
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("older", RELEASES)
 def test_lossy_link_is_kept_with_many_seeds(older):
