@@ -4,14 +4,13 @@ Each workload gets one policy for both directions. Peers share a rule only if th
 each of its peers each of its ports. Wherever a policy has to allow more than was observed, it gets a warning.
 """
 
+import json
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from hashlib import blake2b
 from ipaddress import ip_network
 from typing import Any, NamedTuple
-
-import yaml
 
 from weave_py.npc.flows.records import NAMESPACE_LABEL, OTHER_PORTS, Endpoint, EndpointKind, FlowRecord
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
@@ -21,6 +20,9 @@ LEARNED = "weave.works/learned"
 _WORLD = {4: "0.0.0.0/0", 6: "::/0"}
 _SECTIONS = {"ingress": "from", "egress": "to"}
 _MAX_NAME = 63
+# Words and networks need no quotes in YAML.
+_PLAIN = re.compile(r"[A-Za-z][A-Za-z0-9_./-]*|[0-9a-f][0-9a-f.:]*/[0-9]+")
+_KEYWORDS = ("y", "n", "yes", "no", "on", "off", "true", "false", "null")
 
 Labels = tuple[tuple[str, str], ...]
 
@@ -193,15 +195,26 @@ def _list_warnings(subject: Endpoint, sections: dict[str, list[FlowRecord]], ove
 # --- output ---
 
 
-class _KubectlDumper(yaml.SafeDumper):
-    """Quotes every string that Go's YAML parser could take for a number or a boolean, such as `1e3` and `y`."""
-
-    def represent_str(self, data: str) -> yaml.ScalarNode:
-        is_plain = re.fullmatch(r"[A-Za-z][\w./-]+|[0-9a-f.:]*[.:][0-9a-f.:]*/[0-9]+", data) and data != "true"
-        return self.represent_scalar("tag:yaml.org,2002:str", data, None if is_plain else '"')
+def _format_scalar(value: str | int) -> str:
+    """Quote every string that a YAML parser could take for something else, such as `1e3`, `y` and `null`."""
+    is_plain = isinstance(value, str) and _PLAIN.fullmatch(value) and value.lower() not in _KEYWORDS
+    return str(value) if is_plain else json.dumps(value)
 
 
-_KubectlDumper.add_representer(str, _KubectlDumper.represent_str)
+def _format_yaml(fields: dict[str, Any], indent: str = "") -> Iterator[str]:
+    """Yield the lines of an object in block style. PyYAML would take many seconds for a large namespace."""
+    for name, value in fields.items():
+        key = f"{indent}{_format_scalar(name)}:"
+        if isinstance(value, str | int) or not value:
+            yield f"{key} {_format_scalar(value)}"
+            continue
+        yield key
+        if isinstance(value, dict):
+            yield from _format_yaml(value, f"{indent}  ")
+            continue
+        for item in value:
+            first, *rest = _format_yaml(item, f"{indent}  ") if isinstance(item, dict) else [_format_scalar(item)]
+            yield from (f"{indent}- {first.lstrip()}", *rest)
 
 
 def format_policies(policies: Iterable[LearnedPolicy]) -> str:
@@ -209,6 +222,6 @@ def format_policies(policies: Iterable[LearnedPolicy]) -> str:
     return "".join(
         "---\n"
         + "".join(f"# Warning: {warning}.\n" for warning in policy.warnings)
-        + yaml.dump(policy.document, Dumper=_KubectlDumper, sort_keys=False)
+        + "".join(f"{line}\n" for line in _format_yaml(policy.document))
         for policy in policies
     )

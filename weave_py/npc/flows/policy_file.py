@@ -23,6 +23,7 @@ _MAX_VALUES = 500_000
 _MAX_MESSAGE, _MAX_INDENTATION = 500, 200
 _API_GROUPS = {"NetworkPolicy": "networking.k8s.io", "ClusterNetworkPolicy": "policy.networking.k8s.io"}
 _TEXT_AFTER_BLANKS = re.compile(r"[ \t]*[^\s#\0]")
+_KIND, _API_VERSION = re.compile("[A-Z][A-Za-z0-9]*"), re.compile("([a-z0-9.-]+/)?[a-z0-9]+")
 _JSON_SPACE = re.compile(r"[ \t\r\n]*")
 
 
@@ -131,7 +132,11 @@ def _skip_space(text: str, position: int) -> int:
 
 def _list_objects(document: Any) -> Iterator[tuple[str, Any]]:
     """Yield a document's objects with their places. The items of a typed list, such as the API returns, lack a kind."""
-    if not isinstance(document, dict) or not str(kind := _read_scalar(document, "kind")).endswith("List"):
+    if (
+        not isinstance(document, dict)
+        or "items" not in document
+        or not (kind := _read_scalar(document, "kind")).endswith("List")
+    ):
         yield from [] if document is None else [("", document)]
         return
     items = document.get("items") or []
@@ -151,10 +156,13 @@ def _add_object(result: PolicyFile, item: Any, namespace: str, validator: policy
     if not isinstance(item, dict):
         raise PolicyError("expected an object with apiVersion and kind")
     kind, version = _read_scalar(item, "kind"), _read_scalar(item, "apiVersion")
-    if not kind or not version:
-        raise PolicyError(f"{'apiVersion' if kind else 'kind'}: missing")
+    for name, value, pattern in (("kind", kind, _KIND), ("apiVersion", version, _API_VERSION)):
+        if not pattern.fullmatch(value):
+            raise PolicyError(f"{name}: {quoted(value)!r} is not valid" if value else f"{name}: missing")
     group = version.rpartition("/")[0]
-    if kind.endswith("List") or (group in _API_GROUPS.values() and kind.endswith("olicy") and kind not in _API_GROUPS):
+    # An object that is meant as a policy must not be skipped.
+    is_unknown_policy = group in _API_GROUPS.values() and "polic" in kind.lower() and kind not in _API_GROUPS
+    if is_unknown_policy or (kind.lower().endswith("list") and "items" in item):
         raise PolicyError(f"kind: {quoted(kind)!r} is not one of {', '.join(_API_GROUPS)}")
     # Other network plugins have kinds of the same names in groups of their own.
     if kind not in _API_GROUPS or ("." in group and not group.endswith(".k8s.io")):

@@ -22,11 +22,15 @@ from weave_py.npc.flows.recorder import FlowRecorder, iterate_in_slices
 from weave_py.npc.flows.records import FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
+from weave_py.npc.model.cluster_policy import ClusterPolicy
+from weave_py.npc.model.policy import Policy
 from weave_py.npc.server import Request, RequestError
 
 FLOW_TOPICS = ("flows", "nodes", "try", "workloads")
 _MAX_PENDING_PAGES = 16
 _POLICY_PARSERS = {kind.name: kind.parse for kind in (NETWORK_POLICY, CLUSTER_POLICY)}
+
+AnyPolicy = Policy | ClusterPolicy
 
 
 class FlowRequests:
@@ -104,24 +108,33 @@ class FlowRequests:
         version = self._model.policy_version
         records = [record for record in records if record.audit_version != version]
         rules = {}
-        if records and self._model.has_audited_policies():
+        policies: list[AnyPolicy] = [*self._model.policies.values(), *self._model.cluster_policies.values()]
+        if records and (audited := [policy for policy in policies if policy.audit]):
             enforced = self._enforced.adapt_to(records)
-            rules = await self._find_changes(records, enforced, enforced._replace(audit=True))
+            rules = await self._find_changes(records, enforced, enforced._replace(audit=True), audited)
         for index, record in enumerate(records):
             record.audit_rule, record.audit_version = rules.get(index, ""), version
 
     async def _try_policies(self, documents: Any, records: list[FlowRecord]) -> list[tuple[int, str]]:
-        policies = [replace(_POLICY_PARSERS[document["kind"]](document), audit=False) for document in documents]
+        policies = [
+            replace(_POLICY_PARSERS[document["kind"]](document), audit=False)
+            async for document in iterate_in_slices(documents)
+        ]
         before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
-        return list((await self._find_changes(records, before, after)).items())
+        return list((await self._find_changes(records, before, after, policies)).items())
 
-    async def _find_changes(self, records: list[FlowRecord], before: PolicySet, after: PolicySet) -> dict[int, str]:
-        """The new rule of each record whose verdict changes, by its index."""
+    async def _find_changes(
+        self, records: list[FlowRecord], before: PolicySet, after: PolicySet, changed: list[AnyPolicy]
+    ) -> dict[int, str]:
+        """The new rule of each record whose verdict the `changed` policies reverse, by its index."""
+        # A NetworkPolicy affects only the flows of its namespace.
+        namespaces = {policy.namespace if isinstance(policy, Policy) else None for policy in changed}
         workloads = WorkloadIndex(self._model)
         return {
             index: decision.rule
             async for index, record in iterate_in_slices(enumerate(records))
-            if (decision := workloads.find_change(record, before, after))
+            if not namespaces.isdisjoint((None, record.key.source.namespace, record.key.destination.namespace))
+            and (decision := workloads.find_change(record, before, after))
         }
 
     def _list_workloads(self, namespaces: list[str]) -> dict[str, object]:

@@ -3,6 +3,7 @@
 import itertools
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,10 +19,12 @@ from tests.weave_py.npc.flows.samples import (
     pack,
 )
 from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
 from weave_py.npc.flows.learning import format_policies, learn_policies
 from weave_py.npc.flows.policy_file import read_policy_file
 from weave_py.npc.flows.records import OTHER_PORTS, WORLD, Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY, NODE
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.policy import NamedPort
@@ -157,3 +160,24 @@ def test_rule_with_a_dns_name_matches_the_recorded_names() -> None:
     model = make_model(make_pod("shop/web", "10.32.0.1"))
     records = [make_record("shop/web", "203.0.113.1", dns_names=known) for known in (("api.example.com",), ())]
     assert [is_changed(model, record, policy) for record in records] == [False, True]
+
+
+async def test_tried_cluster_policy_applies_to_all_namespaces_and_replaces_the_one_of_its_name() -> None:
+    def deny_ingress(namespace: str) -> dict[str, Any]:
+        subject = {"namespaces": {"matchLabels": {"kubernetes.io/metadata.name": namespace}}}
+        rules = [{"name": "closed", "action": "Deny", "from": [{"namespaces": {}}]}]
+        spec = {"tier": "Admin", "priority": 1, "subject": subject, "ingress": rules}
+        return {"kind": "ClusterNetworkPolicy", "metadata": {"name": "guard"}, "spec": spec}
+
+    model = make_model(make_pod("shop/db", "10.32.0.1"), make_pod("blog/db", "10.32.0.2"))
+    CLUSTER_POLICY.apply(model, deny_ingress("blog"))
+    records = [
+        make_record("shop/db", "ops/a"),
+        make_record("ops/a", "shop/db"),
+        make_record("ops/a", "blog/db", denied=True),
+    ]
+    controller: Any = SimpleNamespace(model=model, synced=True)
+    request = {"ask": "try", "policies": [deny_ingress("shop")], "table": wire.encode_table(records)}
+    changes = await FlowRequests(controller, Options(), None).answer(request)
+    assert changes == [(1, "ingress: Admin/guard#0 (closed)"), (2, "no policy")]
+    assert str(model.cluster_policies["guard"].subject).endswith("=blog")

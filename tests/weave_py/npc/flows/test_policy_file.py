@@ -100,6 +100,8 @@ def test_all_valid_policies_of_the_vectors_are_accepted() -> None:
         ("  name: guard", "  labels: {}", "document 2: metadata.name: missing"),
         ("  priority: 1", "\tpriority: 1", "document 2: line 21, column 1: "),
         ("kind: NetworkPolicy", "kind: Networkpolicy", "document 1: kind: 'Networkpolicy' is not one of NetworkPolicy"),
+        ("kind: NetworkPolicy", "kind: NetworkPolicy.", "document 1: kind: 'NetworkPolicy.' is not valid"),
+        ("networking.k8s.io/v1\n", "Networking.K8s.Io/V1\n", "document 1: apiVersion: 'Networking.K8s.Io/V1' is not"),
         ("kind: NetworkPolicy", "", "document 1: kind: missing"),
         ("networking.k8s.io/v1\n", "v1\n", "document 1: apiVersion: expected networking.k8s.io/v1, got 'v1'"),
         ("---\n", "---\n- 1\n---\n", "document 2: expected an object"),
