@@ -12,6 +12,7 @@ import threading
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from statistics import median, quantiles
 
 from bench.npc_daemon import read_rss
@@ -126,7 +127,7 @@ def measure_restarts(node: Node, restarts: int, *, replaces_table: bool) -> None
                     node.api.objects.put("networkpolicies", make_policy(*patterns, f"name{number}.example.net"))
                 started = time.monotonic()
                 node.daemon.start(wait=False)
-                node.await_learning()
+                wait_until("a response is held", lambda: has_queued_packets(node), 30, 0.01)
                 gaps.append(time.monotonic() - started)
                 node.daemon.await_ready()
         finally:
@@ -136,6 +137,12 @@ def measure_restarts(node: Node, restarts: int, *, replaces_table: bool) -> None
     print(f"{restarts} restarts of weave-npc, which {'replaces' if replaces_table else 'keeps'} its table")
     print(f"  {counts['unanswered']} of {counts['lookups']} lookups unanswered; {counts['denied']} connections denied")
     print(f"  {lost} of {len(known)} addresses lost; learning again {median(gaps):.2f} s after the start (median)")
+
+
+def has_queued_packets(node: Node) -> bool:
+    """Whether the node's queue exists and has given an ID to a packet."""
+    statistics = node.place.on_host("n1", Path("/proc/thread-self/net/netfilter/nfnetlink_queue").read_text)
+    return any(int(line.split()[7]) for line in statistics.splitlines())
 
 
 def run_client(known: list[int], stop: threading.Event) -> Counter[str]:

@@ -36,6 +36,7 @@ class QueueTable:
     def __init__(self) -> None:
         self._channel = NftSession()
         self._queue_packet = nf.queue(QUEUE)
+        self._written: tuple[Collection[bytes], Collection[bytes], audit.TableContents] | None = None
 
     def close(self) -> None:
         self._channel.close()
@@ -45,15 +46,16 @@ class QueueTable:
 
     def write(self, pods: Collection[bytes], servers: Collection[bytes]) -> None:
         """Hold the responses from these servers to these pods. A table that does so already is not changed."""
-        if self._is_equal(pods, servers):
+        if self._written == (pods, servers, self._read_table()):
             return
         try:
             self._commit_table(pods, servers, replace=False)
         except NftError:
             self._commit_table(pods, servers, replace=True)
-        if not self._is_equal(pods, servers):
-            # Another program has added objects.
+        if self._read_table().chains.keys() != {_RESPONSES, _SELECT, _TRUST, _HOLD}:
+            # Another program has added a chain.
             self._commit_table(pods, servers, replace=True)
+        self._written = (pods, servers, self._read_table())
 
     def remove(self) -> None:
         if self.exists():
@@ -61,9 +63,8 @@ class QueueTable:
             transaction.delete_table()
             self._channel.commit(transaction.messages)
 
-    def _is_equal(self, pods: Collection[bytes], servers: Collection[bytes]) -> bool:
-        intended = audit.replay_messages(self._build_table(pods, servers, replace=True).messages)
-        return not audit.list_differences(intended, audit.read_table(self._channel, TABLE))
+    def _read_table(self) -> audit.TableContents:
+        return audit.read_table(self._channel, TABLE)
 
     def _commit_table(self, pods: Collection[bytes], servers: Collection[bytes], *, replace: bool) -> None:
         try:

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import json
 import os
 import signal
 import socket
@@ -13,6 +14,7 @@ import pytest
 
 from lab.net import run
 from lab.router import wait_until
+from linux.nft.nfqueue import PacketQueue
 from tests.clusters import cluster as mesh
 from tests.clusters import mesh_links
 from tests.namespaces import within
@@ -41,8 +43,9 @@ from tests.weave_py.npc.names.resolvers import (
     run_node,
 )
 from tests.weave_py.npc.site import Site
+from weave_py.npc.flows.gathering import FlowQuery
 from weave_py.npc.names.patterns import make_set_name
-from weave_py.npc.names.queue_table import NODE_LOCAL_DNS, TABLE
+from weave_py.npc.names.queue_table import NODE_LOCAL_DNS, QUEUE, TABLE
 
 _TIMEOUT_S = 30
 # weave-npc that checks lifetimes five times a second.
@@ -82,7 +85,17 @@ def test_first_packet_after_a_lookup_is_allowed(node: Node, server: str, tcp: bo
 def test_only_the_listed_port_of_a_learned_address_is_allowed(node: Node) -> None:
     address = node.learn_address()
     assert [node.reaches(address), node.reaches(address, 80), node.reaches(get_outside(1))] == [True, False, False]
+    assert node.describe_names()["addresses"] > 0
     assert node.daemon.ask({"ask": "check"})["answer"] == [] and node.daemon.status()["repairs"] == 0
+
+
+def test_flow_shows_the_name_of_its_destination(node: Node) -> None:
+    def is_named() -> bool:
+        return "shown.example.com" in json.dumps(node.daemon.ask({"ask": "flows", **FlowQuery(3600)._asdict()}))
+
+    node.resolver.records["shown.example.com"] = [make_record("shown.example.com", get_outside(6))]
+    assert node.in_client(lambda: look_up("shown.example.com") and connects(get_outside(6)))
+    wait_until("the flow has the name", is_named, _TIMEOUT_S)
 
 
 def test_other_names_servers_and_pods_teach_nothing(node: Node) -> None:
@@ -206,6 +219,19 @@ def test_learning_resumes_before_the_cluster_is_listed(node: Node, tmp_path: Pat
     finally:
         cut_off.stop()
         node.daemon.start()
+
+
+@pytest.mark.slow
+def test_queue_of_another_program_is_reported_and_gets_no_response(node: Node) -> None:
+    node.daemon.stop()
+    nft(node.place, f"delete table inet {TABLE}")
+    with contextlib.closing(node.place.on_host("n1", lambda: PacketQueue.bind(QUEUE))) as foreign:
+        foreign.set_length(10)
+        node.daemon.start()
+        wait_until("it is reported", lambda: "NFQUEUE" in node.daemon.status()["warnings"].get("names", ""), _TIMEOUT_S)
+        assert node.daemon.ready() and not node.is_learned(node.learn_address())
+    node.await_learning()
+    assert node.reaches(node.learn_address())
 
 
 @pytest.mark.slow
