@@ -64,6 +64,10 @@ from weave_py.npc.settings import NpcSettings
 from weave_py.npc.timing import TIMING
 
 EXIT_USAGE = 2
+_NO_VOLUME = (
+    "the history of flows ends when the node reboots, since the pod lacks the volume /var/lib/weave/npc and "
+    "WEAVE_FLOW_HISTORY: apply the current manifest"
+)
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
 
@@ -243,6 +247,8 @@ class NpcDaemon:
             history = Path(settings.flow_history or Path(settings.socket_path).with_suffix(".flows.jsonl.gz"))
             self._flows = FlowRecorder(self.controller, options, history, self.names.find_names, log)
             self._metrics.register_flows(self._flows.history)
+            if not settings.flow_history and not settings.api_server_url:
+                self.controller.warnings["flow volume"] = _NO_VOLUME
         flows = FlowRequests(self.controller, options, self._flows)
         handlers = RequestHandlers(self.controller, self._node, self.names, flows, log, closed=settings.startup_closed)
         self._server = ControlServer(settings.socket_path, handlers.answer, handlers.follow, log)
