@@ -17,14 +17,29 @@ DAEMONSET = "daemonset/weave-net"
 
 def install_chart(cluster: Cluster, *values: str) -> None:
     """Install the chart or upgrade its release, with values such as `dns.enabled=true`, and wait for the network."""
-    values += () if uses_offload() else ("flowCache=off", "directRouting=off")
-    cluster.helm("upgrade", "--install", "weave-net", CHART, *(f"--set={value}" for value in values))
+    options = (*list_offload_options(), *(f"--set={value}" for value in values))
+    cluster.helm("upgrade", "--install", "weave-net", CHART, *options)
     await_network(cluster)
+
+
+def list_offload_options() -> list[str]:
+    """Return Helm's options for WEAVE_TEST_OFFLOAD. The chart's defaults are those of `on`."""
+    return [] if uses_offload() else ["--set=flowCache=off", "--set=directRouting=off"]
+
+
+def read_manifest() -> str:
+    """Return the manifest, with the variables that the chart would have under WEAVE_TEST_OFFLOAD."""
+    manifest = (CHECKOUT / MANIFEST).read_text()
+    if uses_offload():
+        return manifest
+    line = next(line for line in manifest.splitlines(keepends=True) if "{name: WEAVE_FLOW_CACHE," in line)
+    off = line.replace('"on"', '"off"')
+    return manifest.replace(line, off.replace("FLOW_CACHE", "DIRECT_ROUTING") + off)
 
 
 def install_manifest(cluster: Cluster, *variables: str) -> None:
     """Apply the manifest, with variables for the router such as `WEAVE_MTU=1300`, and wait for the network."""
-    manifest = (CHECKOUT / MANIFEST).read_text()
+    manifest = read_manifest()
     anchor = next(line for line in manifest.splitlines(keepends=True) if "name: INIT_CONTAINER" in line)
     entries = [dict(zip(("name", "value"), variable.split("=", 1), strict=True)) for variable in variables]
     added = "".join(f"{anchor.partition('-')[0]}- {json.dumps(entry)}\n" for entry in entries)

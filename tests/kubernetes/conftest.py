@@ -15,6 +15,10 @@ from lab.kubernetes.settings import Settings
 
 # The source address that pods in the namespace `vpn` of the shared cluster may request.
 FLOATING = "10.46.0.9"
+# The mode of kube-proxy in the shared cluster.
+PROXY_MODE: Any = os.environ.get("WEAVE_TEST_PROXY_MODE", "nftables")
+if PROXY_MODE not in ("iptables", "nftables"):
+    raise pytest.UsageError(f"WEAVE_TEST_PROXY_MODE={PROXY_MODE} is unknown: use iptables or nftables")
 _NUMBERS = itertools.count(1)
 
 
@@ -68,9 +72,9 @@ def artifacts() -> Iterator[Artifacts]:
 
 @pytest.fixture
 def cluster(artifacts: Artifacts) -> Cluster:
-    """The shared cluster: three nodes, dual stack, kube-proxy in nftables mode. A test leaves it as it found it."""
+    """The shared cluster: three nodes, dual stack, kube-proxy in PROXY_MODE. A test leaves it as it found it."""
     if _SLOT.shared is None:
-        started = _SLOT.start_cluster(artifacts, Settings(nodes=3, dual_stack=True, proxy_mode="nftables"))
+        started = _SLOT.start_cluster(artifacts, Settings(nodes=3, dual_stack=True, proxy_mode=PROXY_MODE))
         install_chart(started, "ipam.range6=auto", f"antiSpoofing.annotationSources.vpn={{{FLOATING}}}")
         _SLOT.shared = started
     return _SLOT.shared

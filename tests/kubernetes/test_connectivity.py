@@ -4,14 +4,15 @@ from lab.kubernetes.cluster import TIMEOUT_S, Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
 from lab.kubernetes.pods import HTTP_PORT, Pod, define_pod, start_pods
 from lab.router import wait_until
+from tests.kubernetes.conftest import PROXY_MODE
 from tests.kubernetes.traffic import await_refusal_without_endpoints
 
 
-def test_every_way_works_in_dual_stack_with_nftables(cluster: Cluster, namespace: str) -> None:
+def test_every_way_works_in_dual_stack(cluster: Cluster, namespace: str) -> None:
     pods = start_web_pods(cluster, namespace)
     assert [len(pod.addresses) for pod in pods] == [2, 2, 2]
     await_connectivity(cluster, pods)
-    assert "table ip6 kube-proxy" in cluster.nodes[0].run("nft", "list", "tables")
+    assert ("table ip6 kube-proxy" in cluster.nodes[0].run("nft", "list", "tables")) == (PROXY_MODE == "nftables")
     client, server = pods[:2]
     for source, target in zip(client.addresses, server.addresses, strict=True):
         assert client.fetch(target) == f"{server.name} {source}", "there is no NAT between pods"

@@ -9,10 +9,19 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
+from lab.environment import uses_offload
 from lab.kubernetes.artifacts import CHECKOUT, REGISTRY
 from lab.kubernetes.cluster import TIMEOUT_S, Cluster
-from lab.kubernetes.pods import create_namespace, define_pod, start_pods
-from lab.kubernetes.product import await_network, find_router_pod, list_adoption_options, run_weave
+from lab.kubernetes.pods import Pod, create_namespace, define_pod, start_pods
+from lab.kubernetes.product import (
+    CHART,
+    MANIFEST,
+    await_network,
+    find_router_pod,
+    list_adoption_options,
+    read_manifest,
+    run_weave,
+)
 from lab.router import wait_until
 
 MAIN_PAGE, DNS_PAGE, MIGRATION_PAGE = "kubernetes.md", "kubernetes-dns.md", "kubernetes-migration.md"
@@ -34,6 +43,10 @@ class Reader:
         self._cluster = cluster
         self._directory = directory
         shutil.copytree(CHECKOUT / "deploy", directory / "deploy")
+        if not uses_offload():
+            (directory / MANIFEST).write_text(read_manifest())
+            values = directory / CHART / "values.yaml"
+            values.write_text(re.sub(r"(?m)^(flowCache|directRouting): .*", r'\1: "off"', values.read_text()))
 
     def follow_section(self, page: str, heading: str, pattern: re.Pattern[str] = _BLOCK_COMMAND) -> None:
         """Run the commands of a section, which must have some."""
@@ -66,6 +79,17 @@ class Reader:
         return done.stderr
 
 
+def check_egress_to_weave_names(cluster: Cluster, client: Pod, server: Pod) -> None:
+    """A rule with a name in weave.local allows a pod only after a lookup of that name."""
+    name = f"db.{server.namespace}.weave.local"
+    metadata = {"namespace": client.namespace, "name": "names", "annotations": {"weave.works/egress-names": name}}
+    spec = {"podSelector": {}, "policyTypes": ["Egress"], "egress": [{"ports": [{"protocol": "UDP", "port": 53}]}]}
+    cluster.apply({"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec})
+    wait_until("the address is denied", lambda: not client.fetch(server.addresses[0]), TIMEOUT_S)
+    wait_until("the name is allowed", lambda: client.fetch(name).startswith(server.name), TIMEOUT_S)
+    cluster.kubectl("delete", "networkpolicy", "names", "--namespace", client.namespace)
+
+
 def test_one_helm_install_gives_a_working_network(start_cluster: Callable[..., Cluster], tmp_path: Path) -> None:
     """Nodes become Ready, links are encrypted, pods have names, and the network check passes."""
     cluster = start_cluster(nodes=2)
@@ -80,6 +104,7 @@ def test_one_helm_install_gives_a_working_network(start_cluster: Callable[..., C
     reader.follow_page(DNS_PAGE)
     for name in ("db-0.shop.weave.local", "db.shop.weave.local"):
         wait_until(f"{name} answers", lambda name=name: web.fetch(name).startswith(database.name), TIMEOUT_S, 0.5)
+    check_egress_to_weave_names(cluster, web, database)
     checked = cluster.run("kubectl", "weave", "check", f"--timeout={TIMEOUT_S:.0f}s", timeout=2 * TIMEOUT_S)
     assert checked.returncode == 0, checked.stdout + checked.stderr
     (cluster.enclosure.directory / "home/.local/bin").mkdir(parents=True)

@@ -7,10 +7,19 @@ from dataclasses import dataclass
 import pytest
 
 from lab.kubernetes.artifacts import IMAGE, PREVIOUS_COMMIT, PREVIOUS_IMAGE, Artifacts
-from lab.kubernetes.cluster import Cluster
+from lab.kubernetes.cluster import SYSTEM, Cluster
 from lab.kubernetes.connectivity import await_connectivity, start_web_pods
 from lab.kubernetes.pods import Pod
-from lab.kubernetes.product import CHART, MANIFEST, await_network, list_adoption_options
+from lab.kubernetes.product import (
+    CHART,
+    DAEMONSET,
+    MANIFEST,
+    await_network,
+    list_adoption_options,
+    list_offload_options,
+    read_manifest,
+    run_weave,
+)
 from tests.kubernetes.traffic import (
     await_refusal_without_endpoints,
     create_echo_service,
@@ -40,7 +49,7 @@ class Site:
 
 def apply_current_manifest(cluster: Cluster) -> None:
     """Apply the manifest as it is, which must not cause a warning, and wait for the network."""
-    applied = cluster.run("kubectl", "apply", "-f", MANIFEST)
+    applied = cluster.run("kubectl", "apply", "-f", "-", stdin=read_manifest())
     assert (applied.returncode, applied.stderr) == (0, "")
     await_network(cluster)
 
@@ -50,6 +59,14 @@ def apply_previous_manifest(cluster: Cluster) -> None:
     manifest = (cluster.artifacts.previous / MANIFEST).read_text()
     cluster.kubectl("apply", "-f", "-", stdin=manifest.replace("weave-py:0.1.0", PREVIOUS_IMAGE))
     await_network(cluster)
+
+
+def upgrade_only_the_image(cluster: Cluster) -> None:
+    """With the previous manifest's RBAC rules and volumes, weave-npc is ready and names what it lacks."""
+    cluster.kubectl("set", "image", "--namespace", SYSTEM, DAEMONSET, f"*={IMAGE}")
+    await_network(cluster)
+    status = run_weave(cluster, cluster.nodes[0], "npc", "status")
+    assert status.startswith("ready") and "/var/lib/weave/npc" in status, status
 
 
 @pytest.fixture(scope="module")
@@ -70,6 +87,7 @@ def _previous_release(artifacts: Artifacts) -> None:
 def test_upgrade_from_the_previous_release_loses_no_traffic(site: Site) -> None:
     assert set(site.list_router_images().values()) == {PREVIOUS_IMAGE}
     with site.expect_undisturbed_traffic():
+        upgrade_only_the_image(site.cluster)
         apply_current_manifest(site.cluster)
         await_connectivity(site.cluster, site.pods)
     assert set(site.list_router_images().values()) == {IMAGE}
@@ -88,7 +106,8 @@ def test_helm_adopts_the_installation_without_replacing_a_pod(site: Site) -> Non
     apply_current_manifest(cluster)
     routers = site.list_router_images()
     with site.expect_undisturbed_traffic():
-        cluster.helm("install", "weave-net", CHART, "--take-ownership", *list_adoption_options(cluster))
+        options = ("--take-ownership", *list_adoption_options(cluster), *list_offload_options())
+        cluster.helm("install", "weave-net", CHART, *options)
         await_network(cluster)
     annotations = cluster.get_object("daemonset", "weave-net")["metadata"]["annotations"]
     assert annotations["meta.helm.sh/release-name"] == "weave-net"
