@@ -12,7 +12,14 @@ from lab.kubernetes.control_plane import compose_commands
 from lab.kubernetes.credentials import create_credentials
 from lab.kubernetes.enclosure import PATH, Enclosure, read_log_tail
 from lab.kubernetes.node import SWITCH, Node
-from lab.kubernetes.settings import CONTROL_PLANE_ADDRESSES, DNS_ADDRESS, POD_RANGES, SERVICE_RANGES, Settings
+from lab.kubernetes.settings import (
+    CONTROL_PLANE_ADDRESSES,
+    DNS_ADDRESS,
+    OUTSIDE_ADDRESS,
+    POD_RANGES,
+    SERVICE_RANGES,
+    Settings,
+)
 from lab.net import load_factor, run
 from lab.router import wait_until
 
@@ -128,6 +135,9 @@ class Cluster:
             list(pool.map(Node.power_on, self.nodes))
         addons = Template((FILES / "addons.yaml").read_text()).substitute(
             dns_address=DNS_ADDRESS,
+            example_com=CONTROL_PLANE_ADDRESSES[0],
+            example_com6=CONTROL_PLANE_ADDRESSES[1],
+            example_org=OUTSIDE_ADDRESS,
             pause_image=PAUSE_IMAGE,
             pod_ranges=",".join(self.settings.select_families(POD_RANGES)),
             service_ranges=",".join(self.settings.select_families(SERVICE_RANGES)),
@@ -141,6 +151,7 @@ class Cluster:
         lines = ["link set lo up", f"link add {SWITCH} address 02:99:00:00:00:01 up type bridge"]
         lines.append(f"address add {CONTROL_PLANE_ADDRESSES[0]}/24 dev {SWITCH}")
         lines.append(f"address add {CONTROL_PLANE_ADDRESSES[1]}/64 dev {SWITCH} nodad")
+        lines.append(f"address add {OUTSIDE_ADDRESS}/24 dev {SWITCH}")
         run(*self.enclosure.enter_network, "ip", "-batch", "-", stdin="\n".join(lines))
 
     def _quote_logs(self) -> str:

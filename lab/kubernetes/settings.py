@@ -6,6 +6,8 @@ from typing import Literal
 API_PORT = 6443
 DNS_ADDRESS = "10.96.0.10"
 API_SERVICE_ADDRESS = "10.96.0.1"
+# A second address beside the control plane, which is outside the cluster as well.
+OUTSIDE_ADDRESS = "192.168.99.2"
 # Each pair has an IPv4 and an IPv6 value.
 CONTROL_PLANE_ADDRESSES = ("192.168.99.1", "fd99::1")
 PREFIX_LENGTHS = (24, 64)

@@ -15,7 +15,7 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {name: coredns, namespace: kube-system}
 data:
-  # The lab has no upstream name server to forward to.
+  # The lab has no upstream name server to forward to. Two outside names lead to the control plane's network namespace.
   Corefile: |
     .:53 {
         errors
@@ -24,6 +24,11 @@ data:
         kubernetes cluster.local in-addr.arpa ip6.arpa {
            pods insecure
            ttl 5
+        }
+        hosts /dev/null example.com example.org {
+           $example_com example.com
+           $example_com6 example.com
+           $example_org example.org
         }
         reload 2s 1s
         loadbalance
