@@ -46,6 +46,8 @@ _RTT_SAMPLES = 3
 # The rate limits on queries: the burst and the rate for one peer, and the rate for all. Probes have their own buckets.
 _QUERY_BURST, QUERIES_PER_S, QUERIES_OF_ALL_PER_S = 20, 10, 50
 _MAX_ANSWERING = 256
+# Relays are chosen after this many ticks even if the topology keeps changing.
+_MAX_SKIPPED = 10
 
 QueryHandler = Callable[[Mapping[str, Any]], Awaitable[Any]]
 
@@ -79,6 +81,7 @@ class MeshMonitor:
         self._relays: RelayChooser | None = None
         # What the last choice of relays was based on.
         self._relay_inputs: object = None
+        self._skipped_choices = 0
         self.readers = ReaderLimits()
         # Incremented whenever readers may find something new.
         self.serial = 0
@@ -205,8 +208,12 @@ class MeshMonitor:
     def _choose_relays(self) -> None:
         """Update the preferred next hops, if a node's state or the routes have changed."""
         router = self._service.router
-        inputs = self.store.changes, self.store.applied, router.routes.default_hops, router.topology.digest
-        if self._relays is not None and inputs != self._relay_inputs:
+        inputs = self.store.changes, self.store.applied, router.topology.digest
+        # While a mesh forms, most relays are about to be replaced by links, and a search would decode every state.
+        if (router.topology.digest, len(router.topology)) != self._topology and self._skipped_choices < _MAX_SKIPPED:
+            self._skipped_choices += 1
+        elif self._relays is not None and inputs != self._relay_inputs:
+            self._skipped_choices = 0
             # Routes that lag behind the topology are recalculated soon, and then need another choice.
             self._relay_inputs = None if router.topology.changed else inputs
             if self._relays.update():
