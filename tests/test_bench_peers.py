@@ -29,6 +29,14 @@ def test_ratio_is_unaffected_by_rounds_that_slow_both_rows() -> None:
     assert format_ratio([time / 2 for time in reference], reference, 2) == "0.50 ± 0.00"
 
 
+@pytest.mark.parametrize(("packets", "seconds", "is_fault"), [(28, 7, False), (28, 1, True), (120, 1000, True)])
+def test_renewals_of_a_slow_cached_flow_are_no_fault(packets: int, seconds: float, is_fault: bool) -> None:
+    cell = Cell.__new__(Cell)
+    cell.row, cell.column, cell.faults, cell._operations = ROWS["esp"], COLUMNS["stream"], [], 120
+    cell._check_forwarded(1, packets, seconds)
+    assert bool(cell.faults) == is_fault
+
+
 def list_faults(row: Row, network: testbed.Testbed) -> str:
     with contextlib.ExitStack() as sockets:
         cell = Cell(row, COLUMNS["rr"], network, sockets)

@@ -14,6 +14,8 @@ from bench.peers.testbed import Testbed
 _MAX_ATTEMPTS = 20
 # Heartbeats and the renewal of cached flows are the packets that may take another path.
 _TOLERANCE = 0.1
+# Both directions of a flow are renewed twice a second. That counts where operations are slow, as in emulation.
+_RENEWALS_PER_S = 4
 _WARM_UP_BATCHES = 8
 _CPU_CLOCK = 2
 
@@ -89,10 +91,10 @@ class Cell:
         nodes = self._testbed.nodes[: 1 if self.column.same_node else 2]
         wire_fault = self._find_wire_fault()
         forwarded, vxlan_packets = [count_forwarded(node) for node in nodes], count_vxlan_packets(self._testbed)
-        self._operations = 0
+        self._operations, started = 0, time.monotonic()
         yield
         for node, before in zip(nodes, forwarded, strict=True):
-            self._check_forwarded(node.number, (count_forwarded(node) - before) / self._operations)
+            self._check_forwarded(node.number, count_forwarded(node) - before, time.monotonic() - started)
         sent, received = count_vxlan_packets(self._testbed)
         self.vxlan_packets = (
             (sent - vxlan_packets[0]) / self._operations,
@@ -101,10 +103,13 @@ class Cell:
         if wire_fault := wire_fault or self._find_wire_fault():
             self.faults.append(wire_fault)
 
-    def _check_forwarded(self, node: int, per_operation: float) -> None:
+    def _check_forwarded(self, node: int, packets: int, seconds: float) -> None:
+        # An uncached flow has at least one packet for each operation, so renewals never excuse it.
+        renewals = min(_RENEWALS_PER_S * seconds, self._operations / 2) if self.row.bypasses_stack else 0
+        per_operation = (packets - renewals) / self._operations
         if not self.row.bypasses_stack and per_operation < 1 - _TOLERANCE:
             self.faults.append(f"packets bypassed the stack of node {node}")
-        # The flow cache leaves the handshake and the close of a connection to netfilter.
+        # The flow cache leaves the handshake of a connection to netfilter.
         if self.row.bypasses_stack and per_operation > _TOLERANCE and not self.column.opens_connections:
             self.faults.append(f"packets passed the stack of node {node} (counted {per_operation:.2f} per operation)")
 
