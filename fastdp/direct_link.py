@@ -93,7 +93,7 @@ class DirectPath:
         """Return the open round's next probes between two hosts' addresses, or None if the round has failed."""
         pair = self._sources.current, self._destinations.current
         if pair != (self._sources.choose(sources), self._destinations.choose(destinations)):
-            # Probes for a container that has just ended say nothing about the path.
+            # Probes for a container that has just ended prove nothing about the path.
             self._attempts = 0
         if self._attempts < (_ATTEMPTS_IN_USE if self.state is DirectState.DIRECT else _ATTEMPTS):
             self._attempts += 1

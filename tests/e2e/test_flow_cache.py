@@ -295,7 +295,7 @@ def test_idle_connection_outlasts_the_timeout_for_unacknowledged_data(site: Site
 
 
 @slow
-def test_ended_connections_are_heard_and_their_entries_expire_soon(site: Site) -> None:
+def test_ended_connections_are_noticed_and_their_entries_expire_soon(site: Site) -> None:
     mesh, ports = site.mesh, []
     idle = mesh.connect(site.client, site.far, SOCK_STREAM, nat=True)
     for abort in (False, True):
@@ -364,7 +364,7 @@ def test_ftp_helper_translates_every_reply_of_a_service(site: Site) -> None:
 
 
 @pytest.mark.long
-def test_service_connection_carries_10_gb_and_its_reset_is_heard(site: Site) -> None:
+def test_service_connection_carries_10_gb_and_its_reset_arrives(site: Site) -> None:
     flow = site.mesh.connect(site.client, site.far, SOCK_STREAM, nat=True)
     site.mesh.await_cached(flow)
     # The last sequence number is more than 2 GB ahead of the first, modulo 4 GB.

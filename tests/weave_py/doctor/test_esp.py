@@ -1,4 +1,4 @@
-"""What `weave doctor` and `weave status fastdp` say about ESP in UDP."""
+"""What `weave doctor` and `weave status fastdp` report about ESP in UDP."""
 
 from typing import Any
 
