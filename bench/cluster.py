@@ -202,6 +202,9 @@ def measure(
             before = take_sample(routers)
             send_pings(routers, addresses, traffic)
             record_phase(f"pings, {traffic} s", before)
+        for router in [router for router in routers if router.count_failovers()][:5]:
+            lines = [line for line in router.log.splitlines() if re.search("link (is silent|withdrawn)|on hold", line)]
+            print(f"router {router.host.number} gave up links:", *lines[:6], sep="\n    ")
         victims = routers[count // 2 :][:restarts]
         for victim in victims:
             victim.stop(kill=True)
