@@ -89,6 +89,10 @@ def _is_unnamed_address(record: FlowRecord) -> bool:
 
 def _find_changes(policies: list[dict[str, Any]], records: list[FlowRecord]) -> Iterator[FlowRecord]:
     """Yield the records whose verdict the policies reverse, with the new rule."""
+    if all(policy["kind"] == "NetworkPolicy" for policy in policies):
+        # Each page carries all policies, so the flows of other namespaces are left out.
+        namespaces = {policy["metadata"]["namespace"] for policy in policies}
+        records = [record for record in records if any(end.namespace in namespaces for end in record.key[:2])]
     # Even without flows there is one request, which fails if weave-npc is not ready.
     for page in list(wire.split_pages(records)) or [[]]:
         for index, rule in send_request({"ask": "try", "policies": policies, "table": wire.encode_table(page)}):

@@ -72,8 +72,8 @@ class FlowAttribution:
             self._add_tracked_flow(record)
 
     def _add_tracked_flow(self, record: FlowRecord) -> None:
-        """A conntrack entry has no age: it may have been counted already, or belong to an address's former owner."""
-        if any(map(self.owners.has_changed_hands, (record.source_address, record.destination_address))):
+        """A conntrack entry has no age: it may have been counted already, or belong to an address's previous owner."""
+        if any(map(self.owners.was_recently_released, (record.source_address, record.destination_address))):
             return
         known = self.history.find(record.key)
         if known is None:

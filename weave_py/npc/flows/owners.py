@@ -31,7 +31,7 @@ class AddressOwners:
         self._node = node
         self._addresses: dict[PodKey, tuple[bytes, ...]] = {}
         self._present: dict[bytes, _Tenure] = {}
-        self._former: dict[bytes, list[_Tenure]] = {}
+        self._previous: dict[bytes, list[_Tenure]] = {}
         # Pods on other nodes that have no address yet.
         self.starting: set[PodKey] = set()
         self.is_complete = False
@@ -45,7 +45,7 @@ class AddressOwners:
                 tenure = self._present[address]
                 if pod is None or pod.uid != tenure.pod.uid or address not in addresses:
                     tenure.end = now
-                    self._former.setdefault(address, []).append(self._present.pop(address))
+                    self._previous.setdefault(address, []).append(self._present.pop(address))
                     has_local_end |= tenure.pod.node == self._node
         start = now if self.is_complete else -math.inf
         for key, pod, addresses in changed:
@@ -63,20 +63,22 @@ class AddressOwners:
 
     def find_pod(self, address: bytes, at: float) -> Pod | None:
         tenure = self._present.get(address)
-        if address in self._former:
-            tenure = next((former for former in self._former[address] if at <= former.end + _CLOCK_TOLERANCE_S), tenure)
+        if address in self._previous:
+            tenure = next(
+                (previous for previous in self._previous[address] if at <= previous.end + _CLOCK_TOLERANCE_S), tenure
+            )
         return tenure.pod if tenure is not None and at >= tenure.start - TIMING.status_delay else None
 
-    def has_changed_hands(self, address: bytes) -> bool:
+    def was_recently_released(self, address: bytes) -> bool:
         """Whether another pod had the address recently."""
-        return address in self._former
+        return address in self._previous
 
     def list_local_addresses(self) -> frozenset[bytes]:
         return frozenset(address for address, tenure in self._present.items() if tenure.pod.node == self._node)
 
     def expire(self, now: float) -> None:
-        self._former = {
+        self._previous = {
             address: recent
-            for address, tenures in self._former.items()
+            for address, tenures in self._previous.items()
             if (recent := [tenure for tenure in tenures if tenure.end > now - TIMING.owner_retention])
         }

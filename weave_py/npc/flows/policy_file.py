@@ -67,7 +67,7 @@ class _KubectlLoader(yaml.SafeLoader):
 
     def peek(self, index: int = 0) -> str:
         """PyYAML takes a tab for white space only within quotes. Indentation by tabs stays an error."""
-        character: str = super().peek(index)  # type: ignore[no-untyped-call]
+        character: str = super().peek(index)
         if character != "\t":
             return character
         position = self.pointer + index

@@ -62,7 +62,7 @@ def load_history(path: Path) -> tuple[FlowHistory, Baselines] | None:
 
 
 def _parse_lines(lines: Iterator[Any]) -> tuple[FlowHistory, Baselines]:
-    header = next(lines, {})
+    header: Any = next(lines, {})
     if header.get("format") != _FORMAT:
         raise wire.FormatError("it is no history of flows")
     if header["version"] != _VERSION:
