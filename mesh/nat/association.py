@@ -19,8 +19,7 @@ from mesh.nat.timing import TIMING
 from mesh.nat.wire import DatagramKind, Description, Segment
 from mesh.session.connection import Connection
 
-# Consent expires after 30 s (RFC 7675, section 5.1).
-_MAX_UNANSWERED = round(30 / TIMING.consent_retry)
+_MAX_UNANSWERED = round(TIMING.consent_timeout / TIMING.consent_retry)
 # The connection is paused above the first number of unsent bytes, and resumed below the second, as on TCP.
 _HIGH_WATER_BYTES, _LOW_WATER_BYTES = 256 << 10, 64 << 10
 # A reset is not acknowledged. If all copies are lost, the peer's consent expires.

@@ -48,7 +48,7 @@ _REFUSAL_TEXTS: dict[int, str] = {
 
 @dataclass(slots=True)
 class _PeerState:
-    """The attempts at one incarnation of a peer. `reason` tells why the last attempt or link has ended."""
+    """The attempts at one incarnation of a peer. `reason` is why the last attempt or link has ended."""
 
     uid: int
     first_offer_at: float
@@ -56,6 +56,9 @@ class _PeerState:
     # Attempts since the last stable link.
     attempts: int = 0
     paused_until: float = 0.0
+    # When a stable link was last seen working, and the TTL of the last attempt, which is kept while that is recent.
+    worked_at: float = -inf
+    opening_ttl: int = _OPENING_TTLS[0]
     reason: str = ""
     wants_encryption: bool = False
 
@@ -178,6 +181,10 @@ class HolePunching:
                 self._state_of(name)
             elif name in self._links and self._is_stable(self._links[name]) and not self._should_replace_link(name):
                 state.reset_backoff()
+                state.worked_at = self._scheduler.now()
+
+    def _had_link(self, state: _PeerState) -> bool:
+        return self._scheduler.now() - state.worked_at < TIMING.link_memory
 
     def _find_end_of_pause(self) -> float:
         """Return when new links may be attempted again. The pause for a peer ends with its state, if it has died."""
@@ -234,11 +241,10 @@ class HolePunching:
             return
         keys = self._make_keys()
         association = self._associate(name, keys, offer)
-        failures = self._state_of(name).attempts
         attempt = self._begin_attempt(name, offer.attempt_id, keys, is_offerer=False)
         attempt.association = association
         if self._own.status.behind_nat:
-            association.checks.open_mappings(_OPENING_TTLS[failures % len(_OPENING_TTLS)])
+            association.checks.open_mappings(self._state_of(name).opening_ttl)
         self._send_description(name, MessageKind.ANSWER, attempt, encrypted_only=False)
 
     def _check_offer(self, name: PeerName, offer: Description) -> Refusal | None:
@@ -303,7 +309,10 @@ class HolePunching:
         timeout = CoalescedCall(self._scheduler, TIMING.attempt_timeout, partial(self._on_attempt_timeout, name))
         timeout.request()
         attempt = self._attempts[name] = _Attempt(attempt_id, keys, is_offerer, timeout)
-        self._state_of(name).attempts += 1
+        state = self._state_of(name)
+        if not self._had_link(state):
+            state.opening_ttl = _OPENING_TTLS[state.attempts % len(_OPENING_TTLS)]
+        state.attempts += 1
         self.revision += 1
         return attempt
 
@@ -312,6 +321,8 @@ class HolePunching:
         if association is None:
             self._end_attempt(name, "the peer does not answer offers of NAT traversal; it may run an older release")
             return
+        if self._had_link(state := self._state_of(name)):
+            state.reset_backoff()
         targets = association.checks.targets
         public = [address for address in targets if address not in association.host_candidates] or targets
         addresses = ", ".join(map(address_text, public[:2])) or "any address"
@@ -400,6 +411,8 @@ class HolePunching:
             error = None if connection is None else connection.error
             if self._is_stable(association):
                 state.reset_backoff()
-                if isinstance(error, PeerTimeoutError):
-                    state.paused_until = self._scheduler.now() + TIMING.pause_after_timeout
+                now = self._scheduler.now()
+                silent_since = now - TIMING.consent_timeout - 2 * TIMING.consent_interval
+                if isinstance(error, PeerTimeoutError) and self._own.has_lost_connections(silent_since):
+                    state.paused_until = now + TIMING.pause_after_reboot
             self._schedule_retry(name, f"the hole-punched link has ended: {error or 'reset by the peer'}")

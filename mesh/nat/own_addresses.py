@@ -41,6 +41,11 @@ class OwnAddresses:
     def is_translated(self, connection: Connection) -> bool:
         return self._hosts.get(connection, connection.local[0]) != connection.local[0]
 
+    def has_lost_connections(self, since: float) -> bool:
+        """Whether no TCP connection through the NAT is older than this time, as after the gateway's reboot."""
+        translated = (connection for connection in self._hosts if self.is_translated(connection))
+        return bool(self.status.behind_nat) and all(each.punched or each.opened_at > since for each in translated)
+
     def record_report(self, connection: Connection, address: Address) -> bool:
         """Record the address from which a neighbour receives our datagrams. Returns whether the NAT has changed it."""
         changed = self._last_reports.get(connection.name, address) != address

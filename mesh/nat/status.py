@@ -8,14 +8,14 @@ class NatMapping(StrEnum):
     """How the NAT maps the router's UDP port."""
 
     NONE = "none"
-    # It takes two observers with different addresses to tell.
+    # It takes two observers with different addresses to know.
     UNKNOWN = "unknown"
     ENDPOINT_INDEPENDENT = "endpoint-independent"
     ENDPOINT_DEPENDENT = "endpoint-dependent"
 
 
 class NatStatus(NamedTuple):
-    """This host as its neighbours see it. None means that no neighbour has told yet."""
+    """This host as its neighbours see it. None means that no neighbour has reported it yet."""
 
     enabled: bool = True
     behind_nat: bool | None = None

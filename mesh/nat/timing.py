@@ -19,13 +19,18 @@ class Timing(NamedTuple):
     # The backoff between attempts. A link that has lived for `stable_link` resets it.
     retry: Backoff = Backoff(2.0, 300.0, jitter=(0.75, 1.25))
     stable_link: float = 10.0
-    # The pause of all attempts after a link to a running peer has timed out. A rebooted NAT without an inbound filter
-    # may have moved the host to a port that nobody knows. Linux gives that port to new flows until 30 s after the last.
-    pause_after_timeout: float = 36.0
+    # For this long after a stable link was last seen working, failed checks cause no backoff: the path has worked, and
+    # the attempts cost about as much as the link's consent checks did.
+    link_memory: float = 3600.0
+    # The pause of all attempts after a link has timed out in our gateway's reboot. A NAT without an inbound filter may
+    # have moved the host to a port that nobody knows. Linux gives that port to new flows until 30 s after the last.
+    pause_after_reboot: float = 36.0
     # Consent checks keep the mappings alive, and restore them after a gateway's reboot.
     consent_interval: float = 2.0
     # The interval while a consent check is unanswered.
     consent_retry: float = 0.5
+    # RFC 7675, section 5.1.
+    consent_timeout: float = 30.0
     # For this long after our own mapping has changed, one unanswered consent check starts a new attempt.
     mapping_change_memory: float = 5.0
     # The retransmission timeout of the stream (RFC 6298), with Linux's minimum.

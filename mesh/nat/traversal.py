@@ -1,8 +1,8 @@
-"""NAT traversal for one router: learns its own addresses, tells its neighbours theirs, and receives the channel `nat`.
+"""NAT traversal for one router: learns its own addresses, reports those of neighbours, and receives the channel `nat`.
 
 Theory of operation. The procedure follows ICE (RFC 8445), with the mesh in the place of its servers:
 
-1. Neighbours tell a router its server-reflexive addresses (`own_addresses.py`).
+1. Neighbours report a router's server-reflexive addresses (`own_addresses.py`).
 2. A router behind NAT sends an offer with its candidates to a peer that TCP has not connected. A common neighbour, the
    rendezvous, relays offer and answer as ordinary unicasts, so it may be of any release (`hole_punching.py`).
 3. Both ends send connectivity checks from sleeve's port, which open their NATs for each other (`checks.py`).

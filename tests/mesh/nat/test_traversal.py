@@ -1,4 +1,4 @@
-"""NAT traversal between simulated sites: which pairs get a link, what ends or restores it, and what status says."""
+"""NAT traversal between simulated sites: which pairs get a link, what ends or restores it, and the status."""
 
 import itertools
 import logging
@@ -102,13 +102,13 @@ def test_hosts_behind_one_gateway_connect_by_tcp_and_again_after_a_reset() -> No
 
 def test_same_private_address_in_another_site_is_not_dialled() -> None:
     sites, hub, one, other = punch_pair()
-    stranger = sites.add_host(beside=one)
+    bystander = sites.add_host(beside=one)
     neighbour = sites.add_host(beside=other)
     neighbour.join(hub)
     other.router.stop()
-    assert stranger.host == neighbour.host
+    assert bystander.host == neighbour.host
     assert sites.await_link(one, neighbour, "punched", 15)
-    assert f"{stranger.host}:{PORT}" not in one.dialled
+    assert f"{bystander.host}:{PORT}" not in one.dialled
 
 
 def test_offer_passes_two_hubs_without_a_common_neighbour() -> None:
@@ -294,8 +294,9 @@ def test_link_works_within_6_s_of_a_gateways_reboot(nats: tuple[Nat, Nat], same_
     assert (connection.remote != address) == moved
 
 
-def test_link_survives_a_short_outage_and_is_punched_again_after_a_long_one() -> None:
-    sites, _, one, other = punch_pair()
+@pytest.mark.parametrize("seconds", [0, 12, 303])
+def test_link_survives_a_short_outage_and_is_punched_within_5_s_after_a_long_one(seconds: float) -> None:
+    sites, _, one, other = punch_pair((Nat.UNFILTERED, KEEP))
     connection = find_connection(one, other)
     sites.datagram_loss = 1.0
     sites.clock.run(2.5)
@@ -305,8 +306,9 @@ def test_link_survives_a_short_outage_and_is_punched_again_after_a_long_one() ->
     sites.datagram_loss = 1.0
     assert sites.await_link(one, other, "none", 35)
     assert str(connection.error) == "the hole-punched path does not answer"
+    sites.clock.run(seconds)
     sites.datagram_loss = 0.0
-    assert sites.await_link(one, other, "punched", 45)
+    assert sites.await_link(one, other, "punched", 5)
 
 
 @pytest.mark.parametrize(("third", "seconds"), [(Nat.FULL_CONE, 6), (Nat.SYMMETRIC, 80)])
