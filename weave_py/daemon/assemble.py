@@ -8,6 +8,7 @@ import random
 import secrets
 from collections.abc import Callable, Sequence
 from functools import partial
+from ipaddress import ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -223,7 +224,7 @@ def _create_mesh(
         trusted_subnets=settings.trusted_subnets,
         mesh_degree=settings.mesh_degree,
         nat_traversal=settings.nat_traversal,
-        overlay_subnets=() if settings.ipalloc_range is None else (settings.ipalloc_range,),
+        overlay_subnets=() if settings.ipalloc_range is None else (ip_network(str(settings.ipalloc_range)),),
     )
     uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))
     short_id = (
