@@ -39,19 +39,11 @@ class NodeMetrics(NamedTuple):
     behind_nat: bool = False
 
 
-class PreferredHop(NamedTuple):
-    """A next hop that replaces the `default` one, with the round-trip times of both paths in seconds."""
-
-    hop: PeerName
-    default: PeerName
-    round_trip: float
-    default_round_trip: float
-
-
 class _Candidate(NamedTuple):
     cost: float
     path: Path
-    round_trip: float
+    # Whether every link's round-trip time is known.
+    is_complete: bool
 
 
 class RelayChooser:
@@ -61,14 +53,13 @@ class RelayChooser:
         self._ourself = ourself
         self._routes = routes
         self._read_metrics = read_metrics
-        self.preferred: Mapping[PeerName, PreferredHop] = {}
+        self.preferred: Mapping[PeerName, PeerName] = {}
         routes.on_recalculated = self._revalidate_hops
 
     def update(self) -> bool:
         """Choose again, after metrics or routes have changed. Return whether a next hop has changed."""
-        routes = self._routes
         self.preferred = self._choose_hops() if self._may_gain() else {}
-        return routes.prefer_hops({destination: choice.hop for destination, choice in self.preferred.items()})
+        return self._routes.prefer_hops(self.preferred)
 
     def _revalidate_hops(self) -> None:
         # The rules must hold for the new topology at once. New choices can wait for `update`.
@@ -84,7 +75,7 @@ class RelayChooser:
         longest = max(max(node.round_trips.values(), default=0.0) for node in (own, *others))
         return bool(self.preferred) or longest >= _MIN_GAIN_S or any(node.behind_nat for node in others)
 
-    def _choose_hops(self) -> dict[PeerName, PreferredHop]:
+    def _choose_hops(self) -> dict[PeerName, PeerName]:
         routes = self._routes
         trees = [routes.trace_paths(neighbour) for neighbour in routes.list_neighbours(self._ourself)]
         chosen = {}
@@ -95,36 +86,32 @@ class RelayChooser:
                 chosen[destination] = choice
         return chosen
 
-    def _choose_hop(self, default_path: Path, paths: list[Path]) -> PreferredHop | None:
-        """Return the best of the paths to one destination, or None if the default path stays."""
-        candidates = {path[0]: candidate for path in paths if (candidate := self._measure_path(path)) is not None}
-        default = candidates.get(default_path[0])
-        if default is None:
-            return None
+    def _choose_hop(self, default_path: Path, paths: list[Path]) -> PeerName | None:
+        """Return the first hop of the best path to one destination, or None if the default path stays."""
+        # A link between two routers of Weave Net is never measured. On the default path, the rest is a lower bound.
+        measured = (candidate for candidate in map(self._measure_path, paths) if candidate.is_complete)
+        default = self._measure_path(default_path)
+        candidates = {candidate.path[0]: candidate for candidate in measured} | {default_path[0]: default}
         previous = self.preferred.get(default_path[-1])
-        best = default if previous is None else candidates.get(previous.hop, default)
+        best = default if previous is None else candidates.get(previous, default)
         if not self._is_permitted(best.path, default_path):
             best = default
         limit = min(best.cost * (1 - _MIN_GAIN_SHARE), best.cost - _MIN_GAIN_S)
         better = sorted(candidate for candidate in candidates.values() if candidate.cost <= limit)
         best = next((candidate for candidate in better if self._is_permitted(candidate.path, default_path)), best)
-        if best is default:
-            return None
-        return PreferredHop(best.path[0], default_path[0], best.round_trip, default.round_trip)
+        return None if best is default else best.path[0]
 
-    def _measure_path(self, path: Path) -> _Candidate | None:
-        """Return a path with its cost, or None if neither end of some link reports its round-trip time."""
-        read, round_trip = self._read_metrics, 0.0
-        for one, other in pairwise((self._ourself, *path)):
-            seconds = read(one).round_trips.get(other) or read(other).round_trips.get(one)
-            if not seconds:
-                return None
-            round_trip += seconds
-        cost = round_trip
+    def _measure_path(self, path: Path) -> _Candidate:
+        read = self._read_metrics
+        round_trips = [
+            read(one).round_trips.get(other) or read(other).round_trips.get(one, 0.0)
+            for one, other in pairwise((self._ourself, *path))
+        ]
+        cost = sum(round_trips)
         for relay in path[:-1]:
             if read(relay).behind_nat:
                 cost = cost * _EDGE_FACTOR + _EDGE_PENALTY_S
-        return _Candidate(cost, path, round_trip)
+        return _Candidate(cost, path, is_complete=all(round_trips))
 
     def _is_permitted(self, path: Path, default_path: Path) -> bool:
         """Return whether rules 2 and 3 hold for a path."""

@@ -25,7 +25,7 @@ class UdpLink:
         self._network = host.network
         self._established = self._held = self._stopped = self._sent = False
         self._received, self._probe_events = 0, None
-        self._heard_at = self._network.clock.now()
+        self._received_at = self._network.clock.now()
 
     def _passes_both_ways(self):
         ends = self._host.number, self.peer
@@ -41,8 +41,8 @@ class UdpLink:
         clock = self._network.clock
         clock.call_later(_HEARTBEAT_S, self._exchange_heartbeats)
         if self._passes_both_ways():
-            self._heard_at = clock.now()
-        if self._held != (clock.now() - self._heard_at > _HOLD_S):
+            self._received_at = clock.now()
+        if self._held != (clock.now() - self._received_at > _HOLD_S):
             self._held = not self._held
             self._events.on_health_changed(not self._held)
         if self._passes_both_ways() and not self._established:

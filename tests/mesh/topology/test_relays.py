@@ -103,6 +103,7 @@ def two_relays(far, near, **options):
         pytest.param(150, 10, {}, 2, id="near relay"),
         pytest.param(150, 10, {"older": [1]}, 2, id="the far relay is older"),
         pytest.param(150, 10, {"older": [4]}, 2, id="the destination is older"),
+        pytest.param(150, 10, {"older": [1, 4]}, 2, id="a link of the far path is not measured"),
         pytest.param(150, 10, {"older": [2]}, 1, id="the near relay marks no floods"),
         pytest.param(100, 85, {}, 1, id="gain below a fifth"),
         pytest.param(2, 0.5, {}, 1, id="gain below 5 ms"),

@@ -53,6 +53,7 @@ def test_ping_reaches_nodes_and_pods_and_events_survive_a_restart() -> None:
             output = first.weave("ping", word)
             assert "in user space (sleeve), frames of 60 bytes: 5 of 5 came back" in output
             assert ("answers (ARP)" in output) == (word != "host2")
+            assert "  link: direct\n" in output
         output = first.weave("ping", pod.addresses[1])
         assert f"{pod.addresses[1]} answers (neighbour discovery): 5 of 5" in output
         assert "BROKEN" not in output
