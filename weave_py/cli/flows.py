@@ -11,11 +11,11 @@ import time
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from ipaddress import ip_address
-from typing import Any
+from typing import Any, NamedTuple
 
 from weave_py.cli.client import JSON_TYPE, CliError, NoRouterError, NotServedError, build_path, call_router
 from weave_py.cli.events import parse_duration
-from weave_py.cli.npc_client import send_request
+from weave_py.cli.npc_client import EXIT_FAILED, send_request
 from weave_py.cli.timing import TIMING as CLI_TIMING
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
@@ -28,21 +28,48 @@ _UNKNOWN_RULE = "unknown: the policies changed meanwhile"
 _BREAKS, _OPENS = "would break", "would open"
 
 
-def show_flows(*, as_json: bool, follow: bool, namespace: str = "", since: str = "", denied: bool = False) -> int:
-    seconds = _parse_since(since)
+class FlowOptions(NamedTuple):
+    """`file_name` is what messages call standard input."""
+
+    as_json: bool
+    follow: bool
+    namespace: str
+    since: str
+    denied: bool
+    file_name: str
+
+
+def run_subcommand(operands: Sequence[str], options: FlowOptions) -> int:
+    try:
+        seconds = min(parse_duration(options.since), TIMING.retention) if options.since else TIMING.retention
+        match operands:
+            case ["flows"]:
+                return _show_flows(seconds, options)
+            case ["try", path]:
+                return _try_policies(path, seconds, options)
+            case ["learn", namespace]:
+                return _learn_policies(namespace, seconds, options.as_json)
+    except CliError as error:
+        # Exit code 1 means that a flow would break.
+        raise CliError(str(error), EXIT_FAILED) from error
+    usage = {"flows": "no arguments", "try": "one file, or - for standard input", "learn": "one namespace"}
+    raise CliError(f"'weave npc {operands[0]}' takes {usage[operands[0]]}", EXIT_FAILED)
+
+
+def _show_flows(seconds: float, options: FlowOptions) -> int:
     printed: set[object] = set()
     noted: set[str] = set()
     try:
         while True:
             polled_at = time.time()
-            records, reports = _fetch_flows(FlowQuery(seconds, namespace))
-            records = [record for record in records if not denied or record.key.denied or record.audit_rule]
-            if not follow:
-                _print_flows(records, reports, as_json)
+            records, reports = _fetch_flows(FlowQuery(seconds, options.namespace))
+            records = [record for record in records if not options.denied or record.key.denied or record.audit_rule]
+            if not options.follow:
+                _print_flows(records, reports, options.as_json)
                 _print_notes([_describe_period(reports, seconds), *_list_gaps(reports)])
                 return 0
             new = [record for record in records if _identify_line(record) not in printed]
-            _print_new_flows(new, as_json, with_headings=not printed)
+            _print_new_flows(new, options.as_json, with_headings=not printed)
             printed.update(map(_identify_line, new))
             _print_notes(note for note in _list_gaps(reports) if note not in noted)
             noted = set(_list_gaps(reports))
@@ -56,14 +83,13 @@ def _identify_line(record: FlowRecord) -> object:
     return record.key._replace(provisional=False), bool(record.audit_rule)
 
 
-def try_policies(path: str, *, as_json: bool, namespace: str = "", since: str = "", file_name: str = "") -> int:
-    """`file_name` is what messages call standard input."""
+def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     from weave_py.npc.flows.policy_file import MAX_FILE_BYTES, PolicyFileError, read_policy_file
 
-    name, seconds = file_name or ("standard input" if path == "-" else path), _parse_since(since)
+    name = options.file_name or ("standard input" if path == "-" else path)
     try:
         with open(sys.stdin.fileno() if path == "-" else path, "rb", closefd=path != "-") as file:
-            policy_file = read_policy_file(file.read(MAX_FILE_BYTES + 1), name, namespace or "default")
+            policy_file = read_policy_file(file.read(MAX_FILE_BYTES + 1), name, options.namespace or "default")
     except OSError as error:
         raise CliError(f"{name}: {error.strerror}") from error
     except PolicyFileError as error:
@@ -71,8 +97,8 @@ def try_policies(path: str, *, as_json: bool, namespace: str = "", since: str = 
     records, reports = _fetch_flows(FlowQuery(seconds))
     changed = list(_find_changes(policy_file.policies, records))
     broken = [record for record in changed if not record.key.denied]
-    _print_flows(changed, reports, as_json, is_trial=True)
-    if not as_json:
+    _print_flows(changed, reports, options.as_json, is_trial=True)
+    if not options.as_json:
         print(f"Of {len(records)} observed flows, {len(broken)} {_BREAKS} and {len(changed) - len(broken)} {_OPENS}.")
     notes = [_describe_period(reports, seconds), *_list_gaps(reports)]
     if policy_file.skipped:
@@ -99,10 +125,9 @@ def _find_changes(policies: list[dict[str, Any]], records: list[FlowRecord]) -> 
             yield replace(page[index], rule=rule, audit_rule="")
 
 
-def learn_policies(namespace: str, *, as_json: bool, since: str = "") -> int:
+def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     from weave_py.npc.flows import learning
 
-    seconds = _parse_since(since)
     records, reports = _fetch_flows(FlowQuery(seconds, namespace))
     namespaces = {namespace, *(end.namespace for record in records for end in record.key[:2])}
     contents = send_request({"ask": "workloads", "namespaces": sorted(namespaces)})
@@ -127,10 +152,6 @@ def learn_policies(namespace: str, *, as_json: bool, since: str = "") -> int:
 
 
 # --- fetching ---
-
-
-def _parse_since(since: str) -> float:
-    return min(parse_duration(since), TIMING.retention) if since else TIMING.retention
 
 
 def _fetch_flows(query: FlowQuery) -> tuple[list[FlowRecord], list[NodeReport]]:

@@ -3,24 +3,33 @@
 import contextlib
 import json
 import sys
-from collections.abc import Sequence
-from typing import Any
 
 from weave_py.cli.client import CliError, SynopsisError
-from weave_py.cli.npc_client import EXIT_FAILED, NotRunningError, send_request, stream_responses
+from weave_py.cli.npc_client import NotRunningError, send_request, stream_responses
 
 _EXIT_DENIED = 1
 
 
 def run_subcommand(
-    *operands: str, as_json: bool = False, follow: bool = False, why_not: bool = False, **options: Any
+    *operands: str,
+    as_json: bool = False,
+    follow: bool = False,
+    why_not: bool = False,
+    namespace: str = "",
+    since: str = "",
+    denied: bool = False,
+    file_name: str = "",
 ) -> int:
-    """`weave npc`. The further `options` are those of the subcommands for flows."""
-    if "file_name" in options and operands != ("try", "-"):
+    """`weave npc`."""
+    if file_name and operands != ("try", "-"):
         raise SynopsisError("--file-name is an option of 'weave npc try -' only")
     match operands:
         case ["flows" | "try" | "learn", *_]:
-            return _run_flow_command(operands, as_json, follow, options)
+            from weave_py.cli import flows
+
+            return flows.run_subcommand(
+                operands, flows.FlowOptions(as_json, follow, namespace, since, denied, file_name)
+            )
         case [] | ["status"]:
             return _show_status(as_json)
         case ["list", "pods" | "policies" as kind]:
@@ -34,24 +43,6 @@ def run_subcommand(
         case ["clear"]:
             return _clear_rules(as_json)
     raise SynopsisError(f"invalid subcommand or arguments: {' '.join(operands)}")
-
-
-def _run_flow_command(operands: Sequence[str], as_json: bool, follow: bool, options: dict[str, Any]) -> int:
-    from weave_py.cli import flows
-
-    try:
-        match operands:
-            case ["flows"]:
-                return flows.show_flows(as_json=as_json, follow=follow, **options)
-            case ["try", path]:
-                return flows.try_policies(path, as_json=as_json, **options)
-            case ["learn", namespace]:
-                return flows.learn_policies(namespace, as_json=as_json, **options)
-    except CliError as error:
-        # Exit code 1 means that a flow would break.
-        raise CliError(str(error), EXIT_FAILED) from error
-    usage = {"flows": "no arguments", "try": "one file, or - for standard input", "learn": "one namespace"}
-    raise CliError(f"'weave npc {operands[0]}' takes {usage[operands[0]]}", EXIT_FAILED)
 
 
 def _show_status(as_json: bool) -> int:

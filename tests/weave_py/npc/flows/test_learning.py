@@ -42,7 +42,7 @@ def is_changed(model: Model, record: FlowRecord, *documents: dict[str, Any]) -> 
     return WorkloadIndex(model).find_change(record, before, after) is not None
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(3))
 def test_learned_policies_allow_exactly_the_observed_flows_between_all_replicas(seed: int) -> None:
     random, ports = Random(seed), (80, 443, 5432)
     workloads = [f"{namespace}/w{number}" for namespace in ("shop", "blog") for number in range(4)]

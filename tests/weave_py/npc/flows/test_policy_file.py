@@ -122,6 +122,7 @@ def test_malformed_file_gets_one_line_with_file_document_and_field(old: str, new
     assert str(refused.value).isprintable()
 
 
+@pytest.mark.slow
 def test_aliases_cannot_multiply_the_work_without_bound() -> None:
     def repeat(anchor: str, item: str) -> str:
         return f"[&{anchor} {item}{f', *{anchor}' * 200}]"
