@@ -68,7 +68,8 @@ def parse_command(command: Command, arguments: Sequence[str]) -> tuple[list[str]
             if option is Other.UNKNOWN_OPTION and not (command.passes_through or (command.reads_stdin and text == "-")):
                 raise SynopsisError(f"'weave {command.name}' has no option {text}")
         elif option.only_with and "".join(operands[:1]) not in option.only_with.split(", "):
-            raise SynopsisError(f"{option.name} is an option of 'weave {command.name} {option.only_with}' only")
+            users = " and ".join(f"'weave {command.name} {name}'" for name in option.only_with.split(", "))
+            raise SynopsisError(f"{option.name} is an option of {users} only")
         elif option.repeated:
             keywords[option.keyword] = [value for other, value in scanned if other is option]
         else:

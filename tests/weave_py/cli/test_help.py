@@ -57,7 +57,7 @@ REFUSED = [
     ("connect", "Usage: weave connect [--replace] <peer> ...\n", "missing argument <peer>"),
     ("rejoin now", "Usage: weave rejoin\n", "unexpected argument 'now'"),
     ("ping a b", "Usage: weave ping", "unexpected argument 'b'"),
-    ("npc status -f", "Usage: weave npc", "-f is an option of 'weave npc drops' only"),
+    ("npc status -f", "Usage: weave npc", "-f is an option of 'weave npc drops' and 'weave npc flows' only"),
     ("report -x", "Usage: weave report [-f <template>] [--bundle] [--output <file>]\n", "has no option -x"),
 ]
 
