@@ -217,7 +217,7 @@ async def _ping_node(
 
 def _describe_kind(path: PeerPath, nodes: Mapping[PeerName, Node]) -> str:
     text = _KINDS[path.kind]
-    if path.via in nodes and path.instead_of in nodes:
+    if path.via and path.instead_of and {path.via, path.instead_of} <= nodes.keys():
         text += f" via {nodes[path.via].label} in preference to {nodes[path.instead_of].label}"
     reason = path.reason or ("there is no direct link" if path.kind is PathKind.RELAYED else "")
     return f"{text}: {reason}" if reason else text

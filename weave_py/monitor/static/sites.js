@@ -2,6 +2,8 @@
 
 // Nodes are on one site if a link between them is faster than this, in seconds, and crosses no NAT.
 const SITE_RTT = 0.005, TURN = 2 * Math.PI;
+// With more sites than this, those of a single node have no room for a label.
+const MAX_LABELLED = 6;
 // The pixels by which a site's disc is larger than the circle of its nodes.
 export const SITE_MARGIN = 34;
 
@@ -44,7 +46,9 @@ function labelSite(mesh, members) {
 
 /** Place several sites on an ellipse. Returns their discs, the nodes' positions, and the room between two nodes. */
 export function layOutSites(sites, width, height, labelWidth) {
-  const overlaps = (one, other) => one !== other && Math.hypot(one.x - other.x, one.y - other.y) < one.radius + other.radius + 2.6 * SITE_MARGIN;
+  // A smaller scale would not separate two single nodes.
+  const overlaps = (one, other) => one !== other && one.radius > 0 &&
+    Math.hypot(one.x - other.x, one.y - other.y) < one.radius + other.radius + 2.6 * SITE_MARGIN;
   let scale = Math.min(width, height) / 5, discs = placeDiscs(sites, width, height, labelWidth, scale);
   while (scale > 20 && discs.some((one) => discs.some((other) => overlaps(one, other)))) {
     scale *= 0.9;
@@ -70,7 +74,7 @@ function placeDiscs(sites, width, height, labelWidth, scale) {
     const radius = site.members.length > 1 ? Math.max(16, (scale * weights[place]) / largest) : 0;
     end += share;
     return {
-      ...site, radius, direction, above: Math.sin(direction) < 0.01,
+      ...site, label: radius || sites.length <= MAX_LABELLED ? site.label : "", radius, direction, above: Math.sin(direction) < 0.01,
       x: width / 2 + Math.max(40, width / 2 - radius - Math.min(labelWidth, width / 6) - 30) * Math.cos(direction),
       y: height / 2 + Math.max(40, height / 2 - radius - SITE_MARGIN - 24) * Math.sin(direction),
     };
