@@ -30,6 +30,8 @@ _SYMPTOMS = {
 _NO_ESP = re.compile(r"frames use sleeve.*ESP")
 # Findings that the doctor keeps after a repair, and the faults that justify them on their host.
 _HISTORY = ((re.compile("another program keeps changing"), REMOVALS),)
+# A link's loss is averaged over two minutes, and nearly any fault at either of its ends loses some probes.
+_LOSS = re.compile(r"loses \d+% of its probes")
 _ORPHANS = re.compile("hold addresses, but no such containers")
 
 
@@ -51,8 +53,14 @@ def check_symptom(cluster: Cluster, step: Step) -> Iterator[str]:
             yield f"after {step.seconds} s the doctor of host {host} does not report {fault}, only {findings}"
 
 
-def select_false_findings(findings: Iterable[str], past: Iterable[Fault], *, has_orphans: bool) -> list[str]:
-    """Return the unexplained findings of a healthy host. `past` lists the faults that the host has had."""
+def select_false_findings(
+    findings: Iterable[str], past: Iterable[Fault], *, has_orphans: bool, had_faults: bool = False
+) -> list[str]:
+    """Return the unexplained findings of a healthy host. `past` lists the faults that the host has had.
+
+    `had_faults` means that any host has had one.
+    """
     kinds = {fault.kind for fault in past}
     explained = [_NO_ESP, *(pattern for pattern, causes in _HISTORY if causes & kinds), *[_ORPHANS] * has_orphans]
+    explained += [_LOSS] * had_faults
     return [finding for finding in findings if not any(pattern.search(finding) for pattern in explained)]

@@ -223,7 +223,9 @@ class Runner:
                 orphans = nodes[host].list_allocations().keys() & {container.name for container in self._workload.ended}
                 past = [fault for fault in self._past_faults if fault.host == host]
                 findings = doctor.list_findings(nodes[host])
-                findings = doctor.select_false_findings(findings, past, has_orphans=bool(orphans))
+                findings = doctor.select_false_findings(
+                    findings, past, has_orphans=bool(orphans), had_faults=bool(self._past_faults)
+                )
                 if not findings or time.monotonic() > deadline:
                     outcome.record("doctor", [f"host {host} reports: {finding}" for finding in findings])
                     break
