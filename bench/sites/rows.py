@@ -109,6 +109,9 @@ def _list_failover_rows(older: Mapping[str, Program]) -> Iterator[Row]:
             yield row(f"{name}-direct-routing", "the same, direct routing", measure=in_lan, password=None)
         yield row(f"{name}-punched", "the same, hole-punched", measure=partial(measure, build=punched))
         yield row(f"{name}-long", f"the same, for {_LONG_FAULT_S} s", measure=partial(measure, hold=_LONG_FAULT_S))
+        if not only_udp:
+            long_punched = partial(measure, build=punched, hold=_LONG_FAULT_S)
+            yield row(f"{name}-long-punched", f"the same, hole-punched, for {_LONG_FAULT_S} s", measure=long_punched)
         for release, program in older.items():
             yield row(f"{name}-{release}-relay", f"the same, relay: {release}", programs={"hub": program})
             slower = partial(row, target="2 s; 10 s", measure=partial(measure, failback_s=10))
