@@ -17,6 +17,7 @@ from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from ipaddress import ip_address
 from typing import Any
 
 from linux.nft.wire import NftError
@@ -263,6 +264,7 @@ class Controller:
             started = time.monotonic()
             dirty = self.model.take_dirty()
             self.on_model_changed(dirty)
+            link_local = self.planner.link_local
             change = self.planner.update(dirty)
             full = self._needs_rebuild
             self._save_admitted()
@@ -282,6 +284,8 @@ class Controller:
                 if first_event_at is not None and not full:
                     self.statistics.latency.append(finished - first_event_at)
             self._schedule_review(change.review)
+            if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
+                self._schedule_review((flows.ANY_LINK_LOCAL,))
             self._failed_commits = 0
             for callback in self.after_commit:
                 await callback()
@@ -437,14 +441,20 @@ class Controller:
 
     async def _end_denied_flows(self, addresses: set[bytes]) -> None:
         """Evaluate the conntrack entries of these addresses again, and end the connections that are now denied."""
-        node_addresses, known = await asyncio.to_thread(
-            lambda: (bridge.list_node_addresses(), flows.list_tracked_flows(addresses))
+        node_addresses, bridge_addresses, known = await asyncio.to_thread(
+            lambda: (
+                bridge.list_node_addresses(),
+                bridge.list_bridge_addresses(self._options.bridge),
+                flows.list_tracked_flows(addresses),
+            )
         )
         # In this order, every address that a listed connection was allowed by name is known.
         await self.refresh_learned()
         denied, slice_started = set(), time.monotonic()
         for flow in {entry.flow for entry in known}:
-            if not self._is_allowed(flow, node_addresses):
+            if self._is_link_local_bypass(flow, node_addresses, bridge_addresses) or not self._is_allowed(
+                flow, node_addresses
+            ):
                 denied.add(flow)
             if time.monotonic() - slice_started > _REVIEW_SLICE_S:
                 await asyncio.sleep(0)
@@ -453,6 +463,20 @@ class Controller:
             cut = await asyncio.to_thread(flows.terminate_flows, stale, node_addresses)
             self.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
+
+    def _is_link_local_bypass(
+        self, flow: flows.Flow, node_addresses: Collection[bytes], bridge_addresses: Collection[bytes]
+    ) -> bool:
+        """Whether the link-local filter forbids a connection.
+
+        Conntrack does not record the interface. Multicast and connections to the node's other addresses may therefore
+        be those of its neighbours, such as BGP sessions, and are left alone.
+        """
+        if not self.planner.link_local.drops(flow.source, flow.destination) or flow.source in node_addresses:
+            return False
+        if flow.destination in node_addresses:
+            return self.planner.link_local.to_node and flow.destination in bridge_addresses
+        return not ip_address(flow.destination).is_multicast
 
     def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes]) -> bool:
         """Whether policy allows a connection. Between this node and its pods, only cluster policies apply."""

@@ -26,31 +26,31 @@ class Node:
 
     def __init__(self, made: Site, name: str, model: Model, options: Options = Options()) -> None:  # noqa: B008
         self._made, self.name = made, name
-        self._planner = Planner(model, name, options)
+        self.planner = Planner(model, name, options)
         self.table: PolicyTable = made.on_host(name, PolicyTable)
         made.on_host(name, lambda: bridge.ensure_br_netfilter(BRIDGE))
 
     @property
     def plan(self) -> Plan:
-        return self._planner.plan
+        return self.planner.plan
 
     def start(self, dirty: DirtyKeys) -> None:
         """Write the first plan as a whole."""
-        self._planner.update(dirty)
+        self.planner.update(dirty)
         self.rewrite()
 
     def rewrite(self) -> None:
         """Write the whole table again."""
-        self.table.replace(self._planner.plan)
+        self.table.replace(self.planner.plan)
 
     def follow(self, dirty: DirtyKeys) -> None:
         """Apply a change."""
-        change = self._planner.update(dirty)
-        self.table.apply(change, self._planner.plan)
+        change = self.planner.update(dirty)
+        self.table.apply(change, self.planner.plan)
 
     def check(self) -> None:
         assert self.table.refused == {}
-        assert self.table.audit(self._planner.plan) == []
+        assert self.table.audit(self.planner.plan) == []
 
     def close(self) -> None:
         self.table.remove()

@@ -257,10 +257,16 @@ def _open_socket(probe: Probe) -> socket.socket:
         blocked = [0xFFFFFFFF] * 8
         blocked[_ECHO_REPLY6 // 32] ^= 1 << _ECHO_REPLY6 % 32
         sock.setsockopt(_ICMP6, _ICMP6_FILTER, struct.pack("=8I", *blocked))
-    sock.bind((probe.source, 0))
+    sock.bind(resolve_address(probe.source, 0))
     with contextlib.suppress(BlockingIOError):
-        sock.connect((probe.destination, probe.port if probe.protocol in ("TCP", "UDP") else 0))
+        sock.connect(resolve_address(probe.destination, probe.port if probe.protocol in ("TCP", "UDP") else 0))
     return sock
+
+
+def resolve_address(address: str, port: int) -> tuple[Any, ...]:
+    """The socket address in this thread's namespace. A link-local address names its interface, as in `fe80::1%eth0`."""
+    text, _, interface = address.partition("%")
+    return (text, port, 0, socket.if_nametoindex(interface)) if interface else (text, port)
 
 
 def sctp_init(port: int) -> bytes:

@@ -1,10 +1,11 @@
 """The part of the table that does not depend on policies: base chains, exemptions and maps of isolated addresses."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from weave_py.npc.compiler import plan
 from weave_py.npc.model.cluster_policy import Tier
+from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL, NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import ICMP6_EXEMPT, MULTICAST
@@ -18,6 +19,8 @@ SELF = {4: "self4", 16: "self6"}
 # The sets of all pod and node addresses, and the counter of packets dropped because their destination is in neither.
 KNOWN = {4: "known4", 16: "known6"}
 UNKNOWN = "unknown"
+# The chain and the counter for the packets that a `LinkLocalFilter` drops.
+LINK_LOCAL_DROPS = "link-local"
 OWN_ADDRESS = {
     Direction.INGRESS: {4: plan.Field.DESTINATION4, 16: plan.Field.DESTINATION6},
     Direction.EGRESS: {4: plan.Field.SOURCE4, 16: plan.Field.SOURCE6},
@@ -79,19 +82,30 @@ def make_chains(options: Options) -> Iterator[plan.Chain]:
         yield plan.Chain("forged", (spoofed,), plan.Base(plan.Hook.PREROUTING, _BEFORE_CONNTRACK))
 
 
-def make_policy_chain(direction: Direction, options: Options, tiers: Sequence[Tier] = ()) -> plan.Chain:
+def make_policy_chain(
+    direction: Direction, options: Options, tiers: Sequence[Tier] = (), link_local: LinkLocalFilter = NO_FILTER
+) -> plan.Chain:
     """Create a direction's base chain. That of egress runs first; what it accepts still traverses that of ingress.
 
     `tiers` are those that have a chain for this direction.
     """
     base = plan.Base(options.hook, _PRIORITIES[options.hook][direction])
-    return plan.Chain(_CHAINS[direction], tuple(_make_base_rules(direction, options, tiers)), base)
+    return plan.Chain(_CHAINS[direction], tuple(_make_base_rules(direction, options, tiers, link_local)), base)
 
 
-def make_node_chain(tiers: Sequence[Tier]) -> plan.Chain:
+def make_node_chain(options: Options, tiers: Sequence[Tier]) -> plan.Chain:
     """Create the base chain for packets to this node, to which only the egress rules of cluster policies apply."""
-    rules = _make_first_rules(Direction.EGRESS, plan.Hook.INPUT, tiers)
+    ends = (plan.ToNetwork(LINK_LOCAL), *map(plan.FromNetwork, ANONYMOUS_SOURCES))
+    link_local = ((end, plan.InInterface(options.bridge)) for end in ends)
+    rules = _make_first_rules(Direction.EGRESS, plan.Hook.INPUT, tiers, link_local)
     return plan.Chain(TO_NODE, tuple(rules), plan.Base(plan.Hook.INPUT, _AFTER_IPVS))
+
+
+def make_link_local_chain() -> plan.Chain:
+    """Create the chain that counts, logs and drops link-local packets. They belong to no pod, and so to no flow."""
+    log = plan.Log(f"wnpc:{Direction.INGRESS.value}:{LINK_LOCAL_DROPS}")
+    count_and_log = plan.Rule((), (plan.Count(LINK_LOCAL_DROPS), log), "would bypass the policies")
+    return plan.Chain(LINK_LOCAL_DROPS, (count_and_log, plan.Rule((), (plan.Drop(),))))
 
 
 def make_accept(direction: Direction) -> plan.Accept:
@@ -103,20 +117,40 @@ def name_tier_chain(tier: Tier, direction: Direction) -> str:
     return f"{tier.value.lower()}-{_CHAINS[direction]}"
 
 
-def _make_first_rules(direction: Direction, hook: plan.Hook, tiers: Sequence[Tier]) -> Iterator[plan.Rule]:
-    """What no policy can deny, and then the cluster policies."""
+def _make_first_rules(
+    direction: Direction, hook: plan.Hook, tiers: Sequence[Tier], link_local: Iterable[tuple[plan.Match, ...]]
+) -> Iterator[plan.Rule]:
+    """What no policy can deny, the `link_local` packets that none can allow, and then the cluster policies."""
     accept = (plan.Accept(),)
     yield plan.Rule((plan.Established(),), accept)
     if hook is plan.Hook.POSTROUTING:
         yield plan.Rule((plan.FromOwnNode(),), accept, "own node")
     yield plan.Rule((plan.Icmp6Types(ICMP6_EXEMPT),), accept, "neighbour discovery")
+    for matches in link_local:
+        yield plan.Rule(matches, (plan.Jump(LINK_LOCAL_DROPS),))
     for tier in tiers:
         yield plan.Rule((), (plan.Jump(name_tier_chain(tier, direction)),))
 
 
-def _make_base_rules(direction: Direction, options: Options, tiers: Sequence[Tier]) -> Iterator[plan.Rule]:
+def _match_link_local(options: Options, link_local: LinkLocalFilter) -> Iterator[tuple[plan.Match, ...]]:
+    """The matches for the forwarded packets that the filter drops. The node's other bridges are not affected."""
+    if not link_local.unicast:
+        return
+    on_bridge = plan.OutInterface(options.bridge)
+    yield plan.ToNetwork(LINK_LOCAL), on_bridge
+    unicast = plan.ToNetwork(MULTICAST[1], negate=True)
+    for source in map(plan.FromNetwork, ANONYMOUS_SOURCES):
+        yield (source, on_bridge) if link_local.multicast else (source, unicast, on_bridge)
+        if options.hook is plan.Hook.POSTROUTING:
+            # Unlike a router, IPVS forwards packets from these sources to other links.
+            yield source, unicast, plan.ToNetwork(LINK_LOCAL, negate=True)
+
+
+def _make_base_rules(
+    direction: Direction, options: Options, tiers: Sequence[Tier], link_local: LinkLocalFilter
+) -> Iterator[plan.Rule]:
     accept = (plan.Accept(),)
-    yield from _make_first_rules(direction, options.hook, tiers)
+    yield from _make_first_rules(direction, options.hook, tiers, _match_link_local(options, link_local))
     if options.multicast:
         for group in MULTICAST:
             yield plan.Rule((plan.ToNetwork(group),), accept, "multicast")

@@ -195,8 +195,12 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.from_this_host()
         case plan.InInterface(name):
             return nf.in_interface(name)
-        case plan.ToNetwork(network):
-            return nf.ip_destination(network)
+        case plan.OutInterface(name):
+            return nf.out_interface(name)
+        case plan.ToNetwork(network, negate):
+            return nf.ip_destination(network, negate=negate)
+        case plan.FromNetwork(network):
+            return nf.ip_source(network)
         case plan.InSet(fields, name, negate):
             return nf.in_set([_FIELDS[field] for field in fields], name, negate=negate)
         case plan.PortsIn((ports,)):

@@ -79,6 +79,13 @@ class InInterface:
 
 
 @dataclass(frozen=True, slots=True)
+class OutInterface:
+    """`oifname NAME`. For a packet between two ports, it is their bridge."""
+
+    name: str
+
+
+@dataclass(frozen=True, slots=True)
 class Icmp6Types:
     """ICMPv6 with a type in one of these ranges (first, last), both included."""
 
@@ -87,7 +94,15 @@ class Icmp6Types:
 
 @dataclass(frozen=True, slots=True)
 class ToNetwork:
-    """The destination is in a network, IPv4 or IPv6, given as text."""
+    """The destination is in a network, IPv4 or IPv6, given as text; with `negate`, elsewhere in its family."""
+
+    network: str
+    negate: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class FromNetwork:
+    """The source is in a network."""
 
     network: str
 
@@ -111,7 +126,7 @@ class PortsIn:
     ranges: tuple[PortRange, ...]
 
 
-Match = Established | FromOwnNode | InInterface | Icmp6Types | ToNetwork | InSet | PortsIn
+Match = Established | FromOwnNode | InInterface | OutInterface | Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn
 
 
 # --- actions ---

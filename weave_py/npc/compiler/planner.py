@@ -34,6 +34,7 @@ from weave_py.npc.compiler.pod_sets import PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import compile_rules
 from weave_py.npc.compiler.tiers import Tiers
 from weave_py.npc.model.cluster import DirtyKeys, Model
+from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.objects import PodKey
 from weave_py.npc.model.policy import PolicyKey
 from weave_py.npc.model.traffic import Direction
@@ -94,6 +95,7 @@ class Planner:
         self._tiers = Tiers(model, self._editor, self._sets)
         self._name_sets = NameSets(model, self._editor)
         self._base_layout: object = None
+        self.link_local = NO_FILTER
         for verdict_map in base.make_maps():
             self._editor.add_map(verdict_map)
         for base_set in base.make_sets(options):
@@ -156,21 +158,32 @@ class Planner:
     def _update_base_chains(self) -> None:
         """Keep base chains and jumps to tiers only while they can drop a packet, since each slows all traffic."""
         ingress_tiers, egress_tiers = (self._tiers.list_tiers(way) for way in (Direction.INGRESS, Direction.EGRESS))
-        isolates_egress = any(self.plan.maps[name].chains for name in base.ISOLATED[Direction.EGRESS].values())
-        guards_node = self._tiers.can_deny_node()
-        layout = (ingress_tiers, egress_tiers, isolates_egress, guards_node)
+        filters_ingress = bool(ingress_tiers) or self._isolates_any(Direction.INGRESS)
+        filters_egress = bool(egress_tiers) or self._isolates_any(Direction.EGRESS)
+        link_local = self.link_local = LinkLocalFilter(
+            unicast=filters_ingress or filters_egress,
+            multicast=bool(egress_tiers) if self._options.multicast else filters_egress,
+            to_node=self._tiers.can_deny_node(),
+        )
+        layout = (ingress_tiers, egress_tiers, filters_egress, link_local)
         if layout == self._base_layout:
             return
         self._base_layout = layout
         for chain, is_needed in (
-            (base.make_policy_chain(Direction.INGRESS, self._options, ingress_tiers), True),
-            (base.make_policy_chain(Direction.EGRESS, self._options, egress_tiers), isolates_egress or egress_tiers),
-            (base.make_node_chain(egress_tiers), guards_node),
+            (base.make_policy_chain(Direction.INGRESS, self._options, ingress_tiers, link_local), True),
+            (base.make_policy_chain(Direction.EGRESS, self._options, egress_tiers), filters_egress),
+            (base.make_node_chain(self._options, egress_tiers), link_local.to_node),
+            (base.make_link_local_chain(), link_local.unicast),
         ):
             if is_needed:
                 self._editor.put_chain(chain)
             elif chain.name in self.plan.chains:
                 self._editor.drop_chain(chain.name)
+        if link_local.unicast != (base.LINK_LOCAL_DROPS in self.plan.counters):
+            (self._editor.add_counter if link_local.unicast else self._editor.drop_counter)(base.LINK_LOCAL_DROPS)
+
+    def _isolates_any(self, direction: Direction) -> bool:
+        return any(self.plan.maps[name].chains for name in base.ISOLATED[direction].values())
 
     # --- local pods ---
 

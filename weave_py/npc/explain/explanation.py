@@ -15,9 +15,10 @@ from weave_py.npc.explain.reasons import explain_mismatch, format_port
 from weave_py.npc.explain.suggest_fix import Proposal, propose
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action
+from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import Connection, RuleMatch, Side, TierMatch, Verdict, judge
+from weave_py.npc.model.verdict import LINK_LOCAL_REASON, Connection, RuleMatch, Side, TierMatch, Verdict, judge
 
 _SIDE_LABELS = {Direction.EGRESS: "egress of", Direction.INGRESS: "ingress to"}
 _PARTICIPLES = {Action.ACCEPT.value: "accepted", Action.DENY.value: "denied", Action.PASS.value: "passed on"}
@@ -87,6 +88,7 @@ class Explanation:
             "port": self.query.port_text,
             "exempt": None if exemption is None else exemption.value,
             "unknownDestination": self.verdict.closed,
+            **({"linkLocal": True} if self.verdict.link_local else {}),
             "egress": self.egress.document(),
             "ingress": self.ingress.document(),
             "notes": list(self.query.notes),
@@ -99,11 +101,16 @@ def explain_query(
     *,
     multicast: bool = True,
     closed: tuple[Network, ...] = (),
+    link_local: LinkLocalFilter = NO_FILTER,
     proposals: bool = False,
 ) -> Explanation:
     """Explain the verdict of `judge` on one query. With `proposals`, add a change that would allow the connection."""
-    verdict = judge(model, query.connection, multicast=multicast, closed=closed)
-    query = replace(query, notes=(*query.notes, *_list_notes(model, query, verdict, multicast, closed)))
+    verdict = judge(model, query.connection, multicast=multicast, closed=closed, link_local=link_local)
+    if verdict.link_local:
+        # No policy can change this verdict.
+        proposals = False
+    else:
+        query = replace(query, notes=(*query.notes, *_list_notes(model, query, verdict, multicast, closed)))
 
     def explain_side(end: End, side: Side) -> ExplainedSide:
         proposal = propose(model, side, query.connection) if proposals and not verdict.allowed else None
@@ -195,6 +202,8 @@ def format_lines(document: Mapping[str, Any]) -> list[str]:
         lines.append(f"  exempt: {document['exempt']}")
     if document["unknownDestination"]:
         lines.append("  closed: no pod and no node has the destination's address (--unknown=drop)")
+    if document.get("linkLocal"):
+        lines.append(f"  closed: {LINK_LOCAL_REASON}")
     for direction in (Direction.EGRESS, Direction.INGRESS):
         lines += _format_side(document[direction.name.lower()], direction)
     lines += [f"  note: {note}" for note in document["notes"]]

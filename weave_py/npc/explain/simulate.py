@@ -66,9 +66,15 @@ def _evaluate_match(plan: Plan, match: Match, connection: Connection, learned: L
             return any(ports.first <= connection.port <= ports.last for ports in candidates)
         case nft.Icmp6Types(types):
             return connection.protocol == ICMP6 and any(first <= connection.icmp_type <= last for first, last in types)
-        case nft.ToNetwork(network):
-            return ip_address(connection.destination) in ip_network(network)
-        case nft.Established() | nft.FromOwnNode() | nft.InInterface():
+        case nft.ToNetwork(network, negate):
+            destination, parsed = ip_address(connection.destination), ip_network(network)
+            return destination.version == parsed.version and (destination in parsed) != negate
+        case nft.FromNetwork(network):
+            return ip_address(connection.source) in ip_network(network)
+        case nft.InInterface() | nft.OutInterface():
+            # The rules name only the pods' bridge.
+            return True
+        case nft.Established() | nft.FromOwnNode():
             # The packet is new, and does not have an address of this node as its source.
             return False
 

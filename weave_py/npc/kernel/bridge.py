@@ -58,3 +58,10 @@ def list_node_addresses() -> frozenset[bytes]:
     """Return all addresses of this node, packed."""
     with Rtnetlink() as host:
         return frozenset(ip_interface(cidr).packed for cidr in host.list_addresses())
+
+
+def list_bridge_addresses(name: str) -> frozenset[bytes]:
+    """Return the addresses of the bridge, packed and including the link-local one; none if it does not exist."""
+    with Rtnetlink() as host:
+        link = host.get_link(name)
+        return frozenset(() if link is None else (entry.packed for entry in host.dump_addresses(link.index, None)))

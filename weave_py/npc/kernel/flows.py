@@ -17,6 +17,7 @@ from linux.nft.expressions import ConntrackState, PacketField, counter, ct_state
 from linux.nft.readback import list_chains
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import as_nft_error
+from weave_py.npc.model.link_local import is_link_local
 
 TABLE = "weave_npc_ended"
 _CHAIN = "ended"
@@ -40,6 +41,8 @@ _SETS: Mapping[str, tuple[tuple[Key, ...], tuple[PacketField, ...]]] = {
 }
 # Up to this many addresses, searching each message for their bytes is faster than parsing it.
 _MAX_SEARCHED_ADDRESSES = 16
+# Among the addresses of `list_tracked_flows`, this prefix stands for all link-local ones.
+ANY_LINK_LOCAL = b"\xfe\x80"
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,11 +78,14 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
     def may_match(payload: bytes) -> bool:
         return len(endpoints) > _MAX_SEARCHED_ADDRESSES or any(address in payload for address in endpoints)
 
+    def is_wanted(address: bytes) -> bool:
+        return address in endpoints or (ANY_LINK_LOCAL in endpoints and is_link_local(address))
+
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
         return [
             TrackedFlow(Flow(entry.original.source, reply.source, reply.protocol, reply.source_port), entry)
             for entry in conntrack.list_entries(may_match)
-            if (reply := entry.reply).source in endpoints or entry.original.source in endpoints
+            if is_wanted((reply := entry.reply).source) or is_wanted(entry.original.source)
         ]
 
 

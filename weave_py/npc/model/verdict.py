@@ -14,6 +14,7 @@ from ipaddress import ip_address
 
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
+from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, Peer, Policy, PolicyRule
 from weave_py.npc.model.ranges import Network
@@ -24,6 +25,7 @@ ICMP, ICMP6 = 1, 58
 # The ICMPv6 types of MLD, router discovery and neighbour discovery. Without them a pod cannot resolve any neighbour.
 ICMP6_EXEMPT = ((130, 137), (143, 143))
 MULTICAST = ("224.0.0.0/4", "ff00::/8")
+LINK_LOCAL_REASON = "link-local and unspecified addresses would bypass the policies of this node's pods"
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,23 +143,27 @@ class Side:
 class Verdict:
     """The verdict on a connection. Both ends are evaluated, even if the first one denies or the connection is exempt.
 
-    `closed` is set if the destination is an unknown address that pods may not reach.
+    `closed` is set if the destination is an unknown address that pods may not reach, and `link_local` if the node's
+    `LinkLocalFilter` drops the connection.
     """
 
     exemption: Exemption | None
     egress: Side
     ingress: Side
     closed: bool = False
+    link_local: bool = False
 
     @property
     def allowed(self) -> bool:
-        if self.egress.denied_by_tier or self.ingress.denied_by_tier:
+        if self.link_local or self.egress.denied_by_tier or self.ingress.denied_by_tier:
             return False
         return self.exemption is not None or (self.egress.allowed and self.ingress.allowed and not self.closed)
 
     @property
     def reason(self) -> Reason:
         """For a denial, that of the first end that denies. Otherwise the ingress rule, or else the egress rule."""
+        if self.link_local:
+            return Reason(LINK_LOCAL_REASON)
         if not self.allowed:
             sides = (self.egress, self.ingress)
             denying = (side for side in sides if side.denied_by_tier or not (side.allowed or self.exemption))
@@ -175,12 +181,13 @@ def judge(
     closed: tuple[Network, ...] = (),
     audit: bool = False,
     ends: Ends | None = None,
+    link_local: LinkLocalFilter = NO_FILTER,
 ) -> Verdict:
     """Evaluate the policies for a connection. With `multicast`, multicast is exempt.
 
     Connections to unknown addresses in the `closed` networks are denied. Those from a node are not, since the node may
     run a container with that address. With `audit`, audited policies count as enforced. `ends` replaces the present
-    owners of the addresses, for a connection of the past.
+    owners of the addresses, for a connection of the past. `link_local` is the filter of the node that sees the packet.
     """
     ends = ends or Ends(model.owner(connection.source), model.owner(connection.destination))
     exemption = _find_exemption(model, connection, ends.source, ends.destination, multicast)
@@ -192,6 +199,7 @@ def judge(
         _evaluate_side(model, Direction.EGRESS, connection, ends, audit=audit, tiered=tiered),
         _evaluate_side(model, Direction.INGRESS, connection, ends, audit=audit, tiered=tiered),
         ends.destination is None and _is_closed_destination(model, connection, closed),
+        exemption is not Exemption.DISCOVERY and link_local.drops(connection.source, connection.destination),
     )
 
 
