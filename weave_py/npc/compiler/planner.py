@@ -130,8 +130,6 @@ class Planner:
             self._sets.update_nodes()
         if self._known_addresses is not None:
             self._known_addresses.update(dirty)
-        if dirty.cluster_policies:
-            pods |= self._locals.keys()
         for key in dirty.policies:
             pods |= self._locals_in.get(key[0], set())
         to_compile: set[SetUser] = set()
@@ -142,11 +140,13 @@ class Planner:
             to_compile.update((key, direction) for direction in Direction)
         for user in to_compile:
             self._compile_policy(user)
-        for pod in changed_locals:
+        affected = changed_locals | self._locals.keys() if dirty.cluster_policies else changed_locals
+        for pod in affected:
             local = self._locals.get(pod) or _LocalPod()
-            self._tiers.place_pod(pod, local.addresses, local.classes)
+            only = () if pod in changed_locals else dirty.cluster_policies
+            self._tiers.place_pod(pod, local.addresses, local.classes, only)
         self._tiers.update(dirty.cluster_policies)
-        self._name_sets.update(changed_locals, self._locals)
+        self._name_sets.update(affected, self._locals)
         self._remove_unused()
         self._sets.remove_unused()
         self._update_base_chains()

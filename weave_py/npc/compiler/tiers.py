@@ -80,16 +80,25 @@ class Tiers:
         self._new_subjects: set[_Section] = set()
         self._review: set[bytes] = set()
 
-    def place_pod(self, key: PodKey, addresses: tuple[bytes, ...], isolated: Container[Direction]) -> None:
-        """Record a local pod's addresses and the directions in which it is isolated. Without addresses it is gone."""
-        policies = self._model.cluster_policies_selecting(self._model.pods[key]) if addresses else ()
+    def place_pod(
+        self, key: PodKey, addresses: tuple[bytes, ...], isolated: Container[Direction], only: Collection[str] = ()
+    ) -> None:
+        """Record a local pod's addresses and the directions in which it is isolated. Without addresses it is gone.
+
+        If the pod itself is unchanged, `only` names the cluster policies that have changed.
+        """
+        existing = self._model.cluster_policies
+        among = [existing[name] for name in only if name in existing] if only else None
+        policies = self._model.cluster_policies_selecting(self._model.pods[key], among=among) if addresses else ()
         sections = {
             (policy.name, direction)
             for policy in policies
             for direction in policy.rules
             if policy.tier is Tier.ADMIN or direction not in isolated
         }
-        for section in self._sections_of.pop(key, set()) - sections:
+        before = self._sections_of.pop(key, set())
+        kept = {section for section in before if section[0] not in only} if only else set()
+        for section in before - kept - sections:
             del self._active[section].pods[key]
             self._new_subjects.add(section)
         for section in sections:
@@ -97,8 +106,8 @@ class Tiers:
             if active.pods.get(key) != addresses:
                 active.pods[key] = addresses
                 self._new_subjects.add(section)
-        if sections:
-            self._sections_of[key] = sections
+        if sections or kept:
+            self._sections_of[key] = sections | kept
 
     def update(self, changed_policies: Collection[str]) -> None:
         """Bring the plan up to date with the placed pods and the changed policies."""

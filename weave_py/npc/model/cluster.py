@@ -174,13 +174,15 @@ class Model:
         keys = sorted(self._pod_selectors.matching(pod.namespace, pod.labels))
         return [policy for key in keys if not (policy := self.policies[key]).audit or audit]
 
-    def cluster_policies_selecting(self, pod: Pod, *, audit: bool = False) -> list[ClusterPolicy]:
-        """Likewise the cluster policies, in the order of their evaluation."""
+    def cluster_policies_selecting(
+        self, pod: Pod, *, audit: bool = False, among: Iterable[ClusterPolicy] | None = None
+    ) -> list[ClusterPolicy]:
+        """Likewise the cluster policies, in the order of their evaluation; or those `among` the given ones."""
         if pod.host_network or pod.finished:
             return []
         return [
             policy
-            for policy in self.rank_cluster_policies()
+            for policy in (self.rank_cluster_policies() if among is None else among)
             if (audit or not policy.audit) and policy.subject is not None and self.is_peer(policy.subject, pod)
         ]
 
@@ -192,7 +194,11 @@ class Model:
 
     def name_patterns_of(self, pod: Pod) -> set[str]:
         """The DNS name patterns in a pod's policies. Audited policies count, so their addresses are known in time."""
-        policies = self.policies_selecting(pod, audit=True), self.cluster_policies_selecting(pod, audit=True)
+        with_names = (policy for policy in self.cluster_policies.values() if policy.name_patterns)
+        policies = (
+            self.policies_selecting(pod, audit=True),
+            self.cluster_policies_selecting(pod, audit=True, among=with_names),
+        )
         return {pattern for kind in policies for policy in kind for pattern in policy.name_patterns}
 
     def has_audited_policies(self) -> bool:
