@@ -5,6 +5,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Collection, Mapping
+from dataclasses import replace
 from ipaddress import ip_address
 
 from linux.nft.wire import NftError
@@ -15,7 +16,7 @@ from weave_py.npc.explain.listing import list_cluster_policies, name_cluster_pol
 from weave_py.npc.explain.query import QueryError, parse_queries
 from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.flows.requests import FLOW_TOPICS, FlowRequests
-from weave_py.npc.kernel import flows
+from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.drops import DroppedConnection
 from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import Policy
@@ -174,11 +175,18 @@ class RequestHandlers:
         except QueryError as error:
             raise RequestError(str(error)) from error
         await controller.refresh_learned()
+        link_local = replace(
+            controller.planner.link_local, addresses=await asyncio.to_thread(bridge.list_node_addresses)
+        )
         documents = []
         for query in queries:
-            proposals = bool(request.get("whyNot"))
             explanation = explain_query(
-                controller.model, query, multicast=options.multicast, closed=options.closed, proposals=proposals
+                controller.model,
+                query,
+                multicast=options.multicast,
+                closed=options.closed,
+                link_local=link_local,
+                proposals=bool(request.get("whyNot")),
             )
             connection = explanation.connection
             document: dict[str, object] = explanation.document()
@@ -204,7 +212,7 @@ class RequestHandlers:
             for pod in map(self._controller.model.owner, (connection.source, connection.destination))
             if pod is not None and pod.node == self._controller.node
         ]
-        if not local:
+        if not local and not verdict.link_local:
             return "neither end is on this node"
         differences = await self._controller.audit(repair=False)
         if not self._controller.synced or differences:

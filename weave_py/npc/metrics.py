@@ -6,7 +6,7 @@ from prometheus_client import CollectorRegistry, Histogram, ProcessCollector, ge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from weave_py.npc.compiler.base_chains import UNKNOWN
+from weave_py.npc.compiler.base_chains import LINK_LOCAL_DROPS, UNKNOWN
 from weave_py.npc.compiler.plan import ElementSet
 from weave_py.npc.controller import Controller
 from weave_py.npc.flows.history import FlowHistory
@@ -150,8 +150,8 @@ class _PolicyCollector(Collector):
         )
         for name, (packets, _bytes) in self._controller.table.counters().items():
             policies = self._controller.planner.policies_of(name)
-            if name == UNKNOWN:
-                family.add_metric([Direction.INGRESS.name.lower(), "", UNKNOWN], packets)
+            if name in (UNKNOWN, LINK_LOCAL_DROPS):
+                family.add_metric([Direction.INGRESS.name.lower(), "", name], packets)
             elif policies:
                 direction = Direction(name[1]).name.lower()
                 labels = [direction, policies[0][0], ",".join("/".join(key) for key in policies)]

@@ -166,8 +166,8 @@ def _is_delivered(place: Site, source: str, destination: str, *, expected: bool)
 
 
 @pytest.mark.slow
-def test_daemon_ends_link_local_connections_also_after_a_restart(place: Site) -> None:
-    db = _LINK_LOCAL[DB]
+def test_daemon_ends_and_explains_link_local_connections_also_after_a_restart(place: Site) -> None:
+    db, ops = _LINK_LOCAL[DB], _LINK_LOCAL[OPS]
     with (
         cluster(place) as (server, url),
         daemons(place, url, nodes=("n1",)) as (daemon,),
@@ -188,3 +188,14 @@ def test_daemon_ends_link_local_connections_also_after_a_restart(place: Site) ->
         assert "the table of the previous process is correct and is kept" in daemon.log
         assert place.reached([_probe_link(place, OPS, db)], [False]) == [False]
         wait_until("the drop is logged", lambda: "policies: link-local)" in daemon.log, 10)
+        assert (
+            'weavenpc_drops_total{direction="ingress",namespace="",policies="link-local"}'
+            in daemon.fetch("/metrics")[1]
+        )
+        denied, allowed = (
+            daemon.ask({"ask": "explain", "source": source, "destination": db, "port": "80"})["answer"][0]
+            for source in (ops, _N1)
+        )
+        assert (denied["verdict"], denied["programmed"]) == ("deny", "the loaded rules agree: drop")
+        assert "closed: link-local" in denied["text"][1]
+        assert allowed["verdict"] == "allow"
