@@ -56,7 +56,7 @@ class _PeerState:
     # Attempts since the last stable link.
     attempts: int = 0
     paused_until: float = 0.0
-    # When a stable link was last seen working, and the TTL of the last attempt, which is kept while that is recent.
+    # When a link was last seen working, and the TTL of the last attempt, which is kept while that is recent.
     worked_at: float = -inf
     opening_ttl: int = _OPENING_TTLS[0]
     reason: str = ""
@@ -179,9 +179,12 @@ class HolePunching:
                     connection.close(MeshError(f"{connection.label} was restarted"))
                 del self._peers[name]
                 self._state_of(name)
-            elif name in self._links and self._is_stable(self._links[name]) and not self._should_replace_link(name):
-                state.reset_backoff()
-                state.worked_at = self._scheduler.now()
+            elif name in self._links and not self._should_replace_link(name):
+                # The first unanswered consent check causes a review, so even a short-lived link is remembered.
+                if connection is not None and connection.established:
+                    state.worked_at = self._scheduler.now()
+                if self._is_stable(self._links[name]):
+                    state.reset_backoff()
 
     def _had_link(self, state: _PeerState) -> bool:
         return self._scheduler.now() - state.worked_at < TIMING.link_memory

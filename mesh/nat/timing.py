@@ -14,12 +14,13 @@ class Timing(NamedTuple):
     second_offer_delay: float = 1.5
     # The time limit for the answer to an offer, and again for the connectivity checks.
     attempt_timeout: float = 4.0
-    # The pauses between the rounds of connectivity checks.
-    check_pauses: tuple[float, ...] = (0.1, 0.2, 0.4, 0.5, 0.8, 1.0)
+    # The pauses between the rounds of connectivity checks. The rest of the attempt and the first `retry` make the
+    # longest gap between checks, 3 s, which bounds how late a healed path is found.
+    check_pauses: tuple[float, ...] = (0.1, 0.2, 0.4, 0.8, 1.0, 1.0)
     # The backoff between attempts. A link that has lived for `stable_link` resets it.
     retry: Backoff = Backoff(2.0, 300.0, jitter=(0.75, 1.25))
     stable_link: float = 10.0
-    # For this long after a stable link was last seen working, failed checks cause no backoff: the path has worked, and
+    # For this long after a link was last seen working, failed checks cause no backoff: the path has worked, and
     # the attempts cost about as much as the link's consent checks did.
     link_memory: float = 3600.0
     # The pause of all attempts after a link has timed out in our gateway's reboot. A NAT without an inbound filter may

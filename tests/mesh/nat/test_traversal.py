@@ -2,11 +2,13 @@
 
 import itertools
 import logging
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import pytest
 
+from mesh.base.config import Limits
 from mesh.base.names import PeerName
 from mesh.base.passwords import NO_PASSWORD
 from mesh.nat.status import NatMapping, NatStatus
@@ -309,6 +311,23 @@ def test_link_survives_a_short_outage_and_is_punched_within_5_s_after_a_long_one
     sites.clock.run(seconds)
     sites.datagram_loss = 0.0
     assert sites.await_link(one, other, "punched", 5)
+
+
+@pytest.mark.parametrize("age", [1, 15])
+@pytest.mark.parametrize("phase", range(12))
+def test_link_of_any_age_is_punched_again_within_4_s_whenever_a_long_outage_ends(age: float, phase: int) -> None:
+    sites, _, one, other = punch_pair(seed=phase)
+    sites.clock.run(age)
+    sites.datagram_loss = 1.0
+    assert sites.await_link(one, other, "none", 35)
+    sites.clock.run(30)
+    sites.datagrams.clear()
+    sites.clock.run(seconds := 30 + phase / 2)
+    # Below the sustained rate, the budget for unverified addresses never delays a check.
+    counts = Counter((datagram.sender, datagram.destination[0]) for datagram in sites.datagrams)
+    assert max(counts.values()) < Limits().check_rate * seconds
+    sites.datagram_loss = 0.0
+    assert sites.await_link(one, other, "punched", 4)
 
 
 @pytest.mark.parametrize(("third", "seconds"), [(Nat.FULL_CONE, 6), (Nat.SYMMETRIC, 80)])
