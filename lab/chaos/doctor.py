@@ -30,7 +30,7 @@ _SYMPTOMS = {
 _NO_ESP = re.compile(r"frames use sleeve.*ESP")
 # Findings that the doctor keeps after a repair, and the faults that justify them on their host.
 _HISTORY = ((re.compile("another program keeps changing"), REMOVALS),)
-# A link's loss is averaged over two minutes, and nearly any fault at either of its ends loses some probes.
+# A link that has become idle keeps its loss for up to two minutes, at both ends.
 _LOSS = re.compile(r"loses \d+% of its probes")
 _ORPHANS = re.compile("hold addresses, but no such containers")
 
@@ -54,13 +54,13 @@ def check_symptom(cluster: Cluster, step: Step) -> Iterator[str]:
 
 
 def select_false_findings(
-    findings: Iterable[str], past: Iterable[Fault], *, has_orphans: bool, had_faults: bool = False
+    findings: Iterable[str], past: Iterable[Fault], *, has_orphans: bool, had_loss: bool = False
 ) -> list[str]:
     """Return the unexplained findings of a healthy host. `past` lists the faults that the host has had.
 
-    `had_faults` means that any host has had one.
+    `had_loss` means that the links of any host have lost packets at random.
     """
     kinds = {fault.kind for fault in past}
     explained = [_NO_ESP, *(pattern for pattern, causes in _HISTORY if causes & kinds), *[_ORPHANS] * has_orphans]
-    explained += [_LOSS] * had_faults
+    explained += [_LOSS] * had_loss
     return [finding for finding in findings if not any(pattern.search(finding) for pattern in explained)]

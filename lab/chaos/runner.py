@@ -19,7 +19,7 @@ from lab.chaos.cluster import Cluster, Programs
 from lab.chaos.delivery import Endpoint, Traffic
 from lab.chaos.faults import INJECTORS, Phases, Site, UnavailableError
 from lab.chaos.inspection import Inspector
-from lab.chaos.plan import ONLY_THE_PROCESS, PATH_MTU, Fault, Plan, Release, Step, Topology
+from lab.chaos.plan import ONLY_THE_PROCESS, PATH_MTU, Fault, Kind, Plan, Release, Step, Topology
 from lab.chaos.probes import Prober
 from lab.chaos.summary import Outcome
 from lab.chaos.workload import Workload
@@ -223,9 +223,8 @@ class Runner:
                 orphans = nodes[host].list_allocations().keys() & {container.name for container in self._workload.ended}
                 past = [fault for fault in self._past_faults if fault.host == host]
                 findings = doctor.list_findings(nodes[host])
-                findings = doctor.select_false_findings(
-                    findings, past, has_orphans=bool(orphans), had_faults=bool(self._past_faults)
-                )
+                had_loss = any(fault.kind is Kind.LOSS for fault in self._past_faults)
+                findings = doctor.select_false_findings(findings, past, has_orphans=bool(orphans), had_loss=had_loss)
                 if not findings or time.monotonic() > deadline:
                     outcome.record("doctor", [f"host {host} reports: {finding}" for finding in findings])
                     break

@@ -79,7 +79,7 @@ class MonitoredLink:
     def read_status(self) -> LinkStatus:
         history = self.detector.history
         reason = "" if self.state is LinkState.UP else self.explain_silence()
-        return LinkStatus(self.state, reason, history.round_trip, history.estimate_loss(self._scheduler.now()))
+        return LinkStatus(self.state, reason, history.round_trip, history.estimate_current_loss(self._scheduler.now()))
 
     def explain_silence(self) -> str:
         return "neither UDP nor TCP is answered" if self.is_stalled else "UDP is not answered, although TCP is"

@@ -1,6 +1,9 @@
 """Numbers the probes of one link, and estimates its round-trip time and loss from their replies."""
 
+from collections.abc import Container
 from dataclasses import dataclass
+from itertools import groupby
+from math import comb
 
 from mesh.base.probing import MAX_SERIAL, Prober
 
@@ -14,6 +17,10 @@ _LOST_AFTER_S = 2.0
 _MAX_AGE_S = 120.0
 # The weight of a new sample in the smoothed round-trip time. Samples are rarer than TCP's, so it exceeds RFC 6298's.
 _GAIN = 0.25
+# This many unanswered probes in a row on one data path, over at least this many seconds, are an outage.
+_OUTAGE_PROBES, _OUTAGE_S = 3, 0.5
+# A lossy link counts as repaired after a series of replies that its loss makes as unlikely as this.
+_FALSE_REPAIR = 0.0005
 
 
 @dataclass(slots=True)
@@ -54,12 +61,49 @@ class ProbeHistory:
             self.round_trip += _GAIN * (sample - self.round_trip)
         return probe
 
-    def estimate_loss(self, now: float, latest: int = _KEPT_PROBES) -> float | None:
+    def estimate_loss(self, now: float, latest: int) -> float | None:
         """Return the share of the latest samples that were lost in either direction, or None if there are too few."""
+        return _compute_loss(self._list_results(now, excluded=())[-latest:])
+
+    def estimate_current_loss(self, now: float) -> float | None:
+        """Return the loss that users are told: without outages, and without what preceded a repair."""
+        return _compute_loss(_drop_before_repair(self._list_results(now, excluded=self._find_outages())))
+
+    def _list_results(self, now: float, excluded: Container[int]) -> list[bool]:
+        """Return whether each sample was answered, the oldest first. `excluded` has serial numbers."""
         sent_by = now - _LOST_AFTER_S - (self.round_trip or 0.0)
-        samples = (probe for probe in self._probes.values() if probe.is_sample)
-        results = [probe.answered for probe in samples if now - _MAX_AGE_S <= probe.sent_at <= sent_by][-latest:]
-        if len(results) < _MIN_SAMPLES:
-            return None
-        lost = results.count(False)
-        return lost / len(results) if lost >= _MIN_LOSSES else 0.0
+        samples = (probe for serial, probe in self._probes.items() if probe.is_sample and serial not in excluded)
+        return [probe.answered for probe in samples if now - _MAX_AGE_S <= probe.sent_at <= sent_by]
+
+    def _find_outages(self) -> set[int]:
+        """Return the serial numbers of the probes that were lost in outages."""
+        probes, found = self._probes, set[int]()
+        for prober in {probe.prober for probe in probes.values()}:
+            serials = (serial for serial, probe in probes.items() if probe.prober is prober)
+            for answered, group in groupby(serials, key=lambda serial: probes[serial].answered):
+                series = list(group)
+                seconds = probes[series[-1]].sent_at - probes[series[0]].sent_at
+                if not answered and len(series) >= _OUTAGE_PROBES and seconds >= _OUTAGE_S:
+                    found.update(series)
+        return found
+
+
+def _compute_loss(results: list[bool]) -> float | None:
+    if len(results) < _MIN_SAMPLES:
+        return None
+    lost = results.count(False)
+    return lost / len(results) if lost >= _MIN_LOSSES else 0.0
+
+
+def _drop_before_repair(results: list[bool]) -> list[bool]:
+    """Return the results from the last series of replies that is too long for the loss before it."""
+    start = position = 0
+    for answered, group in groupby(results):
+        length, before = len(list(group)), position - start
+        if answered and length >= _MIN_SAMPLES:
+            # The chance that all losses precede the series, if they are spread at random.
+            lost = results[start:position].count(False)
+            if comb(before, lost) / comb(before + length, lost) < _FALSE_REPAIR:
+                start = position
+        position += length
+    return results[start:]

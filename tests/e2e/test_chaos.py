@@ -176,10 +176,10 @@ def test_doctor_may_keep_only_history_that_a_fault_explains() -> None:
     assert doctor.select_false_findings(findings, [Fault(Kind.REMOVE_VXLAN, 1)], has_orphans=False) == findings[1:]
 
 
-def test_doctor_may_report_loss_only_after_a_fault() -> None:
+def test_doctor_may_report_loss_only_after_random_loss() -> None:
     findings = ["the link to host1 loses 4% of its probes, there and back"]
     assert doctor.select_false_findings(findings, [], has_orphans=False) == findings
-    assert doctor.select_false_findings(findings, [], has_orphans=False, had_faults=True) == []
+    assert doctor.select_false_findings(findings, [], has_orphans=False, had_loss=True) == []
 
 
 def test_summary_has_times_counts_and_faults_that_did_not_run() -> None:
