@@ -122,8 +122,15 @@ class KernelTable:
         return self._short_ids[name] if name in self._short_ids else self._topology.short_id(name)
 
     def floods_to(self, source: PeerName, hop: PeerName) -> bool:
-        tree, short_id = self._trees.get(self._short_ids.get(source, NO_SHORT_ID)), self._short_ids.get(hop)
+        tree, short_id = self._trees.get(self._find_entry_id(source)), self._find_entry_id(hop)
         return tree is not None and short_id in tree.hops and self._routes.get(short_id, NO_ROUTE).kind is PathKind.FAST
+
+    def _find_entry_id(self, name: PeerName) -> int:
+        """Return the short id of a peer's entries. One that has just joined may have retained entries."""
+        if name in self._short_ids:
+            return self._short_ids[name]
+        short_id = self._topology.short_id(name)
+        return NO_SHORT_ID if short_id is None or short_id in self.owners else short_id
 
     # --- permitted senders ---
 

@@ -240,7 +240,7 @@ class NativeTap(TapPort):
 
 
 class NativeTable:
-    """The C extension's forwarding table (`mesh.overlay.interfaces.ForwardingTable`)."""
+    """The C extension's forwarding table (`mesh.overlay.interfaces.UserSpaceForwardingTable`)."""
 
     def __init__(self, path: "NativePath") -> None:
         self._path = path
@@ -273,6 +273,10 @@ class NativeTable:
             lib.table_clear_flood(self._path.core, source)
         else:
             lib.table_set_flood(self._path.core, source, sessions, len(sessions))
+
+    def clear_flood_hops(self, source: PeerName) -> None:
+        if not self._path.closed:
+            lib.table_clear_flood(self._path.core, source)
 
     def _find_session(self, forwarder: Forwarder | None) -> Any:
         """Return the C session of a sleeve link; NULL for other links, whose frames Python forwards."""

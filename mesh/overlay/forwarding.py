@@ -23,6 +23,7 @@ from mesh.base.names import PeerName, format_peer_name, peer_label
 from mesh.base.rate_limit import TokenBucket
 from mesh.overlay.datapath_selection import FLOODED, DataPathConnection
 from mesh.overlay.frames import ETHERNET_HEADER, is_special, split_run
+from mesh.overlay.handover import DrainHold
 from mesh.overlay.interfaces import BridgePort, ForwardingTopology
 from mesh.overlay.mac import LearnResult, MacTable
 from mesh.overlay.table import TableWriter
@@ -35,9 +36,10 @@ class FrameRouter:
     """The frame router of one host (`mesh.overlay.interfaces.KernelSink`). `clock` is monotonic, in seconds.
 
     A frame may be a `Run`. `writer` updates the table by which the kernel or sleeve's C extension forwards most frames.
-    `kernel_floods(source, neighbour)` returns whether the kernel sends the source's floods to the neighbour.
+    `kernel_floods(source, neighbour)` returns whether the kernel may have sent a queued flood to the neighbour.
     `evict_from_fdb(mac)` removes the bridge's FDB entry for an address on our port, and returns whether there was one.
-    `marks_floods(neighbour)` returns whether the neighbour marks flooded unicast.
+    `marks_floods(neighbour)` returns whether the neighbour marks flooded unicast. `new_macs` holds the addresses that
+    the kernel has just learned.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class FrameRouter:
         kernel_floods: Callable[[PeerName, PeerName], bool] = lambda source, hop: False,
         evict_from_fdb: Callable[[bytes], bool] = lambda mac: False,
         marks_floods: Callable[[PeerName], bool] = lambda neighbour: False,
+        new_macs: DrainHold[bytes] | None = None,
     ) -> None:
         self._topology = topology
         self._ourself = topology.ourself
@@ -66,6 +69,7 @@ class FrameRouter:
         self._kernel_floods = kernel_floods
         self._evict_from_fdb = evict_from_fdb
         self._marks_floods = marks_floods
+        self._new_macs = new_macs
         if writer is None:
             self.macs = MacTable(self._ourself)
         else:
@@ -106,8 +110,17 @@ class FrameRouter:
             self._flood_frame(self._ourself, frame, served=not was_in_fdb)
         elif owner == self._ourself:
             self.counts["local"] += len(split_run(frame))
+        elif self._was_flooded_to(owner, destination):
+            self.counts["duplicate-flood"] += len(split_run(frame))
         else:
             self._relay_frame(self._ourself, owner, frame)
+
+    def _was_flooded_to(self, owner: PeerName, mac: bytes) -> bool:
+        """Return whether the kernel may have flooded a queued frame towards `owner`, before it learned the address."""
+        if self._new_macs is None or mac not in self._new_macs:
+            return False
+        hop = self._topology.unicast(owner)
+        return hop is not None and self._kernel_floods(self._ourself, hop)
 
     def on_received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
         if len(frame) < ETHERNET_HEADER or is_special(frame):
@@ -140,6 +153,8 @@ class FrameRouter:
 
     def on_mac_learned(self, mac: bytes, peer: PeerName) -> None:
         if peer != self._ourself:
+            if self._new_macs is not None and self.macs.owner(mac) is None:
+                self._new_macs.add_keys((mac,))
             self._learn_remote(mac, peer)
         elif not mac[0] & _GROUP:
             learned = self.macs.learn_local(mac, self._clock())

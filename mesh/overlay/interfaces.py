@@ -174,7 +174,10 @@ class BridgePort(Protocol):
 
 
 class ForwardingTable(Protocol):
-    """A table by which the kernel or C code forwards frames. Frames that it does not cover go to the frame router."""
+    """A table by which the kernel or C code forwards frames. Frames that it does not cover go to the frame router.
+
+    Each table is a `KernelForwardingTable` or a `UserSpaceForwardingTable`.
+    """
 
     def set_mac_owner(self, mac: bytes, owner: PeerName | None) -> None:
         """Set the peer behind a MAC address, which may be ourselves. None removes the address."""
@@ -195,3 +198,11 @@ class KernelForwardingTable(ForwardingTable, Protocol):
 
     def floods_to(self, source: PeerName, hop: PeerName) -> bool:
         """Return whether the kernel sends the floods of a source to this neighbour."""
+
+
+@runtime_checkable
+class UserSpaceForwardingTable(ForwardingTable, Protocol):
+    """A table in user space. It reads a flood from a queue, after the kernel has served its next hops."""
+
+    def clear_flood_hops(self, source: PeerName) -> None:
+        """Leave the floods of `source` to the frame router."""

@@ -5,11 +5,19 @@ search, so sleeve's C extension gets it only when its source first floods. The k
 able to work without the router. Source: docs/protocol/topology.md, "Routes".
 """
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 from mesh.base.names import PeerName
 from mesh.overlay.datapath_selection import DataPathConnection
-from mesh.overlay.interfaces import Forwarder, ForwardingTable, ForwardingTopology, KernelForwardingTable, PeerRoute
+from mesh.overlay.handover import DrainHold, Later
+from mesh.overlay.interfaces import (
+    Forwarder,
+    ForwardingTable,
+    ForwardingTopology,
+    KernelForwardingTable,
+    PeerRoute,
+    UserSpaceForwardingTable,
+)
 
 
 class TableWriter:
@@ -78,15 +86,18 @@ class TableChain:
     """The tables of all data paths in order of preference, written as one (`KernelForwardingTable`).
 
     The bridge floods to the port of every data path. Each table holds only the next hops of its own data path, so no
-    neighbour receives two copies.
+    neighbour receives two copies. A next hop that the kernel has ceased to serve is in `handovers`, with the source,
+    until the copies that were queued before have been read. The tables must be written again when it is released.
     """
 
-    def __init__(self, tables: Sequence[ForwardingTable], ourself: PeerName) -> None:
+    def __init__(self, tables: Sequence[ForwardingTable], ourself: PeerName, later: Later) -> None:
         self.tables = tables
-        self._kernel_tables = {
-            position: table for position, table in enumerate(tables) if isinstance(table, KernelForwardingTable)
-        }
+        self._kernel_tables = [table for table in tables if isinstance(table, KernelForwardingTable)]
+        self._user_tables = [table for table in tables if isinstance(table, UserSpaceForwardingTable)]
         self._ourself = ourself
+        # For each source, the next hops that the kernel served when they were last written.
+        self._kernel_hops: dict[PeerName, set[PeerName]] = {}
+        self.handovers = DrainHold[tuple[PeerName, PeerName]](later)
 
     def set_mac_owner(self, mac: bytes, owner: PeerName | None) -> None:
         for table in self.tables:
@@ -96,6 +107,14 @@ class TableChain:
         return max(table.read_last_seen(mac) for table in self.tables)
 
     def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+        names = {peer.name for peer in peers}
+        self._kernel_hops = {source: hops for source, hops in self._kernel_hops.items() if source in names}
+        if self._kernel_tables:
+            # The kernel may have inherited next hops from the previous router.
+            self._track_kernel_hops(self._ourself, names)
+            # Otherwise both would serve a next hop that the kernel takes over, until the later table is written.
+            for user_table in self._user_tables:
+                user_table.clear_flood_hops(self._ourself)
         direct: set[PeerName] = set()
         for table in self.tables:
             # If two tables accepted a source from different neighbours, a flood could loop.
@@ -104,10 +123,26 @@ class TableChain:
         return direct
 
     def set_flood_hops(self, source: PeerName, hops: Mapping[PeerName, Forwarder]) -> None:
-        for position, table in enumerate(self.tables):
+        next_hops = hops.keys()
+        for table in self._kernel_tables:
             table.set_flood_hops(source, hops)
-            if source == self._ourself and (kernel := self._kernel_tables.get(position)):
-                hops = {hop: forwarder for hop, forwarder in hops.items() if not kernel.floods_to(source, hop)}
+            if source == self._ourself:
+                hops = {hop: forwarder for hop, forwarder in hops.items() if not table.floods_to(source, hop)}
+        self._track_kernel_hops(source, next_hops)
+        if source == self._ourself and any((source, hop) in self.handovers for hop in hops):
+            return  # `set_routes` has left our floods to the frame router.
+        for user_table in self._user_tables:
+            user_table.set_flood_hops(source, hops)
+
+    def may_have_flooded(self, source: PeerName, hop: PeerName) -> bool:
+        """Return whether the kernel may have sent a queued flood of this source to the neighbour."""
+        return self.floods_to(source, hop) or (source, hop) in self.handovers
 
     def floods_to(self, source: PeerName, hop: PeerName) -> bool:
-        return any(table.floods_to(source, hop) for table in self._kernel_tables.values())
+        return any(table.floods_to(source, hop) for table in self._kernel_tables)
+
+    def _track_kernel_hops(self, source: PeerName, candidates: Iterable[PeerName]) -> None:
+        """Record which next hops the kernel serves, and begin the handover of those that it has ceased to serve."""
+        before = self._kernel_hops.get(source, set())
+        served = self._kernel_hops[source] = {hop for hop in before.union(candidates) if self.floods_to(source, hop)}
+        self.handovers.add_keys((source, hop) for hop in before - served)

@@ -120,13 +120,24 @@ class Table:
     def set_flood_hops(self, source, hops):
         self.floods.append(hops)
 
+
+class KernelTable(Table):
     def floods_to(self, source, hop):
         return hop == FAST
 
 
+class SleeveTable(Table):
+    def clear_flood_hops(self, source):
+        self.floods.append(None)
+
+
+def never(seconds, call):
+    pytest.fail("nothing is handed over")
+
+
 def test_chain_leaves_our_floods_to_the_kernel_table_that_serves_them() -> None:
-    kernel, sleeve = Table(3.0), Table(5.0)
-    both = TableChain([kernel, sleeve], US)
+    kernel, sleeve = KernelTable(3.0), SleeveTable(5.0)
+    both = TableChain([kernel, sleeve], US, never)
     hops = {FAST: FakePath("fastdp"), SLOW: FakePath("sleeve")}
     both.set_flood_hops(US, hops)
     both.set_flood_hops(FAST, hops)
@@ -137,17 +148,17 @@ def test_chain_leaves_our_floods_to_the_kernel_table_that_serves_them() -> None:
 
 
 def test_both_tables_accept_a_source_from_the_same_neighbour():
-    sleeve = Table(0.0)
-    both = TableChain([Table(0.0), sleeve], US)
+    sleeve = SleeveTable(0.0)
+    both = TableChain([KernelTable(0.0), sleeve], US, never)
     assert both.set_routes([PeerRoute(FAST, None, SLOW), PeerRoute(SLOW, None, SLOW)]) == {FAST}
     assert [peer.upstream for peer in sleeve.peers] == [FAST, SLOW]
 
 
 def test_chain_of_three_tables_gives_each_neighbour_one_copy_of_our_floods():
-    first, second, last = Table(0.0), Table(0.0), Table(0.0)
+    first, second, last = KernelTable(0.0), KernelTable(0.0), SleeveTable(0.0)
     second.floods_to = lambda source, hop: hop == SLOW
     hops = {FAST: FakePath("fastdp"), SLOW: FakePath("routed"), PeerName(4): FakePath("sleeve")}
-    chain = TableChain([first, second, last], US)
+    chain = TableChain([first, second, last], US, never)
     chain.set_flood_hops(US, hops)
     assert [set(table.floods[0]) for table in (first, second, last)] == [{FAST, SLOW, 4}, {SLOW, 4}, {4}]
     assert [chain.floods_to(US, hop) for hop in hops] == [True, True, False]

@@ -19,6 +19,7 @@ from mesh.nat.interfaces import DatagramPort
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
+from mesh.overlay.handover import DrainHold
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic
 from mesh.overlay.table import TableChain, TableWriter
 from mesh.tcp import MeshService
@@ -74,12 +75,12 @@ class DataPaths:
         tables = [path.table for path in self._paths if path.table is not None]
         kernel_tables = [table for table in tables if isinstance(table, KernelForwardingTable)]
         # To be logged, a frame must pass the frame router. Only the frames that the kernel carries are exempt.
-        chain = TableChain(kernel_tables if packet_debug else tables, topology.ourself)
+        chain = TableChain(kernel_tables if packet_debug else tables, topology.ourself, context.loop.call_later)
         writer = None
         if chain.tables:
             pacer = Pacer(context.loop, time.thread_time, peers=lambda: len(self._service.topology))
             writer = TableWriter(topology, self._selection.find_connection, chain, pacer, all_trees=bool(kernel_tables))
-            self._selection.on_changed = writer.request_write
+            self._selection.on_changed = chain.handovers.on_released = writer.request_write
         return FrameRouter(
             topology,
             self._tap,
@@ -88,9 +89,10 @@ class DataPaths:
             log=context.log,
             packet_debug=packet_debug,
             writer=writer,
-            kernel_floods=chain.floods_to,
+            kernel_floods=chain.may_have_flooded,
             evict_from_fdb=SleevePortFdb(context.log).delete_entry if kernel_tables else lambda mac: False,
             marks_floods=self._selection.marks_floods,
+            new_macs=DrainHold(context.loop.call_later),
         )
 
     def _forget_peer(self, name: PeerName) -> None:

@@ -34,6 +34,9 @@ class RecordingTable:
     def set_routes(self, peers):
         return ()
 
+    def clear_flood_hops(self, source):
+        pass
+
     def set_flood_hops(self, source, hops):
         pass
 

@@ -1,0 +1,135 @@
+"""A flood that waits in a queue while the tables change reaches no neighbour twice."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from mesh.base.names import PeerName
+from mesh.overlay.forwarding import FrameRouter
+from mesh.overlay.handover import DrainHold
+from mesh.overlay.table import TableChain, TableWriter
+from tests.mesh.overlay.fakes import LOG, View, World, arp, ip, mac
+from tests.mesh.overlay.test_kernel_table import Table
+
+US, MOVING, OTHER = (PeerName(number) for number in (1, 2, 3))
+STAR = {1: {2, 3}, 2: {1}, 3: {1}}
+
+
+class Kernel(Table):
+    """Floods to the neighbours on fastdp. `after_write` runs whenever its routes have been written."""
+
+    def __init__(self, after_write):
+        super().__init__(0.0)
+        self.fast, self.trees, self._after_write = set(), {}, after_write
+
+    def set_routes(self, peers):
+        self.fast = {peer.name for peer in peers if peer.forwarder == "fastdp"}
+        self._after_write()
+        return ()
+
+    def set_flood_hops(self, source, hops):
+        self.trees[source] = set(hops)
+
+    def floods_to(self, source, hop):
+        return hop in self.fast and hop in self.trees.get(source, ())
+
+
+class Sleeve(Table):
+    """The C extension's table. `hops` are those of our own floods, or None if the frame router decides."""
+
+    hops = None
+
+    def set_routes(self, peers):
+        self.hops = None
+        return ()
+
+    def set_flood_hops(self, source, hops):
+        if source == US:
+            self.hops = list(hops) if set(hops.values()) <= {"sleeve"} else None
+
+    def clear_flood_hops(self, source):
+        self.hops = None
+
+
+class Host:
+    """A router with the neighbour MOVING on `path`, and OTHER on sleeve. `sent` lists the receivers of its frames."""
+
+    def __init__(self, path: str) -> None:
+        self.sent, self.timers, self.during_write = [], [], lambda: None
+        self.kernel, self.sleeve = Kernel(lambda: self.during_write()), Sleeve(0.0)
+        self.links = {peer: SimpleNamespace(forwarder="sleeve", send=self.send) for peer in (MOVING, OTHER)}
+        view, chain = View(World(STAR), US), TableChain([self.kernel, self.sleeve], US, self.call_later)
+        self.writer = TableWriter(view, self.links.get, chain, lambda write: write(), all_trees=True)
+        chain.handovers.on_released = self.writer.request_write
+        self.router = FrameRouter(
+            view,
+            self,
+            self.links.get,
+            clock=float,
+            log=LOG,
+            writer=self.writer,
+            kernel_floods=chain.may_have_flooded,
+            new_macs=DrainHold(self.call_later),
+        )
+        self.switch(path)
+
+    def call_later(self, seconds, call):
+        self.timers.append(call)
+
+    def run_timers(self):
+        while self.timers:
+            self.timers.pop(0)()
+
+    def send(self, source, destination, frame, broadcast):
+        self.sent.append(destination)
+
+    def switch(self, path):
+        self.links[MOVING].forwarder = path
+        self.writer.request_write()
+
+    def flood_in_kernel(self, source=US):
+        self.sent += [hop for hop in self.links if self.kernel.floods_to(source, hop)]
+
+    def read_queued_copy(self, source=US):
+        if source != US:
+            self.router.on_flood_upcall(source, arp(mac(3)), served=True)
+        elif self.sleeve.hops is None:
+            self.router.on_captured(arp(mac(1)))
+        else:
+            self.sent += self.sleeve.hops
+
+
+@pytest.mark.parametrize("source", [US, OTHER], ids=["captured", "relayed"])
+@pytest.mark.parametrize("path", ["tcp", "sleeve"])
+def test_queued_flood_is_not_sent_again_to_a_neighbour_that_has_left_the_kernel(path: str, source: PeerName) -> None:
+    host = Host("fastdp")
+    receivers = [MOVING, OTHER] if source == US else [MOVING]
+    host.flood_in_kernel(source)
+    host.switch(path)
+    host.writer.request_write()
+    host.read_queued_copy(source)
+    assert host.sent == receivers
+    host.run_timers()
+    host.sent.clear()
+    host.flood_in_kernel(source)
+    host.read_queued_copy(source)
+    assert sorted(host.sent) == receivers, "the handover has ended"
+    assert (host.sleeve.hops is not None) == (path == "sleeve")
+
+
+def test_sleeve_stops_flooding_to_a_neighbour_before_the_kernel_begins() -> None:
+    host = Host("sleeve")
+    host.during_write = lambda: (host.flood_in_kernel(), host.read_queued_copy())
+    host.switch("fastdp")
+    assert host.sent == [MOVING, OTHER]
+
+
+def test_flooded_unicast_is_not_sent_again_when_its_destination_has_been_learned_meanwhile() -> None:
+    host, frame = Host("fastdp"), ip(mac(2), mac(1))
+    host.flood_in_kernel()
+    host.router.on_mac_learned(mac(2), MOVING)
+    host.router.on_captured(frame)
+    assert host.sent == [MOVING]
+    host.run_timers()
+    host.router.on_captured(frame)
+    assert host.sent == [MOVING, MOVING], "a later frame comes here only if the kernel has not sent it"
