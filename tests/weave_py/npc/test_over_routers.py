@@ -13,7 +13,9 @@ from typing import Any
 
 import pytest
 
+from lab.net import run
 from lab.router import socket_in, wait_until
+from linux.netns import run_in_namespace
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.resources import CLUSTER_POLICIES
@@ -24,7 +26,7 @@ from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Da
 from tests.weave_py.npc.nodes_kernel import Node, traffic
 from tests.weave_py.npc.populated import foreign, populate
 from tests.weave_py.npc.probing import run_case
-from tests.weave_py.npc.site import Site
+from tests.weave_py.npc.site import Site, resolve_address
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.model.cluster import Model
 
@@ -133,6 +135,36 @@ def test_new_cluster_deny_cuts_a_cached_connection(routers: Cluster, place: Site
         objects.put(CLUSTER_POLICIES.plural, cluster_policy("closed", ingress("Deny", namespace("shop"))))
         wait_until("the connection is cut", lambda: daemon.status()["flowsCut"] > 0 and has_stalled(), 30)
         objects.remove(CLUSTER_POLICIES.plural, "closed")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("routers", ["cached"], indirect=True)
+@pytest.mark.parametrize("client", [DENIED_CLIENT, "10.32.2.1"], ids=["same node", "other node"])
+def test_new_policy_stops_a_running_link_local_flow(place: Site, api: tuple[ApiServer, str], client: str) -> None:
+    def count_echoes() -> int:
+        for _ in range(20):
+            sender.send(b"request")
+            if select.select([receiver], [], [], 0.02)[0]:
+                receiver.sendto(*receiver.recvfrom(100))
+        echoes = 0
+        while select.select([sender], [], [], 0.02)[0]:
+            echoes += bool(sender.recv(100))
+        return echoes
+
+    api[0].objects.remove("networkpolicies", "front", "shop")
+    run("ip", "-n", place.pods[SERVER], "address", "replace", "fe80::db/64", "dev", "eth0")
+    with (
+        daemons(place, api[1], nodes=("n1",)),
+        socket_in(place.pods[SERVER], socket.SOCK_DGRAM, socket.AF_INET6) as receiver,
+        socket_in(place.pods[client], socket.SOCK_DGRAM, socket.AF_INET6) as sender,
+    ):
+        receiver.bind(("::", 5013))
+        sender.connect(
+            run_in_namespace(f"/run/netns/{place.pods[client]}", lambda: resolve_address("fe80::db%eth0", 5013))
+        )
+        wait_until("the flow runs", lambda: count_echoes() >= 10, 30)
+        api[0].objects.put("networkpolicies", cases.policy("front", {"matchLabels": {"app": "front"}}))
+        wait_until("the flow has stopped", lambda: not any(count_echoes() for _ in range(4)), 30)
 
 
 def test_denied_multicast_group_reaches_no_node(place: Site) -> None:

@@ -95,7 +95,7 @@ def make_policy_chain(
 
 def make_node_chain(options: Options, tiers: Sequence[Tier]) -> plan.Chain:
     """Create the base chain for packets to this node, to which only the egress rules of cluster policies apply."""
-    ends = (plan.ToNetwork(LINK_LOCAL), *map(plan.FromNetwork, ANONYMOUS_SOURCES))
+    ends: list[plan.Match] = [plan.ToNetwork(LINK_LOCAL), *map(plan.FromNetwork, ANONYMOUS_SOURCES)]
     link_local = ((end, plan.InInterface(options.bridge)) for end in ends)
     rules = _make_first_rules(Direction.EGRESS, plan.Hook.INPUT, tiers, link_local)
     return plan.Chain(TO_NODE, tuple(rules), plan.Base(plan.Hook.INPUT, _AFTER_IPVS))
