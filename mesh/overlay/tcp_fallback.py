@@ -172,6 +172,10 @@ class TcpFallback:
         for peer, forwarder in forwarders.items():
             if forwarder.active or peer in self._due_at:
                 over_tcp[_order_ends(ourself, peer)] = forwarder.working
+        # Links without this data path, such as punched ones, stay in the routes while they are silent.
+        for peer in self._router.connections.keys() - forwarders.keys():
+            if self._router.failover.is_silent(peer):
+                over_tcp[_order_ends(ourself, peer)] = False
         components = routes.label_components(without=over_tcp)
         joining = self._find_joining_links(filter(over_tcp.__getitem__, over_tcp), components)
         needless = set()

@@ -107,6 +107,16 @@ def test_link_that_passes_nothing_is_not_activated():
     assert not sites.await_frames(10) and not sites.list_tcp_links()
 
 
+def test_silent_link_without_the_data_path_does_not_count_as_a_way():
+    sites = Sites(3, older=[2])
+    sites.clock.run(10)
+    assert sites.keep_frames(1)
+    sites.block_udp([3], [1, 2])
+    sites.tcp_drops |= {(2, 3), (3, 2)}
+    sites.nodes[3].router.connections[1].close(OSError("reset"))
+    assert sites.await_frames(8) and sites.list_tcp_links() == {(1, 3)}
+
+
 def test_peer_without_the_data_path_stays_pending():
     sites = Sites(2, older=[1])
     sites.block_udp([1], [2])
