@@ -42,6 +42,9 @@ _SIOCOUTQ = 0x5411
 # The rate limit for accepting from all sources together; each source has a lower limit of its own.
 _ACCEPT_BURST, _ACCEPTS_PER_S = 200, 1000
 _BACKLOG = 1024
+# Linux by default does not detect a path that drops large segments without ICMP, so both directions of an accepted
+# connection use the size that RFC 4821, section 7.2, considers safe.
+_MAX_SEGMENT_BYTES = 1024
 # Pending handshakes may use one in this many of the process's file descriptors, and so may our own dial attempts.
 _DESCRIPTOR_SHARE = 8
 _WRITE_BUFFER_BYTES = 256 << 10
@@ -279,6 +282,16 @@ class MeshService:
         self.router.connection_maker.add_direct_peers(resolved, replace=replace)
         return errors
 
+    async def resolve_unreached_peers(self) -> None:
+        """Look up the names of direct peers that do not answer. If that fails, the previous address stays."""
+        maker = self.router.connection_maker
+        peers = maker.list_unreached_peers(self.router.failover.is_stalled)
+        results = await asyncio.gather(*(self._resolve_peer(peer.given) for peer in peers))
+        for peer, result in zip(peers, results, strict=True):
+            if isinstance(result, DirectPeer) and result != peer and peer.given in maker.direct_peers:
+                self._log.info("%s now resolves to %s", peer.given, ", ".join(result.addresses))
+                maker.add_direct_peers([result])
+
     def forget(self, peers: Sequence[str]) -> None:
         """Stop dialling these direct peers."""
         self.router.connection_maker.remove_direct_peers(peers)
@@ -448,6 +461,7 @@ def _open_listener(host: str, port: int) -> socket.socket:
     sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _MAX_SEGMENT_BYTES)
         if family == socket.AF_INET6:
             sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0 if not host else 1)
         sock.bind((host, port))
@@ -468,7 +482,8 @@ def split_peer(peer: str) -> tuple[str, int | None] | str:
         port_text = rest[1:]
     else:
         if peer.count(":") > 1:
-            return f"address {peer}:0: too many colons in address"
+            hint = f"; write an IPv6 address in brackets: [{peer}]" if is_address(peer) else ""
+            return f"address {peer}:0: too many colons in address{hint}"
         host, colon, port_text = peer.partition(":")
         if colon and not port_text:
             return invalid

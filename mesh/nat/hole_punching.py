@@ -28,6 +28,7 @@ from mesh.nat.destinations import UnverifiedDestinations
 from mesh.nat.interfaces import Address, DatagramPort, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import choose_rendezvous, send_on_connection
+from mesh.nat.status import SAME_NAT_REASON
 from mesh.nat.timing import TIMING
 from mesh.nat.wire import Description, MessageKind, Refusal
 from mesh.session.connection import Connection
@@ -61,6 +62,8 @@ class _PeerState:
     opening_ttl: int = _OPENING_TTLS[0]
     reason: str = ""
     wants_encryption: bool = False
+    # Whether an offer, an answer or a refusal has come from the peer.
+    has_extension: bool = False
 
     def reset_backoff(self) -> None:
         self.retry_at, self.attempts = 0.0, 0
@@ -239,6 +242,8 @@ class HolePunching:
         if running is not None and running.is_offerer and self._config.name < name:
             # The offers have crossed, and the peer answers ours.
             return
+        self._state_of(name).has_extension = True
+        self._drop_stale_connection(name)
         if (refusal := self._check_offer(name, offer)) is not None:
             self._send_message(name, MessageKind.REFUSAL, wire.encode_notice(offer.attempt_id, refusal))
             return
@@ -249,6 +254,16 @@ class HolePunching:
         if self._own.status.behind_nat:
             association.checks.open_mappings(self._state_of(name).opening_ttl)
         self._send_description(name, MessageKind.ANSWER, attempt, encrypted_only=False)
+
+    def _drop_stale_connection(self, name: PeerName) -> None:
+        """A peer that offers has no TCP connection to us, unless that is newer than the offer. It may have roamed."""
+        connection = self._router.connections.get(name)
+        if connection is None or connection.punched:
+            return
+        if self._router.failover.is_stalled(connection):
+            connection.close(MeshError("the peer has lost this connection"))
+        else:
+            self._router.failover.check_link(name)
 
     def _check_offer(self, name: PeerName, offer: Description) -> Refusal | None:
         connection, degree = self._router.connections.get(name), self._config.mesh_degree
@@ -267,6 +282,8 @@ class HolePunching:
     def on_message(self, name: PeerName, kind: int, body: bytes) -> None:
         """Handle an answer, a refusal or a start message; ignore unknown kinds. Raises ProtocolError."""
         attempt = self._attempts.get(name)
+        if attempt is not None:
+            self._state_of(name).has_extension = True
         if kind == MessageKind.ANSWER:
             answer = wire.decode_description(body)
             if attempt is not None and attempt.id == answer.attempt_id and attempt.association is None:
@@ -295,6 +312,8 @@ class HolePunching:
         # Sites use the same private addresses, so one of the peer's may be ours.
         ours = {address for address, is_host in self._own.candidates if is_host}
         theirs = theirs._replace(candidates=tuple(each for each in theirs.candidates if each.address not in ours))
+        # The new checks verify the peer's address in our LAN again, if it is still there.
+        self._router.connection_maker.forget_earlier_addresses(name)
         return Association(self, self._endpoint, name, theirs, wire.derive_key(keys, theirs))
 
     def _send_description(self, name: PeerName, kind: MessageKind, attempt: _Attempt, encrypted_only: bool) -> None:
@@ -320,16 +339,19 @@ class HolePunching:
         return attempt
 
     def _on_attempt_timeout(self, name: PeerName) -> None:
-        association = self._attempts[name].association
+        association, state = self._attempts[name].association, self._state_of(name)
         if association is None:
-            self._end_attempt(name, "the peer does not answer offers of NAT traversal; it may run an older release")
+            hint = "" if state.has_extension else "; it may run an older release"
+            self._end_attempt(name, f"the peer does not answer offers of NAT traversal{hint}")
             return
-        if self._had_link(state := self._state_of(name)):
+        if self._had_link(state):
             state.reset_backoff()
         targets = association.checks.targets
         public = [address for address in targets if address not in association.host_candidates] or targets
         addresses = ", ".join(map(address_text, public[:2])) or "any address"
-        self._end_attempt(name, f"hole punching failed: no answer from {addresses}")
+        same_nat = bool(public) and all(host in self._own.status.public_hosts for host, _ in public)
+        hint = f"; {SAME_NAT_REASON}" if same_nat else ""
+        self._end_attempt(name, f"hole punching failed: no answer from {addresses}{hint}")
 
     def _end_attempt(self, name: PeerName, reason: str) -> None:
         """End the peer's attempt, if it has one. Without a new `reason` the previous one stays."""

@@ -36,11 +36,22 @@ class DatagramPort(Protocol):
         """Send the frames of a punched link to this address, which has been verified."""
 
 
+class LinkMonitor(Protocol):
+    """The members are documented in `mesh.failover.links.Failover`."""
+
+    def is_stalled(self, connection: Connection) -> bool: ...
+
+    def check_link(self, name: PeerName) -> None: ...
+
+
 class TraversingRouter(LocalRouter, Protocol):
     """The members are documented in `mesh.router.Router`."""
 
     passwords: tuple[bytes, ...]
     connection_maker: ConnectionMaker
+
+    @property
+    def failover(self) -> LinkMonitor: ...
 
     def add_stream(
         self, wire: Wire, *, local: Address, remote: Address, attempt: int = 0, punched: bool = False

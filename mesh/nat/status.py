@@ -3,6 +3,8 @@
 from enum import StrEnum
 from typing import NamedTuple
 
+SAME_NAT_REASON = "both hosts are behind this NAT"
+
 
 class NatMapping(StrEnum):
     """How the NAT maps the router's UDP port."""

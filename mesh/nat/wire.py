@@ -24,7 +24,8 @@ MAX_CANDIDATES = 8
 TOKEN_SIZE = NAME_SIZE
 NONCE_SIZE = 8
 # Every IPv6 path carries this payload unfragmented.
-MAX_DATAGRAM_BYTES = 1200
+# The stream has no path MTU discovery.
+MAX_DATAGRAM_BYTES = 1024
 # The stream's receive window, in segments. An acknowledgement has a bit for each.
 WINDOW_SEGMENTS = 128
 

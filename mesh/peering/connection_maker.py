@@ -69,7 +69,7 @@ class ConnectionMaker:
         # Addresses given with a port. A peer that connected to us from such a host may listen on another port.
         self._with_explicit_port: set[str] = set()
         # Addresses of peers that were lost because this host lost an address, and until when they are redialled.
-        self._redial_until: dict[str, float] = {}
+        self._redial_until: dict[str, tuple[PeerName, float]] = {}
         self._lost: dict[str, LostConnection] = {}
         self._search_needed = True
         self._next_search = 0.0
@@ -118,6 +118,12 @@ class ConnectionMaker:
         """The direct peers as the operator gave them."""
         return tuple(self._direct_peers)
 
+    def list_unreached_peers(self, is_stalled: Callable[[Connection], bool]) -> list[DirectPeer]:
+        """The direct peers whose last attempt has failed, or whose connection has stalled."""
+        failed = {address for address, target in self._targets.items() if target.last_error is not None}
+        failed.update(connection.address for connection in self._router.connections.values() if is_stalled(connection))
+        return [peer for peer in self._direct_peers.values() if failed.issuperset(peer.addresses)]
+
     def count_quorum_peers(self) -> int:
         """The number of direct peers that the default quorum counts: not ourselves, and none that is never retried."""
         return sum(
@@ -134,6 +140,14 @@ class ConnectionMaker:
         self._verified[name] = address, self._timing.inbound_wait.base if await_inbound else 0.0
         self._next_search = 0.0
         self.request_search()
+
+    def forget_earlier_addresses(self, name: PeerName) -> None:
+        """Stop dialling the peer where it was verified or lost, since either host may have moved to another network."""
+        lost = [address for address, (peer, _) in self._redial_until.items() if peer == name]
+        for address in lost:
+            del self._redial_until[address]
+        if self._verified.pop(name, None) or lost:
+            self.request_search()
 
     # --- lost connections ---
 
@@ -154,7 +168,7 @@ class ConnectionMaker:
         """Plan to redial the peer of this connection, which does not know this host's new address."""
         if not connection.punched and (connection.outbound or self._config.discovery):
             until = self._scheduler.now() + self._timing.lost_connection_memory
-            self._redial_until[self._listening_address(connection)] = until
+            self._redial_until[self._listening_address(connection)] = connection.name, until
 
     def redial_lost_peers(self) -> None:
         """After an address change, dial the peers that were lost with an old address."""
@@ -308,7 +322,7 @@ class ConnectionMaker:
         self._with_explicit_port = {
             address for peer in direct_peers if peer.explicit_port for address in peer.addresses
         }
-        self._redial_until = {address: until for address, until in self._redial_until.items() if until > now}
+        self._redial_until = {address: row for address, row in self._redial_until.items() if row[1] > now}
         self._lost = {address: lost for address, lost in self._lost.items() if lost.expires_at > now}
         discovered = self._discovery.discover(self._targets) if self._config.discovery else {}
         if self._config.mesh_degree is None:

@@ -1,4 +1,4 @@
-"""A busy router accepts many connections in few iterations of its event loop."""
+"""The mesh on real sockets: accepting, stopping, and the forms of a peer's address."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,7 @@ from random import Random
 import uvloop
 
 from mesh.base.config import MeshConfig
-from mesh.tcp import MeshService
+from mesh.tcp import MeshService, split_peer
 from tests.mesh.sim import Clock, SimOverlay
 
 CALLERS = 50
@@ -27,6 +27,24 @@ async def test_backlog_is_accepted_in_batches():
         for _ in range(CALLERS):
             await asyncio.sleep(0)
         assert len(list(service.router.all_connections())) == CALLERS
+
+
+async def test_segments_of_both_directions_fit_a_small_path_mtu():
+    config = MeshConfig(name=1, nickname="one", host="127.0.0.1", port=0)
+    service = MeshService(config, uid=1, rng=Random(1), log=logging.getLogger("test"))
+    service.attach_overlay(SimOverlay(Clock(), 0.0))
+    await service.start(accept=False)
+    try:
+        with socket.create_connection(service._listener.getsockname()) as caller:
+            accepted, _ = await asyncio.get_running_loop().sock_accept(service._listener)
+            with accepted:
+                assert max(end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) for end in (caller, accepted)) <= 1024
+    finally:
+        await service.stop()
+
+
+def test_ipv6_address_without_brackets_is_refused_with_its_correct_form():
+    assert split_peer("2001:db8::2").endswith("; write an IPv6 address in brackets: [2001:db8::2]")
 
 
 def test_stop_at_any_step_of_a_new_connection_raises_nothing():

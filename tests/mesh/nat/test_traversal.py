@@ -13,7 +13,7 @@ from mesh.base.names import PeerName
 from mesh.base.passwords import NO_PASSWORD
 from mesh.nat.status import NatMapping, NatStatus
 from mesh.session.connection import Connection
-from tests.mesh.nat.sites import PORT, Nat, SiteNode, Sites
+from tests.mesh.nat.sites import PORT, Gateway, Nat, SiteNode, Sites
 
 KEEP = Nat.PORT_PRESERVING
 
@@ -100,6 +100,63 @@ def test_hosts_behind_one_gateway_connect_by_tcp_and_again_after_a_reset() -> No
     assert one.router.termination_count == other.router.termination_count == 0
     find_connection(one, other).close(OSError("reset"))
     assert sites.await_link(one, other, "tcp", 1.5)
+
+
+def roam(node: SiteNode, nat: Nat) -> None:
+    """Move a host behind a new gateway. Its peers learn nothing of the end of their connections."""
+    sites, old, old_host = node.network, node.list_gateways()[0], node.host
+    del old.members[old_host]
+    public = f"198.51.100.{len(sites.members) + 1}"
+    node.gateway = sites.members[public] = Gateway(sites, nat, public, None)
+    node.host = "192.168.1.50"
+    node.gateway.members[node.host] = node
+    for wire in node.wires:
+        if wire.other.owner.gateway is old:
+            wire.send = wire.abort = lambda *data: None
+    node.router.on_addresses_changed({old_host})
+
+
+@pytest.mark.parametrize("nat", [KEEP, Nat.SYMMETRIC])
+def test_host_that_leaves_a_lan_ends_its_stale_connections_and_addresses(
+    nat: Nat, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sites = Sites()
+    hub, office = sites.start_star(KEEP)
+    laptop = sites.add_host(beside=office)
+    laptop.join(hub)
+    assert sites.await_link(office, laptop, "tcp", 5)
+    sites.clock.run(20)
+    stale, probed = find_connection(office, laptop), list[PeerName]()
+    # These sites have no probes: a link that is checked turns out to be stalled.
+    monkeypatch.setattr(office.router.failover, "check_link", probed.append)
+    monkeypatch.setattr(office.router.failover, "is_stalled", lambda each: each is stale and each.name in probed)
+    roam(laptop, nat)
+    assert sites.clock.run(8, lambda: stale.closed)
+    assert sites.await_link(office, laptop, "punched", 2) == (nat is KEEP)
+    sites.clock.run(10)
+    rows = [row for node in (office, laptop) for row in node.router.status(str).connections]
+    assert not [row for row in rows if row.address.startswith("192.168.")]
+
+
+def test_failure_behind_one_nat_without_hairpinning_is_named() -> None:
+    sites = Sites()
+    hub, one = sites.start_star(KEEP)
+    other = sites.add_host(beside=one)
+    sites.udp_drops = {(one.number, other.number), (other.number, one.number)}
+    other.join(hub)
+    sites.clock.run(10)
+    assert explain(one, other).endswith("no answer from 198.51.100.2:40000; both hosts are behind this NAT")
+
+
+def test_only_a_peer_that_has_never_answered_may_be_an_older_release() -> None:
+    sites, _, one, other = punch_pair()
+    other.router.nat.on_unicast = lambda sender, message: None
+    late = sites.add_host(KEEP)
+    late.join(sites.nodes[1])
+    other.router.nat.stop()
+    sites.clock.run(20)
+    assert explain(one, other) == "the peer does not answer offers of NAT traversal"
+    assert explain(late, other).endswith("it may run an older release")
 
 
 def test_same_private_address_in_another_site_is_not_dialled() -> None:

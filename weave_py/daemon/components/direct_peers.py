@@ -1,7 +1,8 @@
 """The direct peers: those that the operator gave to `weave launch` or `weave connect`. They are stored for `--resume`.
 
 A name that cannot be resolved does not prevent the start, since the host may just have booted. It is retried with
-backoff, and status shows it as a failed target with the reason.
+backoff, and status shows it as a failed target with the reason. The name of a peer that does not answer is resolved
+again, since it may have moved (dynamic DNS).
 """
 
 import asyncio
@@ -31,6 +32,7 @@ class DirectPeers(Component):
         self._next_attempt = asyncio.get_running_loop().time()
         # The next attempt to store the list, while the last one has failed.
         self._retry: asyncio.TimerHandle | None = None
+        self._list_changed = asyncio.Event()
 
     def count_unresolved(self) -> int:
         return len(self._unresolved)
@@ -51,6 +53,19 @@ class DirectPeers(Component):
     async def run(self) -> None:
         """Resolve and dial the other peers. That happens only now, so that a slow resolver does not delay the start."""
         self._store_peers()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._follow_names())
+            await self._resolve_new_peers()
+
+    async def _follow_names(self) -> None:
+        while True:
+            self._list_changed.clear()
+            if all(map(_parse_ip, [*self._service.router.connection_maker.direct_peers, *self._unresolved])):
+                await self._list_changed.wait()
+            await asyncio.sleep(TIMING.resolve_again)
+            await self._service.resolve_unreached_peers()
+
+    async def _resolve_new_peers(self) -> None:
         for attempt in itertools.count(1):
             peers, delay = list(self._unresolved), TIMING.resolve_retry.delay(attempt)
             results = await asyncio.gather(*(self._service.connect([peer]) for peer in peers))
@@ -74,6 +89,7 @@ class DirectPeers(Component):
         if replace:
             self._unresolved.clear()
         errors = await self._service.connect(peers, replace)
+        self._list_changed.set()
         self._store_peers()
         return errors
 
