@@ -6,6 +6,7 @@ it is young, or is only a warning if the report does not give its age.
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
 from weave_py.doctor.check import CheckedHost
@@ -38,6 +39,10 @@ _REMEDIES = (
     ("clock skew", "correct the clocks: run chrony or systemd-timesyncd on all hosts"),
 )
 _DEFAULT_REMEDY = "see the log of the router at the other end"
+_OVERLAY_REMEDY = (
+    "this address is in the containers' range, and the overlay cannot carry its own connections: "
+    "'weave forget' it, and use the peer's address in the underlay"
+)
 # Errors that occur in normal operation.
 _HARMLESS = ("cannot connect to ourself",)
 _FAILED = ("failed", "retrying")
@@ -90,12 +95,22 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
         if row["State"] in _FAILED and "dial tcp" in info and _is_relayed_across_nat(row):
             continue
         if row["State"] in _FAILED and not any(text in info for text in (*_HARMLESS, _COLLISION)):
-            yield _describe_failure(row["Address"], info)
+            remedy = _OVERLAY_REMEDY if _is_in_overlay(host, row["Address"]) else ""
+            yield _describe_failure(row["Address"], info, remedy)
         elif row["State"] == "pending":
             yield warning(
                 f"the connection to {row['Address']} ({info.split()[-1]}) carries no frames yet",
                 "if this lasts for a minute, UDP 6783 is blocked between the hosts: open the port on both",
             )
+
+
+def _is_in_overlay(host: CheckedHost, address: str) -> bool:
+    ipam = host.sections.get("IPAM")
+    try:
+        ip = ip_address(address.rpartition(":")[0].strip("[]"))
+    except ValueError:
+        return False
+    return ipam is not None and any(ip in ip_network(text) for text in (ipam.get("Range"), ipam.get("Range6")) if text)
 
 
 def _is_relayed_across_nat(row: "ConnectionReport") -> bool:
@@ -150,8 +165,8 @@ def _find_remedy(info: str) -> str:
     return next((remedy for text, remedy in _REMEDIES if text in info), _DEFAULT_REMEDY)
 
 
-def _describe_failure(address: str, info: str) -> Finding:
-    remedy = _find_remedy(info)
+def _describe_failure(address: str, info: str, remedy: str = "") -> Finding:
+    remedy = remedy or _find_remedy(info)
     return error(f"no connection to {address}: {info.partition(', retry: ')[0]}", remedy, key=f"connection {address}")
 
 

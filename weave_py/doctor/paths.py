@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
+from mesh.nat.status import SAME_NAT_REASON
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, abbreviate_names, warning
 
@@ -19,6 +20,10 @@ _MAPPINGS = {
     "endpoint-dependent": "symmetric NAT (endpoint-dependent mapping)",
 }
 _UNKNOWN_MAPPING = "NAT (it takes a second peer outside to tell its kind)"
+_HAIRPIN_REMEDY = (
+    "for a direct link, let the hosts reach each other's private addresses, or turn on hairpinning (NAT loopback) on "
+    "that gateway; if it is a carrier's, the relay has to stay"
+)
 
 
 def _list_paths(host: CheckedHost) -> "list[PathReport]":
@@ -58,13 +63,11 @@ def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
 def find_nat_relays(host: CheckedHost) -> Iterator[Finding]:
     """Peers that are relayed because NAT traversal has found no direct link."""
     paths = [path for path in _list_paths(host) if path["Kind"] == "relayed" and path["AcrossNAT"]]
-    if paths:
-        yield warning(
-            f"frames to {abbreviate_names([*map(_format_label, paths)])} are relayed via {paths[0]['Via']}: "
-            + paths[0]["Reason"],
-            f"for a direct link, forward TCP and UDP {host.sections['Router']['Port']} on the gateway of either host",
-            key="nat relays",
-        )
+    forward = f"for a direct link, forward TCP and UDP {host.sections['Router']['Port']} on the gateway of either host"
+    for same_nat, remedy, key in ((False, forward, "nat relays"), (True, _HAIRPIN_REMEDY, "same nat relays")):
+        if group := [path for path in paths if (SAME_NAT_REASON in path["Reason"]) == same_nat]:
+            names = abbreviate_names([*map(_format_label, group)])
+            yield warning(f"frames to {names} are relayed via {group[0]['Via']}: {group[0]['Reason']}", remedy, key=key)
 
 
 def describe_nat(host: CheckedHost) -> list[str]:

@@ -2,10 +2,12 @@
 
 import pytest
 
+from mesh.nat.status import SAME_NAT_REASON
 from tests.weave_py.status.paths import BEHIND_NAT, ESTABLISHED, FAILED, WITHDRAWN, make_path, make_report
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.checks import CHECKS
 from weave_py.doctor.examine import build_document, format_document, run_checks
+from weave_py.doctor.mesh import find_failed_connections
 
 
 def examine(report):
@@ -35,6 +37,19 @@ def examine(report):
 )
 def test_each_kind_of_detour_has_one_finding(row, path, findings):
     assert [f"{found['Severity']} {found['What']}" for found in examine(make_report(row, path))["Findings"]] == findings
+
+
+@pytest.mark.parametrize(("containers", "remedy"), [("10.0.0.0/12", "underlay"), ("10.32.0.0/12", "open the port")])
+def test_peer_that_is_dialled_through_the_overlay_has_its_own_remedy(containers, remedy):
+    host = CheckedHost(make_report(FAILED, BEHIND_NAT | {"AcrossNAT": False}) | {"IPAM": {"Range": containers}})
+    (found,) = find_failed_connections(host)
+    assert remedy in found.remedy
+
+
+def test_hosts_behind_one_nat_are_not_advised_to_forward_a_port():
+    path = BEHIND_NAT | {"Reason": f"hole punching failed; {SAME_NAT_REASON}"}
+    (found,) = examine(make_report(FAILED, path))["Findings"]
+    assert "hairpinning" in found["Remedy"] and "forward" not in found["Remedy"]
 
 
 @pytest.mark.parametrize(
