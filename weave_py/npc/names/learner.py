@@ -4,7 +4,7 @@ It inherits the queue and a control socket from weave-npc, and ends with that so
 and gets one in response:
 
     sync        learn for `sets` from now on (null: also for those in the kernel); with `repair`, check all elements
-    pause       write nothing until the next `sync`, and let responses pass at once
+    pause       serve the waiting responses, and let further ones pass unseen until the next `sync`
     candidates  list the addresses whose use by connections matters
     count       only report the counts since the last response, as every response does
     expire      remove the candidates that have expired and are not `used`
@@ -44,7 +44,6 @@ class Learner:
         self._learned = LearnedAddresses(min_ttl)
         self._writer = SetWriter(self._learned)
         self._counts: Counter[str] = Counter()
-        self._is_paused = False
         self._candidates_listed_at = 0.0
 
     def run(self) -> None:
@@ -62,6 +61,9 @@ class Learner:
                 else:
                     is_connected = self._serve_requests()
         # Closing the queue would drop the responses in it.
+        self._drain_queue()
+
+    def _drain_queue(self) -> None:
         self._queue.set_length(0)
         while self._serve_queue():
             pass
@@ -76,7 +78,7 @@ class Learner:
             for _, packet in packets:
                 for message in self._extractor.extract_messages(packet):
                     self._learn_message(message, now)
-            self._write_changes()
+            self._writer.write_changes()
         finally:
             self._queue.accept_through(packets[-1].packet_id)
         return True
@@ -90,12 +92,6 @@ class Learner:
             return
         if resolution is not None:
             self._learned.learn(resolution, now)
-
-    def _write_changes(self) -> None:
-        if self._is_paused:
-            self._writer.defer_changes()
-        else:
-            self._writer.write_changes()
 
     # --- requests ---
 
@@ -118,21 +114,21 @@ class Learner:
             case "sync":
                 self._sync_sets(request["sets"], repair=request["repair"])
             case "pause":
-                self._is_paused = True
+                self._drain_queue()
             case "candidates":
                 self._candidates_listed_at = time.monotonic()
                 candidates.update(self._learned.list_candidates(self._candidates_listed_at))
             case "expire":
                 self._learned.expire(self._candidates_listed_at, set(map(bytes.fromhex, request["used"])))
-                self._write_changes()
+                self._writer.write_changes()
         counts, self._counts = self._counts, Counter()
         counts["evictions"], self._learned.evictions = self._learned.evictions, 0
         return {"counts": counts, "candidates": [address.hex() for address in candidates]}
 
     def _sync_sets(self, wanted: list[str] | None, *, repair: bool) -> None:
-        self._is_paused = False
         self._writer.select_sets(wanted, time.monotonic())
-        for set_name in list(self._learned.set_names if repair else self._writer.stale):
+        self._queue.set_length(_QUEUE_PACKETS)
+        for set_name in list(self._learned.set_names) if repair else ():
             self._writer.repair_set(set_name)
             self._serve_queue()
 

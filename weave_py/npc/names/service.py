@@ -102,10 +102,7 @@ class EgressNames:
 
     @contextlib.contextmanager
     def pause_learning(self) -> Iterator[None]:
-        """Hold no response while a worker thread replaces the policy table, since that drops the waiting ones.
-
-        Addresses that arrive meanwhile are written afterwards.
-        """
+        """Hold no response while a worker thread replaces the policy table, since that drops the waiting ones."""
         asyncio.run_coroutine_threadsafe(self._pause(), self._loop).result()
         try:
             yield
@@ -191,7 +188,11 @@ class EgressNames:
         await self._sync_learner(None if rules is None else rules.patterns)
 
     async def _sync_learner(self, patterns: frozenset[str] | None) -> None:
-        if self._learner is None or self._is_paused:
+        if self._learner is None:
+            return
+        if self._is_paused:
+            # This learner may have started after the pause began.
+            await self._learner.ask("pause")
             return
         repair, self._needs_repair = self._needs_repair, False
         if repair or patterns != self._synced_patterns:

@@ -27,13 +27,10 @@ def read_set(channel: NftSession, set_name: str) -> tuple[Element, ...]:
 
 
 class SetWriter:
-    """`stale` names the sets whose elements may differ from the learned addresses."""
-
     def __init__(self, learned: LearnedAddresses) -> None:
         # An addition denies nothing, and must neither empty the flow cache nor start an audit.
         self._channel = NftSession(unwatched=True)
         self._learned = learned
-        self.stale: set[str] = set()
 
     def select_sets(self, wanted: Collection[str] | None, now: float) -> None:
         """Learn for these sets from now on; with None, also for those in the kernel. New ones keep their elements."""
@@ -41,13 +38,9 @@ class SetWriter:
         selected = known | list_name_sets(self._channel) if wanted is None else set(wanted)
         for set_name in known - selected:
             self._learned.remove_set(set_name)
-            self.stale.discard(set_name)
         for set_name in selected - known:
             elements = read_set(self._channel, set_name)
             self._learned.add_set(set_name, ((element.key, element.comment) for element in elements), now)
-
-    def defer_changes(self) -> None:
-        self.stale.update(self._learned.take_changes())
 
     def write_changes(self) -> None:
         """Write all changes in one transaction."""
@@ -60,7 +53,6 @@ class SetWriter:
         try:
             self._channel.commit(transaction.messages)
         except NftError:
-            self.stale.update(changes)
             for set_name in changes:
                 self.repair_set(set_name)
 
@@ -75,7 +67,6 @@ class SetWriter:
         except NftError as error:
             if error.errno != errno.ENOENT:
                 raise
-        self.stale.discard(set_name)
 
     def _edit_set(
         self, transaction: Transaction, set_name: str, removed: Iterable[bytes], added: Iterable[bytes]
