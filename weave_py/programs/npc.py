@@ -68,6 +68,7 @@ _NO_VOLUME = (
     "the history of flows ends when the node reboots, since the pod lacks the volume /var/lib/weave/npc and "
     "WEAVE_FLOW_HISTORY: apply the current manifest"
 )
+_GC_THRESHOLDS_UNTIL_SYNCED = (5000, 10, 1000)
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
 
@@ -322,11 +323,16 @@ class NpcDaemon:
             refusals.record_new_refusals()
 
     async def _freeze_heap(self) -> None:
-        """Exclude the complete model from garbage collection, since a full collection would delay a change."""
+        """Exclude the complete model from garbage collection, since a full collection would delay a change.
+
+        Until then, full collections are rare: they would traverse the growing model repeatedly, and free nothing.
+        """
+        thresholds = gc.get_threshold()
+        gc.set_threshold(*_GC_THRESHOLDS_UNTIL_SYNCED)
         while not self.controller.synced:
             await asyncio.sleep(TIMING.api_check_interval)
-        gc.collect()
         gc.freeze()
+        gc.set_threshold(*thresholds)
 
     def _dispatch_event(self, kind: Kind[Any, Any], event: Event) -> None:
         match event:
