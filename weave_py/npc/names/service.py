@@ -110,7 +110,7 @@ class EgressNames:
             asyncio.run_coroutine_threadsafe(self._resume(), self._loop).result()
 
     async def _pause(self) -> None:
-        self._is_paused = True
+        self._is_paused, self.is_learning = True, False
         await self._ask_briefly("pause")
 
     async def _resume(self) -> None:
@@ -199,7 +199,7 @@ class EgressNames:
             sets = patterns and [make_set_name(pattern, size) for pattern in patterns for size in SET_PREFIXES]
             await self._learner.ask("sync", sets=sets, repair=repair)
             self._synced_patterns = patterns
-        if self._learner is not None:
+        if self._learner is not None and not self._is_paused:
             self.is_learning = True
             self._set_warning(_WARNING, "")
 
