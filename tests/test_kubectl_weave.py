@@ -28,6 +28,8 @@ case "$*" in
     *"old "*"weave doctor"* | *"old "*"weave report --bundle"*) exec sleep 600 ;;
     *summarise-doctor*) cat ;;
     "config view "*) echo of-context ;;
+    *" one "*"weave npc explain shop/web shop/db"*) echo "deny; only node n2 knows the addresses that DNS"; exit 1 ;;
+    *"weave npc explain"*) echo allow ;;
     *"weave npc try"*) cat; exit 1 ;;
     *" one "*"test -e"*) exit "${IMAGE_TEST:-${NEWEST_ROUTER_TEST:-0}}" ;;
     *"test -e"*) exit "${IMAGE_TEST:-0}" ;;
@@ -111,6 +113,7 @@ def test_status_names_nodes_without_a_router_and_keeps_output_and_exit_code(plug
         ("ping n2 10.32.0.9", "old", "ping 10.32.0.9"),
         ("ping pod/db node:n2", "one", "ping n2"),
         ("npc explain --why-not n1 shop/web 53/udp", "old", "npc explain --why-not node:n1 shop/web 53/udp"),
+        ("npc explain web 203.0.113.9 443", "old", "npc explain shop/web 203.0.113.9 443"),
         ("events --node n3 --node=n4 -f", "one", "events -f --node=n3 --node=n4"),
         ("dns-add 192.0.2.7 -h printer", "one", "dns-add 192.0.2.7 -h printer"),
         ("rmpeer -h", "one", "help rmpeer"),
@@ -119,6 +122,13 @@ def test_status_names_nodes_without_a_router_and_keeps_output_and_exit_code(plug
 def test_command_runs_in_the_right_pod(plugin: Plugin, line: str, pod: str, command: str) -> None:
     assert plugin.run(*line.split())[0] == 0
     assert plugin.last_exec == (pod, ["weave", *command.split()])
+
+
+def test_rule_by_dns_name_is_explained_on_the_sources_node_unless_another_is_given(plugin: Plugin) -> None:
+    assert plugin.run("npc", "explain", "web", "db", "80") == (0, "allow\n", "")
+    assert plugin.last_exec[0] == "old"
+    code, output, _ = plugin.run("npc", "explain", "web", "db", "80", "--node=n1")
+    assert (code, output[:4]) == (1, "deny")
 
 
 @pytest.mark.parametrize(("line", "option"), [("web", []), ("web -n x", ["x"]), ("y/web --namespace=x", ["y"])])

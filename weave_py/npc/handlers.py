@@ -192,6 +192,7 @@ class RequestHandlers:
             document: dict[str, object] = explanation.document()
             sender = explanation.verdict.egress.pod
             if sender and sender.node != controller.node and controller.model.name_patterns_of(sender):
+                # deploy/kubectl-weave looks for these words.
                 note = f"only node {sender.node} knows the addresses that DNS has given to {sender}: ask there"
                 document["notes"] = [*explanation.query.notes, note]
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
