@@ -8,7 +8,7 @@ from weave_py.npc.flows.history import FlowHistory
 from weave_py.npc.flows.owners import AddressOwners
 from weave_py.npc.flows.records import MAX_RECORDS, Endpoint, EndpointKind, FlowKey, FlowRecord
 from weave_py.npc.flows.timing import TIMING
-from weave_py.npc.flows.wire import MAX_DNS_NAMES
+from weave_py.npc.flows.wire import MAX_DNS_NAMES, MAX_TEXT
 from weave_py.npc.flows.workloads import identify_workload
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.traffic import Direction
@@ -16,6 +16,7 @@ from weave_py.npc.model.verdict import Connection, Ends
 
 # Returns the DNS names under which an address was given to this node's pods.
 FindNames = Callable[[bytes], Sequence[str]]
+_NOT_LEARNED = " (address not learned yet)"
 
 
 class FlowAttribution:
@@ -46,7 +47,7 @@ class FlowAttribution:
         is_outbound, is_inbound = (pod is not None and pod.node == self._node for pod in (source, destination))
         if not (is_outbound or is_inbound) or sighting.source in self.node_addresses:
             return
-        names = () if destination else tuple(self._find_names(sighting.destination)[:MAX_DNS_NAMES])
+        names = tuple(self._find_names(sighting.destination)[:MAX_DNS_NAMES]) if is_outbound else ()
         to_own_node = sighting.destination in self.node_addresses
         key = FlowKey(
             self._identify_endpoint(source, sighting.source),
@@ -57,6 +58,10 @@ class FlowAttribution:
             sighting.denied,
         )
         decision = self._decide_flow(key, sighting, Ends(source, destination, names), to_own_node)
+        if key.denied and decision.allowed and names:
+            # The lookup may have come after the packet.
+            decision = self._decide_flow(key, sighting, Ends(source, destination), to_own_node)
+            decision = decision._replace(rule=f"{decision.rule[: MAX_TEXT - len(_NOT_LEARNED)]}{_NOT_LEARNED}")
         if not key.denied and destination is not None and not is_inbound:
             # This node has let the packet go, and can only predict the verdict of the destination's node.
             is_refused = not decision.allowed and decision.direction is Direction.INGRESS

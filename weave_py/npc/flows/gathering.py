@@ -6,7 +6,7 @@ final one exists. Source: docs/protocol/flows.md.
 """
 
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple
 
 from weave_py.npc.flows import wire
@@ -82,12 +82,19 @@ class ClusterFlows:
                 final = key._replace(provisional=False)
                 if final in self._records or final._replace(denied=not key.denied) in self._records:
                     continue
-            records.append(record)
+            at_source = None if key.provisional else self._records.get(key._replace(provisional=True))
+            records.append(_adopt_names(record, at_source) if at_source and at_source.dns_names else record)
         return sorted(records, key=lambda record: _sort_key(record.key))
 
     def encode(self) -> dict[str, Any]:
         reports = sorted(self.reports, key=lambda report: report.node)
         return {"nodes": [asdict(report) for report in reports], **wire.encode_table(self.list_records())}
+
+
+def _adopt_names(final: FlowRecord, at_source: FlowRecord) -> FlowRecord:
+    """Only the source's node knows the destination's DNS names, so only its evaluation covers rules by name."""
+    rule, last = at_source.rule or final.rule, max(at_source.last, final.last)
+    return replace(final, dns_names=at_source.dns_names, rule=rule, audit_rule=at_source.audit_rule, last=last)
 
 
 def _sort_key(key: FlowKey) -> tuple[object, ...]:

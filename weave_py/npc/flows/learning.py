@@ -166,8 +166,11 @@ class _OverlapIndex:
         if not workload.labels:
             yield f"{workload} has no lasting labels, so its selector matches every pod of {workload.namespace}"
         elif others:
-            listed = ", ".join(others[:5]) + (f" and {len(others) - 5} more" if len(others) > 5 else "")
-            yield f"the labels of {workload} also select {listed}: give it a label of its own"
+            yield f"the labels of {workload} also select {_list_briefly(others)}: give it a label of its own"
+
+
+def _list_briefly(names: list[str]) -> str:
+    return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
 def _list_warnings(subject: Endpoint, sections: dict[str, list[FlowRecord]], overlaps: _OverlapIndex) -> Iterator[str]:
@@ -188,8 +191,9 @@ def _list_warnings(subject: Endpoint, sections: dict[str, list[FlowRecord]], ove
                 yield f"{section} had too many outside peers to list: {port} is allowed for all addresses"
             elif peer.kind is EndpointKind.NODE:
                 yield f"{flow} is a host-network pod, the node, or NAT by the node: other nodes are not allowed"
-            elif record.dns_names and section == "egress":
-                yield f"{flow} is {record.dns_names[0]}, whose address may change: consider {EGRESS_NAMES}"
+    outside = (record for record in sections["egress"] if record.key.destination.kind is EndpointKind.ADDRESS)
+    if names := sorted({record.dns_names[0] for record in outside if record.dns_names}):
+        yield f"egress to {_list_briefly(names)} is allowed by addresses, which may change: consider {EGRESS_NAMES}"
 
 
 # --- output ---

@@ -70,7 +70,7 @@ class FlowRecord:
     """What is known of a flow: its number of first packets, and the Unix times of the first and the last.
 
     The addresses are those of one connection. `to_own_node` is set if all connections went to the source's own node.
-    `port_name` is the destination pod's name for the port, and `dns_names` are those of an outside destination.
+    `port_name` is the destination pod's name for the port; `dns_names` are those that the source's node has learned.
     `rule` gave the last verdict, and is empty if unknown. `audit_rule` is set if audited policies would reverse it.
     """
 
@@ -98,11 +98,14 @@ class FlowRecord:
         self.count += other.count
         self.to_own_node &= other.to_own_node
         # A pod always reaches itself, so such a connection says nothing about those between replicas.
-        if other.source_address != other.destination_address:
+        own_is_hairpin, is_hairpin = (one.source_address == one.destination_address for one in (self, other))
+        if not is_hairpin:
             self.source_address, self.destination_address = other.source_address, other.destination_address
         if other.last >= self.last:
             self.port_name, self.dns_names = other.port_name, other.dns_names or self.dns_names
+        if (not is_hairpin, other.last) >= (not own_is_hairpin, self.last):
             self.rule = other.rule or self.rule
+        self.dns_names = self.dns_names or other.dns_names
         self.audit_rule = self.audit_rule or other.audit_rule
         self.first, self.last = min(self.first, other.first), max(self.last, other.last)
 

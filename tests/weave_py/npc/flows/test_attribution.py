@@ -1,15 +1,23 @@
 """From the kernel's addresses to workloads, verdicts and rules."""
 
+from typing import Any
+
 import pytest
 
 from tests.weave_py.npc.flows.samples import NOW, TCP, Recording, make_model, make_pod, make_policy, pack
 from weave_py.npc.flows import counters
 from weave_py.npc.flows.counters import CounterReader, Sighting
+from weave_py.npc.flows.gathering import ClusterFlows
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.flows.workloads import identify_workload
 
 WEB, DB, REMOTE, OUTSIDE = "10.32.0.1", "10.32.0.2", "10.40.0.1", "203.0.113.9"
 ISOLATE_ALL = make_policy("closed", {"podSelector": {}})
+
+
+def allow_name(name: str) -> dict[str, Any]:
+    spec = {"podSelector": {}, "policyTypes": ["Egress"]}
+    return make_policy("out", spec, annotations={"weave.works/egress-names": name})
 
 
 @pytest.fixture
@@ -86,6 +94,35 @@ def test_source_node_predicts_the_verdict_of_the_destinations_node(node: Recordi
     node.apply(ISOLATE_ALL)
     node.see(WEB, REMOTE)
     assert [(record.key.denied, record.key.provisional) for record in node.records] == [(False, True), (True, True)]
+
+
+def test_pod_that_is_allowed_by_its_dns_name_keeps_name_and_rule_in_the_merged_flow(node: Recording) -> None:
+    name = "cart-0.cart.shop.svc.cluster.local"
+    node.apply(allow_name(name))
+    source, destination = Recording(node.model, names={REMOTE: (name,)}), Recording(node.model, "n2")
+    flows = ClusterFlows()
+    for end in (source, destination):
+        end.see(WEB, REMOTE)
+        flows.add_record(end.records[0])
+    # Without the name, the destination's node takes an audited rule by name for a denial.
+    destination.records[0].audit_rule = "egress: isolated by shop/audited"
+    (record,) = flows.list_records()
+    assert (record.dns_names, record.rule, record.audit_rule) == ((name,), "egress: shop/out#egress-names", "")
+    assert (record.count, record.key.provisional) == (1, False)
+
+
+def test_flow_that_was_denied_before_its_address_was_learned_says_so(node: Recording) -> None:
+    node.apply(allow_name("api.example.com"))
+    node.see(WEB, OUTSIDE, denied=True)
+    assert node.records[0].rule == "egress: isolated by shop/out (address not learned yet)"
+
+
+@pytest.mark.parametrize("destinations", [(WEB, "10.32.0.3"), ("10.32.0.3", WEB)])
+def test_flow_between_replicas_has_their_rule_even_if_one_has_reached_itself(destinations: tuple[str, str]) -> None:
+    node = Recording(make_model(make_pod("shop/web-1", WEB), make_pod("shop/web-2", "10.32.0.3")))
+    for seconds, destination in enumerate(destinations):
+        node.see(WEB, destination, at=NOW + seconds)
+    assert [record.rule for record in node.records] == ["no policy"]
 
 
 def test_open_connection_renews_its_record_without_being_counted_again(node: Recording) -> None:

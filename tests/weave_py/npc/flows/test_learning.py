@@ -107,6 +107,12 @@ def test_each_rule_that_is_wider_than_its_flows_gets_a_warning() -> None:
     assert not any(is_changed(model, record, busy.document) for record in records)
 
 
+def test_named_addresses_share_one_warning() -> None:
+    records = [make_record("shop/web", f"203.0.113.{n}", dns_names=(f"h{n % 7}.example.com",)) for n in range(50)]
+    (warning,) = learn_policies("shop", records, [])[0].warnings
+    assert "h4.example.com and 2 more" in warning
+
+
 def test_labels_stay_text_and_policy_names_are_valid_and_unique() -> None:
     values = ("y", "no", "1e3", "0x1f", "null", "1.0", "12:30", "", "a: b # c", "True")
     present = [Endpoint(EndpointKind.WORKLOAD, "shop", "My_App" * 20, (("on", value),)) for value in values]
