@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 
 from weave_py.kube.resource import CLUSTER_NETWORK_POLICIES, NAMESPACES, NETWORK_POLICIES, NODES, PODS, Resource
 from weave_py.npc.model import cluster_policy, policy
-from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
+from weave_py.npc.model.annotations import ANNOTATION_PREFIX
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Document, Node, Pod, parse_labels, parse_node, parse_pod
 from weave_py.npc.model.selector import Labels
@@ -46,7 +46,7 @@ def _trim_metadata(document: Document) -> Document:
 
 def _trim_policy(document: Document) -> Document:
     annotations = document["metadata"].get("annotations") or {}
-    ours = {name: annotations[name] for name in (AUDIT, EGRESS_NAMES) if name in annotations}
+    ours = {name: value for name, value in annotations.items() if name.startswith(ANNOTATION_PREFIX)}
     return {"metadata": {**_trim_metadata(document)["metadata"], "annotations": ours}, "spec": document.get("spec")}
 
 

@@ -15,11 +15,12 @@ from tests.weave_py.npc.nodes import Nodes
 from tests.weave_py.npc.test_explain import explain, explain_lines, shop
 from weave_py.npc.compiler.base_chains import TO_NODE
 from weave_py.npc.explain.explanation import format_lines
+from weave_py.npc.explain.reasons import explain_mismatch
 from weave_py.npc.kernel.table import _is_dispensable
 from weave_py.npc.model import cluster_policy as cluster_policies
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.traffic import Protocol
+from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Connection, Ends, judge
 
 Document = dict[str, Any]
@@ -238,6 +239,20 @@ def test_annotation_that_would_have_no_effect_is_a_fault() -> None:
     faults = shop(isolate(names, "Ingress"), cluster_policy("p", annotations=names)).list_faults()
     assert "add Egress to spec.policyTypes" in faults["shop/out"]
     assert "use domainNames" in faults["Admin/p"]
+
+
+def test_misspelt_annotation_is_a_fault() -> None:
+    annotations = {"weave.works/audited": "true", "flux.weave.works/ignore": "true"}
+    faults = shop(isolate(annotations), cluster_policy("p", annotations=annotations)).list_faults()
+    for policy in ("shop/out", "Admin/p"):
+        assert faults[policy].startswith("weave.works/audited: unknown annotation") and "flux" not in faults[policy]
+
+
+def test_names_of_a_rule_that_does_not_match_share_one_reason() -> None:
+    model = shop(isolate({EGRESS_NAMES: "a.example.com, b.example.com"}))
+    (rule,) = model.policies["shop", "out"].rules[Direction.EGRESS]
+    peers, _ = explain_mismatch(model, rule, Direction.EGRESS, connect(FRONT, OUTSIDE))
+    assert peers == (f"peer: DNS has not given {OUTSIDE} for a.example.com, b.example.com on this node",)
 
 
 @pytest.mark.parametrize("kind", ["NetworkPolicy", "ClusterNetworkPolicy"])

@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from weave_py.npc.explain.query import format_protocol_port
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
-from weave_py.npc.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, Peer, PodPeer, PolicyRule
+from weave_py.npc.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, PodPeer, PolicyRule
 from weave_py.npc.model.selector import Labels, Requirement, Selector
 from weave_py.npc.model.traffic import ALL_PORTS, Direction, PortRange, Protocol
 from weave_py.npc.model.verdict import Connection, peer_matches, port_matches
@@ -20,19 +20,20 @@ def explain_mismatch(
     other = model.owner(address)
     peers: tuple[str, ...] = ()
     if rule.peers and not any(peer_matches(model, peer, address, other) for peer in rule.peers):
-        peers = tuple(f"peer: {_explain_peer(model, peer, address, other)}" for peer in rule.peers)
+        reasons = [_explain_peer(model, peer, address, other) for peer in rule.peers if not isinstance(peer, NamePeer)]
+        if patterns := [peer.pattern for peer in rule.peers if isinstance(peer, NamePeer)]:
+            reasons.append(f"DNS has not given {ip_address(address)} for {', '.join(patterns)} on this node")
+        peers = tuple(f"peer: {reason}" for reason in reasons)
     return peers, tuple(_explain_ports(model, rule, connection))
 
 
-def _explain_peer(model: Model, peer: Peer, address: bytes, pod: Pod | None) -> str:
+def _explain_peer(model: Model, peer: IpBlockPeer | NodePeer | PodPeer, address: bytes, pod: Pod | None) -> str:
     ip = ip_address(address)
     if isinstance(peer, IpBlockPeer):
         if ip not in peer.network:
             return f"{ip} is not in {peer.network}"
         excepted = next(network for network in peer.exceptions if ip in network)
         return f"{ip} is in the exception {excepted} of {peer.network}"
-    if isinstance(peer, NamePeer):
-        return f"DNS has not given {ip} for {peer.pattern} on this node"
     if isinstance(peer, NodePeer):
         node = model.node_of(address)
         return f"{peer} wanted, {ip} is " + (f"node {node}" if node else "not a node")

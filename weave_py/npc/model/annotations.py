@@ -7,10 +7,20 @@ from weave_py.npc.model.errors import PolicyError
 from weave_py.npc.model.traffic import ALL_PORTS, PortRange, Protocol
 from weave_py.npc.names.patterns import parse_pattern
 
+ANNOTATION_PREFIX = "weave.works/"
 AUDIT = "weave.works/audit"
 EGRESS_NAMES = "weave.works/egress-names"
 # Each name costs two sets and two rules on every node that has a pod of the policy.
 MAX_EGRESS_NAMES = 100
+
+
+def list_unknown_annotations(metadata: Mapping[str, Any]) -> list[str]:
+    """The faults of misspelt annotations. They would enforce a policy that is meant for audit, or lose its names."""
+    return [
+        f"{key}: unknown annotation, which has no effect; policies have {AUDIT} and {EGRESS_NAMES}"
+        for key in metadata.get("annotations") or {}
+        if key.startswith(ANNOTATION_PREFIX) and key not in (AUDIT, EGRESS_NAMES)
+    ]
 
 
 def parse_audit(metadata: Mapping[str, Any], faults: list[str]) -> bool:

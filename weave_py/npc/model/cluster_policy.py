@@ -17,7 +17,7 @@ from enum import Enum
 from typing import Any
 
 from weave_py.npc.model import selector
-from weave_py.npc.model.annotations import EGRESS_NAMES, parse_audit
+from weave_py.npc.model.annotations import EGRESS_NAMES, list_unknown_annotations, parse_audit
 from weave_py.npc.model.errors import PolicyError
 from weave_py.npc.model.policy import (
     IpBlockPeer,
@@ -110,6 +110,7 @@ def parse(document: Mapping[str, Any]) -> ClusterPolicy:
     faults += [rule.fault for section in rules.values() for rule in section if rule.fault]
     if EGRESS_NAMES in (metadata.get("annotations") or {}):
         faults.append(f"{EGRESS_NAMES} is for NetworkPolicies; use domainNames in an Accept rule")
+    faults += list_unknown_annotations(metadata)
     audit = parse_audit(metadata, faults)
     patterns = collect_name_patterns(rule.traffic for rule in rules.get(Direction.EGRESS, ()) if rule.traffic)
     return ClusterPolicy(str(metadata["name"]), tier, priority, subject, rules, audit, tuple(faults), patterns)

@@ -11,7 +11,7 @@ from ipaddress import ip_network
 from typing import Any, TypeVar
 
 from weave_py.npc.model import selector
-from weave_py.npc.model.annotations import EGRESS_NAMES, parse_audit, parse_egress_names
+from weave_py.npc.model.annotations import EGRESS_NAMES, list_unknown_annotations, parse_audit, parse_egress_names
 from weave_py.npc.model.errors import PolicyError
 from weave_py.npc.model.ranges import Network, merge_ports
 from weave_py.npc.model.selector import EVERYTHING, Selector
@@ -156,6 +156,7 @@ def parse(document: Mapping[str, Any]) -> Policy:
     name_rules = _parse_name_rules(metadata, directions, faults)
     if name_rules:
         rules[Direction.EGRESS] += name_rules
+    faults += list_unknown_annotations(metadata)
     audit, patterns = parse_audit(metadata, faults), collect_name_patterns(name_rules)
     policy = Policy(namespace, str(metadata["name"]), target, rules, "", audit, tuple(faults), patterns)
     return policy.without_rules(errors[0]) if errors else policy
