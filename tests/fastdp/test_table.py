@@ -504,6 +504,13 @@ def test_per_peer_next_hop_gets_only_frames_that_we_captured_for_it(world: World
     assert world.table.floods_to(US, ONE) and not world.table.floods_to(THREE, ONE)
 
 
+def test_inherited_tree_floods_to_a_peer_before_routes_are_written(world: World) -> None:
+    world.write({ONE: world.links[ONE]})
+    world.flood(US, world.links[ONE])
+    world.table = world.start()
+    assert world.table.floods_to(US, ONE) and not world.table.floods_to(US, TWO)
+
+
 def test_recreated_vxlan_device_replaces_the_old_one_in_routes(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.slow})
     world.table.replace_device(4, 9)
