@@ -134,6 +134,10 @@ class FrameRouter:
             return
         if source == self._ourself and by is not None:
             self.counts["from-ourself"] += 1
+        if flooded and self.writer is not None and self.writer.has_new_parent(source):
+            # Marked copies are queued without an RPF check, and the table has changed since.
+            self.counts["duplicate-flood"] += len(split_run(frame))
+            return
         from_parent = True
         if by is not None and by != self._upstream(source):
             from_parent = False

@@ -21,7 +21,10 @@ from mesh.overlay.interfaces import (
 
 
 class TableWriter:
-    """Writes a table. `later` defers a call. With `all_trees`, every flood tree is written before its source floods."""
+    """Writes a table. `later` defers a call. With `all_trees`, every flood tree is written before its source floods.
+
+    `new_parents` holds the sources whose parent has just been replaced.
+    """
 
     def __init__(
         self,
@@ -31,6 +34,7 @@ class TableWriter:
         later: Callable[[Callable[[], None]], object],
         *,
         all_trees: bool = False,
+        new_parents: DrainHold[PeerName] | None = None,
     ) -> None:
         self.table = table
         self._topology = topology
@@ -38,6 +42,7 @@ class TableWriter:
         self._later = later
         self._pending = False
         self._all_trees = all_trees
+        self._new_parents = new_parents
         self._flood_sources: dict[PeerName, None] = {}
         self._upstream: dict[PeerName, PeerName | None] = {}
 
@@ -60,6 +65,10 @@ class TableWriter:
         """
         return self._upstream.get(source)
 
+    def has_new_parent(self, source: PeerName) -> bool:
+        """Return whether a queued frame of `source` may have been accepted from its previous parent."""
+        return self._new_parents is not None and source in self._new_parents
+
     def _write_routes(self) -> None:
         self._pending = False
         topology = self._topology
@@ -68,7 +77,12 @@ class TableWriter:
             PeerRoute(name, self._find_forwarder(topology.unicast(name)), topology.upstream(name)) for name in names
         ]
         direct = self.table.set_routes(peers)
+        previous = self._upstream
         self._upstream = {peer.name: peer.name if peer.name in direct else peer.upstream for peer in peers}
+        if self._new_parents is not None:
+            self._new_parents.add_keys(
+                name for name, parent in previous.items() if parent not in (None, self._upstream.get(name))
+            )
         self._flood_sources = dict.fromkeys(names if self._all_trees else filter(topology.knows, self._flood_sources))
         for name in self._flood_sources:
             self._write_flood(name)

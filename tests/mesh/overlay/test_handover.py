@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from mesh.base.names import PeerName
+from mesh.overlay.datapath_selection import FLOODED
 from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.handover import DrainHold
 from mesh.overlay.table import TableChain, TableWriter
@@ -133,3 +134,20 @@ def test_flooded_unicast_is_not_sent_again_when_its_destination_has_been_learned
     host.run_timers()
     host.router.on_captured(frame)
     assert host.sent == [MOVING, MOVING], "a later frame comes here only if the kernel has not sent it"
+
+
+def test_queued_copy_of_flooded_unicast_is_not_accepted_from_a_new_parent() -> None:
+    view, timers, delivered = View(World(STAR), US), [], []
+    hold = DrainHold(lambda seconds, call: timers.append(call))
+    writer = TableWriter(view, {}.get, Sleeve(0.0), lambda write: write(), new_parents=hold)
+    bridge = SimpleNamespace(inject=delivered.append)
+    router = FrameRouter(view, bridge, {}.get, clock=float, log=LOG, writer=writer, marks_floods=lambda hop: True)
+    for parent in (OTHER, MOVING):
+        view.upstream = {MOVING: parent}.get
+        writer.request_write()
+        router.on_received(MOVING, FLOODED, ip(mac(1), mac(2)), parent)
+    assert len(delivered) == 1
+    while timers:
+        timers.pop()()
+    router.on_received(MOVING, FLOODED, ip(mac(1), mac(2)), MOVING)
+    assert len(delivered) == 2

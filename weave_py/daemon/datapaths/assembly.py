@@ -79,7 +79,14 @@ class DataPaths:
         writer = None
         if chain.tables:
             pacer = Pacer(context.loop, time.thread_time, peers=lambda: len(self._service.topology))
-            writer = TableWriter(topology, self._selection.find_connection, chain, pacer, all_trees=bool(kernel_tables))
+            writer = TableWriter(
+                topology,
+                self._selection.find_connection,
+                chain,
+                pacer,
+                all_trees=bool(kernel_tables),
+                new_parents=DrainHold(context.loop.call_later),
+            )
             self._selection.on_changed = chain.handovers.on_released = writer.request_write
         return FrameRouter(
             topology,
