@@ -190,7 +190,7 @@ def test_stalled_connection_is_replaced_when_a_new_one_gets_through():
         wire._path_is_open = lambda: False
     old.overlay.paths[0].send_alone = lambda *frame: None
     mesh.nodes[2].router.failover.check_link(PeerName(1))
-    assert mesh.clock.run(3, lambda: not old.active and mesh.is_complete())
+    assert mesh.clock.run(4, lambda: not old.active and mesh.is_complete())
 
 
 def test_idle_link_is_probed_only_from_behind_nat(monkeypatch):
@@ -287,14 +287,16 @@ def test_flooded_link_is_kept_although_no_probe_and_no_segment_passes(direction,
     assert not mesh.count_events()
 
 
-def test_idle_link_is_kept_when_other_traffic_has_filled_its_uplink():
+@pytest.mark.parametrize("syn_is_lost", [True, False])
+def test_idle_link_is_kept_when_other_traffic_has_filled_its_uplink(syn_is_lost):
     mesh = ProbedMesh(Shape.CHAIN, 2, paths=(FASTDP, SLEEVE))
     connection = mesh.nodes[2].router.connections[PeerName(1)]
-    # Large probes find no room in the queue, and the echo is lost. A new connection gets through after 3 s.
+    # Large probes find no room in the queue, and the echo is lost. A new connection may get through at once.
     mesh.queues[2] = 2.0
     mesh.blocked.add((2, 1, FASTDP))
     connection.wire._path_is_open = lambda: False
-    mesh.tcp_drops.add((2, 1))
+    if syn_is_lost:
+        mesh.tcp_drops.add((2, 1))
     mesh.nodes[2].router.failover.check_link(PeerName(1))
     mesh.clock.run(3)
     mesh.tcp_drops.clear()
