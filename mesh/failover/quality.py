@@ -66,7 +66,7 @@ class ProbeHistory:
         return _compute_loss(self._list_results(now, excluded=())[-latest:])
 
     def estimate_current_loss(self, now: float) -> float | None:
-        """Return the loss that users are told: without outages, and without what preceded a repair."""
+        """Return the loss that is reported to users: without outages, and without what preceded a repair."""
         return _compute_loss(_drop_before_repair(self._list_results(now, excluded=self._find_outages())))
 
     def _list_results(self, now: float, excluded: Container[int]) -> list[bool]:

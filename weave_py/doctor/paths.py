@@ -19,7 +19,7 @@ _MAPPINGS = {
     "endpoint-independent": "cone NAT (endpoint-independent mapping)",
     "endpoint-dependent": "symmetric NAT (endpoint-dependent mapping)",
 }
-_UNKNOWN_MAPPING = "NAT (it takes a second peer outside to tell its kind)"
+_UNKNOWN_MAPPING = "NAT (it takes a second peer outside to determine its kind)"
 _HAIRPIN_REMEDY = (
     "for a direct link, let the hosts reach each other's private addresses, or turn on hairpinning (NAT loopback) on "
     "that gateway; if it is a carrier's, the relay has to stay"

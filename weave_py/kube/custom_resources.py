@@ -1,6 +1,6 @@
 """Watches a custom resource, whose definition can be installed, upgraded and removed at any time.
 
-Discovery tells which version the server prefers. A resource that does not exist counts as an empty list. After a 403 or
+Discovery shows which version the server prefers. A resource that does not exist counts as an empty list. After a 403 or
 404 the discovery is repeated, and the objects that were reported stay valid until it shows that the resource is gone.
 Source: Kubernetes API concepts ("Discovery API").
 """

@@ -42,5 +42,5 @@ SERVICES = Resource("", "v1", "services")
 EVENTS = Resource("", "v1", "events")
 SECRETS = Resource("", "v1", "secrets")
 NETWORK_POLICIES = Resource("networking.k8s.io", "v1", "networkpolicies")
-# A custom resource: discovery tells whether it exists, and in which version.
+# A custom resource: discovery shows whether it exists, and in which version.
 CLUSTER_NETWORK_POLICIES = Resource("policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies", namespaced=False)

@@ -1,4 +1,4 @@
-"""The sections of the report's `Router` that say how peers are reached: `Paths`, `NAT` and `Failover`."""
+"""The sections of the report's `Router` that show how peers are reached: `Paths`, `NAT` and `Failover`."""
 
 from typing import TYPE_CHECKING
 

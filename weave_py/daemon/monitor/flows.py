@@ -43,7 +43,7 @@ async def list_flows(monitor: "MeshMonitor", request: Request) -> dict[str, Any]
 
 
 def _may_have_pods(node: Node) -> bool:
-    """Only a router of ours can tell that it expects no weave-npc."""
+    """Only a router of ours can report that it expects no weave-npc."""
     return node.fields is None or "policy" in node.fields
 
 

@@ -123,7 +123,7 @@ def explain_query(
 def _list_notes(
     model: Model, query: Query, verdict: Verdict, multicast: bool, closed: tuple[Network, ...]
 ) -> Iterator[str]:
-    """Tell where the verdict would be different: through a Service, or with the audited policies."""
+    """Note where the verdict would be different: through a Service, or with the audited policies."""
     if query.connection.loopback:
         hairpin = judge(model, replace(query.connection, loopback=False), multicast=multicast, closed=closed)
         if not hairpin.allowed:
