@@ -83,8 +83,9 @@ def test_a_pod_is_isolated_before_its_first_packet(place: Place) -> None:
         place.daemon.start()
         to = address(place.plugin.add("a1", pod, arguments=POD))
         assert not place.reaches(other, to, False)
+        policies = {"ingress": ["shop/deny"], "egress": [], "clusterPolicies": []}
         assert place.daemon.ask({"ask": "pods"})["answer"] == [
-            {"pod": "shop/db", "addresses": [to], "hostNetwork": False, "ingress": ["shop/deny"], "egress": []}
+            {"pod": "shop/db", "addresses": [to], "hostNetwork": False, **policies}
         ]
         # Who gets its address next is not that pod.
         place.plugin.delete("a1", pod, arguments=POD)
