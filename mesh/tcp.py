@@ -1,24 +1,21 @@
 """The asyncio layer of the mesh: listening, dialling and name resolution. All decisions are in `router.py`.
 
-Each TCP stream is an asyncio protocol that feeds a `Connection`. As in Weave Net, it is closed by a reset (linger 0),
-which discards unsent bytes. Source: docs/protocol/handshake.md.
+Source: docs/protocol/handshake.md.
 """
 
 import asyncio
 import contextlib
 import errno
-import fcntl
 import logging
 import os
 import resource
 import socket
-import struct
 import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from datetime import UTC, datetime
 from ipaddress import ip_address
 from random import Random
-from typing import Any, cast
+from typing import Any
 
 from mesh.base.config import LIMITS, Limits, MeshConfig
 from mesh.base.errors import MeshError
@@ -32,13 +29,9 @@ from mesh.gossip.channels import GossipChannel
 from mesh.peering.connection_maker import DirectPeer
 from mesh.router import Router
 from mesh.session.connection import Connection
+from mesh.tcp_stream import TcpStream, normalise_address
 from mesh.topology.peers import Topology
 
-_LINGER_RESET = struct.pack("ii", 1, 0)
-# The option that caps the retransmission backoff (Linux 6.15, linux/tcp.h).
-_TCP_RTO_MAX_MS = 44
-# The ioctl for the bytes of a socket that are unsent or unacknowledged (linux/sockios.h).
-_SIOCOUTQ = 0x5411
 # The rate limit for accepting from all sources together; each source has a lower limit of its own.
 _ACCEPT_BURST, _ACCEPTS_PER_S = 200, 1000
 _BACKLOG = 1024
@@ -47,8 +40,6 @@ _BACKLOG = 1024
 _MAX_SEGMENT_BYTES = 1024
 # Pending handshakes may use one in this many of the process's file descriptors, and so may our own dial attempts.
 _DESCRIPTOR_SHARE = 8
-_WRITE_BUFFER_BYTES = 256 << 10
-_BATCH_BYTES = 32 << 10
 
 
 class LoopScheduler:
@@ -62,145 +53,6 @@ class LoopScheduler:
 
     def call_later(self, delay: float, call: Callable[[], None]) -> asyncio.TimerHandle:
         return self._loop.call_later(delay, call)
-
-
-class _TcpStream(asyncio.Protocol):
-    """One TCP stream (`mesh.session.connection.Wire`)."""
-
-    def __init__(self, service: "MeshService", attempt: int) -> None:
-        self._service = service
-        self._attempt = attempt
-        self._transport: asyncio.Transport | None = None
-        self._connection: Connection | None = None
-        self._local = ("", 0)
-        self._remote = ("", 0)
-        self._abandoned = False
-        self._batch = bytearray()
-
-    def abandon(self) -> bool:
-        """Abandon the attempt after the dial timeout. Returns False if the connection was made already.
-
-        In that case it is kept, since cancelling it would make the event loop end it without `connection_lost`.
-        """
-        self._abandoned = self._transport is None
-        return self._abandoned
-
-    @contextlib.contextmanager
-    def drop_if_cancelled(self) -> Iterator[None]:
-        """Enclose the stream's creation: if that is cancelled, uvloop closes the transport without `is_closing`."""
-        try:
-            yield
-        except asyncio.CancelledError:
-            self._abandoned, self._transport = True, None
-            raise
-
-    # --- asyncio's protocol ---
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports do not inherit from asyncio's.
-        stream = cast(asyncio.Transport, transport)
-        if self._abandoned:
-            stream.abort()
-            return
-        self._transport = stream
-        try:
-            self._set_options(stream)
-            self._local = _socket_address(stream.get_extra_info("sockname"))
-            self._remote = _socket_address(stream.get_extra_info("peername"))
-        except (OSError, TypeError):
-            # The peer closed the connection before it was accepted.
-            stream.abort()
-            return
-        stream.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
-        self._connection = self._service.router.add_stream(
-            self, local=self._local, remote=self._remote, attempt=self._attempt
-        )
-
-    def _set_options(self, transport: asyncio.Transport) -> None:
-        sock, timing = transport.get_extra_info("socket"), self._service.timing
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        idle_s = timing.keepalive_idle_outbound if self._attempt else timing.keepalive_idle_inbound
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, timing.keepalive_interval)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * timing.keepalive_timeout))
-        # Older kernels refuse the option, and keep doubling the interval.
-        with contextlib.suppress(OSError):
-            sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, round(1000 * timing.max_retransmit))
-
-    def data_received(self, data: bytes) -> None:
-        if self._connection is not None:
-            self._connection.receive(data)
-
-    def eof_received(self) -> bool:
-        if self._connection is not None:
-            self._connection.on_stream_lost("EOF")
-        self.flush()
-        return False
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self._connection is None:
-            return
-        if isinstance(exc, TimeoutError):
-            self._connection.on_timeout()
-            return
-        path = f"{address_text(self._local)}->{address_text(self._remote)}"
-        if isinstance(exc, ConnectionResetError | BrokenPipeError) or exc is None:
-            self._connection.on_stream_lost(f"read tcp {path}: read: connection reset by peer")
-        else:
-            self._connection.on_stream_lost(f"read tcp {path}: {exc}", by_peer=False)
-
-    def pause_writing(self) -> None:
-        if self._connection is not None:
-            self._connection.pause()
-
-    def resume_writing(self) -> None:
-        if self._connection is not None:
-            self._connection.resume()
-
-    # --- `Wire` ---
-
-    def send(self, data: bytes) -> None:
-        """Batch the messages of one iteration of the event loop, so that they wake the peer only once."""
-        if not self._batch:
-            self._service.flush_soon(self)
-        self._batch += data
-        if len(self._batch) >= _BATCH_BYTES:
-            self.flush()
-
-    def flush(self) -> None:
-        data, self._batch = self._batch, bytearray()
-        if data and self._transport is not None and not self._transport.is_closing():
-            self._transport.write(data)
-
-    def abort(self) -> None:
-        self.flush()
-        if self._transport is not None:
-            self._transport.abort()
-
-    def unsent(self) -> int:
-        return 0 if self._transport is None else self._transport.get_write_buffer_size() + len(self._batch)
-
-    def unacknowledged(self) -> int:
-        if self._transport is None or self._transport.is_closing():
-            return 0
-        queued: int = struct.unpack("i", fcntl.ioctl(self._transport.get_extra_info("socket"), _SIOCOUTQ, bytes(4)))[0]
-        return self.unsent() + queued
-
-    def tcp_info(self) -> bytes:
-        """The kernel's struct tcp_info; empty once the stream is closed."""
-        sock = None if self._transport is None else self._transport.get_extra_info("socket")
-        try:
-            return b"" if sock is None else bytes(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256))
-        except OSError:
-            return b""
-
-    def set_option(self, option: int, value: int | bytes) -> None:
-        sock = None if self._transport is None else self._transport.get_extra_info("socket")
-        if sock is not None:
-            with contextlib.suppress(OSError):
-                sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
 class MeshService:
@@ -228,7 +80,7 @@ class MeshService:
         self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         self._address_check = CoalescedCall(LoopScheduler(self._loop), timing.address_settle, self._check_addresses)
-        self._unflushed_streams: list[_TcpStream] = []
+        self._unflushed_streams: list[TcpStream] = []
         limits = _limit_to_descriptors(limits)
         # A batch is small enough that none of its connections is evicted by the next ones before it can send.
         self._accept_batch = max(1, limits.pending_handshakes // 8)
@@ -304,7 +156,7 @@ class MeshService:
         used = {connection.local[0] for connection in self.router.all_connections()}
         self.router.on_addresses_changed({address for address in used if not is_local_address(address)})
 
-    def flush_soon(self, stream: _TcpStream) -> None:
+    def flush_soon(self, stream: TcpStream) -> None:
         """Have a stream send its batch at the end of this iteration of the event loop."""
         if not self._unflushed_streams:
             self._loop.call_soon(self._flush_streams)
@@ -317,11 +169,11 @@ class MeshService:
 
     def tcp_info(self, connection: Connection) -> bytes:
         """The kernel's struct tcp_info of a connection; empty once its stream is closed."""
-        return connection.wire.tcp_info() if isinstance(connection.wire, _TcpStream) else b""
+        return connection.wire.tcp_info() if isinstance(connection.wire, TcpStream) else b""
 
     def set_tcp_option(self, connection: Connection, option: int, value: int | bytes) -> None:
         """Set an option of a connection's socket, unless the kernel refuses it."""
-        if isinstance(connection.wire, _TcpStream):
+        if isinstance(connection.wire, TcpStream):
             connection.wire.set_option(option, value)
 
     def status(self) -> MeshStatus:
@@ -369,7 +221,7 @@ class MeshService:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         local = (self._config.host, 0) if self._config.host else None
-        stream = _TcpStream(self, attempt)
+        stream = TcpStream(self, attempt)
         try:
             async with self._dial_slots:
                 dial = self._loop.create_task(
@@ -408,7 +260,7 @@ class MeshService:
                 await asyncio.sleep(self.timing.accept_retry)
                 continue
             await asyncio.gather(
-                *(self._admit_socket(accepted, _socket_address(remote)[0]) for accepted, remote in batch)
+                *(self._admit_socket(accepted, normalise_address(remote)[0]) for accepted, remote in batch)
             )
             accepts.charge(loop.time(), len(batch))
             if delay := accepts.delay(loop.time()):
@@ -418,7 +270,7 @@ class MeshService:
         if not self.router.may_accept(host):
             accepted.close()
             return
-        stream = _TcpStream(self, 0)
+        stream = TcpStream(self, 0)
         try:
             with stream.drop_if_cancelled():
                 await self._loop.connect_accepted_socket(lambda: stream, accepted)
@@ -512,15 +364,6 @@ def is_local_address(address: str) -> bool:
         except OSError as error:
             return error.errno != errno.EADDRNOTAVAIL
     return True
-
-
-def _socket_address(raw: Sequence[object]) -> tuple[str, int]:
-    """(ip, port) of a socket; an IPv4-mapped IPv6 address becomes IPv4."""
-    host, port = str(raw[0]).partition("%")[0], raw[1]
-    assert isinstance(port, int)
-    if host.startswith("::ffff:") and "." in host:
-        host = host[len("::ffff:") :]
-    return host, port
 
 
 def _connect_error_text(error: Exception) -> str:

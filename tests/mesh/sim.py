@@ -27,8 +27,8 @@ from mesh.session.connection import Connection
 from mesh.topology.peers import PeerEntry, Topology
 from mesh.topology.wire import EncodedEntry
 
-# What the kernel does with the options of mesh/tcp.py, in seconds: the pauses between SYNs, the longest pause between
-# retransmissions, and the idle time before the keep-alive probe of a dialled and an accepted stream.
+# What the kernel does with the options of mesh/tcp_stream.py, in seconds: the pauses between SYNs, the longest pause
+# between retransmissions, and the idle time before the keep-alive probe of a dialled and an accepted stream.
 _SYN_PAUSES_S = (1.0, 2.0)
 _RETRANSMISSION_S = 1.0
 _KEEPALIVE_S = {True: 3.0, False: 15.0}
