@@ -12,6 +12,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import Any, TypeVar
 
@@ -178,6 +179,7 @@ def add_resolver(place: Site) -> Iterator[Resolver]:
     )
     nft(place, f"table inet services {{ chain dnat_rules {{ type nat hook prerouting priority -100; {rules} }}; }}")
     with contextlib.closing(within(place.pods[BACKEND[0]], lambda: Resolver(BACKEND))) as resolver:
+        _await_paths(place)
         yield resolver
 
 
@@ -187,6 +189,14 @@ def make_site() -> Iterator[tuple[Site, Resolver]]:
         place.make_bridges()
         with add_resolver(place) as resolver:
             yield place, resolver
+
+
+def _await_paths(place: Site) -> None:
+    """The kernel brings new links up within a second. An ARP request or solicitation until then costs the first SYN."""
+    targets = (*SERVICE, get_outside(1, 4), get_outside(1, 6))
+    for pod in CLIENT, NEIGHBOUR:
+        is_reached = partial(within, place.pods[pod[0]], lambda: all(map(connects, targets)))
+        wait_until("the site passes packets", is_reached, 30)
 
 
 def make_policy(*names: str) -> Document:
