@@ -119,9 +119,12 @@ def list_elements(
     table: str, name: str, family: Family = Family.INET, channel: NftSession | None = None
 ) -> tuple[Element, ...]:
     """Return the elements of a set, in the kernel's order."""
+    return tuple(element for reply in _dump_elements(table, name, family, channel) for element in parse_elements(reply))
+
+
+def _dump_elements(table: str, name: str, family: Family, channel: NftSession | None) -> Iterable[Attributes]:
     description = f"the elements of set {family.name.lower()} {table} {name}"
-    replies = _dump_if_exists(GETELEMENT, family, string(1, table) + string(2, name), description, channel)
-    return tuple(element for reply in replies for element in parse_elements(reply))
+    return _dump_if_exists(GETELEMENT, family, string(1, table) + string(2, name), description, channel)
 
 
 def list_counted_elements(channel: NftSession, table: str, name: str) -> Iterator[tuple[bytes, int, float]]:
@@ -129,8 +132,7 @@ def list_counted_elements(channel: NftSession, table: str, name: str) -> Iterato
 
     If rules add elements meanwhile, the kernel may skip or repeat some.
     """
-    description = f"the elements of set inet {table} {name}"
-    for reply in _dump_if_exists(GETELEMENT, Family.INET, string(1, table) + string(2, name), description, channel):
+    for reply in _dump_elements(table, name, Family.INET, channel):
         for _, encoded in split_attributes(reply.get(3, b"")):
             element = parse_attributes(encoded)
             counter = parse_attributes(parse_attributes(element.get(7, b"")).get(2, b""))

@@ -73,3 +73,8 @@ def address_text(address: tuple[str, int]) -> str:
     """`ip:port`, with brackets around IPv6."""
     host, port = address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def host_of(address: str) -> str:
+    """The host part of `ip:port` or `[ip6]:port`."""
+    return address.rpartition(":")[0].strip("[]")

@@ -27,7 +27,7 @@ _RESET_COPIES = 2
 
 
 class AssociationOwner(Protocol):
-    """An association's calls to `mesh.nat.traversal.NatTraversal`."""
+    """An association's calls to `mesh.nat.hole_punching.HolePunching`."""
 
     def on_verified(self, association: "Association", address: Address, mapped: Address) -> None:
         """The peer receives at `address`, and sees our datagrams come from `mapped`."""

@@ -11,11 +11,10 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import TypeVar
 
-from mesh.base.names import PeerName, address_text
+from mesh.base.names import PeerName, address_text, host_of
 from mesh.nat.interfaces import Address
 from mesh.nat.status import NatMapping, NatStatus
 from mesh.nat.wire import MAX_CANDIDATES, Candidate
-from mesh.peering.discovery import host_of
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
 

@@ -23,8 +23,7 @@ PUNCHED_FEATURES = {"Overlays": "sleeve"}
 MAX_CANDIDATES = 8
 TOKEN_SIZE = NAME_SIZE
 NONCE_SIZE = 8
-# Every IPv6 path carries this payload unfragmented.
-# The stream has no path MTU discovery.
+# The stream has no path MTU discovery, so its datagrams fit even a narrow path.
 MAX_DATAGRAM_BYTES = 1024
 # The stream's receive window, in segments. An acknowledgement has a bit for each.
 WINDOW_SEGMENTS = 128

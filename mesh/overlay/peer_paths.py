@@ -5,7 +5,7 @@ from enum import StrEnum
 from functools import cached_property
 from typing import NamedTuple
 
-from mesh.base.names import PeerName
+from mesh.base.names import PeerName, host_of
 from mesh.base.status import ConnectionRow
 from mesh.overlay.datapath_selection import PUNCHED_REASON, TCP_PATH, TCP_REASON, DataPathConnection
 from mesh.router import Router
@@ -45,6 +45,11 @@ def list_peer_paths(router: Router) -> list[PeerPath]:
     """Return the paths to all other peers, by name."""
     describe = _PathDescriber(router).describe_path
     return [describe(name) for name in sorted(router.names()) if name != router.ourself]
+
+
+def find_peer_path(router: Router, peer: PeerName) -> PeerPath | None:
+    """Return the path to one other peer; None if it is unknown."""
+    return _PathDescriber(router).describe_path(peer) if peer != router.ourself and router.knows(peer) else None
 
 
 class _PathDescriber:
@@ -89,14 +94,14 @@ class _PathDescriber:
     def _targets(self) -> Mapping[str, ConnectionRow]:
         rows = self._router.connection_maker.status_rows(lambda when: "")
         # Of several targets on one host, a failed one explains more.
-        return {row.address.rpartition(":")[0]: row for row in sorted(rows, key=lambda row: row.state in _FAILED)}
+        return {host_of(row.address): row for row in sorted(rows, key=lambda row: row.state in _FAILED)}
 
     @cached_property
     def _hosts(self) -> Mapping[PeerName, Sequence[str]]:
         router, hosts = self._router, dict[PeerName, list[str]]()
         for entry in router.topology.entries():
             for peer in entry.links.keys() - router.connections.keys() - {router.ourself}:
-                hosts.setdefault(peer, []).append(entry.links[peer].address.rpartition(":")[0])
+                hosts.setdefault(peer, []).append(host_of(entry.links[peer].address))
         return hosts
 
 

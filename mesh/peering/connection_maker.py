@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from mesh.base.context import Context
 from mesh.base.errors import AddressGoneError, PeerTimeoutError
-from mesh.base.names import PeerName
+from mesh.base.names import PeerName, host_of
 from mesh.base.status import ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
-from mesh.peering.discovery import Discovery, host_of, with_port
+from mesh.peering.discovery import Discovery, with_port
 from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter

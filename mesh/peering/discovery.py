@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from itertools import islice
 
 from mesh.base.context import Context
-from mesh.base.names import PeerName
+from mesh.base.names import PeerName, host_of
 from mesh.peering.targets import Target, TargetState
 from mesh.topology.links import ListedLink, links_to
 from mesh.topology.local_router import LocalRouter
@@ -125,11 +125,6 @@ class Discovery:
 def _is_newer(degree: int, other_degree: int) -> bool:
     """Whether a router has so few links, compared with another, that it must have just joined."""
     return 2 * degree + 2 < other_degree
-
-
-def host_of(address: str) -> str:
-    """The host part of `ip:port` or `[ip6]:port`."""
-    return address.rpartition(":")[0].strip("[]")
 
 
 @lru_cache(maxsize=8192)

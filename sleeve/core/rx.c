@@ -259,7 +259,7 @@ static void handle_frames(rx *r, session *s, const struct sockaddr_storage *from
     counter_add(s->counts, FRAMES_IN, frame_count);
 }
 
-/* Pass a datagram of NAT traversal to Python. Returns false if it lacks our token, which strangers do not know. */
+/* Pass a datagram of NAT traversal to Python. Returns false if it lacks our token, which only members know. */
 static bool divert_datagram(core *c, const struct sockaddr_storage *from, const uint8_t *data, uint32_t size)
 {
     uint64_t token = __atomic_load_n(&c->token, __ATOMIC_RELAXED);

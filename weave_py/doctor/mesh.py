@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
+from mesh.base.names import host_of
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, Severity, abbreviate_names, error, pluralize, warning
 from weave_py.host.containers.pod_port import parse_pod_alias, replace_container_ids
@@ -107,7 +108,7 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
 def _is_in_overlay(host: CheckedHost, address: str) -> bool:
     ipam = host.sections.get("IPAM")
     try:
-        ip = ip_address(address.rpartition(":")[0].strip("[]"))
+        ip = ip_address(host_of(address))
     except ValueError:
         return False
     return ipam is not None and any(ip in ip_network(text) for text in (ipam.get("Range"), ipam.get("Range6")) if text)

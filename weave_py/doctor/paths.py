@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
+from mesh.base.names import host_of
 from mesh.nat.status import SAME_NAT_REASON
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, abbreviate_names, warning
@@ -38,7 +39,7 @@ def find_lossy_links(host: CheckedHost) -> Iterator[Finding]:
     """Links in use that lose probes."""
     for path in _list_paths(host):
         if path["Kind"] in ("direct", "punched") and (loss := path["Loss"] or 0.0) >= _LOSSY:
-            address = path["Address"].rpartition(":")[0].strip("[]")
+            address = host_of(path["Address"])
             yield warning(
                 f"the link to {_format_label(path)} loses {loss:.0%} of its probes, there and back",
                 f"check for a saturated uplink or a faulty hop: mtr --udp {address}; routes do not avoid lossy links",

@@ -30,7 +30,8 @@ from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, POD, Kind
 from weave_py.npc.model.cluster import DirtyKeys, Model
 from weave_py.npc.model.objects import Document
-from weave_py.npc.model.verdict import Connection, Verdict, judge
+from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.slices import iterate_in_slices
 from weave_py.npc.timing import TIMING
 
 # A change of up to this many elements is written on the event loop, since starting a thread would cost more.
@@ -402,12 +403,7 @@ class Controller:
             await self.commit()
         return differences
 
-    # --- verdicts ---
-
-    def judge(self, connection: Connection, *, audit: bool = False) -> Verdict:
-        """Evaluate the policies with this node's options; with `audit`, as if the audited ones were enforced."""
-        options = self._options
-        return judge(self.model, connection, multicast=options.multicast, closed=options.closed, audit=audit)
+    # --- DNS names ---
 
     async def refresh_learned(self) -> None:
         """Copy the addresses of DNS names from the kernel to the model. Raises NftError."""
@@ -450,15 +446,12 @@ class Controller:
         )
         # In this order, every address that a listed connection was allowed by name is known.
         await self.refresh_learned()
-        denied, slice_started = set(), time.monotonic()
-        for flow in {entry.flow for entry in known}:
-            if self._is_link_local_bypass(flow, node_addresses, bridge_addresses) or not self._is_allowed(
-                flow, node_addresses
-            ):
-                denied.add(flow)
-            if time.monotonic() - slice_started > _REVIEW_SLICE_S:
-                await asyncio.sleep(0)
-                slice_started = time.monotonic()
+        denied = {
+            flow
+            async for flow in iterate_in_slices({entry.flow for entry in known}, _REVIEW_SLICE_S)
+            if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
+            or not self._is_allowed(flow, node_addresses)
+        }
         if stale := [entry for entry in known if entry.flow in denied]:
             cut = await asyncio.to_thread(flows.terminate_flows, stale, node_addresses)
             self.statistics.flows_cut += cut
@@ -482,7 +475,8 @@ class Controller:
         """Whether policy allows a connection. Between this node and its pods, only cluster policies apply."""
         if flow.source in node_addresses:
             return True
-        verdict = self.judge(Connection(flow.source, flow.destination, flow.protocol, flow.port))
+        connection = Connection(flow.source, flow.destination, flow.protocol, flow.port)
+        verdict = judge(self.model, connection, multicast=self._options.multicast, closed=self._options.closed)
         source = verdict.egress.pod
         is_remote = source is not None and source.node != self.node
         if flow.destination in node_addresses:

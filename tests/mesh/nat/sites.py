@@ -10,10 +10,9 @@ from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
-from mesh.base.names import PeerName, address_text
+from mesh.base.names import PeerName, address_text, host_of
 from mesh.nat.interfaces import Address
 from mesh.peering.connection_maker import DirectPeer
-from mesh.peering.discovery import host_of
 from mesh.session.connection import Connection
 from tests.mesh.sim import Network, Node, SimWire
 

@@ -11,7 +11,7 @@ from ipaddress import ip_address, ip_interface, ip_network
 
 from dns.clients import HostNetworks, Network
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from mesh.peering.discovery import host_of
+from mesh.base.names import host_of
 from mesh.topology.peers import Topology
 from weave_py.ipam.ranges import Subnet
 

@@ -21,7 +21,7 @@ from mesh.base.timers import interval_scale, until_aligned_tick
 from mesh.gossip.replication import Replica
 from mesh.overlay.datapath_selection import TCP_PATH, DataPathConnection
 from mesh.overlay.interfaces import Forwarder
-from mesh.overlay.peer_paths import PeerPath, list_peer_paths
+from mesh.overlay.peer_paths import PeerPath, find_peer_path
 from mesh.topology.peers import PeerEntry
 from mesh.topology.relays import RelayChooser
 from weave_py import __version__
@@ -221,7 +221,7 @@ class MeshMonitor:
 
     def find_path(self, peer: PeerName) -> PeerPath | None:
         """How frames reach a peer; None if it is unknown."""
-        return next((path for path in list_peer_paths(self._service.router) if path.peer == peer), None)
+        return find_peer_path(self._service.router, peer)
 
     def _record_events(self, fields: Fields, now: float) -> None:
         """Record the changes since the last tick as events."""

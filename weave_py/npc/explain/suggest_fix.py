@@ -10,7 +10,7 @@ from typing import Any
 
 from weave_py.npc.explain.reasons import explain_mismatch
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
 from weave_py.npc.model.policy import Policy
 from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Connection, Side
@@ -23,7 +23,6 @@ _VOLATILE_LABELS = (
     "apps.kubernetes.io/pod-index",
 )
 _SECTIONS = {Direction.INGRESS: ("ingress", "from"), Direction.EGRESS: ("egress", "to")}
-_METADATA_NAME = "kubernetes.io/metadata.name"
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +82,7 @@ def _propose_peer(model: Model, policy: Policy, address: bytes) -> dict[str, Any
         return {"ipBlock": {"cidr": f"{ip}/{ip.max_prefixlen}"}}
     peer: dict[str, Any] = {"podSelector": {"matchLabels": _stable_labels(pod)}}
     if pod.namespace != policy.namespace:
-        match_labels = {_METADATA_NAME: pod.namespace} if _METADATA_NAME in labels else dict(labels)
+        match_labels = {NAMESPACE_LABEL: pod.namespace} if NAMESPACE_LABEL in labels else dict(labels)
         peer["namespaceSelector"] = {"matchLabels": match_labels}
     return peer
 

@@ -11,12 +11,12 @@ from sys import intern
 from typing import NamedTuple
 
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.flows.records import NAMESPACE_LABEL, Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.records import Endpoint, EndpointKind, FlowRecord
 from weave_py.npc.flows.wire import MAX_TEXT
 from weave_py.npc.flows.workloads import identify_workload
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import ClusterPolicy
-from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
 from weave_py.npc.model.policy import NamedPort, Policy
 from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Connection, Ends, Exemption, judge

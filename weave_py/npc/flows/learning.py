@@ -12,8 +12,9 @@ from hashlib import blake2b
 from ipaddress import ip_network
 from typing import Any, NamedTuple
 
-from weave_py.npc.flows.records import NAMESPACE_LABEL, OTHER_PORTS, Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.records import OTHER_PORTS, Endpoint, EndpointKind, FlowRecord
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
+from weave_py.npc.model.objects import NAMESPACE_LABEL
 from weave_py.npc.model.traffic import PortRange, Protocol
 
 LEARNED = "weave.works/learned"

@@ -10,7 +10,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import Iterable
 from pathlib import Path
 from typing import TypeVar
 
@@ -26,18 +26,9 @@ from weave_py.npc.flows.history import Coverage, FlowHistory
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.kernel import bridge
 from weave_py.npc.model.cluster import DirtyKeys
+from weave_py.npc.slices import iterate_in_slices
 
 T = TypeVar("T")
-
-
-async def iterate_in_slices(items: Iterable[T]) -> AsyncIterator[T]:
-    """Yield items, and let other tasks run at short intervals: a starting pod must not wait for this work."""
-    slice_started = time.monotonic()
-    for item in items:
-        yield item
-        if time.monotonic() - slice_started > TIMING.time_slice:
-            await asyncio.sleep(0)
-            slice_started = time.monotonic()
 
 
 class _Pace:
@@ -170,7 +161,7 @@ class FlowRecorder:
         sightings.sort(key=lambda sighting: (sighting.packets, -sighting.at))
         self._waiting = []
         try:
-            async for sighting in iterate_in_slices(_drain_list(sightings)):
+            async for sighting in iterate_in_slices(_drain_list(sightings), TIMING.time_slice):
                 if sighting.packets and attribution.must_wait(sighting, now):
                     self._waiting.append(sighting)
                 else:

@@ -11,8 +11,6 @@ from weave_py.npc.kernel.packet import NAMES as PROTOCOL_NAMES
 MAX_RECORDS = 20_000
 # In a key, it stands for all ports that have no record of their own.
 OTHER_PORTS = -1
-# The API server gives each namespace this label, with its name.
-NAMESPACE_LABEL = "kubernetes.io/metadata.name"
 
 
 class EndpointKind(StrEnum):

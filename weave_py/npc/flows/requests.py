@@ -18,13 +18,14 @@ from weave_py.npc.controller import Controller
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
 from weave_py.npc.flows.gathering import FlowQuery
-from weave_py.npc.flows.recorder import FlowRecorder, iterate_in_slices
+from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
 from weave_py.npc.model.cluster_policy import ClusterPolicy
 from weave_py.npc.model.policy import Policy
 from weave_py.npc.server import Request, RequestError
+from weave_py.npc.slices import iterate_in_slices
 
 FLOW_TOPICS = ("flows", "nodes", "try", "workloads")
 _MAX_PENDING_PAGES = 16
@@ -68,7 +69,7 @@ class FlowRequests:
         )
 
     async def _await_page(self, query: FlowQuery) -> dict[str, object]:
-        """A reading after a scan, or an audit with many rules, can take longer than the asker waits."""
+        """A reading after a scan, or an audit with many rules, can take longer than the client waits."""
         if self._recorder is None:
             raise RequestError("it counts no flows (--flows=false)")
         if self._controller.cleared:
@@ -118,7 +119,7 @@ class FlowRequests:
     async def _try_policies(self, documents: Any, records: list[FlowRecord]) -> list[tuple[int, str]]:
         policies = [
             replace(_POLICY_PARSERS[document["kind"]](document), audit=False)
-            async for document in iterate_in_slices(documents)
+            async for document in iterate_in_slices(documents, TIMING.time_slice)
         ]
         before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
         return list((await self._find_changes(records, before, after, policies)).items())
@@ -132,7 +133,7 @@ class FlowRequests:
         workloads = WorkloadIndex(self._model)
         return {
             index: decision.rule
-            async for index, record in iterate_in_slices(enumerate(records))
+            async for index, record in iterate_in_slices(enumerate(records), TIMING.time_slice)
             if not namespaces.isdisjoint((None, record.key.source.namespace, record.key.destination.namespace))
             and (decision := workloads.find_change(record, before, after))
         }

@@ -101,7 +101,7 @@ def terminate_flows(denied: Collection[TrackedFlow], node_addresses: Collection[
 
 
 def unblock_node_replies() -> None:
-    """Remove the base chain that all packets of this node pass, once no rule guards the node. Raises NftError."""
+    """Remove the base chain that all packets of this node pass, once no rule can deny the node. Raises NftError."""
     if _NODE_CHAIN in list_chains(TABLE):
         with Transaction(TABLE) as change:
             change.delete_chain(_NODE_CHAIN)

@@ -201,9 +201,6 @@ class Model:
         )
         return {pattern for kind in policies for policy in kind for pattern in policy.name_patterns}
 
-    def has_audited_policies(self) -> bool:
-        return any(policy.audit for kind in (self.policies, self.cluster_policies) for policy in kind.values())
-
     def list_faults(self) -> dict[str, str]:
         """What is invalid in each policy that has a fault."""
         faults = {str(policy): (policy.error, *policy.faults) for policy in self.policies.values()}

@@ -14,6 +14,8 @@ from weave_py.npc.model.traffic import Protocol
 Document = Mapping[str, Any]
 PodKey = tuple[str, str]
 
+# The API server gives each namespace this label, with its name.
+NAMESPACE_LABEL = "kubernetes.io/metadata.name"
 _FINISHED_PHASES = ("Succeeded", "Failed")
 _PROTOCOLS = {protocol.name: protocol for protocol in Protocol}
 # This annotation holds the UID of a static pod. The API server shows a mirror pod, which has another UID.
