@@ -61,6 +61,8 @@ class _PeerState:
     worked_at: float = -inf
     opening_ttl: int = _OPENING_TTLS[0]
     reason: str = ""
+    # Whether we were behind NAT when the last attempt began.
+    was_behind_nat: bool = False
     wants_encryption: bool = False
     # Whether an offer, an answer or a refusal has come from the peer.
     has_extension: bool = False
@@ -141,7 +143,12 @@ class HolePunching:
         return {link.connection: link.checks.mapped for link in links if link.connection and link.checks.mapped}
 
     def explain_failure(self, name: PeerName) -> str:
-        reason = self._peers[name].reason if name in self._peers else ""
+        """Return why a peer has no punched link; empty if none is needed, since no attempt would update the reason."""
+        state, degree = self._peers.get(name), self._config.mesh_degree
+        has_left_nat = state is not None and state.was_behind_nat and not self._own.status.behind_nat
+        if has_left_nat or (degree is not None and len(self._router.connections) >= degree):
+            return ""
+        reason = "" if state is None else state.reason
         return reason or ("hole punching is in progress" if name in self._attempts or name in self._links else "")
 
     # --- choosing peers ---
@@ -335,6 +342,7 @@ class HolePunching:
         if not self._had_link(state):
             state.opening_ttl = _OPENING_TTLS[state.attempts % len(_OPENING_TTLS)]
         state.attempts += 1
+        state.was_behind_nat = bool(self._own.status.behind_nat)
         self.revision += 1
         return attempt
 

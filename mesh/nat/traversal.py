@@ -91,7 +91,7 @@ class NatTraversal:
 
     @property
     def revision(self) -> int:
-        """A number that grows whenever `status` or `explain_missing_link` may have a new result."""
+        """A number that grows whenever `status` or `explain_missing_link` may change while the connections stay."""
         return self._status_changes + (0 if self._punching is None else self._punching.revision)
 
     def is_translated(self, neighbour: PeerName) -> bool:

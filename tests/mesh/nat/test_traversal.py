@@ -246,6 +246,29 @@ def test_punched_links_count_towards_the_mesh_degree() -> None:
     assert 3 <= min(degrees) <= max(degrees) <= 6
 
 
+def test_failure_is_not_reported_once_the_mesh_degree_is_reached() -> None:
+    sites = Sites()
+    _, one, other = sites.start_star(Nat.SYMMETRIC, Nat.SYMMETRIC, mesh_degree=2)
+    assert sites.clock.run(30, lambda: explain(one, other).startswith("hole punching failed"))
+    second_hub = sites.add_host(mesh_degree=2)
+    one.join(second_hub)
+    assert sites.await_link(one, second_hub, "tcp", 5)
+    assert (one.describe_link(other), explain(one, other)) == ("none", "")
+
+
+def test_failure_is_not_reported_once_the_host_has_left_its_nat() -> None:
+    sites = Sites()
+    hub, one = sites.start_star(KEEP)
+    other = sites.add_host(KEEP, nat_traversal=False, discovery=False)
+    other.join(hub)
+    assert sites.clock.run(30, lambda: explain(one, other) == "NAT traversal is off at the peer")
+    private, one.host, one.gateway = one.host, one.list_gateways()[0].host, None
+    sites.members[one.host] = one
+    one.router.on_addresses_changed({private})
+    assert sites.clock.run(30, lambda: one.router.nat.status().behind_nat is False)
+    assert (one.describe_link(other), explain(one, other)) == ("none", "")
+
+
 def test_hopeless_pair_backs_off_without_a_log_line_or_a_topology_change(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "sim")
     sites = Sites()
