@@ -181,7 +181,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         passwords,
         BridgeWatch(datapaths.bridge_shape, exposure, restorers, service.on_address_changed, log),
         OldRulesCleanup(bridge, settings.expect_npc, log),
-        MonitorComponent(monitor),
+        MonitorComponent(monitor, journal),
         doctor,
         Heap(),
         supervisor,

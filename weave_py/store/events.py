@@ -38,12 +38,12 @@ class EventTable:
     def __init__(self, file: StateFile) -> None:
         self._file = file
 
-    def add(self, rows: Sequence[StoredEvent], now: float) -> bool:
+    def add(self, rows: Sequence[StoredEvent], now: float, *, force: bool = False) -> bool:
         """Store events, and delete the oldest ones. Returns False if the file is busy; then call again.
 
-        Raises StoreError.
+        With `force`, they are written to a busy file too. Raises StoreError.
         """
-        if time.monotonic() - self._file.committed_at < TIMING.idle_before_events:
+        if not force and time.monotonic() - self._file.committed_at < TIMING.idle_before_events:
             return False
         free = os.statvfs(os.path.dirname(self._file.path) or ".")
         if free.f_bavail * free.f_frsize < _MIN_FREE_BYTES:

@@ -1,5 +1,7 @@
 """The events that follow from two states, and the table that stores them."""
 
+import asyncio
+import logging
 import sqlite3
 import threading
 import time
@@ -10,7 +12,9 @@ import pytest
 from mesh.base.names import PeerName
 from tests.disks import fill, small_disk
 from tests.weave_py.monitor.synthetic import SyntheticMesh
-from weave_py.daemon.monitor.journal import merge_events, query_nodes
+from weave_py.daemon.components.monitor import MonitorComponent
+from weave_py.daemon.monitor import journal as journal_module
+from weave_py.daemon.monitor.journal import Journal, merge_events, query_nodes
 from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.store import events
 from weave_py.store.events import EventTable, StoredEvent
@@ -113,6 +117,42 @@ def test_events_yield_to_other_commits(tmp_path: Path) -> None:
         reader.start()
         reader.join(30)
     assert [row.text for row in found] == ["up"]
+    store.close()
+
+
+async def test_stop_stores_waiting_events_although_the_file_is_busy(tmp_path: Path) -> None:
+    store = Store(f"{tmp_path}/")
+    table = EventTable(store.file)
+    journal = Journal(table, logging.getLogger("test"))
+    journal.record([StoredEvent(time.time(), "link", "b", "down")])
+    store.set_direct_peers(["10.0.0.1"])
+    await MonitorComponent(SyntheticMesh(1), journal).stop()
+    assert [row.text for row in table.read(0, 9)] == ["down"]
+    store.close()
+
+
+async def test_stop_during_a_write_stores_each_event_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal_module, "TIMING", journal_module.TIMING._replace(journal_flush=0))
+    written, may_return = threading.Event(), threading.Event()
+
+    class SlowTable(EventTable):
+        def add(self, rows, now, *, force=False):
+            super().add(rows, now, force=True)
+            written.set()
+            return may_return.wait(30)
+
+    store = Store(f"{tmp_path}/")
+    table = SlowTable(store.file)
+    journal = Journal(table, logging.getLogger("test"))
+    journal.record([StoredEvent(time.time(), "link", "b", "up")])
+    task = asyncio.create_task(journal.run())
+    assert await asyncio.to_thread(written.wait, 30)
+    journal.record([StoredEvent(time.time(), "link", "b", "down")])
+    task.cancel()
+    await asyncio.wait([task])
+    may_return.set()
+    await journal.write_waiting(force=True)
+    assert [row.text for row in table.read(0, 9)] == ["up", "down"]
     store.close()
 
 

@@ -2,6 +2,7 @@
 
 from weave_py.daemon.component import Component, Tasks
 from weave_py.daemon.monitor import routes as monitor_routes
+from weave_py.daemon.monitor.journal import Journal
 from weave_py.daemon.monitor.service import MeshMonitor
 from weave_py.http.messages import Routes
 from weave_py.status.agreement import SubjectDigest
@@ -10,8 +11,12 @@ from weave_py.status.agreement import SubjectDigest
 class MonitorComponent(Component):
     """The monitor opens its gossip channel in its first task, so that it does not delay the router's start."""
 
-    def __init__(self, monitor: MeshMonitor) -> None:
+    def __init__(self, monitor: MeshMonitor, journal: Journal) -> None:
         self._monitor = monitor
+        self._journal = journal
+
+    async def stop(self) -> None:
+        await self._journal.write_waiting(force=True)
 
     def list_tasks(self) -> Tasks:
         return self._monitor.tasks()

@@ -37,6 +37,8 @@ class Journal:
         self._has_waiting = asyncio.Event()
         # Reads use at most one thread, since IPAM needs the others for its commits.
         self._reading = asyncio.Lock()
+        self._writing = asyncio.Lock()
+        self._logged_error = ""
         # Called with each new event, also if none is stored.
         self.on_event: Callable[[StoredEvent], None] = lambda event: None
 
@@ -52,18 +54,25 @@ class Journal:
 
     async def run(self) -> None:
         """Write the queued events in batches, until cancelled."""
-        logged_error = ""
         while self._table is not None:
             await self._has_waiting.wait()
             await asyncio.sleep(TIMING.journal_flush)
+            # A cancellation does not stop the thread, so the batch must still leave the queue.
+            await asyncio.shield(self.write_waiting())
+
+    async def write_waiting(self, *, force: bool = False) -> None:
+        """Write the queued events. Without `force`, they stay queued while the state file is busy."""
+        async with self._writing:
+            if self._table is None or not self._waiting:
+                return
             batch = list(self._waiting)
             try:
-                written = await asyncio.to_thread(self._table.add, batch, time.time())
-                logged_error = ""
+                written = await asyncio.to_thread(self._table.add, batch, time.time(), force=force)
+                self._logged_error = ""
             except (StoreError, OSError) as error:
-                if str(error) != logged_error:
+                if str(error) != self._logged_error:
                     self._log.warning("cannot store events: %s", error)
-                logged_error, written = str(error), False
+                self._logged_error, written = str(error), False
             if written:
                 for row in batch:
                     # The full queue may have dropped some events meanwhile.
