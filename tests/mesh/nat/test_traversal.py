@@ -264,6 +264,11 @@ def test_failure_is_not_reported_once_the_host_has_left_its_nat() -> None:
     assert sites.clock.run(30, lambda: explain(one, other) == "NAT traversal is off at the peer")
     private, one.host, one.gateway = one.host, one.list_gateways()[0].host, None
     sites.members[one.host] = one
+    # A connection from the new address comes first, since a host without any forgets its peers.
+    second_hub = sites.add_host()
+    second_hub.join(hub)
+    assert sites.await_link(one, second_hub, "tcp", 10)
+    sites.clock.run(2)
     one.router.on_addresses_changed({private})
     assert sites.clock.run(30, lambda: one.router.nat.status().behind_nat is False)
     assert (one.describe_link(other), explain(one, other)) == ("none", "")
