@@ -325,6 +325,12 @@ def test_leave_goes_on_without_a_gateway_and_keeps_crds_that_others_use(plugin: 
     assert ["corefile", "remove", "--domain=clusterset.local"] in [call[-3:] for call in plugin.calls]
 
 
+@pytest.mark.parametrize("gateway", ["", "secret"])
+def test_leave_reports_that_a_cluster_without_gateways_is_not_joined(plugin: Plugin, gateway: str) -> None:
+    code, output, _ = plugin.run("cluster", "leave", GATEWAY=gateway, COREFILE=". {}")
+    assert (code, "not joined to any other" in output) == (0, not gateway)
+
+
 def test_leave_deletes_every_kind_that_joining_creates(plugin: Plugin) -> None:
     planned = test_cluster_commands.plan("invite --name west")
     assert planned is not None and plugin.run("cluster", "leave", IMAGE_TEST="1", COREFILE=". {}")[0] == 0
