@@ -20,6 +20,7 @@ from pathlib import Path
 
 from lab.net import LabError, Underlay, run
 from lab.router import RANGE, peer_name, wait_until
+from tests.unprivileged import NEEDS_ROOT
 
 CACHE = Path(os.environ.get("WEAVE_TEST_PACKAGES", "/var/tmp/weave-packages"))
 _IMAGE = "busybox"
@@ -86,6 +87,9 @@ def engine_path() -> str:
 @functools.cache
 def missing() -> str:
     """What tests with an engine lack here; empty if nothing."""
+    # Another user must not download into the cache, from which root runs programs.
+    if os.geteuid() != 0:
+        return NEEDS_ROOT
     programs = [name for name in ("containerd", "runc") if shutil.which(name) is None]
     if programs:
         return f"not installed: {', '.join(programs)}"

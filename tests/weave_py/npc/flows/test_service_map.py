@@ -15,7 +15,8 @@ from tests.weave_py.npc.flows.samples import UDP, make_page, make_record
 from weave_py.daemon.monitor import routes
 from weave_py.npc.flows.records import ALIAS, Endpoint, EndpointKind
 
-pytestmark = needed
+# The router shows flows only to root.
+pytestmark = [needed, pytest.mark.root]
 MARKUP = "<img src=x onerror=document.title='taken'>"
 
 
