@@ -237,6 +237,8 @@ def test_reconciliation_finds_leaked_leases() -> None:
     address = world.core(peer).ledger.leases.get("plain")[0].addr
     assert allocator.reconcile({"c1": []}, 10.0) == ["plain"]
     assert allocator.reconcile({"somebody": [address]}, 20.0) == ["c1"]
+    assert allocator.orphans == [], "one scan may miss a container that is starting"
+    allocator.reconcile({"somebody": [address]}, 20.0)
     assert allocator.orphans == ["c1"]
     allocator.tick(49.0)
     assert world.held_by(peer, "c1")
