@@ -37,8 +37,15 @@ class DeadContainers:
 
         A holder may also be an identifier that belongs to no container; such a holder is only reported.
         """
+        missing = self.confirm_holders(live)
+        for ident in filter(self._leases.is_container, missing):
+            self._died_at.setdefault(ident, now)
+        return missing
+
+    def confirm_holders(self, live: Mapping[str, Iterable[Address]]) -> list[str]:
+        """Cancel the release for the holders that a scan has found, and return the others."""
         in_use = {address for addresses in live.values() for address in addresses}
-        orphans = []
+        missing = []
         for ident, lease in self._leases.owned.items():
             if ident in live:
                 self.mark_alive(ident)
@@ -49,7 +56,5 @@ class DeadContainers:
                 # The address is in use under another identifier, such as a Docker endpoint's, perhaps after a restart.
                 self.mark_alive(ident)
                 continue
-            orphans.append(ident)
-            if lease.is_container:
-                self._died_at.setdefault(ident, now)
-        return orphans
+            missing.append(ident)
+        return missing

@@ -289,6 +289,10 @@ class Ipam:
         """
         return self._allocator.reconcile(live, self._loop.time())
 
+    def confirm_holders(self, live: Mapping[str, Iterable[Address]]) -> None:
+        """Keep the addresses of the holders that an incomplete scan has found, even if an earlier one missed them."""
+        self._allocator.containers.confirm_holders(live)
+
     def nickname(self, name: PeerName) -> str:
         """The nickname of a peer, also of an unreachable owner; empty if unknown."""
         return self._allocator.nicknames.get(name)

@@ -130,10 +130,12 @@ class LocalContainers(Component):
             dns.watched.clear()
         attached = await asyncio.to_thread(discovery.scan_bridge, self._bridge, self._proc)
         await asyncio.to_thread(discovery.disable_hairpin, attached)
+        live = _index_addresses(attached)
         # A port whose namespace is not visible may belong to any container, so none counts as gone.
         if await asyncio.to_thread(list_undiscovered_ports, self._bridge, attached):
+            if self._ipam is not None:
+                self._ipam.service.confirm_holders(live)
             return
-        live = _index_addresses(attached)
         if self._ipam is not None:
             self._ipam.service.reconcile(live)
         containers = live.keys() - {EXPOSED}
