@@ -4,12 +4,13 @@ import contextlib
 import secrets
 import socket
 import struct
+import time
 from collections.abc import Sequence
 from ipaddress import ip_address
 
 from weave_py.cli.address_arguments import is_plain_address
 from weave_py.cli.addresses import BRIDGE, delete_names, identify_container, register_name, run_as_root
-from weave_py.cli.client import CliError, NotServedError, SynopsisError, build_path, call_router
+from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, build_path, call_router
 from weave_py.cli.families import fetch_families
 from weave_py.cli.terminal import print_hint, print_result
 from weave_py.cli.timing import TIMING
@@ -82,10 +83,22 @@ def _list_addresses(container_id: str) -> list[str]:
     return [cidr.partition("/")[0] for entry in containers if entry.ident == container_id for cidr in entry.cidrs]
 
 
+def await_dns_address(path: str = "/dns-address") -> str:
+    """Return the address of the router's DNS server, which gets one shortly after the ring exists. Raises CliError."""
+    deadline = time.monotonic() + TIMING.dns_timeout
+    while True:
+        try:
+            return call_router("GET", path).strip()
+        except CliError as error:
+            if isinstance(error, NoRouterError | NotServedError) or time.monotonic() > deadline:
+                raise
+        time.sleep(TIMING.start_poll_interval)
+
+
 def show_docker_flags() -> int:
     """`weave dns-args`."""
     with contextlib.suppress(NotServedError):
-        domain, server = call_router("GET", "/domain").strip(), call_router("GET", "/dns-address").strip()
+        domain, server = call_router("GET", "/domain").strip(), await_dns_address()
         print(f"--dns={server} --dns-search={domain}", end="")
     return 0
 
@@ -93,7 +106,7 @@ def show_docker_flags() -> int:
 def resolve_name(name: str, *, as_json: bool = False) -> int:
     """`weave dns-lookup`."""
     try:
-        domain, server = call_router("GET", "/domain").strip(), call_router("GET", "/dns-address-port").strip()
+        domain, server = call_router("GET", "/domain").strip(), await_dns_address("/dns-address-port")
     except NotServedError as error:
         raise CliError("DNS is off: the router was started with --no-dns") from error
     fqdn = _qualify_name(name, domain)

@@ -11,7 +11,6 @@ import os
 import shlex
 import subprocess
 import sys
-import time
 from collections.abc import Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from pathlib import Path
@@ -23,9 +22,10 @@ from linux.files import write_atomically
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from weave_py import __version__
 from weave_py.cli.addresses import register_name
-from weave_py.cli.client import CliError, NoRouterError, NotServedError, call_router
+from weave_py.cli.client import CliError, NotServedError, call_router
 from weave_py.cli.cni import warn_without_forwarding
 from weave_py.cli.families import fetch_families
+from weave_py.cli.names import await_dns_address
 from weave_py.cli.podman_options import MAX_METRIC, Document, NetavarkError, Options, create_network, parse_attachment
 from weave_py.cli.timing import TIMING
 from weave_py.cni.dual_stack import DEFAULT_DESTINATIONS
@@ -103,16 +103,12 @@ def _register_names(request: Document, addresses: Sequence[str]) -> list[str]:
 
 
 def _await_dns_server() -> list[str]:
-    """The address of the router's DNS server, which gets one shortly after the first container; none on a timeout."""
-    deadline = time.monotonic() + TIMING.dns_timeout
-    while True:
-        try:
-            return [call_router("GET", "/dns-address").strip()]
-        except CliError as error:
-            if isinstance(error, NoRouterError) or time.monotonic() > deadline:
-                _print_warning(f"the container cannot resolve the mesh's names: {error}")
-                return []
-        time.sleep(TIMING.start_poll_interval)
+    """The address of the router's DNS server; none on a timeout."""
+    try:
+        return [await_dns_address()]
+    except CliError as error:
+        _print_warning(f"the container cannot resolve the mesh's names: {error}")
+        return []
 
 
 def _adjust_routes(interface: str, options: Options, assigned: Sequence[Document], servers: Sequence[str]) -> None:

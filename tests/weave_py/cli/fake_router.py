@@ -28,6 +28,8 @@ class FakeRouter:
     off: set[str] = field(default_factory=set)
     kept_for_dns: set[str] = field(default_factory=set)
     dns_port: int = 53
+    # The number of requests for the DNS server's address that fail because it has none yet.
+    dns_refusals: int = 0
 
     def respond(self, method: str, target: str, body: str) -> Response:
         """Status and body."""
@@ -45,6 +47,9 @@ class FakeRouter:
                 return 200, ""
             case "GET", ["domain"]:
                 return 200, "weave.local."
+            case "GET", ["dns-address" | "dns-address-port"] if self.dns_refusals:
+                self.dns_refusals -= 1
+                return 503, "names are not served yet"
             case "GET", ["dns-address"]:
                 return 200, "127.0.0.1"
             case "GET", ["dns-address-port"]:

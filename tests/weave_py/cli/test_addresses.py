@@ -245,6 +245,13 @@ def test_only_dns_lookup_fails_while_dns_is_off(site: Site) -> None:
     assert site.ok("attach", site.container) == "10.32.0.1\n"
 
 
+def test_dns_commands_wait_until_the_server_has_an_address(site: Site) -> None:
+    site.router.dns_refusals = 1
+    assert site.ok("dns-args") == "--dns=127.0.0.1 --dns-search=weave.local."
+    site.router.dns_refusals, site.router.dns_port = 1, 1
+    assert site.weave("dns-lookup", "web")[2] == "the DNS server at 127.0.0.1:1 does not answer\n"
+
+
 def test_rmpeer_reports_the_addresses_taken_over(site: Site) -> None:
     assert site.ok("rmpeer", "host2", "nosuch") == "131072 IPs taken over from host2\n0 IPs taken over from nosuch\n"
     assert site.weave("rmpeer", "--strict", "nosuch")[0] == 1
