@@ -5,6 +5,7 @@ unchanged. A unit begins with a checksum of its text; one that does not match is
 removed. Completion and the manual page are generated, so they are simply replaced.
 """
 
+import errno
 import hashlib
 import itertools
 import os
@@ -66,7 +67,13 @@ def install_files(root: Path, program: Path) -> Iterator[str]:
         yield from _back_up_edited_unit(path)
         yield from _write_file(path, content)
     for name, generate in _GENERATORS.items():
-        yield from _write_file(root / name, generate().encode())
+        try:
+            yield from _write_file(root / name, generate().encode())
+        except OSError as error:
+            # Image-based distributions have a read-only /usr, and the service does not need these files.
+            if error.errno != errno.EROFS:
+                raise
+            yield f"skipped {root / name}: {error.strerror}"
     if not os.path.lexists(settings := _find_environment_file(root)):
         yield from _write_file(settings, (_TEMPLATES / "weave.env").read_bytes(), PRIVATE_FILE)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.disks import small_disk
 from weave_py.cli import setup_systemd
 from weave_py.cli.client import CliError
 from weave_py.cli.setup_systemd import install_files, remove_files
@@ -41,6 +42,15 @@ def test_installation_is_idempotent_and_removal_leaves_no_file(tmp_path: Path) -
     assert len(list(remove_files(tmp_path))) == len(files)
     assert read_files(tmp_path) == {}
     assert list(remove_files(tmp_path)) == []
+
+
+def test_service_is_installed_without_completion_if_usr_is_read_only(tmp_path: Path) -> None:
+    with small_disk(tmp_path / "usr") as usr:
+        subprocess.run(["mount", "-o", "remount,ro", usr], check=True)
+        assert f"skipped {usr}/local/share/man/man1/weave.1: Read-only file system" in install(tmp_path)
+        assert {SERVICE, SETTINGS} < read_files(tmp_path).keys()
+        assert list(remove_files(tmp_path))
+        assert read_files(tmp_path) == {}
 
 
 def test_only_the_environment_file_is_private_under_a_strict_umask(tmp_path: Path) -> None:
