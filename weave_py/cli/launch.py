@@ -79,9 +79,14 @@ def _lock_run_dir() -> IO[bytes]:
         get_run_dir().mkdir(parents=True, exist_ok=True)
         lock = open(get_run_dir() / LOCK_NAME, "wb", opener=open_private)  # noqa: SIM115
     except OSError as error:
-        raise CliError(f"unable to write {error.filename}: {error.strerror}") from error
+        raise _explain_write_error(error) from error
     fcntl.flock(lock, fcntl.LOCK_EX)
     return lock
+
+
+def _explain_write_error(error: OSError) -> CliError:
+    remedy = "; run 'weave launch' as root" if isinstance(error, PermissionError) and os.geteuid() != 0 else ""
+    return CliError(f"unable to write {error.filename}: {error.strerror}{remedy}")
 
 
 def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *, replacing: bool) -> int:
@@ -239,7 +244,7 @@ def _spawn_router(
             )
         _record_pid(process.pid)
     except OSError as error:
-        raise CliError(f"unable to write {error.filename}: {error.strerror}") from error
+        raise _explain_write_error(error) from error
     return process, log_offset
 
 

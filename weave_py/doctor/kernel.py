@@ -14,7 +14,7 @@ from weave_py.doctor.timing import TIMING
 _MIN_VERSION = (5, 4)
 _SAMPLE_SYSCTL = Path("/proc/sys/net/ipv4/ip_forward")
 _FEATURES = {
-    "tun": (Severity.ERROR, "load the module: modprobe tun"),
+    "tun": (Severity.ERROR, "load the module: modprobe tun; a container also needs the device /dev/net/tun"),
     "bridge": (Severity.ERROR, "load the module: modprobe bridge"),
     "veth": (Severity.ERROR, "load the module: modprobe veth"),
     "nftables": (Severity.ERROR, "load the module: modprobe nf_tables"),

@@ -32,7 +32,7 @@ _REMEDIES = (
     ("Unable to decrypt TCP msg", "the passwords differ: give both the same password"),
     ("no password specificed", "give this router the password that the peer has"),
     ("peer requested an unencrypted", "give the peer the password, or start this router without it"),
-    ("peer names collision", "two hosts have the same peer name: give one of them a --name, or another machine ID"),
+    ("peer names collision", "two hosts have the same peer name: give one of them a --name"),
     ("no working forwarders", "UDP 6783 is blocked between the hosts: open the port on both"),
     ("Connection limit reached", "raise --conn-limit on the peer, or use --mesh-degree"),
     ("Incompatible IP allocation ranges", "launch all hosts with the same --ipalloc-range"),

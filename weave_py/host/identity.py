@@ -27,7 +27,7 @@ class SystemIds(NamedTuple):
 def hashed_name(ids: SystemIds) -> str:
     """Hash the machine's IDs into a peer name. Raises HostError if both are blank."""
     if not ids.machine_id and not ids.product_uuid:
-        raise HostError("All system IDs are blank")
+        raise HostError("All system IDs are blank: run 'systemd-machine-id-setup', or give the router a unique --name")
     digest = bytearray(hashlib.sha256(_SALT + ids.machine_id + ids.product_uuid).digest()[:6])
     digest[0] = digest[0] & ~_MULTICAST_BIT | _LOCAL_BIT
     return bytes(digest).hex(":")

@@ -17,6 +17,14 @@ from weave_py.cli import launch, main
 from weave_py.cli.client import CliError
 
 
+@pytest.mark.parametrize("uid", [0, 1000])
+def test_denied_write_advises_root_only_to_other_users(uid: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: uid)
+    text = str(launch._explain_write_error(PermissionError(13, "Permission denied", "/run/weave")))
+    assert text.startswith("unable to write /run/weave: Permission denied")
+    assert text.endswith("as root") == (uid != 0)
+
+
 def test_launch_stop_and_reset(site: Site) -> None:
     before = ruleset(site.host)
     code, output, errors = site.launch("--password", "hunter2x", "192.0.2.9")

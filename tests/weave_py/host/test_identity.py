@@ -33,7 +33,7 @@ def put(root: Path, path: str, content: bytes) -> None:
 
 
 def test_blank_ids_are_an_error(tmp_path: Path) -> None:
-    with pytest.raises(HostError, match="All system IDs are blank"):
+    with pytest.raises(HostError, match=r"All system IDs are blank: .* --name"):
         derive_peer_name(str(tmp_path), str(tmp_path))
 
 
