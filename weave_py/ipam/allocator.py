@@ -58,8 +58,6 @@ class Allocator:
         self.claims: list[Claim] = []
         self.allocates: list[Allocate] = []
         self.shutting_down = False
-        self.orphans: list[str] = []
-        self._missing_at_last_scan: set[str] = set()
         self.unreachable = UnreachableOwners()
         self.reclaim = TakeoverPolicy(me.name, reclaim)
         self.rebalancer = Rebalancer(me.name)
@@ -321,11 +319,7 @@ class Allocator:
 
     def reconcile(self, live: Mapping[str, Iterable[Address]], now: float) -> list[str]:
         """Schedule the release of leaked addresses; returns the holders that were not found on this host."""
-        missing = self.containers.reconcile(live, now)
-        # An address is allocated before its interface exists, so one scan may miss a container that is starting.
-        self.orphans = [ident for ident in missing if ident in self._missing_at_last_scan]
-        self._missing_at_last_scan = set(missing)
-        return missing
+        return self.containers.reconcile(live, now)
 
     # --- administration ---
 

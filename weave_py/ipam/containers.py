@@ -13,6 +13,7 @@ class DeadContainers:
     def __init__(self, leases: Leases) -> None:
         self._leases = leases
         self._died_at: dict[str, float] = {}
+        self._missed_scans: dict[str, int] = {}
 
     def mark_dead(self, ident: str, now: float) -> None:
         if self._leases.is_container(ident):
@@ -21,6 +22,7 @@ class DeadContainers:
     def mark_alive(self, ident: str) -> None:
         """Cancel the release, since the container runs or has made a request."""
         self._died_at.pop(ident, None)
+        self._missed_scans.pop(ident, None)
 
     def is_dead(self, ident: str) -> bool:
         return ident in self._died_at
@@ -38,9 +40,17 @@ class DeadContainers:
         A holder may also be an identifier that belongs to no container; such a holder is only reported.
         """
         missing = self.confirm_holders(live)
+        self._missed_scans = {ident: self._missed_scans.get(ident, 0) + 1 for ident in missing}
         for ident in filter(self._leases.is_container, missing):
             self._died_at.setdefault(ident, now)
         return missing
+
+    def list_orphans(self) -> list[str]:
+        """Return the holders that the last two scans have not found.
+
+        An address is allocated before its interface exists, so one scan may miss a container that is starting.
+        """
+        return [ident for ident, scans in self._missed_scans.items() if scans > 1 and ident in self._leases.owned]
 
     def confirm_holders(self, live: Mapping[str, Iterable[Address]]) -> list[str]:
         """Cancel the release for the holders that a scan has found, and return the others."""

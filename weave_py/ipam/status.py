@@ -60,7 +60,7 @@ def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
             for peer, seconds in allocator.unreachable.list_absences()
         ]
         or None,
-        "Orphans": allocator.orphans or None,
+        "Orphans": allocator.containers.list_orphans() or None,
         "ShuttingDown": allocator.shutting_down,
     }
 
@@ -91,7 +91,7 @@ def collect_metrics(allocator: Allocator) -> dict[str, float]:
         "weave_ipam_pending_claims": len(allocator.claims),
         "weave_ipam_disputes": len(ledger.disputes()),
         "weave_ipam_withheld_ips": ledger.space.withheld.size,
-        "weave_ipam_orphans": len(allocator.orphans),
+        "weave_ipam_orphans": len(allocator.containers.list_orphans()),
         "weave_ipam_ring_entries": len(ledger.ring.entries),
     }
 

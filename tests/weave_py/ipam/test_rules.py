@@ -231,15 +231,27 @@ def test_requests_of_a_dead_container_are_cancelled() -> None:
     assert waiting not in allocator.allocates
 
 
+def test_orphan_is_not_reported_once_it_is_released_or_found() -> None:
+    world, peer = with_containers()
+    allocator = world.core(peer)
+    for now in (10.0, 20.0):
+        allocator.reconcile({}, now)
+    assert sorted(allocator.containers.list_orphans()) == ["c1", "plain"]
+    allocator.tick(41.0)
+    assert allocator.containers.list_orphans() == ["plain"]
+    allocator.containers.confirm_holders({"plain": []})
+    assert allocator.containers.list_orphans() == []
+
+
 def test_reconciliation_finds_leaked_leases() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
     address = world.core(peer).ledger.leases.get("plain")[0].addr
     assert allocator.reconcile({"c1": []}, 10.0) == ["plain"]
     assert allocator.reconcile({"somebody": [address]}, 20.0) == ["c1"]
-    assert allocator.orphans == [], "one scan may miss a container that is starting"
+    assert allocator.containers.list_orphans() == [], "one scan may miss a container that is starting"
     allocator.reconcile({"somebody": [address]}, 20.0)
-    assert allocator.orphans == ["c1"]
+    assert allocator.containers.list_orphans() == ["c1"]
     allocator.tick(49.0)
     assert world.held_by(peer, "c1")
     allocator.reconcile({"c1": []}, 49.5)
