@@ -5,6 +5,7 @@ kernel removes its routers, mounts and network namespaces however it ends.
 """
 
 import argparse
+import math
 import os
 import shlex
 import shutil
@@ -27,6 +28,7 @@ def _build_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--seed", type=int, required=True)
     add("--steps", type=_parse_count, default=20)
+    add("--minutes", type=_parse_count, default=math.inf)
     add("--longest", type=_parse_count, default=LONGEST_S)
     add("--faults", type=_parse_kinds, default=tuple(Kind))
     add("--hosts", type=int, choices=range(5, 8))
@@ -86,7 +88,7 @@ def main(argv: list[str]) -> int:
         if arguments.isolated_in is None:
             return _run_isolated(argv)
         programs = Programs(arguments.build, arguments.beside_build, weave_net and os.path.abspath(weave_net))
-        return _run_plan(plan, programs, arguments.isolated_in, argv[:-2], strict=arguments.strict)
+        return _run_plan(plan, programs, arguments, argv[:-2])
     except LabError as error:
         print(f"script/chaos: {error}", file=sys.stderr)
         return 2
@@ -104,12 +106,12 @@ def _run_isolated(argv: list[str]) -> int:
     return code
 
 
-def _run_plan(plan: Plan, programs: Programs, directory: Path, argv: list[str], *, strict: bool) -> int:
+def _run_plan(plan: Plan, programs: Programs, arguments: argparse.Namespace, argv: list[str]) -> int:
     for path in ("/run", "/dev/shm"):
         run("mount", "-t", "tmpfs", "chaos", path)
     print(f"seed {plan.seed}: {plan.variant}", flush=True)
     outcomes = []
-    for outcome in Runner(plan, programs, directory, strict=strict).run():
+    for outcome in Runner(plan, programs, arguments.isolated_in, strict=arguments.strict).run(60 * arguments.minutes):
         print(outcome, flush=True)
         outcomes.append(outcome)
     print(f"\n{format_summary(outcomes)}")

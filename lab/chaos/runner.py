@@ -61,20 +61,27 @@ class Runner:
         # The hosts that have used fastdp at some time during the present step.
         self._fastdp: set[int] = set()
 
-    def run(self) -> Iterator[Outcome]:
-        """Form the mesh, as step 0, and execute the steps. Ends early if a mesh does not recover from a violation."""
+    def run(self, seconds: float) -> Iterator[Outcome]:
+        """Form the mesh, as step 0, and execute the steps. One that begins after `seconds` is the last.
+
+        The run also ends if the mesh does not recover from a violation.
+        """
+        deadline = time.monotonic() + seconds
         try:
             for step in (Step(0, (), 0, ()), *self._plan.steps):
                 print(step, flush=True)
                 outcome = Outcome(step)
+                is_last = step.number == len(self._plan.steps) or time.monotonic() >= deadline
                 try:
-                    self._execute_step(step, outcome)
+                    self._execute_step(step, outcome, is_last=is_last)
                 except _NO_ANSWER as error:
                     outcome.record("commands", [f"{type(error).__name__}: {error}"])
                 outcome.record("logs", list(self._inspector.check_logs()))
                 if outcome.violations:
                     self._save_evidence(outcome)
                 yield outcome
+                if is_last:
+                    return
                 unhealed = math.inf in outcome.times.values()
                 if "commands" in outcome.violations or (unhealed and not self._restart_mesh()):
                     print("The mesh is left in an unknown state, so the run ends here.")
@@ -83,7 +90,7 @@ class Runner:
             self._prober.close()
             self._cluster.stop_all()
 
-    def _execute_step(self, step: Step, outcome: Outcome) -> None:
+    def _execute_step(self, step: Step, outcome: Outcome, *, is_last: bool) -> None:
         if step.number % _STEPS_PER_BACKUP == 1:
             for node in self._cluster.nodes.values():
                 node.back_up_state()
@@ -119,7 +126,7 @@ class Runner:
         self._replenish_containers(1)
         self._check_state(outcome, healed)
         if math.inf not in outcome.times.values():
-            self._check_doctor(outcome)
+            self._check_doctor(outcome, on_all_hosts=is_last)
         self._check_frames(outcome, healed, protected)
         outcome.record("leases", self._workload.conflicts)
         self._workload.conflicts = []
@@ -213,12 +220,12 @@ class Runner:
                 self._workload.remove_names(container)
                 outcome.exempt[reason] += 1
 
-    def _check_doctor(self, outcome: Outcome) -> None:
-        """Check the faulty hosts and one more in turn, since the command takes 0.5 s. The last step checks all."""
+    def _check_doctor(self, outcome: Outcome, *, on_all_hosts: bool) -> None:
+        """Check the faulty hosts and one more in turn, since the command takes 0.5 s."""
         step, nodes = outcome.step, self._cluster.nodes
         hosts = {fault.host for fault in step.faults} | {step.number % len(nodes) + 1}
         deadline = time.monotonic() + self._extend_limit(_DOCTOR_LIMIT_S)
-        for host in nodes if step.number == len(self._plan.steps) else sorted(hosts):
+        for host in nodes if on_all_hosts else sorted(hosts):
             while nodes[host].release is Release.CURRENT:
                 orphans = nodes[host].list_allocations().keys() & {container.name for container in self._workload.ended}
                 past = [fault for fault in self._past_faults if fault.host == host]
