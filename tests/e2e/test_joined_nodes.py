@@ -87,6 +87,8 @@ def check_nodes_and_aliases_are_protected(scene: Scene) -> None:
         for address in list_bridge_addresses(nodes, number):
             assert is_reachable(nodes.far, nodes.get_host(number), address) is False
     for family, source in enumerate(("248.16.0.66", "fd48::66")):
+        # Without a neighbour entry, the filter would drop the ARP request and never see the SYN.
+        assert observe_source(server.namespace, client.namespace, client.addresses[family]) == server.addresses[family]
         run_ip(server.namespace, f"addr add {source} dev lo")
         assert not is_reachable(server.namespace, client.namespace, client.addresses[family], bind=source)
         run_ip(server.namespace, f"addr flush dev lo to {source}")
