@@ -62,14 +62,14 @@ class ConnectionMaker:
         # The address on a common LAN that NAT traversal has verified for a peer, with the wait before it is dialled.
         self._verified: dict[PeerName, tuple[str, float]] = {}
         self._verified_before: set[str] = set()
-        # Addresses of the last search that are dialled whatever the degree: verified ones, and those of punched peers.
+        # Addresses of the last search that are dialled whatever the degree: redialled, verified and punched peers.
         self._beyond_degree: set[str] = set()
         # Those that are dialled only to replace a punched link. Their failures are expected, and not shown.
         self._unreported: set[str] = set()
         # Addresses given with a port. A peer that connected to us from such a host may listen on another port.
         self._with_explicit_port: set[str] = set()
-        # Addresses of peers that were lost because this host lost an address, and until when they are redialled.
-        self._redial_until: dict[str, tuple[PeerName, float]] = {}
+        # Addresses of peers that were lost because this host lost an address, and when that happened.
+        self._redials: dict[str, tuple[PeerName, float]] = {}
         self._lost: dict[str, LostConnection] = {}
         self._search_needed = True
         self._next_search = 0.0
@@ -141,7 +141,7 @@ class ConnectionMaker:
 
     def is_direct(self, address: str) -> bool:
         """Whether an address belongs to a direct or redialled peer. Only there a peer of unknown name is accepted."""
-        return address in self._redial_until or any(address in peer.addresses for peer in self._direct_peers.values())
+        return address in self._redials or any(address in peer.addresses for peer in self._direct_peers.values())
 
     def add_verified_address(self, name: PeerName, address: str, *, await_inbound: bool) -> None:
         """Dial an address at which this peer has answered a connectivity check, whenever it has no TCP connection."""
@@ -151,9 +151,9 @@ class ConnectionMaker:
 
     def forget_earlier_addresses(self, name: PeerName) -> None:
         """Stop dialling the peer where it was verified or lost, since either host may have moved to another network."""
-        lost = [address for address, (peer, _) in self._redial_until.items() if peer == name]
+        lost = [address for address, (peer, _) in self._redials.items() if peer == name]
         for address in lost:
-            del self._redial_until[address]
+            del self._redials[address]
         if self._verified.pop(name, None) or lost:
             self.request_search()
 
@@ -175,13 +175,12 @@ class ConnectionMaker:
     def on_local_address_lost(self, connection: Connection) -> None:
         """Plan to redial the peer of this connection, which does not know this host's new address."""
         if not connection.punched and (connection.outbound or self._config.discovery):
-            until = self._scheduler.now() + self._timing.lost_connection_memory
-            self._redial_until[self._listening_address(connection)] = connection.name, until
+            self._redials[self._listening_address(connection)] = connection.name, self._scheduler.now()
 
     def redial_lost_peers(self) -> None:
         """After an address change, dial the peers that were lost with an old address."""
-        if self._redial_until:
-            self._retry_waiting(self._redial_until)
+        if self._redials:
+            self._retry_waiting(self._redials)
             self.request_search()
 
     # --- changes of passwords ---
@@ -227,7 +226,7 @@ class ConnectionMaker:
                 target.silent_since, target.quiet, target.failures = None, False, 0
 
     def on_connected(self, connection: Connection) -> None:
-        self._redial_until.pop(connection.address, None)
+        self._redials.pop(connection.address, None)
         self._lost.pop(self._listening_address(connection), None)
         if (target := self._target_of(connection)) is not None:
             target.state = TargetState.CONNECTED
@@ -320,7 +319,7 @@ class ConnectionMaker:
         if self._config.mesh_degree is None:
             if not self._search_needed:
                 return
-            if now < self._next_search and not self._redial_until:
+            if now < self._next_search and not self._redials:
                 self._evaluation.request(self._next_search - now)
                 return
         self._search_needed = False
@@ -330,14 +329,18 @@ class ConnectionMaker:
         self._with_explicit_port = {
             address for peer in direct_peers if peer.explicit_port for address in peer.addresses
         }
-        self._redial_until = {address: row for address, row in self._redial_until.items() if row[1] > now}
+        oldest = now - self._timing.lost_connection_memory
+        self._redials = {address: row for address, row in self._redials.items() if row[1] > oldest}
         self._lost = {address: lost for address, lost in self._lost.items() if lost.expires_at > now}
         discovered = self._discovery.discover(self._targets) if self._config.discovery else {}
         if self._config.mesh_degree is None:
             # Another router now reaches these addresses, so they may answer us too.
             self._retry_waiting(discovered.keys() - self._discovered)
         self._discovered = set(discovered)
-        self._addresses = discovered | dict.fromkeys((*self.direct_addresses, *self._redial_until), 0.0)
+        self._addresses = discovered | dict.fromkeys((*self.direct_addresses, *self._redials), 0.0)
+        # Until its timeout, a peer that is not redialled keeps a half-open connection and counts it as a neighbour.
+        timed_out = now - self._timing.read_timeout
+        self._beyond_degree = {address for address, (_, lost_at) in self._redials.items() if lost_at > timed_out}
         if self._config.discovery:
             self._add_traversal_addresses()
 
@@ -345,7 +348,7 @@ class ConnectionMaker:
         self._verified = {name: entry for name, entry in self._verified.items() if self._topology.knows(name)}
         verified = dict(entry for name, entry in self._verified.items() if not self._has_tcp_connection(name))
         punched = self._discovery.discover_punched()
-        self._beyond_degree = {*verified, *punched}
+        self._beyond_degree.update(verified, punched)
         self._unreported = punched.keys() - self._addresses.keys() - verified.keys()
         # A host of another site may have had the same private address.
         self._retry_waiting(address for address in verified.keys() - self._verified_before if not verified[address])

@@ -39,6 +39,20 @@ def test_router_with_new_address_reconnects_within_three_seconds(passwords: tupl
         assert stays.router.termination_count == ended + 1, "one interruption, and no second one"
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_mesh_degree_leaves_no_neighbour_with_a_half_open_connection(seed: int) -> None:
+    network = Network(seed)
+    moves, *others = (network.add(number, mesh_degree=3) for number in range(1, 7))
+    for node in others:
+        node.connect([moves])
+    network.clock.run(30)
+    assert len(moves.router.connections) > 3
+    move(network, moves, "10.7.7.7:6783")
+    network.clock.run(3)
+    hosts = {link.remote[0] for node in others if (link := node.router.connections.get(PeerName(1)))}
+    assert hosts == {"10.7.7.7"}
+
+
 def test_loss_of_unused_address_closes_no_connection() -> None:
     network = Network(1)
     one, two = network.add(1), network.add(2)
