@@ -76,6 +76,8 @@ class SleeveForwarder:
         self._oversize: list[tuple[PeerName, PeerName, bytes, bool]] = []
         self._oversize_timer: asyncio.TimerHandle | None = None
         self._refused_at = -inf
+        # The count of "foreign-address" when the peer's address was last learned. Frames may precede the heartbeat.
+        self.foreign_before_move = 0
 
     @property
     def counts(self) -> Mapping[str, int]:
@@ -256,6 +258,7 @@ class SleeveForwarder:
 
     def set_remote(self, remote: Address) -> None:
         self.channel.set_remote(remote)
+        self.foreign_before_move = self.counts.get("foreign-address", 0)
         self._path.on_link_moved(self.peer, remote)
 
     def on_established(self) -> None:
@@ -405,6 +408,7 @@ class SleeveDataPath:
                 "MTUVerified": link.mtu.verified,
                 "FragmentsPass": link.link.fragments_pass,
                 "Counts": dict(sorted(link.counts.items())),
+                "ForeignBeforeMove": link.foreign_before_move,
             }
             for link in self._links.values()
         ]

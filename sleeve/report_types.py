@@ -10,6 +10,7 @@ class SleeveLinkReport(TypedDict):
     MTUVerified: bool
     FragmentsPass: bool
     Counts: dict[str, int]
+    ForeignBeforeMove: int  # the count of "foreign-address" when the peer's address was last learned
 
 
 class SleeveReport(TypedDict):

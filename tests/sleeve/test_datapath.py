@@ -438,8 +438,10 @@ def test_unencrypted_link_accepts_only_its_peers_address(packets: tuple[str, str
         lines = find_log_lines(two, "has another address")
         assert len(lines) == 1
         assert re.search(r"from 127\.0\.0\.[17]:\d+ \(1 so far\)", lines[0]), lines[0]
+        assert two.forwarder.foreign_before_move == 0
         send_frames(outsider, heartbeat)
         await until(lambda: two.forwarder.link.remote == ("127.0.0.7", PORT))
+        assert two.forwarder.foreign_before_move == 8
         send_frames(outsider, frame(100))
         await until(lambda: two.frames)
         assert two.frames == [(1, 2, frame(100))], "a peer that moved is accepted from there"

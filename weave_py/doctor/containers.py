@@ -61,9 +61,9 @@ def find_mac_flooding(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_spoofed_datagrams(host: CheckedHost) -> Iterator[Finding]:
-    """Unencrypted frames with a peer's name from an address that is not the peer's."""
+    """Unencrypted frames with a peer's name from an address that is not the peer's, since the peer last moved."""
     for link in host.sections["Router"].get("Sleeve", {}).get("Links") or ():
-        count = link["Counts"].get("foreign-address", 0)
+        count = link["Counts"].get("foreign-address", 0) - link.get("ForeignBeforeMove", 0)
         if count >= _MIN_DROPS:
             yield warning(
                 f"{count} datagrams with the peer name {link['Peer']} came from another address and were dropped",

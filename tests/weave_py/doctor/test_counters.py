@@ -25,8 +25,8 @@ def router(**parts: Any) -> dict[str, Any]:
     return {"Router": {**captures.report("uniform-3")["Router"], **parts}}
 
 
-def link(count: int) -> dict[str, Any]:
-    return router(Sleeve={"Links": [{"Peer": "0a:1", "Counts": {"foreign-address": count}}]})
+def link(count: int, **fields: int) -> dict[str, Any]:
+    return router(Sleeve={"Links": [{"Peer": "0a:1", "Counts": {"foreign-address": count}, **fields}]})
 
 
 @pytest.mark.parametrize(
@@ -37,6 +37,7 @@ def link(count: int) -> dict[str, Any]:
         (containers.find_mesh_port_drops, {"Exposure": {"Drops": {"to-mesh-ports": 3}}},
          {"Exposure": {"Drops": {"to-mesh-ports": 30}}}, ("30 packets",)),
         (containers.find_spoofed_datagrams, link(9), link(10), ("0a:1", "password")),
+        (containers.find_spoofed_datagrams, link(18, ForeignBeforeMove=18), link(30, ForeignBeforeMove=18), ("12 ",)),
         (http.find_refused_requests, {"HTTP": {"Refused": {"connections": 0}, "ForeignHost": None}},
          {"HTTP": {"Refused": {"connections": 0, "foreign-host": 2}, "ForeignHost": "node.example:80"}},
          ("2 HTTP requests", "--http-names node.example:80".removesuffix(":80"))),
