@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
@@ -94,9 +95,13 @@ def browser() -> Iterator[Page]:
     """A headless browser with an empty profile."""
     options = Options()
     options.binary_location = str(PROGRAM)
-    # As root Chromium has no sandbox; the pages are ours.
-    for argument in ("--headless=new", "--no-sandbox", "--disable-dev-shm-usage", "--disable-gpu", "--hide-scrollbars"):
+    for argument in ("--headless=new", "--hide-scrollbars"):
         options.add_argument(argument)
+    for feature in ("dev-shm-usage", "gpu", "background-networking", "component-update", "sync"):
+        options.add_argument(f"--disable-{feature}")
+    if os.geteuid() == 0:
+        # Chromium refuses to start as root with its sandbox.
+        options.add_argument("--no-sandbox")
     options.set_capability("goog:loggingPrefs", {"browser": "ALL", "performance": "ALL"})
     driver = webdriver.Chrome(options=options, service=Service(str(DRIVER)))
     driver.set_script_timeout(_LIMIT_S)
