@@ -151,10 +151,8 @@ class ConnectionMaker:
 
     def forget_earlier_addresses(self, name: PeerName) -> None:
         """Stop dialling the peer where it was verified or lost, since either host may have moved to another network."""
-        lost = [address for address, (peer, _) in self._redials.items() if peer == name]
-        for address in lost:
-            del self._redials[address]
-        if self._verified.pop(name, None) or lost:
+        was_redialled = self._cancel_redials(name)
+        if self._verified.pop(name, None) or was_redialled:
             self.request_search()
 
     # --- lost connections ---
@@ -181,6 +179,20 @@ class ConnectionMaker:
         """After an address change, dial the peers that were lost with an old address."""
         if self._redials:
             self._retry_waiting(self._redials)
+            self.request_search()
+
+    def _cancel_redials(self, name: PeerName) -> bool:
+        """Stop redialling a peer, and return whether it was being redialled."""
+        addresses = [address for address, (peer, _) in self._redials.items() if peer == name]
+        for address in addresses:
+            del self._redials[address]
+        return bool(addresses)
+
+    def _cancel_failed_redial(self, address: str) -> None:
+        """Leave a peer to discovery if it is in the mesh but not at its last address: it may have moved too."""
+        name, lost_at = self._redials.get(address, (None, inf))
+        if name in self._router.routes.unicast_all and self._scheduler.now() - lost_at >= self._timing.redial_grace:
+            del self._redials[address]
             self.request_search()
 
     # --- changes of passwords ---
@@ -227,6 +239,7 @@ class ConnectionMaker:
 
     def on_connected(self, connection: Connection) -> None:
         self._redials.pop(connection.address, None)
+        self._cancel_redials(connection.name)
         self._lost.pop(self._listening_address(connection), None)
         if (target := self._target_of(connection)) is not None:
             target.state = TargetState.CONNECTED
@@ -240,6 +253,7 @@ class ConnectionMaker:
         """An address did not answer."""
         if self._is_connected(address):
             return
+        self._cancel_failed_redial(address)
         target = self._targets.get(address)
         level = logging.INFO if target is None else self._choose_log_level(target)
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)

@@ -53,6 +53,22 @@ def test_mesh_degree_leaves_no_neighbour_with_a_half_open_connection(seed: int) 
     assert hosts == {"10.7.7.7"}
 
 
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("degree", [None, 3])
+def test_previous_address_is_abandoned_when_both_ends_have_moved(seed: int, degree: int | None) -> None:
+    network = Network(seed)
+    stays, *others = (network.add(number, mesh_degree=degree) for number in range(1, 7))
+    for node in others:
+        node.connect([stays])
+    network.clock.run(30)
+    previous = {node.address for node in others}
+    for number, node in enumerate(others, 2):
+        move(network, node, f"10.7.7.{number}:6783")
+    network.clock.run(20)
+    assert network.agree()
+    assert not previous & {address for node in others for address in node.router.connection_maker.list_errors()}
+
+
 def test_loss_of_unused_address_closes_no_connection() -> None:
     network = Network(1)
     one, two = network.add(1), network.add(2)
