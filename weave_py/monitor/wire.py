@@ -31,6 +31,7 @@ _HEADER = re.compile(rb'{"run":(\d{1,20}),"base":(\d{1,18}),"version":(\d{1,18})
 _TYPICAL_FIELD_BYTES = 100
 # The memory of a field's slot in its map, and the largest field that is interned.
 _SLOT_BYTES, _MAX_INTERNED_BYTES = 40, 640
+_INTERNED_PER_NODE = 128
 # The length limit of a string in a reply. An event contains two fields as JSON, and may quote another.
 _MAX_ANSWER_TEXT = 4096
 # Room for the other members of a reply.
@@ -235,6 +236,12 @@ def _intern_field(items: tuple[Any, ...], *kinds: type) -> FieldValue:
     if sum(map(getsizeof, value)) > _MAX_INTERNED_BYTES or value != items:
         raise _UncachedError
     return items
+
+
+def limit_interned_fields(nodes: int) -> None:
+    """Forget the interned fields if they are too many for a mesh of this size; most are then outdated statistics."""
+    if _intern_field.cache_info().currsize > nodes * _INTERNED_PER_NODE:
+        _intern_field.cache_clear()
 
 
 def _read_field(key: Any, value: Any) -> tuple[str, FieldValue]:

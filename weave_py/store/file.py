@@ -139,6 +139,8 @@ class StateFile:
             try:
                 connection.execute("PRAGMA journal_mode=WAL")
                 connection.execute("PRAGMA synchronous=FULL")
+                # The unit is KiB. Events that are rarely read would fill the default cache of 2 MB.
+                connection.execute("PRAGMA cache_size=-128")
                 if read_schema_version(connection) < LATEST:
                     with _run_transaction(connection):
                         migrate(connection)

@@ -1,8 +1,10 @@
 """Memory that a router has freed goes back to the kernel."""
 
 import asyncio
+import gc
 import subprocess
 import sys
+import weakref
 from types import SimpleNamespace
 
 import pytest
@@ -30,6 +32,23 @@ print(before - resident())
 
 def test_trim_returns_holes_between_live_objects():
     assert int(subprocess.check_output([sys.executable, "-c", _PROGRAM])) > 15_000_000
+
+
+def test_old_reference_cycle_is_collected_only_after_the_heap_has_grown(monkeypatch):
+    class Connection:
+        pass
+
+    blocks = 200_000
+    monkeypatch.setattr(heap, "sys", SimpleNamespace(getallocatedblocks=lambda: blocks))
+    component, connection = heap.Heap(), Connection()
+    connection.owner, reference = connection, weakref.ref(connection)
+    gc.collect()  # This moves it to the oldest generation.
+    del connection
+    component.collect_garbage()
+    assert reference() is not None
+    blocks = 210_000
+    component.collect_garbage()
+    assert reference() is None
 
 
 async def test_heap_is_trimmed_frequently_after_a_busy_minute(monkeypatch):

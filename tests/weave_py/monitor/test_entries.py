@@ -115,3 +115,14 @@ def test_link_fields_are_interned_and_pod_fields_are_not():
     one, other = wire.decode(message).changed, wire.decode(message).changed
     assert one["link:b"] is other["link:b"]
     assert one["pod:a"] is not other["pod:a"]
+
+
+def test_outdated_fields_stay_interned_only_in_a_large_mesh():
+    def receive_field(value):
+        return wire.decode(wire.encode(wire.StateUpdate(1, 0, 1, 1.0, {"link:b": (value,)}))).changed["link:b"]
+
+    first, *_ = map(receive_field, range(1000))
+    wire.limit_interned_fields(1000)
+    assert receive_field(0) is first
+    wire.limit_interned_fields(5)
+    assert receive_field(0) is not first

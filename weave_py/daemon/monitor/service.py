@@ -188,6 +188,7 @@ class MeshMonitor:
         now = self._clock()
         topology = self._service.topology
         self._service.router.refusals[RefusalReason.MONITOR_STATES_REFUSED] = self.store.dropped
+        wire.limit_interned_fields(len(topology))
         if now >= self._next_echo:
             self._next_echo = now + TIMING.echo.for_peers(len(self._list_neighbours()) * interval_scale(len(topology)))
             self._call_later(TIMING.echo_delay, self._send_echoes)
