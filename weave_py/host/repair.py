@@ -11,6 +11,7 @@ import errno
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from fastdp.kernel import interface_name
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import get_link
@@ -178,7 +179,8 @@ def _reattach_port(port: Link, bridge: Link, *, hairpin: bool) -> bool:
 class BridgeEvents:
     """Watches for changes that may call for a repair. Its descriptor is readable when notifications are waiting.
 
-    Any notification sets `changed`; one that may call for a repair also sets `damaged`. The caller resets both.
+    Any notification sets `changed`; one that may call for a repair also sets `damaged`. If a VXLAN device has lost
+    a qdisc or filter, `urgent` is set too: it then delivers frames without any check. The caller resets all three.
     `on_address_changed` is called when any interface of the host may have gained or lost an address.
     """
 
@@ -195,7 +197,7 @@ class BridgeEvents:
         # The buffer holds a batch even if many pods start at once. A user namespace may not enlarge it.
         with contextlib.suppress(PermissionError):
             self._session.reserve_buffers(_BUFFER_BYTES)
-        self.changed, self.damaged = True, False
+        self.changed, self.damaged, self.urgent = True, False, False
 
     def fileno(self) -> int:
         return self._session.fileno()
@@ -219,7 +221,9 @@ class BridgeEvents:
                 self._session.drain()
                 self._history.unfinished.clear()
                 damaged = True
+            elif event.kind in (events.RTM_DELQDISC, events.RTM_DELTFILTER):
+                damaged = True
+                self.urgent |= interface_name(events.parse_ifindex(event)).startswith(external.PREFIX)
             else:
-                damaged |= event.kind in (events.RTM_DELQDISC, events.RTM_DELTFILTER)
                 damaged |= events.parse_deleted_address(event) == shape.bridge
         self.damaged |= damaged

@@ -43,7 +43,7 @@ def watch_interfaces(*other_groups: int) -> Session:
 
 
 def parse_ifindex(event: Notification) -> int:
-    """Return the interface index in a link or address notification; both have it at the same offset."""
+    """Return the interface index in a link, address or tc notification; all have it at the same offset."""
     return int(IFADDRMSG.unpack_from(event.payload)[4])
 
 

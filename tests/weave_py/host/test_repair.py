@@ -148,6 +148,15 @@ def test_address_changes_of_any_interface_are_passed_on(host: str) -> None:
             calls.clear()
 
 
+@pytest.mark.parametrize(("device", "urgent"), [("vxlan-6784", True), ("vethwe-sleeve", False)])
+def test_only_the_lost_qdisc_of_a_vxlan_device_is_urgent(host: str, device: str, urgent: bool) -> None:
+    run("tc", "-n", host, "qdisc", "add", "dev", device, "clsact")
+    with closing(within(host, lambda: BridgeEvents(SHAPE))) as events:
+        run("tc", "-n", host, "qdisc", "del", "dev", device, "clsact")
+        within(host, events.read_events)
+        assert (events.damaged, events.urgent) == (True, urgent)
+
+
 def test_damage_to_the_bridge_is_noticed_by_notification(host: str) -> None:
     events = within(host, lambda: BridgeEvents(SHAPE))
     try:

@@ -15,6 +15,7 @@ from functools import partial
 
 from fastdp.kernel import KernelError
 from linux.errors import HostError
+from mesh.base.rate_limit import TokenBucket
 from mesh.base.timers import until_aligned_tick
 from weave_py.daemon.component import Component, Detail, Report
 from weave_py.daemon.components.exposure import Exposure
@@ -50,6 +51,8 @@ class BridgeWatch(Component):
         self._log = log
         self._repairs: deque[tuple[float, str]] = deque(maxlen=_MAX_REPORTED_REPAIRS)
         self._failures: list[str] = []
+        # A program that undoes each repair must not keep the router busy.
+        self._urgent_repairs = TokenBucket(burst=2, rate=1)
 
     async def run(self) -> None:
         events = BridgeEvents(self._bridge.spec, self._bridge.history, self._on_address_changed)
@@ -60,16 +63,17 @@ class BridgeWatch(Component):
                 if not (events.changed or self._failures):
                     await _read_batch(events)
                 until_check = until_aligned_tick(TIMING.bridge_check, time.time())
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(TIMING.bridge_repair_retry if self._failures else until_check):
-                        while not events.damaged:
-                            await _read_batch(events)
-                await asyncio.sleep(TIMING.bridge_settle)
+                timeout = TIMING.bridge_repair_retry if self._failures else until_check
+                await _read_events_until(events, timeout, lambda: events.damaged)
+                await _read_events_until(events, TIMING.bridge_settle, partial(self._take_urgent_repair, events))
                 # A repair must know which ports are still being created, so notifications are now read at once.
                 events.read_events()
-                events.changed = events.damaged = False
+                events.changed = events.damaged = events.urgent = False
                 with watch_readable(events.fileno(), events.read_events):
                     await self._repair_objects()
+
+    def _take_urgent_repair(self, events: BridgeEvents) -> bool:
+        return events.urgent and self._urgent_repairs.take(time.monotonic())
 
     async def _repair_objects(self) -> None:
         # The lock keeps this from restoring an address that is being removed on purpose.
@@ -97,6 +101,13 @@ class BridgeWatch(Component):
                 "Failures": self.list_failures(),
             }
         }
+
+
+async def _read_events_until(events: BridgeEvents, timeout: float, is_done: Callable[[], bool]) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout):
+            while not is_done():
+                await _read_batch(events)
 
 
 async def _read_batch(events: BridgeEvents) -> None:
