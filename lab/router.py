@@ -27,7 +27,8 @@ from lab.net import Host, LabError, inside, load_factor, run
 
 _HTTP_ADDRESS = "127.0.0.1:6784"
 RANGE = "10.32.0.0/12"
-_RESPONSE_TIMEOUT_S = 10.0
+# An emulated guest needs more, and its load average does not show how busy its host is.
+_RESPONSE_TIMEOUT_S = float(os.environ.get("WEAVE_TEST_RESPONSE", "10"))
 _START_TIMEOUT_S = 60.0
 _CPU_CLOCK = 2
 _FAILOVER = re.compile("link withdrawn|on hold: probes are not answered")
