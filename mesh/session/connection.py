@@ -373,14 +373,23 @@ class Connection:
 
     def send_heartbeat(self) -> None:
         """Send a heartbeat, or close the connection if the peer was silent for too long."""
-        if self._scheduler.now() - self.last_received_at >= self._timing.read_timeout:
-            self.on_timeout()
+        self._enforce_read_timeout()
+        if not self.active:
             return
         self.send(Tag.HEARTBEAT)
         if self.rekeying is not None:
             packets = 0 if self.overlay is None else self.overlay.count_encrypted_packets()
             if self.rekeying.is_due(packets, self._scheduler.now(), self._timing.key_lifetime):
                 self.renew_key()
+
+    def _enforce_read_timeout(self) -> None:
+        """Close a silent connection. It gets its own timer only if the timeout precedes the next heartbeat."""
+        remaining = self.last_received_at + self._timing.read_timeout - self._scheduler.now()
+        if remaining <= 0:
+            self.on_timeout()
+        elif remaining < self._timing.heartbeat:
+            self._cancel_timeout()
+            self._timer = self._scheduler.call_later(remaining, self._enforce_read_timeout)
 
     def _arm_timeout(self, delay: float) -> None:
         self._cancel_timeout()
