@@ -1,4 +1,4 @@
-"""Deviations that do not count as violations, because they are known defects of older routers. Sans-IO.
+"""Deviations that do not count as violations, because an older router or the fault itself causes them. Sans-IO.
 
 Each function returns the reason for the exemption, which is printed, or "" if none applies.
 """
@@ -6,7 +6,7 @@ Each function returns the reason for the exemption, which is printed, or "" if n
 from collections.abc import Collection
 
 from lab.chaos.delivery import Delivery, Traffic
-from lab.chaos.plan import Release, Variant
+from lab.chaos.plan import Fault, Kind, Release, Variant
 
 
 def excuse_duplicate(
@@ -25,6 +25,19 @@ def excuse_duplicate(
     # Without a loop, each other host passes on at most one copy.
     if {duplicate.probe.sender.host, duplicate.receiver.host} <= set(fast) and duplicate.copies < len(variant.hosts):
         return "older routers do not mark flooded unicast, so it may arrive twice while the topology changes"
+    return ""
+
+
+def excuse_unchecked_copy(
+    variant: Variant, duplicate: Delivery, faults: Collection[Fault], healed: float, repair_s: float
+) -> str:
+    """Excuse copies at a host whose RPF check was deleted while a second fault changed the routes.
+
+    The qdisc is deleted at the time `healed`, and the router has `repair_s` seconds to attach its programs again.
+    """
+    unchecked = Fault(Kind.REMOVE_QDISC, duplicate.receiver.host) in faults and len(faults) > 1
+    if unchecked and abs(duplicate.probe.sent - healed) < repair_s and duplicate.copies < len(variant.hosts):
+        return "the fault deleted the program with the RPF check, so redundant copies arrived until the repair"
     return ""
 
 

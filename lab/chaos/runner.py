@@ -38,6 +38,8 @@ _LOAD_MARGIN_S = 5.0
 _SLOW_S = 15.0
 # The time from a topology change until the data paths have the new routes.
 _ROUTES_S = 1.0
+# The time in which a router attaches the deleted programs of its VXLAN device again.
+_REPAIR_S = 0.15
 _TRANSIT_S = 2.0
 _POLL_S = 0.5
 _STEPS_PER_BACKUP = 5
@@ -262,10 +264,12 @@ class Runner:
         lost = [loss for loss in lost if (loss.probe.sender, loss.receiver) in protected]
         outcome.record("unicast without a router", [loss.describe(healed) for loss in lost])
         linked = min(settled, healed + outcome.times["links"] + _ROUTES_S * load_factor())
+        faults, repair_s = outcome.step.faults, _REPAIR_S * load_factor()
         for duplicate in sorted(delivery.find_duplicates(record), key=lambda duplicate: -duplicate.copies):
             unicast = duplicate.probe.traffic is not Traffic.FLOODS
             in_kernel = unicast and (duplicate.probe.sender, duplicate.receiver) in protected
-            if reason := exemptions.excuse_duplicate(variant, duplicate, linked, self._fastdp, protected=in_kernel):
+            reason = exemptions.excuse_duplicate(variant, duplicate, linked, self._fastdp, protected=in_kernel)
+            if reason := reason or exemptions.excuse_unchecked_copy(variant, duplicate, faults, healed, repair_s):
                 outcome.exempt[reason] += 1
             else:
                 outcome.record("duplicates", [duplicate.describe(healed)])

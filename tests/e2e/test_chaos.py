@@ -133,6 +133,21 @@ def test_unicast_copies_are_excused_only_beside_older_routers_before_the_mesh_ha
     assert not exemptions.excuse_duplicate(trio, Delivery(make_flood(), JOB, 2), 11.0, fast)
 
 
+def test_copies_are_excused_only_while_the_receivers_programs_are_being_restored() -> None:
+    trio, flood = replace(PAIR, releases=(Release.CURRENT,) * 3), make_flood()
+    restart, removal = Fault(Kind.STOP, 1), Fault(Kind.REMOVE_QDISC, JOB.host)
+
+    def is_excused(faults=(restart, removal), copies=2, after=0.1):
+        return exemptions.excuse_unchecked_copy(trio, Delivery(flood, JOB, copies), faults, flood.sent - after, 0.15)
+
+    assert is_excused()
+    assert not is_excused(after=0.2)
+    assert not is_excused(after=-0.2)
+    assert not is_excused(copies=3)
+    assert not is_excused(faults=[removal])
+    assert not is_excused(faults=[restart, Fault(Kind.REMOVE_QDISC, 3)])
+
+
 def make_report(other: int) -> dict[str, Any]:
     peers = [{"Name": peer_name(n), "Connections": [{"Name": peer_name(3 - n), "Established": True}]} for n in (1, 2)]
     link = {"State": "established", "Info": f"{peer_name(other)}(host)", "Attrs": {"name": "sleeve", "mtu": 1438}}
