@@ -230,6 +230,14 @@ INLINE int answer_probe(struct __sk_buff *skb, const struct peer *sender, __u32 
     return redirect(sender->device, 0);
 }
 
+// Returns whether the parent of this source has just changed, so that the previous one may have delivered a flood.
+INLINE int is_held_down(__u32 source)
+{
+    __u64 *until = map_lookup(&hold_downs, &source);
+    // The difference wraps around after the deadline. The bound also voids a deadline from another time namespace.
+    return until && *until - now_ns() < SECOND;
+}
+
 INLINE int receive_frame(struct __sk_buff *skb, int bypass)
 {
     struct bpf_tunnel_key key;
@@ -296,7 +304,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
             return drop(NO_KEY);
         return redirect(route->device, 0);
     }
-    if (!from_parent && ((destination & GROUP) || marks_flood(key.tunnel_ttl)))
+    if (((destination & GROUP) || marks_flood(key.tunnel_ttl)) && (!from_parent || is_held_down(from)))
         return drop(DUPLICATE);
     // Unicast that is not a flood is delivered from any neighbour, so that a restart loses nothing and the source may
     // choose its relay. It is not passed on. That of a neighbour on sleeve can only be a copy from an older router.

@@ -29,6 +29,7 @@ _ADDRESS = struct.Struct("=QH2xI")
 _LEARNED = struct.Struct("=6sH")
 # `struct router`: when the daemon last ran, in nanoseconds; a hash of its passwords; its name.
 ROUTER = struct.Struct("=Q8s6s2x")
+_DEADLINE = struct.Struct("=Q")
 _TRAFFIC = struct.Struct("=4Q")
 # `struct cpu`: the counters, the last two frames, then the traffic of every link.
 _COUNTS = struct.Struct("=32Q")
@@ -177,6 +178,11 @@ def sum_frames(traffic: list[bytes]) -> list[tuple[int, int]]:
 
 def mac_key(mac: bytes) -> bytes:
     return mac + b"\0\0"
+
+
+def pack_deadline(until: float) -> bytes:
+    """Encode the end of a hold-down, which is given in seconds of the monotonic clock."""
+    return _DEADLINE.pack(int(until * 1e9))
 
 
 def pack_address(last_seen: float, short_id: int) -> bytes:

@@ -319,7 +319,7 @@ class PerPeerDataPath(VxlanDataPath):
     def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
         for link in self.links():
             link.link.set_hold_cause(HoldCause.MUST_RELAY if self._topology.broadcast(link.peer) else HoldCause.NONE)
-        forwarders = {name: forwarder for name, forwarder, _ in peers if forwarder is not None}
+        forwarders = {peer.name: peer.forwarder for peer in peers if peer.forwarder is not None}
         for device in list(self._devices.values()):
             self._update_bridge_port(device, forwarders)
         return {peer.name for peer in peers if self.floods_to(self.ourself, peer.name)}

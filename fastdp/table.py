@@ -72,6 +72,7 @@ class KernelTable:
         self._addresses: dict[PeerName, bytes] = {}
         # Addresses of the links that have ended since routes were written.
         self._ended: set[bytes] = set()
+        self._hold_downs: dict[int, float] = {}
         self.retention = Retention()
         # Routes and trees from before the latest change of the topology, and when routes were last written.
         self._settled: tuple[dict[int, KernelRoute], dict[int, FloodTree]] = {}, {}
@@ -227,14 +228,18 @@ class KernelTable:
         previous_owners = self.owners
         self._update_short_ids([peer.name for peer in peers])
         desired: dict[int, KernelRoute] = {}
-        for name, forwarder, upstream in peers:
+        hold_downs: dict[int, float] = {}
+        for name, forwarder, upstream, hold_down_until in peers:
             short_id = self._short_ids.get(name)
             if short_id is not None and forwarder is not None and name != self._topology.ourself:
                 route = self._build_route(name, short_id, forwarder)
                 desired[short_id] = route._replace(upstream=self._find_link_index(upstream))
+                if hold_down_until:
+                    hold_downs[short_id] = hold_down_until
                 if short_id not in self._routes:
                     self.retention.readmit(name)
         desired |= self._retain_routes(desired, previous_owners)
+        self._write_hold_downs(hold_downs, desired)
         for short_id in self._routes.keys() - desired.keys():
             self._write_route(short_id, NO_ROUTE)
         for short_id, route in desired.items():
@@ -250,6 +255,17 @@ class KernelTable:
         self._reconcile_addresses()
         retained = self.list_retained()
         return {self.owners[short_id] for short_id in retained.keys() & self.owners if retained[short_id].is_neighbour}
+
+    def _write_hold_downs(self, deadlines: Mapping[int, float], routes: Mapping[int, KernelRoute]) -> None:
+        """Write the deadlines, which must precede the routes. A retained neighbour stays its own parent."""
+        wanted = {
+            short_id: until
+            for short_id, until in deadlines.items()
+            if not (routes[short_id].retained and routes[short_id].is_neighbour)
+        }
+        for short_id, _ in wanted.items() ^ self._hold_downs.items():
+            self._maps["hold_downs"].set(KEY.pack(short_id), maps.pack_deadline(wanted.get(short_id, 0.0)))
+        self._hold_downs = wanted
 
     def _find_link_index(self, neighbour: PeerName | None) -> int:
         address = None if neighbour is None else self._addresses.get(neighbour)

@@ -260,8 +260,8 @@ class NativeTable:
         if not self._path.closed:
             core = self._path.core
             lib.table_begin(core, len(peers))
-            for name, forwarder, upstream in peers:
-                lib.table_add_peer(core, name, self._find_session(forwarder), upstream or UNKNOWN)
+            for name, forwarder, upstream, hold_down_until in peers:
+                lib.table_add_peer(core, name, self._find_session(forwarder), upstream or UNKNOWN, hold_down_until)
             lib.table_commit(core)
         return ()
 

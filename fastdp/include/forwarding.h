@@ -69,6 +69,8 @@ struct map DATA("maps") config = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct config),
 struct map DATA("maps") router = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct router), 1, 0 };
 struct map DATA("maps") peers = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct peer), 4096, 0 };
 struct map DATA("maps") trees = { BPF_MAP_TYPE_HASH, 4, sizeof(struct tree), 4096, BPF_F_NO_PREALLOC };
+// For each source, the time until which its floods are dropped. A deadline, unlike a flag, also ends without the daemon.
+struct map DATA("maps") hold_downs = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u64), 4096, 0 };
 // Permitted senders, with the index of their traffic counters.
 struct map DATA("maps") sources = { BPF_MAP_TYPE_HASH, sizeof(struct host), 4, 8192, BPF_F_NO_PREALLOC };
 struct map DATA("maps") remotes = { BPF_MAP_TYPE_LRU_HASH, 8, sizeof(struct address), 65536, 0 };

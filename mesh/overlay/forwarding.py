@@ -8,7 +8,8 @@ follow the same rules. Frames that their tables do not cover come here:
 
 Floods and unicast frames follow the broadcast tree of the peer that captured them. A host accepts them only from its
 parent in that tree (reverse path forwarding, RPF). Even while routers disagree about the topology, each host has one
-parent, so a frame can neither loop nor arrive twice.
+parent, so a frame can neither loop nor arrive twice. When the parent changes, floods are dropped for a hold-down time,
+since the copy from the new parent may be slower than that from the previous one.
 
 Unicast that was not flooded exists only once, and may have taken a faster relay (`mesh.topology.relays`). It is
 delivered from any neighbour that marks the copies of a flood, but is not passed on.
@@ -155,8 +156,7 @@ class FrameRouter:
             return
         if source == self._ourself and by is not None:
             self.counts["from-ourself"] += 1
-        if flooded and self.writer is not None and self.writer.has_new_parent(source):
-            # Marked copies are queued without an RPF check, and the table has changed since.
+        if by is not None and self._may_be_second_copy(source, frame, flooded=flooded):
             self.counts["duplicate-flood"] += len(split_run(frame))
             return
         from_parent = True
@@ -175,6 +175,15 @@ class FrameRouter:
         target = frame[:6]
         if from_parent and (target[0] & _GROUP or self.macs.owner(target) != self._ourself):
             self._flood_frame(source, frame)
+
+    def _may_be_second_copy(self, source: PeerName, frame: bytes, *, flooded: bool) -> bool:
+        """Return whether the frame is a flood that the previous parent of `source` may have delivered already."""
+        if self.writer is None:
+            return False
+        if flooded:
+            # Marked copies are queued without an RPF check, so their hold-down lasts until the queues have been read.
+            return self.writer.has_new_parent(source)
+        return bool(frame[0] & _GROUP) and self.writer.is_held_down(source)
 
     def on_mac_learned(self, mac: bytes, peer: PeerName) -> None:
         if peer != self._ourself:

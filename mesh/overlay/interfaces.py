@@ -88,12 +88,14 @@ class PeerRoute(NamedTuple):
     """A peer's entry in a forwarding table.
 
     `forwarder` leads to the next hop; with None, the frame router decides. `upstream` is the only neighbour from which
-    frames that the peer captured are accepted (reverse path forwarding, RPF).
+    frames that the peer captured are accepted (reverse path forwarding, RPF). Until `hold_down_until`, in seconds of
+    the monotonic clock, the peer's floods are dropped, since the previous `upstream` may have delivered them already.
     """
 
     name: PeerName
     forwarder: Forwarder | None
     upstream: PeerName | None
+    hold_down_until: float = 0.0
 
 
 class DataPath(Protocol):

@@ -19,11 +19,15 @@ from mesh.overlay.interfaces import (
     UserSpaceForwardingTable,
 )
 
+# How long the floods of a source are dropped after its parent has changed. It covers the delay of a copy at a busy
+# relay. A longer time would lose more ARP requests, each of which costs its sender a second.
+HOLD_DOWN_S = 0.05
+
 
 class TableWriter:
     """Writes a table. `later` defers a call. With `all_trees`, every flood tree is written before its source floods.
 
-    `new_parents` holds the sources whose parent has just been replaced.
+    `clock` is monotonic, in seconds. `new_parents` holds the sources whose parent has just been replaced.
     """
 
     def __init__(
@@ -33,6 +37,7 @@ class TableWriter:
         table: ForwardingTable,
         later: Callable[[Callable[[], None]], object],
         *,
+        clock: Callable[[], float],
         all_trees: bool = False,
         new_parents: DrainHold[PeerName] | None = None,
     ) -> None:
@@ -40,11 +45,13 @@ class TableWriter:
         self._topology = topology
         self._find_link = link
         self._later = later
+        self._clock = clock
         self._pending = False
         self._all_trees = all_trees
         self._new_parents = new_parents
         self._flood_sources: dict[PeerName, None] = {}
         self._upstream: dict[PeerName, PeerName | None] = {}
+        self._hold_downs: dict[PeerName, float] = {}
 
     def request_write(self) -> None:
         """Schedule a write, because routes or links have changed."""
@@ -69,6 +76,21 @@ class TableWriter:
         """Return whether a queued frame of `source` may have been accepted from its previous parent."""
         return self._new_parents is not None and source in self._new_parents
 
+    def is_held_down(self, source: PeerName) -> bool:
+        """Return whether the table drops the floods of `source`, because its parent has just changed."""
+        return source in self._hold_downs and self._clock() < self._hold_downs[source]
+
+    def _apply_hold_downs(self, peers: Sequence[PeerRoute]) -> list[PeerRoute]:
+        """Start a hold-down for each source that loses its parent, and return the routes with the current deadlines."""
+        now = self._clock()
+        deadlines = self._hold_downs = {name: until for name, until in self._hold_downs.items() if until > now}
+        for peer in peers:
+            if self._upstream.get(peer.name) not in (None, peer.upstream):
+                deadlines[peer.name] = now + HOLD_DOWN_S
+        return [
+            peer._replace(hold_down_until=deadlines[peer.name]) if peer.name in deadlines else peer for peer in peers
+        ]
+
     def _write_routes(self) -> None:
         self._pending = False
         topology = self._topology
@@ -76,7 +98,9 @@ class TableWriter:
         peers = [
             PeerRoute(name, self._find_forwarder(topology.unicast(name)), topology.upstream(name)) for name in names
         ]
-        direct = self.table.set_routes(peers)
+        direct = self.table.set_routes(self._apply_hold_downs(peers))
+        for name in direct:
+            self._hold_downs.pop(name, None)
         previous = self._upstream
         self._upstream = {peer.name: peer.name if peer.name in direct else peer.upstream for peer in peers}
         if self._new_parents is not None:
@@ -132,7 +156,7 @@ class TableChain:
         direct: set[PeerName] = set()
         for table in self.tables:
             # If two tables accepted a source from different neighbours, a flood could loop.
-            peers = [peer._replace(upstream=peer.name) if peer.name in direct else peer for peer in peers]
+            peers = [PeerRoute(peer.name, peer.forwarder, peer.name) if peer.name in direct else peer for peer in peers]
             direct.update(table.set_routes(peers))
         return direct
 

@@ -104,8 +104,9 @@ uint8_t *ring_frame(record *);
 void ring_done(core *, int ring);
 
 void table_begin(core *, uint32_t peers);
-/* `upstream`: the neighbour from which frames of this peer are accepted; 0 for none. */
-void table_add_peer(core *, uint64_t peer, session *hop, uint64_t upstream);
+/* `upstream`: the neighbour from which frames of this peer are accepted; 0 for none. Its floods are dropped until
+ * `hold_down_until`, in seconds of the monotonic clock. */
+void table_add_peer(core *, uint64_t peer, session *hop, uint64_t upstream, double hold_down_until);
 void table_commit(core *);
 void table_set_flood(core *, uint64_t source, session **hops, uint32_t count);
 void table_clear_flood(core *, uint64_t source);

@@ -134,7 +134,8 @@ static bool forward_frame(
     /* Reverse path forwarding (RPF): with a single way in for each source, no frame can loop or multiply. Unicast
      * that ends here is exempt unless it was flooded; the mark is an unknown destination, which went to Python above. */
     bool exempt = ingress->marks_floods && destination == c->ourself && !(frame[0] & 1);
-    if (ingress->peer != from->upstream && !exempt) {
+    bool held_down = (frame[0] & 1) && r->now < from->hold_down_until;
+    if ((ingress->peer != from->upstream && !exempt) || held_down) {
         counter_add(c->counts, frame[0] & 1 ? DUPLICATE_FLOOD : REVERSE_PATH, 1);
         return true;
     }

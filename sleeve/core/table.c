@@ -93,7 +93,7 @@ void table_begin(core *c, uint32_t peers)
     t->staged = calloc(t->staged_mask + 1, sizeof *t->staged);
 }
 
-void table_add_peer(core *c, uint64_t name, session *hop, uint64_t upstream)
+void table_add_peer(core *c, uint64_t name, session *hop, uint64_t upstream, double hold_down_until)
 {
     tables *t = &c->table;
     if (t->staged == NULL)
@@ -103,6 +103,7 @@ void table_add_peer(core *c, uint64_t name, session *hop, uint64_t upstream)
     row->name = name;
     row->hop = hop;
     row->upstream = upstream;
+    row->hold_down_until = (uint64_t)(hold_down_until * 1e9);
 }
 
 void table_commit(core *c)

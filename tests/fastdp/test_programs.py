@@ -18,6 +18,7 @@ from fastdp.maps import (
     PathKind,
     UpcallReason,
     mac_key,
+    pack_deadline,
     pack_host,
 )
 from lab.net import run
@@ -98,6 +99,21 @@ def test_floods_are_accepted_from_the_parent_only(lab, kind):
     )
     lab.send("10.99.0.1", encode_packet(FOUR, OURSELF, BROADCAST))
     assert lab.read_sent() == [("10.99.0.3", encode_packet(FOUR, THREE, BROADCAST))]
+
+
+def test_hold_down_drops_floods_but_not_unicast(lab):
+    for frame in (BROADCAST, unicast("02aa00000999", "02aa00000100")):
+        lab.write("hold_downs", ONE, pack_deadline(time.monotonic() + 0.99))
+        lab.send("10.99.0.1", encode_packet(ONE, OURSELF, frame))
+    assert lab.read_sent() == [("10.99.0.3", encode_packet(ONE, THREE, frame))]
+    assert lab.kernel.read_counts()["duplicate"] == 1
+
+
+@pytest.mark.parametrize("remaining", [-0.001, 3600], ids=["expired", "another clock"])
+def test_hold_down_ends_without_the_router(lab, remaining):
+    lab.write("hold_downs", ONE, pack_deadline(time.monotonic() + remaining))
+    lab.send("10.99.0.1", encode_packet(ONE, OURSELF, BROADCAST))
+    assert lab.read_sent() == [("10.99.0.3", encode_packet(ONE, THREE, BROADCAST))]
 
 
 def test_unicast_of_a_peer_behind_a_sleeve_relay_is_delivered_from_another_relay(lab):

@@ -16,6 +16,7 @@ from fastdp.maps import (
     ProgramConfig,
     mac_key,
     pack_address,
+    pack_deadline,
     pack_host,
     unpack_address,
 )
@@ -27,7 +28,7 @@ from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
 US, ONE, TWO, THREE = (PeerName(number) for number in (10, 1, 2, 3))
 SHORTS = {US: 0x111, ONE: 0x222, TWO: 0x333, THREE: 0x444}
 MAC = bytes.fromhex("02aa00000001")
-NAMES = ("config", "peers", "trees", "sources", "remotes", "locals")
+NAMES = ("config", "peers", "trees", "sources", "remotes", "locals", "hold_downs")
 
 
 class Fake:
@@ -433,6 +434,23 @@ def test_retained_peer_with_a_route_over_sleeve_has_one_parent(world):
     table.set_routes([PeerRoute(TWO, world.slow, THREE), PeerRoute(THREE, world.slow, THREE)])
     kept = table.list_retained()[SHORTS[TWO]]
     assert (kept.next_hop, kept.upstream) == (route(ONE).next_hop, links[THREE])
+
+
+def test_hold_down_is_written_for_a_new_parent_and_lifted_when_the_route_is_retained(world):
+    connect(world, ONE)
+    neighbour = PeerRoute(ONE, world.links[ONE], ONE)
+    world.table.set_routes([neighbour, PeerRoute(TWO, world.links[ONE], ONE, hold_down_until=7.0)])
+    assert world.maps["hold_downs"].get(KEY.pack(SHORTS[TWO])) == pack_deadline(7.0)
+    world.table.set_routes([neighbour, PeerRoute(TWO, None, None, hold_down_until=8.0)])
+    assert world.maps["hold_downs"].get(KEY.pack(SHORTS[TWO])) == pack_deadline(0.0)
+
+
+def test_retained_neighbour_gets_no_hold_down_from_its_detour(world):
+    connect(world, ONE, TWO)
+    world.table.release_source(route(TWO).next_hop)
+    detour = PeerRoute(TWO, world.links[ONE], ONE, hold_down_until=7.0)
+    assert world.table.set_routes([PeerRoute(ONE, world.links[ONE], ONE), detour]) == {TWO}
+    assert world.maps["hold_downs"].get(KEY.pack(SHORTS[TWO])) is None
 
 
 def test_a_distant_peer_keeps_its_route_from_before_its_loss(world):

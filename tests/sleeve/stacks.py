@@ -192,7 +192,7 @@ class Stack:
             # The C extension stamps addresses with the uptime. Translate that to the fake clock, which stands still.
             seen = self.path.table.read_last_seen
             self.path.table.read_last_seen = lambda mac: self.loop.now if seen(mac) else 0.0
-            writer = TableWriter(Topology(), switch.find_connection, self.path.table, self.loop.call_soon)
+            writer = TableWriter(Topology(), switch.find_connection, self.path.table, self.loop.call_soon, clock=float)
             switch.on_changed = writer.request_write
         self.router = FrameRouter(
             Topology(), port, switch.find_connection, clock=lambda: self.loop.now, log=log, writer=writer,

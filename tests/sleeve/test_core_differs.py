@@ -3,11 +3,13 @@
 import os
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 
 from mesh.base.names import PeerName
+from mesh.overlay.interfaces import PeerRoute
 from sleeve.datagram import SealedSession, frame_header
 from tests.sleeve.nodes import KEY, NO_CORE
 from tests.sleeve.stacks import FAR, LOCAL, MARKING, REMOTE, UNKNOWN_MAC, Stack
@@ -159,5 +161,24 @@ def test_frames_queued_on_a_closed_link_do_not_corrupt_another_link() -> None:
         other.send(PeerName(1), PeerName(6), frame, True)
         stack.settle()
         assert [sent[4] for sent in stack.neighbours[6].read_sent()[0]] == [frame]
+    finally:
+        stack.close()
+
+
+@pytest.mark.parametrize(
+    ("remaining", "target", "delivered"),
+    [(3600, b"\xff" * 6, 0), (3600, LOCAL, 1), (-1, b"\xff" * 6, 1)],
+    ids=["flood", "unicast", "flood after the deadline"],
+)
+def test_c_extension_drops_only_floods_during_a_hold_down(remaining, target, delivered):
+    stack = Stack("native")
+    try:
+        ourself, source = PeerName(1), PeerName(2)
+        held = PeerRoute(source, None, source, hold_down_until=time.monotonic() + remaining)
+        stack.path.table.set_routes([PeerRoute(ourself, None, None), held])
+        frame = target + REMOTE + bytes(50)
+        stack.neighbours[source].send(frame_header(source, ourself, len(frame)) + frame)
+        stack.settle()
+        assert len(stack.injected()) == delivered
     finally:
         stack.close()

@@ -19,6 +19,7 @@ from fastdp.maps import (
     PathKind,
     ProgramConfig,
     pack_address,
+    pack_deadline,
 )
 from fastdp.offload import OFFLOAD_MAPS
 from fastdp.offload_maps import NO_KERNEL_LINK, OFFLOAD_COUNTS, OFFLOAD_CPU_SIZE, KernelBinding, OffloadSettings
@@ -62,6 +63,7 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
         "peers": (4, len(KernelRoute(PathKind.NONE).pack())),
         "trees": (4, TREE_SIZE),
         "sources": (16, 4),
+        "hold_downs": (4, len(pack_deadline(0))),
         "remotes": (8, len(pack_address(0, 0))),
         "locals": (8, len(pack_address(0, 0))),
         "events": (0, 8),

@@ -8,7 +8,7 @@ from mesh.base.names import PeerName
 from mesh.overlay.datapath_selection import FLOODED
 from mesh.overlay.forwarding import FrameRouter
 from mesh.overlay.handover import DrainHold
-from mesh.overlay.table import TableChain, TableWriter
+from mesh.overlay.table import HOLD_DOWN_S, TableChain, TableWriter
 from tests.mesh.overlay.fakes import LOG, View, World, arp, ip, mac
 from tests.mesh.overlay.test_kernel_table import Table
 
@@ -60,7 +60,7 @@ class Host:
         self.kernel, self.sleeve = Kernel(lambda: self.during_write()), Sleeve(0.0)
         self.links = {peer: SimpleNamespace(forwarder="sleeve", send=self.send) for peer in (MOVING, OTHER)}
         view, chain = View(World(STAR), US), TableChain([self.kernel, self.sleeve], US, self.call_later)
-        self.writer = TableWriter(view, self.links.get, chain, lambda write: write(), all_trees=True)
+        self.writer = TableWriter(view, self.links.get, chain, lambda write: write(), clock=float, all_trees=True)
         chain.handovers.on_released = self.writer.request_write
         self.router = FrameRouter(
             view,
@@ -139,7 +139,7 @@ def test_flooded_unicast_is_not_sent_again_when_its_destination_has_been_learned
 def test_queued_copy_of_flooded_unicast_is_not_accepted_from_a_new_parent() -> None:
     view, timers, delivered = View(World(STAR), US), [], []
     hold = DrainHold(lambda seconds, call: timers.append(call))
-    writer = TableWriter(view, {}.get, Sleeve(0.0), lambda write: write(), new_parents=hold)
+    writer = TableWriter(view, {}.get, Sleeve(0.0), lambda write: write(), clock=float, new_parents=hold)
     bridge = SimpleNamespace(inject=delivered.append)
     router = FrameRouter(view, bridge, {}.get, clock=float, log=LOG, writer=writer, marks_floods=lambda hop: True)
     for parent in (OTHER, MOVING):
@@ -151,3 +151,22 @@ def test_queued_copy_of_flooded_unicast_is_not_accepted_from_a_new_parent() -> N
         timers.pop()()
     router.on_received(MOVING, FLOODED, ip(mac(1), mac(2)), MOVING)
     assert len(delivered) == 2
+
+
+@pytest.mark.parametrize(
+    "parents", [(MOVING,), (None, MOVING), (MOVING, MOVING)], ids=["replaced", "lost", "rewritten"]
+)
+def test_delayed_copy_of_a_broadcast_is_not_accepted_from_a_new_parent(parents) -> None:
+    view, now, delivered = View(World(STAR), US), [1.0], []
+    writer = TableWriter(view, {}.get, Sleeve(0.0), lambda write: write(), clock=lambda: now[0])
+    router = FrameRouter(view, SimpleNamespace(inject=delivered.append), {}.get, clock=float, log=LOG, writer=writer)
+    broadcast, unicast = arp(mac(2)), ip(mac(1), mac(2))
+    for parent in (OTHER, *parents):
+        view.upstream = {MOVING: parent}.get
+        writer.request_write()
+        router.on_received(MOVING, US, broadcast, parent or MOVING)
+    router.on_received(MOVING, US, unicast, MOVING)
+    assert delivered == [broadcast, unicast]
+    now[0] += HOLD_DOWN_S
+    router.on_received(MOVING, US, broadcast, MOVING)
+    assert delivered == [broadcast, unicast, broadcast]

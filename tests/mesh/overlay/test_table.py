@@ -47,7 +47,7 @@ class Link:
 def create_writer(links: dict[int, set[int]]) -> tuple[Table, TableWriter, dict[int, Link], list[Callable[[], None]]]:
     table, later = Table(), list[Callable[[], None]]()
     ours = {hop: Link(FakePath(f"to {hop}")) for hop in links[1]}
-    writer = TableWriter(View(World(links), 1), ours.get, table, later.append)  # type: ignore[arg-type]
+    writer = TableWriter(View(World(links), 1), ours.get, table, later.append, clock=float)  # type: ignore[arg-type]
     return table, writer, ours, later
 
 
@@ -97,7 +97,9 @@ def test_while_a_change_is_pending_floods_are_not_written() -> None:
 
 def test_the_kernel_gets_every_tree_before_its_source_floods():
     table, link = Table(), Link(FakePath("fastdp"))
-    TableWriter(View(World(CHAIN), 2), lambda hop: link, table, lambda write: write(), all_trees=True).request_write()
+    TableWriter(
+        View(World(CHAIN), 2), lambda hop: link, table, lambda write: write(), clock=float, all_trees=True
+    ).request_write()
     assert {source: list(hops) for source, hops in table.floods.items()} == {1: [3], 2: [1, 3], 3: [1]}
 
 

@@ -84,6 +84,7 @@ class DataPaths:
                 self._selection.find_connection,
                 chain,
                 pacer,
+                clock=time.monotonic,
                 all_trees=bool(kernel_tables),
                 new_parents=DrainHold(context.loop.call_later),
             )
