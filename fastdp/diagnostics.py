@@ -6,10 +6,11 @@ from typing import TYPE_CHECKING
 from fastdp.esp_rules import count_cleartext_drops
 from fastdp.forwarder import FastForwarder, VxlanDataPath
 from fastdp.ipsec import IpsecError
-from fastdp.kernel import AttachedPrograms, interface_name
+from fastdp.kernel import AttachedPrograms
 from fastdp.maps import DROPS, NO_SHORT_ID, format_host, unpack_address
 from fastdp.table import KernelTable
 from fastdp.transmit_devices import MAX_DEVICES, TransmitPool
+from linux.netlink.links import interface_name
 from linux.netlink.xfrm import XfrmState
 from mesh.base.names import format_peer_name
 

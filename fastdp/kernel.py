@@ -21,23 +21,11 @@ from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import LoadedObject, check_bpf_support, load_object, open_program_maps
 from linux.bpf.syscall import BpfMap, get_program_info
-from linux.netlink.links import get_link_by_index
+from linux.netlink.links import get_link_by_index, interface_exists, interface_name
 from linux.netlink.rtnetlink import Rtnetlink
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
 _REFUSE, _BYPASS, _INGRESS_BYPASS = "refuse", "bypass", "ingress_bypass"
-
-
-def interface_name(index: int) -> str:
-    """Return the name of an interface, or "" if it does not exist."""
-    try:
-        return socket.if_indextoname(index)
-    except OSError:
-        return ""
-
-
-def interface_exists(index: int) -> bool:
-    return bool(interface_name(index))
 
 
 def _set_link_up(index: int) -> None:

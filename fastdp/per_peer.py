@@ -17,11 +17,12 @@ from typing import NamedTuple, Protocol
 from fastdp.codec import HoldCause, make_vni, parse_probe_reply
 from fastdp.diagnostics import describe_path
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
-from fastdp.kernel import KernelError, interface_exists
+from fastdp.kernel import KernelError
 from fastdp.maps import KernelRoute, LinkCounters, PathKind, format_host, pack_host
 from fastdp.timing import TIMING
 from linux.bpf import socket_filter
 from linux.interface_counters import read_interface_counters
+from linux.netlink.links import interface_exists
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink, PeerRoute

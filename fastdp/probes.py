@@ -12,10 +12,11 @@ from collections.abc import Callable, Collection, Sequence
 from fastdp import udp
 from fastdp.codec import encode_packet, encode_probe_request
 from fastdp.forwarder import FastForwarder
-from fastdp.kernel import AttachedPrograms, interface_name
+from fastdp.kernel import AttachedPrograms
 from fastdp.maps import KEY, ROUTER, KernelRoute, format_host
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
+from linux.netlink.links import interface_name
 from mesh.base.names import PeerName
 
 

@@ -13,8 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from fastdp.kernel import KernelError, interface_exists
+from fastdp.kernel import KernelError
 from fastdp.timing import TIMING
+from linux.netlink.links import interface_exists
 
 # Further neighbours get no device, since each one shows up in every list of interfaces and takes some kilobytes.
 MAX_DEVICES = 64

@@ -11,9 +11,9 @@ from collections.abc import Collection, Iterable, Iterator
 from ipaddress import ip_address
 
 from fastdp.errors import KernelError
-from fastdp.kernel import interface_name
 from fastdp.offload import Offload
 from fastdp.offload_filters import list_underlays, remove_filter
+from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
 
 # Unassigned addresses, to which only a default route leads.

@@ -1,5 +1,7 @@
 """Single look-ups of interfaces and addresses in the calling thread's namespace, each in a session of its own."""
 
+import socket
+
 from linux.netlink.rtnetlink import Link, Rtnetlink
 
 
@@ -20,6 +22,18 @@ def get_link_by_index(index: int) -> Link | None:
 
 def link_exists(name: str) -> bool:
     return get_link(name) is not None
+
+
+def interface_name(index: int) -> str:
+    """Return the name of an interface, or "" if it does not exist."""
+    try:
+        return socket.if_indextoname(index)
+    except OSError:
+        return ""
+
+
+def interface_exists(index: int) -> bool:
+    return bool(interface_name(index))
 
 
 def list_addresses(index: int) -> list[str]:

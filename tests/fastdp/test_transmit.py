@@ -11,12 +11,13 @@ import pytest
 
 from fastdp import transmit_devices
 from fastdp.codec import encode_packet
-from fastdp.kernel import KernelError, interface_name
+from fastdp.kernel import KernelError
 from fastdp.maps import PathKind
 from fastdp.timing import Timing
 from fastdp.transmit_devices import TransmitPool, Tunnel
 from lab.net import inside, run
 from lab.router import socket_in
+from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
 from tests.fastdp.hosts import LISTENS, OURSELF, THREE, Lab, unicast
 from tests.namespaces import namespace, within

@@ -11,10 +11,9 @@ import errno
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from fastdp.kernel import interface_name
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.codec import NLMSG_OVERRUN
-from linux.netlink.links import get_link
+from linux.netlink.links import get_link, interface_name
 from linux.netlink.rtnetlink import Address, Link, Rtnetlink, events
 from linux.netlink.rtnetlink.address import RTM_DELADDR, RTM_NEWADDR
 from weave_py.host.bridge import tap

@@ -19,8 +19,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from fastdp import anti_spoofing
 from fastdp.anti_spoofing import SourceOrigin
-from fastdp.kernel import KernelError, interface_exists
+from fastdp.kernel import KernelError
 from linux.bpf.loader import LoadedObject
+from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.traffic_control import TrafficControl
 from weave_py.cni.exemptions import Exemption

@@ -4,10 +4,10 @@ import contextlib
 import socket
 
 from fastdp.errors import KernelError
-from fastdp.kernel import interface_exists
 from fastdp.offload import Offload
 from fastdp.offload_filters import detach_offload
 from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.rtnetlink.events import RTNLGRP_TC, parse_ifindex, watch_interfaces
 from linux.netlink.traffic_control import TrafficControl

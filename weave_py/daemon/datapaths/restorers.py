@@ -4,8 +4,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 
 from fastdp.datapath import EbpfDataPath
-from fastdp.kernel import interface_exists
-from linux.netlink.links import get_link_by_index
+from linux.netlink.links import get_link_by_index, interface_exists
 from sleeve.path import SleevePort
 from weave_py.host.bridge import tap
 from weave_py.host.bridge.device import MAX_TAP_MTU
