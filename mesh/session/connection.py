@@ -17,6 +17,7 @@ Source: docs/protocol/handshake.md; docs/protocol/gossip.md, "Messages".
 """
 
 import logging
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Protocol
 
@@ -169,7 +170,7 @@ class Connection:
     def start(self) -> None:
         """Begin the handshake."""
         assert self._handshake is not None
-        self._arm_timeout(self._timing.header_timeout)
+        self._arm_timeout(self._timing.header_timeout, self.on_timeout)
         self._write_bytes(self._handshake.start(self._scheduler.now()))
 
     def receive(self, data: bytes) -> None:
@@ -316,7 +317,7 @@ class Connection:
         header_seen = handshake.header_received
         self._write_bytes(handshake.receive(data, self._scheduler.now()))
         if handshake.header_received and not header_seen:
-            self._arm_timeout(self._timing.handshake_timeout)
+            self._arm_timeout(self._timing.handshake_timeout, self.on_timeout)
         self._arm_dialer_wait(handshake)
         result = handshake.result
         if result is None:
@@ -388,12 +389,11 @@ class Connection:
         if remaining <= 0:
             self.on_timeout()
         elif remaining < self._timing.heartbeat:
-            self._cancel_timeout()
-            self._timer = self._scheduler.call_later(remaining, self._enforce_read_timeout)
+            self._arm_timeout(remaining, self._enforce_read_timeout)
 
-    def _arm_timeout(self, delay: float) -> None:
+    def _arm_timeout(self, delay: float, on_expiry: Callable[[], None]) -> None:
         self._cancel_timeout()
-        self._timer = self._scheduler.call_later(delay, self.on_timeout)
+        self._timer = self._scheduler.call_later(delay, on_expiry)
 
     def _cancel_timeout(self) -> None:
         if self._timer is not None:
