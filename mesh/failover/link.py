@@ -82,6 +82,8 @@ class MonitoredLink:
         return LinkStatus(self.state, reason, history.round_trip, history.estimate_current_loss(self._scheduler.now()))
 
     def explain_silence(self) -> str:
+        if self.detector.is_recovering:
+            return "UDP is answered again, and the link returns once it is stable"
         return "neither UDP nor TCP is answered" if self.is_stalled else "UDP is not answered, although TCP is"
 
     # --- events of the probers and the detector ---

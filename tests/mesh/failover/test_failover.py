@@ -67,6 +67,17 @@ def test_silent_link_is_left_in_two_seconds_and_used_again_without_flapping(faul
     assert max(stream.outage for stream in streams) <= OUTAGE_S
 
 
+def test_status_of_a_recovering_link_says_that_it_answers():
+    mesh = ProbedMesh()
+    mesh.stream(SENDER, RECEIVER, answered=True)
+    mesh.clock.run(2)
+    mesh.cut(SENDER, RECEIVER)
+    mesh.clock.run(12)
+    mesh.heal()
+    assert mesh.clock.run(RETURN_S, lambda: "answered again" in mesh.read_status(SENDER, RECEIVER).reason)
+    assert mesh.read_status(SENDER, RECEIVER).state is LinkState.WITHDRAWN
+
+
 def test_stream_from_an_older_router_is_protected_by_its_receiver():
     mesh = ProbedMesh(older=[SENDER])
     stream = mesh.stream(SENDER, RECEIVER, 0.3, answered=False)
