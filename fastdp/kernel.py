@@ -67,14 +67,15 @@ class LoadedPrograms:
 
 
 class AttachedPrograms:
-    """The programs and maps at work. `create_device(port)` returns the ifindex of a UDP port's VXLAN device.
+    """The programs and maps at work.
 
+    `create_device(port, prepare)` returns the ifindex of a port's VXLAN device, and calls `prepare` before it is up.
     `preloaded` programs have new maps, and are used unless the device has the previous router's. Raises KernelError.
     """
 
     def __init__(
         self,
-        create_device: Callable[[int], int],
+        create_device: Callable[[int, Callable[[int], None] | None], int],
         port: int,
         control_fd: int,
         sleeve_name: str,
@@ -91,7 +92,7 @@ class AttachedPrograms:
         with translate_errors():
             # Check first: if loading is impossible, an existing data path must stay unchanged.
             check_bpf_support()
-            index = create_device(port)
+            index = create_device(port, None)
             self.adopted = bool(tc.list_program_ids(index))
             inherited_maps = open_program_maps(tc.list_program_ids(index))
             offload_maps = {name: inherited_maps.pop(name) for name in OFFLOAD_MAPS if name in inherited_maps}
@@ -132,8 +133,8 @@ class AttachedPrograms:
         if port not in self._devices:
             # This blocks the event loop for some milliseconds, once for each port.
             with self._lock, translate_errors():
-                index = self._create_device(port)
-                self._attach_programs(index)
+                # Peers are sending already, and a device without programs would deliver their frames unchecked.
+                index = self._create_device(port, self._attach_programs)
                 self.offload.attach_tunnel(index)
                 self._devices[port] = index
         return self._devices[port]

@@ -125,7 +125,11 @@ def open_lab() -> Iterator[Lab]:
             ensure_bridge("weave", RELAY, 1376)
             tap, control = open_tap("weave", 1376, flood_unknown=False), open_control(65521)
             return AttachedPrograms(
-                lambda port: ensure_vxlan("weave", port, 1376, floods=True), PORT, control, TAP_NAME, CONTROL_NAME
+                lambda port, prepare: ensure_vxlan("weave", port, 1376, floods=True, prepare=prepare),
+                PORT,
+                control,
+                TAP_NAME,
+                CONTROL_NAME,
             ), tap
 
         # The bridge itself must send nothing.

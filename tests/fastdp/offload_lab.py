@@ -117,7 +117,11 @@ class Node:
             ensure_bridge("weave", name_of(self.number).to_bytes(6, "big").hex(":"), MTU)
             self.tap, control = open_tap("weave", MTU, flood_unknown=False), open_control(65521)
             self.kernel = AttachedPrograms(
-                lambda port: ensure_vxlan("weave", port, MTU, floods=True), PORT, control, TAP_NAME, CONTROL_NAME
+                lambda port, prepare: ensure_vxlan("weave", port, MTU, floods=True, prepare=prepare),
+                PORT,
+                control,
+                TAP_NAME,
+                CONTROL_NAME,
             )
 
         within(self.namespace, attach)

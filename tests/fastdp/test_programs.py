@@ -22,7 +22,10 @@ from fastdp.maps import (
     pack_host,
 )
 from lab.net import run
+from linux.bpf import tc
+from linux.netlink.rtnetlink import Rtnetlink
 from tests.fastdp.hosts import FOUR, LOCAL, ONE, OURSELF, RELAY, THREE, Lab, unicast
+from tests.namespaces import within
 from tests.vectors import ROOT
 from weave_py.host.bridge.tap import TAP_NAME
 
@@ -232,3 +235,15 @@ def test_frames_from_sleeve_do_not_leave_again_when_its_port_is_not_isolated(lab
     run("ip", "-n", lab.underlay.host(2).namespace, "link", "set", TAP_NAME, "type", "bridge_slave", "isolated", "off")
     os.write(lab.tap, bytes(10) + BROADCAST)
     assert lab.read_sent() == [] and lab.kernel.read_counts()["reflected"] == 1
+
+
+def test_further_vxlan_device_has_its_programs_before_it_is_up(lab, monkeypatch):
+    programs, set_up = [], Rtnetlink.set_up
+
+    def count_programs(netlink, index):
+        programs.append(len(tc.list_program_ids(index)))
+        set_up(netlink, index)
+
+    monkeypatch.setattr(Rtnetlink, "set_up", count_programs)
+    within(lab.underlay.host(2).namespace, lambda: lab.kernel.ensure_device(7001))
+    assert programs == [2]

@@ -6,6 +6,7 @@ eBPF programs or, if it accepts none, per-peer VXLAN. Otherwise all frames use s
 
 import logging
 import os
+from collections.abc import Callable
 from typing import NamedTuple
 
 from fastdp.codec import DEFAULT_MTU
@@ -207,9 +208,9 @@ def _attach_programs(settings: Settings, mtu: int, preloaded: LoadedPrograms | N
     main_port = settings.port + 1
 
     @as_kernel_error()
-    def create_device(port: int) -> int:
+    def create_device(port: int, prepare: Callable[[int], None] | None) -> int:
         peer_vxlan.remove_all(settings.bridge)
-        return ensure_vxlan(settings.bridge, port, mtu, floods=port == main_port)
+        return ensure_vxlan(settings.bridge, port, mtu, floods=port == main_port, prepare=prepare)
 
     control = open_control(MAX_TAP_MTU)
     try:

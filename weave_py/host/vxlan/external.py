@@ -5,6 +5,7 @@ bridge floods only to the first one. Source: docs/protocol/vxlan.md, "Packet".
 """
 
 import socket
+from collections.abc import Callable
 
 from linux.errors import HostError, as_host_error
 from linux.netlink.links import list_bridge_ports
@@ -17,11 +18,13 @@ from weave_py.host.vxlan import plain, transmit, underlay
 PREFIX = "vxlan-"
 
 
-def ensure_vxlan(bridge: str, port: int, mtu: int, *, floods: bool) -> int:
+def ensure_vxlan(
+    bridge: str, port: int, mtu: int, *, floods: bool, prepare: Callable[[int], None] | None = None
+) -> int:
     """Create or correct the device of a UDP port: up, on the bridge, with this MTU. Return its index.
 
     A foreign device with this name, such as one in a 2.8 router's datapath, is replaced, because two devices cannot
-    share a UDP port. Raises HostError.
+    share a UDP port. `prepare` is called with the index before a new device can receive. Raises HostError.
     """
     name = f"{PREFIX}{port}"
     with as_host_error(f"unable to create {name}"), Rtnetlink() as host:
@@ -34,6 +37,8 @@ def ensure_vxlan(bridge: str, port: int, mtu: int, *, floods: bool) -> int:
         if device is None:
             host.add_vxlan(name, mtu, port)
         index = socket.if_nametoindex(name)
+        if prepare is not None:
+            prepare(index)
         _configure_port(host, index, name, master.index, mtu, floods)
         return index
 
