@@ -32,6 +32,8 @@ _NO_ESP = re.compile(r"frames use sleeve.*ESP")
 _HISTORY = ((re.compile("another program keeps changing"), REMOVALS),)
 # A link that has become idle keeps its loss for up to two minutes, at both ends.
 _LOSS = re.compile(r"loses \d+% of its probes")
+# A link that has failed repeatedly stays withdrawn for this long after it answers (docs/protocol/failover.md).
+_RECOVERING, _MAX_DAMPING_S = re.compile("UDP is answered again"), 30.0
 _ORPHANS = re.compile("hold addresses, but no such containers")
 
 
@@ -51,6 +53,11 @@ def check_symptom(cluster: Cluster, step: Step) -> Iterator[str]:
         findings = list_findings(cluster.nodes[host])
         if not any(re.search(symptom.pattern, finding) for finding in findings):
             yield f"after {step.seconds} s the doctor of host {host} does not report {fault}, only {findings}"
+
+
+def allow_for_damping(findings: Iterable[str]) -> float:
+    """Return how many seconds longer these findings may last, because they report only links under flap damping."""
+    return _MAX_DAMPING_S if all(map(_RECOVERING.search, findings)) else 0.0
 
 
 def select_false_findings(

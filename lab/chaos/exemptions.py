@@ -31,7 +31,7 @@ def excuse_duplicate(
 def excuse_unchecked_copy(
     variant: Variant, duplicate: Delivery, faults: Collection[Fault], healed: float, repair_s: float
 ) -> str:
-    """Excuse copies at a host whose RPF check was deleted while a second fault changed the routes.
+    """Excuse copies at a host whose RPF check was deleted during a second fault, which may have changed the routes.
 
     The qdisc is deleted at the time `healed`, and the router has `repair_s` seconds to attach its programs again.
     """

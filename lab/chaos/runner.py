@@ -234,7 +234,7 @@ class Runner:
                 findings = doctor.list_findings(nodes[host])
                 had_loss = any(fault.kind is Kind.LOSS for fault in self._past_faults)
                 findings = doctor.select_false_findings(findings, past, has_orphans=bool(orphans), had_loss=had_loss)
-                if not findings or time.monotonic() > deadline:
+                if not findings or time.monotonic() > deadline + doctor.allow_for_damping(findings):
                     outcome.record("doctor", [f"host {host} reports: {finding}" for finding in findings])
                     break
                 outcome.awaited["doctor"] = f"host {host} reports: {findings[0]}"
