@@ -137,6 +137,9 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
     // A frame with a tunnel key was redirected here by one of our programs, as are all copies of a flood.
     if (skb->tc_index == HAS_KEY && has_tunnel_key(skb))
         return TC_ACT_OK;
+    // The flow cache drops its copies itself, except while its filter is missing from this device.
+    if (skb->tc_index == RENEWAL)
+        return TC_ACT_SHOT;
     struct cpu *cpu = this_cpu();
     if (!cpu)
         return TC_ACT_OK;
@@ -246,8 +249,10 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
     struct cpu *cpu = this_cpu();
     if (!cpu)
         return TC_ACT_SHOT;
+    // A frame without a key is the bridge's copy of a flood, cloned below. While the flow cache's filter is missing, it
+    // may also be one of the cache's copies, whose tag TC_ACT_OK would erase.
     if (read_tunnel_key(skb, &key, &remote))
-        return TC_ACT_OK;  // This is the bridge's copy of a flood, cloned below.
+        return (skb->tc_index & ~SHORT_MASK) == RENEWAL_FROM ? TC_ACT_SHOT : TC_ACT_OK;
     __u32 vni = key.tunnel_id & 0xffffff;
     if (read_macs(skb, &destination, &source))
         return drop(MALFORMED);

@@ -22,6 +22,8 @@
 #define STP 0x0000c28001ULL       // 01:80:c2:00:00:00, as `mac_to_u64` returns it
 #define OLD_KEY_SIZE __builtin_offsetof(struct bpf_tunnel_key, local_ipv4)
 #define HAS_KEY 0x7ea7            // in `tc_index`: one of our programs has set the frame's tunnel key
+#define RENEWAL 0x7ea8            // in `tc_index`: a copy that renews a lease of the flow cache, and must not be delivered
+#define RENEWAL_FROM 0xe000       // plus a short id: such a copy of a packet from that peer, on the way to the VXLAN device
 #define OTHER_FAMILY -71          // EPROTO: the outer header is IPv6
 #define OTHER_SIZE -22            // EINVAL: this kernel's bpf_tunnel_key has fewer fields
 

@@ -8,10 +8,8 @@
 #define THIS_HOST 0                     // as the `host` of a binding
 #define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from a MAC address, and from THIS_HOST
 
-// Tags in `tc_index`, which packet rules cannot change.
-#define RENEWAL 0x7ea8                  // a copy that renews a lease, and must not be delivered
+// Tags in `tc_index`, which packet rules cannot change. forwarding.h has those of the copies that renew leases.
 #define PACKET_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a packet that no device has received
-#define RENEWAL_FROM 0xe000             // the same for a copy of a packet from that peer
 #define CLOSING_FROM_PEER 0x7ea9        // on the way to the VXLAN device, which gives it the tag CLOSING
 // The tags in `priority`, which a veth clears, so no container can set them. The lowest bits would select a qdisc's band.
 #define TRACED 0x7e400000

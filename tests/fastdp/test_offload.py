@@ -421,13 +421,16 @@ def test_copy_is_dropped_although_a_foreign_filter_has_classified_it(lab):
     assert len(read_until(server, b"last")) == len(sent) + 1
 
 
-def test_copy_is_dropped_although_the_vxlan_device_has_lost_its_filters(lab):
+@pytest.mark.parametrize(("host", "direction"), [(1, "egress"), (2, "ingress")], ids=["sender", "receiver"])
+@pytest.mark.parametrize("partly", [False, True], ids=["all", "only that of the cache"])
+def test_copy_is_dropped_although_the_vxlan_device_has_lost_its_filters(lab, host, direction, partly):
     lab.choose_path("direct")
     client, server = lab.connect(UDP, by_service=True)
-    node, sent = lab.nodes[2], []
-    run("tc", "-n", node.namespace, "qdisc", "del", "dev", "vxlan-6784", "clsact")
+    node, sent = lab.nodes[host], []
+    kind, selector = ("filter", (direction, "pref", str(tc.FIRST_PRIORITY))) if partly else ("qdisc", ("clsact",))
+    run("tc", "-n", node.namespace, kind, "del", "dev", "vxlan-6784", *selector)
     try:
-        force_renewal(lab, 2, lambda: sent.append(client.send(b"copied")))
+        force_renewal(lab, host, lambda: sent.append(client.send(b"copied")))
         client.send(b"last")
         assert len(read_until(server, b"last")) == len(sent) + 1
     finally:
