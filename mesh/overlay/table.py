@@ -84,9 +84,10 @@ class TableWriter:
         """Start a hold-down for each source that loses its parent, and return the routes with the current deadlines."""
         now = self._clock()
         deadlines = self._hold_downs = {name: until for name, until in self._hold_downs.items() if until > now}
-        for peer in peers:
-            if self._upstream.get(peer.name) not in (None, peer.upstream):
-                deadlines[peer.name] = now + HOLD_DOWN_S
+        parents = {peer.name: peer.upstream for peer in peers}
+        for name, previous in self._upstream.items():
+            if previous not in (None, parents.get(name)):
+                deadlines[name] = now + HOLD_DOWN_S
         return [
             peer._replace(hold_down_until=deadlines[peer.name]) if peer.name in deadlines else peer for peer in peers
         ]

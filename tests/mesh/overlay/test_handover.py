@@ -170,3 +170,12 @@ def test_delayed_copy_of_a_broadcast_is_not_accepted_from_a_new_parent(parents) 
     now[0] += HOLD_DOWN_S
     router.on_received(MOVING, US, broadcast, MOVING)
     assert delivered == [broadcast, unicast, broadcast]
+
+
+def test_hold_down_also_starts_when_a_source_leaves_the_topology() -> None:
+    view = View(World(STAR), US)
+    writer = TableWriter(view, {}.get, Sleeve(0.0), lambda write: write(), clock=float)
+    for names in ([US, MOVING, OTHER], [US, OTHER], [US, MOVING, OTHER]):
+        view.names = names.copy
+        writer.request_write()
+    assert writer.is_held_down(MOVING) and not writer.is_held_down(OTHER)
