@@ -67,13 +67,7 @@ def install_files(root: Path, program: Path) -> Iterator[str]:
         yield from _back_up_edited_unit(path)
         yield from _write_file(path, content)
     for name, generate in _GENERATORS.items():
-        try:
-            yield from _write_file(root / name, generate().encode())
-        except OSError as error:
-            # Image-based distributions have a read-only /usr, and the service does not need these files.
-            if error.errno != errno.EROFS:
-                raise
-            yield f"skipped {root / name}: {error.strerror}"
+        yield from _skip_if_read_only(root / name, _write_file(root / name, generate().encode()))
     if not os.path.lexists(settings := _find_environment_file(root)):
         yield from _write_file(settings, (_TEMPLATES / "weave.env").read_bytes(), PRIVATE_FILE)
 
@@ -88,12 +82,22 @@ def remove_files(root: Path) -> Iterator[str]:
         elif path.exists():
             yield f"kept {path}: this command did not write it"
     for name in _GENERATORS:
-        yield from _remove_file(root / name)
+        yield from _skip_if_read_only(root / name, _remove_file(root / name))
     if (settings := _find_environment_file(root)).exists():
         if settings.read_bytes() == (_TEMPLATES / "weave.env").read_bytes():
             yield from _remove_file(settings)
         else:
             yield f"kept {settings}: it has your settings"
+
+
+def _skip_if_read_only(path: Path, change: Iterator[str]) -> Iterator[str]:
+    """Apply a change to a file that the service does not need. Image-based distributions have a read-only /usr."""
+    try:
+        yield from change
+    except OSError as error:
+        if error.errno != errno.EROFS:
+            raise
+        yield f"skipped {path}: {error.strerror}"
 
 
 def _find_router() -> Path:

@@ -53,6 +53,14 @@ def test_service_is_installed_without_completion_if_usr_is_read_only(tmp_path: P
         assert read_files(tmp_path) == {}
 
 
+def test_service_is_removed_although_usr_has_become_read_only(tmp_path: Path) -> None:
+    with small_disk(tmp_path / "usr") as usr:
+        install(tmp_path)
+        subprocess.run(["mount", "-o", "remount,ro", usr], check=True)
+        assert f"skipped {usr}/local/share/man/man1/weave.1: Read-only file system" in list(remove_files(tmp_path))
+        assert {SERVICE, SETTINGS}.isdisjoint(read_files(tmp_path))
+
+
 def test_only_the_environment_file_is_private_under_a_strict_umask(tmp_path: Path) -> None:
     previous = os.umask(0o077)
     try:
