@@ -5,7 +5,7 @@ from pathlib import Path
 
 from weave_py.cli.addresses import BRIDGE
 from weave_py.cli.client import CliError, SynopsisError, fetch_report, find_api_address
-from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix
+from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix, has_router_died
 from weave_py.cli.terminal import print_hint, print_result
 from weave_py.cli.timing import TIMING
 from weave_py.doctor import examine
@@ -36,6 +36,7 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
                 files=Path(os.environ.get("HOST_ROOT") or "/"),
                 root=is_root,
                 status=os.environ.get("WEAVE_STATUS_ADDR", CheckedHost().status),
+                router_died=report is None and has_router_died(),
             )
         )
 

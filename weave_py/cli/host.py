@@ -98,6 +98,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
             "ERROR: weave is not running; unable to remove from cluster.\n"
             "Re-launch weave before reset or use --force to override."
         )
+    launch.remove_stale_pid_file()
     run_as_root(lambda: reset_host(BRIDGE))
     run_as_root(encryption.remove_encryption)
     _remove_state(db_prefix)

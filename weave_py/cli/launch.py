@@ -306,6 +306,7 @@ def stop_router() -> None:
         run_systemctl("stop", UNIT)
     else:
         check_stoppable()
+        remove_stale_pid_file()
         print("Weave is not running (ignore on Kubernetes).", file=sys.stderr)
         return
     delete_udp_entries(int(port))
@@ -374,6 +375,17 @@ def _record_pid(pid: int | None) -> None:
         path.unlink(missing_ok=True)
     else:
         path.write_text(f"{pid}\n")
+
+
+def has_router_died() -> bool:
+    """Whether the router that `launch` started has ended without `weave stop`."""
+    return os.path.exists(get_run_dir() / "weaver.pid") and _read_router_pid() is None
+
+
+def remove_stale_pid_file() -> None:
+    if has_router_died():
+        with contextlib.suppress(OSError):
+            _record_pid(None)
 
 
 def _read_router_pid() -> int | None:

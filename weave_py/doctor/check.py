@@ -14,7 +14,8 @@ class CheckedHost(NamedTuple):
     """The host to check, and its router's report (None if no router answers).
 
     `control` is the HTTP API's `host:port` or socket, `status` that of the status listener, `prefix` the path prefix of
-    the state files, and `files` the host's root directory.
+    the state files, and `files` the host's root directory. `router_died` means that a launched router has ended
+    without `weave stop`.
     """
 
     report: "Report | None" = None
@@ -25,6 +26,7 @@ class CheckedHost(NamedTuple):
     files: Path = Path("/")
     root: bool = True
     status: str = "127.0.0.1:6782"
+    router_died: bool = False
 
     @property
     def sections(self) -> "Report":

@@ -96,6 +96,7 @@ CHECKS: tuple[Check, ...] = (
     Check("docker", docker.find_wrong_unit_order, router=True),
     Check("docker", docker.find_overlapping_pools, router=True),
     Check("docker", docker.find_missing_live_restore, router=True, root=True, watched=False),
+    Check("state", tasks.find_dead_router, watched=False),
     Check("state", tasks.find_failed_tasks, router=True),
     Check("state", state.find_disk_problems),
     Check("state", state.find_weave_net_devices, router=True, kernel=True),

@@ -1,4 +1,4 @@
-"""Checks whether tasks of the router have failed."""
+"""Checks whether the router or its tasks have failed."""
 
 from collections.abc import Iterator
 
@@ -13,4 +13,12 @@ def find_failed_tasks(host: CheckedHost) -> Iterator[Finding]:
             f"in the router, {problem}",
             "report this bug with the traceback in the router's log; restart the router if a feature has stopped",
             key=problem.partition(" ended with ")[0],
+        )
+
+
+def find_dead_router(host: CheckedHost) -> Iterator[Finding]:
+    if host.router_died:
+        yield error(
+            "the router has ended without 'weave stop'",
+            "read the end of its log, then run 'weave launch --resume' with your flags, or 'weave stop' to leave it so",
         )

@@ -2,6 +2,7 @@
 
 import fcntl
 import os
+import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -23,6 +24,19 @@ def test_denied_write_advises_root_only_to_other_users(uid: int, monkeypatch: py
     text = str(launch._explain_write_error(PermissionError(13, "Permission denied", "/run/weave")))
     assert text.startswith("unable to write /run/weave: Permission denied")
     assert text.endswith("as root") == (uid != 0)
+
+
+@pytest.mark.parametrize("command", ["stop", "reset --force"])
+def test_doctor_reports_a_killed_router_until_it_is_stopped(site: Site, command: str) -> None:
+    def is_reported():
+        return "ended without 'weave stop'" in site.weave("doctor", "--db-prefix", str(site.directory / "weave"))[1]
+
+    pid = int(site.launch()[1])
+    assert not is_reported()
+    os.kill(pid, signal.SIGKILL)
+    wait_until("the doctor reports the router", is_reported, 60)
+    assert site.weave(*command.split())[0] == 0
+    assert not is_reported()
 
 
 def test_launch_stop_and_reset(site: Site) -> None:
