@@ -26,7 +26,7 @@ def test_denied_write_advises_root_only_to_other_users(uid: int, monkeypatch: py
     assert text.endswith("as root") == (uid != 0)
 
 
-@pytest.mark.parametrize("command", ["stop", "reset --force"])
+@pytest.mark.parametrize("command", ["stop", "reset --force --db-prefix {}/weave"])
 def test_doctor_reports_a_killed_router_until_it_is_stopped(site: Site, command: str) -> None:
     def is_reported():
         return "ended without 'weave stop'" in site.weave("doctor", "--db-prefix", str(site.directory / "weave"))[1]
@@ -35,7 +35,7 @@ def test_doctor_reports_a_killed_router_until_it_is_stopped(site: Site, command:
     assert not is_reported()
     os.kill(pid, signal.SIGKILL)
     wait_until("the doctor reports the router", is_reported, 60)
-    assert site.weave(*command.split())[0] == 0
+    assert site.weave(*(word.format(site.directory) for word in command.split()))[0] == 0
     assert not is_reported()
 
 
@@ -58,7 +58,7 @@ def test_launch_stop_and_reset(site: Site) -> None:
     assert ruleset(site.host) == before
     assert not list(site.directory.glob("weavedata*"))
     assert not (site.directory / "run").exists()
-    assert site.weave("reset", "--force") == (0, "", "")
+    assert site.weave("reset", "--force", "--db-prefix", str(site.directory / "weave")) == (0, "", "")
 
 
 def test_overlapping_route_refuses_the_default_range_and_warns_for_a_given_one(site: Site) -> None:
