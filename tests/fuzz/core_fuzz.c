@@ -433,9 +433,9 @@ static void set_up(void)
     session_listen(subject, plain);
     session_set_remote(subject, plain, 0, (const uint8_t *)&theirs.sin_addr, 9, 0);
     table_begin(subject, 3);
-    table_add_peer(subject, 3, NULL, 3);
-    table_add_peer(subject, 1, NULL, 0);
-    table_add_peer(subject, 2, link_, 2);
+    table_add_peer(subject, 3, NULL, 3, 0);
+    table_add_peer(subject, 1, NULL, 0, 0);
+    table_add_peer(subject, 2, link_, 2, 0);
     table_commit(subject);
     table_set_mac(subject, LOCAL, 1);
     table_set_mac(subject, REMOTE, 2);

@@ -133,8 +133,8 @@ def test_flags_and_password_decide_on_fastdp_and_the_mtu(flags: tuple[str, ...],
 def test_kernel_without_ebpf_falls_back_to_per_peer_vxlan_and_then_sleeve(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    def refuse(device: Callable[[int], int], port: int, *rest: object) -> None:
-        device(port)
+    def refuse(device: Callable[..., int], port: int, *rest: object) -> None:
+        device(port, None)
         raise KernelError("no BPF: Operation not permitted")
 
     def refuse_devices(*arguments: object) -> None:
