@@ -108,6 +108,7 @@ class AttachedPrograms:
             self.vxlan_ifindex = index
             self.sleeve_ifindex = socket.if_nametoindex(sleeve_name)
             self.control_ifindex = socket.if_nametoindex(control_name)
+            self.offload.protect_new_tap(self.sleeve_ifindex)
             config = ProgramConfig.unpack(self.maps["config"].get(KEY.pack(0)))
             # The short id of the previous router; None if there was none.
             self.previous_short_id = config.ourself if self.adopted and config.vxlan_ifindex else None

@@ -5,6 +5,7 @@ waits for that at its start (`fastdp.underlay_programs.attach_ahead`). Maps and 
 one finds the maps through the programs on the VXLAN device.
 """
 
+import contextlib
 import os
 import threading
 from collections import Counter
@@ -140,6 +141,17 @@ class Offload:
         with self._attach_lock, translate_errors():
             removed = remove_bridge_program(index, "ingress")
             return ensure_bridge_program(index, "egress", self._load_program(SINK)) | removed
+
+    def protect_new_tap(self, index: int) -> None:
+        """Attach the sink to sleeve's new TAP at once if flows may be cached, or sleeve would send their copies.
+
+        A failure costs at most such a duplicate, and the ports' reconciliation tries again.
+        """
+        with contextlib.suppress(KernelError), translate_errors():
+            with self._map_lock:
+                settings = OffloadSettings.unpack(self._maps["settings"].get(KEY.pack(0)) if self._maps else None)
+            if settings.cache_tcp or settings.cache_udp:
+                self.attach_sink(index)
 
     def attach_bridge(self, index: int) -> bool:
         """Keep the copies that renew leases away from the host's IP stack, and forward the packets of closing flows.

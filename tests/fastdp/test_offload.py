@@ -570,6 +570,28 @@ def test_cached_flow_follows_its_peer_to_sleeve(lab):
     )
 
 
+def test_copy_of_an_inherited_flow_does_not_reach_the_new_tap(lab):
+    client, _ = lab.connect(UDP)
+    node = lab.nodes[1]
+    node.stop()
+    node.start()
+    # The bridge learns such an entry while the new router's links still use sleeve.
+    entry = (mac_of(2).hex(":"), "dev", "vethwe-sleeve", "master")
+    run("bridge", "-n", node.namespace, "fdb", "replace", *entry, "static", "sticky")
+    try:
+        with lab.count(1) as counts:
+            force_renewal(lab, 1, lambda: client.send(b"copied"))
+        lab.open_socket(lab.containers[1], UDP).sendto(b"last", client.getpeername())
+        frames = b""
+        while b"last" not in frames:
+            assert select.select([node.tap], [], [], PATIENCE_S)[0]
+            frames += os.read(node.tap, 2000)
+        assert frames.count(b"copied") == counts["misses"]
+    finally:
+        run("bridge", "-n", node.namespace, "fdb", "del", *entry)
+        node.attach_programs()
+
+
 def test_next_router_keeps_flows_and_bindings_and_accepts_direct_routing(lab):
     lab.choose_path("direct")
     client, server = lab.connect(UDP)
