@@ -67,7 +67,7 @@ def test_silent_link_is_left_in_two_seconds_and_used_again_without_flapping(faul
     assert max(stream.outage for stream in streams) <= OUTAGE_S
 
 
-def test_status_of_a_recovering_link_says_that_it_answers():
+def test_status_of_a_recovering_link_reports_that_it_answers():
     mesh = ProbedMesh()
     mesh.stream(SENDER, RECEIVER, answered=True)
     mesh.clock.run(2)
