@@ -263,8 +263,10 @@ class KernelTable:
             for short_id, until in deadlines.items()
             if not (routes[short_id].retained and routes[short_id].is_neighbour)
         }
-        for short_id, _ in wanted.items() ^ self._hold_downs.items():
-            self._maps["hold_downs"].set(KEY.pack(short_id), maps.pack_deadline(wanted.get(short_id, 0.0)))
+        for short_id in wanted.keys() | self._hold_downs.keys():
+            until = wanted.get(short_id, 0.0)
+            if until != self._hold_downs.get(short_id):
+                self._maps["hold_downs"].set(KEY.pack(short_id), maps.pack_deadline(until))
         self._hold_downs = wanted
 
     def _find_link_index(self, neighbour: PeerName | None) -> int:
