@@ -368,9 +368,13 @@ def _is_alive(pid: int) -> bool:
     return not (b"\nState:\tZ" in status and b"\nThreads:\t1\n" in status)
 
 
+def _get_pid_file() -> Path:
+    return get_run_dir() / "weaver.pid"
+
+
 def _record_pid(pid: int | None) -> None:
     """Write the pid file, or remove it if no router runs."""
-    path = get_run_dir() / "weaver.pid"
+    path = _get_pid_file()
     if pid is None:
         path.unlink(missing_ok=True)
     else:
@@ -379,7 +383,7 @@ def _record_pid(pid: int | None) -> None:
 
 def has_router_died() -> bool:
     """Whether the router that `launch` started has ended without `weave stop`."""
-    return os.path.exists(get_run_dir() / "weaver.pid") and _read_router_pid() is None
+    return os.path.exists(_get_pid_file()) and _read_router_pid() is None
 
 
 def remove_stale_pid_file() -> None:
@@ -391,7 +395,7 @@ def remove_stale_pid_file() -> None:
 def _read_router_pid() -> int | None:
     """The pid of the router that `launch` started, if it still runs."""
     try:
-        pid = int((get_run_dir() / "weaver.pid").read_text())
+        pid = int(_get_pid_file().read_text())
     except (OSError, ValueError):
         return None
     return pid if is_router_process(pid) and _is_alive(pid) else None
