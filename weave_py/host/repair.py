@@ -112,15 +112,13 @@ class BridgeReconciler:
         fault = "was off the bridge" if link.master is None else "" if link.up else "was down"
         if link.index in self.history.unfinished and name != tap.TAP_NAME:
             return ""
+        desired = _choose_port_flags(shape, name)
         if name == tap.TAP_NAME and link.kind == "tun":
-            unknown = shape.flood_port is None
-            if fault := fault or _compare_port(link, shape.mtu, flags, tap.make_port_flags(flood_unknown=unknown)):
-                tap.join_bridge(shape.bridge, shape.mtu, flood_unknown=unknown)
-        elif shape.flood_port is not None and external.is_external_vxlan(link):
-            floods = name == f"{external.PREFIX}{shape.flood_port}"
-            desired = tap.make_port_flags(flood_unknown=floods, floods=floods)
             if fault := fault or _compare_port(link, shape.mtu, flags, desired):
-                external.rejoin_bridge(shape.bridge, name, shape.mtu, floods=floods)
+                tap.join_bridge(shape.bridge, shape.mtu, flood_unknown=desired["unicast_flood"])
+        elif shape.flood_port is not None and external.is_external_vxlan(link):
+            if fault := fault or _compare_port(link, shape.mtu, flags, desired):
+                external.rejoin_bridge(shape.bridge, name, shape.mtu, floods=desired["bcast_flood"])
         elif is_container_port(link):
             if fault and not _reattach_port(link, bridge, hairpin=link.index not in self.history.without_hairpin):
                 return ""
@@ -137,6 +135,22 @@ class BridgeReconciler:
         else:
             return ""
         return fault
+
+
+def _choose_port_flags(shape: BridgeSpec, name: str) -> dict[str, bool]:
+    """Return the desired flags of sleeve's port or an external VXLAN device, and no flags for any other name."""
+    if name == tap.TAP_NAME:
+        return tap.make_port_flags(flood_unknown=shape.flood_port is None)
+    if shape.flood_port is None or not name.removeprefix(external.PREFIX).isdecimal():
+        return {}
+    floods = name == f"{external.PREFIX}{shape.flood_port}"
+    return tap.make_port_flags(flood_unknown=floods, floods=floods)
+
+
+def _has_wrong_flags(shape: BridgeSpec, link: events.LinkEvent) -> bool:
+    """Return whether a data path's port forwards with wrong flags. A new port gets its flags before it is up."""
+    desired = _choose_port_flags(shape, link.name)
+    return link.up and any(link.port_flags.get(name, on) != on for name, on in desired.items())
 
 
 def _compare_port(link: Link, mtu: int, flags: Mapping[str, bool], desired: Mapping[str, bool]) -> str:
@@ -178,8 +192,8 @@ def _reattach_port(port: Link, bridge: Link, *, hairpin: bool) -> bool:
 class BridgeEvents:
     """Watches for changes that may call for a repair. Its descriptor is readable when notifications are waiting.
 
-    Any notification sets `changed`; one that may call for a repair also sets `damaged`. If a VXLAN device has lost
-    a qdisc or filter, `urgent` is set too: it then delivers frames without any check. The caller resets all three.
+    Any notification sets `changed`; one that may call for a repair also sets `damaged`. Damage that can duplicate
+    frames sets `urgent` too: a VXLAN device's lost qdisc or filter, or wrong port flags. The caller resets all three.
     `on_address_changed` is called when any interface of the host may have gained or lost an address.
     """
 
@@ -213,6 +227,7 @@ class BridgeEvents:
                 self._on_address_changed()
             if link := events.parse_link_event(event):
                 damaged |= self._history.record_event(link)
+                self.urgent |= _has_wrong_flags(shape, link)
                 if link.name == shape.bridge and not link.from_bridge:
                     damaged |= link.removed or not link.up or link.mtu != shape.mtu
             elif event.kind == NLMSG_OVERRUN:

@@ -157,6 +157,26 @@ def test_only_the_lost_qdisc_of_a_vxlan_device_is_urgent(host: str, device: str,
         assert (events.damaged, events.urgent) == (True, urgent)
 
 
+@pytest.mark.parametrize(
+    ("change", "urgent"),
+    [
+        ("vethwe-sleeve flood on", True),
+        ("vethwe-sleeve isolated off", True),
+        ("vxlan-6784 hairpin on", True),
+        ("vxlan-6784 cost 7", False),
+    ],
+)
+def test_wrong_port_flags_are_urgent_and_their_repair_is_not(host, change, urgent):
+    with closing(within(host, lambda: BridgeEvents(SHAPE))) as events:
+        run("bridge", "-n", host, "link", "set", "dev", *change.split())
+        within(host, events.read_events)
+        assert events.urgent is urgent
+        events.urgent = False
+        assert bool(run_repair(host, BridgeReconciler(SHAPE))) is urgent
+        within(host, events.read_events)
+        assert not events.urgent
+
+
 def test_damage_to_the_bridge_is_noticed_by_notification(host: str) -> None:
     events = within(host, lambda: BridgeEvents(SHAPE))
     try:
