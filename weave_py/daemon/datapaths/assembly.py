@@ -208,7 +208,7 @@ def build_datapaths(
         raise SettingsError(str(error)) from error
     context = BuildContext(loop, settings, host, service.router, packets, [], [], log, service)
     tap, tap_index = packets.open_port(host.tap), socket.if_nametoindex(TAP_NAME)
-    context.restorers.append(partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host.tap, tap_index))
+    context.restorers.append(partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host, tap_index))
     paths = [path for build in builders if (path := build(context)) is not None]
     return DataPaths(paths, context, service, tap)
 

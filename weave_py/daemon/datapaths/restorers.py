@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from fastdp.datapath import EbpfDataPath
 from linux.netlink.links import get_link_by_index, interface_exists
 from sleeve.path import SleevePort
+from weave_py.daemon.datapaths.setup import HostDatapath
 from weave_py.host.bridge import tap
 from weave_py.host.bridge.device import MAX_TAP_MTU
 from weave_py.host.repair import BridgeSpec
@@ -15,13 +16,15 @@ Restorer = Callable[[], Iterable[str]]
 
 
 def restore_sleeve_tap(
-    loop: asyncio.AbstractEventLoop, shape: BridgeSpec, port: SleevePort, descriptor: int, index: int
+    loop: asyncio.AbstractEventLoop, shape: BridgeSpec, port: SleevePort, host: HostDatapath, index: int
 ) -> Iterator[str]:
     if not interface_exists(index):
         loop.call_soon_threadsafe(port.pause)
-        tap.recreate_device(descriptor, tap.TAP_NAME, index)
+        tap.recreate_device(host.tap, tap.TAP_NAME, index)
         loop.call_soon_threadsafe(port.resume)
         yield f"{tap.TAP_NAME} was gone"
+        if host.kernel is not None:
+            host.kernel.offload.protect_new_tap(index)
         tap.join_bridge(shape.bridge, shape.mtu, flood_unknown=shape.flood_port is None)
 
 
