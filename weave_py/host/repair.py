@@ -141,7 +141,7 @@ def _choose_port_flags(shape: BridgeSpec, name: str) -> dict[str, bool]:
     """Return the desired flags of sleeve's port or an external VXLAN device, and no flags for any other name."""
     if name == tap.TAP_NAME:
         return tap.make_port_flags(flood_unknown=shape.flood_port is None)
-    if shape.flood_port is None or not name.removeprefix(external.PREFIX).isdecimal():
+    if shape.flood_port is None or not name.startswith(external.PREFIX):
         return {}
     floods = name == f"{external.PREFIX}{shape.flood_port}"
     return tap.make_port_flags(flood_unknown=floods, floods=floods)

@@ -29,7 +29,8 @@ class Link(NamedTuple):
 
     `peer` is the index of a veth's other end, and `peer_nsid` the nsid of that end (None if it is in the same
     namespace). Bytes of a name that are not UTF-8 are kept as surrogates, which `mesh.base.text.sanitise_text` can
-    show. `altnames` are further names of at most 127 bytes, each unique in the namespace.
+    show. `altnames` are further names of at most 127 bytes, each unique in the namespace. `external_port` is the UDP
+    port of a VXLAN device in external mode.
     """
 
     index: int  # type: ignore[assignment]  # a tuple's method, unused
@@ -45,6 +46,7 @@ class Link(NamedTuple):
     answers_arp: bool = True
     altnames: tuple[str, ...] = ()
     is_ethernet: bool = True
+    external_port: int | None = None
 
 
 class LinkRequests(Session):
@@ -190,7 +192,8 @@ def _encode_mac(mac: str) -> bytes:
 def _parse_link(payload: bytes) -> Link:
     _, device_type, index, flags, _ = IFINFOMSG.unpack_from(payload)
     attributes = codec.parse_attributes(payload, IFINFOMSG.size)
-    kind = codec.decode_string(codec.parse_attributes(attributes.get(IFLA_LINKINFO, b"")).get(IFLA_INFO_KIND, b""))
+    linkinfo = codec.parse_attributes(attributes.get(IFLA_LINKINFO, b""))
+    kind = codec.decode_string(linkinfo.get(IFLA_INFO_KIND, b""))
     return Link(
         index=index,
         name=codec.decode_string(attributes[IFLA_IFNAME]),
@@ -205,7 +208,14 @@ def _parse_link(payload: bytes) -> Link:
         answers_arp=not flags & _IFF_NOARP,
         altnames=_parse_altnames(attributes[_IFLA_PROP_LIST]) if _IFLA_PROP_LIST in attributes else (),
         is_ethernet=device_type == _ARPHRD_ETHER,
+        external_port=_parse_external_port(linkinfo.get(IFLA_INFO_DATA, b"")) if kind == "vxlan" else None,
     )
+
+
+def _parse_external_port(vxlan_options: bytes) -> int | None:
+    options = codec.parse_attributes(vxlan_options)
+    is_external = any(options.get(_VXLAN_COLLECT_METADATA, b""))
+    return int.from_bytes(options[_VXLAN_PORT], "big") if is_external else None
 
 
 def _parse_altnames(properties: bytes) -> tuple[str, ...]:

@@ -16,7 +16,7 @@ from weave_py.host.bridge.tap import open_tap
 from weave_py.host.containers.attach import attach
 from weave_py.host.containers.discovery import EXPOSED, scan_bridge
 from weave_py.host.repair import BridgeEvents, BridgeReconciler, BridgeSpec
-from weave_py.host.vxlan.external import ensure_vxlan
+from weave_py.host.vxlan.external import ensure_vxlan, remove_vxlans
 
 SHAPE = BridgeSpec("weave", "02:00:00:00:00:01", 1400, flood_port=6784)
 OURS = IPv4Interface("10.32.0.1/12")
@@ -127,6 +127,18 @@ def test_a_port_returns_with_its_hairpin_mode(host: str, hairpin: bool) -> None:
         assert read_damage(events)
         assert run_repair(host, guard) == [f"{port} was off the bridge"]
         assert links(host)[port]["linkinfo"]["info_slave_data"]["hairpin"] is hairpin
+
+
+@pytest.mark.parametrize(
+    ("name", "mode"), [("vxlan-100", "id 100"), ("vxlan-4789", "id 4789"), ("vxlan-1", "external"), ("42", "id 42")]
+)
+def test_vxlan_device_of_another_program_is_left_alone(host, name, mode):
+    run("ip", "-n", host, "link", "add", "name", name, "up", "type", "vxlan", "dstport", "4789", *mode.split())
+    assert run_repair(host, BridgeReconciler(SHAPE)) == []
+    assert "master" not in links(host)[name]
+    run("ip", "-n", host, "link", "set", "dev", name, "master", "weave")
+    assert run_repair(host, BridgeReconciler(SHAPE)) == []
+    assert within(host, lambda: remove_vxlans("weave")) == ["vxlan-6784"]
 
 
 def test_a_port_that_is_being_attached_is_left_alone(host: str) -> None:

@@ -62,8 +62,8 @@ def _configure_port(host: Rtnetlink, index: int, name: str, master: int, mtu: in
 
 
 def is_external_vxlan(link: Link) -> bool:
-    """Return whether a link has the kind and the name of such a device."""
-    return link.kind == plain.KIND and link.name.removeprefix(PREFIX).isdecimal()
+    """Return whether a link is such a device. The name alone proves nothing: others name a device after its VNI."""
+    return link.external_port is not None and link.name == f"{PREFIX}{link.external_port}"
 
 
 def is_on_bridge(link: Link, bridge_index: int | None) -> bool:
