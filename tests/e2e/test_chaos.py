@@ -197,6 +197,12 @@ def test_doctor_may_report_loss_only_after_random_loss() -> None:
     assert doctor.select_false_findings(findings, [], has_orphans=False, had_loss=True) == []
 
 
+def test_doctor_gets_more_time_only_if_flap_damping_explains_every_finding():
+    damped = "the link to host1 uses TCP; UDP is answered again"
+    assert doctor.allow_for_damping([damped]) == 30
+    assert doctor.allow_for_damping([damped, "the clock of this host is 54 s ahead"]) == 0
+
+
 def test_summary_has_times_counts_and_faults_that_did_not_run() -> None:
     steps = make_plan(1, Options(steps=4, kinds=(Kind.CLOCK,))).steps
     outcomes = [Outcome(step, {"IPv4": seconds}) for step, seconds in zip(steps, (1.0, 2.0, 9.0, 50.0), strict=True)]

@@ -10,6 +10,7 @@ import struct
 import threading
 import time
 from ipaddress import ip_address
+from unittest.mock import Mock
 
 import pytest
 
@@ -33,6 +34,7 @@ from linux.bpf import syscall, tc, tcx
 from tests.conntrack import TIME_WAIT, read_states
 from tests.fastdp.offload_lab import (
     FOREVER,
+    MTU,
     PATIENCE_S,
     PORT,
     SERVICES,
@@ -50,7 +52,9 @@ from tests.fastdp.offload_lab import (
     underlay_mac,
 )
 from tests.namespaces import within
+from weave_py.daemon.datapaths.restorers import restore_sleeve_tap
 from weave_py.host.bridge.cached_ports import remove_flow_cache
+from weave_py.host.repair import BridgeSpec
 
 UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
 PATHS = ("tunnel key", "transmit device", "encapsulation", "direct")
@@ -570,11 +574,23 @@ def test_cached_flow_follows_its_peer_to_sleeve(lab):
     )
 
 
-def test_copy_of_an_inherited_flow_does_not_reach_the_new_tap(lab):
-    client, _ = lab.connect(UDP)
-    node = lab.nodes[1]
+def restart_router(node):
     node.stop()
     node.start()
+
+
+def recreate_tap(node):
+    run("ip", "-n", node.namespace, "link", "del", "vethwe-sleeve")
+    shape = BridgeSpec("weave", "", MTU, flood_port=PORT)
+    repairs = restore_sleeve_tap(Mock(), shape, Mock(), node, node.kernel.sleeve_ifindex)
+    assert within(node.namespace, lambda: list(repairs)) == ["vethwe-sleeve was gone"]
+
+
+@pytest.mark.parametrize("replace_tap", [restart_router, recreate_tap])
+def test_copy_of_a_cached_flow_does_not_reach_a_new_tap(lab, replace_tap):
+    client, _ = lab.connect(UDP)
+    node = lab.nodes[1]
+    replace_tap(node)
     # The bridge learns such an entry while the new router's links still use sleeve.
     entry = (mac_of(2).hex(":"), "dev", "vethwe-sleeve", "master")
     run("bridge", "-n", node.namespace, "fdb", "replace", *entry, "static", "sticky")

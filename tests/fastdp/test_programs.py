@@ -105,11 +105,17 @@ def test_floods_are_accepted_from_the_parent_only(lab, kind):
 
 
 def test_hold_down_drops_floods_but_not_unicast(lab):
-    for frame in (BROADCAST, unicast("02aa00000999", "02aa00000100")):
-        lab.write("hold_downs", ONE, pack_deadline(time.monotonic() + 0.99))
-        lab.send("10.99.0.1", encode_packet(ONE, OURSELF, frame))
-    assert lab.read_sent() == [("10.99.0.3", encode_packet(ONE, THREE, frame))]
-    assert lab.kernel.read_counts()["duplicate"] == 1
+    # A hold-down lasts at most one second, so an attempt that stalled for longer proves nothing.
+    for _ in range(10):
+        before, deadline = lab.kernel.read_counts()["duplicate"], time.monotonic() + 0.99
+        lab.write("hold_downs", ONE, pack_deadline(deadline))
+        for frame in (BROADCAST, unicast("02aa00000999", "02aa00000100")):
+            lab.send("10.99.0.1", encode_packet(ONE, OURSELF, frame))
+        sent = lab.read_sent()
+        if time.monotonic() < deadline:
+            break
+    assert sent == [("10.99.0.3", encode_packet(ONE, THREE, frame))]
+    assert lab.kernel.read_counts()["duplicate"] == before + 1
 
 
 @pytest.mark.parametrize("remaining", [-0.001, 3600], ids=["expired", "another clock"])
