@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from weave_py.arguments.parser import UsageError
 from weave_py.cli.address_arguments import AddressRequest, parse_address_request, resembles_address
+from weave_py.cli.bridge import find_bridge
 from weave_py.cli.client import (
     CliError,
     NoRouterError,
@@ -30,7 +31,6 @@ from weave_py.cli.timing import TIMING
 if TYPE_CHECKING:
     from weave_py.host.containers.discovery import AttachedContainer
 
-BRIDGE = "weave"
 _EXPOSED_ID = "weave:expose"
 _SHORT_ID_DIGITS = 12
 _HEX_DIGITS = set("0123456789abcdef")
@@ -216,7 +216,11 @@ def attach(
         addresses = to_interface_addresses(cidrs, fetch_families())
         hairpin = os.environ.get("HAIRPIN_MODE", "true") != "false"
         alias, multicast = MARK if bypass else "", not no_multicast_route
-        run_as_root(lambda: veth.attach(target, addresses, multicast_route=multicast, hairpin=hairpin, alias=alias))
+        run_as_root(
+            lambda: veth.attach(
+                target, addresses, bridge=find_bridge(), multicast_route=multicast, hairpin=hairpin, alias=alias
+            )
+        )
     except BaseException:
         _release_addresses(container_id, [cidr for cidr in cidrs if cidr not in owned_before])
         raise
@@ -278,7 +282,7 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
     from mesh.base.text import sanitise_text
     from weave_py.host.containers.discovery import scan_bridge
 
-    containers = run_as_root(lambda: scan_bridge(BRIDGE))
+    containers = run_as_root(lambda: scan_bridge(find_bridge()))
     selected = [match for target in targets for match in _find_container(containers, target)] if targets else containers
     rows = [(_shorten_id(container.ident), container.mac, " ".join(container.cidrs)) for container in selected]
     if sys.stdout.isatty() and not as_json:
@@ -286,7 +290,7 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
             named = [(container.pod or row[0], *row[1:]) for container, row in zip(selected, rows, strict=True)]
             print_table(("CONTAINER", "MAC", "ADDRESSES"), named)
         else:
-            print_hint(f"no containers on bridge {BRIDGE}; 'weave attach <target>' connects one")
+            print_hint(f"no containers on bridge {find_bridge()}; 'weave attach <target>' connects one")
         return 0
     document = [
         {

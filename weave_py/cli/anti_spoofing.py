@@ -4,9 +4,8 @@ from fastdp import anti_spoofing
 from linux import netns
 from linux.netlink.links import list_bridge_ports
 from linux.netlink.rtnetlink import Link, Rtnetlink
+from weave_py.cli.bridge import find_bridge
 from weave_py.host.containers.pod_port import MAX_POD_NAME, parse_pod_alias, parse_pod_name
-
-_BRIDGE = "weave"
 
 
 def allow_any_source(target: str) -> bool:
@@ -20,7 +19,7 @@ def allow_any_source(target: str) -> bool:
 
 def _find_ports(target: str) -> list[Link]:
     """The bridge ports of a pod. They bear its sandbox ID and NAMESPACE/NAME, so no runtime is needed."""
-    bridge_ports = list_bridge_ports(_BRIDGE)
+    bridge_ports = list_bridge_ports(find_bridge())
     if named_ports := [
         port
         for port in bridge_ports
@@ -36,7 +35,7 @@ def _find_ports(target: str) -> list[Link]:
 def describe_drops() -> list[str]:
     """One line for each pod whose frames were dropped because of a spoofed source address. Raises OSError."""
     lines = []
-    for port in list_bridge_ports(_BRIDGE):
+    for port in list_bridge_ports(find_bridge()):
         port_filter, pod = anti_spoofing.find_filter(port.index), parse_pod_alias(port.alias)
         if port_filter is None:
             continue

@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from weave_py.cli.addresses import BRIDGE
+from weave_py.cli.bridge import find_bridge
 from weave_py.cli.client import CliError, SynopsisError, fetch_report, find_api_address
 from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix, has_router_died
 from weave_py.cli.terminal import print_hint, print_result
@@ -29,7 +29,7 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
         return examine.run_checks(
             CheckedHost(
                 report,
-                bridge=BRIDGE,
+                bridge=find_bridge(),
                 port=int(port or DEFAULT_PORT),
                 control=find_api_address(),
                 prefix=db_prefix,

@@ -1,7 +1,8 @@
 """`weave stop`, and the rollback to Weave Net 2.8 or an earlier release: `stop --hand-back` and `hand-back`."""
 
 from weave_py.cli import launch
-from weave_py.cli.addresses import BRIDGE, run_as_root
+from weave_py.cli.addresses import run_as_root
+from weave_py.cli.bridge import find_bridge
 from weave_py.cli.client import CliError, SynopsisError
 from weave_py.store.store import Store, StoreError, default_prefix
 
@@ -40,9 +41,10 @@ def _stop_and_roll_back(db_prefix: str) -> None:
 
     launch.check_stoppable()
     # This step comes first, because containers on other hosts are unreachable from the stop until Weave Net runs.
-    completed = run_as_root(lambda: disable_container_offloads(BRIDGE))
+    bridge = find_bridge()
+    completed = run_as_root(lambda: disable_container_offloads(bridge))
     launch.stop_router()
     convert_state(db_prefix=db_prefix)
-    changes = run_as_root(lambda: hand_back(BRIDGE, before=completed))
+    changes = run_as_root(lambda: hand_back(bridge, before=completed))
     for line in (*changes, *(f"removed {name}" for name in run_as_root(encryption.remove_encryption))):
         print(line)

@@ -8,7 +8,8 @@ import time
 from pathlib import Path
 
 from weave_py.cli import launch
-from weave_py.cli.addresses import BRIDGE, run_as_root
+from weave_py.cli.addresses import run_as_root
+from weave_py.cli.bridge import find_bridge
 from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, call_router, is_router_running
 from weave_py.cli.terminal import print_hint, print_result
 from weave_py.cli.timing import TIMING
@@ -47,11 +48,11 @@ def show_bridge_type(*, as_json: bool = False) -> int:
     from weave_py.host.bridge import device as bridge
 
     try:
-        kind = bridge.get_bridge_type(BRIDGE)
+        kind = bridge.get_bridge_type(find_bridge())
     except HostError as error:
         raise CliError(str(error)) from error
     if kind is bridge.BridgeType.NONE:
-        raise CliError(f"there is no bridge {BRIDGE}: is the router running?")
+        raise CliError(f"there is no bridge {find_bridge()}: is the router running?")
     return print_result(f"{kind.value}\n", kind.value, as_json)
 
 
@@ -75,8 +76,8 @@ def attach_bridge(bridge: str | None = None, *surplus: str) -> int:
     from weave_py.host.bridge.device import join_bridges
     from weave_py.host.firewall.iptables import exempt_from_masquerade
 
-    run_as_root(lambda: join_bridges(BRIDGE, _get_docker_bridge() if bridge is None else bridge))
-    run_as_root(lambda: exempt_from_masquerade(BRIDGE))
+    run_as_root(lambda: join_bridges(find_bridge(), _get_docker_bridge() if bridge is None else bridge))
+    run_as_root(lambda: exempt_from_masquerade(find_bridge()))
     return 0
 
 
@@ -86,6 +87,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
     from weave_py.host.reset import reset_host
 
     db_prefix = db_prefix or launch.find_db_prefix()
+    bridge = find_bridge()
     if is_router_running():
         run_as_root(launch.check_stoppable)
         # A router without IPAM has no ranges, and a router may be stopping at this moment.
@@ -99,7 +101,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
             "Re-launch weave before reset or use --force to override."
         )
     launch.remove_stale_pid_file()
-    run_as_root(lambda: reset_host(BRIDGE))
+    run_as_root(lambda: reset_host(bridge))
     run_as_root(encryption.remove_encryption)
     _remove_state(db_prefix)
     return 0

@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 
 from weave_py.cli.address_arguments import is_plain_address
-from weave_py.cli.addresses import BRIDGE, delete_names, identify_container, register_name, run_as_root
+from weave_py.cli.addresses import delete_names, identify_container, register_name, run_as_root
+from weave_py.cli.bridge import find_bridge
 from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, build_path, call_router
 from weave_py.cli.families import fetch_families
 from weave_py.cli.terminal import print_hint, print_result
@@ -79,7 +80,7 @@ def remove_records(*operands: str, fqdn: str = "") -> int:
 def _list_addresses(container_id: str) -> list[str]:
     from weave_py.host.containers.discovery import scan_bridge
 
-    containers = run_as_root(lambda: scan_bridge(BRIDGE))
+    containers = run_as_root(lambda: scan_bridge(find_bridge()))
     return [cidr.partition("/")[0] for entry in containers if entry.ident == container_id for cidr in entry.cidrs]
 
 
