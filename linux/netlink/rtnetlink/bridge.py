@@ -11,7 +11,15 @@ _BR_FORWARD_DELAY, _BR_STP_STATE, _BR_MCAST_SNOOPING = 1, 5, 23
 # IFLA_BR_NF_CALL_IPTABLES and IFLA_BR_NF_CALL_IP6TABLES.
 _BR_NF_CALL = (36, 37)
 _BRPORT_STATE, _BRPORT_FLUSH = 1, 24
-_PORT_FLAGS = {"hairpin": 4, "learning": 8, "unicast_flood": 9, "mcast_flood": 27, "bcast_flood": 30, "isolated": 33}
+_PORT_FLAGS = {
+    "hairpin": 4,
+    "learning": 8,
+    "unicast_flood": 9,
+    "mcast_flood": 27,
+    "bcast_flood": 30,
+    "isolated": 33,
+    "locked": 39,
+}
 
 
 class BridgeRequests(link.LinkRequests):

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from linux.netlink.rtnetlink import Rtnetlink
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.views import addresses, links
 from weave_py.host.bridge.device import ensure_bridge
@@ -96,6 +97,16 @@ def test_foreign_change_to_the_bridge_is_repaired(host: str, command: str, fault
     assert run_repair(host, guard) == faults
     assert shape(host) == before
     assert run_repair(host, guard) == []
+
+
+def test_locked_port_is_unlocked(host):
+    with within(host, Rtnetlink) as netlink:
+        port = netlink.get_link("vxlan-6784").index
+        if "locked" not in netlink.list_port_flags()[port]:
+            pytest.skip("this kernel cannot lock bridge ports: Linux 5.18 or later")
+        netlink.set_port_flags(port, locked=True)
+        assert run_repair(host, BridgeReconciler(SHAPE)) == ["vxlan-6784 had locked on"]
+        assert not netlink.list_port_flags()[port]["locked"]
 
 
 def test_container_taken_off_the_bridge_is_listed_and_reattached(host: str) -> None:

@@ -121,4 +121,4 @@ def join_bridge(bridge: str, mtu: int, name: str = TAP_NAME, *, flood_unknown: b
 def make_port_flags(*, flood_unknown: bool = True, floods: bool = True) -> dict[str, bool]:
     """Return the flags of a data path's port, which gets unknown unicast if `unknown`, and other floods if `floods`."""
     flooding = {"unicast_flood": flood_unknown, "mcast_flood": floods, "bcast_flood": floods}
-    return {"isolated": True, "hairpin": False, "learning": True, **flooding}
+    return {"isolated": True, "hairpin": False, "learning": True, "locked": False, **flooding}
