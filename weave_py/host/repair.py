@@ -116,7 +116,7 @@ class BridgeReconciler:
         if name == tap.TAP_NAME and link.kind == "tun":
             if fault := fault or _compare_port(link, shape.mtu, flags, desired):
                 tap.join_bridge(shape.bridge, shape.mtu, flood_unknown=desired["unicast_flood"])
-        elif shape.flood_port is not None and external.is_external_vxlan(link):
+        elif shape.flood_port is not None and external.is_ours(link, bridge.index):
             if fault := fault or _compare_port(link, shape.mtu, flags, desired):
                 external.rejoin_bridge(shape.bridge, name, shape.mtu, floods=desired["bcast_flood"])
         elif is_container_port(link):

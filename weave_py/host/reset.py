@@ -13,7 +13,7 @@ from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
 from weave_py.host import alias_routes, exported_routes
-from weave_py.host.bridge.device import DATAPATH
+from weave_py.host.bridge.device import JOINT_PREFIXES, is_weave_net_datapath
 from weave_py.host.conntrack_settings import restore_settings
 from weave_py.host.containers import multicast_filter
 from weave_py.host.containers.discovery import list_containers
@@ -21,7 +21,8 @@ from weave_py.host.firewall import rules
 from weave_py.host.firewall.iptables import remove_weave_net_rules
 from weave_py.host.vxlan import external, per_peer, underlay
 
-_PREFIX = "vethwe"
+# The common prefix "vethwe" would also match an operator's "vethweb1".
+_PREFIXES = ("vethwe-", "vethwepl", "vethwepg", "vethwedu", *JOINT_PREFIXES)
 
 
 def reset_host(bridge: str) -> list[str]:
@@ -43,9 +44,9 @@ def reset_host(bridge: str) -> list[str]:
 
 
 def _is_ours(link: Link, bridge: str, bridge_index: int | None) -> bool:
-    has_our_name = link.name == bridge or link.name.startswith(_PREFIX)
-    is_vxlan = external.is_on_bridge(link, bridge_index) or per_peer.is_per_peer_vxlan(link)
-    return has_our_name or is_vxlan or (link.name, link.kind) == (DATAPATH, "openvswitch")
+    has_our_name = link.name == bridge or link.name.startswith(_PREFIXES)
+    is_vxlan = external.is_ours(link, bridge_index) or per_peer.is_per_peer_vxlan(link)
+    return has_our_name or is_vxlan or is_weave_net_datapath(link)
 
 
 def _delete_link(host: Rtnetlink, link: Link) -> bool:

@@ -36,7 +36,8 @@ class BridgeType(Enum):
 
 def classify_devices(bridge_kind: str | None, datapath_kind: str | None) -> BridgeType:
     """Derive the type from the kinds of the two devices (None if missing). Raises HostError on a mismatch."""
-    match bridge_kind, datapath_kind:
+    # A device of any other kind merely has the datapath's name.
+    match bridge_kind, datapath_kind if datapath_kind == "openvswitch" else None:
         case None, None:
             return BridgeType.NONE
         case "bridge", None:
@@ -46,6 +47,10 @@ def classify_devices(bridge_kind: str | None, datapath_kind: str | None) -> Brid
         case "bridge", "openvswitch":
             return BridgeType.BRIDGED_FASTDP
     raise HostError("Inconsistent bridge state detected. Please do 'weave reset' and try again")
+
+
+def is_weave_net_datapath(link: Link) -> bool:
+    return (link.name, link.kind) == (DATAPATH, "openvswitch")
 
 
 def get_bridge_type(bridge: str, datapath: str = DATAPATH) -> BridgeType:
@@ -98,7 +103,7 @@ def _disconnect_weave_net(host: Rtnetlink) -> None:
     deleted because they hold the UDP ports that we need.
     """
     links = host.list_links()
-    datapath = next((link for link in links if link.name == DATAPATH), None)
+    datapath = next(filter(is_weave_net_datapath, links), None)
     for link in links:
         is_datapath_vxlan = link.kind == "vxlan" and datapath is not None and link.master == datapath.index
         if is_datapath_vxlan or link.name in _WEAVE_NET_DEVICES:

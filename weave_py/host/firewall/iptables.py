@@ -26,13 +26,18 @@ _CONTROL_PORT_COMMENT = "Block non-local access to Weave Net control port"
 # The ports in 2.8's rules for Docker's containers: DNS, the mesh and the HTTP API.
 _DOCKER_PORTS = (53, 6783, 6784)
 _DOCKER_PORT_ARGUMENTS = tuple(map(str, _DOCKER_PORTS))
-_WEAVE_NET_CHAIN = re.compile(r"WEAVE(-.*)?")
+# The exact names, because operators give their own chains names such as WEAVE-ADMIN.
+_WEAVE_NET_CHAIN = re.compile(
+    r"WEAVE(-CANARY|-EXPOSE|-KUBE-TEST)?|WEAVE-IPSEC-(IN|OUT)(-MARK)?"
+    r"|WEAVE-NPC(-DEFAULT|-INGRESS)?|WEAVE-NPC-EGRESS(-ACCEPT|-CUSTOM|-DEFAULT)?"
+)
 # 2.8's rule that drops packets with its IPsec mark if they would leave unencrypted.
 _UNENCRYPTED = ["-A", "OUTPUT", "!", "-p", "esp", "-m", "policy", "--dir", "out", "--pol", "none", "-m", "mark"]
 _UNENCRYPTED += ["--mark", "0x20000/0x20000", "-j", "DROP"]
 _UNENCRYPTED_EXPRESSIONS = ("meta", "cmp", "match", "meta", "bitwise", "cmp", "counter", "immediate")
 _IPSEC_CHAIN = "WEAVE-IPSEC-IN"
-_WEAVE_NET_IPSET = re.compile(r"weave-.*|weaver-no-masq-local")
+# Most of 2.8's ipsets are named after a SHA-1 digest in base 85, whose digits include no hyphen.
+_WEAVE_NET_IPSET = re.compile(r"weave-[^-]{20,25}|weave-local-pods|weaver-no-masq-local")
 
 
 def list_weave_net_chains() -> list[str]:
@@ -81,9 +86,16 @@ def exempt_from_masquerade(bridge: str) -> None:
         run_iptables(program, *nat, "-I", *rule)
 
 
+def _may_have_stale_rules(table: str, weave_net_chains: Sequence[str]) -> bool:
+    """Without a chain of 2.8, similar rules are the operator's. Only `exempt_from_masquerade` adds no chain."""
+    return bool(weave_net_chains) or table == "nat"
+
+
 def _remove_nft(table: str, bridge: str) -> list[str]:
     chains = readback.list_chains(table, Family.IP)
     weave_net_chains = [chain for chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
+    if not _may_have_stale_rules(table, weave_net_chains):
+        return []
     rules = [
         rule
         for chain in chains
@@ -129,6 +141,8 @@ def _remove_legacy(program: str, table: str, bridge: str) -> list[str]:
     weave_net_chains = [
         arguments[1] for arguments in lines if arguments[0] == "-N" and _WEAVE_NET_CHAIN.fullmatch(arguments[1])
     ]
+    if not _may_have_stale_rules(table, weave_net_chains):
+        return []
     stale = list(_select_weave_net_rules(lines, weave_net_chains, bridge))
     if not weave_net_chains and not stale:
         return []

@@ -16,6 +16,7 @@ from weave_py.host.bridge.tap import make_port_flags
 from weave_py.host.vxlan import plain, transmit, underlay
 
 PREFIX = "vxlan-"
+_ALIAS = "weave"
 
 
 def ensure_vxlan(
@@ -37,6 +38,7 @@ def ensure_vxlan(
         if device is None:
             host.add_vxlan(name, mtu, port)
         index = socket.if_nametoindex(name)
+        host.set_alias(index, _ALIAS)
         if prepare is not None:
             prepare(index)
         _configure_port(host, index, name, master.index, mtu, floods)
@@ -69,6 +71,11 @@ def is_external_vxlan(link: Link) -> bool:
 def is_on_bridge(link: Link, bridge_index: int | None) -> bool:
     """Return whether a link is such a device and a port of this bridge."""
     return is_external_vxlan(link) and link.master is not None and link.master == bridge_index
+
+
+def is_ours(link: Link, bridge_index: int | None) -> bool:
+    """Return whether a router created this device. Those of 0.1.0 have no alias, and are known by their bridge."""
+    return is_on_bridge(link, bridge_index) or (is_external_vxlan(link) and link.alias == _ALIAS)
 
 
 def remove_vxlan(port: int) -> None:

@@ -38,7 +38,8 @@ _LINKS = 1
         (None, "openvswitch", None),
         ("openvswitch", "openvswitch", None),
         ("veth", None, None),
-        ("bridge", "veth", None),
+        ("bridge", "veth", BridgeType.BRIDGE),
+        (None, "bridge", BridgeType.NONE),
     ],
 )
 def test_bridge_type_follows_from_the_device_kinds(

@@ -303,13 +303,13 @@ def test_other_dropping_chains_are_named(host: str) -> None:
 
 def test_weave_net_ipsets_are_removed(host: str) -> None:
     needs("ipset")
-    for name in ("weaver-no-masq-local", "weave-abc", "theirs"):
+    for name in ("weaver-no-masq-local", "weave-k?Z;25^M}|1s7P3|H9i;*;MhG", "weave-admins"):
         run("ip", "netns", "exec", host, "ipset", "create", name, "hash:net")
     assert set(within(host, lambda: remove_weave_net_rules("weave"))) == {
         "ipset weaver-no-masq-local",
-        "ipset weave-abc",
+        "ipset weave-k?Z;25^M}|1s7P3|H9i;*;MhG",
     }
-    assert run("ip", "netns", "exec", host, "ipset", "list", "-n") == "theirs\n"
+    assert run("ip", "netns", "exec", host, "ipset", "list", "-n") == "weave-admins\n"
 
 
 def test_packets_to_a_joined_bridge_are_not_masqueraded(host: str) -> None:

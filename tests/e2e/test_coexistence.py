@@ -1,0 +1,70 @@
+"""From launch to reset, the router leaves an operator's objects alone, even if their names resemble its own."""
+
+import pytest
+
+from lab.net import inside, run
+from lab.router import RANGE, wait_until
+from tests.clusters import cluster
+from tests.namespaces import namespace
+from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
+from tests.weave_py.host.views import links
+
+DEVICES = (
+    "datapath type bridge",
+    "vxlan-100 master datapath type vxlan id 100 dstport 8472",
+    "vxlan-200 type vxlan id 200 dstport 8472",
+    "vxlan-4789 type vxlan external dstport 4789",
+    "vethweb1 type veth peer web1",
+)
+RULES = (
+    "-N WEAVE-ADMIN",
+    "-A WEAVE-ADMIN -s 192.0.2.1 -j DROP",
+    "-A INPUT -p tcp --dport 6783 -j WEAVE-ADMIN",
+    "-A INPUT -i docker0 -p udp --dport 53 -j ACCEPT",
+    "-A FORWARD -o weave -j DROP",
+)
+
+
+@pytest.fixture
+def router():
+    """A router that is not running, on an empty host."""
+    with cluster(fastdp=True) as testbed:
+        router = testbed.start(1, [])
+        router.stop()
+        router.reset_host()
+        router.ipam = RANGE
+        yield router
+
+
+def describe_links(host):
+    return {name: (link["ifindex"], link["mtu"], link.get("master")) for name, link in links(host).items()}
+
+
+@pytest.mark.parametrize("program", [NATIVE, LEGACY])
+def test_devices_and_rules_of_an_operator_survive_launch_repair_and_reset(router, program):
+    host = router.host.namespace
+    works(host, program)
+    for device in DEVICES:
+        run("ip", "-n", host, "link", "add", *device.split())
+    for rule in RULES:
+        iptables(host, program, *rule.split())
+    before = describe_links(host), iptables(host, program, "-S")
+    router.launch([])
+    run("ip", "-n", host, "link", "set", "vxlan-6784", "nomaster")
+    wait_until("the repair", lambda: router.report()["Bridge"]["Repairs"], 30)
+    assert [repair["What"] for repair in router.report()["Bridge"]["Repairs"]] == ["vxlan-6784 was off the bridge"]
+    router.weave("reset")
+    assert (describe_links(host), iptables(host, program, "-S")) == before
+
+
+def test_commands_use_the_bridge_that_the_router_was_launched_with(router):
+    host = router.host.namespace
+    before = describe_links(host)
+    router.launch([], "--weave-bridge", "weave1")
+    with namespace() as container:
+        address = router.weave("attach", container).strip()
+        assert address in router.weave("ps")
+        assert router.weave("bridge-type") == "bridge\n"
+        run(*inside(container, "ping", "-c1", "-W30", router.weave("expose").strip()))
+        router.weave("reset")
+        assert describe_links(host) == before
