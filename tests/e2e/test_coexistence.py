@@ -68,3 +68,14 @@ def test_commands_use_the_bridge_that_the_router_was_launched_with(router):
         run(*inside(container, "ping", "-c1", "-W30", router.weave("expose").strip()))
         router.weave("reset")
         assert describe_links(host) == before
+
+
+def test_reset_keeps_an_operators_bridge_that_the_router_shared(router):
+    host = router.host.namespace
+    run("ip", "-n", host, "link", "add", "br0", "type", "bridge")
+    run("ip", "-n", host, "link", "add", "uplink", "master", "br0", "type", "veth", "peer", "switch")
+    before = set(links(host))
+    router.launch([], "--weave-bridge", "br0")
+    router.weave("reset")
+    assert set(links(host)) == before
+    assert links(host)["uplink"]["master"] == "br0"

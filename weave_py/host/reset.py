@@ -6,6 +6,7 @@ lead to those namespaces.
 
 import contextlib
 import errno
+from collections.abc import Sequence
 from functools import partial
 
 from linux import netns
@@ -13,7 +14,7 @@ from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
 from weave_py.host import alias_routes, exported_routes
-from weave_py.host.bridge.device import JOINT_PREFIXES, is_weave_net_datapath
+from weave_py.host.bridge.device import DEFAULT_BRIDGE, JOINT_PREFIXES, is_weave_net_datapath
 from weave_py.host.conntrack_settings import restore_settings
 from weave_py.host.containers import multicast_filter
 from weave_py.host.containers.discovery import list_containers
@@ -34,19 +35,25 @@ def reset_host(bridge: str) -> list[str]:
     # The previous values are stored with the bridge.
     restored = restore_settings(bridge)
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
-        master = host.get_link(bridge)
-        index = None if master is None else master.index
-        # The bridge goes last: after an interruption, only its ports show which VXLAN devices are ours.
-        links = sorted(host.list_links(), key=lambda link: link.index == index)
-        removed = [link.name for link in links if _is_ours(link, bridge, index) and _delete_link(host, link)]
+        removed = [link.name for link in _select_links(host.list_links(), bridge) if _delete_link(host, link)]
         removed += underlay.remove_programs(bridge) + restored + alias_routes.remove_routes(bridge)
         return removed + exported_routes.remove_routes() + rules.remove_rules() + remove_weave_net_rules(bridge)
 
 
-def _is_ours(link: Link, bridge: str, bridge_index: int | None) -> bool:
-    has_our_name = link.name == bridge or link.name.startswith(_PREFIXES)
+def _select_links(links: Sequence[Link], bridge: str) -> list[Link]:
+    """Return the links to delete. The bridge is last, since after an interruption it shows which devices are ours."""
+    master = next((link for link in links if link.name == bridge), None)
+    if master is None:
+        return [link for link in links if _is_ours(link, None)]
+    ours = [link for link in links if _is_ours(link, master.index)]
+    # `--weave-bridge` may name an operator's bridge, whose other ports may include the host's uplink.
+    is_shared = any(link.master == master.index and not _is_ours(link, master.index) for link in links)
+    return ours if is_shared and bridge != DEFAULT_BRIDGE else [*ours, master]
+
+
+def _is_ours(link: Link, bridge_index: int | None) -> bool:
     is_vxlan = external.is_ours(link, bridge_index) or per_peer.is_per_peer_vxlan(link)
-    return has_our_name or is_vxlan or is_weave_net_datapath(link)
+    return link.name.startswith(_PREFIXES) or is_vxlan or is_weave_net_datapath(link)
 
 
 def _delete_link(host: Rtnetlink, link: Link) -> bool:

@@ -17,7 +17,7 @@ from weave_py.host.timing import TIMING
 
 MAX_TAP_MTU = 65521
 MIN_MTU = 576
-DATAPATH = "datapath"
+DEFAULT_BRIDGE, DATAPATH = "weave", "datapath"
 # Weave Net 2.8's capture port on the bridge, and the dummy device with which it raises the MTU.
 _WEAVE_NET_DEVICES = ("vethwe-bridge", "vethwedu")
 # The name prefixes of the veth pair of `weave attach-bridge`: its port on our bridge, and that on the other one.
