@@ -11,7 +11,8 @@ from weave_py.cni.spool import DIRECTORY, Spool
 _STATE_FILE = re.compile(
     r"""data\.sqlite (\.new | \.damaged-.+)? (-wal | -shm | -journal)?
     | data\.sqlite\.passwords (\.new)?
-    | data\.sqlite\. ([0-9a-f]{12} | (\d+\.){3}\d+-\d+ | removed) (\.\d+)?  # the copies of `Store`
+    | data\.sqlite\. ((\d+\.){3}\d+-\d+ | removed) (\.\d+)?  # the copies of `Store.forget_addresses`
+    | data\.sqlite\. (?!\d{12}) [0-9a-f]{12} (\.\d+)?  # a former peer name, unless it could be a timestamp
     | data\.lock
     | data\.db (\.before)?  # Weave Net's file, and our copy of it
     """,

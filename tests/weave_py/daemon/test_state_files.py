@@ -5,7 +5,7 @@ import pytest
 from weave_py.daemon.state_files import remove_state_files
 
 OURS = ("", "-wal", "-shm", ".passwords", ".removed", ".damaged-20260101-wal", ".10.32.0.0-12.1", ".0a0000000001")
-BACKUPS = (".bak", ".bak-wal", ".2026-12-01", ".20261201", "-backup", ".gz", ".1")
+BACKUPS = (".bak", ".bak-wal", ".2026-12-01", ".20261201", ".202612011530", ".261201153000.1", "-backup", ".gz", ".1")
 
 
 @pytest.mark.parametrize("prefix", ["weave", "", "/weave", "[a]"])
