@@ -70,6 +70,19 @@ def test_commands_use_the_bridge_that_the_router_was_launched_with(router):
         assert describe_links(host) == before
 
 
+@pytest.mark.parametrize("remaining_port", ["vxlan", "container"])
+def test_forced_reset_removes_the_renamed_bridge_of_a_stopped_router(router, remaining_port):
+    host = router.host.namespace
+    before = describe_links(host)
+    router.launch([], "--weave-bridge", "weave1", *(["--no-fastdp"] if remaining_port == "container" else []))
+    with namespace() as container:
+        if remaining_port == "container":
+            router.weave("attach", container)
+        router.stop()
+        router.weave("reset", "--force")
+        assert describe_links(host) == before
+
+
 def test_reset_keeps_an_operators_bridge_that_the_router_shared(router):
     host = router.host.namespace
     run("ip", "-n", host, "link", "add", "br0", "type", "bridge")

@@ -282,7 +282,8 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
     from mesh.base.text import sanitise_text
     from weave_py.host.containers.discovery import scan_bridge
 
-    containers = run_as_root(lambda: scan_bridge(find_bridge()))
+    bridge = find_bridge()
+    containers = run_as_root(lambda: scan_bridge(bridge))
     selected = [match for target in targets for match in _find_container(containers, target)] if targets else containers
     rows = [(_shorten_id(container.ident), container.mac, " ".join(container.cidrs)) for container in selected]
     if sys.stdout.isatty() and not as_json:
@@ -290,7 +291,7 @@ def list_containers(*targets: str, as_json: bool = False) -> int:
             named = [(container.pod or row[0], *row[1:]) for container, row in zip(selected, rows, strict=True)]
             print_table(("CONTAINER", "MAC", "ADDRESSES"), named)
         else:
-            print_hint(f"no containers on bridge {find_bridge()}; 'weave attach <target>' connects one")
+            print_hint(f"no containers on bridge {bridge}; 'weave attach <target>' connects one")
         return 0
     document = [
         {

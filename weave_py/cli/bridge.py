@@ -2,10 +2,19 @@
 
 
 def find_bridge() -> str:
-    """Return "weave", unless it does not exist and a router runs with another `--weave-bridge`."""
-    from linux.netlink.links import get_link, interface_name, link_exists
+    """Return "weave", unless it does not exist and the bridge of `--weave-bridge` has one of our ports."""
+    from linux.netlink.links import link_exists, list_links
     from weave_py.host.bridge.device import DEFAULT_BRIDGE
-    from weave_py.host.bridge.tap import TAP_NAME
 
-    tap = None if link_exists(DEFAULT_BRIDGE) else get_link(TAP_NAME)
-    return DEFAULT_BRIDGE if tap is None or tap.master is None else interface_name(tap.master)
+    if link_exists(DEFAULT_BRIDGE):
+        return DEFAULT_BRIDGE
+    from weave_py.host.bridge.tap import TAP_NAME
+    from weave_py.host.containers.discovery import is_container_port
+    from weave_py.host.vxlan import external
+
+    links = list_links()
+    bridges = {link.index: link.name for link in links if link.kind == "bridge"}
+    # The TAP device identifies a running router's bridge. The other ports outlive the router.
+    ports = [link for link in links if link.name == TAP_NAME]
+    ports += [link for link in links if external.is_ours(link, bridge_index=None) or is_container_port(link)]
+    return next((bridges[port.master] for port in ports if port.master in bridges), DEFAULT_BRIDGE)

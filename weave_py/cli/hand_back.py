@@ -40,8 +40,8 @@ def _stop_and_roll_back(db_prefix: str) -> None:
     from weave_py.host.hand_back import disable_container_offloads, hand_back
 
     launch.check_stoppable()
-    # This step comes first, because containers on other hosts are unreachable from the stop until Weave Net runs.
     bridge = find_bridge()
+    # This step comes first, because containers on other hosts are unreachable from the stop until Weave Net runs.
     completed = run_as_root(lambda: disable_container_offloads(bridge))
     launch.stop_router()
     convert_state(db_prefix=db_prefix)

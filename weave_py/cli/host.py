@@ -48,11 +48,12 @@ def show_bridge_type(*, as_json: bool = False) -> int:
     from weave_py.host.bridge import device as bridge
 
     try:
-        kind = bridge.get_bridge_type(find_bridge())
+        name = find_bridge()
+        kind = bridge.get_bridge_type(name)
     except HostError as error:
         raise CliError(str(error)) from error
     if kind is bridge.BridgeType.NONE:
-        raise CliError(f"there is no bridge {find_bridge()}: is the router running?")
+        raise CliError(f"there is no bridge {name}: is the router running?")
     return print_result(f"{kind.value}\n", kind.value, as_json)
 
 
@@ -76,8 +77,9 @@ def attach_bridge(bridge: str | None = None, *surplus: str) -> int:
     from weave_py.host.bridge.device import join_bridges
     from weave_py.host.firewall.iptables import exempt_from_masquerade
 
-    run_as_root(lambda: join_bridges(find_bridge(), _get_docker_bridge() if bridge is None else bridge))
-    run_as_root(lambda: exempt_from_masquerade(find_bridge()))
+    ours = find_bridge()
+    run_as_root(lambda: join_bridges(ours, _get_docker_bridge() if bridge is None else bridge))
+    run_as_root(lambda: exempt_from_masquerade(ours))
     return 0
 
 
