@@ -10,6 +10,7 @@ from linux.netlink.links import get_link, list_addresses
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, warning
 from weave_py.doctor.timing import TIMING
+from weave_py.host.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES
 from weave_py.host.bridge.tap import TAP_NAME
 
 # This many recent repairs of one object mean that another program keeps changing it.
@@ -53,11 +54,13 @@ def find_interference(host: CheckedHost) -> Iterator[Finding]:
     """Another program keeps removing what the router restores."""
     repairs = host.sections.get("Bridge", {}).get("Repairs", ())
     recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < TIMING.repair_window)
+    # Wider patterns would take an operator's "vethweb1" or "vxlan-100" away from networkd.
+    names = " ".join((DEFAULT_BRIDGE, *(f"{prefix}*" for prefix in RESERVED_PREFIXES), f"vxlan-{host.port + 1}"))
     for what, count in recent.items():
         if count >= _MIN_REPAIRS:
             yield warning(
                 f"another program keeps changing bridge {host.bridge}: {what}, {count} times",
-                "if it is systemd-networkd: printf '[Match]\\nName=weave vethwe* vxlan-*\\n[Link]\\nUnmanaged=yes\\n' "
+                f"if it is systemd-networkd: printf '[Match]\\nName={names}\\n[Link]\\nUnmanaged=yes\\n' "
                 "> /etc/systemd/network/05-weave.network && networkctl reload",
                 key=f"disturbed {what}",
             )

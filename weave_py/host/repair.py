@@ -138,7 +138,7 @@ class BridgeReconciler:
 
 
 def _choose_port_flags(shape: BridgeSpec, name: str) -> dict[str, bool]:
-    """Return the desired flags of sleeve's port or an external VXLAN device, and no flags for any other name."""
+    """Return the flags that a data path's port of this name needs. The name does not prove that a device is ours."""
     if name == tap.TAP_NAME:
         return tap.make_port_flags(flood_unknown=shape.flood_port is None)
     if shape.flood_port is None or not name.startswith(external.PREFIX):

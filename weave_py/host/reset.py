@@ -14,16 +14,13 @@ from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
 from weave_py.host import alias_routes, exported_routes
-from weave_py.host.bridge.device import DEFAULT_BRIDGE, JOINT_PREFIXES, is_weave_net_datapath
+from weave_py.host.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES, is_weave_net_datapath
 from weave_py.host.conntrack_settings import restore_settings
 from weave_py.host.containers import multicast_filter
 from weave_py.host.containers.discovery import list_containers
 from weave_py.host.firewall import rules
 from weave_py.host.firewall.iptables import remove_weave_net_rules
 from weave_py.host.vxlan import external, per_peer, underlay
-
-# The common prefix "vethwe" would also match an operator's "vethweb1".
-_PREFIXES = ("vethwe-", "vethwepl", "vethwepg", "vethwedu", *JOINT_PREFIXES)
 
 
 def reset_host(bridge: str) -> list[str]:
@@ -53,7 +50,7 @@ def _select_links(links: Sequence[Link], bridge: str) -> list[Link]:
 
 def _is_ours(link: Link, bridge_index: int | None) -> bool:
     is_vxlan = external.is_ours(link, bridge_index) or per_peer.is_per_peer_vxlan(link)
-    return link.name.startswith(_PREFIXES) or is_vxlan or is_weave_net_datapath(link)
+    return link.name.startswith(RESERVED_PREFIXES) or is_vxlan or is_weave_net_datapath(link)
 
 
 def _delete_link(host: Rtnetlink, link: Link) -> bool:

@@ -22,6 +22,8 @@ DEFAULT_BRIDGE, DATAPATH = "weave", "datapath"
 _WEAVE_NET_DEVICES = ("vethwe-bridge", "vethwedu")
 # The name prefixes of the veth pair of `weave attach-bridge`: its port on our bridge, and that on the other one.
 JOINT_PREFIXES = ("vethwebl", "vethwebg")
+# The common prefix "vethwe" would also match an operator's "vethweb1".
+RESERVED_PREFIXES = ("vethwe-", "vethwepl", "vethwepg", "vethwedu", *JOINT_PREFIXES)
 _MAX_NAME_LENGTH = 15
 
 
