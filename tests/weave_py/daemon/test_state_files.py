@@ -4,8 +4,10 @@ import pytest
 
 from weave_py.daemon.state_files import remove_state_files
 
-OURS = ("", "-wal", "-shm", ".passwords", ".removed", ".damaged-20260101-wal", ".10.32.0.0-12.1", ".0a0000000001")
-BACKUPS = (".bak", ".bak-wal", ".2026-12-01", ".20261201", ".202612011530", ".261201153000.1", "-backup", ".gz", ".1")
+OURS = ("", "-wal", "-shm", ".passwords", ".removed", ".10.32.0.0-12.1", ".0a0000000001")
+OURS += (".damaged-20260101T000000Z", ".damaged-20260101T000000Z.1-wal")
+BACKUPS = (".damaged-copy", ".bak", ".bak-wal", "-backup", ".gz", ".1")
+BACKUPS += (".2026-12-01", ".20261201", ".202612011530", ".261201153000.1")
 
 
 @pytest.mark.parametrize("prefix", ["weave", "", "/weave", "[a]"])
