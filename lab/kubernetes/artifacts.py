@@ -53,7 +53,7 @@ def find_missing_prerequisite(version: str = DEFAULT_VERSION) -> str | None:
     if os.geteuid() != 0:
         return "a Kubernetes cluster needs root: use sudo"
     if not can_provide_programs(version):
-        return "no micromamba to install Kubernetes from conda-forge: put micromamba on root's PATH"
+        return "no micromamba to install Kubernetes: put it on root's PATH (https://mamba.readthedocs.io)"
     if problem := cgroups.find_problem():
         return problem
     for program in ("buildah", "mmdebstrap", "openssl"):
