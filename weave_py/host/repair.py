@@ -28,7 +28,7 @@ _BUFFER_BYTES = 1 << 20
 
 
 class BridgeSpec(NamedTuple):
-    """The desired state of the bridge. `floods` is the UDP port of the VXLAN device that gets floods, if any."""
+    """The desired state of the bridge. `flood_port` is the UDP port of the VXLAN device that gets floods, if any."""
 
     bridge: str
     mac: str

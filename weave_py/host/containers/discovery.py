@@ -99,7 +99,7 @@ def _add_invisible_pods(bridge: str, attached: list[AttachedContainer]) -> list[
 def list_containers(
     bridge: str, proc: str = "/proc", port_filter: Callable[[Link], bool] = lambda port: True
 ) -> list[AttachedContainer]:
-    """Return the containers on the bridge, ordered by port name. `behind` can select the ports to examine."""
+    """Return the containers on the bridge, ordered by port name. `port_filter` selects the ports to examine."""
     ports_by_nsid: dict[int, list[Link]] = {}
     for port in _list_ports(bridge):
         if port.peer_nsid is not None and port_filter(port):
