@@ -87,8 +87,13 @@ def test_reset_keeps_an_operators_bridge_that_the_router_shared(router):
     host = router.host.namespace
     run("ip", "-n", host, "link", "add", "br0", "type", "bridge")
     run("ip", "-n", host, "link", "add", "uplink", "master", "br0", "type", "veth", "peer", "switch")
+    own = ["192.0.2.1/24", "2001:db8::1/64"]
+    for address in own:
+        run("ip", "-n", host, "address", "add", address, "dev", "br0")
     before = set(links(host))
-    router.launch([], "--weave-bridge", "br0")
+    router.launch([], "--weave-bridge", "br0", "--ipalloc-range6", "fd12::/64")
+    assert len(router.weave("expose").split()) == 2
     router.weave("reset")
     assert set(links(host)) == before
     assert links(host)["uplink"]["master"] == "br0"
+    assert run("ip", "-n", host, "-brief", "address", "show", "br0", "scope", "global").split()[2:] == own

@@ -95,7 +95,7 @@ _ROUTER = (
     Command(
         "reset",
         "leave the mesh: give addresses to a peer, stop the router, remove bridge, interfaces, rules and state",
-        "host:reset",
+        "reset:reset",
         options=(
             CommandOption("--force", "clean up even if no router runs; then run 'weave rmpeer' on another host"),
             _DB_PREFIX,

@@ -1,21 +1,16 @@
-"""`weave setup, reset, bridge-type, docker-bridge-ip, attach-bridge`: prepare, inspect and clean up this host."""
+"""`weave setup, bridge-type, docker-bridge-ip, attach-bridge`: prepare and inspect this host."""
 
-import contextlib
 import os
 import shutil
 import sys
-import time
 from pathlib import Path
 
-from weave_py.cli import launch
 from weave_py.cli.addresses import run_as_root
 from weave_py.cli.bridge import find_bridge
-from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, call_router, is_router_running
+from weave_py.cli.client import CliError, SynopsisError
 from weave_py.cli.terminal import print_hint, print_result
-from weave_py.cli.timing import TIMING
 
 _DEFAULT_DOCKER_BRIDGE = "docker0"
-_WEAVE_NET_STATE_FILES = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/weavedata.db")
 
 
 def _get_docker_bridge() -> str:
@@ -81,47 +76,3 @@ def attach_bridge(bridge: str | None = None, *surplus: str) -> int:
     run_as_root(lambda: join_bridges(ours, _get_docker_bridge() if bridge is None else bridge))
     run_as_root(lambda: exempt_from_masquerade(ours))
     return 0
-
-
-def reset(*, force: bool = False, db_prefix: str = "") -> int:
-    """`weave reset`: give our address ranges to a peer, stop the router, and remove everything from the host."""
-    from weave_py.daemon.datapaths import encryption
-    from weave_py.host.reset import reset_host
-
-    db_prefix = db_prefix or launch.find_db_prefix()
-    bridge = find_bridge()
-    if is_router_running():
-        run_as_root(launch.check_stoppable)
-        # A router without IPAM has no ranges, and a router may be stopping at this moment.
-        with contextlib.suppress(NotServedError, NoRouterError):
-            call_router("DELETE", "/peer")
-        time.sleep(TIMING.range_handover_delay)
-        launch.stop_router()
-    elif not force:
-        raise CliError(
-            "ERROR: weave is not running; unable to remove from cluster.\n"
-            "Re-launch weave before reset or use --force to override."
-        )
-    launch.remove_stale_pid_file()
-    run_as_root(lambda: reset_host(bridge))
-    run_as_root(encryption.remove_encryption)
-    _remove_state(db_prefix)
-    return 0
-
-
-def _remove_state(db_prefix: str) -> None:
-    """Remove the state file with its log, lock and copies, Weave Net's files, and the directories if they are empty."""
-    from weave_py.daemon.state_files import remove_state_files
-
-    try:
-        remove_state_files(db_prefix)
-        for path in _WEAVE_NET_STATE_FILES:
-            Path(path).unlink(missing_ok=True)
-    except OSError as error:
-        raise CliError(f"unable to remove {error.filename}: {error.strerror}") from error
-    # Files of other programs stay, and so does their directory.
-    for directory in (launch.get_run_dir(), Path(db_prefix).parent):
-        with contextlib.suppress(OSError):
-            (directory / launch.SOCKET_NAME).unlink(missing_ok=True)
-            (directory / launch.LOCK_NAME).unlink(missing_ok=True)
-            directory.rmdir()

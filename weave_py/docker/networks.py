@@ -163,6 +163,21 @@ class NetworkReconciler:
             return False
 
 
+async def remove_default_network(engine: Engine) -> list[str]:
+    """Remove the network `weave` if it is ours and unused; return the names of ours that remain. Raises EngineError."""
+    await engine.connect()
+    remaining = []
+    for network in await engine.list_networks():
+        if network.get("Driver") not in DRIVERS:
+            continue
+        # The engine would remove the network of a stopped container, which could then never start again.
+        if network.get("Name") == NETWORK and not await engine.list_network_containers(NETWORK):
+            await engine.remove_network(str(network.get("Id")))
+        else:
+            remaining.append(escape_text(str(network.get("Name"))))
+    return sorted(remaining)
+
+
 def _uses_mesh_addresses(network: _Network) -> bool:
     return (network.get("IPAM") or {}).get("Driver") in DRIVERS and not network.get("ConfigOnly")
 

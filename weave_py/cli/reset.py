@@ -1,0 +1,100 @@
+"""`weave reset`: leaves the mesh, and removes what the router created on this host."""
+
+import asyncio
+import contextlib
+import sys
+import time
+from functools import partial
+from ipaddress import IPv4Interface, IPv6Interface, ip_interface
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from weave_py.cli import launch
+from weave_py.cli.addresses import run_as_root
+from weave_py.cli.bridge import find_bridge
+from weave_py.cli.client import CliError, NoRouterError, NotServedError, call_router, fetch_report, is_router_running
+from weave_py.cli.timing import TIMING
+from weave_py.daemon.datapaths import encryption
+from weave_py.daemon.state_files import remove_state_files
+from weave_py.docker.engine import Engine, EngineError
+from weave_py.docker.networks import remove_default_network
+from weave_py.host.bridge.expose import remove_address
+from weave_py.host.reset import reset_host
+
+if TYPE_CHECKING:
+    from weave_py.status.report_types import Report
+
+_WEAVE_NET_STATE_FILES = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/weavedata.db")
+
+
+def reset(*, force: bool = False, db_prefix: str = "") -> int:
+    """Give our address ranges to a peer, stop the router, and remove everything from the host."""
+    db_prefix = db_prefix or launch.find_db_prefix()
+    bridge = find_bridge()
+    report: Report = {}
+    if is_router_running():
+        run_as_root(launch.check_stoppable)
+        # A router that fails to report must still be removable.
+        with contextlib.suppress(CliError):
+            report = fetch_report()
+        # A router without IPAM has no ranges, and a router may be stopping at this moment.
+        with contextlib.suppress(NotServedError, NoRouterError):
+            call_router("DELETE", "/peer")
+        time.sleep(TIMING.range_handover_delay)
+        # The engine needs the plugin for this step, and the router would create the network again after some seconds.
+        _remove_docker_network(report)
+        launch.stop_router()
+    elif not force:
+        raise CliError(
+            "ERROR: weave is not running; unable to remove from cluster.\n"
+            "Re-launch weave before reset or use --force to override."
+        )
+    launch.remove_stale_pid_file()
+    run_as_root(lambda: reset_host(bridge))
+    # An operator's bridge remains, and a peer may now allocate these addresses.
+    for address in _list_added_addresses(report):
+        run_as_root(partial(remove_address, bridge, address))
+    run_as_root(encryption.remove_encryption)
+    _remove_state(db_prefix)
+    return 0
+
+
+def _list_added_addresses(report: "Report") -> list[IPv4Interface | IPv6Interface]:
+    """Return the addresses that the router added to the bridge. An earlier release may not report them."""
+    exposure = report.get("Exposure")
+    if exposure is None or "Found" not in exposure:
+        return []
+    exposed = [row["Address"] for row in exposure["Addresses"]]
+    cidrs = [*exposed, exposure.get("NamesAddress"), *exposure.get("IPv6", ())]
+    return [ip_interface(cidr) for cidr in cidrs if cidr and cidr not in exposure["Found"]]
+
+
+def _remove_docker_network(report: "Report") -> None:
+    """Remove Docker's network `weave`, and name the networks that remain. A failure does not stop the reset."""
+    plugin = report.get("Plugin")
+    if not plugin or not plugin.get("EngineAnswers"):
+        return
+    try:
+        remaining = asyncio.run(remove_default_network(Engine(plugin["EngineSocket"])))
+    except EngineError as error:
+        print(f"unable to remove Docker's network weave: {error}; run 'docker network rm weave'", file=sys.stderr)
+        return
+    for name in remaining:
+        remedy = f"if it is not needed, remove its containers and run 'docker network rm {name}'"
+        print(f"kept Docker's network {name}: {remedy}", file=sys.stderr)
+
+
+def _remove_state(db_prefix: str) -> None:
+    """Remove the state file with its log, lock and copies, Weave Net's files, and the directories if they are empty."""
+    try:
+        remove_state_files(db_prefix)
+        for path in _WEAVE_NET_STATE_FILES:
+            Path(path).unlink(missing_ok=True)
+    except OSError as error:
+        raise CliError(f"unable to remove {error.filename}: {error.strerror}") from error
+    # Files of other programs stay, and so does their directory.
+    for directory in (launch.get_run_dir(), Path(db_prefix).parent):
+        with contextlib.suppress(OSError):
+            (directory / launch.SOCKET_NAME).unlink(missing_ok=True)
+            (directory / launch.LOCK_NAME).unlink(missing_ok=True)
+            directory.rmdir()
