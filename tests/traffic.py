@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import permutations
 
 from lab.net import run
 from lab.router import wait_until
@@ -10,8 +11,11 @@ from lab.traffic import ping, send_datagrams, send_tcp_stream
 SIZES = [100, 1400, 8000]
 
 
-def assert_all_traffic_passes(containers: dict[int, str], size: int) -> None:
-    """Check ping, TCP streams of `size` bytes, UDP, broadcast, multicast and IPv6 between all pairs."""
+def assert_all_traffic_passes(containers: dict[int, str], size: int, *, serial_udp: bool = False) -> None:
+    """Check ping, TCP streams of `size` bytes, UDP, broadcast, multicast and IPv6 between all pairs.
+
+    With `serial_udp`, only one pair's datagrams are in flight, which fit into a socket buffer of the default size.
+    """
 
     def stream(sender: int, receiver: int) -> None:
         send_tcp_stream(containers[sender], containers[receiver], f"10.32.0.{receiver}", size)
@@ -27,10 +31,15 @@ def assert_all_traffic_passes(containers: dict[int, str], size: int) -> None:
     def packets(sender: int, receiver: int) -> None:
         target, address = containers[receiver], f"10.32.0.{receiver}"
         sizes = send_datagrams(containers[sender], {target: address}, address, SIZES)
-        assert sorted(sizes[target]) == sorted(SIZES * 5), f"datagrams {sender} -> {receiver}"
+        assert sorted(sizes[target]) == sorted(SIZES * 5), f"datagrams {sender} -> {receiver}: {sizes[target]}"
 
     # Datagrams are sent before the streams, because a stream saturates the link and UDP does not retransmit.
-    _for_all_pairs(list(containers), [echo, packets])
+    if serial_udp:
+        _for_all_pairs(list(containers), [echo])
+        for pair in permutations(containers, 2):
+            packets(*pair)
+    else:
+        _for_all_pairs(list(containers), [echo, packets])
     for name in containers.values():
         shown = ("ip", "-n", name, "-6", "addr", "show", "dev", "ethwe", "tentative")
         wait_until(f"the IPv6 address of {name}", lambda s=shown: not run(*s), 10)  # type: ignore[misc]

@@ -76,7 +76,9 @@ def test_each_kind_relays_for_the_other(password: str | None) -> None:
         testbed.await_links(chain_links(4))
         attached = attach_all(testbed)
         wait_until("all links use fastdp", lambda: all_fast(testbed), 60)
-        assert_all_traffic_passes(attached, SIZE)
+        # Weave Net relays unicast in user space, because its relay flows match only all-zero MAC addresses. On a slow
+        # machine, two bursts at once overflow its upcall socket ("Drops" in /proc/net/netlink).
+        assert_all_traffic_passes(attached, SIZE, serial_udp=True)
         for one, source in attached.items():
             for other in set(attached) - {one}:
                 assert ping(source, f"10.32.0.{other}", size=1348, df=True), f"full size, {one} -> {other}"
