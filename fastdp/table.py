@@ -95,8 +95,7 @@ class KernelTable:
             if value != bytes(len(value)):
                 route = self._routes[short_id] = KernelRoute.unpack(value)
                 if route.kind is PathKind.FAST and not may_inherit(route.next_hop):
-                    del self._routes[short_id]
-                    self._maps["peers"].set(KEY.pack(short_id), NO_ROUTE.pack())
+                    self._delete_route(short_id)
         self._trees = {}
         for key in self._maps["trees"].list_keys():
             tree = self._maps["trees"].get(key)
@@ -129,8 +128,7 @@ class KernelTable:
         users = Counter(route.next_hop for route in self._routes.values())
         for short_id, route in self._routes.items():
             if route.kind is PathKind.FAST and (route.tx_ifindex or users[route.next_hop] == 1):
-                self._routes[short_id] = route._replace(is_neighbour=True)
-                self._write_route(short_id, self._routes[short_id])
+                self._write_route(short_id, route._replace(is_neighbour=True))
 
     def short_id(self, name: PeerName) -> int | None:
         """Return the short id of a peer, or None if it owns none."""
@@ -199,8 +197,7 @@ class KernelTable:
         self._settled = {}, {}
         for short_id, route in self._routes.items():
             if route.device == device:
-                self._routes[short_id] = route._replace(device=new_device)
-                self._write_route(short_id, self._routes[short_id])
+                self._write_route(short_id, route._replace(device=new_device))
 
     def on_tx_devices_changed(self) -> None:
         ifindexes = self._list_tx_ifindexes()
@@ -215,8 +212,7 @@ class KernelTable:
         """Remove the transmit device from the matching routes."""
         for short_id, route in self._routes.items():
             if route.tx_ifindex and matches(route):
-                self._routes[short_id] = route._replace(tx_ifindex=0)
-                self._write_route(short_id, self._routes[short_id])
+                self._write_route(short_id, route._replace(tx_ifindex=0))
 
     def _set_config(self, config: ProgramConfig) -> None:
         if config != self._config:
@@ -241,13 +237,12 @@ class KernelTable:
         desired |= self._retain_routes(desired, previous_owners)
         self._write_hold_downs(hold_downs, desired)
         for short_id in self._routes.keys() - desired.keys():
-            self._write_route(short_id, NO_ROUTE)
+            self._delete_route(short_id)
         for short_id, route in desired.items():
             if route != (previous := self._routes.get(short_id)):
                 if previous is not None and not route.is_neighbour and route.next_hop != previous.next_hop:
                     self._remove_from_trees(short_id)
                 self._write_route(short_id, route)
-        self._routes = desired
         self._ended.clear()
         for short_id in self._trees.keys() - self.owners.keys() - self._routes.keys():
             self._delete_tree(short_id)
@@ -349,7 +344,13 @@ class KernelTable:
             self._write_route(short_id, self._routes[short_id])
 
     def _write_route(self, short_id: int, route: KernelRoute) -> None:
+        """Write an entry and our copy of it together, since any change of its flood tree may write the copy again."""
         self._maps["peers"].set(KEY.pack(short_id), route.pack(leaf=self._trees.get(short_id) == _LEAF))
+        self._routes[short_id] = route
+
+    def _delete_route(self, short_id: int) -> None:
+        self._maps["peers"].set(KEY.pack(short_id), NO_ROUTE.pack())
+        del self._routes[short_id]
 
     # --- peers whose routers are away ---
 
