@@ -389,6 +389,9 @@ def test_connections_survive_every_change_of_mode_and_reset_restores_the_host() 
             mesh.start(host, mode)
             mesh.await_links()
 
+        # The UDP flow is idle during the restarts, and only its conntrack entry translates it.
+        for timeout in ("udp_timeout", "udp_timeout_stream"):
+            mesh.execute(1, "sysctl", "-qw", f"net.netfilter.nf_conntrack_{timeout}=3600")
         older, datagrams = (mesh.connect(client, server, kind, nat=True) for kind in (SOCK_STREAM, SOCK_DGRAM))
         mesh.await_cached(datagrams)
         assert mesh.count_full_path(older, 1) >= 100 and LIBERAL in mesh.report(1)["TCPProblem"]
