@@ -181,8 +181,9 @@ class PerPeerDataPath(VxlanDataPath):
     def unregister(self, forwarder: FastForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
             del self._links[forwarder.peer]
-            if (device := self._find_device(forwarder.peer)) is not None:
-                device.expires_at = self.loop.time() + TIMING.grace
+            for device in self._devices.values():
+                if device.peer == forwarder.peer:
+                    device.expires_at = self.loop.time() + TIMING.grace
 
     def read_link_counters(self, index: int) -> LinkCounters:
         """Return the counters of the device with this ifindex. A GSO frame counts once."""
@@ -230,6 +231,18 @@ class PerPeerDataPath(VxlanDataPath):
             self.loop.add_reader(device.heartbeat_socket, self._read_heartbeats, device, link.peer)
             _set_idle(device, True)
         return device
+
+    def _follow_short_ids(self) -> None:
+        """Replace the devices whose VNIs are outdated, because a peer or this router has lost a short id collision."""
+        for outdated in list(self._devices.values()):
+            if outdated.peer is not None and self.short_id(outdated.peer) not in (None, outdated.ends.peer_id):
+                self._remove_device(outdated)
+        for link in self.links():
+            device = self._find_device(link.peer)
+            # While two neighbours claim one short id, the one that has the device keeps it.
+            if device is None or device.peer == link.peer or device.peer not in self._links:
+                with self._count_errors():
+                    self._ensure_device(link)
 
     def _is_abandoned(self, device: _PeerDevice) -> bool:
         """Return whether a device has no link, and its peer was removed or has sent nothing for the grace period."""
@@ -318,6 +331,7 @@ class PerPeerDataPath(VxlanDataPath):
         return source == self.ourself and device is not None and device.joined
 
     def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+        self._follow_short_ids()
         for link in self.links():
             link.link.set_hold_cause(HoldCause.MUST_RELAY if self._topology.broadcast(link.peer) else HoldCause.NONE)
         forwarders = {peer.name: peer.forwarder for peer in peers if peer.forwarder is not None}

@@ -293,6 +293,9 @@ class KernelTable:
             self._clear_tx_devices(lambda route: True)  # These devices send with the old short id.
             self._settled = {}, {}
             self._set_config(self._config._replace(ourself=ourself, previous=self._config.ourself))
+        if self._config.previous in owners:
+            # The kernel would drop that peer's frames as our own. After a collision, it is the winner.
+            self._set_config(self._config._replace(previous=self._config.ourself))
         # An unknown peer keeps its addresses, since it may be served for a while.
         changed = {name for name in names if self._short_ids.get(name) != before.get(name)}
         if changed:
@@ -458,11 +461,10 @@ class KernelTable:
                 remotes.delete(key)
 
     def read_last_seen(self, mac: bytes) -> float:
-        for name in ("remotes", "locals"):
-            value = self._maps[name].get(mac_key(mac))
-            if value is not None:
-                return maps.unpack_address(value)[0]
-        return 0.0
+        # Only a frame from the known owner's side counts, or a move to this host would pass for a reflection.
+        is_local = self._mac_owners.get(mac) == self._topology.ourself
+        value = self._maps["locals" if is_local else "remotes"].get(mac_key(mac))
+        return 0.0 if value is None else maps.unpack_address(value)[0]
 
     # --- status ---
 

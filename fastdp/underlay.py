@@ -184,9 +184,11 @@ class UnderlayLinks:
         entry, short_id, neighbour.entry = neighbour.entry, neighbour.short_id, None
         if entry is None or short_id is None:
             return
-        # After a collision, the short id may have passed to another neighbour.
-        if any(other.entry is not None and other.short_id == short_id for other in self._neighbours.values()):
-            return
+        # After a collision, the short id may have passed to another neighbour, whose entry this one overwrote.
+        for other in self._neighbours.values():
+            if other.entry is not None and other.short_id == short_id:
+                self._offload.set_link(short_id, other.entry)
+                return
         if linger and entry.accept:
             # Without the token, probes are not reflected, which ends the peer's lease.
             self._offload.set_link(short_id, entry._replace(token=0, encapsulate=False, direct_until=(0.0, 0.0)))

@@ -24,6 +24,7 @@ from fastdp.table import KernelTable
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
+from mesh.overlay.mac import LearnResult, MacTable
 
 US, ONE, TWO, THREE = (PeerName(number) for number in (10, 1, 2, 3))
 SHORTS = {US: 0x111, ONE: 0x222, TWO: 0x333, THREE: 0x444}
@@ -494,6 +495,25 @@ def test_change_of_our_short_id_keeps_the_previous_one_in_the_config(world: Worl
     world.write({})
     config = ProgramConfig.unpack(world.maps["config"].get(KEY.pack(0)) or b"")
     assert (config.ourself, config.previous) == (0x999, SHORTS[US])
+
+
+@pytest.mark.parametrize("claimed", [SHORTS[US], 0], ids=["collision", "value-of-a-new-map"])
+def test_previous_short_id_is_given_up_when_a_peer_owns_it(world: World, claimed: int) -> None:
+    world.shorts[ONE] = claimed
+    if claimed:
+        world.shorts[US] = 0x999
+    world.write({ONE: world.links[ONE]})
+    config = ProgramConfig.unpack(world.maps["config"].get(KEY.pack(0)))
+    assert config.ourself == config.previous == world.shorts[US]
+
+
+def test_mac_that_the_kernel_has_moved_to_this_host_is_not_taken_for_a_reflection(world: World) -> None:
+    macs = MacTable(US, changed=world.table.set_mac_owner, seen=world.table.read_last_seen)
+    macs.learn_remote(MAC, ONE, world.now)
+    world.now += 60
+    world.maps["remotes"].delete(mac_key(MAC))
+    world.maps["locals"].set(mac_key(MAC), pack_address(world.now, NO_SHORT_ID))
+    assert macs.learn_local(MAC, world.now + TIMING.kernel_poll) is LearnResult.MOVED
 
 
 def test_every_address_has_counters_of_its_own(world: World) -> None:

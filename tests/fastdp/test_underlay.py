@@ -243,6 +243,16 @@ def test_entry_follows_the_short_id_also_when_another_peer_takes_the_old_one(hos
     assert {short_id: entry.name for short_id, entry in host.entries.items()} == {3: 2, 9: 3}
 
 
+def test_entry_that_a_colliding_peer_overwrote_is_restored(host: Host) -> None:
+    host.short_ids = {3: 2}
+    for number in (2, 3):
+        host.connect(number, feature=None)
+        host.run(6)
+    host.short_ids = {}
+    host.run(2)
+    assert {short_id: entry.name for short_id, entry in host.entries.items()} == {2: 2, 3: 3}
+
+
 def test_interface_that_takes_no_program_is_left_to_the_vxlan_device_and_tried_again(host: Host) -> None:
     host.attach_error, link = "no clsact", host.connect(2)
     host.run(6)
