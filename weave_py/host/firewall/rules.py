@@ -15,6 +15,7 @@ Packets between pods and the aliases of joined clusters keep their addresses, so
 """
 
 import threading
+import zlib
 from collections.abc import Iterator, Mapping
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, collapse_addresses
 from itertools import product
@@ -64,7 +65,7 @@ _UNEXPOSED = "{} is not exposed"
 
 
 class PlannedRule(NamedTuple):
-    """A rule of our table, identified by its comment."""
+    """A rule of our table, identified by its comment, which must change whenever the rule's effect does."""
 
     comment: str
     expressions: tuple[nf.Expression, ...]
@@ -233,14 +234,15 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
             nf.ip_destination(_LOOPBACK),
             nf.destination_port(nf.TransportProtocol.TCP, plan.control_port),
         )
-        yield PlannedRule("control port, from elsewhere", (*control_port, nf.from_this_host(negate=True), nf.drop()))
+        from_elsewhere = (*control_port, nf.from_this_host(negate=True))
+        yield PlannedRule(f"control port {plan.control_port}, from elsewhere", (*from_elsewhere, nf.drop()))
     dns_only = plan.get_dns_only_address()
     if dns_only is None:
         return
     from_bridge = nf.in_interface(plan.bridge)
     for protocol in nf.TransportProtocol:
         dns_query = (nf.ip_destination(str(dns_only.ip)), nf.destination_port(protocol, _DNS_PORT))
-        yield PlannedRule(f"names, {protocol.name.lower()}", (from_bridge, *dns_query, nf.accept()))
+        yield PlannedRule(f"DNS at {dns_only.ip}, {protocol.name.lower()}", (from_bridge, *dns_query, nf.accept()))
     for net in plan.list_networks():
         yield PlannedRule(f"from {net}", (from_bridge, nf.ip_source(str(net)), nf.accept()))
     yield PlannedRule(
@@ -277,12 +279,17 @@ def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"{net} to nowhere", (nf.ip_source(net), nf.no_route(), nf.reset()))
 
 
+def _describe_local(networks: tuple[IPv4Network | IPv6Network, ...]) -> str:
+    """Return a comment with a checksum of the set's elements, so that the reload of an outdated ruleset is detected."""
+    return f"to local containers, checksum {zlib.crc32(' '.join(map(str, networks)).encode()):08x}"
+
+
 def _build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
     networks: tuple[IPv4Network | IPv6Network, ...] = (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))
     if networks and plan.no_masq_local:
-        yield PlannedRule("to local containers", (nf.destination_in(_LOCAL, 4), nf.return_to_caller()))
+        yield PlannedRule(_describe_local(plan.local), (nf.destination_in(_LOCAL, 4), nf.return_to_caller()))
     if plan.list_networks6(masqueraded=True) and plan.no_masq_local:
-        yield PlannedRule("to local containers, IPv6", (nf.destination_in(_LOCAL6, 6), nf.return_to_caller()))
+        yield PlannedRule(_describe_local(plan.local6), (nf.destination_in(_LOCAL6, 6), nf.return_to_caller()))
     for source, target in (*product(networks, (*plan.no_masq_to, *plan.aliases)), *product(plan.aliases, networks)):
         if source.version == target.version:
             matches = (nf.ip_source(str(source)), nf.ip_destination(str(target)))

@@ -1,0 +1,43 @@
+"""Administrators save the live ruleset in /etc/nftables.conf, so a reload brings back our rules of that day."""
+
+from ipaddress import ip_interface, ip_network
+
+import pytest
+
+from lab.net import inside, run
+from tests.namespaces import namespace, within
+from weave_py.host.firewall.rules import Firewall, FirewallPlan
+
+PLAN = FirewallPlan(
+    "weave",
+    control_port=6784,
+    mesh_port=6783,
+    vxlan_port=6784,
+    tracking=True,
+    no_masq_local=True,
+    dns_only=ip_interface("10.64.0.1/12"),
+    exposed={ip_interface("10.32.0.1/12"): True},
+    exposed6={ip_interface("fd12::a20:1/108"): True},
+)
+CHANGES = {
+    "local": (ip_network("10.40.0.0/13"),),
+    "local6": (ip_network("fd12::a28:0/109"),),
+    "dns_only": ip_interface("10.64.0.9/12"),
+    "control_port": 7000,
+    "mesh_port": 7000,
+}
+
+
+@pytest.mark.parametrize("field", CHANGES)
+def test_outdated_rules_are_replaced(field):
+    firewall = Firewall(PLAN)
+    with namespace() as host:
+        list_ruleset = inside(host, "nft", "list", "ruleset")
+        within(host, firewall.apply)
+        saved = run(*list_ruleset)
+        within(host, lambda: firewall.update_plan(**{field: CHANGES[field]}))
+        current = run(*list_ruleset)
+        run(*inside(host, "nft", "-f", "-"), stdin=f"flush ruleset\n{saved}")
+        assert within(host, firewall.restore_missing)
+        assert run(*list_ruleset) == current
+        assert not within(host, firewall.restore_missing)
