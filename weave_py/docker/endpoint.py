@@ -46,6 +46,8 @@ class KernelEndpoints:
         self._created_at[port] = time.monotonic()
         with as_host_error(f"unable to create {port}"), Rtnetlink() as host:
             bridge = self._find_bridge(host)
+            if _is_name_taken(host, endpoint):
+                raise HostError(f"interface {port} belongs to another container: start this container again")
             _delete_link(host, port)
             _delete_link(host, guest)
             host.add_veth(port, bridge.mtu, guest, mac=mac)
@@ -68,7 +70,8 @@ class KernelEndpoints:
         """Remove the pair. Raises HostError."""
         self._created_at.pop(derive_port_name(endpoint), None)
         with as_host_error(f"unable to remove {derive_port_name(endpoint)}"), Rtnetlink() as host:
-            _delete_link(host, derive_port_name(endpoint))
+            if not _is_name_taken(host, endpoint):
+                _delete_link(host, derive_port_name(endpoint))
             _delete_link(host, f"vethwl{endpoint[:_LEGACY_ID_DIGITS]}")
 
     def find_port(self, address: str) -> str | None:
@@ -169,6 +172,13 @@ class KernelEndpoints:
 
 def _is_detached(link: Link) -> bool:
     return link.kind == "veth" and link.name.startswith(derive_port_name("")) and link.peer_nsid is None
+
+
+def _is_name_taken(host: Rtnetlink, endpoint: str) -> bool:
+    """Return whether another endpoint has the name of this one's port, which holds only 36 bits of the ID."""
+    link = host.get_link(derive_port_name(endpoint))
+    owner = None if link is None else parse_docker_alias(link.alias)
+    return owner is not None and owner.endpoint != endpoint
 
 
 def _delete_link(host: Rtnetlink, name: str) -> None:

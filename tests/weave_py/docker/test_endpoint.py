@@ -2,6 +2,9 @@
 
 from ipaddress import ip_interface
 
+import pytest
+
+from linux.errors import HostError
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.views import setting
 from weave_py.docker.endpoint import KernelEndpoints
@@ -65,3 +68,15 @@ def test_only_abandoned_pairs_are_removed():
         assert within(host, lambda: now.remove_abandoned(now.find_detached())) == [derive_port_name("ended")]
         holders = [within(host, lambda number=number: now.find_port(f"10.32.0.{number}")) for number in (1, 2, 4)]
         assert holders == [derive_port_name("running"), None, derive_port_name("starting")]
+
+
+def test_endpoint_with_the_same_port_name_leaves_the_first_one_alone():
+    first, second = (f"012345678{digit * 55}" for digit in "ab")
+    endpoints = KernelEndpoints("weave")
+    with namespace() as host:
+        run("ip", "-n", host, "link", "add", "weave", "type", "bridge")
+        within(host, lambda: endpoints.create("net", first, "10.32.0.2/12", ""))
+        with pytest.raises(HostError, match="belongs to another container"):
+            within(host, lambda: endpoints.create("net", second, "10.32.0.3/12", ""))
+        within(host, lambda: endpoints.delete(second))
+        assert first in run("ip", "-n", host, "link", "show", "vethwl012345678")
