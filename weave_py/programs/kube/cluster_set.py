@@ -61,6 +61,8 @@ class ClusterSetRoutes:
         self._ports = GatewayPorts(exposure.bridge)
         self._service_networks: dict[Prefix, str] | None = None
         self._next_hops: frozenset[NextHop] = frozenset()
+        # Stays set until all steps of a gateway's move have succeeded, so that a retry completes them.
+        self._is_moving = False
         self._refused: tuple[Problem, ...] = ()
         self._failure = ""
 
@@ -124,15 +126,17 @@ class ClusterSetRoutes:
             await exposure.set_aliases(aliases)
             self._log.info("[clusters] routed aliases: %s", " ".join(map(str, aliases)) or "none")
         local = [pod for pod in pods if pod.node == self._node]
-        has_moved, self._next_hops = next_hops != self._next_hops, next_hops
+        self._is_moving |= next_hops != self._next_hops
+        self._next_hops = next_hops
         await self._write_routes()
         await asyncio.to_thread(self._ports.permit_aliases, {f"{NAMESPACE}/{pod.name}" for pod in local}, aliases)
-        if has_moved and aliases:
+        if self._is_moving and aliases:
             self._log.info("[clusters] active gateway: %s", " ".join(sorted(map(str, next_hops))) or "none")
             # Cached flows to a Service have the previous gateway's MAC address.
             await exposure.set_aliases(aliases)
             if any(str(hop) in pod.addresses for hop in next_hops for pod in local):
                 await asyncio.to_thread(delete_transit_entries, exposure.bridge, aliases, exposure.families())
+        self._is_moving = False
 
     async def _write_routes(self) -> None:
         exposure = self._exposure
