@@ -323,14 +323,15 @@ class Controller:
         return True
 
     async def _write_table(self) -> None:
-        plan = self.planner.plan
+        planner, plan = self.planner, self.planner.plan
         adopted = not self.synced and not await asyncio.to_thread(self.table.audit, plan)
         if adopted:
             self._log.info("the table of the previous process is correct and is kept")
         else:
             await asyncio.to_thread(self.before_table_replaced)
             await asyncio.to_thread(self.table.replace, plan)
-        self._needs_rebuild, self.synced = False, True
+        # The options may have changed during the write.
+        self._needs_rebuild, self.synced = self.planner is not planner, True
         self.degraded.pop("kernel", None)
         for name, text in self.table.refused.items():
             self._log.error("refused by the kernel, its pods stay isolated: %s: %s", name, text)

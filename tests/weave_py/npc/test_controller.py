@@ -96,6 +96,24 @@ async def test_release_before_the_policies_are_listed_leaves_the_previous_table_
         running.cancel()
 
 
+async def test_options_that_change_during_a_full_write_are_written_too(table: MemoryTable) -> None:
+    controller, loop = make_controller(table), asyncio.get_running_loop()
+
+    def change_options_once() -> None:
+        if not table.writes:
+            loop.call_soon_threadsafe(controller.change_options, Options(bridge="other"))
+
+    controller.before_table_replaced = change_options_once
+    running = await start(controller)
+    try:
+        for kind in KINDS:
+            controller.mark_listed(kind)
+        assert await controller.commit() and await controller.commit()
+        assert table.writes == 2
+    finally:
+        running.cancel()
+
+
 async def test_review_keeps_connections_that_a_dns_name_may_have_allowed(
     table: MemoryTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
