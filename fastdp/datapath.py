@@ -82,12 +82,16 @@ class EbpfDataPath(VxlanDataPath):
             return None, self._encryption.problem
         try:
             served = [format_host(address) for address in self.kernel.maps["sources"].list_keys()]
-            return Ipsec(
-                served, self.loop.call_later, self.log, lambda peer: self.table.is_admitted(pack_host(peer))
-            ), ""
+            return Ipsec(served, self.loop.call_later, self.log, self._needs_associations), ""
         except IpsecError as error:
             self.log.warning("encrypted links are carried over sleeve only: %s", error)
             return None, str(error)
+
+    def _needs_associations(self, remote: str) -> bool:
+        """Return whether an ended link's keys stay: the kernel serves the host, and no unencrypted link followed."""
+        address = pack_host(remote)
+        is_unencrypted = any(link.esp is None and link.route.next_hop == address for link in self.links())
+        return self.table.is_admitted(address) and not is_unencrypted
 
     def _may_inherit(self, next_hop: bytes) -> bool:
         """Return whether the previous router's entries for a host may stay: they must not bypass encryption."""

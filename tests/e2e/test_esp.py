@@ -246,6 +246,17 @@ def test_only_links_between_trusted_hosts_are_unencrypted() -> None:
         assert policies(testbed, 1) == 2 and policies(testbed, 3) == 4
 
 
+def test_link_that_becomes_trusted_loses_its_associations() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = start_encrypted(testbed, 2)
+        for router in testbed.routers.values():
+            router.stop()
+        testbed.start_all(2, "--trusted-subnets", "10.99.0.0/24", password="secret")
+        wait_until("no key is left", lambda: states(testbed, 1) == states(testbed, 2) == 0, 2 * GONE)
+        assert policies(testbed, 1) == policies(testbed, 2) == 0
+        wait_until("fastdp works", lambda: all_fast(testbed) and ping(attached[1], "10.32.0.2"), BACK)
+
+
 def test_start_and_reset_remove_stale_xfrm_state_but_keep_unrelated_state() -> None:
     with cluster(fastdp=True) as testbed:
         ends = ("src", "10.99.0.1", "dst", "10.99.0.2")
