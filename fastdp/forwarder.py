@@ -139,11 +139,10 @@ class FastForwarder:
             return
         try:
             key_message = None if self.esp is None else self.esp.open()
-            self.route = self.route._replace(link=self._path.register(self))
+            self.use_counters(self._path.register(self))
         except (KernelError, IpsecError) as error:
             self._events.on_failed(OverlayError(str(error)))
             return
-        self._counters_at_start = self._path.read_link_counters(self.route.link)
         self.link.confirm(self._path.loop.time())
         if key_message is not None:
             self._events.send_control(ControlTag.INIT_SA_REMOTE, key_message)
@@ -236,6 +235,11 @@ class FastForwarder:
         return LinkTraffic(counts["bytes-in"], counts["bytes-out"], *frames, *frames)
 
     # --- calls from the data path ---
+
+    def use_counters(self, index: int) -> None:
+        """Count the kernel's frames by the counters with this index, beginning at zero."""
+        self.route = self.route._replace(link=index)
+        self._counters_at_start = self._path.read_link_counters(index)
 
     def read_counts(self) -> Counter[str]:
         """Return frames, bytes and errors since the link began. Links to the same address are counted together."""

@@ -198,7 +198,7 @@ class PerPeerDataPath(VxlanDataPath):
             return
         counters = self.read_link_counters(device.ifindex)
         # The device counts special frames too. Reading them afterwards ensures that none passes for a container's.
-        self._read_heartbeats(device, forwarder.peer)
+        self._read_heartbeats(device)
         sent = max(0, counters.frames_out - device.reported_out)
         received = max(0, counters.frames_in - device.specials - device.reported_in)
         device.reported_out += sent
@@ -226,9 +226,11 @@ class PerPeerDataPath(VxlanDataPath):
             ifindex = self._backend.create_device(ends, (make_vni(peer_id, own_id), make_vni(own_id, peer_id)))
             device = self._devices[peer_id] = _PeerDevice(ends, ifindex, joined=False, expires_at=None)
         device.expires_at, device.peer = None, link.peer
+        if link.route.link != device.ifindex:
+            link.use_counters(device.ifindex)
         if device.heartbeat_socket is None:
             device.heartbeat_socket = _open_heartbeat_socket(device.ifindex)
-            self.loop.add_reader(device.heartbeat_socket, self._read_heartbeats, device, link.peer)
+            self.loop.add_reader(device.heartbeat_socket, self._read_heartbeats, device)
             _set_idle(device, True)
         return device
 
@@ -295,7 +297,7 @@ class PerPeerDataPath(VxlanDataPath):
             self.counts["device-error"] += 1
             self.log.warning("fastdp: %s", error)
 
-    def _read_heartbeats(self, device: _PeerDevice, peer: PeerName) -> None:
+    def _read_heartbeats(self, device: _PeerDevice) -> None:
         for _ in range(BATCH_FRAMES):
             if device.heartbeat_socket is None:
                 return
@@ -303,7 +305,7 @@ class PerPeerDataPath(VxlanDataPath):
                 frame = device.heartbeat_socket.recv(MAX_FRAME_BYTES)
             except OSError:
                 return
-            link = self._links.get(peer)
+            link = None if device.peer is None else self._links.get(device.peer)
             if not frame.startswith(_ZERO_MACS):
                 _set_idle(device, False)
                 if link is not None:

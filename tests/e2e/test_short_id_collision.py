@@ -10,7 +10,7 @@ from lab.traffic import ping
 from mesh.base.names import parse_peer_name
 from mesh.topology.short_ids import default_short_id
 from tests.clusters import cluster
-from tests.e2e.fast_links import NO_BPF, all_fast, containers
+from tests.e2e.fast_links import NO_BPF, all_fast, containers, fastdp
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 THIRD = 1
@@ -36,3 +36,13 @@ def test_all_hosts_reach_each_other_over_fastdp(without, winner_joins):
         for one, other in permutations(hosts, 2):
             wait_until(f"{one} reaches {other}", partial(ping, attached[one], f"10.32.0.{other}"), 20)
         assert all_fast(testbed)
+        assert all(link["Counts"].get("frames-in") for host in hosts for link in fastdp(testbed, host)["Links"])
+
+
+def test_renamed_router_that_inherits_its_short_id_returns_to_per_peer_vxlan():
+    with cluster(fastdp=True) as testbed:
+        testbed.start(1, [], without=NO_BPF)
+        for name in (peer_name(2), peer_name(3)):
+            router = testbed.start(2, [1], "--name", name, without=NO_BPF)
+            wait_until("the link uses fastdp", lambda: all_fast(testbed), 60)
+            router.stop()
