@@ -173,10 +173,11 @@ class PerPeerDataPath(VxlanDataPath):
         return self._topology.short_id(name)
 
     def register(self, forwarder: FastForwarder) -> int:
-        device = self._ensure_device(forwarder)
-        device.peer_removed = False
+        # A new peer may connect before gossip has brought its short id. `_follow_short_ids` then creates the device.
+        if self.short_id(forwarder.peer) is not None:
+            self._ensure_device(forwarder).peer_removed = False
         self._links[forwarder.peer] = forwarder
-        return device.ifindex
+        return forwarder.route.link
 
     def unregister(self, forwarder: FastForwarder) -> None:
         if self._links.get(forwarder.peer) is forwarder:
@@ -235,12 +236,14 @@ class PerPeerDataPath(VxlanDataPath):
         return device
 
     def _follow_short_ids(self) -> None:
-        """Replace the devices whose VNIs are outdated, because a peer or this router has lost a short id collision."""
+        """Give each link a device for the current short ids, which may arrive late, and change after a collision."""
         for outdated in list(self._devices.values()):
             if outdated.peer is not None and self.short_id(outdated.peer) not in (None, outdated.ends.peer_id):
                 self._remove_device(outdated)
         for link in self.links():
-            device = self._find_device(link.peer)
+            if (peer_id := self.short_id(link.peer)) is None:
+                continue
+            device = self._devices.get(peer_id)
             # While two neighbours claim one short id, the one that has the device keeps it.
             if device is None or device.peer == link.peer or device.peer not in self._links:
                 with self._count_errors():
