@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import signal
 import socket
 import threading
@@ -41,6 +42,11 @@ def await_direct(testbed: Cluster) -> None:
         return bool((link := describe_link(testbed, number)) and link["InUse"] and not link["Reason"])
 
     wait_until("both ends route directly", lambda: is_direct(1) and is_direct(2), TIMEOUT_S)
+
+
+def is_silent(router) -> bool:
+    """Return whether the router's only link has failed its probes, and has not recovered since."""
+    return re.findall("is silent|link works again|fully established", router.log)[-1] == "is silent"
 
 
 def await_reason(testbed: Cluster, number: int, text: str) -> None:
@@ -127,6 +133,8 @@ def test_direct_routing_survives_changes_of_the_host_and_ends_with_fastdp() -> N
             )
             wait_until("the port loses the program", lambda: not has_program(testbed, 1), TIMEOUT_S)
             wait_until("the firewall admits VXLAN", lambda: bool(first.report()["Exposure"]["OpenBridges"]), TIMEOUT_S)
+            # A silent link still shows fastdp, but may use TCP while it recovers, which needs a running router.
+            wait_until("the link has recovered", lambda: not any(map(is_silent, testbed.routers.values())), TIMEOUT_S)
             wait_until("all links use fastdp", lambda: all_fast(testbed), TIMEOUT_S)
             await_direct(testbed)
             await_unencapsulated(testbed, attached[1], "10.32.0.2")
