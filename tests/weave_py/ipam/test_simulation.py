@@ -59,6 +59,7 @@ def run(steps: int, first_seed: int) -> int:
 
 # Coverage tracing would triple its time, which can exceed the timeout on a slow machine.
 @pytest.mark.no_cover
+@pytest.mark.timeout(1800)
 def test_random_simulations_keep_the_invariants(capsys: pytest.CaptureFixture[str]) -> None:
     done = run(NORMAL_STEPS, first_seed=1)
     with capsys.disabled():
