@@ -12,6 +12,7 @@ from weave_py.doctor.finding import Finding, error, warning
 from weave_py.doctor.timing import TIMING
 from weave_py.host.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES
 from weave_py.host.bridge.tap import TAP_NAME
+from weave_py.host.vxlan import per_peer
 
 # This many recent repairs of one object mean that another program keeps changing it.
 _MIN_REPAIRS = 3
@@ -55,7 +56,8 @@ def find_interference(host: CheckedHost) -> Iterator[Finding]:
     repairs = host.sections.get("Bridge", {}).get("Repairs", ())
     recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < TIMING.repair_window)
     # Wider patterns would take an operator's "vethweb1" or "vxlan-100" away from networkd.
-    names = " ".join((DEFAULT_BRIDGE, *(f"{prefix}*" for prefix in RESERVED_PREFIXES), f"vxlan-{host.port + 1}"))
+    patterns = (f"{prefix}*" for prefix in (*RESERVED_PREFIXES, per_peer.PREFIX))
+    names = " ".join((DEFAULT_BRIDGE, *patterns, f"vxlan-{host.port + 1}"))
     for what, count in recent.items():
         if count >= _MIN_REPAIRS:
             yield warning(
