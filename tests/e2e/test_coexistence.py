@@ -79,7 +79,7 @@ def test_forced_reset_removes_the_renamed_bridge_of_a_stopped_router(router, rem
         if remaining_port == "container":
             router.weave("attach", container)
         router.stop()
-        router.weave("reset", "--force")
+        router.weave("reset", "--force", "--db-prefix", str(router.directory / "weave"))
         assert describe_links(host) == before
 
 
