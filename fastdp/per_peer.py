@@ -127,6 +127,9 @@ class PerPeerDataPath(VxlanDataPath):
             for ends, ifindex, joined in backend.list_devices()
         }
         self._adopted = bool(self._devices)
+        # The kernel's errors since the last check, and in the interval before it. A lasting error is logged once.
+        self._errors: set[str] = set()
+        self._previous_errors: set[str] = set()
 
     def features(self) -> Mapping[str, str]:
         return {**super().features(), PER_PEER_FEATURE: "1"}
@@ -261,20 +264,17 @@ class PerPeerDataPath(VxlanDataPath):
         return device.peer_removed or device.expires_at <= self.loop.time()
 
     def _check_devices(self) -> None:
-        """Remove abandoned devices, and replace those that other programs have removed."""
+        """Remove abandoned devices. Have `set_routes` replace deleted ones, and retry what the kernel has refused."""
         self._timer = self.loop.call_later(TIMING.per_peer_check, self._check_devices)
         for device in list(self._devices.values()):
             if self._is_abandoned(device):
                 self._remove_device(device)
             elif not interface_exists(device.ifindex):
                 self._remove_device(device)
-                link = next((link for link in self.links() if self.short_id(link.peer) == device.ends.peer_id), None)
-                with self._count_errors():
-                    if link is not None:
-                        replacement = self._ensure_device(link)
-                        if device.joined:
-                            self._backend.join_bridge(replacement.ends.name)
-                        replacement.joined = device.joined
+                self._sink.rewrite_tables()
+        self._previous_errors, self._errors = self._errors, set()
+        if self._previous_errors:
+            self._sink.rewrite_tables()
 
     def _remove_unlinked_device(self, peer: PeerName) -> None:
         if peer not in self._links and (device := self._find_device(peer)) is not None:
@@ -298,7 +298,9 @@ class PerPeerDataPath(VxlanDataPath):
             yield
         except KernelError as error:
             self.counts["device-error"] += 1
-            self.log.warning("fastdp: %s", error)
+            if str(error) not in self._errors and str(error) not in self._previous_errors:
+                self.log.warning("fastdp: %s", error)
+            self._errors.add(str(error))
 
     def _read_heartbeats(self, device: _PeerDevice) -> None:
         for _ in range(BATCH_FRAMES):
@@ -351,8 +353,6 @@ class PerPeerDataPath(VxlanDataPath):
             return
         with self._count_errors():
             selected = forwarders[peer] is self._links.get(peer)
-            if selected:
-                device = self._ensure_device(self._links[peer])
             if selected and not device.joined:
                 self._backend.join_bridge(device.ends.name)
                 # The bridge learns the peer's addresses now. An entry in our MAC table would cause a second copy.

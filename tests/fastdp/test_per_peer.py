@@ -4,17 +4,32 @@ import logging
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import pytest
+
 from fastdp import per_peer
 from fastdp.codec import make_vni
+from fastdp.kernel import KernelError
+from mesh.overlay.interfaces import PeerRoute
 from tests.fastdp.test_table import ONE, SHORTS, US, route
 
 
-def test_link_to_a_peer_whose_entry_has_not_arrived_gets_its_device_later(monkeypatch):
+@pytest.fixture
+def backend(monkeypatch):
     monkeypatch.setattr(per_peer, "_open_heartbeat_socket", Mock())
-    short_ids, backend = {US: SHORTS[US]}, Mock(list_devices=list)
+    return Mock(list_devices=list)
+
+
+def create_path(backend, short_ids):
+    """Return a data path that has a link to ONE."""
     topology = SimpleNamespace(ourself=US, short_id=short_ids.get, broadcast=lambda source: ())
     path = per_peer.PerPeerDataPath(Mock(), topology, backend, port=6783, mtu=1376, problem="", log=logging.getLogger())
     path.register(Mock(peer=ONE, route=route(ONE), port=6784))
+    return path
+
+
+def test_link_to_a_peer_whose_entry_has_not_arrived_gets_its_device_later(backend):
+    short_ids = {US: SHORTS[US]}
+    path = create_path(backend, short_ids)
     path.set_routes([])
     assert not backend.create_device.called and not path.counts
 
@@ -22,3 +37,24 @@ def test_link_to_a_peer_whose_entry_has_not_arrived_gets_its_device_later(monkey
     path.set_routes([])
     _, (received_vni, _) = backend.create_device.call_args.args
     assert received_vni == make_vni(SHORTS[ONE], SHORTS[US])
+
+
+@pytest.mark.parametrize("operation", ["create_device", "join_bridge"])
+def test_failed_replacement_of_a_deleted_device_is_retried_and_logged_once(backend, operation, monkeypatch, caplog):
+    path = create_path(backend, SHORTS)
+    (link,) = path.links()
+    path.attach(Mock(rewrite_tables=lambda: path.set_routes([PeerRoute(ONE, link, ONE)])))
+    path.set_routes([PeerRoute(ONE, link, ONE)])
+    _, check_devices = path.loop.call_later.call_args.args
+
+    existence = iter([False])
+    monkeypatch.setattr(per_peer, "interface_exists", lambda ifindex: next(existence, True))
+    getattr(backend, operation).side_effect = KernelError("out of memory")
+    for _ in range(3):
+        check_devices()
+    assert not path.floods_to(US, ONE)
+
+    getattr(backend, operation).side_effect = None
+    check_devices()
+    assert path.floods_to(US, ONE)
+    assert caplog.messages == ["fastdp: out of memory"]
