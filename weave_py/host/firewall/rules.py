@@ -158,7 +158,7 @@ def build_accepts(plan: FirewallPlan) -> tuple[AcceptRule, ...]:
 def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator[PlannedRule]:
     if plan.vxlan_port is not None and plan.tracking:
         vxlan = nf.destination_port(nf.TransportProtocol.UDP, plan.vxlan_port)
-        yield PlannedRule("VXLAN is no connection", (vxlan, between_hosts, nf.notrack()))
+        yield PlannedRule(f"untracked VXLAN, port {plan.vxlan_port}", (vxlan, between_hosts, nf.notrack()))
 
 
 def _build_output(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -254,7 +254,8 @@ def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     to_bridge, from_bridge = nf.out_interface(plan.bridge), nf.in_interface(plan.bridge)
     yield from _match_mesh_ports(plan)
     if plan.docker is not None and plan.docker.name != plan.bridge:
-        yield PlannedRule("Docker containers to the overlay", (nf.in_interface(plan.docker.name), to_bridge, nf.drop()))
+        from_docker = nf.in_interface(plan.docker.name)
+        yield PlannedRule(f"Docker's {plan.docker.name!a} to the overlay", (from_docker, to_bridge, nf.drop()))
     dns_only = plan.get_dns_only_address()
     if dns_only is None:
         return

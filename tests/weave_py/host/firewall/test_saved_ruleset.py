@@ -6,7 +6,8 @@ import pytest
 
 from lab.net import inside, run
 from tests.namespaces import namespace, within
-from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan
+from weave_py.host.firewall.underlay_bridges import BridgedPeer, Underlay
 
 PLAN = FirewallPlan(
     "weave",
@@ -14,6 +15,7 @@ PLAN = FirewallPlan(
     mesh_port=6783,
     vxlan_port=6784,
     tracking=True,
+    docker=DockerBridge("docker0", "172.17.0.1"),
     no_masq_local=True,
     dns_only=ip_interface("10.64.0.1/12"),
     exposed={ip_interface("10.32.0.1/12"): True},
@@ -25,10 +27,21 @@ CHANGES = {
     "dns_only": ip_interface("10.64.0.9/12"),
     "control_port": 7000,
     "mesh_port": 7000,
+    "vxlan_port": 7001,
+    "bridge": "br1",
+    "docker": DockerBridge("docker1", "172.17.0.1"),
+    "underlay": Underlay(peers=(BridgedPeer("br0", "192.0.2.2"),)),
+    "exposed": {ip_interface("10.32.0.1/12"): False},
+    "exposed6": {ip_interface("fd34::a20:1/108"): True},
+    "no_masq_local": False,
+    "no_masq_to": (ip_network("192.0.2.0/24"),),
+    "aliases": (ip_network("10.128.0.0/12"),),
+    "tracking": False,
 }
 
 
-@pytest.mark.parametrize("field", CHANGES)
+# `expect_npc` changes no rule of our own table.
+@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"expect_npc"}))
 def test_outdated_rules_are_replaced(field):
     firewall = Firewall(PLAN)
     with namespace() as host:
