@@ -265,12 +265,7 @@ class Exposure(Component):
     async def expose(self, cidr: str, *, masquerade: bool) -> None:
         """Give this host an address in the overlay."""
         address = _parse_cidr(cidr)
-
-        def add_address() -> None:
-            self._store.set_exposed(str(address), masquerade)
-            host_expose.expose_address(self._rules, address, masquerade)
-
-        await self._apply_change("expose", add_address)
+        await self._apply_change("expose", lambda: self._expose_address(address, masquerade))
         await self.sync_ipv6()
 
     async def hide(self, cidr: str) -> str:
@@ -327,6 +322,20 @@ class Exposure(Component):
                 await asyncio.to_thread(change)
             except (HostError, StoreError) as error:
                 raise ExposeError(f"unable to {action}: {error}") from error
+
+    def _expose_address(self, address: IPv4Interface, masquerade: bool) -> None:
+        cidr = str(address)
+        previous = next((row for row in self._store.exposed() if row.cidr == cidr), None)
+        self._store.set_exposed(cidr, masquerade)
+        try:
+            host_expose.expose_address(self._rules, address, masquerade)
+        except HostError:
+            # The caller gets an error, so the next start must not apply the change.
+            if previous is None:
+                self._store.remove_exposed(cidr)
+            else:
+                self._store.set_exposed(cidr, previous.masquerade)
+            raise
 
     def _hide_address(self, address: IPv4Interface) -> None:
         self._store.remove_exposed(str(address))

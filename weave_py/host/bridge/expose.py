@@ -14,8 +14,17 @@ from weave_py.host.firewall.rules import Firewall
 
 def expose_address(rules: Firewall, address: IPv4Interface, masquerade: bool) -> None:
     """Add an address to the bridge unless it is there, optionally with NAT for its network. Raises HostError."""
-    rules.update_plan(exposed={**(rules.plan.exposed or {}), address: masquerade})
-    add_address(rules.plan.bridge, address)
+    bridge, previous = rules.plan.bridge, rules.plan.exposed
+    is_new = address not in list_bridge_addresses(bridge)
+    rules.update_plan(exposed={**(previous or {}), address: masquerade})
+    try:
+        add_address(bridge, address)
+    except HostError:
+        # A bridge that is down accepts the address, and only the announcement fails.
+        if is_new:
+            remove_address(bridge, address)
+        rules.update_plan(exposed=previous)
+        raise
 
 
 def hide_address(rules: Firewall, address: IPv4Interface) -> bool:

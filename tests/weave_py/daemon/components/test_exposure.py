@@ -206,6 +206,24 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
             within(host, lambda steps=steps: asyncio.run(life(steps)))  # type: ignore[misc]
 
 
+@pytest.mark.parametrize("cidr", ["10.32.0.1/12", "10.64.0.1/12"], ids=["changed NAT", "new address"])
+def test_failed_expose_changes_nothing(tmp_path, cidr):
+    async def expose_while_down():
+        store = Store(str(tmp_path / "weave"))
+        exposure = Exposure(FirewallPlan("weave"), store, logging.getLogger())
+        await exposure.expose("10.32.0.1/12", masquerade=False)
+        before = store.exposed(), ruleset(host), addresses(host, "weave")
+        run("ip", "-n", host, "link", "set", "weave", "down")
+        with pytest.raises(ExposeError, match="Network is down"):
+            await exposure.expose(cidr, masquerade=True)
+        assert (store.exposed(), ruleset(host), addresses(host, "weave")) == before
+        store.close()
+
+    with namespace() as host:
+        within(host, lambda: ensure_bridge("weave", "00:00:00:00:00:01", 1400))
+        within(host, lambda: asyncio.run(expose_while_down()))
+
+
 @pytest.mark.parametrize(
     ("request_line", "status", "text"),
     [
