@@ -34,9 +34,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
     report: Report = {}
     if is_router_running():
         run_as_root(launch.check_stoppable)
-        # A router that fails to report must still be removable.
-        with contextlib.suppress(CliError):
-            report = fetch_report()
+        report = _fetch_optional_report()
         # A router without IPAM has no ranges, and a router may be stopping at this moment.
         with contextlib.suppress(NotServedError, NoRouterError):
             call_router("DELETE", "/peer")
@@ -57,6 +55,16 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
     run_as_root(encryption.remove_encryption)
     _remove_state(db_prefix)
     return 0
+
+
+def _fetch_optional_report() -> "Report":
+    """Return the report, or an empty one: a router that fails to report must still be removable."""
+    try:
+        return fetch_report()
+    except CliError as error:
+        remedy = "if Docker's network weave or exposed addresses on your own bridge remain, remove them by hand"
+        print(f"unable to read the router's report ({error}): {remedy}", file=sys.stderr)
+        return {}
 
 
 def _list_added_addresses(report: "Report") -> list[IPv4Interface | IPv6Interface]:
