@@ -5,9 +5,10 @@ import pytest
 from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
-from tests.namespaces import namespace
+from tests.namespaces import namespace, within
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
 from tests.weave_py.host.views import links
+from weave_py.host.vxlan import per_peer
 
 DEVICES = (
     "datapath type bridge",
@@ -70,15 +71,18 @@ def test_commands_use_the_bridge_that_the_router_was_launched_with(router):
         assert describe_links(host) == before
 
 
-@pytest.mark.parametrize("remaining_port", ["vxlan", "container"])
+@pytest.mark.parametrize("remaining_port", ["vxlan", "per-peer", "container"])
 def test_forced_reset_removes_the_renamed_bridge_of_a_stopped_router(router, remaining_port):
     host = router.host.namespace
     before = describe_links(host)
-    router.launch([], "--weave-bridge", "weave1", *(["--no-fastdp"] if remaining_port == "container" else []))
+    router.launch([], "--weave-bridge", "weave1", *([] if remaining_port == "vxlan" else ["--no-fastdp"]))
     with namespace() as container:
         if remaining_port == "container":
             router.weave("attach", container)
         router.stop()
+        if remaining_port == "per-peer":
+            within(host, lambda: per_peer.create_device("vxlan-p2", "1 2", ("127.0.0.1",) * 2, 6784, (1, 2), 1376))
+            within(host, lambda: per_peer.join_bridge("weave1", "vxlan-p2"))
         router.weave("reset", "--force", "--db-prefix", str(router.directory / "weave"))
         assert describe_links(host) == before
 

@@ -10,11 +10,12 @@ def find_bridge() -> str:
         return DEFAULT_BRIDGE
     from weave_py.host.bridge.tap import TAP_NAME
     from weave_py.host.containers.discovery import is_container_port
-    from weave_py.host.vxlan import external
+    from weave_py.host.vxlan import external, per_peer
 
     links = list_links()
     bridges = {link.index: link.name for link in links if link.kind == "bridge"}
     # The TAP device identifies a running router's bridge. The other ports outlive the router.
     ports = [link for link in links if link.name == TAP_NAME]
     ports += [link for link in links if external.is_ours(link, bridge_index=None) or is_container_port(link)]
+    ports += filter(per_peer.is_per_peer_vxlan, links)
     return next((bridges[port.master] for port in ports if port.master in bridges), DEFAULT_BRIDGE)
