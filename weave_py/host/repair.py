@@ -11,11 +11,13 @@ import errno
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from linux.bpf import socket_filter
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import get_link, interface_name
 from linux.netlink.rtnetlink import Address, Link, Rtnetlink, events
 from linux.netlink.rtnetlink.address import RTM_DELADDR, RTM_NEWADDR
+from linux.netlink.rtnetlink.neighbour import FDB_DELETION_FILTER, RTM_DELNEIGH, is_default_vtep
 from weave_py.host.bridge import tap
 from weave_py.host.bridge.device import JOINT_PREFIXES, ensure_bridge
 from weave_py.host.bridge.expose import add_address, list_bridge_addresses, list_bridge_addresses6
@@ -132,6 +134,11 @@ class BridgeReconciler:
                 with Rtnetlink() as host:
                     host.set_port_flags(link.index, **tap.make_port_flags())
                     host.set_up(link.index)
+        elif per_peer.is_per_peer_vxlan(link) and not link.up:
+            # It receives the heartbeats by which its link returns from sleeve.
+            with Rtnetlink() as host:
+                host.set_up(link.index)
+            return "was down"
         else:
             return ""
         return fault
@@ -206,7 +213,9 @@ class BridgeEvents:
         self._on_address_changed = on_address_changed
         self._shape = shape
         self._history = history or PortHistory()
-        self._session = events.watch_interfaces(events.RTNLGRP_TC)
+        self._session = events.watch_interfaces(events.RTNLGRP_TC, events.RTNLGRP_NEIGH)
+        # ARP caches and the bridge's FDB change all the time, and must not wake the router.
+        socket_filter.attach(self._session.socket, FDB_DELETION_FILTER)
         # The buffer holds a batch even if many pods start at once. A user namespace may not enlarge it.
         with contextlib.suppress(PermissionError):
             self._session.reserve_buffers(_BUFFER_BYTES)
@@ -235,6 +244,8 @@ class BridgeEvents:
                 self._session.drain()
                 self._history.unfinished.clear()
                 damaged = True
+            elif event.kind == RTM_DELNEIGH:
+                damaged |= is_default_vtep(event)
             elif event.kind in (events.RTM_DELQDISC, events.RTM_DELTFILTER):
                 damaged = True
                 self.urgent |= interface_name(events.parse_ifindex(event)).startswith(external.PREFIX)

@@ -17,6 +17,7 @@ from weave_py.host.bridge.tap import open_tap
 from weave_py.host.containers.attach import attach
 from weave_py.host.containers.discovery import EXPOSED, scan_bridge
 from weave_py.host.repair import BridgeEvents, BridgeReconciler, BridgeSpec
+from weave_py.host.vxlan import per_peer
 from weave_py.host.vxlan.external import ensure_vxlan, remove_vxlans
 
 SHAPE = BridgeSpec("weave", "02:00:00:00:00:01", 1400, flood_port=6784)
@@ -215,3 +216,27 @@ def test_damage_to_the_bridge_is_noticed_by_notification(host: str) -> None:
             assert not read_damage(events)
     finally:
         events.close()
+
+
+@pytest.fixture
+def peer_device(host):
+    within(host, lambda: per_peer.create_device("vxlan-p2", "1 2", ("127.0.0.1", "127.0.0.2"), 7000, (1, 2), 1400))
+    return "vxlan-p2"
+
+
+def test_per_peer_device_of_a_link_on_sleeve_is_set_up_but_stays_off_the_bridge(host, peer_device):
+    run("ip", "-n", host, "link", "set", peer_device, "down")
+    assert run_repair(host, BridgeReconciler(SHAPE)) == [f"{peer_device} was down"]
+    link = links(host)[peer_device]
+    assert "UP" in link["flags"] and "master" not in link
+
+
+def test_of_all_neighbour_notifications_only_a_deleted_vtep_is_received(host, peer_device):
+    with closing(within(host, lambda: BridgeEvents(SHAPE))) as events:
+        for verb in ("add", "del"):
+            run("ip", "-n", host, "neighbour", verb, "10.32.0.9", "lladdr", "02:00:00:00:00:09", "dev", "weave")
+            run("bridge", "-n", host, "fdb", verb, "02:00:00:00:00:09", "dev", "vxlan-6784", "master")
+        rtm_newneigh, rtm_delneigh = 28, 29
+        assert not {event.kind for event in events._session.read_notifications()} & {rtm_newneigh, rtm_delneigh}
+        run("bridge", "-n", host, "fdb", "del", "00:00:00:00:00:00", "dev", peer_device, "self")
+        assert read_damage(events)

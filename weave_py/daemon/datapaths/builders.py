@@ -52,16 +52,16 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
     host, kernel = context.host, context.host.kernel
     if kernel is None:
         return None
-    settings = context.settings
+    settings, tx_backend = context.settings, TransmitDevices(host.mtu)
     path = EbpfDataPath(
         context.loop, context.topology, kernel, port=settings.port, mtu=host.mtu, encryption=host.encryption,
-        log=context.log, tx_backend=TransmitDevices(host.mtu), underlay=read_underlay_options(settings),
+        log=context.log, tx_backend=tx_backend, underlay=read_underlay_options(settings),
     )  # fmt: skip
     restore_tap = partial(restore_control_tap, path)
     context.restorers.extend(
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)
     )
-    context.restorers.append(path.underlay.programs.restore)
+    context.restorers.extend((tx_backend.repair_devices, path.underlay.programs.restore))
     context.binding_readers.append(path.underlay.set_bindings)
     return path
 
@@ -70,7 +70,7 @@ def _build_per_peer_vxlan(context: BuildContext) -> DataPath | None:
     host, port = context.host, context.settings.port
     if host.devices is None:
         return None
-    context.restorers.append(host.devices.restore_ports)
+    context.restorers.extend((host.devices.repair_devices, host.devices.restore_ports))
     return PerPeerDataPath(
         context.loop, context.topology, host.devices, port=port, mtu=host.mtu, problem=host.problem, log=context.log
     )

@@ -2,8 +2,9 @@
 
 import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
+from fastdp.codec import make_vni
 from fastdp.per_peer import TunnelEnds
 from weave_py.daemon.datapaths.transmit_devices import as_kernel_error
 from weave_py.host.vxlan import per_peer as peer_vxlan
@@ -56,6 +57,12 @@ class PerPeerDevices:
         with self._lock, as_kernel_error():
             self._joined.discard(peer_vxlan.PREFIX + name)
             plain_vxlan.delete_device(peer_vxlan.PREFIX + name)
+
+    def repair_devices(self) -> Iterator[str]:
+        """Undo other programs' changes to the devices (a `Restorer`). Raises HostError, KernelError."""
+        for ends, index, _ in self.list_devices():
+            vni = make_vni(ends.own_id, ends.peer_id)
+            yield from plain_vxlan.repair_device(index, ends.remote, ends.port, vni, self._mtu)
 
     def restore_ports(self) -> list[str]:
         """Put back the devices that were taken off the bridge (a `Restorer`). Raises KernelError."""

@@ -1,12 +1,12 @@
 """Provides the host's transmit devices to fastdp (`fastdp.transmit_devices.TransmitBackend`)."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from fastdp.kernel import KernelError
 from fastdp.transmit_devices import Tunnel
 from linux.errors import HostError
-from weave_py.host.vxlan import transmit
+from weave_py.host.vxlan import plain, transmit
 
 
 class TransmitDevices:
@@ -35,6 +35,14 @@ class TransmitDevices:
         self._ports.pop(number, None)
         with as_kernel_error():
             transmit.delete_device(number)
+
+    def repair_devices(self) -> Iterator[str]:
+        """Undo other programs' changes to the devices (a `Restorer`). Raises HostError."""
+        for device in transmit.list_devices():
+            # A device that is being created has no alias yet.
+            with suppress(ValueError):
+                tunnel = Tunnel.parse(device.label)
+                yield from plain.repair_device(device.index, tunnel.remote, tunnel.port, tunnel.vni, self._mtu)
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 They do not learn addresses, and their alias holds their parameters.
 """
 
+import errno
 import socket
 from ipaddress import ip_address
 from typing import NamedTuple
@@ -40,6 +41,28 @@ def create_device(name: str, alias: str, tunnel: TunnelEndpoints, mtu: int, *, u
         if up:
             host.set_up(index)
         return index
+
+
+def repair_device(index: int, remote: str, port: int, vni: int, mtu: int) -> list[str]:
+    """Restore a device's MTU and the VTEP to which it sends, and describe each fault. Raises HostError.
+
+    Heartbeats leave through a UDP socket, so they reveal neither fault.
+    """
+    faults = []
+    with as_host_error(f"unable to repair the VXLAN device for {remote}"), Rtnetlink() as host:
+        if (device := host.get_link_by_index(index)) is None:
+            return []
+        try:
+            if host.add_default_vtep(index, ip_address(remote), port, vni):
+                faults.append(f"{device.name} had no default FDB entry")
+            if device.mtu != mtu:
+                host.set_mtu(index, mtu)
+                faults.append(f"{device.name} had MTU {device.mtu}")
+        except OSError as error:
+            # The data path replaces a device that has just been deleted.
+            if error.errno != errno.ENODEV:
+                raise
+    return faults
 
 
 def delete_device(name: str) -> None:
