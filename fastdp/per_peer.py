@@ -353,6 +353,9 @@ class PerPeerDataPath(VxlanDataPath):
             return
         with self._count_errors():
             selected = forwarders[peer] is self._links.get(peer)
+            if selected:
+                # A new neighbour that claims the same short id may have taken the device.
+                device = self._ensure_device(self._links[peer])
             if selected and not device.joined:
                 self._backend.join_bridge(device.ends.name)
                 # The bridge learns the peer's addresses now. An entry in our MAC table would cause a second copy.

@@ -57,18 +57,18 @@ def read_short_ids(router):
     return {peer["Name"]: peer["ShortID"] for peer in router.report()["Router"]["Peers"]}
 
 
-def find_name_with_short_id(first_octet, short_id):
-    names = (f"{first_octet}:{number.to_bytes(5).hex(':')}" for number in range(1 << 20))
+def find_name_with_short_id(first_byte, short_id):
+    names = (f"{first_byte}:{number.to_bytes(5).hex(':')}" for number in range(1 << 20))
     return next(name for name in names if default_short_id(parse_peer_name(name)) == short_id)
 
 
 @pytest.mark.parametrize("release", ["a41a6b5", pytest.param(None, id="weave-net", marks=NEEDS_WEAVE_NET)])
-@pytest.mark.parametrize("first_octet", ["42", "c2"], ids=["we-win", "we-lose"])
-def test_collision_with_an_older_router_is_resolved(release, first_octet):
+@pytest.mark.parametrize("first_byte", ["42", "c2"], ids=["we-win", "we-lose"])
+def test_collision_with_an_older_router_is_resolved(release, first_byte):
     with cluster([] if release else [1], WEAVE_NET, fastdp=bool(release)) as testbed:
         older = testbed.start(1, [], "--name", OLDER_NAME, build=release and require_release(release))
         (short_id,) = read_short_ids(older).values()
-        ours = testbed.start(2, [1], "--name", find_name_with_short_id(first_octet, short_id))
+        ours = testbed.start(2, [1], "--name", find_name_with_short_id(first_byte, short_id))
         wait_until("the ids differ", lambda: len(set(read_short_ids(ours).values())) == 2, 60)
         wait_until("the routers agree", lambda: read_short_ids(ours) == read_short_ids(older), 60)
         if release and read_short_ids(older)[OLDER_NAME] != short_id:

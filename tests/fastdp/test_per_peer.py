@@ -10,7 +10,7 @@ from fastdp import per_peer
 from fastdp.codec import make_vni
 from fastdp.kernel import KernelError
 from mesh.overlay.interfaces import PeerRoute
-from tests.fastdp.test_table import ONE, SHORTS, US, route
+from tests.fastdp.test_table import ONE, SHORTS, TWO, US, route
 
 
 @pytest.fixture
@@ -23,6 +23,7 @@ def create_path(backend, short_ids):
     """Return a data path that has a link to ONE."""
     topology = SimpleNamespace(ourself=US, short_id=short_ids.get, broadcast=lambda source: ())
     path = per_peer.PerPeerDataPath(Mock(), topology, backend, port=6783, mtu=1376, problem="", log=logging.getLogger())
+    path.attach(Mock())
     path.register(Mock(peer=ONE, route=route(ONE), port=6784))
     return path
 
@@ -37,6 +38,14 @@ def test_link_to_a_peer_whose_entry_has_not_arrived_gets_its_device_later(backen
     path.set_routes([])
     _, (received_vni, _) = backend.create_device.call_args.args
     assert received_vni == make_vni(SHORTS[ONE], SHORTS[US])
+
+
+def test_link_in_use_keeps_its_device_when_a_new_neighbour_claims_its_short_id(backend):
+    path = create_path(backend, {**SHORTS, TWO: SHORTS[ONE]})
+    (link,), original = path.links(), backend.create_device.call_args
+    path.register(Mock(peer=TWO, route=route(TWO), port=6784))
+    path.set_routes([PeerRoute(ONE, link, ONE)])
+    assert backend.create_device.call_args == original
 
 
 @pytest.mark.parametrize("operation", ["create_device", "join_bridge"])
