@@ -135,10 +135,7 @@ class BridgeReconciler:
                     host.set_port_flags(link.index, **tap.make_port_flags())
                     host.set_up(link.index)
         elif per_peer.is_per_peer_vxlan(link) and not link.up:
-            # It receives the heartbeats by which its link returns from sleeve.
-            with Rtnetlink() as host:
-                host.set_up(link.index)
-            return "was down"
+            return "was down" if _set_standby_device_up(link) else ""
         else:
             return ""
         return fault
@@ -177,6 +174,21 @@ def _compare_bridge(link: Link | None, shape: BridgeSpec) -> str:
     if link.mtu != shape.mtu:
         return f"its MTU was {link.mtu}"
     return f"its MAC was {link.mac}" if link.mac != shape.mac else ""
+
+
+def _set_standby_device_up(device: Link) -> bool:
+    """Set up a per-peer device that is off the bridge: it receives the heartbeats by which its link returns to fastdp.
+
+    Return False if it is gone, or its UDP port is taken. Sleeve carries the link's frames, so the router stays ready.
+    """
+    try:
+        with Rtnetlink() as host:
+            host.set_up(device.index)
+    except OSError as error:
+        if error.errno in (errno.ENODEV, errno.EADDRINUSE):
+            return False
+        raise
+    return True
 
 
 def _reattach_port(port: Link, bridge: Link, *, hairpin: bool) -> bool:

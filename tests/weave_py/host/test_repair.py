@@ -1,6 +1,7 @@
 """Changes that other programs make to the bridge and its ports are undone."""
 
 import os
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from ipaddress import IPv4Interface
@@ -226,6 +227,9 @@ def peer_device(host):
 
 def test_per_peer_device_of_a_link_on_sleeve_is_set_up_but_stays_off_the_bridge(host, peer_device):
     run("ip", "-n", host, "link", "set", peer_device, "down")
+    with within(host, lambda: socket.socket(type=socket.SOCK_DGRAM)) as other_program:
+        other_program.bind(("", 7000))
+        assert run_repair(host, BridgeReconciler(SHAPE)) == []
     assert run_repair(host, BridgeReconciler(SHAPE)) == [f"{peer_device} was down"]
     link = links(host)[peer_device]
     assert "UP" in link["flags"] and "master" not in link
