@@ -1,0 +1,19 @@
+"""`weave reset` with a router that answers only some requests. Its effects on the host are mocked."""
+
+from unittest.mock import Mock
+
+from tests.weave_py.cli.fake_router import FakeRouter, served
+from weave_py.cli import reset
+
+
+def test_router_without_a_report_is_removed_with_a_warning(tmp_path, monkeypatch, capsys):
+    router, host = FakeRouter(off={"report"}), Mock()
+    for name in ("launch", "find_bridge", "run_as_root", "_remove_state"):
+        monkeypatch.setattr(reset, name, getattr(host, name))
+    with served(router, tmp_path / "socket") as address:
+        monkeypatch.setenv("WEAVE_HTTP_ADDR", address)
+        assert reset.reset() == 0
+    assert router.requests == ["DELETE /peer"]
+    assert host.launch.stop_router.called
+    (warning,) = capsys.readouterr().err.splitlines()
+    assert warning.startswith("unable to read the router's report") and warning.endswith("remove them by hand")
