@@ -37,8 +37,9 @@ while left:
     b=block[:left];c.sendall(b);h.update(b);left-=len(b);block=block[7:]+block[:7]
 c.shutdown(1);c.recv(1);print(h.hexdigest(),time.monotonic()-t,flush=True)
 """
+# Its timeout runs only once stdin is closed, since a slow machine can take longer than that to start the sender.
 _UDP_SERVER = """
-import socket,struct,sys
+import select,socket,struct,sys
 s=socket.socket(10 if ':' in sys.argv[4] else 2,2);s.setsockopt(1,2,1);s.settimeout(float(sys.argv[3]))
 group=sys.argv[2]
 s.bind((group if group!='-' else '',int(sys.argv[1])))
@@ -46,7 +47,7 @@ if group not in('-','255.255.255.255') and int(group.split('.')[0])>=224:
     s.setsockopt(0,35,struct.pack('4s4s',socket.inet_aton(group),socket.inet_aton(sys.argv[4])))
 print('ready',flush=True);got=[]
 try:
-    while len(got)<int(sys.argv[5]): got.append(len(s.recv(65535)))
+    while len(got)<int(sys.argv[5]): select.select([s,0],[],[]);got.append(len(s.recv(65535)))
 except TimeoutError: pass
 print(' '.join(map(str,got)),flush=True)
 """
@@ -103,7 +104,14 @@ class EchoSession:
 def _spawn_program(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
     command = [*inside(namespace, *_PYTHON, program), *map(str, arguments)]
     # With its own session it gets as much CPU as a router, however busy the caller is. Source: sched(7), "autogroup".
-    return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, start_new_session=True)
+    return subprocess.Popen(
+        command,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
 
 
 def _start_server(namespace: str, program: str, *arguments: object) -> "subprocess.Popen[str]":
