@@ -83,6 +83,9 @@ def upgrade_only_the_image(cluster: Cluster) -> None:
 @pytest.fixture(scope="module")
 def site(start_cluster: Callable[..., Cluster]) -> Site:
     cluster = start_cluster(nodes=2, dual_stack=False, proxy_mode="iptables")
+    for node in cluster.nodes:
+        # The flow cache needs this qdisc, and Linux drops an interface's outgoing packets while it adds one.
+        node.run("tc", "qdisc", "add", "dev", "eth0", "clsact")
     (apply_previous_manifest if cluster.artifacts.previous else apply_current_manifest)(cluster)
     pods = start_web_pods(cluster, "default")
     return Site(cluster, pods, start_isolated_pod(cluster, pods[0]), create_echo_service(cluster, *pods))
