@@ -287,6 +287,25 @@ class Router:
         """Take over a dead peer's address ranges (`weave rmpeer`), and return the response."""
         return self.request_ok("DELETE", f"/peer/{peer}")
 
+    def rotate_password(self) -> None:
+        """Send a new password to all peers, and wait until they have confirmed it."""
+        self.request_ok("POST", "/password")
+        self.await_password_confirmations()
+
+    def await_password_confirmations(self) -> None:
+        """Wait until all peers have the newest password. One request waits only 3 s, which a starved peer misses."""
+        wait_until(
+            "all peers have the new password", lambda: json.loads(self.get("/password"))["CanFinish"], _START_TIMEOUT_S
+        )
+
+    def finish_password_rotation(self) -> None:
+        """Retire the old passwords. The router refuses that if a peer's confirmation is late, so this retries."""
+        wait_until(
+            "the old passwords are retired",
+            lambda: self.request("POST", "/password/finish").status == 200,
+            _START_TIMEOUT_S,
+        )
+
     def metric(self, name: str) -> float:
         """Return the value of a metric that has no labels."""
         for line in self.get("/metrics").splitlines():

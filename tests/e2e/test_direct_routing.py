@@ -283,7 +283,8 @@ def test_restart_with_a_password_over_inherited_programs_sends_nothing_unencrypt
             assert not wire.marked
             with capture_marks(testbed, PROBE_MARK) as wire:
                 testbed.await_routes()
-                testbed.routers[1].weave("password", "rotate", "--finish")
+                testbed.routers[1].rotate_password()
+                testbed.routers[1].finish_password_rotation()
                 flow.await_arrival("confidential 3")
             assert not wire.marked
 

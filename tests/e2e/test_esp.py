@@ -129,8 +129,8 @@ def test_password_rotation_rekeys_links_without_interrupting_a_flow() -> None:
         def rotate() -> None:
             for number in (1, 2, 1):
                 before = spis()
-                testbed.routers[number].weave("password", "rotate")
-                testbed.routers[number].weave("password", "finish")
+                testbed.routers[number].rotate_password()
+                testbed.routers[number].finish_password_rotation()
                 wait_until("all SPIs have changed", lambda now=before: not spis() & now, BACK)  # type: ignore[misc]
 
         with capture_packets(testbed.underlay, 1) as wire:

@@ -82,7 +82,7 @@ def test_blocked_esp_moves_to_udp_and_survives_rekeying_and_a_killed_router() ->
                 return {fastdp(testbed, 1)["Links"][0]["ESP"][end]["SPI"] for end in ("In", "Out")}
 
             before = list_spis()
-            testbed.routers[1].weave("password", "rotate")
+            testbed.routers[1].rotate_password()
             wait_until("both SPIs have changed", lambda: not list_spis() & before, TIMEOUT_S, 1.0)
             assert all(spi.startswith("00") for spi in list_spis()), "the new keys are for UDP too"
             exchange_traffic(attached)

@@ -1,6 +1,8 @@
 """One command changes the password of a running mesh, without interrupting traffic, and for good."""
 
 import json
+import os
+import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
@@ -92,6 +94,24 @@ def test_rolling_update_adds_and_removes_a_password() -> None:
             testbed.await_routes()
             assert ping(one, "10.32.0.2", count=2)
             assert ping(two, "10.32.0.1", count=2)
+
+
+@pytest.mark.slow
+def test_stalled_peer_gets_the_password_when_it_resumes() -> None:
+    with cluster(fastdp=True) as testbed:
+        testbed.start_all(2, password="first")
+        testbed.await_links(mesh_links(2))
+        testbed.await_routes()
+        first, second = testbed.routers.values()
+        os.kill(second.pid, signal.SIGSTOP)
+        try:
+            with pytest.raises(LabError, match=r"\(host2\) lacks it"):
+                first.weave("password", "rotate")
+        finally:
+            os.kill(second.pid, signal.SIGCONT)
+        first.await_password_confirmations()
+        first.finish_password_rotation()
+        assert second.weave("password", "show") == first.weave("password", "show")
 
 
 @pytest.mark.slow
