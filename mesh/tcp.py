@@ -18,7 +18,7 @@ from random import Random
 from typing import Any
 
 from mesh.base.config import LIMITS, Limits, MeshConfig
-from mesh.base.errors import MeshError
+from mesh.base.errors import AddressGoneError, MeshError
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import address_text
 from mesh.base.rate_limit import TokenBucket
@@ -85,6 +85,8 @@ class MeshService:
         # A batch is small enough that none of its connections is evicted by the next ones before it can send.
         self._accept_batch = max(1, limits.pending_handshakes // 8)
         self._dial_slots = asyncio.Semaphore(limits.dials)
+        # The source address of each pending dial, by the future that signals its loss.
+        self._dial_sources: dict[asyncio.Future[None], str] = {}
         self.router = Router(
             config,
             uid=uid,
@@ -149,12 +151,16 @@ class MeshService:
         self.router.connection_maker.remove_direct_peers(peers)
 
     def on_address_changed(self) -> None:
-        """Soon close the connections from addresses that this host has lost; TCP would take a minute to notice."""
+        """Soon end the connections and dials from addresses that this host has lost; TCP would only time out."""
         self._address_check.request()
 
     def _check_addresses(self) -> None:
         used = {connection.local[0] for connection in self.router.all_connections()}
-        self.router.on_addresses_changed({address for address in used if not is_local_address(address)})
+        lost = {address for address in used.union(self._dial_sources.values()) if not is_local_address(address)}
+        for source_lost, source in self._dial_sources.items():
+            if source in lost and not source_lost.done():
+                source_lost.set_result(None)
+        self.router.on_addresses_changed(lost)
 
     def flush_soon(self, stream: TcpStream) -> None:
         """Have a stream send its batch at the end of this iteration of the event loop."""
@@ -221,26 +227,36 @@ class MeshService:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         local = (self._config.host, 0) if self._config.host else None
-        stream = TcpStream(self, attempt)
         try:
             async with self._dial_slots:
-                dial = self._loop.create_task(
-                    self._loop.create_connection(lambda: stream, host, int(port), local_addr=local)
-                )
-                try:
-                    with stream.drop_if_cancelled():
-                        for wait in (self.timing.dial_timeout, self.timing.dial_recheck):
-                            if not dial.done():
-                                await asyncio.wait({dial}, timeout=wait)
-                        if not dial.done() and stream.abandon():
-                            raise TimeoutError
-                        await dial
-                finally:
-                    dial.cancel()
+                await self._connect_stream(TcpStream(self, attempt), (host, int(port)), local)
+        except AddressGoneError as error:
+            self.router.connection_maker.on_dial_failed(address, error)
         except (OSError, ValueError) as error:
             reason = "i/o timeout" if isinstance(error, TimeoutError) else _connect_error_text(error)
             source = ":0" if local is None else address_text(local)
             self.router.connection_maker.on_dial_failed(address, MeshError(f"dial tcp {source}->{address}: {reason}"))
+
+    async def _connect_stream(self, stream: TcpStream, remote: tuple[str, int], local: tuple[str, int] | None) -> None:
+        """Raise AddressGoneError if the source address is lost, since the kernel would not choose another for a SYN."""
+        source_lost: asyncio.Future[None] = self._loop.create_future()
+        if source := self._config.host or _find_source_address(remote[0]):
+            self._dial_sources[source_lost] = source
+        dial = self._loop.create_task(self._loop.create_connection(lambda: stream, *remote, local_addr=local))
+        outcomes: set[asyncio.Future[Any]] = {dial, source_lost}
+        try:
+            with stream.drop_if_cancelled():
+                for wait in (self.timing.dial_timeout, self.timing.dial_recheck):
+                    if not dial.done():
+                        await asyncio.wait(outcomes, timeout=wait, return_when=asyncio.FIRST_COMPLETED)
+                if not dial.done() and stream.abandon():
+                    if source_lost.done():
+                        raise AddressGoneError(f"this host no longer has the address {source}")
+                    raise TimeoutError
+                await dial
+        finally:
+            dial.cancel()
+            self._dial_sources.pop(source_lost, None)
 
     # --- accepting ---
 
@@ -364,6 +380,16 @@ def is_local_address(address: str) -> bool:
         except OSError as error:
             return error.errno != errno.EADDRNOTAVAIL
     return True
+
+
+def _find_source_address(host: str) -> str | None:
+    """Return the source address of the route to an IP address, if there is a route. Nothing is sent."""
+    if is_address(host):
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((host, 0))
+            return str(probe.getsockname()[0])
+    return None
 
 
 def _connect_error_text(error: Exception) -> str:

@@ -250,7 +250,7 @@ class ConnectionMaker:
         self.request_search()
 
     def on_dial_failed(self, address: str, error: Exception) -> None:
-        """An address did not answer."""
+        """An address did not answer, or this host lost the attempt's source address."""
         if self._is_connected(address):
             return
         self._cancel_failed_redial(address)
@@ -260,6 +260,8 @@ class ConnectionMaker:
         if target is not None:
             target.last_error = str(error)
             target.retry_silent(self._scheduler.now(), self._timing, self._rng, self._waiting_targets)
+            if isinstance(error, AddressGoneError):
+                self._retry_waiting([address])
         if target is None or target.try_after is None or self._config.mesh_degree is not None:
             self._evaluate_soon()
         else:

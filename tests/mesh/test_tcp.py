@@ -6,9 +6,11 @@ import logging
 import socket
 from random import Random
 
+import pytest
 import uvloop
 
 from mesh.base.config import MeshConfig
+from mesh.base.timing import TIMING
 from mesh.tcp import MeshService, split_peer
 from tests.mesh.sim import Clock, SimOverlay
 
@@ -39,6 +41,39 @@ async def test_segments_of_both_directions_fit_a_small_path_mtu():
             accepted, _ = await asyncio.get_running_loop().sock_accept(service._listener)
             with accepted:
                 assert max(end.getsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG) for end in (caller, accepted)) <= 1024
+    finally:
+        await service.stop()
+
+
+@pytest.mark.parametrize(("host", "source"), [("", "127.0.0.1"), ("127.0.0.3", "127.0.0.3")], ids=["any", "bound"])
+async def test_pending_dial_is_repeated_only_if_its_source_address_is_lost(monkeypatch, host, source):
+    timing = TIMING._replace(dial_timeout=600)
+    config = MeshConfig(name=1, nickname="one", host=host, port=0)
+    service = MeshService(config, uid=1, rng=Random(1), log=logging.getLogger("test"), timing=timing)
+    service.attach_overlay(SimOverlay(Clock(), 0.0))
+    dials = asyncio.Queue()
+
+    async def connect_without_answer(*arguments, **options):
+        dials.put_nowait(asyncio.current_task())
+        await asyncio.Event().wait()
+
+    def lose_address(lost):
+        monkeypatch.setattr("mesh.tcp.is_local_address", lambda address: address != lost)
+        service._check_addresses()
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", connect_without_answer)
+    await service.start(accept=False)
+    try:
+        await service.connect(["127.0.0.2:6783"])
+        first = await asyncio.wait_for(dials.get(), 30)
+        lose_address("127.0.0.9")
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert not first.done()
+        lose_address(source)
+        await asyncio.wait_for(dials.get(), 30)
+        assert first.cancelled()
+        assert service.router.connection_maker.list_errors()["127.0.0.2:6783"].endswith(f"has the address {source}")
     finally:
         await service.stop()
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from mesh.base.errors import AddressGoneError
 from mesh.base.names import PeerName
 from mesh.tcp import is_local_address
 from tests.mesh.session.handshakes import run, side
@@ -95,3 +96,15 @@ def test_only_addresses_of_this_host_are_local() -> None:
     assert is_local_address("127.0.0.1")
     assert not is_local_address("192.0.2.1")
     assert not is_local_address("2001:db8::1")
+
+
+def test_dial_from_a_lost_address_is_repeated_without_a_pause() -> None:
+    network, dials = Network(1), []
+    one, two = network.add(1), network.add(2)
+    maker = one.router.connection_maker
+    maker._dial = lambda address, attempt: dials.append(address)
+    one.connect([two])
+    assert network.clock.run(5, lambda: bool(dials))
+    maker.on_dial_failed(two.address, AddressGoneError("the address is gone"))
+    network.clock.run(0.3)
+    assert dials == [two.address] * 2
