@@ -62,7 +62,8 @@ class Delivery:
         """Format the delivery as one line, with its time relative to `origin`."""
         probe = self.probe
         frame = f"{probe.size} bytes from {probe.sender} to {probe.destination} at {probe.sent - origin:+.1f} s"
-        return f"{frame}: {self.copies} copies at {self.receiver}"
+        delays = ", ".join(f"{arrival - probe.sent:.2f}" for arrival in probe.arrivals.get(self.receiver, [])[:2])
+        return f"{frame}: {self.copies} copies at {self.receiver}" + (f", read after {delays} s" if delays else "")
 
 
 def find_duplicates(probes: Iterable[Probe]) -> Iterator[Delivery]:
