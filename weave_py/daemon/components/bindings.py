@@ -60,6 +60,10 @@ class Bindings(Component):
         self._log = log
         self._loop = asyncio.get_running_loop()
         self._macs = MacOwners()
+        # The first scan does not announce the ports that precede this router, since their addresses have not moved.
+        self._inherited_ports: set[int] = set()
+        with contextlib.suppress(OSError):
+            self._inherited_ports = {index for index, _ in socket.if_nameindex()}
         # The MAC addresses that anti-spoofing filters block, and whether a filter waits for one to be withdrawn.
         self._blocked_macs: set[bytes] = set()
         self._awaits_mac = False
@@ -183,8 +187,6 @@ class Bindings(Component):
             self._report_problem(error)
             return
         interfaces: dict[int, InterfaceAddresses | None] = {}
-        # The addresses of the first scan have not moved, so they are not announced.
-        first = True
         with contextlib.closing(addresses):
             while True:
                 self._scan_due.clear()
@@ -199,20 +201,20 @@ class Bindings(Component):
                         if interface is not None
                         for address in interface.addresses
                     }
-                    await self._verify_claims(claims, addresses.index, announce=not first)
+                    await self._verify_claims(claims, addresses.index)
                 except OSError as error:
                     self._report_problem(error)
                     self._publish_claims(set(), None)
-                    interfaces, first, addresses.index = {}, True, None
+                    interfaces, addresses.index = {}, None
                     await asyncio.sleep(TIMING.binding_retry)
                     continue
-                self._problem, first = "", False
+                self._problem = ""
                 in_doubt = claims != self._verified or not self._duplicates.keys().isdisjoint(self.table.own())
                 with watch_readable(addresses.fileno(), self._scan_due.set):
                     await wait_for_event(self._scan_due, TIMING.binding_retry if in_doubt or self._awaits_mac else None)
                 await asyncio.sleep(TIMING.binding_settle)
 
-    async def _verify_claims(self, claims: set[_Claim], bridge: int | None, *, announce: bool) -> None:
+    async def _verify_claims(self, claims: set[_Claim], bridge: int | None) -> None:
         """Probe new, unanswered and duplicate addresses, and publish those that are answered. Raises OSError."""
         probed = {
             claim
@@ -222,9 +224,10 @@ class Bindings(Component):
         answered = await asyncio.to_thread(_probe_ports, self._bridge, probed) if probed else set()
         new, previous = answered - self._verified, set(self.table.own())
         self._publish_claims((claims - probed) | answered, bridge)
-        for _, address, _ in new if announce else ():
+        for address in {claim.address for claim in new if claim.port not in self._inherited_ports}:
             moved = address in previous or address in self._withdrawn
             self._plan_announcement(address, _ANNOUNCEMENTS if moved else 1)
+        self._inherited_ports.clear()
 
     def _publish_claims(self, verified: set[_Claim], bridge: int | None) -> None:
         owners = Counter(address for address, _ in {(claim.address, claim.mac) for claim in verified})

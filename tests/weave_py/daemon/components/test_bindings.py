@@ -1,0 +1,31 @@
+"""Which addresses a starting router announces. `tests/e2e/test_neighbours.py` covers the frames."""
+
+import asyncio
+import logging
+import socket
+from types import SimpleNamespace
+
+from weave_py.daemon.components import bindings
+
+
+async def test_first_scan_announces_only_containers_that_are_younger_than_the_router(monkeypatch):
+    older = SimpleNamespace(mac=b"\2\0\0\0\0\1", addresses=[bytes((10, 32, 0, 1))])
+    younger = SimpleNamespace(mac=b"\2\0\0\0\0\2", addresses=[bytes((10, 32, 0, 2))])
+    loop, announced = asyncio.get_running_loop(), asyncio.Queue()
+    quiet = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+    monitor = SimpleNamespace(index=2, fileno=quiet.fileno, close=quiet.close)
+    monkeypatch.setattr(socket, "if_nameindex", lambda: [(2, "weave"), (3, "vethwepl1")])
+    monkeypatch.setattr(bindings, "AddressMonitor", lambda bridge: monitor)
+    monkeypatch.setattr(bindings, "_scan_bridge", lambda addresses, filters: {3: older, 4: younger})
+    monkeypatch.setattr(bindings, "_probe_ports", lambda bridge, claims: claims)
+    monkeypatch.setattr(
+        bindings, "_announce_sole_owners", lambda bridge, macs: loop.call_soon_threadsafe(announced.put_nowait, macs)
+    )
+    component = bindings.Bindings("weave", SimpleNamespace(ourself=1), logging.getLogger("test"))
+    component._replica = SimpleNamespace(publish=lambda changes: None)
+    async with asyncio.TaskGroup() as group:
+        tasks = [group.create_task(run()) for run in component.list_tasks().values()]
+        macs = await asyncio.wait_for(announced.get(), 30)
+        for task in tasks:
+            task.cancel()
+    assert macs == {younger.addresses[0]: younger.mac}
