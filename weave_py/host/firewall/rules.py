@@ -327,7 +327,9 @@ def _write_table(plan: FirewallPlan) -> None:
             change.add_set(_MESH_PORTS, _MESH_PORTS_KEY)
             change.flush_set(_MESH_PORTS)
             change.add_members(_MESH_PORTS, _MESH_PORTS_KEY, _encode_mesh_ports(plan.mesh_port))
-        planned = build_chains(plan)
+        # An unused chain is not added only to be deleted: removing a hook drops all packets that wait in an NFQUEUE.
+        existing = readback.list_chains(TABLE)
+        planned = {name: rules for name, rules in build_chains(plan).items() if rules or name in existing}
         # All chains are emptied first, since one that a rule jumps to cannot be deleted.
         for name in planned:
             hook, priority, kind = _HOOKS.get(name, (None, 0, ChainType.FILTER))

@@ -3,14 +3,17 @@
 import socket
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_interface
 from pathlib import Path
 
 import pytest
 
 from linux.netlink import conntrack
+from linux.nft import expressions as nf
 from linux.nft import readback
-from linux.nft.ruleset import Family
+from linux.nft.nfqueue import PacketQueue
+from linux.nft.ruleset import Family, Hook, Transaction
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, needs, restore, works
@@ -62,6 +65,25 @@ def test_nat_rules_equal_those_of_weave_net(host: str) -> None:
     }
     assert all(line in captured for line in words)
     assert listed(host, "postrouting") == list(words.values())
+
+
+def test_update_keeps_the_packets_that_wait_in_an_nfqueue(host: str) -> None:
+    def queue_datagrams():
+        with Transaction("other") as change:
+            change.ensure_table()
+            change.add_chain("out", Hook.OUTPUT)
+            change.add_rule("out", nf.protocol(nf.TransportProtocol.UDP), nf.xt_queue(1))
+
+    rules = applied(host, FirewallPlan("weave", control_port=6784))
+    run("ip", "-n", host, "link", "set", "lo", "up")
+    within(host, queue_datagrams)
+    with closing(within(host, lambda: PacketQueue.bind(1))) as queue:
+        queue.set_length(1)
+        with within(host, lambda: socket.socket(type=socket.SOCK_DGRAM)) as sender:
+            sender.sendto(b"waits", ("127.0.0.1", 9))
+        (waiting,) = queue.read_packets(1)
+        within(host, lambda: rules.update_plan(exposed={ONE: True}))
+        assert within(host, queue.find_oldest) == waiting.packet_id
 
 
 def test_hidden_address_leaves_no_rule(host: str) -> None:
