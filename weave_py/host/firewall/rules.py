@@ -328,8 +328,9 @@ def _write_table(plan: FirewallPlan) -> None:
             change.flush_set(_MESH_PORTS)
             change.add_members(_MESH_PORTS, _MESH_PORTS_KEY, _encode_mesh_ports(plan.mesh_port))
         # An unused chain is not added only to be deleted: removing a hook drops all packets that wait in an NFQUEUE.
-        existing = readback.list_chains(TABLE)
-        planned = {name: rules for name, rules in build_chains(plan).items() if rules or name in existing}
+        # The exception is a new table's NAT chain, which loads nf_conntrack, whose sysctls the flow cache needs.
+        rewritten = readback.list_chains(TABLE) or (NAT,)
+        planned = {name: rules for name, rules in build_chains(plan).items() if rules or name in rewritten}
         # All chains are emptied first, since one that a rule jumps to cannot be deleted.
         for name in planned:
             hook, priority, kind = _HOOKS.get(name, (None, 0, ChainType.FILTER))
