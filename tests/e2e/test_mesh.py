@@ -80,19 +80,24 @@ def test_killed_router_rejoins_the_mesh() -> None:
         assert ping(containers[3], "10.32.0.2", count=10)
 
 
-def test_second_router_on_a_host_exits_with_one_line() -> None:
+def run_failing_router(namespace: str, directory: Path) -> str:
+    """Run a router that is expected to fail at startup, and return the last line of its log."""
+    flags = ["--name", "::9", "--db-prefix", str(directory / "weave")]
+    command = inside(namespace, sys.executable, "-m", "weave_py.programs.weaver", *flags)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+    assert done.returncode == 1, done.stderr
+    return done.stderr.splitlines()[-1]
+
+
+def test_second_router_on_a_host_exits_with_one_line(tmp_path: Path) -> None:
     with cluster() as testbed:
         router = testbed.start(1, [])
-        command = [sys.executable, "-m", "weave_py.programs.weaver", "--name", "::9"]
-        done = subprocess.run(
-            inside(router.host.namespace, *command), capture_output=True, text=True, timeout=300, check=False
-        )
-        assert done.returncode == 1
-        assert "vethwe-sleeve is in use: another router runs here" in done.stderr.splitlines()[-1]
+        error = run_failing_router(router.host.namespace, tmp_path)
+        assert "vethwe-sleeve is in use: another router runs here" in error
         assert router.is_responding()
 
 
-def test_occupied_port_is_reported_in_one_line() -> None:
+def test_occupied_port_is_reported_in_one_line(tmp_path: Path) -> None:
     with cluster() as testbed:
         host = testbed.underlay.host(1)
         program = inside(host.namespace, sys.executable, "-c", HOLD_PORT)
@@ -100,13 +105,8 @@ def test_occupied_port_is_reported_in_one_line() -> None:
         try:
             assert holder.stdout is not None
             assert holder.stdout.readline() == b"held\n"
-            command = [sys.executable, "-m", "weave_py.programs.weaver", "--name", "::9"]
-            done = subprocess.run(
-                inside(host.namespace, *command), capture_output=True, text=True, timeout=300, check=False
-            )
-            assert done.returncode == 1
             expected = r"FATA: .* listen udp 0\.0\.0\.0:6783: bind: address already in use"
-            assert re.match(expected, done.stderr.splitlines()[-1])
+            assert re.match(expected, run_failing_router(host.namespace, tmp_path))
         finally:
             holder.kill()
             holder.communicate()
