@@ -11,7 +11,7 @@ import pytest
 
 from lab.environment import reset_environment
 from tests.effort import THOROUGH
-from tests.sandbox import enter_sandbox
+from tests.sandbox import enter_sandbox, list_router_files
 from tests.unprivileged import NEEDS_ROOT, skip_tests_that_need_root
 
 # Let child processes cache bytecode. Otherwise each router compiles 200 modules, which takes longer than its start-up.
@@ -56,6 +56,21 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if os.geteuid() != 0 and item.get_closest_marker("root"):
         pytest.skip(NEEDS_ROOT)
+
+
+@pytest.fixture(autouse=True)
+def _forbid_default_paths() -> Generator[None, None, None]:
+    """Fail a test that creates a file in one of the router's default directories.
+
+    All workers share these directories. The sandbox cannot mount over one that does not exist yet, so the file would
+    also stay on the machine, where a real router would load it.
+    """
+    before = list_router_files()
+    yield
+    created = ", ".join(sorted(list_router_files() - before))
+    # Without root there is no sandbox, and only the machine's own router can write there.
+    if created and os.geteuid() == 0:
+        pytest.fail(f"this test or a concurrent one created {created}: use a path below tmp_path", pytrace=False)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -10,6 +10,7 @@ Source: mount_namespaces(7), ip-netns(8).
 
 import contextlib
 import ctypes
+import glob
 import os
 import signal
 import subprocess
@@ -22,11 +23,9 @@ from pathlib import Path
 from lab.net import NETNS
 
 _CLONE_NEWNS = 0x00020000
+_ROUTER_DIRECTORIES = ("/etc/weave", "/var/lib/weave", "/var/log/weave", "/weavedb")
 # Sockets, state and configuration of programs that the router detects, and of an installed router.
-_HIDDEN = (
-    *("/run", "/etc/netns", "/etc/docker", "/var/lib/docker", "/etc/cni", "/var/lib/cni"),
-    *("/etc/weave", "/var/lib/weave", "/var/log/weave", "/weavedb"),
-)
+_HIDDEN = ("/run", "/etc/netns", "/etc/docker", "/var/lib/docker", "/etc/cni", "/var/lib/cni", *_ROUTER_DIRECTORIES)
 
 
 def enter_sandbox() -> Callable[[], None]:
@@ -41,6 +40,11 @@ def enter_sandbox() -> Callable[[], None]:
     NETNS.mkdir(exist_ok=True)
     _run_mount("-t", "tmpfs", "--make-shared", "tmpfs", str(NETNS))
     return _start_reaper()
+
+
+def list_router_files() -> set[str]:
+    """Return the paths of the entries in the router's default directories, as far as they are readable."""
+    return {path for directory in (*_ROUTER_DIRECTORIES, "/run/weave") for path in glob.glob(f"{directory}/*")}
 
 
 def _run_mount(*arguments: str, descriptors: tuple[int, ...] = ()) -> None:

@@ -117,3 +117,21 @@ def test_files():
     machine = 'mount -t tmpfs tmpfs /run; mkdir -p $TMPDIR; echo kept > $TMPDIR/file; touch /run/docker.sock; exec "$@"'
     command = ["unshare", "--mount", "sh", "-ec", machine, "sh", *inner_pytest(tmp_path, source)]
     assert_passes(command, TMPDIR="/run/user/tmp")
+
+
+@pytest.mark.parametrize("directory", ["/var/log", "/var/log/weave"], ids=["new machine", "installed router"])
+@pytest.mark.root
+def test_file_in_a_default_directory_fails_the_test(tmp_path: Path, directory: str) -> None:
+    source = """
+import pathlib
+
+def test_default_path():
+    log = pathlib.Path("/var/log/weave/weaver.log")
+    log.parent.mkdir(exist_ok=True)
+    log.touch()
+"""
+    machine = f'mount -t tmpfs tmpfs /var/log; mkdir -p {directory}; exec "$@"'
+    command = ["unshare", "--mount", "sh", "-ec", machine, "sh", *inner_pytest(tmp_path, source)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout + done.stderr
+    assert "created /var/log/weave/weaver.log: use a path below tmp_path" in done.stdout
