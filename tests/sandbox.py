@@ -25,7 +25,10 @@ from lab.net import NETNS
 _CLONE_NEWNS = 0x00020000
 _ROUTER_DIRECTORIES = ("/etc/weave", "/var/lib/weave", "/var/log/weave", "/weavedb")
 # Sockets, state and configuration of programs that the router detects, and of an installed router.
-_HIDDEN = ("/run", "/etc/netns", "/etc/docker", "/var/lib/docker", "/etc/cni", "/var/lib/cni", *_ROUTER_DIRECTORIES)
+_HIDDEN = (
+    *("/run", "/etc/netns", "/etc/docker", "/var/lib/docker", "/var/lib/containers", "/etc/cni", "/var/lib/cni"),
+    *_ROUTER_DIRECTORIES,
+)
 
 
 def enter_sandbox() -> Callable[[], None]:

@@ -135,3 +135,21 @@ def test_default_path():
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == pytest.ExitCode.TESTS_FAILED, done.stdout + done.stderr
     assert "created /var/log/weave/weaver.log: use a path below tmp_path" in done.stdout
+
+
+@pytest.mark.root
+def test_storage_of_container_engines_is_hidden() -> None:
+    """`weave attach NAME` runs docker and podman, which must not find the machine's containers."""
+    # The import comes first, since the checkout may be below /var/lib.
+    source = """
+import os, subprocess
+from tests.sandbox import enter_sandbox
+
+subprocess.run(["mount", "-t", "tmpfs", "tmpfs", "/var/lib"], check=True)
+os.makedirs("/var/lib/docker/containers")
+os.makedirs("/var/lib/containers/storage")
+clean_up = enter_sandbox()
+clean_up()
+assert os.listdir("/var/lib/docker") == os.listdir("/var/lib/containers") == []
+"""
+    assert_passes(["unshare", "--mount", sys.executable, "-c", source])
