@@ -105,8 +105,8 @@ def test_many_short_lived_containers_leak_nothing():
         start(host)
         stays = host.container("stays")
         wait_until("its name", lambda: resolve_name(host, "stays") == stays, 30)
-        wait_until("its address and this host's", lambda: snapshot_resources(host)[1] == 2, 30)
         before = snapshot_resources(host)
+        assert before[1] == 1, "the DNS server listens on Docker's bridge, so only the container has an address"
         for number in range(200):
             host.container(f"c{number}")
             if number % 50 == 0:
