@@ -305,7 +305,7 @@ class Router:
         try:
             connection.log(f"connection ready; using protocol version {connection.version}")
             admission.prepare_overlay(connection, self.overlay, _OverlayEvents(self, connection), self.config)
-            self._check_room(connection)
+            self._check_room(connection, restarted=restarted)
         except MeshError:
             self.topology.release(name)
             raise
@@ -325,14 +325,16 @@ class Router:
         if connection.overlay is not None and connection.active:
             connection.overlay.confirm()
 
-    def _check_room(self, connection: Connection) -> None:
+    def _check_room(self, connection: Connection, *, restarted: bool) -> None:
         existing = self.connections.get(connection.name)
         replaced = self.connection_maker.lost_connection(connection.address).uid if connection.outbound else None
         if existing is not None and existing.uid == replaced:
             existing.close(MeshError("replaced, since it did not answer"))
         elif existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
             admission.check_duplicate(connection, existing, self.topology.ourself)
-        relayed = connection.name in self.routes.unicast_all
+        # The route to a returning peer may be stale: its other links may have failed too, and not yet timed out.
+        returning = restarted or self.connection_maker.was_neighbour(connection)
+        relayed = not returning and connection.name in self.routes.unicast_all
         admission.check_room(connection, len(self.connections), self.config, self._limits, relayed=relayed)
 
     def on_message(self, connection: Connection, tag: int, payload: bytes) -> None:

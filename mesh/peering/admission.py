@@ -28,7 +28,7 @@ def break_tie(existing_uid: int, new_uid: int) -> tuple[bool, bool]:
 
 
 def check_identity(connection: Connection, ours: PeerEntry) -> None:
-    """Raises NeverAgainError if the peer has our name."""
+    """Raises PermanentError if the peer has our name."""
     features = connection.features
     assert features is not None
     if features.name != ours.name:

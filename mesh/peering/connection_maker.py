@@ -161,6 +161,10 @@ class ConnectionMaker:
         """The last connection to the peer at this address; its uid is 0 if there was none."""
         return self._lost.get(address, LostConnection())
 
+    def was_neighbour(self, connection: Connection) -> bool:
+        """Whether a connection to this peer's address has recently left the mesh."""
+        return self.lost_connection(self._listening_address(connection)).expires_at > self._scheduler.now()
+
     def on_disconnected(self, connection: Connection) -> None:
         """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost."""
         if connection.punched:

@@ -45,3 +45,42 @@ def test_router_refuses_relayed_peers_beyond_twice_its_degree() -> None:
         leaf.connect([limited])
         network.clock.run(10)
     assert set(limited.router.connections) == {PeerName(2), PeerName(3)}
+
+
+def make_full_router(network: Network) -> tuple[Node, Node, list[Node]]:
+    """Return a router with three neighbours and a limit of two, a hub that relays to them, and the hub's leaves.
+
+    The last leaf is not a neighbour of the router.
+    """
+    limited, hub = network.add(20, mesh_degree=1, discovery=False), network.add(1, discovery=False)
+    leaves = [network.add(number, discovery=False) for number in range(2, 6)]
+    for leaf in leaves[:-1]:
+        leaf.connect([limited])
+    network.clock.run(10)
+    hub.connect(leaves)
+    network.clock.run(10)
+    assert len(limited.router.connections) == 3
+    return limited, hub, leaves
+
+
+def test_full_router_readmits_a_lost_neighbour_whose_route_leads_over_a_dead_relay() -> None:
+    network = Network()
+    limited, hub, (leaf, *_) = make_full_router(network)
+    hub.die(resets=False)
+    for wire in list(leaf.wires):
+        wire.ended()
+    network.clock.run(0.8)
+    assert limited.router.ourself in leaf.router.connections
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+def test_full_router_admits_a_relayed_peer_only_after_its_restart(restarted: bool) -> None:
+    network = Network()
+    limited, _, (*_, leaf) = make_full_router(network)
+    if restarted:
+        leaf.die(resets=False)
+        leaf = network.add(leaf.router.ourself, discovery=False)
+    leaf.connect([limited])
+    # The restarted peer needs no second attempt, and further attempts do not help the other one.
+    network.clock.run(0.8 if restarted else 60)
+    assert (leaf.router.ourself in limited.router.connections) == restarted
