@@ -32,10 +32,13 @@ from mesh.base.probing import RECEIPT, Activity, ProbePurpose, Prober
 from mesh.base.timing import Timing
 from mesh.failover.quality import ProbeHistory
 
-# Probes for each tick after a miss. At 5 % loss each way, the seven before a verdict are all lost once in ten million.
+# Probes for each tick after a miss.
 _RETRIES = 2
-# On a lossier link, the verdict waits until the loss of all its probes is as unlikely as this. The loss is taken from
-# the latest samples, up to a maximum.
+# The first ticks of a suspicion send more, since the loss is unknown if it has just begun or the link is nearly idle.
+# At 30 % loss each way, the 19 probes before the earliest verdict are all lost three times in a million.
+_BURST_TICKS, _BURST_RETRIES = 2, 8
+# On a link that is known to be lossy, the verdict waits until the loss of `_RETRIES` probes in each tick is as unlikely
+# as this. The loss is taken from the latest samples, up to a maximum.
 _FALSE_VERDICT, _LOSS_SAMPLES, _MAX_LOSS = 1e-5, 25, 0.8
 # A verdict needs this many ticks without a frame or reply on any data path, unless the echo has returned.
 _QUIET_TICKS = 3
@@ -187,15 +190,16 @@ class LinkDetector:
         if overdue <= 0:
             self._send_probe(current, ProbePurpose.FIRST, now)
             return
-        probers = [current]
+        probers = [current] * _RETRIES
         if overdue > timing.suspicion or self._suspected_ticks:
             if not self._suspected_ticks:
                 self._alternatives.clear()
             if self._suspected_ticks % round(timing.probe_sample / timing.probe_tick) == 0:
                 self._effects.on_suspected(is_new=not self._suspected_ticks)
             self._suspected_ticks += 1
-            probers += standby
-        for prober in probers * _RETRIES:
+            probers = [current] * (_BURST_RETRIES if self._suspected_ticks <= _BURST_TICKS else _RETRIES)
+            probers += standby * _RETRIES
+        for prober in probers:
             self._send_probe(prober, ProbePurpose.RETRY, now)
 
     def _is_conclusive(self, now: float) -> bool:

@@ -162,8 +162,7 @@ def test_partial_heartbeat_loss_does_not_flap_the_link() -> None:
         testbed.await_links(mesh_links(2))
         wait_until("all links use fastdp", lambda: all_fast(testbed), 10)
         for number in (1, 2):
-            # The pattern is fixed, since random loss sometimes lasts for a whole hold time.
-            filter_vxlan(testbed, number, "numgen inc mod 10 { 0, 1, 5 } drop")
+            filter_vxlan(testbed, number, "numgen random mod 100 < 30 drop")
         time.sleep(40)
         assert sum(link["Changes"] for number in (1, 2) for link in fastdp(testbed, number)["Links"]) <= 2
 

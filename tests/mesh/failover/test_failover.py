@@ -264,6 +264,15 @@ def test_lossy_link_is_kept_and_measured(seed, older):
     assert status.round_trip == pytest.approx(0.15, rel=0.1)
 
 
+def test_very_lossy_link_is_kept_although_its_frames_are_too_rare_to_measure_the_loss():
+    mesh = ProbedMesh(size=2, paths=(FASTDP, SLEEVE))
+    mesh.loss = 0.3
+    mesh.stream(1, 2, 15.0, answered=False)
+    mesh.clock.run(15.0 * 1000)
+    assert mesh.read_status(1, 2).loss is None
+    assert mesh.count_events() == {}
+
+
 def test_verdict_waits_for_more_probes_on_a_very_lossy_link():
     mesh = ProbedMesh()
     mesh.loss = 0.3
