@@ -12,6 +12,8 @@ from ipaddress import IPv4Network
 from pathlib import Path
 
 _COMMAND_TIMEOUT_S = 60
+# Parallel tests stay below this. Beyond it, a timeout fails instead of hiding that something hangs.
+_MAX_LOAD_FACTOR = 12.0
 NETNS = Path("/run/netns")
 # Runs a command so that the kernel removes its processes, mounts and network namespaces however it ends.
 ISOLATE = ("setpriv", "--pdeathsig", "KILL", "unshare", "--mount", "--net", "--pid", "--mount-proc", "--kill-child")
@@ -22,8 +24,8 @@ class LabError(Exception):
 
 
 def load_factor() -> float:
-    """Return the factor by which timeouts grow under load: the load average per core, at least 1."""
-    return max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1))
+    """Return the factor by which timeouts grow under load: the load average per core, from 1 to 12."""
+    return min(max(1.0, os.getloadavg()[0] / (os.cpu_count() or 1)), _MAX_LOAD_FACTOR)
 
 
 def run(*command: str, check: bool = True, timeout: float = _COMMAND_TIMEOUT_S, stdin: str | None = None) -> str:
