@@ -49,6 +49,7 @@ class EbpfDataPath(VxlanDataPath):
     ) -> None:
         super().__init__(loop, topology.ourself, port, mtu, log)
         self.kernel = kernel
+        kernel.maps["bridge_mtu"].set(maps.KEY.pack(0), maps.KEY.pack(mtu))
         self._lost_events = 0
         # The links' traffic counters as last read, their sums of frames, and when they were read.
         self._traffic: list[bytes] = []

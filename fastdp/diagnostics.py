@@ -13,6 +13,7 @@ from fastdp.transmit_devices import MAX_DEVICES, TransmitPool
 from linux.netlink.links import interface_name
 from linux.netlink.xfrm import XfrmState
 from mesh.base.names import format_peer_name
+from mesh.overlay.bridge_mtu import MTU_FEATURE
 
 if TYPE_CHECKING:
     from fastdp.report_types import AssociationReport, EspReport, FastdpLink, FastdpMac, FastdpReport
@@ -77,6 +78,8 @@ def _describe_link(link: FastForwarder) -> "FastdpLink":
         "Reason": link.reason,
         "PathMTU": link.link.path_mtu or 0,
         "Needs": link.link.required_mtu,
+        "PeerMTU": link.peer_mtu,
+        "PeerFitsPackets": MTU_FEATURE in link.features,
         "Changes": link.link.health_changes,
         "ESP": _describe_esp(link),
         "Counts": dict(sorted(link.read_counts().items())),

@@ -23,6 +23,9 @@
 // include/forwarding.h. Source: docs/protocol/vxlan.md.
 #include "include/forwarding.h"
 
+// The MTU of the bridge, or 0 until the daemon has written it.
+struct map DATA("maps") bridge_mtu = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32), 1, 0 };
+
 // Returns whether the cached decision applies to this frame. A miss replaces the flow; `cache_store` makes it valid.
 INLINE int cache_hit(struct last_frame *cache, __u64 destination, __u64 source, __u32 input, const struct host *remote)
 {
@@ -241,6 +244,14 @@ INLINE int is_held_down(__u32 source)
     return until && *until - now_ns() < SECOND;
 }
 
+// Returns whether the bridge or the next link would drop a frame for its size. The bridge passes every GSO frame.
+INLINE int exceeds_bridge_mtu(const struct __sk_buff *skb)
+{
+    __u32 zero = 0;
+    const __u32 *mtu = map_lookup(&bridge_mtu, &zero);
+    return mtu && *mtu && skb->len > *mtu + ETHERNET && !skb->gso_size;
+}
+
 INLINE int receive_frame(struct __sk_buff *skb, int bypass)
 {
     struct bpf_tunnel_key key;
@@ -256,7 +267,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
     __u32 vni = key.tunnel_id & 0xffffff;
     if (read_macs(skb, &destination, &source))
         return drop(MALFORMED);
-    if (cache_hit(&cpu->in, destination, source, vni, &remote)) {
+    if (cache_hit(&cpu->in, destination, source, vni, &remote) && !exceeds_bridge_mtu(skb)) {
         count_received(skb, cpu, cpu->in.link);
         return deliver_local(skb, cpu, bypass ? cpu->in.device : 0);
     }
@@ -300,7 +311,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
             return drop(REVERSE_PATH);
         if (!ttl)
             return drop(TTL_EXPIRED);
-        if (route->kind == SLEEVE || route->per_peer)
+        if (route->kind == SLEEVE || route->per_peer || (!special && exceeds_bridge_mtu(skb)))
             return special ? TC_ACT_SHOT : send_upcall(skb, settings, RELAY, vni, &remote);
         if (same_host(&route->next_hop, &remote))
             return drop(HAIRPIN);
@@ -317,6 +328,9 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
         return drop(REVERSE_PATH);
     if (!(source & GROUP))
         learn_remote(source, from, now_ns());
+    // The daemon fragments the packet or answers it with an ICMP error (mesh/overlay/bridge_mtu.py).
+    if (exceeds_bridge_mtu(skb))
+        return send_upcall(skb, settings, RELAY, vni, &remote);
     if (!(destination & GROUP)) {
         // If a flood would end here anyway, the look-up of the destination can be skipped.
         int ends_here = sender->leaf || !from_parent;

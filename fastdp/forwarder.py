@@ -26,6 +26,7 @@ from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.probing import Prober, has_failover
 from mesh.base.timers import LinkTimer
+from mesh.overlay.frames import ETHERNET_HEADER
 from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic
 
 # The handshake feature of a peer that understands HEALTH messages, which every weave_py router does.
@@ -112,6 +113,8 @@ class FastForwarder:
         self._label = peer_label(params.remote, params.remote_nickname)
         self.connection_uid = params.connection_uid
         self.features = params.features
+        # The MTU of the peer's bridge, which the length of its heartbeats shows; 0 before the first.
+        self.peer_mtu = 0
         # Whether containers' IP packets leave without encapsulation, and why some or all do not (`fastdp.underlay`).
         self.direct, self.direct_reason = False, "this host has no eBPF"
         self.esp = esp
@@ -257,6 +260,7 @@ class FastForwarder:
         valid = not self._stopped and self.link.on_heartbeat(frame, self._path.loop.time())
         self._timer.arm()
         if valid:
+            self.peer_mtu = len(frame) - ETHERNET_HEADER
             self.prober.on_heartbeat(frame, self._path.loop.time())
         if valid and self.esp_link is not None:
             self.esp_link.on_received()

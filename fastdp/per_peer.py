@@ -25,6 +25,7 @@ from linux.interface_counters import read_interface_counters
 from linux.netlink.links import interface_exists
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
+from mesh.overlay.bridge_mtu import parse_announced_mtu
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink, PeerRoute
 
 _ETH_P_ALL = 3
@@ -146,6 +147,10 @@ class PerPeerDataPath(VxlanDataPath):
             # An unencrypted connection that this one replaces has ended by then.
             self.loop.call_soon(self._remove_unlinked_device, params.remote)
             raise OverlayError(f"the connection is encrypted, and {self._problem}")
+        if (peer_mtu := parse_announced_mtu(params.features) or 0) > self.mtu:
+            # The device would pass larger packets straight to the bridge, which drops them.
+            self.loop.call_soon(self._remove_unlinked_device, params.remote)
+            raise OverlayError(f"the peer's MTU {peer_mtu} exceeds ours, and {self._problem}")
         try:
             return FastForwarder(
                 self, params, events, KernelRoute(PathKind.FAST, pack_host(remote), pack_host(local), per_peer=True)

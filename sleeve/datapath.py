@@ -16,11 +16,13 @@ from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, format_peer_name, peer_label
 from mesh.base.probing import Prober, has_failover
 from mesh.base.timers import LinkTimer, until_aligned_tick
+from mesh.overlay.bridge_mtu import MAX_MTU, MTU_FEATURE, parse_announced_mtu
+from mesh.overlay.datapath_selection import OVERLAYS_FEATURE
+from mesh.overlay.fragment import fragment, fragment6
 from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4_header, split_run
 from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_big
 from mesh.overlay.interfaces import ForwarderEvents, ForwardingTopology, FrameSink, LinkTraffic
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
-from sleeve.fragment import fragment, fragment6
 from sleeve.link import Address, SleeveLink
 from sleeve.path import PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
@@ -37,9 +39,22 @@ CIPHER_FEATURE = "SleeveCipher"
 _IDLE_CHECKS = 4
 # At most this many oversize frames wait for a check of a reduced path MTU.
 _OVERSIZE_FRAMES = 64
+# The default MTUs of a bridge with fastdp and with sleeve alone, in all releases and in Weave Net (or above).
+_FASTDP_MTU, _SLEEVE_ONLY_MTU = 1376, 65521
 _UDP_HEADER = 8
 _IPV4_HEADER = 20
 _IPV6_HEADER = 40
+
+
+def _find_peer_limit(features: Mapping[str, str], own_mtu: int) -> int:
+    """Return the MTU of a peer's bridge if it is below ours, else `MAX_MTU`.
+
+    A peer that announces none drops what exceeds it. It is assumed to have our `--mtu`, or else its default.
+    """
+    mtu = parse_announced_mtu(features)
+    if mtu is None and own_mtu >= _SLEEVE_ONLY_MTU and "fastdp" in features.get(OVERLAYS_FEATURE, "").split():
+        mtu = _FASTDP_MTU
+    return mtu if mtu is not None and mtu < own_mtu else MAX_MTU
 
 
 class SleeveForwarder:
@@ -59,6 +74,7 @@ class SleeveForwarder:
         self.heartbeat_age = self.channel.heartbeat_age
         headers = (_IPV6_HEADER if ":" in params.remote_address[0] else _IPV4_HEADER) + _UDP_HEADER
         self.mtu = PathMtu(headers + self.channel.overhead + FRAME_OVERHEAD + ETHERNET_HEADER, headers)
+        self._peer_limit = _find_peer_limit(params.features, path.mtu)
         remote = params.remote_address if params.outbound or params.punched else None
         self.link = SleeveLink(self, params.connection_uid, self.mtu, remote, pinned=params.punched)
         if remote is not None:
@@ -83,6 +99,16 @@ class SleeveForwarder:
     def counts(self) -> Mapping[str, int]:
         """Counters of this link's frames and datagrams, by name."""
         return self.channel.counts
+
+    @property
+    def _packet_limit(self) -> int:
+        """The largest IP packet that both the path and the peer's bridge take."""
+        return min(self.mtu.mtu, self._peer_limit)
+
+    @property
+    def _sends_oversize_whole(self) -> bool:
+        """Whether the underlay may fragment a larger packet, which the peer then gets in one piece."""
+        return self.link.fragments_pass and self._peer_limit == MAX_MTU
 
     def read_traffic(self) -> LinkTraffic:
         counts = self.channel.counts
@@ -168,7 +194,7 @@ class SleeveForwarder:
             # The peer would mistake such a frame for one of our heartbeats or probes.
             channel.count_event("foreign-special")
             return
-        if len(frame) <= self.mtu.mtu + ETHERNET_HEADER:
+        if len(frame) <= self._packet_limit + ETHERNET_HEADER:
             self._send_fitting(source, destination, frame)
             return
         for single in split_run(frame):
@@ -179,13 +205,13 @@ class SleeveForwarder:
 
     def _send_fitting(self, source: PeerName, destination: PeerName, frame: bytes) -> None:
         header = parse_ipv4_header(frame)
-        df = header is not None and (header.df or not self.link.fragments_pass)
+        df = header is not None and (header.df or not self._sends_oversize_whole)
         self.channel.send(source, destination, frame, df=df)
 
     def _send_any_size(
         self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool, *, may_wait: bool
     ) -> None:
-        channel, mtu, size = self.channel, self.mtu.mtu, len(frame) - ETHERNET_HEADER
+        channel, mtu, size = self.channel, self._packet_limit, len(frame) - ETHERNET_HEADER
         if size <= mtu:
             self._send_fitting(source, destination, frame)
             return
@@ -202,17 +228,19 @@ class SleeveForwarder:
             if refused:
                 self._send_icmp_error(source, destination, build_packet_too_big(frame, max(mtu, IPV6_MIN_MTU)))
             # The kernel fragments datagrams to the size that it knows, which a reduced path may not carry.
-            pieces = fragment6(frame, mtu) if v6 and (self.mtu.reduced or mtu < IPV6_MIN_MTU) else []
+            must_fragment = self.mtu.reduced or mtu < IPV6_MIN_MTU or size > self._peer_limit
+            pieces = fragment6(frame, mtu) if v6 and must_fragment else []
             for piece in pieces or (frame,):
                 channel.send(source, destination, piece, df=False)
         elif refused:
             self._send_icmp_error(source, destination, build_frag_needed(frame, mtu))
-        elif self.link.fragments_pass:
+        elif self._sends_oversize_whole:
             channel.send(source, destination, frame, df=False)
         else:
             for piece in fragment(frame, mtu):
                 channel.send(source, destination, piece, df=True)
-            self.link.on_frame_fragmented(self._path.loop.time())
+            if not self.link.fragments_pass:
+                self.link.on_frame_fragmented(self._path.loop.time())
 
     def _await_check(self) -> bool:
         """Check a reduced path MTU before a frame is refused. Return whether the frame has to wait for the result.
@@ -341,7 +369,7 @@ class SleeveForwarder:
     # --- after every event ---
 
     def _apply_link_state(self) -> None:
-        limits = self.mtu.max_payload, self.mtu.mtu, self.link.fragments_pass
+        limits = self.mtu.max_payload, self._packet_limit, self._sends_oversize_whole
         if limits != self._limits:
             self._limits = limits
             self._path.revision += 1
@@ -352,19 +380,30 @@ class SleeveForwarder:
 
 
 class SleeveDataPath:
-    """All sleeve links (`mesh.overlay.interfaces.DataPath`, `mesh.nat.interfaces.DatagramPort`)."""
+    """All sleeve links (`mesh.overlay.interfaces.DataPath`, `mesh.nat.interfaces.DatagramPort`).
+
+    `mtu` is the bridge's, in bytes.
+    """
 
     # The receiver of arriving frames; `attach` sets it before the first connection.
     sink: FrameSink
     name = "sleeve"
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, topology: ForwardingTopology, packets: PacketPath, *, log: logging.Logger
+        self,
+        loop: asyncio.AbstractEventLoop,
+        topology: ForwardingTopology,
+        packets: PacketPath,
+        *,
+        log: logging.Logger,
+        mtu: int = MAX_MTU,
     ) -> None:
         self.loop = loop
         self.ourself = topology.ourself
         self.log = log
+        self.mtu = mtu
         self.packets = packets
+        packets.set_bridge_mtu(mtu)
         self.table = packets.table
         self._links: dict[PeerName, SleeveForwarder] = {}
         # The sum of the counters of links that have ended.
@@ -391,7 +430,8 @@ class SleeveDataPath:
         return SleeveForwarder(self, params, events)
 
     def features(self) -> Mapping[str, str]:
-        return {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
+        cipher = {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
+        return {MTU_FEATURE: str(self.mtu), **cipher}
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
         """Do nothing: sleeve uses only the session keys of its connections."""

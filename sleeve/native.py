@@ -339,6 +339,9 @@ class NativePath:
         else:
             self._start_thread("sleeve-rx", lib.RUN_RX)
 
+    def set_bridge_mtu(self, mtu: int) -> None:
+        lib.core_set_bridge_mtu(self.core, mtu)
+
     def can_reach(self, host: str) -> bool:
         return self.find_socket(host) is not None
 

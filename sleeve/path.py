@@ -142,6 +142,9 @@ class PacketPath(Protocol):
     def attach(self, sink: FrameSink) -> None:
         """Set the receiver of arriving frames."""
 
+    def set_bridge_mtu(self, mtu: int) -> None:
+        """Leave every arriving frame that exceeds this MTU to the receiver that `attach` sets."""
+
     def can_reach(self, host: str) -> bool:
         """Whether there is a socket for this address family."""
 

@@ -314,6 +314,9 @@ class PythonPath:
     def attach(self, sink: FrameSink) -> None:
         self._sink = sink
 
+    def set_bridge_mtu(self, mtu: int) -> None:
+        """Do nothing: the receiver gets all frames."""
+
     def can_reach(self, host: str) -> bool:
         return self.socket_for(host) is not None
 

@@ -4,7 +4,7 @@ Most frames are forwarded without this module, by the eBPF programs (fastdp/fast
 follow the same rules. Frames that their tables do not cover come here:
 
 1. `captured`: a frame from the local bridge goes to the peer behind its MAC address, or is flooded if that is unknown.
-2. `received`: a frame from a link is put on the bridge, relayed, or both.
+2. `received`: a frame from a link is fitted to the bridge's MTU, and put on the bridge, relayed, or both.
 
 Floods and unicast frames follow the broadcast tree of the peer that captured them. A host accepts them only from its
 parent in that tree (reverse path forwarding, RPF). Even while routers disagree about the topology, each host has one
@@ -22,6 +22,7 @@ from collections.abc import Callable
 
 from mesh.base.names import PeerName, format_peer_name, peer_label, peer_name_to_bytes
 from mesh.base.rate_limit import TokenBucket
+from mesh.overlay.bridge_mtu import MAX_MTU, fit_frame
 from mesh.overlay.datapath_selection import FLOODED, DataPathConnection
 from mesh.overlay.frames import ETHERNET_HEADER, is_special, split_run
 from mesh.overlay.handover import DrainHold
@@ -40,7 +41,7 @@ class FrameRouter:
     `kernel_floods(source, neighbour)` returns whether the kernel may have sent a queued flood to the neighbour.
     `evict_from_fdb(mac)` removes the bridge's FDB entry for an address on our port, and returns whether there was one.
     `marks_floods(neighbour)` returns whether the neighbour marks flooded unicast. `new_macs` holds the addresses that
-    the kernel has just learned.
+    the kernel has just learned. `mtu` is the bridge's.
 
     With `peer_macs_only`, the mesh connects routers whose MAC addresses are their peer names. Nothing is flooded then,
     and no peer can claim the address of another.
@@ -60,6 +61,7 @@ class FrameRouter:
         evict_from_fdb: Callable[[bytes], bool] = lambda mac: False,
         marks_floods: Callable[[PeerName], bool] = lambda neighbour: False,
         new_macs: DrainHold[bytes] | None = None,
+        mtu: int = MAX_MTU,
     ) -> None:
         self._topology = topology
         self._ourself = topology.ourself
@@ -74,6 +76,7 @@ class FrameRouter:
         self._evict_from_fdb = evict_from_fdb
         self._marks_floods = marks_floods
         self._new_macs = new_macs
+        self._mtu = mtu
         if writer is None:
             self.macs = MacTable(self._ourself)
         else:
@@ -166,6 +169,25 @@ class FrameRouter:
             if is_copy or destination != self._ourself or source == self._ourself or not self._marks_floods(by):
                 self.counts["duplicate-flood" if is_copy else "reverse-path"] += len(split_run(frame))
                 return
+        if len(frame) <= self._mtu + ETHERNET_HEADER:
+            self._forward_received(source, destination, frame, from_parent=from_parent)
+            return
+        is_for_others = destination == self._ourself and self.macs.owner(frame[:6]) not in (None, self._ourself)
+        flooded = flooded or is_for_others or bool(frame[0] & _GROUP)
+        for single in split_run(frame):
+            for piece in self._fit_to_bridge(source, single, flooded=flooded):
+                self._forward_received(source, destination, piece, from_parent=from_parent)
+
+    def _fit_to_bridge(self, source: PeerName, frame: bytes, *, flooded: bool) -> list[bytes]:
+        """Return the frames to forward in place of this one, and send the ICMP error that is due."""
+        pieces, error = fit_frame(frame, self._mtu, flooded=flooded)
+        self.counts["over-bridge-mtu"] += len(frame) > self._mtu + ETHERNET_HEADER
+        if error is not None:
+            # The frame's destination may be behind another peer. Our peer name is also our bridge's MAC address.
+            self._relay_frame(self._ourself, source, error[:6] + peer_name_to_bytes(self._ourself) + error[12:])
+        return pieces
+
+    def _forward_received(self, source: PeerName, destination: PeerName, frame: bytes, *, from_parent: bool) -> None:
         if destination != self._ourself:
             self._relay_frame(source, destination, frame)
             return

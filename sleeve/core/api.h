@@ -60,6 +60,8 @@ int core_wake_fd(core *);
 void core_set_sockets(core *, int v6, int fd, int df_fd);
 /* Datagrams that begin with this token in place of a peer's name go to Python as they are. */
 void core_set_token(core *, uint64_t token);
+/* Arriving frames whose payload exceeds this go to Python. Call it before core_run. */
+void core_set_bridge_mtu(core *, uint32_t mtu);
 void core_set_tap(core *, int fd, int udp_gro);
 void core_run(core *, int loops);
 int core_step_tx(core *);

@@ -30,6 +30,7 @@ core *core_new(uint64_t ourself)
     pthread_rwlockattr_destroy(&attributes);
     randombytes_buf(c->hash_key, sizeof c->hash_key);
     c->ourself = ourself;
+    c->bridge_mtu = UNKNOWN_MTU;
     c->udp_gso = true;
     c->tap = c->udp[0][0] = c->udp[0][1] = c->udp[1][0] = c->udp[1][1] = -1;
     c->wake_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
@@ -91,6 +92,8 @@ void core_set_sockets(core *c, int v6, int fd, int df_fd)
 }
 
 void core_set_token(core *c, uint64_t token) { __atomic_store_n(&c->token, token, __ATOMIC_RELAXED); }
+
+void core_set_bridge_mtu(core *c, uint32_t mtu) { c->bridge_mtu = mtu; }
 
 static void wake_loops(core *c)
 {

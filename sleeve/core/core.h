@@ -15,7 +15,7 @@
  * 3. decrypt (cipher.c) and check the replay window (replay.c); 4. check each frame's reverse path (RPF); 5. relay it
  * (send.c), deliver it, or both for a flood; 6. coalesce delivered frames of one flow (gro.c), write them to the TAP.
  *
- * Upcalls. Python gets frames that the table does not cover or that exceed the path MTU, special frames (heartbeats and
+ * Upcalls. Python gets frames that the table does not cover or that exceed an MTU, special frames (heartbeats and
  * probes), send errors, reports of bad datagrams, and the first frame on an idle link. They are records in rings
  * (ring.c), announced by an eventfd. Events have rings of their own, so a flood of frames cannot displace a heartbeat.
  * The probes of failure detection are answered here, so a busy event loop does not look like a dead link.
@@ -288,6 +288,7 @@ struct core {
     int wake_fd, loop_fd;
     bool stopping;
     int tap;
+    uint32_t bridge_mtu;
     bool udp_gro, udp_gso;
     int udp[2][2];
     session *sessions;

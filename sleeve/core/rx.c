@@ -139,6 +139,8 @@ static bool forward_frame(
         counter_add(c->counts, frame[0] & 1 ? DUPLICATE_FLOOD : REVERSE_PATH, 1);
         return true;
     }
+    if (size > c->bridge_mtu + ETHERNET)
+        return false;
     if (destination != c->ourself) {
         session *hop = to->hop;
         int df = hop && hop->has_remote ? choose_send_path(hop, frame, size, size) : -1;

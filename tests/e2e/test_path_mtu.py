@@ -20,6 +20,7 @@ from tests.e2e.fast_links import (
     started,
     terminations,
 )
+from tests.e2e.packet_sizes import attach_dual_stack
 
 HEALED_S = 5.0
 
@@ -47,15 +48,6 @@ def sleeve_mtu(testbed: Cluster, number: int, peer: int) -> int | None:
 
 def await_mtu(testbed: Cluster, mtu: int, one: int = 1, other: int = 2) -> None:
     wait_until(f"MTU {mtu}", lambda: sleeve_mtu(testbed, one, other) == sleeve_mtu(testbed, other, one) == mtu, 60)
-
-
-def attach_dual_stack(testbed: Cluster) -> dict[int, str]:
-    attached = containers(testbed)
-    for number, name in attached.items():
-        run(*inside(name, "sysctl", "-qw", "net.ipv6.conf.ethwe.disable_ipv6=0"))
-        run("ip", "-n", name, "addr", "add", f"fd32::{number}/64", "dev", "ethwe", "nodad")
-    testbed.await_routes()
-    return attached
 
 
 def stream_in_both_families(attached: dict[int, str], one: int = 1, other: int = 2) -> None:

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.base.names import PeerName, parse_peer_name
+from mesh.overlay.fragment import fragment
 from sleeve.datagram import (
     DF_BIT,
     FRAME_OVERHEAD,
@@ -20,7 +21,6 @@ from sleeve.datagram import (
     decode_frames,
     frame_header,
 )
-from sleeve.fragment import fragment
 from sleeve.replay import ReplayWindow
 from tests.vectors import ROOT
 

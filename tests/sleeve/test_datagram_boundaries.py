@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from mesh.base.names import PeerName
+from mesh.overlay.fragment import fragment, fragment6
 from sleeve.datagram import DatagramError, SealedSession
-from sleeve.fragment import fragment, fragment6
 from sleeve.offload import coalesce_frames
 from tests.sleeve.nodes import frame, frame6
 from tests.sleeve.offload import Packet, Vnet

@@ -9,10 +9,10 @@ import pytest
 
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
+from mesh.overlay.fragment import fragment
 from mesh.overlay.frames import parse_ipv4_header
 from sleeve import datapath
 from sleeve.datagram import SealedSession, frame_header
-from sleeve.fragment import fragment
 from sleeve.timing import TIMING
 from tests.namespaces import run
 from tests.sleeve.nodes import (

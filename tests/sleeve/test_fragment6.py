@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sleeve.fragment import fragment6
+from mesh.overlay.fragment import fragment6
 from tests.sleeve.nodes import frame6
 
 

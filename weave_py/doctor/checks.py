@@ -63,6 +63,7 @@ CHECKS: tuple[Check, ...] = (
     Check("bridge", bridge.find_inherited_addresses, router=True),
     Check("mtu", mtu.find_oversized_bridge, router=True),
     Check("mtu", mtu.find_narrow_links, router=True),
+    Check("mtu", mtu.find_unequal_mtus, router=True),
     Check("mtu", inet6.find_unusable_prefix, router=True),
     Check("clock", mesh.find_clock_skew, router=True),
     Check("names", mesh.find_collision_errors, router=True),

@@ -1,4 +1,4 @@
-"""Checks that the connections carry packets of the bridge's MTU. Sizes are in bytes."""
+"""Checks that the connections carry packets of the bridge's MTU, and that peers take them. Sizes are in bytes."""
 
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
@@ -61,6 +61,23 @@ def find_narrow_links(host: CheckedHost) -> Iterator[Finding]:
                 "so its packets are fragmented",
                 f"raise {_UNDERLAY}, from {_path_mtu(row)} to {IPV6_MIN_MTU + _preferred_overhead(host, row)} or more",
             )
+
+
+def find_unequal_mtus(host: CheckedHost) -> Iterator[Finding]:
+    """fastdp links between different MTUs whose smaller end drops larger packets without an ICMP error."""
+    fastdp = host.sections["Router"].get("Fastdp")
+    if not fastdp:
+        return
+    own_mtu = fastdp["MTU"]
+    for link in fastdp["Links"] or ():
+        # A router of an earlier release may have made the report.
+        peer_mtu = link.get("PeerMTU", 0)
+        mtus = f"{link['Peer']} at {link['Address']} has MTU {peer_mtu}, and this host {own_mtu}"
+        remedy = f"launch both hosts with --mtu {min(own_mtu, peer_mtu)}, or upgrade that router"
+        if 0 < peer_mtu < own_mtu and not link["PeerFitsPackets"]:
+            yield error(f"{mtus}: that host drops larger packets", remedy)
+        elif peer_mtu > own_mtu and fastdp["Problem"]:
+            yield error(f"{mtus}: without eBPF, this host drops larger packets", remedy)
 
 
 def _list_established(host: CheckedHost) -> "list[ConnectionReport]":

@@ -5,10 +5,10 @@ import json
 from fastdp.direct_codec import parse_direct_reply
 from fastdp.esp import KeyMessageError, unpack_key_message
 from mesh.base.names import PeerName
+from mesh.overlay.fragment import fragment
 from mesh.overlay.frames import parse_ipv4_header
 from mesh.overlay.icmp import build_frag_needed, build_packet_too_big
 from sleeve.datagram import DatagramError, PlainSession, SealedSession, decode_frames
-from sleeve.fragment import fragment
 from tests.fuzz.target import Target
 from tests.vectors import ROOT as VECTORS
 

@@ -59,6 +59,7 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
     sizes = {name: (spec.key_size, spec.value_size) for name, spec in match.maps.items()}
     assert sizes == {
         "config": (4, len(ProgramConfig(0, 0, 0, 0, 0).pack())),
+        "bridge_mtu": (4, 4),
         "router": (4, ROUTER.size),
         "peers": (4, len(KernelRoute(PathKind.NONE).pack())),
         "trees": (4, TREE_SIZE),
@@ -76,7 +77,7 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
 def test_offload_object_matches_its_python_definitions() -> None:
     offload, text = parse_object(OFFLOAD.read_bytes()), (ROOT / "fastdp/include/offload.h").read_text()
     shared = {name: spec for name, spec in offload.maps.items() if name not in OFFLOAD_MAPS}
-    assert shared == parse_object(OBJECT.read_bytes()).maps
+    assert shared.items() <= parse_object(OBJECT.read_bytes()).maps.items()
     assert [offload.maps[name].value_size for name in ("settings", "links", "bindings", "offload_cpus")] == [
         len(OffloadSettings.unpack(None).pack()),
         len(NO_KERNEL_LINK),

@@ -65,3 +65,13 @@ def test_remedy_leaves_room_for_esp_in_udp_only_if_plain_esp_is_blocked() -> Non
         checked.report["Router"]["Fastdp"]["Links"][0]["ESP"] = esp
         (finding,) = mtu.compare_bridge_mtu(checked, 1376)
         assert f"--mtu {largest}," in finding.remedy
+
+
+@pytest.mark.parametrize(
+    ("peer_mtu", "peer_fits", "problem", "findings"),
+    [(1300, False, "", 1), (1300, True, "", 0), (0, False, "", 0), (8950, False, "", 0), (8950, False, "no BPF", 1)],
+)
+def test_unequal_mtus_are_reported_only_if_the_smaller_end_drops_packets(peer_mtu, peer_fits, problem, findings):
+    link = {"Peer": PEER, "Address": "10.0.0.2", "PeerMTU": peer_mtu, "PeerFitsPackets": peer_fits}
+    checked = CheckedHost({"Router": {"Fastdp": {"MTU": 1376, "Problem": problem, "Links": [link]}}})
+    assert len(list(mtu.find_unequal_mtus(checked))) == findings

@@ -40,8 +40,10 @@ class Forwarding(Component):
         return Response(status=204)
 
     async def _correct_mtus(self) -> None:
-        await asyncio.sleep(TIMING.cleanup_deferral)
+        # If the MTU has changed, containers lose large packets until they follow.
+        if self._host.previous_mtu in (None, self._host.mtu):
+            await asyncio.sleep(TIMING.cleanup_deferral)
         try:
-            await asyncio.to_thread(fit_container_mtus, self._settings, self._host.mtu, self._log)
+            await asyncio.to_thread(fit_container_mtus, self._settings, self._host, self._log)
         except (HostError, OSError) as error:
-            self._log.error("unable to lower the MTU of containers: %s", error)
+            self._log.error("unable to change the MTU of containers: %s", error)

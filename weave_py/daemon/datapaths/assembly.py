@@ -101,6 +101,7 @@ class DataPaths:
             evict_from_fdb=SleevePortFdb(context.log).delete_entry if kernel_tables else lambda mac: False,
             marks_floods=self._selection.marks_floods,
             new_macs=DrainHold(context.loop.call_later),
+            mtu=context.host.mtu,
         )
 
     def _forget_peer(self, name: PeerName) -> None:

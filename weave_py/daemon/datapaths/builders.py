@@ -77,7 +77,7 @@ def _build_per_peer_vxlan(context: BuildContext) -> DataPath | None:
 
 
 def _build_sleeve(context: BuildContext) -> DataPath:
-    return SleeveDataPath(context.loop, context.topology, context.packets, log=context.log)
+    return SleeveDataPath(context.loop, context.topology, context.packets, mtu=context.host.mtu, log=context.log)
 
 
 def _build_tcp(context: BuildContext) -> DataPath | None:

@@ -17,6 +17,7 @@ from fastdp.underlay import UnderlayOptions
 from fastdp.underlay_programs import attach_ahead
 from linux.bpf.elf import ObjectError
 from linux.errors import HostError
+from linux.netlink.links import get_link
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths.auto_mtu import choose_mtu, fastdp_mtu
@@ -28,7 +29,7 @@ from weave_py.daemon.limits import raise_memory_lock
 from weave_py.host.bridge import bypass
 from weave_py.host.bridge.device import MAX_TAP_MTU, ensure_bridge
 from weave_py.host.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
-from weave_py.host.containers.mtu import find_underlays, lower_container_mtus
+from weave_py.host.containers.mtu import find_underlays, update_container_mtus
 from weave_py.host.vxlan import per_peer as peer_vxlan
 from weave_py.host.vxlan.external import PREFIX, ensure_vxlan, remove_vxlan, remove_vxlans
 
@@ -43,6 +44,7 @@ class HostDatapath(NamedTuple):
     devices: PerPeerDevices | None = None
     problem: str = ""  # why there are no eBPF programs; empty with --no-fastdp
     inherited: InheritedPrograms | None = None  # the previous router's, which run until sleeve has taken over
+    previous_mtu: int | None = None  # the bridge's before this start, if it existed
 
     @property
     def fastdp_problem(self) -> str:
@@ -89,7 +91,8 @@ def prepare_host_datapath(
     settings: Settings, name: PeerName, log: logging.Logger, preloaded: LoadedPrograms | None = None
 ) -> HostDatapath:
     """Create everything, or correct what exists. `preloaded` programs are used or closed. Raises HostError."""
-    host = _set_up_best_path(settings, name, log, preloaded)
+    bridge = get_link(settings.bridge)
+    host = _set_up_best_path(settings, name, log, preloaded)._replace(previous_mtu=bridge.mtu if bridge else None)
     if preloaded is not None and (host.kernel is None or host.kernel.loaded is not preloaded):
         preloaded.close()
     return host
@@ -125,10 +128,10 @@ def _set_up_best_path(
     return HostDatapath(tap, None, mtu, encryption, problem=refusal if settings.fastdp else "", inherited=inherited)
 
 
-def fit_container_mtus(settings: Settings, mtu: int, log: logging.Logger) -> None:
-    """Lower the MTU of containers that were attached with a larger one. Raises HostError."""
-    for container_id in lower_container_mtus(settings.bridge, mtu, settings.proc_path):
-        log.info("MTU of container %s lowered to %d: it was attached with a larger one", container_id, mtu)
+def fit_container_mtus(settings: Settings, host: HostDatapath, log: logging.Logger) -> None:
+    """Give the bridge's MTU to the containers that were attached with an outdated one. Raises HostError."""
+    for container_id in update_container_mtus(settings.bridge, host.mtu, host.previous_mtu, settings.proc_path):
+        log.info("MTU of container %s set to %d, that of the bridge", container_id, host.mtu)
 
 
 def _set_up_programs(

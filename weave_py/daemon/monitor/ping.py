@@ -93,7 +93,8 @@ class Reflector:
         def ready() -> None:
             loop.call_soon_threadsafe(listening.set)
 
-        task = loop.create_task(asyncio.to_thread(probe.reflect_probes, self._bridge, bytes.fromhex(nonce), ready))
+        reflector = self._bridge, bytes.fromhex(nonce), _read_bridge_mtu(self._bridge), ready
+        task = loop.create_task(asyncio.to_thread(probe.reflect_probes, *reflector))
         self._running[nonce] = task
         started = loop.create_task(listening.wait())
         await asyncio.wait((task, started), return_when=asyncio.FIRST_COMPLETED)

@@ -50,8 +50,11 @@ def _read_frames(sock: socket.socket, until: float) -> Iterable[bytes]:
             yield sock.recv(1 << 16)
 
 
-def reflect_probes(bridge: str, nonce: bytes, ready: Callable[[], None]) -> dict[int, int]:
-    """Reflect the probes with this nonce for a few seconds. Returns how many arrived, by trial. Raises OSError."""
+def reflect_probes(bridge: str, nonce: bytes, mtu: int, ready: Callable[[], None]) -> dict[int, int]:
+    """Reflect the probes with this nonce for a few seconds. Returns how many arrived, by trial. Raises OSError.
+
+    A reflection is cut to the bridge's `mtu`, which may be smaller than the sender's.
+    """
     arrived: dict[int, int] = {}
     with _open_socket(bridge, ETHERTYPE) as sock:
         ready()
@@ -63,8 +66,9 @@ def reflect_probes(bridge: str, nonce: bytes, ready: Callable[[], None]) -> dict
             if frame_nonce == nonce and not echo:
                 arrived[index] = arrived.get(index, 0) + 1
                 body = _PROBE.pack(nonce, index, number, 1)
+                padding = frame[_ETHERNET.size + _PROBE.size : _ETHERNET.size + mtu]
                 with contextlib.suppress(OSError):
-                    sock.send(_ETHERNET.pack(source, target, ETHERTYPE) + body + frame[_ETHERNET.size + _PROBE.size :])
+                    sock.send(_ETHERNET.pack(source, target, ETHERTYPE) + body + padding)
     return arrived
 
 

@@ -1,8 +1,8 @@
-"""Lowers the MTU of containers that were attached with a larger one, and reads the underlay's MTU.
+"""Makes the MTU of containers follow that of the bridge, and reads the underlay's MTU.
 
 A bridge silently drops frames that are too long for a port. A container that keeps the MTU of a previous router would
-hang as soon as it sends large packets. A container gets its MTU in `weave_py/host/containers/attach.py`, by default
-that of the bridge, which `weave_py/daemon/datapaths/setup.py` sets.
+lose the large packets that it sends, or those that it is sent. A container gets its MTU in
+`weave_py/host/containers/attach.py`, by default that of the bridge, which `weave_py/daemon/datapaths/setup.py` sets.
 """
 
 import contextlib
@@ -29,30 +29,35 @@ class UnderlayLink(NamedTuple):
     v6: bool
 
 
-def lower_container_mtus(bridge: str, mtu: int, proc: str = "/proc") -> list[str]:
-    """Lower the MTU of all containers on the bridge that have a larger one; return their identifiers."""
+def update_container_mtus(bridge: str, mtu: int, previous_mtu: int | None, proc: str = "/proc") -> list[str]:
+    """Give the bridge's MTU to the containers that have a larger one, or its previous one; return their identifiers.
+
+    Any other MTU was chosen for the container, and stays.
+    """
+
+    def is_outdated(current: int) -> bool:
+        return current > mtu or current == previous_mtu != mtu
+
+    def update_interface(interface: str) -> bool:
+        with Rtnetlink() as guest:
+            link = guest.get_link(interface)
+            if link is None or not is_outdated(link.mtu):
+                return False
+            guest.set_mtu(link.index, mtu)
+            return True
+
     changed = []
-    oversized = [port for port in list_bridge_ports(bridge) if port.peer_nsid is not None and port.mtu > mtu]
-    for container in list_containers(bridge, proc) if oversized else ():
+    ports = [port for port in list_bridge_ports(bridge) if port.peer_nsid is not None and is_outdated(port.mtu)]
+    for container in list_containers(bridge, proc) if ports else ():
         # The container may exit meanwhile.
         with contextlib.suppress(HostError, OSError):
-            if netns.run_in_namespace(container.namespace, partial(_lower_mtu, container.interface, mtu)):
+            if netns.run_in_namespace(container.namespace, partial(update_interface, container.interface)):
                 changed.append(container.ident)
     with Rtnetlink() as host:
-        for port in oversized:
+        for port in ports:
             with contextlib.suppress(OSError):
                 host.set_mtu(port.index, mtu)
     return changed
-
-
-def _lower_mtu(interface: str, mtu: int) -> bool:
-    """In the container: lower the interface's MTU, and return whether it was larger."""
-    with Rtnetlink() as guest:
-        link = guest.get_link(interface)
-        if link is None or link.mtu <= mtu:
-            return False
-        guest.set_mtu(link.index, mtu)
-        return True
 
 
 def find_underlays(peers: Iterable[str] = ()) -> list[UnderlayLink]:

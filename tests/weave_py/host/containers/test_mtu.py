@@ -3,10 +3,10 @@
 from linux.netlink.links import list_bridge_ports
 from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.containers.mtu import find_underlays, lower_container_mtus
+from weave_py.host.containers.mtu import find_underlays, update_container_mtus
 
 
-def test_container_mtu_is_lowered_to_that_of_the_bridge() -> None:
+def test_container_mtu_follows_the_bridge_unless_it_was_chosen() -> None:
     with namespace() as host, namespace() as container:
         within(host, lambda: ensure_bridge("weave", "02:00:00:00:00:01", 9000))
         run(
@@ -28,11 +28,15 @@ def test_container_mtu_is_lowered_to_that_of_the_bridge() -> None:
         )
         run("ip", "-n", host, "link", "set", "vethwepl1", "master", "weave", "up")
         run("ip", "-n", host, "link", "set", "ethwe", "netns", container)
-        assert within(host, lambda: lower_container_mtus("weave", 9000)) == []
-        assert within(host, lambda: lower_container_mtus("weave", 1376)) == [container]
+        assert within(host, lambda: update_container_mtus("weave", 9000, 9000)) == []
+        assert within(host, lambda: update_container_mtus("weave", 1376, None)) == [container]
         assert "mtu 1376 " in run("ip", "-n", container, "link", "show", "ethwe")
         assert {port.mtu for port in within(host, lambda: list_bridge_ports("weave"))} == {1376}
-        assert within(host, lambda: lower_container_mtus("weave", 1376)) == []
+        assert within(host, lambda: update_container_mtus("weave", 1376, 1376)) == []
+        assert within(host, lambda: update_container_mtus("weave", 9000, 1400)) == []
+        assert within(host, lambda: update_container_mtus("weave", 9000, 1376)) == [container]
+        assert "mtu 9000 " in run("ip", "-n", container, "link", "show", "ethwe")
+        assert {port.mtu for port in within(host, lambda: list_bridge_ports("weave"))} == {9000}
 
 
 def test_underlay_mtu_is_found_by_peer_or_default_route() -> None:

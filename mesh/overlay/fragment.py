@@ -1,4 +1,4 @@
-"""IP fragmentation of frames that are too big for a link, for paths on which fragments of UDP datagrams are lost.
+"""IP fragmentation of frames that are too big for a bridge, or for a link that loses fragments of UDP datagrams.
 
 Source: docs/protocol/sleeve.md, "Oversize frames"; RFC 791; RFC 8200, section 4.5.
 """
