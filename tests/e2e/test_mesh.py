@@ -1,5 +1,7 @@
 """Routers in network namespaces, with containers that communicate."""
 
+import json
+import os
 import re
 import signal
 import subprocess
@@ -80,20 +82,32 @@ def test_killed_router_rejoins_the_mesh() -> None:
         assert ping(containers[3], "10.32.0.2", count=10)
 
 
-def run_failing_router(namespace: str, directory: Path) -> str:
+def run_failing_router(namespace: str, directory: Path, *extra_flags: str) -> str:
     """Run a router that is expected to fail at startup, and return the last line of its log."""
-    flags = ["--name", "::9", "--db-prefix", str(directory / "weave")]
+    flags = ["--name", "::9", "--db-prefix", str(directory / "weave"), *extra_flags]
     command = inside(namespace, sys.executable, "-m", "weave_py.programs.weaver", *flags)
     done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
     assert done.returncode == 1, done.stderr
     return done.stderr.splitlines()[-1]
 
 
-def test_second_router_on_a_host_exits_with_one_line(tmp_path: Path) -> None:
-    with cluster() as testbed:
+@pytest.mark.parametrize("flags", [("--mtu", "1300"), ("--no-fastdp", "--password", "secret")], ids=["mtu", "password"])
+def test_second_router_on_a_host_exits_with_one_line_and_changes_nothing(tmp_path, flags):
+    with cluster(fastdp=True) as testbed:
         router = testbed.start(1, [])
-        error = run_failing_router(router.host.namespace, tmp_path)
+        namespace = router.host.namespace
+
+        def list_devices():
+            links = json.loads(run("ip", "-n", namespace, "-j", "link"))
+            return [(link["ifindex"], link["ifname"], link["mtu"], link.get("address")) for link in links]
+
+        before = list_devices()
+        # The running router would repair most changes, and so hide them.
+        os.kill(router.pid, signal.SIGSTOP)
+        error = run_failing_router(namespace, tmp_path, *flags)
         assert "vethwe-sleeve is in use: another router runs here" in error
+        assert list_devices() == before
+        os.kill(router.pid, signal.SIGCONT)
         assert router.is_responding()
 
 

@@ -1,4 +1,4 @@
-"""Runs the router's process: opens Docker's sockets, the state file, the bridge and the TAP, then runs the daemon.
+"""Runs the router's process: locks the state file and the host, opens Docker's sockets and the bridge, runs the daemon.
 
 What a killed router left behind does not prevent a start.
 """
@@ -31,6 +31,7 @@ from weave_py.daemon.datapaths import setup as datapath_setup
 from weave_py.daemon.errors import StartError
 from weave_py.daemon.supervisor import Supervisor
 from weave_py.daemon.takeover import await_port
+from weave_py.host.bridge.tap import lock_host
 from weave_py.host.firewall.rules import Firewall
 from weave_py.log import format_options_line
 from weave_py.store.passwords import PasswordFile
@@ -51,10 +52,12 @@ def run_router(
     store: Store | None = None,
     preloaded: LoadedPrograms | None = None,
     passwords: PasswordFile | None = None,
+    tap: int | None = None,
 ) -> int:
     """Run a router, and exit the process when it stops. If it cannot start, log the reason and return the exit code.
 
-    `store` and `passwords` are its state, if the caller has opened them. `preloaded` is the result of `preload`.
+    `store` and `passwords` are its state, if the caller has opened them. `preloaded` is the result of `preload`, and
+    `tap` that of `lock_host`.
     """
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
     log.info("%s", format_options_line(dict(settings.given)))
@@ -63,11 +66,12 @@ def run_router(
         for problem in map(split_peer, settings.peers):
             if isinstance(problem, str):
                 raise StartError(problem)
-        docker_listeners = _listen_for_docker(settings)
         store = store or open_store(settings, log)
+        tap = lock_host() if tap is None else tap
+        docker_listeners = _listen_for_docker(settings)
         name = choose_peer_name(settings, store, log)
         discard_previous_range(settings, store, log)
-        host = datapath_setup.prepare_host_datapath(settings, name, log, preloaded)
+        host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)
         log.info("Bridge type is bridge")
         if settings.passwords:
             log.info("Communication between peers via untrusted networks is encrypted.")
@@ -142,7 +146,7 @@ def _load_kernel_modules(settings: Settings) -> None:
 
 
 def _listen_for_docker(settings: Settings) -> "Listeners | None":
-    """Open the plugin's sockets first, so that an engine that starts now waits and does not fail its containers."""
+    """Open the plugin's sockets early, so that an engine that starts now waits and does not fail its containers."""
     if settings.docker is None:
         return None
     from weave_py.daemon.components.docker import open_listeners

@@ -16,7 +16,7 @@ from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
 from fastdp.underlay import UnderlayOptions
 from fastdp.underlay_programs import attach_ahead
 from linux.bpf.elf import ObjectError
-from linux.errors import HostError
+from linux.errors import HostError, as_host_error
 from linux.netlink.links import get_link
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.config.settings import Settings
@@ -28,7 +28,7 @@ from weave_py.daemon.datapaths.transmit_devices import as_kernel_error
 from weave_py.daemon.limits import raise_memory_lock
 from weave_py.host.bridge import bypass
 from weave_py.host.bridge.device import MAX_TAP_MTU, ensure_bridge
-from weave_py.host.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
+from weave_py.host.bridge.tap import CONTROL_NAME, TAP_NAME, join_bridge, open_control
 from weave_py.host.containers.mtu import find_underlays, update_container_mtus
 from weave_py.host.vxlan import per_peer as peer_vxlan
 from weave_py.host.vxlan.external import PREFIX, ensure_vxlan, remove_vxlan, remove_vxlans
@@ -88,18 +88,21 @@ def preload_programs(settings: Settings) -> LoadedPrograms | None:
 
 
 def prepare_host_datapath(
-    settings: Settings, name: PeerName, log: logging.Logger, preloaded: LoadedPrograms | None = None
+    settings: Settings, name: PeerName, tap: int, log: logging.Logger, preloaded: LoadedPrograms | None = None
 ) -> HostDatapath:
-    """Create everything, or correct what exists. `preloaded` programs are used or closed. Raises HostError."""
+    """Create everything, or correct what exists. Raises HostError.
+
+    `tap` is the result of `lock_host`. `preloaded` programs are used or closed.
+    """
     bridge = get_link(settings.bridge)
-    host = _set_up_best_path(settings, name, log, preloaded)._replace(previous_mtu=bridge.mtu if bridge else None)
+    host = _set_up_best_path(settings, name, tap, log, preloaded)
     if preloaded is not None and (host.kernel is None or host.kernel.loaded is not preloaded):
         preloaded.close()
-    return host
+    return host._replace(previous_mtu=bridge.mtu if bridge else None)
 
 
 def _set_up_best_path(
-    settings: Settings, name: PeerName, log: logging.Logger, preloaded: LoadedPrograms | None
+    settings: Settings, name: PeerName, tap: int, log: logging.Logger, preloaded: LoadedPrograms | None
 ) -> HostDatapath:
     encrypted = bool(settings.passwords) or has_ipsec_state()
     if encrypted and not settings.fastdp:
@@ -110,17 +113,19 @@ def _set_up_best_path(
     if not refusal:
         mtu = settings.mtu or (_choose_auto_mtu(settings, encryption, log) if settings.mtu_auto else DEFAULT_MTU)
         try:
-            return _set_up_programs(settings, name, mtu, encryption, preloaded, log)
+            _set_up_bridge(settings, name, mtu, fast=True)
+            return _set_up_programs(settings, tap, mtu, encryption, preloaded, log)
         except (KernelError, HostError) as error:
             refusal = str(error)
         try:
-            return _set_up_per_peer(settings, name, mtu, encryption, refusal, log)
+            _set_up_bridge(settings, name, mtu, fast=False)
+            return _set_up_per_peer(settings, tap, mtu, encryption, refusal, log)
         except (KernelError, HostError) as error:
             refusal += f"; {error}"
     if settings.fastdp:
         log.warning("frames are carried over sleeve only: %s", refusal)
     mtu = settings.mtu or MAX_TAP_MTU
-    tap = _open_bridge_tap(settings, name, mtu, fast=False)
+    _set_up_bridge(settings, name, mtu, fast=False)
     inherited = None if encrypted else find_inherited(f"{PREFIX}{settings.port + 1}")
     if inherited is None:
         # The previous router's devices would carry every frame a second time.
@@ -136,7 +141,7 @@ def fit_container_mtus(settings: Settings, host: HostDatapath, log: logging.Logg
 
 def _set_up_programs(
     settings: Settings,
-    name: PeerName,
+    tap: int,
     mtu: int,
     encryption: EncryptionPlan,
     preloaded: LoadedPrograms | None,
@@ -144,12 +149,7 @@ def _set_up_programs(
 ) -> HostDatapath:
     """Set up the eBPF programs. Raises HostError, KernelError."""
     raise_memory_lock()
-    tap = _open_bridge_tap(settings, name, mtu, fast=True)
-    try:
-        kernel = _attach_programs(settings, mtu, preloaded)
-    except BaseException:
-        os.close(tap)
-        raise
+    kernel = _attach_programs(settings, mtu, preloaded)
     if read_underlay_options(settings).needs_program and (not encryption.required or settings.trusted_subnets):
         attach_ahead(kernel.offload, settings.peers)
     host = HostDatapath(tap, kernel, mtu, encryption)
@@ -160,22 +160,17 @@ def _set_up_programs(
 
 
 def _set_up_per_peer(
-    settings: Settings, name: PeerName, mtu: int, encryption: EncryptionPlan, problem: str, log: logging.Logger
+    settings: Settings, tap: int, mtu: int, encryption: EncryptionPlan, problem: str, log: logging.Logger
 ) -> HostDatapath:
     """Set up per-peer VXLAN, since the kernel accepts no program. Raises HostError, KernelError."""
-    tap = _open_bridge_tap(settings, name, mtu, fast=False)
-    try:
-        # Devices of the two kinds cannot share the UDP port.
-        remove_vxlans(settings.bridge)
-        remove_vxlan(settings.port + 1)
-        if encryption.required:
-            # The previous router's devices would carry frames unencrypted.
-            peer_vxlan.remove_all(settings.bridge)
-        devices = PerPeerDevices(settings.bridge, mtu)
-        devices.check_support(settings.port + 1)
-    except BaseException:
-        os.close(tap)
-        raise
+    # Devices of the two kinds cannot share the UDP port.
+    remove_vxlans(settings.bridge)
+    remove_vxlan(settings.port + 1)
+    if encryption.required:
+        # The previous router's devices would carry frames unencrypted.
+        peer_vxlan.remove_all(settings.bridge)
+    devices = PerPeerDevices(settings.bridge, mtu)
+    devices.check_support(settings.port + 1)
     log.warning("the kernel carries frames between direct peers only, with a device for each: %s", problem)
     return HostDatapath(tap, None, mtu, encryption, devices, problem)
 
@@ -201,10 +196,10 @@ def _choose_auto_mtu(settings: Settings, encryption: EncryptionPlan, log: loggin
     return mtu
 
 
-def _open_bridge_tap(settings: Settings, name: PeerName, mtu: int, *, fast: bool) -> int:
-    # If another router is running, opening the TAP fails before any of that router's state is changed.
+def _set_up_bridge(settings: Settings, name: PeerName, mtu: int, *, fast: bool) -> None:
     ensure_bridge(settings.bridge, format_peer_name(name), mtu)
-    return open_tap(settings.bridge, mtu, flood_unknown=not fast)
+    with as_host_error(f"unable to add {TAP_NAME} to {settings.bridge}"):
+        join_bridge(settings.bridge, mtu, flood_unknown=not fast)
 
 
 def _attach_programs(settings: Settings, mtu: int, preloaded: LoadedPrograms | None) -> AttachedPrograms:

@@ -1,7 +1,9 @@
 """The TAP devices: the bridge port through which sleeve reads and writes frames, and the fast data path's control port.
 
 A TAP device exists as long as its descriptor is open, so a killed router leaves nothing behind, and a second router
-finds the name taken. The ports of the data paths are isolated, so the bridge never forwards from one to another.
+finds the name taken. Sleeve's TAP is therefore the lock of the host (its network namespace): routers of all releases
+hold it, and no unprivileged program can. The ports of the data paths are isolated, so the bridge never forwards from
+one to another.
 Source: Linux, Documentation/networking/tuntap.rst.
 """
 
@@ -11,11 +13,13 @@ import fcntl
 import os
 import socket
 import struct
+import time
 from collections.abc import Callable
 
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.sysctl import disable_accept_ra, disable_ipv6
+from weave_py.host.timing import TIMING
 
 TAP_NAME = "vethwe-sleeve"
 CONTROL_NAME = "vethwe-ctl"
@@ -25,12 +29,25 @@ _IFREQ = struct.Struct("16sH22x")
 _TX_QUEUE_FRAMES = 1000
 
 
-def open_tap(bridge: str, mtu: int, name: str = TAP_NAME, *, flood_unknown: bool = True) -> int:
-    """Create a TAP port on the bridge and set it up; return its non-blocking descriptor. Raises HostError.
+class DeviceInUseError(HostError):
+    """Another process has the TAP device."""
+
+
+def lock_host() -> int:
+    """Create sleeve's TAP device, down and on no bridge; return its non-blocking descriptor. Raises HostError.
 
     Frames have a virtio-net header of 10 bytes. No offload is enabled, so the kernel segments and checksums them first.
-    `unknown` is whether the bridge floods unknown unicast to this port.
     """
+    deadline = time.monotonic() + TIMING.host_lock_timeout_s
+    while time.monotonic() < deadline:
+        with contextlib.suppress(DeviceInUseError):
+            return _open_device(TAP_NAME, _IFF_VNET_HDR, lambda: None)
+        time.sleep(TIMING.host_lock_poll_s)
+    return _open_device(TAP_NAME, _IFF_VNET_HDR, lambda: None)
+
+
+def open_tap(bridge: str, mtu: int, name: str = TAP_NAME, *, flood_unknown: bool = True) -> int:
+    """Create a TAP device like that of `lock_host`, and make it a port of the bridge at once. Raises HostError."""
     return _open_device(name, _IFF_VNET_HDR, lambda: join_bridge(bridge, mtu, name, flood_unknown=flood_unknown))
 
 
@@ -82,7 +99,7 @@ def _open_device(name: str, flags: int, configure: Callable[[], None]) -> int:
             fcntl.ioctl(descriptor, _TUNSETIFF, _IFREQ.pack(name.encode(), _IFF_TAP | _IFF_NO_PI | flags))
         except OSError as error:
             if error.errno == errno.EBUSY:
-                raise HostError(f"{name} is in use: another router runs here") from error
+                raise DeviceInUseError(f"{name} is in use: another router runs here") from error
             raise
         fcntl.ioctl(descriptor, _TUNSETOFFLOAD, 0)
         configure()
@@ -102,7 +119,7 @@ def configure_control(mtu: int, name: str = CONTROL_NAME) -> None:
 
 
 def join_bridge(bridge: str, mtu: int, name: str = TAP_NAME, *, flood_unknown: bool) -> None:
-    """Configure the device of `open_tap`, add it to the bridge, and set it up. Raises HostError, OSError."""
+    """Configure sleeve's TAP device, add it to the bridge, and set it up. Raises HostError, OSError."""
     with Rtnetlink() as host:
         port, master = host.get_link(name), host.get_link(bridge)
         if master is None:

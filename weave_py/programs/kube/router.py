@@ -20,6 +20,7 @@ from weave_py.daemon import process
 from weave_py.daemon.datapaths.encryption import forwards_cleartext
 from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
 from weave_py.daemon.timing import TIMING
+from weave_py.host.bridge.tap import lock_host
 from weave_py.kube.config import ApiConfig
 from weave_py.log import configure_logging
 from weave_py.programs.kube import init
@@ -50,6 +51,7 @@ def run_router(
             )
         log = configure_logging(initial_settings.log_level)
         store = open_store(initial_settings, log)
+        tap = lock_host()
         name = choose_peer_name(initial_settings, store, log)
         if environment.needs_pod_subnet:
             environment = asyncio.run(resolve_ranges(environment, config, store, log))
@@ -60,7 +62,7 @@ def run_router(
         settings = Settings(environment.build_arguments(peers, count, [*arguments, "--name", format_peer_name(name)]))
         passwords = _open_passwords(settings, store, log) if environment.password_secret and config else None
         create_component = partial(node.create_component, manual=manual, awaits_targets=bool(settings.ready_patience))
-        return process.run_router(settings, log, create_component, store, preloaded, passwords)
+        return process.run_router(settings, log, create_component, store, preloaded, passwords, tap)
 
 
 def _open_passwords(settings: Settings, store: Store, log: logging.Logger) -> SecretPasswordFile | None:

@@ -16,6 +16,7 @@ from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths.assembly import build_datapaths
 from weave_py.daemon.datapaths.builders import BUILDERS
 from weave_py.daemon.datapaths.setup import prepare_host_datapath
+from weave_py.host.bridge.tap import lock_host
 
 LOG = logging.getLogger("test.assembly")
 OURSELF, NEIGHBOUR = PeerName(0x020000000001), PeerName(2)
@@ -120,6 +121,6 @@ def test_further_data_path_is_announced_selected_reported_and_closed(flags, over
             datapaths.close()
 
     with namespace() as netns:
-        host = within(netns, lambda: prepare_host_datapath(settings, OURSELF, LOG))
+        host = within(netns, lambda: prepare_host_datapath(settings, OURSELF, lock_host(), LOG))
         within(netns, lambda: asyncio.run(exercise(host)))
     assert pigeon.calls == [("confirm",), ("passwords", [b"secret"]), ("drop", NEIGHBOUR), ("close",)]

@@ -21,6 +21,7 @@ from weave_py.config.settings import Settings
 from weave_py.daemon.datapaths import setup as host_datapath
 from weave_py.daemon.datapaths.inherited import retire_datapath
 from weave_py.daemon.datapaths.setup import HostDatapath, preload_programs, prepare_host_datapath
+from weave_py.host.bridge.tap import lock_host
 from weave_py.host.vxlan import per_peer as peer_vxlan
 
 LOG = logging.getLogger("test.ports")
@@ -34,7 +35,9 @@ def settings(*flags: str, password: str = "") -> Settings:
 def set_up(*flags: str, password: str = "") -> tuple[HostDatapath, str]:
     """Return what `prepare` has set up in a new namespace, and its list of links."""
     with namespace() as host:
-        result = within(host, lambda: prepare_host_datapath(settings(*flags, password=password), NAME, LOG))
+        result = within(
+            host, lambda: prepare_host_datapath(settings(*flags, password=password), NAME, lock_host(), LOG)
+        )
         links = run("ip", "-n", host, "-d", "link")
         os.close(result.tap)
         if result.kernel is not None:
@@ -55,7 +58,8 @@ def test_preloaded_programs_do_not_replace_the_maps_of_an_earlier_router():
     with namespace() as netns:
         for earlier in (None, 0x123):
             programs = within(netns, lambda: preload_programs(settings()))
-            result = within(netns, partial(prepare_host_datapath, settings(), NAME, LOG, programs))
+            tap = within(netns, lock_host)
+            result = within(netns, partial(prepare_host_datapath, settings(), NAME, tap, LOG, programs))
             assert programs is not None and result.previous_short_id == earlier
             assert (result.kernel.loaded is programs) == (earlier is None)
             result.kernel.maps["config"].set(KEY.pack(0), ProgramConfig(0x123, 0, 1, 2, 3).pack())
@@ -67,13 +71,13 @@ def test_preloaded_programs_do_not_replace_the_maps_of_an_earlier_router():
 def test_inherited_fastdp_forwards_until_sleeve_is_up(encrypted_before: bool) -> None:
     """The short id is inherited too. With encryption nothing is, since frames would leave as cleartext."""
     with namespace() as netns:
-        first = within(netns, lambda: prepare_host_datapath(settings(), NAME, LOG))
+        first = within(netns, lambda: prepare_host_datapath(settings(), NAME, lock_host(), LOG))
         assert first.kernel is not None and first.inherited is None
         first.kernel.maps["config"].set(KEY.pack(0), ProgramConfig(0x123, 0, 1, 2, 3).pack())
         first.kernel.maps["sources"].set(packed("10.0.0.2"), KEY.pack(1))
         first.kernel.close()
         os.close(first.tap)
-        second = within(netns, lambda: prepare_host_datapath(settings("--no-fastdp"), NAME, LOG))
+        second = within(netns, lambda: prepare_host_datapath(settings("--no-fastdp"), NAME, lock_host(), LOG))
         os.close(second.tap)
         assert (
             second.inherited == InheritedPrograms(0x123, frozenset({"10.0.0.2"})) and second.previous_short_id == 0x123
@@ -82,7 +86,7 @@ def test_inherited_fastdp_forwards_until_sleeve_is_up(encrypted_before: bool) ->
         if encrypted_before:
             run("ip", "netns", "exec", netns, "nft", "add table inet weave_esp")
         flags = settings("--no-fastdp", password="" if encrypted_before else "secret")
-        third = within(netns, lambda: prepare_host_datapath(flags, NAME, LOG))
+        third = within(netns, lambda: prepare_host_datapath(flags, NAME, lock_host(), LOG))
         os.close(third.tap)
         assert third.inherited is None and third.previous_short_id is None
         assert "vxlan-6784" not in run("ip", "-n", netns, "link")
@@ -163,7 +167,7 @@ def test_weave_nets_vxlan_device_is_removed_for_per_peer_vxlan(monkeypatch: pyte
     with namespace() as host:
         run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "vxlan", "external", "dstport", "6784")
         run("ip", "-n", host, "link", "set", "vxlan-6784", "up")
-        result = within(host, lambda: prepare_host_datapath(settings(), NAME, LOG))
+        result = within(host, lambda: prepare_host_datapath(settings(), NAME, lock_host(), LOG))
         assert result.devices is not None and "vxlan-6784" not in run("ip", "-n", host, "link")
         os.close(result.tap)
 
@@ -174,7 +178,7 @@ def test_weave_nets_vxlan_device_is_replaced_by_a_bridge_port() -> None:
         run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "vxlan", "external", "dstport", "6784")
         run("ip", "-n", host, "link", "set", "vxlan-6784", "up")
         before = run("ip", "-n", host, "-o", "link", "show", "vxlan-6784").partition(":")[0]
-        result = within(host, lambda: prepare_host_datapath(settings(), NAME, LOG))
+        result = within(host, lambda: prepare_host_datapath(settings(), NAME, lock_host(), LOG))
         assert result.kernel is not None
         after = run("ip", "-n", host, "-o", "link", "show", "vxlan-6784")
         assert after.partition(":")[0] != before and "master weave" in after
