@@ -317,6 +317,15 @@ class Allocator:
         if self.ledger.drop(ident):
             self._on_addresses_freed()
 
+    def withdraw_claim(self, ident: str, address: Address) -> None:
+        """End the claim or the lease of an address that a container no longer uses."""
+        for claims in (self.claims, self._in_use_unsaved, self._in_use_committing):
+            claims[:] = [
+                claim for claim in claims if not claim.in_use or (claim.ident, claim.cidr.addr) != (ident, address)
+            ]
+        if self.ledger.release(ident, address):
+            self._on_addresses_freed()
+
     def reconcile(self, live: Mapping[str, Iterable[Address]], now: float) -> list[str]:
         """Schedule the release of leaked addresses; returns the holders that were not found on this host."""
         return self.containers.reconcile(live, now)

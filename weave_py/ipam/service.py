@@ -271,6 +271,16 @@ class Ipam:
             self._allocator.ledger.release(ident, address)
         self._schedule_commit()
 
+    def withdraw_claim(self, ident: str, address: Address) -> None:
+        """Undo `claim_addresses_in_use` for one address."""
+        self._allocator.withdraw_claim(ident, address)
+        self._schedule_commit()
+
+    def is_claimed(self, ident: str, address: Address) -> bool:
+        """Whether an identifier holds an address, or waits for it."""
+        waits = any((claim.ident, claim.cidr.addr) == (ident, address) for claim in self._allocator.claims)
+        return waits or self._allocator.ledger.leases.holder(address) == ident
+
     def container_died(self, ident: str) -> None:
         self._allocator.container_died(ident, self._loop.time())
         self._schedule_commit()

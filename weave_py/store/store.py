@@ -5,6 +5,7 @@ its content. If our own file was damaged, the new one records the loss. `file.py
 the tables, and `ipam.py` stores the ring and the addresses.
 """
 
+import json
 import os
 import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
@@ -25,6 +26,7 @@ _FLAG = "flag:"
 _DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network "
 _PEER_NAME, _RUNNING, _LOST, _RING = "peer name", "running", "lost", "ring"
 _REJOINS = "the ring of this host was discarded to join that of others"
+_ADOPTED = "adopted addresses"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 
 
@@ -214,6 +216,13 @@ class Store:
 
     def remove_flag(self, name: str) -> None:
         self._remove_fact(_FLAG + name)
+
+    def adopted_addresses(self) -> dict[str, str]:
+        """The addresses that are leased only because a container had them at a start, each with its holder."""
+        return dict(json.loads(self._read_text_fact(_ADOPTED) or "{}"))
+
+    def set_adopted_addresses(self, holders: Mapping[str, str]) -> None:
+        self._set_fact(_ADOPTED, json.dumps(dict(holders)))
 
     # --- Docker's networks ---
 

@@ -3,13 +3,16 @@
 A DNS record never outlives its address. Whatever ends a lease, IPAM commits that. The commit deletes the address's
 stored records, and `IpamComponent.remove_names` withdraws them from the mesh before the address can get a new holder.
 The scan of containers removes records earlier than that, and also those of addresses without a lease.
+
+An address that a container has at the start without a lease, such as one of keepalived, is *adopted*. Nobody will
+release that lease, so it ends when the container no longer has the address.
 """
 
 import asyncio
 import functools
 import logging
 from collections.abc import Iterable, Mapping, Sequence
-from ipaddress import IPv6Address, ip_interface
+from ipaddress import IPv6Address, ip_address, ip_interface
 from typing import TYPE_CHECKING
 
 from linux.errors import HostError
@@ -25,7 +28,7 @@ from weave_py.host.containers.discovery import EXPOSED, AttachedContainer, list_
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError
 from weave_py.ipam.service import Ipam
-from weave_py.store.store import Store
+from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
     from dns.service import NameService
@@ -56,6 +59,10 @@ class LocalContainers(Component):
         # The containers on the bridge at the last scan, and other containers whose records must end with them.
         self._attached: set[str] = set()
         self._watched: set[str] = set()
+        # The holders of adopted addresses, here and in the store, and those addresses that the last scan missed.
+        self._adopted: dict[str, str] = {}
+        self._stored_adopted: dict[str, str] = {}
+        self._unused: set[str] = set()
 
     async def load(self) -> None:
         """Load records and leases, and correct them before any peer or client sees them."""
@@ -65,9 +72,11 @@ class LocalContainers(Component):
                 await self._dns.start(None)
             if self._ipam is not None:
                 await self._ipam.restore_ring()
+                self._stored_adopted = self._store.adopted_addresses()
+                self._adopted = dict(self._stored_adopted)
             if self._ipam is not None or self._dns is not None:
                 await self._adopt_containers()
-        except (JournalError, IpamError) as error:
+        except (JournalError, IpamError, StoreError) as error:
             raise StartError(str(error)) from error
 
     async def run(self) -> None:
@@ -120,7 +129,34 @@ class LocalContainers(Component):
         ]
         if claims:
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))
+        leased = {cidr.addr for lease in ipam.owned().values() for cidr in lease.cidrs}
+        leased -= {address for _, address in stale}
+        self._adopted |= {
+            str(cidr.addr): ident for ident, cidr, is_container in claims if is_container and cidr.addr not in leased
+        }
+        self._store_adopted()
         ipam.claim_addresses_in_use(claims, stale)
+
+    def _release_unused(self, ipam: Ipam, live: Mapping[str, list[Address]]) -> None:
+        """End the adopted leases whose containers run, but were without the address in two scans in a row."""
+        in_use, missed_before = _format_addresses(live), self._unused
+        self._adopted = {
+            text: ident for text, ident in self._adopted.items() if ipam.is_claimed(ident, ip_address(text))
+        }
+        self._unused = {text for text, ident in self._adopted.items() if ident in live and text not in in_use}
+        for text in self._unused & missed_before:
+            self._log.info("Releasing %s: %s no longer has it", text, self._adopted[text])
+            ipam.withdraw_claim(self._adopted[text], ip_address(text))
+        self._store_adopted()
+
+    def _store_adopted(self) -> None:
+        """Store the adopted addresses, which the next start could not tell from others. Each scan tries again."""
+        if self._adopted != self._stored_adopted:
+            try:
+                self._store.set_adopted_addresses(self._adopted)
+                self._stored_adopted = dict(self._adopted)
+            except StoreError as error:
+                self._log.error("%s; the adopted addresses are not stored, trying again", error)
 
     async def _scan_containers(self) -> None:
         """Free the addresses and remove the records of containers that are gone, and adapt ports to nested bridges."""
@@ -138,6 +174,7 @@ class LocalContainers(Component):
             return
         if self._ipam is not None:
             self._ipam.service.reconcile(live)
+            self._release_unused(self._ipam.service, live)
         containers = live.keys() - {EXPOSED}
         if dns is not None:
             gone = (self._attached - containers) | await self._find_ended(dns, live)
