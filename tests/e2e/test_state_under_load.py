@@ -114,6 +114,25 @@ def test_answered_allocations_survive_kills(times: int) -> None:
         assert kill_repeatedly(testbed, times) > 10 * times
 
 
+@pytest.mark.parametrize("launched", [False, True], ids=["weaver", "weave launch"])
+@pytest.mark.parametrize("power_cut", [False, True], ids=["stopped", "power cut"])
+def test_router_starts_on_a_full_disk(tmp_path, power_cut, launched):
+    with small_disk(tmp_path / "small") as disk, cluster(ipam=RANGE, dns=True, launched=launched) as testbed:
+        flags = "--ipalloc-init", "consensus=1", "--db-prefix", f"{disk}/weave"
+        router = testbed.start(1, [], *flags, password="secret")
+        container = testbed.attach(1)
+        router.weave("expose")
+        before = owned(router)
+        router.stop(kill=power_cut)
+        (disk / "weavedata.sqlite-shm").unlink(missing_ok=True)
+        fill(disk / "ballast")
+        router = testbed.start(1, [], *flags, password="secret")
+        assert owned(router) == before and container.namespace in before
+        wait_until("it is ready", lambda: router.request("GET", "/ready").status == 200, 20)
+        (disk / "ballast").unlink()
+        wait_until("allocation works", lambda: router.request("POST", "/ip/again").status == 200, 10)
+
+
 def test_full_disk_fails_requests_until_space_is_freed(tmp_path: Path) -> None:
     """Clients get an error, while the router keeps running and keeps its leases."""
     with small_disk(tmp_path / "small") as disk, cluster(ipam=RANGE) as testbed:

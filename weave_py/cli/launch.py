@@ -218,10 +218,13 @@ def _forget_previous_peers(db_prefix: str) -> None:
     if os.path.exists(f"{db_prefix}data.sqlite"):
         try:
             store = Store(db_prefix)
-            store.set_running(False)
-            store.close()
         except StoreError as error:
             raise CliError(str(error)) from error
+        try:
+            store.set_running(False)
+        except StoreError as error:
+            print(f"WARNING: {error}. The router connects to its previous peers instead.", file=sys.stderr)
+        store.close()
 
 
 def _spawn_router(

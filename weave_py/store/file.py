@@ -3,6 +3,7 @@
 One process at a time uses it, under a lock that ends with the process. With WAL and synchronous=FULL, committed data is
 on the disk. A new file is complete before it is renamed into place, so an empty one counts as damaged. A damaged file
 is renamed, never overwritten, and its successor records the loss until the state has been recovered from peers.
+If a full disk has no room for the index of the log, SQLite keeps it in memory, and then admits only one connection.
 All files have mode 0600: SQLite gives its log and index the mode of the database.
 Source: SQLite, "Write-Ahead Logging", "How To Corrupt An SQLite Database File".
 """
@@ -49,6 +50,7 @@ class StateFile:
         self.path = f"{prefix}data.sqlite"
         self._fill = fill
         self._mutex = threading.RLock()
+        self._index_in_memory = False
         # When the last transaction ended, on the monotonic clock.
         self.committed_at = 0.0
         self._directory = os.path.dirname(self.path) or "."
@@ -75,6 +77,8 @@ class StateFile:
 
     def query_unlocked(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
         """Run a slow query on a connection of its own, so that no other call waits for it."""
+        if self._index_in_memory:
+            return self.rows(query, *values)
         try:
             with contextlib.closing(_open_connection(self.path, "ro")) as connection:
                 return connection.execute(query, values).fetchall()
@@ -132,10 +136,8 @@ class StateFile:
     def _open_checked(self) -> sqlite3.Connection:
         """Open, check and upgrade the file. Raises _DamagedError, StoreError, sqlite3.Error."""
         try:
-            # Read-only, since closing a damaged file would otherwise merge and delete its log.
-            with contextlib.closing(_open_connection(self.path, "ro")) as connection:
-                self._check_integrity(connection)
-            connection = _open_connection(self.path)
+            self._check_file()
+            connection = _open_connection(self.path, index_in_memory=self._index_in_memory)
             try:
                 connection.execute("PRAGMA journal_mode=WAL")
                 connection.execute("PRAGMA synchronous=FULL")
@@ -155,6 +157,27 @@ class StateFile:
             raise
         return connection
 
+    def _check_file(self) -> None:
+        """Check the file and its log, and find out where the index has room."""
+        try:
+            # Read-only, since closing a damaged file would otherwise merge and delete its log.
+            with contextlib.closing(_open_connection(self.path, "ro")) as connection:
+                self._check_integrity(connection)
+                self._check_log(has_index=True)
+            return
+        except sqlite3.Error as error:
+            if not _lacks_room_for_index(error):
+                raise
+        self._index_in_memory = True
+        # Such a connection cannot be read-only, so the log is checked before it can be merged.
+        self._check_log(has_index=False)
+        with contextlib.closing(_open_connection(self.path, index_in_memory=True)) as connection:
+            self._check_integrity(connection)
+
+    def _check_log(self, *, has_index: bool) -> None:
+        if count_skipped_commits(self.path, has_index=has_index) > 1:
+            raise _DamagedError("its log is broken in the middle")
+
     def _check_integrity(self, connection: sqlite3.Connection) -> None:
         schema = read_schema_version(connection)
         if schema > LATEST:
@@ -164,8 +187,6 @@ class StateFile:
             )
         # A file gets its schema before it is renamed into place, so one without a schema was not created here.
         problem = "it is empty" if schema == 0 else find_damage(connection, schema)
-        if problem is None and count_skipped_commits(self.path) > 1:
-            problem = "its log is broken in the middle"
         if problem is not None:
             raise _DamagedError(problem)
 
@@ -228,12 +249,15 @@ def _protect_files(prefix: str) -> list[str]:
     return failures
 
 
-def _open_connection(path: str, mode: str = "rw") -> sqlite3.Connection:
+def _open_connection(path: str, mode: str = "rw", *, index_in_memory: bool = False) -> sqlite3.Connection:
     """Open an existing file; mode `ro` or `rw`."""
     address = f"file:{urllib.parse.quote(os.path.abspath(path))}?mode={mode}"
-    return sqlite3.connect(
+    connection = sqlite3.connect(
         address, uri=True, timeout=TIMING.busy_timeout, isolation_level=None, check_same_thread=False
     )
+    if index_in_memory:
+        connection.execute("PRAGMA locking_mode=EXCLUSIVE")
+    return connection
 
 
 @contextlib.contextmanager
@@ -262,10 +286,9 @@ def _acquire_lock(path: str, database: str) -> int:
         os.close(descriptor)
         owner = f"another router (pid {holder})" if holder.isdecimal() else "another router"
         raise StoreError(f"{database} is in use by {owner}: stop it first, or choose another --db-prefix") from error
-    # The pid serves only that message, so a full disk is no reason to fail.
+    # A full disk is no reason to fail. Writing before truncating keeps the block that the file has.
     with contextlib.suppress(OSError):
-        os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, b"%d\n" % os.getpid(), 0)
+        os.ftruncate(descriptor, os.pwrite(descriptor, b"%d\n" % os.getpid(), 0))
     return descriptor
 
 
@@ -273,13 +296,15 @@ def _primary_code(error: sqlite3.Error) -> int:
     return int(getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR)) & 0xFF
 
 
+def _lacks_room_for_index(error: sqlite3.Error) -> bool:
+    return bool(getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE)
+
+
 def _describe_error(error: BaseException) -> str:
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower()
     if isinstance(error, sqlite3.Error):
-        # The WAL index is created first, so it is the first thing that a full disk prevents.
-        no_index = getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE
-        if no_index or _primary_code(error) == sqlite3.SQLITE_FULL:
+        if _lacks_room_for_index(error) or _primary_code(error) == sqlite3.SQLITE_FULL:
             return "no space left on the disk; free some space"
         if _primary_code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB):
             return f"{error}; the next start of the router moves the file aside"

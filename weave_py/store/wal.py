@@ -17,21 +17,28 @@ _LAST_FRAME = struct.Struct("=I")
 _LAST_FRAME_AT = 16
 
 
-def count_skipped_commits(path: str) -> int:
-    """Count the commits in the log of `path` that SQLite skipped. The file must be open, so that the index exists."""
+def count_skipped_commits(path: str, *, has_index: bool = True) -> int:
+    """Count the commits in the log of `path` that SQLite skips.
+
+    With `has_index` the file must be open, so that SQLite has built the index. Without it, the count takes longer.
+    """
     log, index = Path(f"{path}-wal"), Path(f"{path}-shm")
-    if not log.exists() or log.stat().st_size <= _HEADER.size or not index.exists():
+    if not log.exists() or log.stat().st_size <= _HEADER.size or (has_index and not index.exists()):
         return 0
     content = log.read_bytes()
     magic, _, page_size, _, salt1, salt2, sum1, sum2 = _HEADER.unpack_from(content)
-    valid_frames = _LAST_FRAME.unpack_from(index.read_bytes(), _LAST_FRAME_AT)[0]
     if magic & ~1 != _MAGIC or _compute_checksum(content[: _HEADER.size - 8], bool(magic & 1)) != (sum1, sum2):
         # The header itself is damaged. Its frames still agree in their salts, and have the file's page size.
+        valid_frames = 0
         page_size = int.from_bytes(Path(path).read_bytes()[16:18], "big")
         page_size = 65536 if page_size == 1 else page_size
         if len(content) < _HEADER.size + _FRAME.size:
             return 0
         salt1, salt2 = _FRAME.unpack_from(content, _HEADER.size)[2:4]
+    elif has_index:
+        valid_frames = _LAST_FRAME.unpack_from(index.read_bytes(), _LAST_FRAME_AT)[0]
+    else:
+        valid_frames = _count_valid_frames(content)
     size = _FRAME.size + page_size
     count = 0
     for offset in range(_HEADER.size + valid_frames * size, len(content) - size + 1, size):
@@ -42,9 +49,21 @@ def count_skipped_commits(path: str) -> int:
     return count
 
 
-def _compute_checksum(content: bytes, big_endian: bool) -> tuple[int, int]:
-    """Compute the checksum that the log uses."""
-    first = second = 0
+def _count_valid_frames(log: bytes) -> int:
+    """Count the frames before the first invalid one, in a log whose header is valid."""
+    magic, _, page_size, _, salt1, salt2, sum1, sum2 = _HEADER.unpack_from(log)
+    size, count = _FRAME.size + page_size, 0
+    for offset in range(_HEADER.size, len(log) - size + 1, size):
+        covered = log[offset : offset + 8] + log[offset + _FRAME.size : offset + size]
+        sum1, sum2 = _compute_checksum(covered, bool(magic & 1), sum1, sum2)
+        if _FRAME.unpack_from(log, offset)[2:] != (salt1, salt2, sum1, sum2):
+            break
+        count += 1
+    return count
+
+
+def _compute_checksum(content: bytes, big_endian: bool, first: int = 0, second: int = 0) -> tuple[int, int]:
+    """Compute the checksum that the log uses, continuing from the given one."""
     words = struct.unpack(f"{'>' if big_endian else '<'}{len(content) // 4}I", content)
     for even, odd in zip(words[::2], words[1::2], strict=True):
         first = (first + even + second) & 0xFFFFFFFF

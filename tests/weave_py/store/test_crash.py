@@ -4,6 +4,7 @@ A crash is SIGKILL to a child process, which reports each completed commit throu
 in a private mount namespace.
 """
 
+import contextlib
 import os
 import random
 import signal
@@ -19,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from lab.net import load_factor
+from tests.disks import fill, small_disk
 from tests.effort import effort
 from tests.weave_py.store.changes import change, check
 from weave_py.store import weave_net
@@ -201,12 +203,7 @@ FULL = """
         assert check(store, {"ring": count}) == count
         if round == 1:
             store.close()
-            try:
-                store = Store(prefix)
-            except StoreError as error:
-                refused.append(str(error))
-                ballast.unlink()
-                store = Store(prefix)
+            store = Store(prefix)
             assert check(store, {"ring": count}) == count
         ballast.unlink(missing_ok=True)
         count += 1
@@ -223,14 +220,14 @@ FULL = """
                 file.write(bytes(4096))
         except OSError:
             pass
-    try:
-        Store(sys.argv[1] + "/cut/weave")
-    except StoreError as error:
-        cut = str(error)
-    ballast.unlink()
     again = Store(sys.argv[1] + "/cut/weave")
     assert check(again, {"ring": count}) == count
-    print("\\n".join([*refused, cut]))
+    assert again.file.query_unlocked("SELECT 1 FROM facts")
+    ballast.unlink()
+    again.commit_addresses(*change(count + 1))
+    again.close()
+    assert check(Store(sys.argv[1] + "/cut/weave"), {"ring": count + 1}) == count + 1
+    print("\\n".join(refused))
 """
 
 
@@ -241,11 +238,27 @@ def test_full_disk_fails_writes_and_keeps_the_state(tmp_path: Path) -> None:
     )
     assert done.returncode == 0, done.stderr
     lines = done.stdout.splitlines()
-    assert len(lines) >= 4
-    assert lines.pop().startswith(f"unable to open {tmp_path}/cut/weavedata.sqlite: no space left on the disk")
+    assert len(lines) == 3
     for line in lines:
         assert line.startswith(f"unable to write {tmp_path}/weavedata.sqlite: no space left on the disk"), line
         assert "nothing was changed" not in line, "a change of names takes effect all the same"
+
+
+@pytest.mark.root
+def test_broken_log_is_detected_on_a_full_disk(tmp_path):
+    with contextlib.closing(Store(f"{tmp_path}/weave")) as store, small_disk(tmp_path / "small") as disk:
+        for count in range(1, 10):
+            store.commit_addresses(*change(count))
+        log = bytearray((tmp_path / "weavedata.sqlite-wal").read_bytes())
+        log[len(log) // 2] ^= 1
+        (disk / "weavedata.sqlite-wal").write_bytes(log)
+        (disk / "weavedata.sqlite").write_bytes((tmp_path / "weavedata.sqlite").read_bytes())
+        fill(disk / "ballast")
+        with pytest.raises(StoreError, match="no space left on the disk"):
+            Store(f"{disk}/weave")
+        (disk / "ballast").unlink()
+        with contextlib.closing(Store(f"{disk}/weave")) as successor:
+            assert successor.lost is not None and successor.ring() is None
 
 
 def test_unwritable_file_is_reported(tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ from weave_py.programs.kube.pods import LocalPods
 from weave_py.programs.kube.port_names import name_existing_ports
 from weave_py.programs.kube.secret_follower import SecretFollower
 from weave_py.store.passwords import SecretPasswordFile
-from weave_py.store.store import Store
+from weave_py.store.store import Store, StoreError
 
 # Stored once the cluster has listed our peer. If it is missing from the list after that, another node removed it.
 _LISTED_KEY, _LISTED = "peer-reclaim", "ok"
@@ -61,7 +61,10 @@ class Node:
     async def join(self, store: Store) -> tuple[list[str], int]:
         """Return the addresses to dial, and the number of nodes for the first ring. Raises KubeError, StoreError."""
         # Without the restart marker, the router uses the cluster's peers and not the stored ones.
-        store.set_running(False)
+        try:
+            store.set_running(False)
+        except StoreError as error:
+            self._log.error("%s; the router begins with the stored peers", error)
         local_ips = await asyncio.to_thread(list_host_addresses)
         if self._config is None:
             peers = list(self._environment.peers or ())
