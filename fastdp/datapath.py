@@ -7,6 +7,7 @@ upcalls, and reads the MAC addresses that the kernel has learned. Source: docs/p
 import asyncio
 import logging
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from math import inf
 
@@ -116,6 +117,7 @@ class EbpfDataPath(VxlanDataPath):
         self.loop.add_reader(self.kernel.control_fd, self.read_upcalls)
         self._lost_events = self.kernel.read_counts()["event-lost"]
         self.table.on_outdated, self.table.on_relearned = sink.rewrite_tables, sink.on_mac_learned
+        sink.set_kernel_readers(self._read_learned_macs, self._read_announcement_time)
         self.table.on_owner_changed = self.kernel.offload.invalidate_flows
         # The kernel reports an address only once, and may have reported it to the previous router.
         self._learn_map("locals")
@@ -261,9 +263,19 @@ class EbpfDataPath(VxlanDataPath):
         self._reconcile_tx_devices()
         self.underlay.tick()
         self._count_frames()
-        learned = list(self.kernel.pop_learned_macs())
-        for mac, short_id in learned:
-            self._learn_mac(mac, short_id)
+        self._read_learned_macs()
+
+    def _read_announcement_time(self, key: bytes) -> float | None:
+        value = self.kernel.maps["announcements"].get(key)
+        return None if value is None else int.from_bytes(value, sys.byteorder) / 1e9
+
+    def _read_learned_macs(self) -> None:
+        learned = dict(self.kernel.pop_learned_macs())
+        for mac, short_id in learned.items():
+            # The router may have moved the address since the kernel reported it.
+            value = self.kernel.maps["locals" if short_id == maps.NO_SHORT_ID else "remotes"].get(maps.mac_key(mac))
+            if value is not None and maps.unpack_address(value)[1] == short_id:
+                self._learn_mac(mac, short_id)
         # The queue can only have overflowed if it was not empty. After an overflow, only the maps are complete.
         if learned and (lost_events := self.kernel.read_counts()["event-lost"]) != self._lost_events:
             self._lost_events = lost_events
@@ -273,7 +285,10 @@ class EbpfDataPath(VxlanDataPath):
     def _learn_map(self, name: str) -> None:
         for key in self.kernel.maps[name].list_keys():
             if (value := self.kernel.maps[name].get(key)) is not None:
-                self._learn_mac(key[:6], maps.unpack_address(value)[1])
+                short_id = maps.unpack_address(value)[1]
+                # A remote address without a short id is one that the router has written.
+                if name == "locals" or short_id != maps.NO_SHORT_ID:
+                    self._learn_mac(key[:6], short_id)
 
     def _learn_mac(self, mac: bytes, short_id: int) -> None:
         peer = self.ourself if short_id == maps.NO_SHORT_ID else self.table.owners.get(short_id)

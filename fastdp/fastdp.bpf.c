@@ -25,6 +25,11 @@
 
 // The MTU of the bridge, or 0 until the daemon has written it.
 struct map DATA("maps") bridge_mtu = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32), 1, 0 };
+// When each ARP, RARP or all-nodes frame was last delivered, by its first bytes. With it the daemon tells the announcement
+// of a MAC address that has moved here from a reflection (mesh/overlay/announcements.py).
+#define ANNOUNCEMENT_KEY 42
+#define ALL_NODES 0x010000003333ULL  // 33:33:00:00:00:01, as `mac_to_u64` returns it
+struct map DATA("maps") announcements = { BPF_MAP_TYPE_LRU_HASH, ANNOUNCEMENT_KEY, sizeof(__u64), 4096, 0 };
 
 // Returns whether the cached decision applies to this frame. A miss replaces the flow; `cache_store` makes it valid.
 INLINE int cache_hit(struct last_frame *cache, __u64 destination, __u64 source, __u32 input, const struct host *remote)
@@ -252,6 +257,17 @@ INLINE int exceeds_bridge_mtu(const struct __sk_buff *skb)
     return mtu && *mtu && skb->len > *mtu + ETHERNET && !skb->gso_size;
 }
 
+INLINE void record_announcement(struct __sk_buff *skb, __u64 destination)
+{
+    __u8 key[ANNOUNCEMENT_KEY];
+    __u32 protocol = skb->protocol;
+    if (protocol != __builtin_bswap16(0x0806) && protocol != __builtin_bswap16(0x8035) && destination != ALL_NODES)
+        return;
+    __u64 now = now_ns();
+    if (!load_bytes(skb, 0, key, sizeof(key)))
+        map_update(&announcements, key, &now, BPF_ANY);
+}
+
 INLINE int receive_frame(struct __sk_buff *skb, int bypass)
 {
     struct bpf_tunnel_key key;
@@ -341,6 +357,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
             return deliver_local(skb, cpu, port);
         }
     }
+    record_announcement(skb, destination);
     cpu->counts[IN_FLOOD]++;
     if (!ttl)
         return TC_ACT_OK;

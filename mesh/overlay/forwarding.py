@@ -22,6 +22,7 @@ from collections.abc import Callable
 
 from mesh.base.names import PeerName, format_peer_name, peer_label, peer_name_to_bytes
 from mesh.base.rate_limit import TokenBucket
+from mesh.overlay.announcements import DeliveredAnnouncements, is_announcement
 from mesh.overlay.bridge_mtu import MAX_MTU, fit_frame
 from mesh.overlay.datapath_selection import FLOODED, DataPathConnection
 from mesh.overlay.frames import ETHERNET_HEADER, is_special, split_run
@@ -81,6 +82,9 @@ class FrameRouter:
             self.macs = MacTable(self._ourself)
         else:
             self.macs = MacTable(self._ourself, changed=writer.table.set_mac_owner, seen=writer.table.read_last_seen)
+        self._announcements = DeliveredAnnouncements()
+        # None unless the kernel runs the eBPF programs.
+        self._read_kernel_macs: Callable[[], None] | None = None
         self.peer_macs_only = False
         self.counts: Counter[str] = Counter()
         # These rate limits keep forged addresses from filling the log, or from causing a netlink request each.
@@ -96,6 +100,8 @@ class FrameRouter:
         if self.peer_macs_only and not self._admit_peer_frame(self._ourself, int.from_bytes(destination), frame):
             return
         if not source[0] & _GROUP:
+            if is_announcement(frame) and self._accept_move(frame):
+                return
             now = self._clock()
             learned = self.macs.learn_local(source, now)
             if learned is LearnResult.REFUSED:
@@ -124,6 +130,19 @@ class FrameRouter:
             self.counts["duplicate-flood"] += len(split_run(frame))
         else:
             self._relay_frame(self._ourself, owner, frame)
+
+    def _accept_move(self, announcement: bytes) -> bool:
+        """Move a remote address here and flood its announcement, unless that is a reflection. Return whether it did."""
+        mac = announcement[6:12]
+        if self._read_kernel_macs is not None and self.macs.owner(mac) != self._ourself:
+            self._read_kernel_macs()
+        now = self._clock()
+        if self.macs.owner(mac) in (None, self._ourself) or self._announcements.is_reflection(announcement, now):
+            return False
+        self._count_learned(self.macs.learn_local(mac, now, is_genuine=True))
+        # The eBPF programs have dropped their copy, or they would have reported the move. Per-peer VXLAN drops none.
+        self._flood_frame(self._ourself, announcement, served=self._read_kernel_macs is None)
+        return True
 
     def _admit_peer_frame(self, source: PeerName, destination: int, frame: bytes) -> bool:
         """Return whether a frame's addresses are the names of these known peers, and then learn its destination."""
@@ -192,6 +211,8 @@ class FrameRouter:
             self._relay_frame(source, destination, frame)
             return
         self._learn_remote(frame[6:12], source)
+        if is_announcement(frame):
+            self._announcements.record(frame, self._clock())
         self._bridge.inject(frame)
         self.counts["injected"] += len(split_run(frame))
         target = frame[:6]
@@ -213,9 +234,15 @@ class FrameRouter:
                 self._new_macs.add_keys((mac,))
             self._learn_remote(mac, peer)
         elif not mac[0] & _GROUP:
-            learned = self.macs.learn_local(mac, self._clock())
-            if learned in (LearnResult.NEW, LearnResult.MOVED):
+            learned = self.macs.learn_local(mac, self._clock(), is_genuine=True)
+            if learned is not LearnResult.KNOWN:
                 self._count_learned(learned)
+
+    def set_kernel_readers(
+        self, read_macs: Callable[[], None], read_announcement_time: Callable[[bytes], float | None]
+    ) -> None:
+        self._read_kernel_macs = read_macs
+        self._announcements.read_kernel_time = read_announcement_time
 
     def rewrite_tables(self) -> None:
         if self.writer is not None:

@@ -5,7 +5,7 @@ router (`FrameSink`), which asks the `ForwardingTopology` for the next hop and a
 Source: docs/protocol/sleeve.md, "Forwarding"; docs/protocol/gossip.md, "Overlay control".
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from mesh.base.interfaces import ConnectionEvents, ConnectionParams, OverlayConnection
@@ -157,6 +157,15 @@ class KernelSink(FrameSink, Protocol):
 
     def on_mac_learned(self, mac: bytes, peer: PeerName) -> None:
         """The kernel has seen a new source MAC address at a peer, or at ourselves."""
+
+    def set_kernel_readers(
+        self, read_macs: Callable[[], None], read_announcement_time: Callable[[bytes], float | None]
+    ) -> None:
+        """Set the functions by which an announced move is checked against what the kernel has seen.
+
+        `read_macs` calls `on_mac_learned` for all unreported addresses. `read_announcement_time` returns when the
+        kernel last delivered the announcement with a key of `mesh.overlay.announcements`, or None.
+        """
 
     def rewrite_tables(self) -> None:
         """Write the routes again soon, since the kernel's table would decide differently now."""

@@ -2,8 +2,8 @@
 
 A frame from a link always moves its source address to the sending peer. A frame from the local bridge moves it to us,
 unless a frame with this address came from another peer less than half a second before. Then the frame is a reflection
-by a loop behind some container, and is dropped. Weave Net 2.8 drops such frames until the entry expires, up to eleven
-minutes.
+by a loop behind some container, and is dropped, unless the caller knows better (`mesh.overlay.announcements`). Weave
+Net 2.8 drops such frames until the entry expires, up to eleven minutes.
 
 Each peer has a limited number of addresses, and all remote peers together have another limit, so that MAC flooding
 displaces neither local addresses nor those of peers with few. Entries that were not seen again after they were learned
@@ -72,13 +72,16 @@ class MacTable:
         entry = self._addresses.get(mac)
         return None if entry is None else entry.owner
 
-    def learn_local(self, mac: bytes, now: float) -> LearnResult:
-        """Learn the source of a frame from the local bridge. REFUSED means that it is a reflection to be dropped."""
+    def learn_local(self, mac: bytes, now: float, *, is_genuine: bool = False) -> LearnResult:
+        """Learn the source of a frame from the local bridge. REFUSED means that it is a reflection to be dropped.
+
+        With `is_genuine`, the frame is known to be none.
+        """
         entry = self._addresses.get(mac)
         if entry is not None and entry.owner == self._ourself:
             entry.last_seen = now
             return LearnResult.KNOWN
-        if entry is not None and now - self._last_seen(mac, entry) < REFLECTION_WINDOW_S:
+        if entry is not None and not is_genuine and now - self._last_seen(mac, entry) < REFLECTION_WINDOW_S:
             return LearnResult.REFUSED
         return self._set_owner(mac, self._ourself, now)
 

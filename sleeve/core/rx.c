@@ -3,6 +3,8 @@
  */
 #include <arpa/inet.h>
 #include <errno.h>
+#include <net/ethernet.h>
+#include <netinet/icmp6.h>
 #include <poll.h>
 #include <stdlib.h>
 
@@ -123,6 +125,15 @@ static bool can_flood(const peer_row *row, const uint8_t *frame, uint32_t size)
     return true;
 }
 
+/* Whether a frame to a group is one that Python has to remember (mesh/overlay/announcements.py). */
+static bool is_announcement(const uint8_t *frame, uint32_t size)
+{
+    uint32_t ethertype = get16(frame + 2 * NAME_SIZE);
+    if (ethertype == ETH_P_IPV6)
+        return size > 54 && frame[20] == IPPROTO_ICMPV6 && frame[54] == ND_NEIGHBOR_ADVERT;
+    return ethertype == ETH_P_RARP || (ethertype == ETH_P_ARP && size >= 42 && get32(frame + 28) == get32(frame + 38));
+}
+
 /* Forward one frame that arrived on a session. Returns false if Python must decide. */
 static bool forward_frame(
     rx *r, const session *ingress, uint64_t source, uint64_t destination, uint8_t *frame, uint32_t size)
@@ -156,7 +167,7 @@ static bool forward_frame(
     if (c->tap < 0 || sender == NULL || sender->owner != source || (frame[NAME_SIZE] & 1))
         return false;
     if (frame[0] & 1) {
-        if (!can_flood(from, frame, size))
+        if (is_announcement(frame, size) || !can_flood(from, frame, size))
             return false;
         for (uint32_t i = 0; i < from->flood_count; i++) {
             session *hop = from->flood[i];

@@ -24,6 +24,7 @@ from fastdp.maps import (
 from fastdp.offload import OFFLOAD_MAPS
 from fastdp.offload_maps import NO_KERNEL_LINK, OFFLOAD_COUNTS, OFFLOAD_CPU_SIZE, KernelBinding, OffloadSettings
 from linux.bpf.elf import ObjectError, parse_object
+from mesh.overlay.announcements import KEY_BYTES
 
 ROOT = Path(__file__).parents[3]
 SOURCE = ROOT / "fastdp/include/forwarding.h"
@@ -59,6 +60,7 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
     sizes = {name: (spec.key_size, spec.value_size) for name, spec in match.maps.items()}
     assert sizes == {
         "config": (4, len(ProgramConfig(0, 0, 0, 0, 0).pack())),
+        "announcements": (KEY_BYTES, 8),
         "bridge_mtu": (4, 4),
         "router": (4, ROUTER.size),
         "peers": (4, len(KernelRoute(PathKind.NONE).pack())),
