@@ -21,6 +21,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 _LEFT_OUT = {
     "long": ("takes minutes", "script/test --long"),
     "slow": ("too slow for the quick run", "script/test --all"),
+    "alone": ("needs the whole machine", "script/test --all -n 0 -m alone"),
     "kubernetes": ("needs a Kubernetes cluster, and no other test beside it", "script/test tests/kubernetes"),
 }
 _COUNTED = "tests left out"
@@ -97,7 +98,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Deselect the tests that are not requested, and pass the counts to the reporting process."""
     thorough = config.option.run_slow or config.option.run_long
     is_serial = not hasattr(config, "workerinput")
-    requested = {"slow": thorough, "long": config.option.run_long, "kubernetes": thorough and is_serial}
+    requested = {"slow": thorough, "long": config.option.run_long}
+    requested |= dict.fromkeys(("alone", "kubernetes"), thorough and is_serial)
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     left_out: Counter[str] = Counter()

@@ -17,9 +17,11 @@ from pathlib import Path
 from lab.chaos.cluster import Programs
 from lab.chaos.plan import LONGEST_S, Kind, Options, Plan, Release, Topology, make_plan
 from lab.chaos.runner import Runner
-from lab.chaos.summary import format_summary
+from lab.chaos.summary import Verdict, format_summary
 from lab.environment import read_offload_settings, reset_environment
 from lab.net import ISOLATE, LabError, require_root, run
+
+_NOT_RUN = 3
 
 
 def _build_parser() -> argparse.ArgumentParser:
@@ -35,6 +37,8 @@ def _build_parser() -> argparse.ArgumentParser:
     add("--topology", type=Topology, choices=list(Topology))
     add("--data-paths", choices=("mixed", "fastdp", "sleeve"))
     add("--password", action=argparse.BooleanOptionalAction)
+    add("--flow-cache", choices=("auto", "on", "off"))
+    add("--direct-routing", choices=("auto", "routed", "off"), default="off")
     add("--build", type=_parse_checkout)
     add("--beside-build", type=_parse_checkout)
     add("--beside-weave-net", action="store_true")
@@ -65,7 +69,7 @@ def _parse_checkout(text: str) -> Path:
 
 
 def main(argv: list[str]) -> int:
-    """Exits with 1 after a violation, and with 2 if the run is impossible."""
+    """Exits with 1 after a violation, with 2 if the run is impossible, and with 3 if a step was not run."""
     parser = _build_parser()
     arguments = parser.parse_args(argv)
     reset_environment()
@@ -75,8 +79,8 @@ def main(argv: list[str]) -> int:
     beside = (Release.EARLIER,) * bool(arguments.beside_build) + (Release.WEAVE_NET,) * arguments.beside_weave_net
     variant = arguments.hosts, arguments.topology, arguments.password, arguments.data_paths
     try:
-        flow_cache = read_offload_settings().get("WEAVE_FLOW_CACHE")
-        options = Options(arguments.steps, arguments.longest, *variant, beside, arguments.faults, flow_cache)
+        modes = arguments.flow_cache or read_offload_settings().get("WEAVE_FLOW_CACHE", "on"), arguments.direct_routing
+        options = Options(arguments.steps, arguments.longest, *variant, beside, arguments.faults, *modes)
         plan = make_plan(arguments.seed, options)
     except ValueError as error:
         parser.error(str(error))
@@ -109,6 +113,8 @@ def _run_isolated(argv: list[str]) -> int:
 def _run_plan(plan: Plan, programs: Programs, arguments: argparse.Namespace, argv: list[str]) -> int:
     for path in ("/run", "/dev/shm"):
         run("mount", "-t", "tmpfs", "chaos", path)
+    # The plan has the routers' modes, which this variable would override.
+    os.environ.pop("WEAVE_TEST_OFFLOAD", None)
     print(f"seed {plan.seed}: {plan.variant}", flush=True)
     outcomes = []
     for outcome in Runner(plan, programs, arguments.isolated_in, strict=arguments.strict).run(60 * arguments.minutes):
@@ -119,7 +125,8 @@ def _run_plan(plan: Plan, programs: Programs, arguments: argparse.Namespace, arg
     if failed:
         print(f"FAILED with seed {plan.seed}:", *(f"    {step}" for step in failed), sep="\n")
         print(f"To repeat it up to the first failure: script/chaos {shlex.join(argv)} --steps {failed[0].number}")
-    return 1 if failed else 0
+        return 1
+    return _NOT_RUN if any(outcome.verdict is Verdict.NOT_RUN for outcome in outcomes) else 0
 
 
 if __name__ == "__main__":

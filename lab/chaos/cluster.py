@@ -133,7 +133,10 @@ class Cluster:
         if node.release is not Release.WEAVE_NET:
             flags += ["--ipalloc-range6", f"{PREFIX6}/64", "--dns-upstream", _UPSTREAM, "--docker-api="]
             flags += ["--mesh-degree", str(variant.degree)] if variant.topology is Topology.DEGREE else []
-        flags += [f"--flow-cache={variant.flow_cache}"] if node.fastdp and not (node.build or node.foreign) else []
+        # Builds without this file have no fast paths, and would refuse their flags.
+        has_fast_paths = node.build is None or (node.build / "fastdp/offload.py").exists()
+        if node.fastdp and node.release is Release.CURRENT and has_fast_paths:
+            flags += [f"--flow-cache={variant.flow_cache}", f"--direct-routing={variant.direct_routing}"]
         node.start([self.nodes[other].host.address for other in variant.targets(number)], *flags)
         if wait:
             node.await_answer()
@@ -149,6 +152,10 @@ class Cluster:
         """Kill all routers."""
         for node in self.nodes.values():
             node.stop(kill=True)
+
+    def list_pids(self) -> list[int]:
+        """Return the PIDs of the routers that have been started. Any thread may call this."""
+        return [process.pid for node in self.nodes.values() if (process := node.process) is not None]
 
     def redial_from_older_routers(self) -> None:
         """Run `weave connect` on older routers, which otherwise wait up to minutes before they dial again."""

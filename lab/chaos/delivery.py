@@ -8,6 +8,10 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+# The intervals of the datagrams in a UDP flow, and of probes.
+DATAGRAM_INTERVAL_S, TICK_S = 0.1, 0.05
+BROADCAST = "255.255.255.255"
+
 
 class Traffic(StrEnum):
     """The classes of frames whose healing is measured separately."""
@@ -29,13 +33,16 @@ class Endpoint:
     until: float = math.inf
     groups: frozenset[int] = frozenset()
 
+    def find_address(self, family: Traffic) -> str:
+        return self.address6 if family is Traffic.IPV6 else self.address
+
     def __str__(self) -> str:
         return f"{self.name} on host {self.host}"
 
 
 @dataclass(slots=True)
 class Probe:
-    """One numbered frame. `arrivals`: the time of each copy, by receiver."""
+    """One numbered frame. `arrivals`: the time of each copy, by receiver. `in_flow`: it belongs to a UDP flow."""
 
     traffic: Traffic
     sender: Endpoint
@@ -44,6 +51,7 @@ class Probe:
     receivers: tuple[Endpoint, ...]
     sent: float
     arrivals: dict[Endpoint, list[float]] = field(default_factory=dict)
+    in_flow: bool = False
 
     def list_missing(self) -> list[Endpoint]:
         """The receivers that have no copy yet."""
@@ -63,7 +71,7 @@ class Delivery:
         probe = self.probe
         frame = f"{probe.size} bytes from {probe.sender} to {probe.destination} at {probe.sent - origin:+.1f} s"
         delays = ", ".join(f"{arrival - probe.sent:.2f}" for arrival in probe.arrivals.get(self.receiver, [])[:2])
-        return f"{frame}: {self.copies} copies at {self.receiver}" + (f", read after {delays} s" if delays else "")
+        return f"{frame}: {self.copies} copies at {self.receiver}" + (f", after {delays} s" if delays else "")
 
 
 def find_duplicates(probes: Iterable[Probe]) -> Iterator[Delivery]:

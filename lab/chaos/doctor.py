@@ -2,7 +2,7 @@
 
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from lab.chaos.cluster import Cluster, Node
@@ -31,9 +31,9 @@ _NO_ESP = re.compile(r"frames use sleeve.*ESP")
 # Findings that the doctor keeps after a repair, and the faults that justify them on their host.
 _HISTORY = ((re.compile("another program keeps changing"), REMOVALS),)
 # A link that has become idle keeps its loss for up to two minutes, at both ends.
-_LOSS = re.compile(r"loses \d+% of its probes")
+_LOSS, LOSS_MEMORY_S = r"the link to host{} loses \d+% of its probes", 120.0
 # A link that has failed repeatedly stays withdrawn for this long after it answers (docs/protocol/failover.md).
-_RECOVERING, _MAX_DAMPING_S = re.compile("UDP is answered again"), 30.0
+_RECOVERING, MAX_DAMPING_S = re.compile("UDP is answered again"), 30.0
 _ORPHANS = re.compile("hold addresses, but no such containers")
 
 
@@ -55,19 +55,18 @@ def check_symptom(cluster: Cluster, step: Step) -> Iterator[str]:
             yield f"after {step.seconds} s the doctor of host {host} does not report {fault}, only {findings}"
 
 
-def allow_for_damping(findings: Iterable[str]) -> float:
-    """Return how many seconds longer these findings may last, because they report only links under flap damping."""
-    return _MAX_DAMPING_S if all(map(_RECOVERING.search, findings)) else 0.0
+def reports_only_damping(findings: Iterable[str]) -> bool:
+    return all(map(_RECOVERING.search, findings))
 
 
 def select_false_findings(
-    findings: Iterable[str], past: Iterable[Fault], *, has_orphans: bool, had_loss: bool = False
+    findings: Iterable[str], past: Iterable[Fault], *, has_orphans: bool, lossy_peers: Collection[int] = ()
 ) -> list[str]:
     """Return the unexplained findings of a healthy host. `past` lists the faults that the host has had.
 
-    `had_loss` means that the links of any host have lost packets at random.
+    `lossy_peers` are those to which its link has recently lost packets at random.
     """
     kinds = {fault.kind for fault in past}
     explained = [_NO_ESP, *(pattern for pattern, causes in _HISTORY if causes & kinds), *[_ORPHANS] * has_orphans]
-    explained += [_LOSS] * had_loss
+    explained += [re.compile(_LOSS.format(peer)) for peer in lossy_peers]
     return [finding for finding in findings if not any(pattern.search(finding) for pattern in explained)]

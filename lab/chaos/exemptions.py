@@ -3,10 +3,13 @@
 Each function returns the reason for the exemption, which is printed, or "" if none applies.
 """
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 from lab.chaos.delivery import Delivery, Traffic
 from lab.chaos.plan import Fault, Kind, Release, Variant
+
+# The time in which a running router attaches the deleted programs of its VXLAN device again.
+_REPAIR_S = 0.15
 
 
 def excuse_duplicate(
@@ -28,15 +31,17 @@ def excuse_duplicate(
     return ""
 
 
-def excuse_unchecked_copy(
-    variant: Variant, duplicate: Delivery, faults: Collection[Fault], healed: float, repair_s: float
-) -> str:
+def excuse_unchecked_copy(variant: Variant, duplicate: Delivery, healings: Mapping[Fault, tuple[float, float]]) -> str:
     """Excuse copies at a host whose RPF check was deleted during a second fault, which may have changed the routes.
 
-    The qdisc is deleted at the time `healed`, and the router has `repair_s` seconds to attach its programs again.
+    `healings` has the start and end of each fault's healing, which for this kind deletes the qdisc.
     """
-    unchecked = Fault(Kind.REMOVE_QDISC, duplicate.receiver.host) in faults and len(faults) > 1
-    if unchecked and abs(duplicate.probe.sent - healed) < repair_s and duplicate.copies < len(variant.hosts):
+    host = duplicate.receiver.host
+    removal = healings.get(Fault(Kind.REMOVE_QDISC, host))
+    if removal is None or len(healings) == 1 or duplicate.copies >= len(variant.hosts):
+        return ""
+    running = max(end for fault, (_, end) in healings.items() if fault.host == host)
+    if any(removal[0] <= arrival <= running + _REPAIR_S for arrival in duplicate.probe.arrivals[duplicate.receiver]):
         return "the fault deleted the program with the RPF check, so redundant copies arrived until the repair"
     return ""
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from lab.chaos.cluster import Cluster, Node
 from lab.chaos.nat import LAN, insert_gateway
 from lab.chaos.plan import Fault, Kind, Release
+from lab.chaos.services import Services
 from lab.chaos.switch import sent_by, sent_to
 from lab.chaos.workload import Workload
 from lab.net import LabError, inside, run
@@ -37,11 +38,12 @@ class UnavailableError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Site:
-    """A fault, with the cluster and the workload that it acts on."""
+    """A fault, with the cluster, the workload and the Services that it acts on."""
 
     fault: Fault
     cluster: Cluster
     workload: Workload
+    services: Services
 
     @property
     def host(self) -> int:
@@ -164,6 +166,11 @@ def _make_removal(device: str, *command: str) -> Callable[[Site], Phases]:
             run(*inside(site.node.host.namespace, *(argument.format(name) for argument in command)))
 
     return inject
+
+
+def _flush_rules(site: Site) -> Phases:
+    yield
+    site.services.reload_firewall(site.host)
 
 
 def _reset_port_flags(site: Site) -> Phases:
@@ -308,7 +315,7 @@ INJECTORS: dict[Kind, Callable[[Site], Phases]] = {
     Kind.STATE_OLD: _damage_state,
     Kind.DISK_FULL: _fill_disk,
     Kind.CLOCK: _skew_clock,
-    Kind.FLUSH_RULES: _make_removal("weave", "nft", "flush", "ruleset"),
+    Kind.FLUSH_RULES: _flush_rules,
     Kind.REMOVE_VXLAN: _make_removal("vxlan-6784", *_DELETE),
     Kind.REMOVE_QDISC: _make_removal("vxlan-6784", "tc", "qdisc", "del", "dev", "{}", "clsact"),
     Kind.REMOVE_CONTROL_TAP: _make_removal("vethwe-ctl", *_DELETE),

@@ -55,7 +55,7 @@ class Inspector:
             reports[host] = node.report()
             if node.release is Release.CURRENT and (answer := node.request("GET", "/ready")).status != 200:
                 unready[host] = answer.text.strip()
-        since = time.monotonic() - RELEASE_LIMIT_S * load_factor()
+        since = time.monotonic() - RELEASE_LIMIT_S
         lingering = [container for container in self._workload.ended if container.until > since]
         return Snapshot(self._cluster.variant, reports, leases, unready, list(self._workload.living), lingering)
 

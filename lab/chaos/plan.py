@@ -100,14 +100,28 @@ _ON_ANY_RELEASE = _ON_A_LINK | {
     *(Kind.KILL, Kind.STOP, Kind.SUSPEND, Kind.ISOLATE_HOST, Kind.CUT_INBOUND, Kind.CUT_OUTBOUND),
     *(Kind.CUT_TCP, Kind.CUT_UDP, Kind.LOSS, Kind.INTERFACE_DOWN),
 }
-# Routers must work around these faults while they last: by TCP in any mesh, and by another link in a full one.
-_SURVIVED_BY_TCP = frozenset((Kind.CUT_UDP, Kind.CUT_UDP_ONE_WAY))
-_SURVIVED_BY_RELAY = frozenset((Kind.CUT_LINK, Kind.NAT, Kind.SYMMETRIC_NAT, Kind.NAT_REBOOT))
+# Routers must work around these faults within so many seconds: by another link in a full mesh, and else by TCP.
+_BY_TCP_S = {Kind.CUT_UDP: 5.0, Kind.CUT_UDP_ONE_WAY: 5.0}
+_BY_RELAY_S = {
+    Kind.CUT_LINK: 2.0, Kind.CUT_UDP_ONE_WAY: 2.0, Kind.NAT: 6.0, Kind.SYMMETRIC_NAT: 6.0, Kind.NAT_REBOOT: 12.0,
+}  # fmt: skip
+# Two faults may hit the same host, unless both are in one of these groups.
+_RESTARTS = ROUTER_AWAY | {Kind.REPLACE, Kind.CLOCK}
+_EXCLUSIVE = (
+    # An operator's commands need a running router.
+    _RESTARTS | {Kind.FORGET, Kind.ROTATE_PASSWORD},
+    # They change eth0.
+    {Kind.REBOOT, Kind.LOWER_MTU, Kind.INTERFACE_DOWN, Kind.NEW_ADDRESS, Kind.NAT, Kind.SYMMETRIC_NAT, Kind.NAT_REBOOT},
+    # One would delete the object that the other is to delete.
+    REMOVALS | {Kind.REBOOT, Kind.OTHER_DATA_PATH},
+    # They need room on the disk, as does a start after a clean stop.
+    _RESTARTS - {Kind.KILL, Kind.SUSPEND, Kind.REBOOT} | {Kind.DISK_FULL, Kind.FORGET, Kind.ROTATE_PASSWORD},
+)
 _AMOUNTS: dict[Kind, Sequence[int]] = {
     Kind.LOSS: range(10, 61, 10),
     Kind.CLOCK: (-86400, -3600, -120, 120, 3600, 86400),
 }
-_ALLOCATING = frozenset((Verb.ATTACH, Verb.SHORT_LIVED, Verb.MOVE, Verb.REPLACE))
+ALLOCATING = frozenset((Verb.ATTACH, Verb.SHORT_LIVED, Verb.MOVE, Verb.REPLACE))
 # Ranges of seconds and their weights. The longest exceeds the protocols' timeouts of 60 s.
 _DURATIONS_S = {(1, 8): 84, (15, 35): 12, (70, 70): 4}
 LONGEST_S = 70
@@ -125,7 +139,8 @@ class Options:
     data_paths: str | None = None
     beside: tuple[Release, ...] = ()
     kinds: tuple[Kind, ...] = tuple(Kind)
-    flow_cache: str | None = None
+    flow_cache: str = "on"
+    direct_routing: str = "off"
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,7 +152,8 @@ class Variant:
     password: bool
     releases: tuple[Release, ...]
     fast: frozenset[int]
-    flow_cache: str = "auto"
+    flow_cache: str = "on"
+    direct_routing: str = "off"
 
     @property
     def hosts(self) -> range:
@@ -160,7 +176,8 @@ class Variant:
         ]
         shape = f"degree {self.degree}" if self.topology is Topology.DEGREE else self.topology
         password = "with" if self.password else "no"
-        return f"{shape}, {password} password, flow cache {self.flow_cache}, hosts {' '.join(hosts)}"
+        modes = f"flow cache {self.flow_cache}, direct routing {self.direct_routing}"
+        return f"{shape}, {password} password, {modes}, hosts {' '.join(hosts)}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,6 +188,10 @@ class Fault:
     host: int
     other: int = 0
     amount: int = 0
+
+    @property
+    def hosts(self) -> frozenset[int]:
+        return frozenset((self.host, self.other)) - {0}
 
     def __str__(self) -> str:
         hosts = f"{self.host},{self.other}" if self.other else self.host
@@ -203,10 +224,16 @@ class Step:
     def kinds(self) -> frozenset[Kind]:
         return frozenset(fault.kind for fault in self.faults)
 
-    def is_survivable(self, variant: Variant) -> bool:
-        """Whether all frames must pass again before the healing."""
-        kinds = _SURVIVED_BY_TCP | _SURVIVED_BY_RELAY if variant.topology is Topology.FULL else _SURVIVED_BY_TCP
-        return len(self.faults) == 1 and self.kinds <= kinds and set(variant.releases) == {Release.CURRENT}
+    @property
+    def hosts(self) -> frozenset[int]:
+        """The hosts that have a fault."""
+        return frozenset(host for fault in self.faults for host in fault.hosts)
+
+    def find_detour_limit(self, variant: Variant) -> float | None:
+        """Return the seconds within which all frames must pass again while the fault lasts; None if they need not."""
+        limits = _BY_TCP_S | _BY_RELAY_S if variant.topology is Topology.FULL else _BY_TCP_S
+        applies = len(self.faults) == 1 and set(variant.releases) == {Release.CURRENT}
+        return limits.get(self.faults[0].kind) if applies else None
 
     def __str__(self) -> str:
         if not self.faults:
@@ -248,7 +275,8 @@ def _choose_variant(rng: random.Random, options: Options) -> Variant:
         tuple(older.get(host, Release.CURRENT) for host in hosts),
         # Weave Net's fast data path needs Open vSwitch, which many kernels lack.
         frozenset(host for host in fast if older.get(host) is not Release.WEAVE_NET),
-        options.flow_cache or rng.choice(("auto", "on")),
+        options.flow_cache,
+        options.direct_routing,
     )
 
 
@@ -272,38 +300,53 @@ def _generate_steps(rng: random.Random, variant: Variant, options: Options) -> I
 def _choose_faults(
     rng: random.Random, variant: Variant, fast: set[int], kind: Kind, kinds: Sequence[Kind]
 ) -> tuple[Fault, ...]:
-    """Choose a fault of this kind, and often a second one at other hosts. Empty if the kind does not apply."""
-    first = _place_fault(rng, variant, fast, kind, set())
-    if first is None:
+    """Choose a fault of this kind, and often a second one at the same host or at others. Empty if none applies."""
+    placements = _list_placements(variant, fast, kind)
+    if not placements:
         return ()
-    if rng.random() < 0.4 or kind is Kind.ROTATE_PASSWORD:
+    first = _make_fault(rng, kind, placements)
+    if rng.random() < 0.5 or kind is Kind.ROTATE_PASSWORD:
+        together = rng.random() < 0.5
         for other in rng.sample(kinds, len(kinds)):
-            second = None if other is kind else _place_fault(rng, variant, fast, other, {first.host, first.other})
-            if second is not None:
+            if other is kind or (together and any({kind, other} <= group for group in _EXCLUSIVE)):
+                continue
+            placements = _list_placements(variant, fast, other)
+            if together:
+                placements = [hosts for hosts in placements if hosts[0] == first.host]
+            else:
+                placements = [hosts for hosts in placements if first.hosts.isdisjoint(hosts)]
+            if placements:
+                second = _make_fault(rng, other, placements)
                 return (second, first) if kind is Kind.ROTATE_PASSWORD else (first, second)
     return (first,)
 
 
-def _place_fault(rng: random.Random, variant: Variant, fast: set[int], kind: Kind, taken: set[int]) -> Fault | None:
+def _make_fault(rng: random.Random, kind: Kind, placements: Sequence[tuple[int, int]]) -> Fault:
+    return Fault(kind, *rng.choice(placements), rng.choice(_AMOUNTS.get(kind, (0,))))
+
+
+def _list_placements(variant: Variant, fast: set[int], kind: Kind) -> list[tuple[int, int]]:
+    """Return the values of `host` and `other` that a fault of this kind can have."""
     # A password means sleeve on kernels without ESP, and Weave Net cannot take part in a rotation.
     if kind in _NEED_FASTDP and variant.password:
-        return None
+        return []
     if kind is Kind.ROTATE_PASSWORD and (not variant.password or Release.WEAVE_NET in variant.releases):
-        return None
+        return []
     # Older routers never raise the MTU of a sleeve link again.
     if kind in PATH_MTU and set(variant.releases) != {Release.CURRENT}:
-        return None
-    free = [host for host in variant.hosts if host not in taken]
-    hosts = [host for host in free if kind in _ON_ANY_RELEASE or variant.release(host) is Release.CURRENT]
+        return []
+    hosts = [host for host in variant.hosts if kind in _ON_ANY_RELEASE or variant.release(host) is Release.CURRENT]
     hosts = [host for host in hosts if kind not in _NEED_FASTDP or host in fast]
+    if kind is Kind.REMOVE_TRANSMIT:
+        # Only a link between two hosts with fastdp has such a device.
+        links = [(host, other) for host in fast for other in variant.targets(host) if other in fast]
+        hosts = [host for host in hosts if any(host in link for link in links)]
     if kind in _ON_A_LINK:
-        links = [(host, other) for host in hosts for other in variant.targets(host) if other in free]
-        placements = links + [(other, host) for host, other in links]
-    elif kind in _ON_TWO_HOSTS:
-        placements = [(host, other) for host in hosts for other in hosts if other != host]
-    else:
-        placements = [(host, 0) for host in hosts]
-    return Fault(kind, *rng.choice(placements), rng.choice(_AMOUNTS.get(kind, (0,)))) if placements else None
+        links = [(host, other) for host in hosts for other in variant.targets(host)]
+        return links + [(other, host) for host, other in links]
+    if kind in _ON_TWO_HOSTS:
+        return [(host, other) for host in hosts for other in hosts if other != host]
+    return [(host, 0) for host in hosts]
 
 
 def _choose_actions(rng: random.Random, variant: Variant, faults: Sequence[Fault]) -> tuple[Action, ...]:
@@ -314,7 +357,7 @@ def _choose_actions(rng: random.Random, variant: Variant, faults: Sequence[Fault
     verbs = list(Verb)
     if any(fault.kind is Kind.RMPEER for fault in faults):
         # The addresses of a removed host are free for others, although this one will return with its containers.
-        verbs = [verb for verb in verbs if verb not in _ALLOCATING]
+        verbs = [verb for verb in verbs if verb not in ALLOCATING]
     actions = []
     for _ in range(rng.randint(1, 3)):
         verb = rng.choice(verbs)

@@ -16,7 +16,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from lab.chaos.delivery import Endpoint, Probe, Traffic, find_completion
+from lab.chaos.delivery import BROADCAST, TICK_S, Endpoint, Probe, Traffic, find_completion
 from lab.router import socket_in
 
 FULL_MTU = 1376
@@ -24,14 +24,13 @@ FULL_MTU = 1376
 GROUPS = range(4)
 _PORT = 7000
 _SMALL_SIZE = 100
-_TICK_S = 0.05
 _TICKS_PER_FLOOD, _TICKS_PER_ROUND = 4, 6
 _NUMBER = struct.Struct(">Q")
-_BROADCAST = "255.255.255.255"
+_TIMESPEC = struct.Struct("ll")
 _BUFFER_BYTES = 4 << 20
 # Source: ip(7), ipv6(7), socket(7).
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_WANT, _PMTUDISC_PROBE = 10, 23, 1, 3
-_SO_SNDBUFFORCE, _SO_RCVBUFFORCE, _SO_BINDTOIFINDEX = 32, 33, 62
+_SO_SNDBUFFORCE, _SO_RCVBUFFORCE, _SO_TIMESTAMPNS, _SO_BINDTOIFINDEX = 32, 33, 35, 62
 
 
 class Prober:
@@ -49,6 +48,7 @@ class Prober:
         self._sending_rounds = False
         self._may_fragment = False
         self._watched: Sequence[tuple[Endpoint, Endpoint]] = ()
+        self._broadcasters: Sequence[Endpoint] = ()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run_ticks, name="probes", daemon=True)
         self._thread.start()
@@ -99,9 +99,9 @@ class Prober:
 
     # --- measuring ---
 
-    def watch(self, pairs: Sequence[tuple[Endpoint, Endpoint]]) -> None:
-        """Send a unicast frame from the first to the second endpoint of each pair on every tick."""
-        self._watched = pairs
+    def watch(self, pairs: Sequence[tuple[Endpoint, Endpoint]], broadcasters: Sequence[Endpoint]) -> None:
+        """On every tick, send a unicast frame from the first to the second endpoint of each pair, and broadcasts."""
+        self._watched, self._broadcasters = pairs, broadcasters
 
     def begin_rounds(self, *, may_fragment: bool = False) -> None:
         """Send rounds until one is complete. `may_fragment`: senders obey the path MTU that ICMP has reported."""
@@ -142,20 +142,22 @@ class Prober:
                 if self._sending_rounds and (tick % _TICKS_PER_ROUND == 0 or not self._rounds):
                     self._send_round()
             # Sleeping first lets one wake-up read all frames of a tick.
-            if self._closing.wait(_TICK_S):
+            if self._closing.wait(TICK_S):
                 return
             with self._lock:
                 self._receive_probes()
 
     def _receive_probes(self) -> None:
-        now = time.monotonic()
+        # The kernel's timestamps show a delay as short as the hold-down, which our ticks would hide.
+        epoch = time.time() - time.monotonic()
         for descriptor, _ in self._poll.poll(0):
             endpoint, sock = self._by_descriptor[descriptor]
             with contextlib.suppress(BlockingIOError):
                 while True:
-                    probe = self._probes.get(_NUMBER.unpack(sock.recv(_NUMBER.size))[0])
-                    if probe is not None:
-                        probe.arrivals.setdefault(endpoint, []).append(now)
+                    number, [(_, _, timestamp)], _, _ = sock.recvmsg(_NUMBER.size, socket.CMSG_SPACE(_TIMESPEC.size))
+                    if (probe := self._probes.get(_NUMBER.unpack(number)[0])) is not None:
+                        seconds, nanoseconds = _TIMESPEC.unpack(timestamp)
+                        probe.arrivals.setdefault(endpoint, []).append(seconds + nanoseconds / 1e9 - epoch)
 
     def _send_stream(self, tick: int) -> None:
         endpoints = list(self._sockets)
@@ -165,6 +167,8 @@ class Prober:
             pairs.append((sender, receiver))
         for sender, receiver in pairs:
             self._send_unicast(sender, receiver, Traffic.IPV6 if tick % 2 else Traffic.IPV4, _SMALL_SIZE)
+        for sender in self._broadcasters:
+            self._send_flood(sender, BROADCAST, GROUPS[0])
         if tick % _TICKS_PER_FLOOD == 0:
             for sender in self._choose_flood_senders():
                 self._send_flood(sender, *self._random.choice(_FLOODS))
@@ -191,7 +195,7 @@ class Prober:
         return list({endpoint.host: endpoint for endpoint in shuffled}.values())
 
     def _send_unicast(self, sender: Endpoint, receiver: Endpoint, traffic: Traffic, size: int) -> Probe:
-        destination = receiver.address6 if traffic is Traffic.IPV6 else receiver.address
+        destination = receiver.find_address(traffic)
         return self._send_probe(Probe(traffic, sender, destination, size, (receiver,), time.monotonic()))
 
     def _send_flood(self, sender: Endpoint, destination: str, group: int) -> Probe:
@@ -213,7 +217,9 @@ def _group_addresses(group: int) -> tuple[str, str]:
 
 
 # Destinations, and the group whose members must receive each.
-_FLOODS = [(_BROADCAST, GROUPS[0]), *((address, group) for group in GROUPS for address in _group_addresses(group))]
+_FLOODS = [(BROADCAST, GROUPS[0]), *((address, group) for group in GROUPS for address in _group_addresses(group))]
+# No container leaves the first group, so none can miss these floods by leaving.
+FLOODS_TO_ALL = frozenset(destination for destination, group in _FLOODS if group == GROUPS[0])
 
 
 def _open_socket(namespace: str, family: int) -> socket.socket:
@@ -221,6 +227,7 @@ def _open_socket(namespace: str, family: int) -> socket.socket:
     sock.setblocking(False)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"ethwe")
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+    sock.setsockopt(socket.SOL_SOCKET, _SO_TIMESTAMPNS, 1)
     sock.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _BUFFER_BYTES)
     # Datagrams that wait for an unreachable neighbour must not block those to the others.
     sock.setsockopt(socket.SOL_SOCKET, _SO_SNDBUFFORCE, _BUFFER_BYTES)

@@ -11,35 +11,33 @@ import json
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 
-from lab.chaos import checks, delivery, doctor, exemptions
+from lab.chaos import checks, doctor, exemptions, fast_paths
 from lab.chaos.checks import Snapshot
 from lab.chaos.cluster import Cluster, Programs
-from lab.chaos.delivery import Endpoint, Traffic
+from lab.chaos.delivery import Traffic
 from lab.chaos.faults import INJECTORS, Phases, Site, UnavailableError
+from lab.chaos.flows import Flows
+from lab.chaos.frames import HEALING_LIMIT_S, Expectation, Judge, Timeline, derive_expectation
 from lab.chaos.inspection import Inspector
-from lab.chaos.plan import ONLY_THE_PROCESS, PATH_MTU, Fault, Kind, Plan, Release, Step, Topology
+from lab.chaos.plan import PATH_MTU, Fault, Kind, Plan, Release, Step
 from lab.chaos.probes import Prober
+from lab.chaos.services import Services
+from lab.chaos.starvation import Limit, Sampler, Starvation
 from lab.chaos.summary import Outcome
 from lab.chaos.workload import Workload
-from lab.net import LabError, load_factor
+from lab.net import LabError
 
 Check = Callable[[Snapshot], Iterable[str]]
-_FRAMES_LIMIT_S = 5.0
 # Gossip repairs a lost message within 30 s, and a larger path MTU is found within 60 s. Agreement follows both.
 _STATE_LIMIT_S, _PATHS_LIMIT_S, _AGREE_LIMIT_S = 45.0, 60.0, 75.0
 _DOCTOR_LIMIT_S = 20.0
-# Far below the 60 s after which a silent connection times out.
-_DETOUR_LIMIT_S = 15.0
-# Load delays the routers' work but not their timers, so strict limits grow by a margin, not by a factor.
-_LOAD_MARGIN_S = 5.0
+# Direct routing waits up to 8 s after a failed round of probes.
+_FAST_PATHS_LIMIT_S = 15.0
 # A check that takes longer is shown with what it waited for.
 _SLOW_S = 15.0
-# The time from a topology change until the data paths have the new routes.
-_ROUTES_S = 1.0
-# The time in which a router attaches the deleted programs of its VXLAN device again.
-_REPAIR_S = 0.15
 _TRANSIT_S = 2.0
 _POLL_S = 0.5
 _STEPS_PER_BACKUP = 5
@@ -47,18 +45,23 @@ _NO_ANSWER = (LabError, OSError, http.client.HTTPException)
 
 
 class Runner:
-    """Runs a plan against a mesh. With `strict`, the time limit for frames does not grow with the machine's load."""
+    """Runs a plan against a mesh. With `strict`, an overloaded machine excuses no missed time limit."""
 
     def __init__(self, plan: Plan, programs: Programs, directory: Path, *, strict: bool) -> None:
         self._plan = plan
         self._directory = directory
-        self._strict = strict
         self._cluster = Cluster(plan.variant, programs, directory)
         self._prober = Prober(plan.seed)
-        self._workload = Workload(self._cluster, self._prober)
+        self._services = Services(self._cluster)
+        self._flows = Flows(plan.seed, self._services.find_address)
+        self._workload = Workload(self._cluster, self._prober, self._flows)
+        self._sampler = Sampler(self._cluster.list_pids)
+        self._starvation = Starvation(0.0) if strict else self._sampler.starvation
         self._inspector = Inspector(self._cluster, self._workload)
         self._snapshot: Snapshot | None = None
-        self._past_faults: list[Fault] = []
+        # When each fault was last healed.
+        self._past_faults: dict[Fault, float] = {}
+        self._counts: fast_paths.Counts = {}
         self._storm_drops = 0
         # The hosts that have used fastdp at some time during the present step.
         self._fastdp: set[int] = set()
@@ -72,14 +75,16 @@ class Runner:
         try:
             for step in (Step(0, (), 0, ()), *self._plan.steps):
                 print(step, flush=True)
-                outcome = Outcome(step)
+                outcome, began = Outcome(step), time.monotonic()
                 is_last = step.number == len(self._plan.steps) or time.monotonic() >= deadline
                 try:
                     self._execute_step(step, outcome, is_last=is_last)
                 except _NO_ANSWER as error:
                     outcome.record("commands", [f"{type(error).__name__}: {error}"])
                 outcome.record("logs", list(self._inspector.check_logs()))
-                if outcome.violations:
+                ended = time.monotonic()
+                outcome.starved = self._starvation.measure(began, ended) / (ended - began)
+                if outcome.violations or outcome.undecided:
                     self._save_evidence(outcome)
                 yield outcome
                 if is_last:
@@ -90,6 +95,8 @@ class Runner:
                     return
         finally:
             self._prober.close()
+            self._flows.close()
+            self._sampler.close()
             self._cluster.stop_all()
 
     def _execute_step(self, step: Step, outcome: Outcome, *, is_last: bool) -> None:
@@ -97,49 +104,66 @@ class Runner:
             for node in self._cluster.nodes.values():
                 node.back_up_state()
         self._fastdp = set(filter(self._snapshot.has_fastdp, self._cluster.nodes)) if self._snapshot else set()
-        protected = self._choose_protected_pairs(step)
-        self._prober.watch(protected)
+        expectation, timeline = self._derive_expectation(step), Timeline(time.monotonic())
+        self._prober.watch(list(expectation.protected), expectation.broadcasters)
         self._mark_logs(f"{step}")
-        faults = [(fault, INJECTORS[fault.kind](Site(fault, self._cluster, self._workload))) for fault in step.faults]
+        sites = [Site(fault, self._cluster, self._workload, self._services) for fault in step.faults]
+        faults = [(site.fault, INJECTORS[site.fault.kind](site)) for site in sites]
         self._advance_faults(faults, outcome)
-        started = time.monotonic()
-        for index, action in enumerate(step.actions, 1):
-            _sleep_until(started + step.seconds * index / (len(step.actions) + 1))
-            self._workload.perform(action)
-        _sleep_until(started + step.seconds)
+        self._perform_actions(step)
         if not step.number:
             self._cluster.start_all()
         elif not outcome.unavailable:
             outcome.record("doctor", list(doctor.check_symptom(self._cluster, step)))
-        if step.is_survivable(self._plan.variant):
-            self._check_detours(outcome)
-        self._advance_faults(faults, outcome)
+        if seconds := step.find_detour_limit(self._plan.variant):
+            timeline.detoured = self._check_detours(outcome, seconds)
+        timeline.healings = self._advance_faults(faults, outcome)
         if not step.number:
             self._replenish_containers(2)
         self._cluster.redial_from_older_routers()
-        healed = time.monotonic()
+        timeline.healed = time.monotonic()
         self._prober.begin_rounds(may_fragment=bool(step.kinds & PATH_MTU))
         self._mark_logs("healed")
-        self._past_faults += step.faults
+        self._past_faults |= dict.fromkeys(step.faults, timeline.healed)
         for fault in step.faults:
             self._workload.extend_grace(fault.host)
         self._advance_faults(faults, outcome)
         self._workload.repeat_failed_requests()
         self._replenish_containers(1)
-        self._check_state(outcome, healed)
+        self._check_state(outcome, timeline.healed)
         if math.inf not in outcome.times.values():
-            self._check_doctor(outcome, on_all_hosts=is_last)
-        self._check_frames(outcome, healed, protected)
+            self._open_flows(outcome)
+            self._check_doctor(outcome, timeline.healed, on_all_hosts=is_last)
+        self._check_frames(outcome, expectation, timeline)
+        if math.inf not in outcome.times.values():
+            self._check_fast_paths(outcome)
         outcome.record("leases", self._workload.conflicts)
         self._workload.conflicts = []
 
-    def _advance_faults(self, faults: list[tuple[Fault, Phases]], outcome: Outcome) -> None:
-        """Run the next phase of each fault."""
+    def _derive_expectation(self, step: Step) -> Expectation:
+        if self._snapshot is None:
+            return Expectation()
+        links = {host: self._snapshot.list_links(host) for host in self._cluster.nodes}
+        return derive_expectation(self._plan.variant, step, self._workload.list_lasting(), links, self._fastdp)
+
+    def _advance_faults(self, faults: list[tuple[Fault, Phases]], outcome: Outcome) -> dict[Fault, tuple[float, float]]:
+        """Run the next phase of each fault, and return when each began and ended."""
+        times = {}
         for fault, phases in faults:
+            began = time.monotonic()
             try:
                 next(phases, None)
             except UnavailableError as error:
                 outcome.unavailable[fault.kind] = str(error)
+            times[fault] = began, time.monotonic()
+        return times
+
+    def _perform_actions(self, step: Step) -> None:
+        started = time.monotonic()
+        for index, action in enumerate(step.actions, 1):
+            _sleep_until(started + step.seconds * index / (len(step.actions) + 1))
+            self._workload.perform(action)
+        _sleep_until(started + step.seconds)
 
     def _replenish_containers(self, minimum: int) -> None:
         for host in self._cluster.nodes:
@@ -147,34 +171,47 @@ class Runner:
                 if self._workload.attach(host, timeout=_STATE_LIMIT_S) is None:
                     raise LabError(f"host {host} allocates no address")
 
-    def _choose_protected_pairs(self, step: Step) -> list[tuple[Endpoint, Endpoint]]:
-        """Choose pairs that must lose no unicast frame, because only the kernel forwards it through the faulty host."""
-        snapshot, variant = self._snapshot, self._plan.variant
-        if snapshot is None or not step.kinds <= ONLY_THE_PROCESS:
-            return []
-        current = [host for host in variant.hosts if variant.release(host) is Release.CURRENT]
-        fast = set(filter(snapshot.has_fastdp, current))
-        pairs: list[tuple[Endpoint, Endpoint]] = []
-        for one, other in itertools.permutations(sorted(fast), 2):
-            in_chain = variant.topology is Topology.CHAIN
-            path = set(range(min(one, other), max(one, other) + 1)) if in_chain else {one, other}
-            known = in_chain or other in snapshot.list_links(one)
-            if known and path <= fast and any(fault.host in path for fault in step.faults):
-                pairs.append((self._workload.list_containers(one)[0], self._workload.list_containers(other)[0]))
-        return pairs
+    def _open_flows(self, outcome: Outcome) -> None:
+        lasting = self._workload.list_lasting()
+        self._services.set_endpoints(lasting)
+        if self._services.problem:
+            outcome.unavailable["flows through a Service"] = self._services.problem
+        outcome.record("flows", list(self._flows.connect(list(lasting.values()))))
 
     # --- checks ---
 
-    def _extend_limit(self, seconds: float) -> float:
-        return seconds + (_LOAD_MARGIN_S if self._strict else seconds) * (load_factor() - 1)
+    def _await_check(
+        self, outcome: Outcome, name: str, check: Callable[[], Iterable[str]], limit: Limit, poll_s: float = 0.1
+    ) -> bool:
+        """Repeat a check until it holds or its limit is decided, and record the result. Returns whether it holds."""
+        while True:
+            began = time.monotonic()
+            if not (lines := list(check())):
+                return True
+            if limit.is_decided(began):
+                outcome.record_delay(name, lines, limit, began)
+                return False
+            if not limit.is_met(began):
+                outcome.undecided[name] = lines
+            time.sleep(poll_s)
 
-    def _check_detours(self, outcome: Outcome) -> None:
-        """Check, before the healing, that every pair and every flood gets around the fault."""
-        begun = time.monotonic()
+    def _await_round(self, outcome: Outcome, name: str, start: float, seconds: float) -> dict[Traffic, float]:
+        """Wait for a complete round, and return when each class of frames had one."""
+
+        def list_incomplete() -> list[str]:
+            completions = self._prober.find_completions()
+            return [f"{traffic}: no complete round" for traffic in Traffic if completions[traffic] == math.inf]
+
+        self._await_check(outcome, name, list_incomplete, Limit(self._starvation, start, seconds))
+        self._prober.end_rounds()
+        return self._prober.find_completions()
+
+    def _check_detours(self, outcome: Outcome, seconds: float) -> float:
+        """Check, before the healing, that every pair and every flood gets around the fault. Returns when they have."""
         self._prober.begin_rounds()
-        completions = self._await_round(begun + self._extend_limit(_DETOUR_LIMIT_S))
-        incomplete = [traffic for traffic, completed in completions.items() if completed == math.inf]
-        outcome.record("detours", [f"{traffic}: no complete round while the fault lasted" for traffic in incomplete])
+        # A container that was attached during the fault may have to repeat its ARP request.
+        completions = self._await_round(outcome, "detours", time.monotonic(), max(seconds, HEALING_LIMIT_S))
+        return math.inf if math.inf in completions.values() else time.monotonic()
 
     def _check_state(self, outcome: Outcome, healed: float) -> None:
         inspector = self._inspector
@@ -197,19 +234,21 @@ class Runner:
         for polls in itertools.count():
             self._snapshot = snapshot = inspector.take_snapshot()
             self._fastdp.update(filter(snapshot.has_fastdp, snapshot.reports))
-            elapsed = time.monotonic() - healed
+            now = time.monotonic()
+            elapsed = now - healed
             if "names" not in outcome.violations:
                 outcome.record("names", list(checks.find_outliving_names(snapshot)))
-            for name, (check, limit) in list(pending.items()):
+            for name, (check, seconds) in list(pending.items()):
                 # While links are missing, these checks are expensive or hold vacuously.
                 if name in ("paths", "agree", "kernel objects", "resources") and "links" in pending:
                     continue
                 lines = list(check(snapshot))
                 if lines and elapsed > _SLOW_S:
                     outcome.awaited[name] = lines[0]
-                if not lines or elapsed > self._extend_limit(limit):
+                limit = Limit(self._starvation, healed, seconds)
+                if not lines or limit.is_decided(now):
                     outcome.times[name] = math.inf if lines else elapsed
-                    outcome.record(name, lines)
+                    outcome.record_delay(name, lines or [f"it took {elapsed:.1f} s"], limit, now)
                     del pending[name]
             if not pending:
                 return
@@ -222,66 +261,78 @@ class Runner:
                 self._workload.remove_names(container)
                 outcome.exempt[reason] += 1
 
-    def _check_doctor(self, outcome: Outcome, *, on_all_hosts: bool) -> None:
+    def _check_doctor(self, outcome: Outcome, healed: float, *, on_all_hosts: bool) -> None:
         """Check the faulty hosts and one more in turn, since the command takes 0.5 s."""
         step, nodes = outcome.step, self._cluster.nodes
         hosts = {fault.host for fault in step.faults} | {step.number % len(nodes) + 1}
-        deadline = time.monotonic() + self._extend_limit(_DOCTOR_LIMIT_S)
-        for host in nodes if on_all_hosts else sorted(hosts):
-            while nodes[host].release is Release.CURRENT:
-                orphans = nodes[host].list_allocations().keys() & {container.name for container in self._workload.ended}
-                past = [fault for fault in self._past_faults if fault.host == host]
-                findings = doctor.list_findings(nodes[host])
-                had_loss = any(fault.kind is Kind.LOSS for fault in self._past_faults)
-                findings = doctor.select_false_findings(findings, past, has_orphans=bool(orphans), had_loss=had_loss)
-                if not findings or time.monotonic() > deadline + doctor.allow_for_damping(findings):
-                    outcome.record("doctor", [f"host {host} reports: {finding}" for finding in findings])
-                    break
-                outcome.awaited["doctor"] = f"host {host} reports: {findings[0]}"
-                time.sleep(4 * _POLL_S)
+        limit = Limit(self._starvation, time.monotonic(), _DOCTOR_LIMIT_S)
+        damping = Limit(self._starvation, healed, HEALING_LIMIT_S + doctor.MAX_DAMPING_S)
 
-    def _check_frames(self, outcome: Outcome, healed: float, protected: list[tuple[Endpoint, Endpoint]]) -> None:
-        completions = self._await_round(healed + self._extend_limit(_STATE_LIMIT_S))
+        def list_findings(host: int) -> list[str]:
+            while (findings := self._list_false_findings(host)) and doctor.reports_only_damping(findings):
+                outcome.awaited["doctor"] = f"host {host} reports: {findings[0]}"
+                if damping.is_decided(time.monotonic()):
+                    break
+                time.sleep(4 * _POLL_S)
+            return [f"host {host} reports: {finding}" for finding in findings]
+
+        for host in nodes if on_all_hosts else sorted(hosts):
+            if nodes[host].release is Release.CURRENT:
+                self._await_check(outcome, "doctor", partial(list_findings, host), limit, 4 * _POLL_S)
+
+    def _list_false_findings(self, host: int) -> list[str]:
+        node, since = self._cluster.nodes[host], time.monotonic() - doctor.LOSS_MEMORY_S
+        orphans = node.list_allocations().keys() & {container.name for container in self._workload.ended}
+        past = [fault for fault in self._past_faults if fault.host == host]
+        lossy = {
+            fault.host for fault, healed in self._past_faults.items() if fault.kind is Kind.LOSS and healed > since
+        }
+        peers = self._cluster.nodes.keys() if host in lossy else lossy
+        findings = doctor.list_findings(node)
+        return doctor.select_false_findings(findings, past, has_orphans=bool(orphans), lossy_peers=peers)
+
+    def _check_frames(self, outcome: Outcome, expectation: Expectation, timeline: Timeline) -> None:
+        completions = self._await_round(outcome, "rounds", timeline.healed, _STATE_LIMIT_S)
         # Now that the state has settled, frames must pass at the full MTU without exception.
-        settled = time.monotonic()
+        timeline.settled = settled = time.monotonic()
         self._prober.begin_rounds()
-        last = self._await_round(settled + _FRAMES_LIMIT_S * load_factor())
+        last = self._await_round(outcome, "rounds", settled, HEALING_LIMIT_S)
         until = time.monotonic()
-        while not self._prober.has_arrived(settled, until) and time.monotonic() < until + _TRANSIT_S * load_factor():
+        # TCP's backoff can delay its next attempt for as long as it has failed.
+        limit = Limit(self._starvation, until, HEALING_LIMIT_S + until - timeline.began)
+        if not self._await_check(outcome, "flows", partial(self._flows.list_stalled, until), limit):
+            self._flows.list_stalled(until, close=True)
+        outcome.record("flows", self._flows.take_failures())
+        transit = Limit(self._starvation, until, _TRANSIT_S)
+        while not self._prober.has_arrived(settled, until) and not transit.is_decided(time.monotonic()):
             time.sleep(0.1)
-        record, variant = self._prober.take_record(until), self._plan.variant
-        limit = _FRAMES_LIMIT_S * (1.0 if self._strict else load_factor())
-        losses = list(delivery.find_losses(record))
+        record = self._prober.take_record(until) + self._flows.take_record(until)
+        judge = Judge(self._plan.variant, expectation, timeline, self._starvation, outcome)
         for traffic in Traffic:
-            late = [loss for loss in losses if loss.probe.traffic is traffic and loss.probe.sent > healed]
-            late.sort(key=lambda loss: -delivery.measure_delay(loss, healed))
-            delays = [completions[traffic] - healed, *(delivery.measure_delay(loss, healed) for loss in late[:1])]
-            outcome.times[traffic] = math.inf if last[traffic] == math.inf else max(delays)
-            if outcome.times[traffic] > limit:
-                lines = [loss.describe(healed) for loss in late if delivery.measure_delay(loss, healed) > limit]
-                outcome.record(traffic, lines or [f"the first complete round took {outcome.times[traffic]:.1f} s"])
-        lost = [loss for loss in losses if loss.probe.traffic is not Traffic.FLOODS]
-        lost = [loss for loss in lost if (loss.probe.sender, loss.receiver) in protected]
-        outcome.record("unicast without a router", [loss.describe(healed) for loss in lost])
-        linked = min(settled, healed + outcome.times["links"] + _ROUTES_S * load_factor())
-        faults, repair_s = outcome.step.faults, _REPAIR_S * load_factor()
-        for duplicate in sorted(delivery.find_duplicates(record), key=lambda duplicate: -duplicate.copies):
-            unicast = duplicate.probe.traffic is not Traffic.FLOODS
-            in_kernel = unicast and (duplicate.probe.sender, duplicate.receiver) in protected
-            reason = exemptions.excuse_duplicate(variant, duplicate, linked, self._fastdp, protected=in_kernel)
-            if reason := reason or exemptions.excuse_unchecked_copy(variant, duplicate, faults, healed, repair_s):
-                outcome.exempt[reason] += 1
+            if math.inf in (completions[traffic], last[traffic]):
+                outcome.times[traffic] = math.inf
+                outcome.awaited[traffic] = judge.describe_last_loss(record, traffic)
             else:
-                outcome.record("duplicates", [duplicate.describe(healed)])
+                judge.check_healing(record, traffic, completions[traffic])
+        judge.check_losses(record)
+        judge.check_copies(record, self._fastdp)
         before, self._storm_drops = self._storm_drops, self._cluster.switch.count_storm_drops()
         if self._storm_drops > before:
             outcome.record("storms", [f"{self._storm_drops - before} packets exceeded the underlay's rate limit"])
 
-    def _await_round(self, deadline: float) -> dict[Traffic, float]:
-        while math.inf in (completions := self._prober.find_completions()).values() and time.monotonic() < deadline:
-            time.sleep(0.1)
-        self._prober.end_rounds()
-        return completions
+    def _check_fast_paths(self, outcome: Outcome) -> None:
+        snapshot, before = self._snapshot, self._counts
+        assert snapshot is not None
+
+        def check_use() -> Iterator[str]:
+            hosts = filter(snapshot.has_fastdp, snapshot.reports)
+            self._counts = fast_paths.read_counts({host: self._cluster.nodes[host].report() for host in hosts})
+            return fast_paths.check_use(snapshot, self._counts)
+
+        limit = Limit(self._starvation, time.monotonic(), _FAST_PATHS_LIMIT_S)
+        self._await_check(outcome, "fast paths", check_use, limit, _POLL_S)
+        for (_, path), packets in fast_paths.count_carried(before, self._counts).items():
+            outcome.carried[path] += packets
 
     # --- after a violation ---
 
@@ -293,7 +344,8 @@ class Runner:
 
     def _save_evidence(self, outcome: Outcome) -> None:
         name = f"step{outcome.step.number}"
-        lines = [f"{check}: {line}\n" for check, violations in outcome.violations.items() for line in violations]
+        failed = (*outcome.violations.items(), *outcome.undecided.items())
+        lines = [f"{check}: {line}\n" for check, deviations in failed for line in deviations]
         (self._directory / f"{name}-violations.txt").write_text("".join(lines))
         for node in self._cluster.nodes.values():
             with contextlib.suppress(*_NO_ANSWER):
@@ -302,7 +354,7 @@ class Runner:
     def _restart_mesh(self) -> bool:
         """Restart all routers, so that one lasting defect does not fail all later steps. Returns whether it helped."""
         print("    restarting all routers", flush=True)
-        outcome = Outcome(Step(0, (), 0, ()))
+        outcome, began = Outcome(Step(0, (), 0, ())), time.monotonic()
         try:
             self._cluster.stop_all()
             self._cluster.start_all()
@@ -312,7 +364,7 @@ class Runner:
             healed = time.monotonic()
             self._prober.begin_rounds()
             self._check_state(outcome, healed)
-            self._check_frames(outcome, healed, [])
+            self._check_frames(outcome, Expectation(), Timeline(began, healed=healed))
         except _NO_ANSWER:
             return False
         return math.inf not in outcome.times.values()

@@ -11,12 +11,14 @@ from ipaddress import IPv4Address, IPv6Address
 
 from lab.chaos.cluster import PREFIX6, Cluster
 from lab.chaos.delivery import Endpoint
-from lab.chaos.plan import Action, Release, Verb
+from lab.chaos.flows import Flows
+from lab.chaos.plan import ALLOCATING, Action, Release, Verb
 from lab.chaos.probes import GROUPS, Prober
 from lab.net import LabError, attach_veth, run
 from lab.router import RANGE
 
 _MAX_PER_HOST = 3
+_REMOVING = frozenset((Verb.DETACH, Verb.END, Verb.MOVE, Verb.REPLACE))
 # During a fault an allocation may have to wait for an unreachable peer, so it has this timeout.
 _ALLOCATION_TIMEOUT_S = 2.0
 _PREFIX_LENGTH, _PREFIX_LENGTH6 = RANGE.partition("/")[2], 96 + int(RANGE.partition("/")[2])
@@ -37,9 +39,10 @@ class Workload:
     `conflicts` has a line for each allocated address that was already in use by another container.
     """
 
-    def __init__(self, cluster: Cluster, prober: Prober) -> None:
+    def __init__(self, cluster: Cluster, prober: Prober, flows: Flows) -> None:
         self._cluster = cluster
         self._prober = prober
+        self._flows = flows
         self._numbers = itertools.count(1)
         self._failed_requests: list[tuple[int, str, str]] = []
         self.living: list[Container] = []
@@ -50,16 +53,21 @@ class Workload:
         """The living containers of a host, the oldest first."""
         return [container for container in self.living if container.host == host]
 
+    def list_lasting(self) -> dict[int, Container]:
+        """The oldest container of each host. It has the long-lived flows, and only a reboot ends it."""
+        return {host: containers[0] for host in self._cluster.nodes if (containers := self.list_containers(host))}
+
     def perform(self, action: Action) -> None:
-        """Carry out an action, or its nearest substitute that leaves a host one to three containers."""
+        """Carry out an action, or its nearest substitute that leaves a host its oldest container and up to two more."""
         verb, containers = action.verb, self.list_containers(action.host)
         if not containers:
             return
-        chosen = containers[action.choice % len(containers)]
-        if verb in (Verb.DETACH, Verb.END, Verb.MOVE) and len(containers) == 1:
-            verb = Verb.GROUP
+        if verb in _REMOVING and len(containers) == 1:
+            verb = Verb.ATTACH if verb in ALLOCATING else Verb.GROUP
         elif verb is Verb.ATTACH and len(containers) >= _MAX_PER_HOST:
             verb = Verb.DETACH
+        candidates = containers[1:] if verb in _REMOVING else containers
+        chosen = candidates[action.choice % len(candidates)]
         match verb:
             case Verb.ATTACH:
                 self.attach(action.host)
@@ -117,6 +125,7 @@ class Workload:
     def end(self, container: Container) -> None:
         """End a container without notice to its router."""
         self._prober.remove(container)
+        self._flows.remove(container)
         self.living.remove(container)
         self.ended.append(container)
         run("ip", "netns", "del", container.name)

@@ -1,21 +1,30 @@
 """script/chaos: its plans are reproducible, its checks can fail, and fixed seeds end without a violation."""
 
 import math
+import os
+import random
 import re
+import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from lab.chaos import checks, delivery, doctor, exemptions
-from lab.chaos.delivery import Delivery, Probe, Traffic
+from lab.chaos import checks, delivery, doctor, exemptions, fast_paths
+from lab.chaos.delivery import BROADCAST, Delivery, Endpoint, Probe, Traffic
+from lab.chaos.fast_paths import FastPath
 from lab.chaos.faults import INJECTORS
+from lab.chaos.flows import BrokenFlowError, Datagrams, Stream
+from lab.chaos.frames import Judge, Timeline, derive_expectation
 from lab.chaos.plan import ROUTER_AWAY, Fault, Kind, Options, Release, Step, Topology, Variant, Verb, make_plan
-from lab.chaos.summary import Outcome, format_summary
+from lab.chaos.starvation import Limit, Starvation
+from lab.chaos.summary import Outcome, Verdict, format_summary
 from lab.chaos.workload import Container
+from lab.net import load_factor
 from lab.router import peer_name
 
 ROOT = Path(__file__).parents[2]
@@ -73,7 +82,27 @@ def test_plans_send_no_command_to_a_router_that_is_away() -> None:
     ],
 )
 def test_detours_are_required_only_where_one_exists(kinds: list[Kind], variant: Variant, expected: bool) -> None:
-    assert Step(1, tuple(Fault(kind, 1) for kind in kinds), 1, ()).is_survivable(variant) == expected
+    assert bool(Step(1, tuple(Fault(kind, 1) for kind in kinds), 1, ()).find_detour_limit(variant)) == expected
+
+
+def test_two_faults_can_hit_one_host_unless_both_restart_its_router():
+    pairs = [step.faults for seed in range(40) for step in make_plan(seed, Options(steps=200)).steps]
+    shared = [{fault.kind for fault in pair} for pair in pairs if len(pair) == 2 and pair[0].host == pair[1].host]
+    assert len(shared) > len(pairs) / 6
+    assert {Kind.KILL, Kind.DISK_FULL} in shared and {Kind.KILL, Kind.CUT_LINK} in shared
+    assert not any(kinds <= ROUTER_AWAY for kinds in shared)
+
+
+@pytest.mark.parametrize(
+    ("options", "modes"),
+    [
+        ("", "flow cache on, direct routing off"),
+        ("--flow-cache auto --direct-routing routed", "flow cache auto, direct routing routed"),
+    ],
+)
+def test_options_set_the_modes_of_the_fast_paths(options, modes, monkeypatch):
+    monkeypatch.delenv("WEAVE_TEST_OFFLOAD", raising=False)
+    assert modes in run_chaos("--seed", "1", "--plan", *options.split()).stdout
 
 
 def test_kinds_that_do_not_apply_are_refused() -> None:
@@ -134,18 +163,166 @@ def test_unicast_copies_are_excused_only_beside_older_routers_before_the_mesh_ha
 
 
 def test_copies_are_excused_only_while_the_receivers_programs_are_being_restored() -> None:
-    trio, flood = replace(PAIR, releases=(Release.CURRENT,) * 3), make_flood()
-    restart, removal = Fault(Kind.STOP, 1), Fault(Kind.REMOVE_QDISC, JOB.host)
+    trio = replace(PAIR, releases=(Release.CURRENT,) * 3)
+    restart, removal = Fault(Kind.STOP, 1), {Fault(Kind.REMOVE_QDISC, JOB.host): (10.0, 10.02)}
 
-    def is_excused(faults=(restart, removal), copies=2, after=0.1):
-        return exemptions.excuse_unchecked_copy(trio, Delivery(flood, JOB, copies), faults, flood.sent - after, 0.15)
+    def is_excused(arrival, copies=2, second=restart, removal=removal):
+        healings = removal | ({second: (10.02, 11.0)} if second else {})
+        return exemptions.excuse_unchecked_copy(trio, Delivery(make_flood(arrival), JOB, copies), healings)
 
-    assert is_excused()
-    assert not is_excused(after=0.2)
-    assert not is_excused(after=-0.2)
-    assert not is_excused(copies=3)
-    assert not is_excused(faults=[removal])
-    assert not is_excused(faults=[restart, Fault(Kind.REMOVE_QDISC, 3)])
+    assert is_excused(10.1)
+    assert not is_excused(10.2)
+    assert not is_excused(9.99)
+    assert not is_excused(10.1, copies=3)
+    assert not is_excused(10.1, second=None)
+    assert not is_excused(10.1, removal={Fault(Kind.REMOVE_QDISC, 3): (10.0, 10.02)})
+    assert is_excused(11.1, second=Fault(Kind.STOP, JOB.host)), "only a running router restores them"
+
+
+# --- frames of a step that begins at 10 s, has its detour at 13 s, and is healed at 14 s ---
+
+MESH = Variant(Topology.FULL, 0, False, (Release.CURRENT,) * 5, frozenset(range(1, 5)))
+LASTING = {host: Endpoint(f"c{host}", host, f"10.32.0.{host}", f"fd00::{host}") for host in MESH.hosts}
+CUT = Fault(Kind.CUT_LINK, 1, 2)
+
+
+def make_starvation(share):
+    starvation = Starvation(0.0)
+    for tenth in range(1, 400):
+        starvation.add_sample(tenth / 10, share / 10)
+    return starvation
+
+
+def make_probe(sender, receiver, sent, *delays, flood=False):
+    traffic, destination = (Traffic.FLOODS, BROADCAST) if flood else (Traffic.IPV4, LASTING[receiver].address)
+    arrivals = {LASTING[receiver]: [sent + delay for delay in delays]} if delays else {}
+    return Probe(traffic, LASTING[sender], destination, 100, (LASTING[receiver],), sent, arrivals, in_flow=not flood)
+
+
+def judge_record(record, fault=CUT, variant=MESH, starved=0.0):
+    step = Step(1, (fault,), 4, ())
+    expectation = derive_expectation(variant, step, LASTING, dict.fromkeys(MESH.hosts, MESH.hosts), MESH.fast)
+    outcome = Outcome(step, {"links": 1.0})
+    judge = Judge(variant, expectation, Timeline(10.0, 13.0, 14.0, 30.0), make_starvation(starved), outcome)
+    for traffic in Traffic:
+        judge.check_healing(record, traffic, 14.1)
+    judge.check_losses(record)
+    judge.check_copies(record, MESH.fast)
+    return outcome
+
+
+def lose_probes(count, start, interval, **options):
+    return [make_probe(1, 2, start + (index + 0.5) * interval, **options) for index in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("record", "violations"),
+    [
+        pytest.param([make_probe(3, 4, 11)], {"healthy hosts"}, id="healthy pair loses a datagram"),
+        pytest.param([make_probe(3, 5, 11, flood=True)], {"healthy hosts"}, id="healthy pair loses a flood"),
+        pytest.param(lose_probes(20, 10, 0.1), set(), id="detour in time"),
+        pytest.param(lose_probes(22, 10, 0.1), {"detours"}, id="late detour"),
+        pytest.param(lose_probes(8, 15, 0.05, flood=True), set(), id="floods lost at the return"),
+        pytest.param(lose_probes(10, 15, 0.05, flood=True), {"route changes"}, id="too many of them"),
+        pytest.param([make_probe(1, 2, 18.9)], set(), id="loss soon after the healing"),
+        pytest.param([make_probe(1, 2, 19.1)], {"IPv4"}, id="later loss"),
+        pytest.param([make_probe(1, 2, 15, 0, 0.06, flood=True)], set(), id="copy after the hold-down"),
+        pytest.param([make_probe(1, 2, 15, 0, 0.04, flood=True)], {"duplicates"}, id="copy within the hold-down"),
+        pytest.param([make_probe(1, 2, 15, 0, 0.06, 0.07, flood=True)], {"duplicates"}, id="two further copies"),
+        pytest.param([make_probe(1, 2, 17, 0, 0.06, flood=True)], {"duplicates"}, id="copy with stable routes"),
+        pytest.param([make_probe(3, 4, 15, 0, 0.06, flood=True)], {"duplicates"}, id="copy between healthy hosts"),
+        pytest.param([make_probe(1, 2, 15, 0, 0.06)], {"duplicates"}, id="copy of unicast"),
+    ],
+)
+def test_losses_and_copies_around_a_cut_link_are_bounded(record, violations):
+    assert judge_record(record).violations.keys() == violations
+
+
+@pytest.mark.parametrize(
+    ("topology", "sender", "receiver", "violations"),
+    [
+        (Topology.FULL, 1, 2, {"unicast without a router"}),
+        (Topology.FULL, 5, 2, set()),
+        (Topology.FULL, 1, 5, {"healthy hosts"}),
+        (Topology.CHAIN, 1, 5, set()),
+        (Topology.CHAIN, 1, 3, {"unicast without a router"}),
+        (Topology.CHAIN, 3, 5, {"healthy hosts"}),
+    ],
+)
+def test_killed_router_may_cost_only_frames_that_pass_it_on_sleeve(topology, sender, receiver, violations):
+    outcome = judge_record([make_probe(sender, receiver, 11)], Fault(Kind.KILL, 2), replace(MESH, topology=topology))
+    assert outcome.violations.keys() == violations
+
+
+# --- load ---
+
+
+@pytest.mark.parametrize(
+    ("lost", "starved", "verdict"),
+    [(20, 0.3, Verdict.PASSED), (25, 0.3, Verdict.NOT_RUN), (25, 0.1, Verdict.FAILED)],
+)
+def test_missed_limit_never_passes_and_fails_unless_starvation_explains_it(lost, starved, verdict):
+    assert judge_record(lose_probes(lost, 10, 0.1), starved=starved).verdict is verdict
+
+
+def test_overloaded_step_is_not_run_unless_it_has_a_violation():
+    outcome = Outcome(Step(1, (CUT,), 1, ()), starved=0.9)
+    assert outcome.verdict is Verdict.NOT_RUN and "not run: the machine is overloaded" in str(outcome)
+    outcome.record("flows", ["reset"])
+    assert outcome.verdict is Verdict.FAILED
+
+
+def test_waiting_ends_at_twice_the_limit_whatever_the_load():
+    limit = Limit(make_starvation(1.0), 10.0, 5.0)
+    assert not limit.is_decided(19.9)
+    assert limit.is_decided(20.1) and not limit.is_violated(20.1)
+
+
+def test_timeouts_stop_growing_with_the_load(monkeypatch):
+    monkeypatch.setattr(os, "getloadavg", lambda: (1e6, 0, 0))
+    assert load_factor() == 12
+
+
+# --- flows ---
+
+
+@pytest.mark.parametrize("fault", ["none", "changed byte", "repeated bytes", "end"])
+def test_stream_accepts_only_the_bytes_that_were_sent(fault):
+    (sender, path_in), (path_out, receiver) = socket.socketpair(), socket.socketpair()
+    with sender, path_in, path_out, receiver:
+        stream = Stream(sender, receiver)
+        stream.send(random.Random(1))
+        sent = path_in.recv(9000)
+        changed = sent[:-1] + bytes([sent[-1] ^ 1])
+        path_out.sendall({"none": sent, "changed byte": changed, "repeated bytes": sent + sent[:9], "end": b""}[fault])
+        path_out.shutdown(socket.SHUT_WR)
+        if fault == "none":
+            stream.receive()
+        else:
+            with pytest.raises(BrokenFlowError):
+                stream.receive()
+        assert (stream.delivered > -math.inf) == (fault == "none")
+
+
+def test_udp_flow_counts_copies_and_refuses_changed_or_untranslated_datagrams():
+    sockets = [socket.socket(type=socket.SOCK_DGRAM) for _ in range(3)]
+    with sockets[0] as sender, sockets[1] as receiver, sockets[2] as other:
+        for sock in sockets:
+            sock.bind(("127.0.0.1", 0))
+        flow = Datagrams((sender, receiver), (WEB, JOB), sender.getsockname(), receiver.getsockname())
+        flow.send(random.Random(1))
+        flow.receive()
+        [(probe, payload)] = flow.probes.values()
+        sender.sendto(payload, receiver.getsockname())
+        flow.receive()
+        assert [each.copies for each in delivery.find_duplicates([probe])] == [2]
+        for sock, datagram in ((sender, payload[:-1]), (other, payload)):
+            sock.sendto(datagram, receiver.getsockname())
+            with pytest.raises(BrokenFlowError):
+                flow.receive()
+
+
+# --- state ---
 
 
 def make_report(other: int) -> dict[str, Any]:
@@ -191,16 +368,46 @@ def test_doctor_may_keep_only_history_that_a_fault_explains() -> None:
     assert doctor.select_false_findings(findings, [Fault(Kind.REMOVE_VXLAN, 1)], has_orphans=False) == findings[1:]
 
 
-def test_doctor_may_report_loss_only_after_random_loss() -> None:
+def test_doctor_may_report_loss_only_on_a_link_that_had_random_loss() -> None:
     findings = ["the link to host1 loses 4% of its probes, there and back"]
-    assert doctor.select_false_findings(findings, [], has_orphans=False) == findings
-    assert doctor.select_false_findings(findings, [], has_orphans=False, had_loss=True) == []
+    assert doctor.select_false_findings(findings, [], has_orphans=False, lossy_peers=[2]) == findings
+    assert doctor.select_false_findings(findings, [], has_orphans=False, lossy_peers=[1]) == []
 
 
 def test_doctor_gets_more_time_only_if_flap_damping_explains_every_finding():
     damped = "the link to host1 uses TCP; UDP is answered again"
-    assert doctor.allow_for_damping([damped]) == 30
-    assert doctor.allow_for_damping([damped, "the clock of this host is 54 s ahead"]) == 0
+    assert doctor.reports_only_damping([damped])
+    assert not doctor.reports_only_damping([damped, "the clock of this host is 54 s ahead"])
+
+
+def make_fast_reports(hits, sent):
+    reports = {1: make_report(2), 2: make_report(1)}
+    for report in reports.values():
+        report["FlowCache"] = {"Mode": "on", "Counts": {"hits": hits}}
+        report["Router"]["Fastdp"] = {"DirectRouting": [{"Peer": "other", "Sent": sent}]}
+    return reports
+
+
+@pytest.mark.parametrize(
+    ("direct_routing", "hits", "sent", "deviation"),
+    [
+        ("auto", 6, 6, ""),
+        ("off", 6, 5, ""),
+        ("auto", 5, 6, "the flow cache of host 1 has carried nothing"),
+        ("auto", 6, 5, "direct routing of host 1 has carried nothing"),
+        ("off", 6, 6, "direct routing of host 1 is off, but"),
+    ],
+)
+def test_fast_path_must_carry_packets_exactly_if_it_is_on(direct_routing, hits, sent, deviation):
+    mesh = checks.Snapshot(replace(PAIR, direct_routing=direct_routing), make_fast_reports(5, 5), {}, {}, [], [])
+    lines = list(fast_paths.check_use(mesh, fast_paths.read_counts(make_fast_reports(hits, sent))))
+    assert lines[0].startswith(deviation) if deviation else not lines
+
+
+def test_carried_packets_are_counted_across_a_reset_of_the_counters():
+    before, after = (fast_paths.read_counts(make_fast_reports(*counts)) for counts in ((10, 10), (14, 3)))
+    carried = fast_paths.count_carried(before, after)
+    assert (carried[1, FastPath.FLOW_CACHE], carried[1, FastPath.DIRECT_ROUTING]) == (4, 3)
 
 
 def test_summary_has_times_counts_and_faults_that_did_not_run() -> None:
@@ -208,26 +415,56 @@ def test_summary_has_times_counts_and_faults_that_did_not_run() -> None:
     outcomes = [Outcome(step, {"IPv4": seconds}) for step, seconds in zip(steps, (1.0, 2.0, 9.0, 50.0), strict=True)]
     outcomes[2].record("IPv4", ["late"])
     outcomes[3].unavailable[Kind.CLOCK] = "no libfaketime"
+    outcomes[0].carried[FastPath.FLOW_CACHE] = outcomes[1].carried[FastPath.FLOW_CACHE] = 21
     text = format_summary(outcomes)
     assert re.search(r"^clock +3 +2\.0 / 9\.0 ", text, re.MULTILINE)
-    assert text.endswith("not run: clock: no libfaketime\n4 steps, 4 faults, 1 violations, 1 of IPv4")
+    assert text.splitlines()[-4:] == [
+        "not run: clock: no libfaketime",
+        "the flow cache carried 42 packets",
+        "direct routing carried 0 packets",
+        "4 steps, 4 faults, 1 steps not run, 1 violations, 1 of IPv4",
+    ]
 
 
 # --- real routers ---
 
+# The options of each run, and its faults. Each of these begins one step.
+RUNS = {
+    "--seed 1 --topology full --no-password --data-paths mixed": (
+        "cut-link,cut-udp,cut-udp-one-way,cut-vxlan,drop-large,lower-mtu,other-data-path,replace,flush-rules,"
+        "remove-vxlan,remove-sleeve-tap,reset-port-flags,nat-reboot"
+    ),
+    "--seed 2 --topology chain --no-password --data-paths fastdp --direct-routing auto": (
+        "kill,stop,suspend,reboot,disk-full,remove-qdisc,remove-control-tap,remove-transmit,cut-inbound,cut-tcp,loss,"
+        "interface-down,new-address"
+    ),
+    "--seed 3 --topology full --password": (
+        "state-lost,state-old,clock,forget,rmpeer,rotate-password,isolate-host,isolate-pair,cut-outbound,nat,"
+        "symmetric-nat"
+    ),
+}
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "options",
-    [
-        "--seed 1 --topology full --no-password --data-paths mixed --faults cut-udp,remove-vxlan,lower-mtu",
-        "--seed 2 --topology chain --no-password --data-paths fastdp --faults kill,suspend,cut-link",
-        "--seed 3 --topology full --password --faults state-lost,isolate-host,reboot",
-        "--seed 8 --topology full --password --faults nat,nat-reboot,cut-link",
-    ],
-    ids=["full", "chain", "password", "nat"],
-)
-def test_fixed_seed_ends_without_a_violation(options: str) -> None:
-    done = run_chaos(*options.split(), "--hosts", "5", "--steps", "3", "--longest", "2")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert re.search(r"^3 steps, \d faults, 0 violations$", done.stdout, re.MULTILINE), done.stdout
+
+def list_arguments(options):
+    faults = RUNS[options]
+    return f"{options} --hosts 5 --longest 2 --faults {faults} --steps {len(faults.split(','))}".split()
+
+
+def test_fixed_seeds_have_every_kind_of_fault():
+    plans = "".join(run_chaos(*list_arguments(options), "--plan").stdout for options in RUNS)
+    assert set(re.findall(r"(?:\d: |\+ )([a-z-]+) \d", plans)) == set(Kind)
+
+
+@pytest.mark.root
+@pytest.mark.alone
+def test_fixed_seeds_end_without_a_violation():
+    # The runs wait more than they compute.
+    with ThreadPoolExecutor(len(RUNS)) as threads:
+        runs = list(threads.map(lambda options: run_chaos(*list_arguments(options)), RUNS))
+    for done in runs:
+        assert done.returncode in (0, 3) and " 0 violations\n" in done.stdout, done.stdout + done.stderr
+    if obstacles := {line for done in runs for line in re.findall("^not run: (.*)", done.stdout, re.MULTILINE)}:
+        pytest.skip(f"steps of script/chaos were not run: {'; '.join(sorted(obstacles))}")
+    for options, done in zip(RUNS, runs, strict=True):
+        assert re.search(rf"^{list_arguments(options)[-1]} steps, \d+ faults, 0 steps not run", done.stdout, re.M)
+    assert re.search("^direct routing carried [1-9]", runs[1].stdout, re.MULTILINE), runs[1].stdout
