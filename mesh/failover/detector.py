@@ -96,6 +96,7 @@ class LinkDetector:
         self._quiet_ticks = 0
         self._probe_until = self._sampled_at = self._failed_at = -inf
         self._requested = False
+        self._routed_since = -inf
         self._failures = 0
         # How often a data path was put on hold in favour of a later one.
         self.bypasses = 0
@@ -133,6 +134,7 @@ class LinkDetector:
         sent = any(frames.sent for frames in activity.values())
         received = any(frames.received for frames in activity.values())
         self._quiet_ticks = 0 if received or replied else self._quiet_ticks + 1
+        self._routed_since = min(self._routed_since, now) if routed else inf
         self._send_receipts(activity)
         self._probe_silent_paths(replied, now)
         if not self._peer_detects and (sent or received):
@@ -173,6 +175,8 @@ class LinkDetector:
     def _send_probe(self, prober: Prober, purpose: ProbePurpose, now: float) -> None:
         if is_sample := purpose is ProbePurpose.FIRST:
             self._sampled_at = now
+        # The peer's kernel replies along its own route, which may change to this link a little later than ours.
+        is_sample &= not 0 <= now - self._routed_since < self._timing.probe_sample
         prober.send_probe(self.history.add(prober, now, is_sample=is_sample), purpose)
 
     # --- from a miss to the verdict ---

@@ -273,6 +273,23 @@ def test_very_lossy_link_is_kept_although_its_frames_are_too_rare_to_measure_the
     assert mesh.count_events() == {}
 
 
+def test_probe_that_is_lost_while_routes_return_to_a_link_is_no_sample_of_its_loss():
+    mesh = ProbedMesh()
+    mesh.stream(SENDER, RECEIVER)
+    mesh.clock.run(12)
+    for _ in range(3):
+        mesh.cut(SENDER, RECEIVER)
+        mesh.clock.run(3)
+        mesh.heal()
+        assert mesh.clock.run(RETURN_S, lambda: mesh.is_direct(SENDER, RECEIVER))
+        # As on fastdp, where the peer's kernel still replies through the relay.
+        mesh.flooded.add((RECEIVER, SENDER))
+        mesh.clock.run(0.5)
+        mesh.flooded.clear()
+        mesh.clock.run(5)
+    assert mesh.read_status(SENDER, RECEIVER).loss == 0
+
+
 def test_verdict_waits_for_more_probes_on_a_very_lossy_link():
     mesh = ProbedMesh()
     mesh.loss = 0.3
