@@ -64,7 +64,7 @@ def select_false_findings(
 ) -> list[str]:
     """Return the unexplained findings of a healthy host. `past` lists the faults that the host has had.
 
-    `lossy_peers` are those to which its link has recently lost packets at random.
+    `lossy_peers` are those to which its link has recently lost a part of its packets.
     """
     kinds = {fault.kind for fault in past}
     explained = [_NO_ESP, *(pattern for pattern, causes in _HISTORY if causes & kinds), *[_ORPHANS] * has_orphans]

@@ -22,7 +22,7 @@ from lab.chaos.faults import INJECTORS, Phases, Site, UnavailableError
 from lab.chaos.flows import Flows
 from lab.chaos.frames import HEALING_LIMIT_S, Expectation, Judge, Timeline, derive_expectation
 from lab.chaos.inspection import Inspector
-from lab.chaos.plan import PATH_MTU, Fault, Kind, Plan, Release, Step
+from lab.chaos.plan import PARTIAL_LOSS, PATH_MTU, Fault, Plan, Release, Step
 from lab.chaos.probes import Prober
 from lab.chaos.services import Services
 from lab.chaos.starvation import Limit, Sampler, Starvation
@@ -191,6 +191,8 @@ class Runner:
             if limit.is_decided(began):
                 outcome.record_delay(name, lines, limit, began)
                 return False
+            if began - limit.start > _SLOW_S:
+                outcome.awaited[name] = lines[0]
             if not limit.is_met(began):
                 outcome.undecided[name] = lines
             time.sleep(poll_s)
@@ -285,7 +287,7 @@ class Runner:
         orphans = node.list_allocations().keys() & {container.name for container in self._workload.ended}
         past = [fault for fault in self._past_faults if fault.host == host]
         lossy = {
-            fault.host for fault, healed in self._past_faults.items() if fault.kind is Kind.LOSS and healed > since
+            fault.host for fault, healed in self._past_faults.items() if fault.kind in PARTIAL_LOSS and healed > since
         }
         peers = self._cluster.nodes.keys() if host in lossy else lossy
         findings = doctor.list_findings(node)

@@ -431,16 +431,15 @@ def test_summary_has_times_counts_and_faults_that_did_not_run() -> None:
 # The options of each run, and its faults. Each of these begins one step.
 RUNS = {
     "--seed 1 --topology full --no-password --data-paths mixed": (
-        "cut-link,cut-udp,cut-udp-one-way,cut-vxlan,drop-large,lower-mtu,other-data-path,replace,flush-rules,"
-        "remove-vxlan,remove-sleeve-tap,reset-port-flags,nat-reboot"
+        "cut-link,cut-udp,cut-udp-one-way,cut-vxlan,drop-large,lower-mtu,other-data-path,remove-vxlan,"
+        "remove-sleeve-tap,reset-port-flags,nat-reboot"
     ),
     "--seed 2 --topology chain --no-password --data-paths fastdp --direct-routing auto": (
-        "kill,stop,suspend,reboot,disk-full,remove-qdisc,remove-control-tap,remove-transmit,cut-inbound,cut-tcp,loss,"
-        "interface-down,new-address"
+        "kill,stop,suspend,reboot,disk-full,remove-qdisc,remove-control-tap,remove-transmit,cut-inbound,cut-tcp,loss"
     ),
-    "--seed 3 --topology full --password": (
-        "state-lost,state-old,clock,forget,rmpeer,rotate-password,isolate-host,isolate-pair,cut-outbound,nat,"
-        "symmetric-nat"
+    "--seed 3 --topology full --password": "state-lost,state-old,rmpeer,rotate-password,cut-outbound,nat,forget",
+    "--seed 4 --topology degree --no-password --data-paths fastdp": (
+        "replace,clock,flush-rules,isolate-host,isolate-pair,interface-down,new-address,symmetric-nat"
     ),
 }
 
@@ -452,7 +451,7 @@ def list_arguments(options):
 
 def test_fixed_seeds_have_every_kind_of_fault():
     plans = "".join(run_chaos(*list_arguments(options), "--plan").stdout for options in RUNS)
-    assert set(re.findall(r"(?:\d: |\+ )([a-z-]+) \d", plans)) == set(Kind)
+    assert set(re.findall(r"(?:step \d+: |\+ )([a-z-]+) \d", plans)) == set(Kind)
 
 
 @pytest.mark.root
