@@ -67,7 +67,11 @@ class ProbeHistory:
 
     def estimate_current_loss(self, now: float) -> float | None:
         """Return the loss that is reported to users: without outages, and without what preceded a repair."""
-        return _compute_loss(_drop_before_repair(self._list_results(now, excluded=self._find_outages())))
+        results = _drop_before_repair(self._list_results(now, excluded=self._find_outages()))
+        loss = _compute_loss(results)
+        # While smaller frames arrive, no retries follow a lost sample, so a short outage is only a series of those.
+        series = sum(not answered for answered, _ in groupby(results))
+        return 0.0 if loss and series < _MIN_LOSSES else loss
 
     def _list_results(self, now: float, excluded: Container[int]) -> list[bool]:
         """Return whether each sample was answered, the oldest first. `excluded` has serial numbers."""

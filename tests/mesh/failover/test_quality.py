@@ -24,6 +24,10 @@ def test_outage_is_not_loss(after: int) -> None:
     assert report_loss("." * 30 + "x" * 8 + "." * after) == 0.0
 
 
+def test_two_short_outages_are_not_loss() -> None:
+    assert report_loss("......xx......xx......") == 0.0
+
+
 def test_outage_does_not_hide_loss() -> None:
     assert report_loss("x...." * 4 + "x" * 8 + "....x" * 4) == pytest.approx(0.2)
 
