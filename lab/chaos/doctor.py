@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from typing import NamedTuple
 
 from lab.chaos.cluster import Cluster, Node
-from lab.chaos.plan import REMOVALS, Fault, Kind, Release, Step
+from lab.chaos.plan import REMOVALS, ROUTER_AWAY, Fault, Kind, Release, Step
 
 
 class Symptom(NamedTuple):
@@ -32,6 +32,10 @@ _NO_ESP = re.compile(r"frames use sleeve.*ESP")
 _HISTORY = ((re.compile("another program keeps changing"), REMOVALS),)
 # A link that has become idle keeps its loss for up to two minutes, at both ends.
 _LOSS, LOSS_MEMORY_S = r"the link to host{} loses \d+% of its probes", 120.0
+# These faults lose no probe of a link that lasts, or lose those of only one link.
+_LOSSLESS = ROUTER_AWAY - {Kind.SUSPEND} | {Kind.REPLACE, Kind.CLOCK, Kind.DISK_FULL, Kind.FLUSH_RULES, Kind.CUT_TCP}
+_ON_ONE_LINK = frozenset((Kind.CUT_LINK, Kind.CUT_UDP_ONE_WAY, Kind.FORGET))
+_OUTAGES_FOR_LOSS = 3
 # A link that has failed repeatedly stays withdrawn for this long after it answers (docs/protocol/failover.md).
 _RECOVERING, MAX_DAMPING_S = re.compile("UDP is answered again"), 30.0
 _ORPHANS = re.compile("hold addresses, but no such containers")
@@ -59,12 +63,22 @@ def reports_only_damping(findings: Iterable[str]) -> bool:
     return all(map(_RECOVERING.search, findings))
 
 
+def explains_loss(recent: Iterable[Fault], link: set[int]) -> bool:
+    """Whether these faults have cost a link enough probes for a finding: by random loss, or one for each outage."""
+    kinds = [
+        fault.kind
+        for fault in recent
+        if fault.kind not in _LOSSLESS and (fault.hosts == link if fault.kind in _ON_ONE_LINK else fault.hosts & link)
+    ]
+    return Kind.LOSS in kinds or len(kinds) >= _OUTAGES_FOR_LOSS
+
+
 def select_false_findings(
     findings: Iterable[str], past: Iterable[Fault], *, has_orphans: bool, lossy_peers: Collection[int] = ()
 ) -> list[str]:
     """Return the unexplained findings of a healthy host. `past` lists the faults that the host has had.
 
-    `lossy_peers` are those to which its link has recently lost a part of its packets.
+    `lossy_peers` are those for whose link `explains_loss` holds.
     """
     kinds = {fault.kind for fault in past}
     explained = [_NO_ESP, *(pattern for pattern, causes in _HISTORY if causes & kinds), *[_ORPHANS] * has_orphans]

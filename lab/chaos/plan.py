@@ -88,8 +88,6 @@ ROUTER_AWAY = frozenset((
 # These faults leave the kernel's data path and the underlay intact.
 ONLY_THE_PROCESS = frozenset((Kind.KILL, Kind.STOP, Kind.SUSPEND, Kind.REPLACE))
 PATH_MTU = frozenset((Kind.DROP_LARGE, Kind.LOWER_MTU))
-# Links stay in use during these faults, but lose probes.
-PARTIAL_LOSS = PATH_MTU | {Kind.LOSS}
 _NEED_FASTDP = frozenset(
     (Kind.REMOVE_VXLAN, Kind.REMOVE_QDISC, Kind.REMOVE_CONTROL_TAP, Kind.REMOVE_TRANSMIT, Kind.CUT_VXLAN)
 )

@@ -22,7 +22,7 @@ from lab.chaos.faults import INJECTORS, Phases, Site, UnavailableError
 from lab.chaos.flows import Flows
 from lab.chaos.frames import HEALING_LIMIT_S, Expectation, Judge, Timeline, derive_expectation
 from lab.chaos.inspection import Inspector
-from lab.chaos.plan import PARTIAL_LOSS, PATH_MTU, Fault, Plan, Release, Step
+from lab.chaos.plan import PATH_MTU, Fault, Plan, Release, Step
 from lab.chaos.probes import Prober
 from lab.chaos.services import Services
 from lab.chaos.starvation import Limit, Sampler, Starvation
@@ -59,8 +59,8 @@ class Runner:
         self._starvation = Starvation(0.0) if strict else self._sampler.starvation
         self._inspector = Inspector(self._cluster, self._workload)
         self._snapshot: Snapshot | None = None
-        # When each fault was last healed.
-        self._past_faults: dict[Fault, float] = {}
+        # When each fault was healed.
+        self._past_faults: list[tuple[Fault, float]] = []
         self._counts: fast_paths.Counts = {}
         self._storm_drops = 0
         # The hosts that have used fastdp at some time during the present step.
@@ -124,7 +124,7 @@ class Runner:
         timeline.healed = time.monotonic()
         self._prober.begin_rounds(may_fragment=bool(step.kinds & PATH_MTU))
         self._mark_logs("healed")
-        self._past_faults |= dict.fromkeys(step.faults, timeline.healed)
+        self._past_faults += [(fault, timeline.healed) for fault in step.faults]
         for fault in step.faults:
             self._workload.extend_grace(fault.host)
         self._advance_faults(faults, outcome)
@@ -285,11 +285,9 @@ class Runner:
     def _list_false_findings(self, host: int) -> list[str]:
         node, since = self._cluster.nodes[host], time.monotonic() - doctor.LOSS_MEMORY_S
         orphans = node.list_allocations().keys() & {container.name for container in self._workload.ended}
-        past = [fault for fault in self._past_faults if fault.host == host]
-        lossy = {
-            fault.host for fault, healed in self._past_faults.items() if fault.kind in PARTIAL_LOSS and healed > since
-        }
-        peers = self._cluster.nodes.keys() if host in lossy else lossy
+        past = [fault for fault, _ in self._past_faults if fault.host == host]
+        recent = [fault for fault, healed in self._past_faults if healed > since]
+        peers = [peer for peer in self._cluster.nodes if doctor.explains_loss(recent, {host, peer})]
         findings = doctor.list_findings(node)
         return doctor.select_false_findings(findings, past, has_orphans=bool(orphans), lossy_peers=peers)
 

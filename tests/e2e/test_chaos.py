@@ -368,7 +368,22 @@ def test_doctor_may_keep_only_history_that_a_fault_explains() -> None:
     assert doctor.select_false_findings(findings, [Fault(Kind.REMOVE_VXLAN, 1)], has_orphans=False) == findings[1:]
 
 
-def test_doctor_may_report_loss_only_on_a_link_that_had_random_loss() -> None:
+@pytest.mark.parametrize(
+    ("faults", "expected"),
+    [
+        ([Fault(Kind.LOSS, 2)], True),
+        ([Fault(Kind.LOSS, 3)], False),
+        ([CUT, Fault(Kind.DROP_LARGE, 1)], False),
+        ([CUT, Fault(Kind.DROP_LARGE, 1), Fault(Kind.CUT_INBOUND, 2)], True),
+        ([CUT, Fault(Kind.CUT_LINK, 1, 3), Fault(Kind.CUT_INBOUND, 2)], False),
+        ([CUT, Fault(Kind.KILL, 1), Fault(Kind.CUT_INBOUND, 2)], False),
+    ],
+)
+def test_loss_is_explained_by_random_loss_or_three_outages_of_the_link(faults, expected):
+    assert doctor.explains_loss(faults, {1, 2}) == expected
+
+
+def test_doctor_may_report_loss_only_where_it_is_explained() -> None:
     findings = ["the link to host1 loses 4% of its probes, there and back"]
     assert doctor.select_false_findings(findings, [], has_orphans=False, lossy_peers=[2]) == findings
     assert doctor.select_false_findings(findings, [], has_orphans=False, lossy_peers=[1]) == []
