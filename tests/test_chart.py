@@ -206,7 +206,11 @@ def test_values_reach_the_settings_of_the_programs(changed: dict[tuple[str, str]
 
 @pytest.mark.parametrize(
     ("values", "modes"),
-    [({}, ("on", "auto")), ({"flowCache": False, "directRouting": False}, ("off", "off"))],
+    [
+        ({}, ("on", "off")),
+        ({"directRouting": "auto"}, ("on", "auto")),
+        ({"flowCache": False, "directRouting": False}, ("off", "off")),
+    ],
     ids=["defaults", "off without quotes"],
 )
 def test_modes_reach_the_router(values: Object, modes: tuple[str, str]) -> None:

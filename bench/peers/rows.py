@@ -31,7 +31,7 @@ class Row:
 
 
 def _configure_weave(
-    flow_cache: str = "on", direct_routing: str = "auto", *, block_esp: bool = False, **variables: str
+    flow_cache: str = "on", direct_routing: str = "off", *, block_esp: bool = False, **variables: str
 ) -> Callable[[Testbed], None]:
     """The defaults are those of the manifest."""
     variables |= {"WEAVE_FLOW_CACHE": flow_cache, "WEAVE_DIRECT_ROUTING": direct_routing}
@@ -51,9 +51,9 @@ ROWS = {
     "flannel-vxlan": Row("Flannel vxlan", by_hand.wire_flannel_vxlan, WireFormat.VXLAN),
     "calico": Row("Calico, iptables", by_hand.wire_calico, WireFormat.PLAIN),
     "cilium": Row("Cilium, a lower bound", by_hand.wire_cilium_bound, WireFormat.PLAIN, bypasses_stack=True),
-    "off": Row("weave_py, VXLAN, no flow cache", _configure_weave("off", "off"), WireFormat.VXLAN),
-    "vxlan": Row("weave_py, VXLAN", _configure_weave("on", "off"), WireFormat.VXLAN, bypasses_stack=True),
-    "direct": Row("weave_py, direct routing", _configure_weave(), WireFormat.PLAIN, bypasses_stack=True),
+    "off": Row("weave_py, VXLAN, no flow cache", _configure_weave("off"), WireFormat.VXLAN),
+    "vxlan": Row("weave_py, VXLAN", _configure_weave(), WireFormat.VXLAN, bypasses_stack=True),
+    "direct": Row("weave_py, direct routing", _configure_weave("on", "auto"), WireFormat.PLAIN, bypasses_stack=True),
     "wireguard": Row(
         "Flannel wireguard",
         by_hand.wire_flannel_wireguard,

@@ -20,7 +20,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -l min-protocol-versio
 complete -c weave -n '__fish_seen_subcommand_from launch' -l resume -d 'connect to the previous router"s peers; give no peers with this flag'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-fastdp -d 'forward frames in user space (sleeve), never in the kernel'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-tcp-fallback -d 'never send frames over TCP, even to a peer that UDP cannot reach'
-complete -c weave -n '__fish_seen_subcommand_from launch' -l flow-cache -d 'let known flows skip the bridge: auto, on (also changes the host"s conntrack settings), off'
+complete -c weave -n '__fish_seen_subcommand_from launch' -l flow-cache -d 'let known flows skip the bridge: auto, on (also changes a conntrack setting of the host), off'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l direct-routing -d 'send without encapsulation: auto (on one segment), routed (also through routers), off'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l mtu -d 'MTU of the bridge and of containers; auto: the largest the underlay allows'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l weave-bridge -d 'name of the bridge'

@@ -57,11 +57,11 @@ class FrameFlags(FlagSet):
     tcp_fallback = Flag("--no-tcp-fallback", parse_negated_switch,
         "never send frames over TCP, even to a peer that UDP cannot reach")
     flow_cache = Flag("--flow-cache", one_of("auto", "on", "off"),
-        "let known flows skip the bridge: auto, on (also changes the host's conntrack settings), off", "mode",
+        "let known flows skip the bridge: auto, on (also changes a conntrack setting of the host), off", "mode",
         default="auto", example="on", variable="WEAVE_FLOW_CACHE")
     direct_routing = Flag("--direct-routing", one_of("auto", "routed", "off"),
         "send without encapsulation: auto (on one segment), routed (also through routers), off", "mode",
-        default="auto", example="off", variable="WEAVE_DIRECT_ROUTING")
+        default="off", example="auto", variable="WEAVE_DIRECT_ROUTING")
     mtu = Flag("--mtu", values.parse_mtu, "MTU of the bridge and of containers; auto: the largest the underlay allows",
         "bytes", default="0", example="8950", default_text="1376; 65521 over sleeve only", variable="WEAVE_MTU")
     bridge = Flag("--weave-bridge", values.parse_interface_name, "name of the bridge", "name",

@@ -28,13 +28,14 @@ ipam:
 # or 65521 with path MTU discovery on a node that has only sleeve, as with encryption on a kernel without ESP.
 mtu: ""
 
-# Lets the packets of known flows skip the bridge and netfilter. `on` also changes the node's conntrack settings, which
+# Lets the packets of known flows skip the bridge and netfilter. `on` also changes a conntrack setting of the node, which
 # TCP needs for that; `auto` changes none; `off` (docs/flow-cache.md).
 flowCache: "on"
 
 # Sends pods' packets without encapsulation on unencrypted links: `auto` between nodes on one segment; `routed` also
-# through routers that know the pods' addresses, as from BGP; `off` (docs/direct-routing.md).
-directRouting: auto
+# through routers that know the pods' addresses, as from BGP; `off`. The underlay must pass all of the pods' packets
+# (docs/direct-routing.md).
+directRouting: "off"
 
 # Networks whose routes lead to each pod's own node, and that pods therefore reach with their own source address instead
 # of the node's (docs/bgp.md). For example: [10.1.0.0/16]

@@ -109,7 +109,7 @@ spec:
                   "WEAVE_IP_FAMILIES" (and (contains "6" $families) $families)
                   "WEAVE_MTU" .Values.mtu
                   "WEAVE_FLOW_CACHE" (include "weave-net.mode" .Values.flowCache)
-                  "WEAVE_DIRECT_ROUTING" (and (ne $directRouting "auto") $directRouting)
+                  "WEAVE_DIRECT_ROUTING" (and (ne $directRouting "off") $directRouting)
                   "WEAVE_EXPORT_ROUTES" (and $bgp.enabled (int64 $bgp.table))
                   "WEAVE_NO_MASQ_TO" (join "," .Values.noMasqueradeTo)
                   "WEAVE_KUBE_DNS_NAMES" (ternary "1" "" .Values.dns.enabled)
