@@ -69,6 +69,14 @@ class Element(NamedTuple):
     comment: str = ""
 
 
+class SetEntry(NamedTuple):
+    """A set element's key, and its verdict if the set is a verdict map. `is_interval`: the set holds intervals."""
+
+    key: bytes
+    is_interval: bool
+    verdict: Attributes
+
+
 def list_tables(family: Family = Family.INET, channel: NftSession | None = None) -> tuple[str, ...]:
     """Return the names of a family's tables, in the namespace of `channel` or of the calling thread."""
     dump_objects = dump if channel is None else channel.dump
@@ -107,6 +115,30 @@ def list_rules(table: str, chain: str, family: Family = Family.INET) -> tuple[Ru
     return tuple(
         _parse_rule(rule) for rule in replies if (decode_string(rule[1]), decode_string(rule[2])) == (table, chain)
     )
+
+
+def list_rule_expressions(
+    channel: NftSession, family: int, table: str, chain: str
+) -> list[tuple[int, list[ParsedExpression]]]:
+    """Return the handle and the expressions of each rule of a chain, in a table of any family."""
+    replies = _dump_if_exists(GETRULE, family, string(1, table) + string(2, chain), f"chain {table} {chain}", channel)
+    return [(decode_be(rule[3]), parse_expressions(rule)) for rule in replies]
+
+
+def list_set_entries(channel: NftSession, family: int, table: str, name: str) -> list[SetEntry]:
+    """Return the elements of a set or map, in a table of any family."""
+    replies = _dump_if_exists(GETELEMENT, family, string(1, table) + string(2, name), f"set {table} {name}", channel)
+    elements = [parse_attributes(item) for reply in replies for _, item in split_attributes(reply.get(3, b""))]
+    # An interval's end is a flag or a second key, and a catch-all element has a flag and no key.
+    is_interval = any(decode_be(element.get(3)) or 10 in element for element in elements)
+    return [
+        SetEntry(
+            parse_attributes(element.get(1, b"")).get(1, b""),
+            is_interval,
+            parse_attributes(parse_attributes(element.get(2, b"")).get(2, b"")),
+        )
+        for element in elements
+    ]
 
 
 def list_sets(channel: NftSession, table: str) -> tuple[str, ...]:
@@ -158,7 +190,7 @@ def parse_expressions(rule: Attributes) -> list[ParsedExpression]:
 
 
 def _dump_if_exists(
-    kind: int, family: Family, body: bytes, description: str, channel: NftSession | None = None
+    kind: int, family: int, body: bytes, description: str, channel: NftSession | None = None
 ) -> list[Attributes]:
     try:
         return (dump if channel is None else channel.dump)(kind, family, body, description)

@@ -1,0 +1,22 @@
+"""Finds the packet sockets that capture a bridge's frames, as that of tcpdump does. Source: packet(7), proc_net(5)."""
+
+from pathlib import Path
+
+from linux.netlink.links import get_link_by_index
+
+_SOCKETS = Path("/proc/thread-self/net/packet")
+_ALL_PROTOCOLS, _ALL_INTERFACES = "0003", 0
+
+
+def find_captured_interface(bridge: str) -> str:
+    """Return the bridge or port that is captured, `any` if all interfaces are, or "". Raises OSError."""
+    # A kernel without packet sockets lacks the file.
+    rows = [line.split() for line in _SOCKETS.read_text().splitlines()[1:]] if _SOCKETS.exists() else []
+    for index in sorted({int(row[4]) for row in rows if row[3] == _ALL_PROTOCOLS and row[5] == "1"}):
+        if index == _ALL_INTERFACES:
+            return "any"
+        if (link := get_link_by_index(index)) is not None:
+            master = get_link_by_index(link.master) if link.master else None
+            if bridge in (link.name, master and master.name):
+                return link.name
+    return ""

@@ -1,0 +1,215 @@
+"""Describes the rules of nftables by their expressions. Sans-IO. Source: linux/netfilter/nf_tables.h."""
+
+import dataclasses
+import operator
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+
+from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes
+from linux.nft.readback import ParsedExpression, SetEntry
+from weave_py.host.packet_rules import xtables
+from weave_py.host.packet_rules.model import Rule, Verdict
+
+# What a register holds: a field of `Traffic`, TCP's flags, or "" for anything else.
+_FLAGS = "flags"
+_META_FIELDS = {6: "interface", 7: "interface", 16: "protocol"}
+_PER_PACKET_META = {0: "length", 24: "random"}
+_CT_STATE = 0
+_PER_PACKET_CT = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
+_LINK_LAYER, _NETWORK, _TRANSPORT = 0, 1, 2
+# By base, offset and size. The protocol is at offset 9 in IPv4, and at 6 in IPv6.
+_PAYLOAD_FIELDS = {
+    (_NETWORK, 9, 1): "protocol", (_NETWORK, 6, 1): "protocol", (_TRANSPORT, 2, 2): "port", (_TRANSPORT, 13, 1): _FLAGS,
+}  # fmt: skip
+# The hop limit, the TTL and the checksum. The fields before them hold the DSCP, the length and the ID.
+_VARYING_IP_FIELDS, _FIRST_SHARED_IP_FIELD = ((7, 1), (8, 1), (10, 2)), 6
+_IPV6_HEADER, _ETHERNET_HEADER, _PORTS = 40, 18, 4
+_ENCODERS: dict[str, Callable[..., bytes]] = {
+    "protocol": lambda number: bytes((number,)),
+    "state": lambda state: state.to_bytes(4, sys.byteorder),
+    "port": lambda port: port.to_bytes(2, "big"),
+    "interface": lambda name: name.encode().ljust(16, b"\0"),
+    _FLAGS: lambda flags: bytes((flags,)),
+}
+_COMPARISONS = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge)
+_CONTINUE, _JUMP, _GOTO, _RETURN = -1, -3, -4, -5
+_VERDICT_REGISTER, _TCP_OPTION = 0, 1
+# The types of stateful objects: a counter, and those that judge each packet.
+_COUNTER_OBJECT, _PER_PACKET_OBJECTS = 1, {2: "quota", 4: "limit"}
+# These load or compute something that the packets of a flow share, unless their input differs.
+_FLOW_LOADS = frozenset(("byteorder", "fib", "hash", "rt", "socket", "xfrm", "tunnel"))
+_FLOW_TESTS = frozenset(("connlimit",))
+_FLOW_ACTIONS = frozenset(("notrack", "tproxy"))
+_OBSERVERS = frozenset(("counter", "log", "last"))
+_PER_PACKET_ACTIONS = frozenset(("queue", "dup", "fwd", "synproxy", "flow_offload"))
+
+# Returns the entries of a set or map, or None if they are not worth reading.
+ReadSet = Callable[[str, bool], Sequence[SetEntry] | None]
+
+
+def describe_rule(name: str, expressions: Sequence[ParsedExpression], read_set: ReadSet) -> Iterator[Rule]:
+    """Yield a rule, or one for each entry of its verdict map. `read_set` gets a name, and whether it is such a map."""
+    parser = _RuleParser(name, read_set)
+    for kind, options in expressions:
+        if kind == "lookup" and 3 in options and decode_be(options[3]) == _VERDICT_REGISTER:
+            yield from parser.expand_map(decode_string(options[1]))
+            return
+        parser.add_expression(kind, options)
+    yield parser.rule
+
+
+def _apply_verdict(rule: Rule, verdict: Attributes) -> None:
+    code = int.from_bytes(verdict.get(1, b""), "big", signed=True)
+    rule.jump = decode_string(verdict.get(2, b""))
+    if code not in (_CONTINUE, _JUMP):
+        rule.verdict = Verdict.RETURN if code in (_GOTO, _RETURN) else Verdict.FINAL
+
+
+def _read_value(attribute: bytes) -> bytes:
+    return parse_attributes(attribute).get(1, b"")
+
+
+class _RuleParser:
+    """Follows the register that the next test reads. A concatenation fills several, and is never decided."""
+
+    def __init__(self, name: str, read_set: ReadSet) -> None:
+        self.rule = Rule(name)
+        self._read_set = read_set
+        self._field = ""
+        self._mask = self._xor = b""
+        self._loads = 0
+
+    def add_expression(self, kind: str, options: Attributes) -> None:
+        rule = self.rule
+        if handler := getattr(self, f"_add_{kind}", None):
+            handler(options)
+        elif kind in _FLOW_LOADS:
+            self._load("")
+        elif kind in _FLOW_TESTS:
+            rule.require_unknown()
+        elif kind in _OBSERVERS:
+            rule.counts = True
+        elif kind == "reject":
+            rule.verdict = Verdict.FINAL
+        elif kind in _FLOW_ACTIONS:
+            rule.alters = True
+        else:
+            rule.alters |= kind in _PER_PACKET_ACTIONS
+            self._load("", kind)
+
+    def _load(self, field: str, per_packet: str = "") -> None:
+        self._field, self._mask, self._xor, self._loads = field, b"", b"", self._loads + 1
+        self.rule.per_packet = self.rule.per_packet or per_packet
+
+    def _require(self, rule: Rule, test: Callable[[bytes], bool] | None) -> None:
+        field, mask, xor = self._field, self._mask, self._xor
+
+        def test_value(value: object) -> bool:
+            register = _ENCODERS[field](value)
+            if mask:
+                register = bytes(byte & bits ^ flip for byte, bits, flip in zip(register, mask, xor, strict=False))
+            return test is not None and test(register)
+
+        if test is None or not field or self._loads > 1:
+            rule.per_packet = rule.per_packet or ("TCP flags" if field == _FLAGS else "")
+            rule.require_unknown()
+        elif field == _FLAGS:
+            rule.require_flags(test_value)
+        else:
+            rule.require(field, test_value)
+
+    def _finish_test(self, test: Callable[[bytes], bool] | None) -> None:
+        self._require(self.rule, test)
+        self._loads = 0
+
+    def expand_map(self, name: str) -> Iterator[Rule]:
+        for entry in self._read_set(name, True) or ():
+            if entry.verdict:
+                rule = dataclasses.replace(self.rule, conditions=list(self.rule.conditions))
+                self._require(rule, None if entry.is_interval else partial(operator.eq, entry.key))
+                _apply_verdict(rule, entry.verdict)
+                yield rule
+
+    # --- one method for each kind of expression ---
+
+    def _add_meta(self, options: Attributes) -> None:
+        key = decode_be(options[2])
+        if 1 in options:
+            self._load(_META_FIELDS.get(key, ""), _PER_PACKET_META.get(key, ""))
+        else:
+            self.rule.alters = True
+
+    def _add_ct(self, options: Attributes) -> None:
+        key = decode_be(options[2])
+        if 1 in options:
+            self._load("state" if key == _CT_STATE else "", _PER_PACKET_CT.get(key, ""))
+        else:
+            self.rule.alters = True
+
+    def _add_payload(self, options: Attributes) -> None:
+        base, offset, size = (decode_be(options[kind]) for kind in (2, 3, 4))
+        if 1 not in options:
+            # The cache notices a change of the IP header.
+            self.rule.alters = True
+            self.rule.per_packet = self.rule.per_packet or ("" if base == _NETWORK else "a change of the payload")
+            return
+        field = _PAYLOAD_FIELDS.get((base, offset, size), "")
+        if base == _NETWORK:
+            is_shared = _FIRST_SHARED_IP_FIELD <= offset < _IPV6_HEADER and (offset, size) not in _VARYING_IP_FIELDS
+        else:
+            is_shared = offset + size <= {_LINK_LAYER: _ETHERNET_HEADER, _TRANSPORT: _PORTS}.get(base, 0)
+        self._load(field, "" if field or is_shared else "a header field or the payload")
+
+    def _add_exthdr(self, options: Attributes) -> None:
+        # Packets with IP options or extension headers are never cached.
+        self.rule.alters |= 1 not in options
+        self._load("", "a TCP option" if decode_be(options.get(6)) == _TCP_OPTION else "")
+
+    def _add_bitwise(self, options: Attributes) -> None:
+        if 4 in options and 5 in options and not self._mask:
+            self._mask, self._xor = _read_value(options[4]), _read_value(options[5])
+        else:
+            self._load("", "TCP flags" if self._field == _FLAGS else "")
+
+    def _add_cmp(self, options: Attributes) -> None:
+        compare, value = _COMPARISONS[decode_be(options[2])], _read_value(options[3])
+        self._finish_test(lambda register: compare(register[: len(value)], value))
+
+    def _add_range(self, options: Attributes) -> None:
+        inverted, first, last = bool(decode_be(options[2])), _read_value(options[3]), _read_value(options[4])
+        self._finish_test(lambda register: (first <= register <= last) != inverted)
+
+    def _add_lookup(self, options: Attributes) -> None:
+        entries = self._read_set(decode_string(options[1]), False) if self._field else None
+        if entries is None or any(entry.is_interval for entry in entries):
+            self._finish_test(None)
+        else:
+            keys, inverted = {entry.key for entry in entries}, bool(decode_be(options.get(5)))
+            self._finish_test(lambda register: (register in keys) != inverted)
+        self._field = ""
+
+    def _add_immediate(self, options: Attributes) -> None:
+        if decode_be(options[1]) == _VERDICT_REGISTER:
+            _apply_verdict(self.rule, parse_attributes(parse_attributes(options[2]).get(2, b"")))
+
+    def _add_dynset(self, options: Attributes) -> None:
+        # A meter has its limit or quota in a nested expression.
+        nested = options.get(7, b"") + options.get(10, b"")
+        self._load("", next((name for name in ("limit", "quota") if name.encode() in nested), ""))
+        self._finish_test(None)
+
+    def _add_objref(self, options: Attributes) -> None:
+        kind = decode_be(options.get(1))
+        self.rule.counts |= kind == _COUNTER_OBJECT
+        # Without a type, a map supplies the object.
+        per_packet = _PER_PACKET_OBJECTS.get(kind, "") if kind else "a map of stateful objects"
+        self.rule.per_packet = self.rule.per_packet or per_packet
+        self.rule.alters |= not per_packet and kind != _COUNTER_OBJECT
+        self._loads = 0
+
+    def _add_match(self, options: Attributes) -> None:
+        xtables.add_stored_match(self.rule, decode_string(options[1]), options.get(3, b""))
+
+    def _add_target(self, options: Attributes) -> None:
+        xtables.add_target(self.rule, decode_string(options[1]))

@@ -1,0 +1,171 @@
+"""Describes iptables' matches and targets, as its legacy backend prints them and as nftables stores them. Sans-IO.
+
+Source: iptables-extensions(8), linux/netfilter/xt_conntrack.h, xt_tcpudp.h and xt_multiport.h.
+"""
+
+import shlex
+import socket
+import struct
+from collections.abc import Sequence
+from functools import partial
+
+from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Verdict
+
+# These matches test nothing that differs between the cached packets of a flow.
+_FLOW_MATCHES = frozenset((
+    "addrtype", "ah", "cgroup", "connlabel", "connlimit", "connmark", "conntrack", "devgroup", "esp", "frag", "hbh",
+    "helper", "icmp", "icmp6", "iprange", "ipv6header", "ipvs", "mac", "mark", "mh", "multiport", "owner", "physdev",
+    "pkttype", "policy", "rpfilter", "rt", "sctp", "set", "socket", "state", "tcp", "tcpmss", "time", "udp",
+))  # fmt: skip
+_COUNTING_TARGETS = frozenset(("LOG", "NFLOG", "TRACE", "AUDIT"))
+_FINAL_TARGETS = frozenset(("ACCEPT", "DROP", "REJECT"))
+# A cached flow keeps their result, or is not learned because of it.
+_FLOW_TARGETS = frozenset((
+    "CHECKSUM", "CLASSIFY", "CONNMARK", "CONNSECMARK", "CT", "DSCP", "HL", "MARK", "NOTRACK", "SECMARK", "SET",
+    "TCPMSS", "TOS", "TPROXY", "TTL",
+))  # fmt: skip
+# Where struct xt_conntrack_mtinfo has `match_flags`, `invert_flags` and `state_mask`.
+_CONNTRACK, _CONNTRACK_STATE, _CONNTRACK_ALIAS = struct.Struct("=146xHHB"), 1, 1 << 13
+# struct xt_tcp: the ports, the option, the flags' mask and value, and what is inverted. xt_udp has only the ports.
+_TCP, _UDP = struct.Struct("=4H4B"), struct.Struct("=4HB")
+_INVERTS_PORT, _INVERTS_FLAGS = 2, 4
+# struct xt_multiport_v1: the direction, the count, the ports, which of them begin a range, and whether it is inverted.
+_MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
+_ALL_PORTS = (0, 0xFFFF)
+_FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
+_STATES = {"ESTABLISHED": ESTABLISHED, "NEW": NEW}
+_PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
+
+
+def add_target(rule: Rule, name: str) -> None:
+    if name in _COUNTING_TARGETS:
+        rule.counts = True
+    elif name in _FINAL_TARGETS:
+        rule.verdict = Verdict.FINAL
+    else:
+        rule.alters = True
+        if name not in _FLOW_TARGETS:
+            rule.per_packet = name
+
+
+def _add_match(rule: Rule, name: str) -> None:
+    if name == "nfacct":
+        rule.counts = True
+    elif name not in _FLOW_MATCHES and name != "comment":
+        rule.per_packet = rule.per_packet or name
+
+
+def _require_ports(rule: Rule, ranges: Sequence[Sequence[int]], inverted: bool) -> None:
+    if ranges != [_ALL_PORTS]:
+        rule.require("port", lambda port: any(span[0] <= port <= span[-1] for span in ranges) != inverted)
+
+
+def _require_flags(rule: Rule, mask: int, value: int, inverted: bool) -> None:
+    rule.require_flags(lambda flags: (flags & mask == value) != inverted)
+
+
+def _require_states(rule: Rule, mask: int, inverted: bool) -> None:
+    rule.require("state", lambda state: bool(state & mask) != inverted)
+
+
+# --- iptables-nft ---
+
+
+def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
+    """Add a match with its options, which are the kernel's struct."""
+    _add_match(rule, name)
+    if name == "conntrack" and len(options) >= _CONNTRACK.size:
+        tested, inverted, states = _CONNTRACK.unpack_from(options)
+        # Higher bits are SNAT and DNAT, which some flows have.
+        if tested & ~_CONNTRACK_ALIAS == _CONNTRACK_STATE and states < 64:
+            return _require_states(rule, states, bool(inverted & _CONNTRACK_STATE))
+    elif name in _PROTOCOLS and len(options) >= (layout := _TCP if name == "tcp" else _UDP).size:
+        first_source, last_source, first, last, *tcp, inverted = layout.unpack_from(options)
+        _require_ports(rule, [(first, last)], bool(inverted & _INVERTS_PORT))
+        if any(tcp[1:]):
+            _require_flags(rule, tcp[1], tcp[2], bool(inverted & _INVERTS_FLAGS))
+        if any(tcp[:1]):
+            rule.per_packet = "a TCP option"
+        if (first_source, last_source) == _ALL_PORTS:
+            return None
+    elif name == "multiport" and len(options) >= _MULTIPORT.size:
+        direction, count, packed, begins_range, inverted = _MULTIPORT.unpack_from(options)
+        ports = struct.unpack("=15H", packed)[:count]
+        if direction == _MULTIPORT_DESTINATION:
+            return _require_ports(rule, [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))], inverted)
+    return None if name == "comment" else rule.require_unknown()
+
+
+# --- iptables-legacy ---
+
+
+def parse_table(listing: str, description: str) -> dict[str, list[Rule]]:
+    """Return the rules by chain from the output of `iptables -S`. `description` names the program and the table."""
+    lines = [(line, _split_words(line)) for line in listing.splitlines() if line.startswith("-")]
+    chains: dict[str, list[Rule]] = {words[1]: [] for _, words in lines if words[0] in ("-P", "-N")}
+    for line, words in lines:
+        if words[0] == "-A" and words[1] in chains:
+            chains[words[1]].append(rule := Rule(f"{description} {line}", counts=True))
+            for option, values, inverted in _group_options(words[2:]):
+                if option in ("-j", "-g") and values:
+                    _add_jump(rule, values[0], is_chain=values[0] in chains, is_goto=option == "-g")
+                    break
+                _add_option(rule, option, values, inverted)
+    return chains
+
+
+def _split_words(line: str) -> list[str]:
+    try:
+        return shlex.split(line)
+    except ValueError:
+        # A comment with a line break.
+        return line.split()
+
+
+def _group_options(words: Sequence[str]) -> list[tuple[str, list[str], bool]]:
+    """Return each option with its values, and whether it is inverted."""
+    options: list[tuple[str, list[str], bool]] = []
+    for previous, word in zip(("", *words), words, strict=False):
+        if options and (previous in ("--comment", "--string") or not word.startswith(("-", "!"))):
+            options[-1][1].append(word)
+        elif word != "!":
+            options.append((word, [], previous == "!"))
+    return options
+
+
+def _add_jump(rule: Rule, target: str, *, is_chain: bool, is_goto: bool) -> None:
+    if is_chain:
+        rule.jump = target
+    if is_goto or target == "RETURN":
+        rule.verdict = Verdict.RETURN
+    elif not is_chain:
+        add_target(rule, target)
+
+
+def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) -> None:
+    match option, values:
+        case "-m", [name]:
+            _add_match(rule, name)
+        case "-p", [name]:
+            number = int(name) if name.isdecimal() else _PROTOCOLS.get(name)
+            rule.require("protocol", lambda protocol: (protocol == number) != inverted)
+        case "-i" | "-o", [pattern]:
+            is_named = partial(_is_named, pattern)
+            rule.require("interface", lambda name: is_named(name) != inverted)
+        case "--ctstate" | "--state", [names] if "NAT" not in names:
+            _require_states(rule, sum(_STATES.get(name, 0) for name in names.split(",")), inverted)
+        case "--dport" | "--dports", [ports] if ports.replace(",", "").replace(":", "").isdecimal():
+            _require_ports(rule, [tuple(map(int, span.split(":"))) for span in ports.split(",")], inverted)
+        case "--tcp-flags", [_, _]:
+            mask, value = (sum(_FLAG_BITS.get(name, 0) for name in names.split(",")) for names in values)
+            _require_flags(rule, mask, value, inverted)
+        case "--tcp-option", _:
+            rule.per_packet = "a TCP option"
+        case "--comment", _:
+            pass
+        case _:
+            rule.require_unknown()
+
+
+def _is_named(pattern: str, name: str) -> bool:
+    return name.startswith(pattern[:-1]) if pattern.endswith("+") else name == pattern
