@@ -10,7 +10,8 @@ from typing import NamedTuple
 
 from mesh.overlay.frames import ETHERNET_HEADER, checksum
 
-FEATURE = "DirectRouting"
+# weave_py 0.2.0 announces "DirectRouting", but does not keep its host's packets from passing for its containers'.
+FEATURE = "DirectRouting2"
 # The values of the feature: only on one segment, or also through gateways.
 ON_LINK, ROUTED = "on-link", "routed"
 
@@ -24,16 +25,17 @@ _IPV4, _IPV6 = struct.Struct(">BxHxxHBB"), struct.Struct(">IHBB")
 _IPV4_BYTES, _IPV6_BYTES = 20, 40
 _DONT_FRAGMENT, _TTL, _ICMPV6 = 0x4000, 64, 58
 _ECHO_REPLY = {False: 0, True: 129}
-_TCP_ACK = 0x5010
+_TCP_ACK, _TCP_SYN = 0x5010, 0x5002
 # RFC 6335, section 6.
 _DYNAMIC_PORTS = 0xC000
 
 
 class ProbeKind(IntEnum):
-    """The IP protocol of a probe. UDP alone would pass filters that admit only VXLAN, and stateful firewalls."""
+    """A probe's kind. UDP alone would pass filters that admit only VXLAN, and an ACK those for established TCP."""
 
     ICMP = 1
     TCP = 6
+    SYN = 7
     UDP = 17
 
 
@@ -50,12 +52,17 @@ class ProbeMarker(NamedTuple):
 def encode_direct_probe(
     marker: ProbeMarker, macs: bytes, source: bytes, destination: bytes, mtu: int, entropy: int
 ) -> bytes:
-    """Return a frame with an IP packet of `mtu` bytes. `macs` is its first 12 bytes; `entropy` has 32 random bits."""
+    """Return a frame whose first 12 bytes are `macs`. `entropy` has 32 random bits.
+
+    The IP packet has `mtu` bytes, except that a SYN is as short as possible.
+    """
     v6 = len(source) > 4
-    size = max(mtu, _MARKER_OFFSET + _MARKER.size)
+    size = max(0 if marker.kind is ProbeKind.SYN else mtu, _MARKER_OFFSET + _MARKER.size)
     header_size = _IPV6_BYTES if v6 else _IPV4_BYTES
     length = size - header_size
-    protocol = _ICMPV6 if v6 and marker.kind is ProbeKind.ICMP else marker.kind
+    protocol = {ProbeKind.ICMP: _ICMPV6 if v6 else ProbeKind.ICMP, ProbeKind.SYN: ProbeKind.TCP}.get(
+        marker.kind, marker.kind
+    )
     before, after = _encode_transport(marker.kind, v6, length, entropy)
     after = after.ljust(_MARKER_OFFSET - header_size - len(before) - 2, b"\0") + _MARKER.pack(_MAGIC, _REQUEST, *marker)
     pseudo_header = b"" if protocol == ProbeKind.ICMP else source + destination + struct.pack(">HH", protocol, length)
@@ -77,6 +84,8 @@ def _encode_transport(kind: ProbeKind, v6: bool, length: int, entropy: int) -> t
             return ports + struct.pack(">H", length), b""
         case ProbeKind.TCP:
             return ports + struct.pack(">IIHH", entropy, entropy, _TCP_ACK, 0xFFFF), b""
+        case ProbeKind.SYN:
+            return ports + struct.pack(">IIHH", entropy, 0, _TCP_SYN, 0xFFFF), b""
         case ProbeKind.ICMP:
             return bytes((_ECHO_REPLY[v6], 0)), ports
 

@@ -13,7 +13,6 @@ from itertools import count
 
 from fastdp.direct_codec import ProbeMarker, encode_direct_probe, parse_direct_reply
 from fastdp.direct_link import DirectPath, DirectState
-from fastdp.next_hops import Ends, NextHop
 from fastdp.timing import TIMING
 from fastdp.underlay_neighbour import FAMILIES, Neighbour
 from mesh.base.names import PeerName
@@ -25,7 +24,8 @@ TICKS_PER_ROUND = round(TIMING.direct_round / TIMING.kernel_poll)
 class DirectProber:
     """The probes of all links. They have `mtu` bytes, and addresses from `bindings`.
 
-    `on_changed` is called when a neighbour's paths may have changed, and `on_fallback` when one of them has failed.
+    `confirm_exit` precedes each round, and returns whether the link may be probed. `on_changed` is called when a
+    neighbour's paths may have changed.
     """
 
     def __init__(
@@ -33,14 +33,14 @@ class DirectProber:
         ourself: PeerName,
         short_id: Callable[[PeerName], int | None],
         mtu: int,
+        confirm_exit: Callable[[Neighbour], bool],
         on_changed: Callable[[Neighbour], None],
-        on_fallback: Callable[[Ends], None],
     ) -> None:
         self._ourself = ourself
         self._short_id = short_id
         self._mtu = mtu
+        self._confirm_exit = confirm_exit
         self._on_changed = on_changed
-        self._on_fallback = on_fallback
         self.bindings = BindingTable(ourself)
         self._turns: deque[Neighbour] = deque()
         self._probing: set[Neighbour] = set()
@@ -90,7 +90,7 @@ class DirectProber:
             if not (idle := self._turns[-1]).is_busy(now):
                 due.append(idle)
         for neighbour in due:
-            if neighbour.usable and neighbour.entry is not None and neighbour.entry.accept:
+            if neighbour.usable and self._confirm_exit(neighbour):
                 for size in FAMILIES:
                     neighbour.paths.setdefault(size, DirectPath()).start_round(next(self._serials) & 0xFFFFFFFF, now)
                 self._probing.add(neighbour)
@@ -98,9 +98,9 @@ class DirectProber:
     def _send_probes(self, neighbour: Neighbour, now: float) -> None:
         """Make the next attempt of a link's open rounds."""
         self._probing.discard(neighbour)
-        own_id, link, hop = self._short_id(self._ourself), neighbour.link, neighbour.hop
+        own_id, link, way = self._short_id(self._ourself), neighbour.link, neighbour.exit
         for size, path in tuple(neighbour.paths.items()):
-            if path.serial is None or own_id is None or neighbour.short_id is None:
+            if path.serial is None or own_id is None or neighbour.short_id is None or way is None:
                 continue
             sources = self._list_addresses(self._ourself, size)
             if not sources or not (destinations := self._list_addresses(link.peer, size)):
@@ -112,23 +112,22 @@ class DirectProber:
                 for kind in attempt.kinds:
                     marker = ProbeMarker(own_id, neighbour.short_id, link.connection_uid, serial, kind)
                     ends, entropy = (attempt.source, attempt.destination), random.getrandbits(32)
-                    self._send_frame(hop, encode_direct_probe(marker, hop.mac + hop.own_mac, *ends, self._mtu, entropy))
+                    frame = encode_direct_probe(marker, way.next_hop_mac + way.local_mac, *ends, self._mtu, entropy)
+                    self._send_frame(neighbour.hop.interface, frame)
             elif was_direct:
                 neighbour.fallbacks += 1
                 link.log_event(f"direct routing gives way to VXLAN: {neighbour.explain_paths()}")
-                # The cause may be a change that netlink does not report.
-                self._on_fallback(neighbour.ends)
         self._on_changed(neighbour)
 
     def _list_addresses(self, host: PeerName, size: int) -> Collection[bytes]:
         addresses = self.bindings.full_state(host)
         return [address for address in addresses if len(address) == size and len(self.bindings.claims(address)) == 1]
 
-    def _send_frame(self, hop: NextHop, frame: bytes) -> None:
+    def _send_frame(self, interface: str, frame: bytes) -> None:
         # A probe that cannot be sent is a lost probe.
         with contextlib.suppress(OSError):
             if self._socket is not None:
-                self._socket.sendto(frame, (hop.interface, int.from_bytes(frame[12:14], "big")))
+                self._socket.sendto(frame, (interface, int.from_bytes(frame[12:14], "big")))
 
     def on_reply(self, neighbour: Neighbour, frame: bytes) -> None:
         """Handle a probe that a peer's kernel has reflected."""

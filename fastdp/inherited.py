@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from fastdp.maps import KEY, NO_LINK, ROUTER, KernelRoute, ProgramConfig, format_host
-from fastdp.offload_filters import FILTER_NAME
-from fastdp.offload_maps import NO_KERNEL_LINK, OffloadSettings
+from fastdp.offload import clear_link_map, end_caching
+from fastdp.offload_filters import list_ingress_programs
 from linux.bpf import tc
 from linux.bpf.loader import open_program_maps
 from linux.bpf.syscall import BpfMap
@@ -51,22 +51,15 @@ def stop_flooding(device: str) -> None:
 
 def clear_underlay_links(index: int) -> None:
     """Stop all programs that share maps with the one on this underlay interface from sending on it. Raises OSError."""
-    with _open_maps(_list_offload_programs(index)) as maps:
-        for short_id, link in enumerate(maps["links"].values() if "links" in maps else ()):
-            if link != NO_KERNEL_LINK:
-                maps["links"].set(KEY.pack(short_id), NO_KERNEL_LINK)
+    with _open_maps(list_ingress_programs(index)) as maps:
+        if "links" in maps:
+            clear_link_map(maps["links"])
 
 
 def stop_caching(index: int) -> None:
     """End the flows of all programs that share maps with the one on this VXLAN device or underlay. Raises OSError."""
-    with _open_maps(_list_offload_programs(index)) as maps:
-        if "settings" in maps:
-            settings = OffloadSettings.unpack(maps["settings"].get(KEY.pack(0)))
-            maps["settings"].set(KEY.pack(0), settings._replace(cache_tcp=False, cache_udp=False).pack())
-
-
-def _list_offload_programs(index: int) -> list[int]:
-    return [entry.program_id for entry in tc.list_filters(index, "ingress") if entry.name == FILTER_NAME]
+    with _open_maps(list_ingress_programs(index)) as maps:
+        end_caching(maps)
 
 
 @contextlib.contextmanager

@@ -15,11 +15,13 @@ MAX_HOPS = 256
 MAX_LINKS = 512
 NO_LINK = 0x3FFF
 # Enables the programs of offload.bpf.c that have the same number. Earlier releases write 0, which makes them inert.
-OFFLOAD_LAYOUT = 2
+OFFLOAD_LAYOUT = 3
+# Enables those of weave_py 0.2.0, which accept the last directly routed packets after an upgrade.
+_OLDER_LAYOUT = 2
 # Flags in `upstream` of `struct peer`.
 _RETAINED, _BEHIND_RELAY = 0x8000, 0x4000
 KEY = struct.Struct("=I")
-_CONFIG = struct.Struct("=6I8x")
+_CONFIG = struct.Struct("=7I4x")
 _PEER = struct.Struct("=16s16sIIIBBBBHH")
 _HOST_V4 = struct.Struct("=I12x")
 # <linux/bpf.h>: BPF_F_TUNINFO_IPV6, BPF_F_ZERO_CSUM_TX, BPF_F_DONT_FRAGMENT.
@@ -79,6 +81,7 @@ class ProgramConfig(NamedTuple):
     sleeve_ifindex: int
     control_ifindex: int
     vxlan_ifindex: int
+    older_layout: int = _OLDER_LAYOUT
     offload_layout: int = OFFLOAD_LAYOUT
 
     def pack(self) -> bytes:

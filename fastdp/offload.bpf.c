@@ -1,22 +1,22 @@
 // The eBPF programs that take packets past the bridge and the VXLAN devices: the flow cache, direct routing, and VXLAN
 // encapsulation. Whatever they do not take goes on to the next filter, so fastdp.bpf.c works with or without them.
 //
-//   weave_port_in  a container's port: forward a cached flow, or trace the packet. With tcx it runs before the
-//                  anti-spoofing filter; a packet that this drops is never learned
-//   weave_port_out the same port's egress: learn the flow of a traced packet
-//   tunnel_in      a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Directly routed packets
-//                  and the copies that renew their flows enter the bridge here too
-//   tunnel_out     the same device's egress: learn the flow of a traced packet; route directly or encapsulate
-//   underlay_in    the underlay's interface: decapsulate or deliver a cached flow; receive direct routing and its probes
-//   weave_host_in  the bridge's own interface: forward the packets of closing flows, and drop the copies that renew leases
-//   weave_sink     every other way out of the bridge: drop those copies
-//   features       never attached: shows which flags this kernel has
+//   weave_port_in   a container's port: forward a cached flow, or trace the packet. With tcx it runs before the
+//                   anti-spoofing filter; a packet that this drops is never learned
+//   weave_port_out  the same port's egress: learn the flow of a traced packet
+//   weave_plain_in  a port that is not cached, and sleeve's: follow the connections that were cached before
+//   tunnel_in       a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Directly routed packets,
+//                   the copies that renew flows from peers, and checkpoints enter the bridge here too
+//   tunnel_out      the same device's egress: learn the flow of a traced packet; route directly
+//   weave_link_in   the underlay's interface: decapsulate a cached flow; receive direct routing and its probes
+//   weave_link_out  the same interface's egress: learn how the host sends VXLAN packets
+//   weave_sink      every other way out of the bridge: drop the copies that renew leases
+//   hand_back       never attached: requests a checkpoint when the router ends the cache
+//   features        never attached: shows which flags this kernel has
 //
-// A flow names a peer, never a path. The path is looked up for each packet, and only a link that the daemon has written
-// to `links` is used without a VXLAN device. It writes none for encrypted links, so their packets always meet IPsec.
-// Links expire unless the daemon renews them, while flows are learned and renewed without it.
+// Only a link that the daemon has written to `links` is used without a VXLAN device. It writes none for encrypted links,
+// so their packets always meet IPsec. Without the daemon, all packets return to the full path within seconds.
 #include "include/direct_routing.h"
-#include "include/flow_cache.h"
 #include "include/vxlan.h"
 
 // fastdp/offload_maps.py has the same flags.
@@ -35,17 +35,19 @@ INLINE int drop_if_copy(struct __sk_buff *skb, __u32 tag)
 
 // Sends a packet of a cached flow to its peer, by the cheapest path that is permitted now.
 INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
-                     const struct action *action, const struct peer *route)
+                     const struct match *match, const struct peer *route)
 {
+    const struct action *action = &match->flow->action;
     __u32 peer = action->to_peer, vni = context->config->ourself | peer << 12;
     count_frames_out(route, count_segments(skb), READ_CONTEXT(skb, len));
     const struct link *link = find_link(peer, route);
     if (link) {
-        if (LIKELY(action->routable) && choose_direct(skb, context, packet, route, link))
+        if (choose_direct(skb, context, packet, &action->addresses, action->ports, action->routable, route, link))
             return send_direct(skb, link);
-        int verdict = encapsulate(skb, context, packet, &action->macs_after, link, vni);
+        int verdict = encapsulate(skb, context, packet, match->flow, link, vni);
         if (verdict != NEXT)
             return verdict;
+        context->cpu->sample = match->hash;
     }
     if (write_macs(skb, &action->macs_after))
         return TC_ACT_SHOT;
@@ -54,21 +56,30 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
     return set_tunnel_key(skb, route, vni, ORIGIN_TTL) ? drop(NO_KEY) : redirect(route->device, 0);
 }
 
-// Delivers a packet of a cached flow from a peer.
-INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct flow *flow,
-                        const struct peer *route, int tracked)
+INLINE int is_hit_from(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                       const struct match *match, __u32 peer)
 {
-    count_frame_in(skb, route);
-    __u32 tag = RENEWAL_FROM | (flow->action.from_peer & SHORT_MASK);
-    if (apply_flow(skb, context, packet, flow, context->config->vxlan_ifindex, tag))
-        return TC_ACT_SHOT;
-    return deliver_flow(skb, &flow->action, tracked);
+    return is_hit(skb, context, packet, match) && match->flow->action.from_peer == peer &&
+           same_macs(&match->flow->action.macs_before, &packet->macs);
+}
+
+// Delivers a packet of a cached flow from a peer. With `renewed`, the copy that renews its lease is on its way.
+INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                        const struct match *match, int renewed, int tracked)
+{
+    struct flow *flow = match->flow;
+    if (claim_renewal(context, flow)) {
+        send_renewal(skb, flow, context->config->vxlan_ifindex, RENEWAL_FROM | (flow->action.from_peer & SHORT_MASK));
+        renewed = 1;
+    }
+    return apply_flow(skb, context, packet, match, renewed) ? TC_ACT_SHOT : deliver_flow(skb, context, &flow->action, tracked);
 }
 
 SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
+    struct match match;
     __u32 port = READ_CONTEXT(skb, ifindex);
     if (!is_untagged(skb) || !load_context(&context) || !parse_packet(skb, 0, port, &packet))
         return drop_if_copy(skb, 0);
@@ -76,22 +87,37 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
         trace_packet(skb, &context, &packet, NO_SHORT, 1);
         return NEXT;
     }
-    struct flow *flow = find_flow(&context, &packet);
+    find_match(&context, &packet, &match);
+    struct flow *flow = match.flow;
     const struct peer *route = 0;
-    if (!flow || !same_macs(&flow->action.macs_before, &packet.macs) ||
-        (!flow->action.port && !(route = find_route(flow->action.to_peer))) ||
-        (RARELY(flow->closing) && !needs_only_conntrack(&context, &packet, flow))) {
+    if (!flow || !is_hit(skb, &context, &packet, &match) || !same_macs(&flow->action.macs_before, &packet.macs) ||
+        (!flow->action.port && !(route = find_route(flow->action.to_peer)))) {
+        if (follow_miss(skb, &context, &packet, &match))
+            return TC_ACT_SHOT;
         trace_packet(skb, &context, &packet, NO_SHORT, 0);
         return NEXT;
     }
-    if (RARELY(flow->closing)) {
-        struct macs macs = address_to_bridge(&context, flow);
-        skb->priority = CLOSING | port;
-        return write_macs(skb, &macs) ? TC_ACT_SHOT : NEXT;
-    }
-    if (apply_flow(skb, &context, &packet, flow, port, RENEWAL))
+    int renewed = claim_renewal(&context, flow);
+    if (renewed)
+        send_renewal(skb, flow, port, RENEWAL);
+    if (apply_flow(skb, &context, &packet, &match, renewed))
         return TC_ACT_SHOT;
-    return route ? send_flow(skb, &context, &packet, &flow->action, route) : deliver_flow(skb, &flow->action, 0);
+    return route ? send_flow(skb, &context, &packet, &match, route) : deliver_flow(skb, &context, &flow->action, 0);
+}
+
+SECTION("weave_plain_in") int packet_from_plain_port(struct __sk_buff *skb)
+{
+    struct context context;
+    struct packet packet;
+    struct match match;
+    __u32 port = READ_CONTEXT(skb, ifindex);
+    if (READ_CONTEXT(skb, tc_index) == RENEWAL)
+        return TC_ACT_SHOT;
+    if (!is_untagged(skb) || !load_context(&context) ||
+        !parse_packet(skb, 0, port == context.config->sleeve_ifindex ? 0 : port, &packet) || !is_followed(&context, &packet.key))
+        return NEXT;
+    find_match(&context, &packet, &match);
+    return follow_miss(skb, &context, &packet, &match) ? TC_ACT_SHOT : NEXT;
 }
 
 SECTION("weave_port_out") int packet_to_port(struct __sk_buff *skb)
@@ -110,57 +136,108 @@ SECTION("weave_port_out") int packet_to_port(struct __sk_buff *skb)
         // The bridge floods some frames to all ports, so only the port of the destination's owner counts.
         const struct binding *owner = map_lookup(&bindings, &packet.key.addresses.destination);
         if (owner && owner->port == port && owner->mac == get_destination_mac(&packet.macs))
-            learn_flow(&context, &packet, port, NO_SHORT, 0);
+            learn_flow(skb, &context, &packet, port, NO_SHORT, 0);
     }
     return drop_if_copy(skb, tag);
 }
 
-// Passes a frame from one of these programs to the bridge. fastdp.bpf.c does not see it, so its source is learned here.
-INLINE int enter_bridge(struct __sk_buff *skb, __u32 tag)
+// Passes a frame from a peer to the bridge. fastdp.bpf.c does not see it, so its source is learned here.
+INLINE int enter_bridge(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u32 peer,
+                        int is_copy)
 {
-    struct context context;
-    struct packet packet;
-    int is_copy = (tag & ~SHORT_MASK) == RENEWAL_FROM;
-    if (!load_context(&context) || !parse_packet(skb, 0, 0, &packet))
-        return TC_ACT_SHOT;
-    __u64 source = get_source_mac(&packet.macs);
+    __u64 source = get_source_mac(&packet->macs);
     if (!(source & GROUP))
-        learn_remote(source, tag & SHORT_MASK, context.cpu->now);
-    trace_packet(skb, &context, &packet, tag & SHORT_MASK, is_copy);
+        learn_remote(source, peer, context->cpu->now);
+    trace_packet(skb, context, packet, peer, is_copy);
     // With this verdict, the kernel copies the class to `tc_index`.
     skb->tc_classid = is_copy ? RENEWAL : 0;
     return TC_ACT_OK;
+}
+
+// Handles the two kinds of frames that make up a checkpoint.
+INLINE int pass_checkpoint(struct __sk_buff *skb, __u32 tag)
+{
+    struct context context;
+    if (tag == CHECKPOINT_SEGMENT) {
+        skb->priority = FOR_CONNTRACK;
+        skb->tc_classid = RENEWAL;
+        return TC_ACT_OK;
+    }
+    const __u8 *frame = FRAME(skb);
+    if (frame + ETHERNET <= FRAME_END(skb)) {
+        struct macs request = *(const struct macs *)frame;
+        if (load_context(&context))
+            send_checkpoint(skb, &context, &request);
+    }
+    return TC_ACT_SHOT;
 }
 
 SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
+    struct match match;
     struct bpf_tunnel_key key;
     struct host remote;
+    const struct peer *route = 0;
     // The next router finds the maps through the programs on this device, so they must refer to all of them.
-    asm volatile("" : : "r"(&senders));
+    asm volatile("" : : "r"(&senders), "r"(&sightings));
     // Every packet from the network has a tunnel key, so no sender can forge the tags.
-    if (read_tunnel_key(skb, &key, &remote)) {
-        __u32 tag = READ_CONTEXT(skb, tc_index), kind = tag & ~SHORT_MASK;
-        if (tag == CLOSING_FROM_PEER) {
-            skb->priority = CLOSING;
-            return TC_ACT_OK;
+    int is_ours = read_tunnel_key(skb, &key, &remote) != 0;
+    __u32 tag = READ_CONTEXT(skb, tc_index), kind = tag & ~SHORT_MASK;
+    if (is_ours && (tag == CHECKPOINT_REQUEST || tag == CHECKPOINT_SEGMENT))
+        return pass_checkpoint(skb, tag);
+    if (is_ours && kind != PACKET_FROM && kind != RENEWAL_FROM)
+        return NEXT;
+    if (!is_untagged(skb) || !load_context(&context) || !parse_packet(skb, 0, 0, &packet))
+        return is_ours ? TC_ACT_SHOT : NEXT;
+    __u32 peer = (is_ours ? tag : key.tunnel_id) & SHORT_MASK;
+    if (is_ours && kind == RENEWAL_FROM)
+        return enter_bridge(skb, &context, &packet, peer, 1);
+    if (!is_ours) {
+        if (key.tunnel_id >> 12 != context.config->ourself)
+            return NEXT;
+        // A frame that has come another way than ours would go is not cached, but conntrack sees it.
+        if (!(route = find_route(peer)) || marks_flood(key.tunnel_ttl) || !same_host(&route->next_hop, &remote)) {
+            if (!map_lookup(&sources, &remote))
+                return NEXT;
+            route = 0;
         }
-        return kind == PACKET_FROM || kind == RENEWAL_FROM ? enter_bridge(skb, tag) : NEXT;
+        record_received(&packet, map_lookup(&links, &peer), 0);
     }
-    if (!is_untagged(skb) || !load_context(&context) || key.tunnel_id >> 12 != context.config->ourself ||
-        marks_flood(key.tunnel_ttl) || !parse_packet(skb, 0, 0, &packet))
-        return NEXT;
-    __u32 peer = key.tunnel_id & SHORT_MASK;
-    const struct peer *route = find_route(peer);
-    if (!route || !same_host(&route->next_hop, &remote))
-        return NEXT;
-    struct flow *flow = find_flow(&context, &packet);
-    if (flow && !flow->closing && flow->action.from_peer == peer && same_macs(&flow->action.macs_before, &packet.macs))
-        return receive_flow(skb, &context, &packet, flow, route, 0);
-    trace_packet(skb, &context, &packet, peer, 0);
+    find_match(&context, &packet, &match);
+    if (RARELY(get_source_mac(&packet.macs) & GROUP)) {
+        packet.macs.word[1] &= ~(GROUP << 16);
+        if (!route || !match.flow || !same_macs(&match.flow->action.macs_before, &packet.macs) || write_macs(skb, &packet.macs))
+            return TC_ACT_SHOT;
+        return enter_bridge(skb, &context, &packet, peer, 1);
+    }
+    if (route && match.flow && is_hit_from(skb, &context, &packet, &match, peer)) {
+        count_frame_in(skb, route);
+        return receive_flow(skb, &context, &packet, &match, 0, 0);
+    }
+    if (follow_miss(skb, &context, &packet, &match))
+        return TC_ACT_SHOT;
+    if (is_ours)
+        return enter_bridge(skb, &context, &packet, peer, 0);
+    if (route)
+        trace_packet(skb, &context, &packet, peer, 0);
     return NEXT;
+}
+
+// Returns the route of a frame from the bridge and sets `peer`, or returns 0 if fastdp.bpf.c must decide.
+INLINE const struct peer *find_unicast_route(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                                             __u32 *peer)
+{
+    __u64 destination = get_destination_mac(&packet->macs), source = get_source_mac(&packet->macs);
+    const struct address *entry = map_lookup(&remotes, &destination);
+    // The source may be new, or have moved.
+    struct address *local = entry ? map_lookup(&locals, &source) : 0;
+    if (!entry || !local || (local->port && local->port != READ_CONTEXT(skb, ingress_ifindex)))
+        return 0;
+    if (context->cpu->now > local->seen + SECOND)
+        local->seen = context->cpu->now;
+    return find_route(*peer = entry->peer);
 }
 
 SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
@@ -171,109 +248,96 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
     if (READ_CONTEXT(skb, tc_index) == HAS_KEY || !is_untagged(skb) || !load_context(&context) ||
         !parse_packet(skb, 0, 0, &packet))
         return drop_if_copy(skb, tag);
-    __u64 destination = get_destination_mac(&packet.macs), source = get_source_mac(&packet.macs);
-    const struct address *entry = map_lookup(&remotes, &destination);
-    if (!entry)
-        return drop_if_copy(skb, tag);
-    __u32 peer = entry->peer;
-    const struct peer *route = find_route(peer);
-    // fastdp.bpf.c decides on a source that is new, or that has moved.
-    struct address *local = map_lookup(&locals, &source);
-    if (!route || !local || (local->port && local->port != READ_CONTEXT(skb, ingress_ifindex)))
-        return drop_if_copy(skb, tag);
-    if (context.cpu->now > local->seen + SECOND)
-        local->seen = context.cpu->now;
-    const struct link *link = find_link(peer, route);
-    int routable = link && is_routable(&packet, link);
-    if (tag && context.cpu->trace.packet.key.port && matches_trace(skb, &context.cpu->trace, &packet, tag))
-        learn_flow(&context, &packet, 0, peer, routable);
+    __u32 peer = NO_SHORT;
+    const struct peer *route = find_unicast_route(skb, &context, &packet, &peer);
+    const struct link *link = route ? find_link(peer, route) : 0;
+    int routable = link && link->accept && is_routable(&context, &packet, link);
+    __u64 hash = 0;
+    if (route && tag && context.cpu->trace.packet.key.port && matches_trace(skb, &context.cpu->trace, &packet, tag))
+        hash = learn_flow(skb, &context, &packet, 0, peer, routable);
     if (drop_if_copy(skb, tag) != NEXT)
         return TC_ACT_SHOT;
-    if (!link)
+    if (!route || !link || !choose_direct(skb, &context, &packet, &packet.key.addresses, packet.key.ports, routable, route, link)) {
+        context.cpu->sample = hash;
         return NEXT;
-    __u32 frames = count_segments(skb), bytes = READ_CONTEXT(skb, len);
-    int verdict = NEXT;
-    if (routable && choose_direct(skb, &context, &packet, route, link))
-        verdict = send_direct(skb, link);
-    else if (is_cacheable(&context, &packet))  // All packets of a flow then take the same path through the underlay.
-        verdict = encapsulate(skb, &context, &packet, &packet.macs, link, context.config->ourself | peer << 12);
-    if (verdict != NEXT)
-        count_frames_out(route, frames, bytes);
-    return verdict;
+    }
+    count_frames_out(route, count_segments(skb), READ_CONTEXT(skb, len));
+    return send_direct(skb, link);
 }
 
-// Returns the flow of a VXLAN packet from a link after removing its outer headers, or 0 with the packet unchanged.
-INLINE struct flow *decapsulate_flow(struct __sk_buff *skb, const struct context *context, const struct outer *outer,
-                                     __u32 peer, struct packet *packet)
-{
-    if (marks_flood(outer->ttl) || !parse_packet(skb, VXLAN_OVERHEAD, 0, packet) || !is_plain(skb, outer, packet))
-        return 0;
-    struct flow *flow = find_flow(context, packet);
-    if (!flow || flow->action.from_peer != peer || !same_macs(&flow->action.macs_before, &packet->macs))
-        return 0;
-    return decapsulate(skb, context, packet) ? 0 : flow;
-}
-
-SECTION("underlay_in") int packet_from_underlay(struct __sk_buff *skb)
+SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
-    struct flow *flow;
-    const struct peer *route;
-    const struct link *link;
+    struct match match;
+    struct neighbour sender;
+    int verdict, renewed = 0;
     if (RARELY(READ_CONTEXT(skb, pkt_type) != HOST) || !is_untagged(skb) || !load_context(&context) ||
         RARELY(context.cpu->now >= context.settings->accept_until))
         return NEXT;
     pull_headers(skb);
-    const struct outer *outer = find_outer(skb, &context);
+    const struct outer *outer = find_outer(skb);
     __u32 peer = outer ? NET32(outer->vni) >> 8 & SHORT_MASK : 0;
-    if (RARELY(outer) && (route = find_route(peer)) && (link = find_link(peer, route)) && is_from_link(outer, link)) {
-        if (!(flow = decapsulate_flow(skb, &context, outer, peer, &packet)))
+    if (outer && NET32(outer->vni) >> 20 == context.config->ourself && (sender.route = find_route(peer)) &&
+        (sender.link = find_link(peer, sender.route)) && is_from_link(outer, sender.link)) {
+        if (marks_flood(outer->ttl) || !parse_packet(skb, VXLAN_OVERHEAD, 0, &packet) || !is_plain(skb, outer, &packet) ||
+            !can_decapsulate(skb, &context, &packet) || packet.tcp_flags & (SYN | FIN | RST))
             return NEXT;
+        find_match(&context, &packet, &match);
+        if (!match.flow || !is_hit_from(skb, &context, &packet, &match, peer))
+            return NEXT;
+        if ((renewed = claim_renewal(&context, match.flow)))
+            send_outer_renewal(skb, &packet);
+        if (decapsulate(skb, &context, &packet))
+            return NEXT;
+        record_received(&packet, sender.link, 0);
+        count_frame_in(skb, sender.route);
     } else {
         if (!parse_packet(skb, 0, 0, &packet))
             return NEXT;
-        flow = find_flow(&context, &packet);
-        if (!flow || !(route = find_route(peer = flow->action.from_peer)) || !(link = find_link(peer, route)) ||
-            !accepts_direct(skb, link, &packet))
-            return receive_direct(skb, &context, &packet);
-        count_direct_in(skb, &context, route);
+        if (!admit_direct(skb, &context, &packet, &sender, &verdict))
+            return verdict;
+        count_frame_in(skb, sender.route);
+        find_match(&context, &packet, &match);
+        if (!match.flow || !is_hit_from(skb, &context, &packet, &match, sender.short_id))
+            return receive_direct(skb, &context, &packet, &sender);
     }
-    if (LIKELY(!flow->closing))
-        return receive_flow(skb, &context, &packet, flow, route, context.settings->bridged_underlay);
-    count_frame_in(skb, route);
-    if (!needs_only_conntrack(&context, &packet, flow))
-        return redirect_to_bridge(skb, &context, &flow->action.macs_before, PACKET_FROM | (peer & SHORT_MASK));
-    struct macs macs = address_to_bridge(&context, flow);
-    return redirect_to_bridge(skb, &context, &macs, CLOSING_FROM_PEER);
+    return receive_flow(skb, &context, &packet, &match, renewed, context.settings->bridged_underlay);
 }
 
-SECTION("weave_host_in") int packet_to_host(struct __sk_buff *skb)
+SECTION("weave_link_out") int packet_to_underlay(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
-    __u32 tag = READ_CONTEXT(skb, priority);
-    if ((tag & ~PORT_MASK) != CLOSING)
-        return drop_if_copy(skb, take_tag(skb));
-    skb->priority = 0;
-    __u64 hash;
-    const struct flow *flow;
-    const struct peer *route = 0;
-    // The flow was valid a moment ago. If it has gone, TCP sends the segment again.
-    if (!load_context(&context) || !parse_packet(skb, 0, tag & PORT_MASK, &packet) ||
-        !(flow = lookup_flow(&packet.key, &hash)) || !flow->closing ||
-        (!flow->action.port && !(route = find_route(flow->action.to_peer))))
-        return TC_ACT_SHOT;
-    context.cpu->counts[HITS]++;
-    int verdict = route ? send_flow(skb, &context, &packet, &flow->action, route) : deliver_flow(skb, &flow->action, 1);
-    if (!(packet.tcp_flags & FIN))
-        delete_if_closed(flow, &hash);
-    return verdict;
+    if (READ_CONTEXT(skb, tc_index) == SENT_BY_US || !is_untagged(skb) || !load_context(&context) ||
+        RARELY(context.cpu->now >= context.settings->accept_until))
+        return NEXT;
+    const struct outer *outer = context.cpu->sample ? find_outer(skb) : 0;
+    if (outer)
+        learn_tunnel(skb, &context, outer);
+    if (LIKELY(!context.settings->routes_directly))
+        return NEXT;
+    pull_headers(skb);
+    if (!parse_packet(skb, 0, 0, &packet))
+        return NEXT;
+    record_heartbeat(skb, &context, &packet);
+    if (!imitates_overlay(skb, &packet))
+        return NEXT;
+    context.cpu->counts[FORGED]++;
+    return TC_ACT_SHOT;
 }
 
 SECTION("weave_sink") int packet_to_sink(struct __sk_buff *skb)
 {
     return drop_if_copy(skb, take_tag(skb));
+}
+
+// It is run on a frame that has the form of a checkpoint's request.
+SECTION("hand_back") int pass_request(struct __sk_buff *skb)
+{
+    const struct config *config = get_config();
+    skb->tc_index = CHECKPOINT_REQUEST;
+    return config ? clone_redirect(skb, config->vxlan_ifindex, BPF_F_INGRESS) : 0;
 }
 
 // Returns the flags of `enum feature`. It is run once, on an IPv4 packet with room for three sets of outer headers.

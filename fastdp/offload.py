@@ -6,7 +6,9 @@ one finds the maps through the programs on the VXLAN device.
 """
 
 import contextlib
+import math
 import os
+import re
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
@@ -16,22 +18,13 @@ from pathlib import Path
 from fastdp import offload_maps
 from fastdp.errors import KernelError, translate_errors
 from fastdp.maps import KEY
-from fastdp.offload_filters import (
-    FILTER_NAME,
-    HOST_IN,
-    PORT_IN,
-    PORT_OUT,
-    PRIORITIES,
-    SINK,
-    UNDERLAY_PROGRAM,
-    ensure_bridge_program,
-    ensure_filter,
-    remove_bridge_program,
-)
+from fastdp.offload_filters import FILTER_NAME, LINK_IN, LINK_OUT, PLAIN_IN, PORT_IN, PORT_OUT, SINK, ensure_program
 from fastdp.offload_maps import (
     NO_KERNEL_LINK,
     DirectCounters,
+    Exit,
     KernelBinding,
+    KernelConnection,
     KernelFeature,
     KernelLink,
     OffloadSettings,
@@ -40,15 +33,22 @@ from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import fits_map, load_object
 from linux.bpf.syscall import BpfMap, get_program_info, run_program
-from linux.netlink.links import get_link_by_index
+from linux.netlink.links import get_link_by_index, interface_name
+from linux.netlink.traffic_control import TrafficControl
 
-OFFLOAD_MAPS = ("settings", "links", "senders", "bindings", "flows", "offload_cpus")
+OFFLOAD_MAPS = (
+    "settings", "links", "sightings", "senders", "bindings", "flows", "connections", "direct_tcp", "offload_cpus",
+)  # fmt: skip
 _TUNNEL_PROGRAMS = {"egress": "tunnel_out", "ingress": "tunnel_in"}
 # For how many seconds after `renew` the programs encapsulate, return probes, and accept packets from the underlay.
-# Nobody follows the next hop's MAC address while the router is away, so sending ends first. Peers stop routing directly
-# once their probes fail, so accepting ends last.
+# Peers stop routing directly once their probes fail, so accepting ends last.
 _ENCAPSULATE_S, _REFLECT_S, _ACCEPT_S = 3, 10, 15
-_PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
+# For how long after `renew_cache` flows are cached. Nobody notices a new capture or rule while the router is away.
+_CACHE_S = 3
+# After this time, peers have the binding of a new address. They admit no direct packet without it.
+_BINDING_SPREAD_S = 2
+# From this release on, a veth counts the packets of `bpf_redirect_peer`.
+_PEER_COUNTS_RELEASE = [6, 7]
 _FEATURES_FRAME = (bytes(12) + b"\x08\x00\x45").ljust(256, b"\0")
 _LIMITS = {
     KernelFeature.ENCAPSULATE: "the VXLAN device encapsulates all packets: eBPF needs Linux 5.13 for that",
@@ -60,6 +60,40 @@ _LIMITS = {
 @cache
 def _read_object() -> BpfObject:
     return parse_object(Path(__file__).with_name("offload.bpf.o").read_bytes())
+
+
+def _fit_programs(maps: Mapping[str, BpfMap]) -> bool:
+    """Return whether these are the maps of this release."""
+    return all(name in maps and fits_map(_read_object().maps[name], maps[name]) for name in OFFLOAD_MAPS)
+
+
+def end_caching(maps: Mapping[str, BpfMap]) -> None:
+    """End the flows in the maps of any release, and bring conntrack up to date on their connections. Raises OSError."""
+    if "settings" not in maps:
+        return
+    settings = OffloadSettings.unpack(maps["settings"].get(KEY.pack(0)))
+    maps["settings"].set(KEY.pack(0), settings._replace(cache_tcp=False, cache_udp=False).pack())
+    if not settings.follow_tcp or not _fit_programs(maps):
+        return
+    connections = {key: KernelConnection.unpack(value) for key, value in maps["connections"].items()}
+    if any(connection.is_behind for connection in connections.values()):
+        program = load_object(_read_object(), existing=maps, only=("hand_back",)).programs["hand_back"]
+        try:
+            for key, connection in connections.items():
+                if connection.is_behind:
+                    run_program(program, connection.encode_hand_back(key))
+        finally:
+            os.close(program)
+    maps["settings"].set(KEY.pack(0), settings._replace(cache_tcp=False, cache_udp=False, follow_tcp=False).pack())
+    for key in connections:
+        maps["connections"].delete(key)
+
+
+def clear_link_map(links: BpfMap) -> None:
+    """Delete all entries of a map `links`, of any release. Raises OSError."""
+    for short_id, link in enumerate(links.values()):
+        if link != NO_KERNEL_LINK:
+            links.set(KEY.pack(short_id), NO_KERNEL_LINK)
 
 
 class Offload:
@@ -84,9 +118,13 @@ class Offload:
         self._bridged_underlays: list[int] = []
         self._features: KernelFeature | None = None
         self._links: dict[int, bytes] = {}
+        # The map `links` of another release's programs, which accept direct packets until they are replaced.
+        self._older_links: BpfMap | None = None
         # For each key of the map `senders`, the short ids of the links that have it.
         self._senders: dict[bytes, set[int]] = {}
         self._closed = False
+        # Why a VXLAN device lacks its programs, by its index.
+        self.tunnel_problems: dict[int, str] = {}
         # The first lock is held while programs are verified and attached, the second only for a map's system calls.
         self._attach_lock = threading.Lock()
         self._map_lock = threading.RLock()
@@ -95,21 +133,42 @@ class Offload:
 
     def _adopt_maps(self, inherited: Mapping[str, BpfMap]) -> None:
         """Take over the maps. This router may have a password, so the inherited links only accept packets."""
-        specs = _read_object().maps
-        fitting = all(name in inherited and fits_map(specs[name], inherited[name]) for name in OFFLOAD_MAPS)
-        if not fitting:
-            for bpf_map in inherited.values():
-                bpf_map.close()
+        if not _fit_programs(inherited):
+            self._retire_maps(inherited)
             return
         self._maps = dict(inherited)
         self._links = {
             short_id: link for short_id, link in enumerate(self._maps["links"].values()) if link != NO_KERNEL_LINK
         }
         for short_id, link in self._links.items():
-            for key in offload_maps.list_sender_keys(link):
+            if key := offload_maps.find_sender_key(link):
                 self._senders.setdefault(key, set()).add(short_id)
         for short_id, link in tuple(self._links.items()):
             self._write_link(short_id, offload_maps.restrict_to_accepting(link))
+
+    def _retire_maps(self, inherited: Mapping[str, BpfMap]) -> None:
+        """Stop another release's programs from caching and sending. Peers may still be routing directly to them."""
+        end_caching(inherited)
+        links = inherited.get("links")
+        for short_id, link in enumerate(links.values() if links else ()):
+            if links and link != NO_KERNEL_LINK:
+                links.set(KEY.pack(short_id), accepting := offload_maps.restrict_to_accepting(link))
+                self._older_links = self._older_links if accepting == NO_KERNEL_LINK else links
+        for bpf_map in inherited.values():
+            if bpf_map is not self._older_links:
+                bpf_map.close()
+
+    @property
+    def has_older_links(self) -> bool:
+        return self._older_links is not None
+
+    def clear_older_links(self) -> None:
+        """Stop another release's programs from accepting direct packets."""
+        with self._map_lock, translate_errors():
+            if (links := self._older_links) is not None:
+                self._older_links = None
+                with contextlib.closing(links):
+                    clear_link_map(links)
 
     def _get_map(self, name: str) -> BpfMap:
         """Return a map, creating all at the first call. The caller holds the map lock while it uses the result."""
@@ -118,6 +177,8 @@ class Offload:
         if not self._maps:
             maps = load_object(_read_object(), existing=self._shared, only=()).maps
             self._maps = {name: maps[name] for name in OFFLOAD_MAPS}
+            release = [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]]
+            self._change_settings(lambda old: old._replace(peer_counts=release >= _PEER_COUNTS_RELEASE))
         return self._maps[name]
 
     def close(self) -> None:
@@ -125,7 +186,9 @@ class Offload:
         with self._attach_lock, self._map_lock:
             for descriptor in (*self._programs.values(), *(bpf_map.descriptor for bpf_map in self._maps.values())):
                 os.close(descriptor)
-            self._programs, self._maps, self._closed = {}, {}, True
+            if self._older_links is not None:
+                self._older_links.close()
+            self._programs, self._maps, self._older_links, self._closed = {}, {}, None, True
 
     # --- programs ---
 
@@ -133,62 +196,63 @@ class Offload:
         """Cache the flows from and to a bridge port, which must be a veth whose peer is in another namespace."""
         with self._attach_lock, translate_errors():
             self._attach_new_tunnels()
-            changed = ensure_bridge_program(index, "egress", self._load_program(PORT_OUT))
-            return ensure_bridge_program(index, "ingress", self._load_program(PORT_IN)) | changed
+            changed = ensure_program(index, "egress", self._load_program(PORT_OUT))
+            return ensure_program(index, "ingress", self._load_program(PORT_IN)) | changed
 
-    def attach_sink(self, index: int) -> bool:
-        """Keep the copies that renew leases away from a bridge port whose flows are not cached."""
+    def attach_plain_port(self, index: int) -> bool:
+        """Keep the copies that renew leases away from a port that is not cached, and follow its connections."""
         with self._attach_lock, translate_errors():
-            removed = remove_bridge_program(index, "ingress")
-            return ensure_bridge_program(index, "egress", self._load_program(SINK)) | removed
+            changed = ensure_program(index, "ingress", self._load_program(PLAIN_IN))
+            return ensure_program(index, "egress", self._load_program(SINK)) | changed
 
     def protect_new_tap(self, index: int) -> None:
-        """Attach the sink to sleeve's new TAP at once if flows may be cached, or sleeve would send their copies.
+        """Attach the programs to sleeve's new TAP at once if flows may be cached, or sleeve would send their copies.
 
         A failure costs at most such a duplicate, and the ports' reconciliation tries again.
         """
         with contextlib.suppress(KernelError), translate_errors():
             with self._map_lock:
                 settings = OffloadSettings.unpack(self._maps["settings"].get(KEY.pack(0)) if self._maps else None)
-            if settings.cache_tcp or settings.cache_udp:
-                self.attach_sink(index)
+            if settings.cache_tcp or settings.cache_udp or settings.follow_tcp:
+                self.attach_plain_port(index)
 
     def attach_bridge(self, index: int) -> bool:
-        """Keep the copies that renew leases away from the host's IP stack, and forward the packets of closing flows.
-
-        Call it again when the bridge's MAC address changes, since those packets are addressed to it.
-        """
+        """Keep the copies that renew leases away from the host's IP stack. Call it again when the MTU changes."""
         with self._attach_lock, translate_errors():
-            mac = b""
-            try:
-                changed = ensure_bridge_program(index, "ingress", self._load_program(HOST_IN))
-                if bridge := get_link_by_index(index):
-                    mac = bytes.fromhex(bridge.mac.replace(":", ""))
-            finally:
-                self._change_settings(lambda old: old._replace(bridge_mac=mac))
-            return changed
+            if bridge := get_link_by_index(index):
+                self._change_settings(lambda old: old._replace(bridge_mtu=bridge.mtu))
+            return ensure_program(index, "ingress", self._load_program(SINK))
 
     def attach_underlay(self, index: int) -> bool:
         """Let links use an interface."""
         with self._attach_lock, translate_errors():
             self._attach_new_tunnels()
-            first, last = map(int, _PORT_RANGE.read_text().split())
             gso = KernelFeature.DECAPSULATE_GSO in self._find_features()
             links = filter(None, map(get_link_by_index, {*self._bridged_underlays, index}))
             self._bridged_underlays = bridges = [link.index for link in links if link.kind == "bridge"]
-            self._change_settings(
-                lambda old: old._replace(
-                    first_port=first, port_count=last - first, decapsulate_gso=gso, bridged_underlay=bool(bridges)
-                )
-            )
-            return ensure_filter(index, "ingress", self._load_program(UNDERLAY_PROGRAM), PRIORITIES["ingress"])
+            self._change_settings(lambda old: old._replace(decapsulate_gso=gso, bridged_underlay=bool(bridges)))
+            changed = ensure_program(index, "ingress", self._load_program(LINK_IN))
+            return ensure_program(index, "egress", self._load_program(LINK_OUT)) | changed
 
     def attach_tunnel(self, index: int) -> bool:
-        """Attach the programs of a VXLAN device, if a port or the underlay needs them."""
+        """Attach the programs of a VXLAN device, if a port or the underlay needs them.
+
+        The device forwards without them, so a failure is only noted in `tunnel_problems`.
+        """
         if not self._tunnels:
             return False
-        with self._attach_lock, translate_errors():
-            return self._attach_tunnel(index)
+        with self._attach_lock:
+            problems = {
+                other: text for other, text in self.tunnel_problems.items() if other != index and interface_name(other)
+            }
+            try:
+                with translate_errors():
+                    return self._attach_tunnel(index)
+            except KernelError as error:
+                problems[index] = str(error)
+                return False
+            finally:
+                self.tunnel_problems = problems
 
     def _attach_new_tunnels(self) -> None:
         for index in set(self._list_tunnels()) - self._tunnels:
@@ -199,6 +263,7 @@ class Offload:
         for direction, name in _TUNNEL_PROGRAMS.items():
             program = self._load_program(name)
             if tc.get_program_id(index, direction, tc.FIRST_PRIORITY) != get_program_info(program).id:
+                _refuse_foreign_filter(index, direction)
                 tc.attach(index, {direction: program}, tc.FIRST_PRIORITY, FILTER_NAME)
                 changed = True
         self._tunnels.add(index)
@@ -230,34 +295,57 @@ class Offload:
             settings = self._get_map("settings")
             settings.set(KEY.pack(0), change(OffloadSettings.unpack(settings.get(KEY.pack(0)))).pack())
 
-    def configure_cache(self, *, tcp: bool, udp: bool) -> None:
-        """Choose the protocols whose flows are cached. A change ends all leases."""
+    def configure_cache(self, *, tcp: bool, udp: bool, follow_tcp: bool) -> None:
+        """Choose the protocols whose flows are cached, and whether conntrack sees TCP. A change ends all leases."""
 
         def change(old: OffloadSettings) -> OffloadSettings:
-            new = old._replace(cache_tcp=tcp, cache_udp=udp)
+            new = old._replace(cache_tcp=tcp, cache_udp=udp, follow_tcp=follow_tcp)
             return old if new == old else _advance_generation(new)
 
         if tcp or udp or self._maps:
             self._change_settings(change)
+
+    def renew_cache(self, now: float) -> None:
+        """Keep the cache in use. Call it every second, with the time of the monotonic clock."""
+        self._change_settings(lambda old: old._replace(cache_until=int((now + _CACHE_S) * 1e9)))
 
     def invalidate_flows(self) -> None:
         """End all leases. Call it after the change that makes them stale is in the kernel."""
         if self._maps:
             self._change_settings(_advance_generation)
 
-    def renew(self, now: float) -> None:
+    def renew_links(self, now: float, *, routes_directly: bool) -> None:
         """Keep the links in use. Call it every second, with the time of the monotonic clock."""
         encapsulate, reflect, accept = (int((now + hold) * 1e9) for hold in (_ENCAPSULATE_S, _REFLECT_S, _ACCEPT_S))
         self._change_settings(
-            lambda old: old._replace(encapsulate_until=encapsulate, reflect_until=reflect, accept_until=accept)
+            lambda old: old._replace(
+                encapsulate_until=encapsulate,
+                reflect_until=reflect,
+                accept_until=accept,
+                routes_directly=routes_directly,
+            )
         )
+
+    # --- connections ---
+
+    def expire_connections(self, now: float, idle_timeout: float, closing_timeout: float) -> None:
+        """Forget the connections that have been idle for so long, without an end that the programs saw. Blocks."""
+        with self._attach_lock, translate_errors():
+            if (connections := self._maps.get("connections")) is None:
+                return
+            # Only this method uses the map, so the event loop need not wait for it.
+            for key, value in connections.items():
+                connection = KernelConnection.unpack(value)
+                if now - connection.used_at > (idle_timeout if connection.is_open else closing_timeout):
+                    connections.delete(key)
 
     # --- bindings ---
 
-    def set_binding(self, address: bytes, binding: KernelBinding) -> None:
+    def set_binding(self, address: bytes, binding: KernelBinding, now: float) -> None:
         """Write the binding of a packed IP address. Leases stay valid."""
+        value = binding.pack(known_at=math.ceil(now + _BINDING_SPREAD_S))
         with self._map_lock, translate_errors():
-            self._get_map("bindings").set(offload_maps.pack_binding_key(address), binding.pack())
+            self._get_map("bindings").set(offload_maps.pack_binding_key(address), value)
 
     def delete_binding(self, address: bytes) -> None:
         with self._map_lock, translate_errors():
@@ -279,8 +367,14 @@ class Offload:
         self._write_link(short_id, NO_KERNEL_LINK)
 
     def clear_links(self) -> None:
+        self.clear_older_links()
         for short_id in self.list_links():
             self.delete_link(short_id)
+
+    def read_sighting(self, short_id: int) -> tuple[Exit, float]:
+        """Return how a link's last heartbeat or kernel probe left through an interface with our programs, and when."""
+        with self._map_lock, translate_errors():
+            return offload_maps.unpack_sighting(self._get_map("sightings").get(KEY.pack(short_id)))
 
     def list_links(self) -> list[int]:
         """Return the short ids that have a link, inherited ones too."""
@@ -296,14 +390,14 @@ class Offload:
             self._links[short_id] = link
             if link == NO_KERNEL_LINK:
                 del self._links[short_id]
-            for key in set(offload_maps.list_sender_keys(previous)) ^ set(offload_maps.list_sender_keys(link)):
+            for key in filter(None, {offload_maps.find_sender_key(previous)} ^ {offload_maps.find_sender_key(link)}):
                 self._toggle_sender(key, short_id)
 
     def _toggle_sender(self, key: bytes, short_id: int) -> None:
-        """Give a link a key of `senders`, or take it away. Several hosts can share a MAC address, as with ipvlan."""
+        """Give a link a key of `senders`, or take it away. A peer's link lingers under its last short id."""
         if owners := self._senders.pop(key, set()) ^ {short_id}:
             self._senders[key] = owners
-            self._get_map("senders").set(key, KEY.pack(min(owners)))
+            self._get_map("senders").set(key, KEY.pack(short_id if short_id in owners else min(owners)))
         else:
             self._get_map("senders").delete(key)
 
@@ -321,6 +415,15 @@ class Offload:
         with self._map_lock, translate_errors():
             values = self._maps["offload_cpus"].get(KEY.pack(0)) if self._maps else None
         return values or bytes(offload_maps.OFFLOAD_CPU_SIZE)
+
+
+def _refuse_foreign_filter(index: int, direction: str) -> None:
+    """Raise KernelError if another program's filter has the place of ours on a VXLAN device."""
+    with TrafficControl() as filters:
+        for entry in filters.list_filters(index, tc.PARENTS[direction]):
+            if entry.priority == tc.FIRST_PRIORITY and entry.name != FILTER_NAME:
+                place = f"priority {entry.priority} at the {direction} of {interface_name(index)}"
+                raise KernelError(f"the tc filter {entry.name or entry.kind} has {place}")
 
 
 def _advance_generation(settings: OffloadSettings) -> OffloadSettings:

@@ -1,4 +1,4 @@
-"""Attaches, finds and removes the tc filters of offload.bpf.c on interfaces that others may use too.
+"""Attaches, finds and removes the programs of offload.bpf.c on interfaces that others may use too.
 
 A foreign filter or qdisc is never replaced. Finding and removing need no loaded programs. All functions raise OSError.
 """
@@ -14,12 +14,14 @@ FILTER_NAME = "weave-offload"
 # At the ingress, all other filters must see a packet before it is redirected. At the egress, none may see the copy that
 # renews a lease.
 PRIORITIES = {"ingress": 0xFFF0, "egress": 3}
-UNDERLAY_PROGRAM, HOST_IN, SINK = "underlay_in", "weave_host_in", "weave_sink"
-PORT_IN, PORT_OUT = "weave_port_in", "weave_port_out"
-_TCX_PROGRAMS = {"ingress": (PORT_IN, HOST_IN, SINK), "egress": (PORT_OUT, SINK)}
+PORT_IN, PORT_OUT, PLAIN_IN, SINK = "weave_port_in", "weave_port_out", "weave_plain_in", "weave_sink"
+LINK_IN, LINK_OUT = "weave_link_in", "weave_link_out"
+# The programs that weave_py 0.2.0 has on the underlay and on the bridge.
+_OLDER_LINK_IN, _OLDER_HOST_IN = "underlay_in", "weave_host_in"
+_OWN_PROGRAMS = frozenset((PORT_IN, PORT_OUT, PLAIN_IN, SINK, LINK_IN, LINK_OUT, _OLDER_HOST_IN))
 
 
-def ensure_filter(index: int, direction: str, program: int, priority: int) -> bool:
+def _ensure_filter(index: int, direction: str, program: int, priority: int) -> bool:
     """Attach a program, in place of an earlier one of ours. Return False if it was there already."""
     present = [entry for entry in tc.list_filters(index, direction) if entry.priority == priority]
     if any(entry.name != FILTER_NAME for entry in present):
@@ -32,30 +34,43 @@ def ensure_filter(index: int, direction: str, program: int, priority: int) -> bo
     return True
 
 
-def ensure_bridge_program(index: int, direction: str, program: int) -> bool:
-    """Attach a program to the bridge or a port, with tcx if possible. Return False if it was there already.
+def ensure_program(index: int, direction: str, program: int) -> bool:
+    """Attach a program in place of our others, with tcx if possible. Return False if it was there already.
 
-    With tcx a cached packet meets no tc filter, which saves 5 % of its cost. The anti-spoofing filter has accepted its
-    port and source addresses, and checks them again at each renewal. Ports with other filters are not cached. tcx also
-    needs no clsact qdisc: while one is added or deleted, the interface drops what it sends.
+    tcx needs no clsact qdisc, which leaves no room for an ingress qdisc, and drops what the interface sends while it is
+    added or deleted. A cached packet then meets no tc filter, so interfaces with foreign filters are not served. The
+    anti-spoofing filter has accepted its port and source addresses, and checks them again at each renewal.
     """
     if not tcx.is_usable(index, program):
-        return ensure_filter(index, direction, program, PRIORITIES[direction])
+        return _ensure_filter(index, direction, program, PRIORITIES[direction])
     changed = tcx.ensure_program(index, program, direction)
-    for name in _TCX_PROGRAMS[direction] if changed else ():
+    for name in _list_own_programs(index, direction) if changed else ():
         if name != get_program_info(program).name:
             tcx.remove_program(index, name, direction)
-    return changed | remove_filter(index, direction)
+    return changed | _remove_filter(index, direction)
 
 
-def remove_bridge_program(index: int, direction: str) -> bool:
-    """Remove what `ensure_bridge_program` has attached. Return whether there was a program."""
-    removed = [name for name in _TCX_PROGRAMS[direction] if tcx.remove_program(index, name, direction)]
-    return bool(removed) | remove_filter(index, direction)
+def _list_own_programs(index: int, direction: str) -> list[str]:
+    return [program.name for program in tcx.list_programs(index, direction) if program.name in _OWN_PROGRAMS]
 
 
-def remove_filter(index: int, direction: str) -> bool:
-    """Remove our filter from one direction. Return whether there was one."""
+def list_foreign_programs(index: int, direction: str) -> list[str]:
+    """Return the names of other tcx programs."""
+    names = [program.name for program in tcx.list_programs(index, direction)]
+    return [name or "without a name" for name in names if name not in _OWN_PROGRAMS]
+
+
+def remove_programs(index: int) -> bool:
+    """Remove our programs from an interface, and leave its qdisc. Return whether there were any."""
+    removed = False
+    for direction in tc.PARENTS:
+        for name in _list_own_programs(index, direction):
+            removed |= tcx.remove_program(index, name, direction)
+        removed |= _remove_filter(index, direction)
+    return removed
+
+
+def _remove_filter(index: int, direction: str) -> bool:
     ours = [entry for entry in tc.list_filters(index, direction) if entry.name == FILTER_NAME]
     for entry in ours:
         tc.detach(index, direction, entry.priority)
@@ -65,8 +80,8 @@ def remove_filter(index: int, direction: str) -> bool:
 def detach_offload(index: int) -> bool:
     """Remove our programs from an interface, and the qdisc if only they used it. Return whether it had any."""
     try:
-        had_filter = has_offload(index)
-        removed = remove_bridge_program(index, "ingress") | remove_bridge_program(index, "egress")
+        had_filter = _has_filter(index)
+        removed = remove_programs(index)
         if had_filter and not tc.has_filters(index):
             tc.delete_qdisc(index)
     except OSError as error:
@@ -77,17 +92,26 @@ def detach_offload(index: int) -> bool:
     return removed
 
 
-def has_offload(index: int) -> bool:
+def _has_filter(index: int) -> bool:
     return any(entry.name == FILTER_NAME for direction in tc.PARENTS for entry in tc.list_filters(index, direction))
 
 
+def has_offload(index: int) -> bool:
+    return _has_filter(index) or any(_list_own_programs(index, direction) for direction in tc.PARENTS)
+
+
+def list_ingress_programs(index: int) -> list[int]:
+    """Return the IDs of our programs at an interface's ingress."""
+    filters = [entry.program_id for entry in tc.list_filters(index, "ingress") if entry.name == FILTER_NAME]
+    return filters + [program.id for program in tcx.list_programs(index, "ingress") if program.name in _OWN_PROGRAMS]
+
+
 def list_underlays() -> list[int]:
-    """Return the interfaces that have the underlay's program, also those that have since joined a bridge or a bond."""
-    # Containers' ports are many, and never have it.
+    """Return the interfaces that have the underlay's programs, also those that have since joined a bridge or a bond."""
+    # Containers' ports are many, and never have them.
     candidates = (link.index for link in list_links() if not link.name.startswith("vethwe"))
     return list(filter(_runs_underlay_program, candidates))
 
 
 def _runs_underlay_program(index: int) -> bool:
-    ours = [entry.program_id for entry in tc.list_filters(index, "ingress") if entry.name == FILTER_NAME]
-    return any(program_name(program_id) == UNDERLAY_PROGRAM for program_id in ours)
+    return any(program_name(program_id) in (LINK_IN, _OLDER_LINK_IN) for program_id in list_ingress_programs(index))

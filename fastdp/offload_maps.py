@@ -5,7 +5,7 @@ Numbers are in host byte order. Times are seconds of the monotonic clock here, a
 
 import struct
 from collections import Counter
-from enum import IntFlag
+from enum import IntEnum, IntFlag
 from typing import NamedTuple
 
 from fastdp.maps import MAX_LINKS, pack_host
@@ -19,17 +19,23 @@ PROBE_REQUEST, PROBE_REPLY = b"\0\1\0\0", b"\0\0\0\1"
 # Names of the counters, in the order of `enum offload_count`.
 OFFLOAD_COUNTS = (
     "hits", "misses", "learned", "renewals", "direct-out", "direct-in", "encapsulated", "decapsulated",
-    "wrong-sender", "probes",
+    "wrong-sender", "probes", "checkpoints", "out-of-window", "table-full", "forged",
 )  # fmt: skip
 
-_SETTINGS = struct.Struct("=3Q6s2xI2H4?4x")
-_LINK = struct.Struct("=3?xI2Q8s8s16s16s6s6sH2s")
-_BINDING = struct.Struct("=6s2x8sI4x")
+_SETTINGS = struct.Struct("=4Q2I7?x")
+_LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
+_SIGHTING = struct.Struct("=I6s6sQ8x")
+_BINDING = struct.Struct("=6s2x8s2I")
+# Of `struct flow`: the key's family, the time of its last use, and the flags `opening`, `finished` and `behind`.
+_CONNECTION = struct.Struct("=57x?126xQ45x?x?2x?5x")
+# The MAC addresses of a checkpoint's request: the flow's hash around REQUEST_MARK with HAND_BACK.
+_HAND_BACK = struct.Struct("=4sI4s")
+_HAND_BACK_KIND = 0x10001
 _COUNTS = struct.Struct("=16Q")
 _DIRECT = struct.Struct("=3Q")
-# `struct offload_cpu`: the counters, the clock and the trace, then the traffic of every link.
-_DIRECT_OFFSET = _COUNTS.size + 120
-OFFLOAD_CPU_SIZE = _DIRECT_OFFSET + MAX_LINKS * _DIRECT.size
+# `struct offload_cpu`: the counters, the traffic of every link, and what only the programs use.
+_DIRECT_OFFSET = _COUNTS.size
+OFFLOAD_CPU_SIZE = _DIRECT_OFFSET + MAX_LINKS * _DIRECT.size + 136 + _CONNECTION.size
 NO_KERNEL_LINK = bytes(_LINK.size)
 _THIS_HOST = bytes(8)
 _IPV4_MAPPED = bytes(10) + b"\xff\xff"
@@ -49,14 +55,16 @@ class OffloadSettings(NamedTuple):
     encapsulate_until: int
     reflect_until: int
     accept_until: int
-    bridge_mac: bytes
-    generation: int
-    first_port: int
-    port_count: int
+    cache_until: int
+    generation: int  # a change ends all leases
+    bridge_mtu: int  # larger packets take the full path
     cache_tcp: bool
     cache_udp: bool
     decapsulate_gso: bool
     bridged_underlay: bool
+    follow_tcp: bool  # conntrack sees the bridge's packets, and must be kept up to date
+    peer_counts: bool  # a container's interface counts the packets that skip the host's end of its veth
+    routes_directly: bool
 
     def pack(self) -> bytes:
         return _SETTINGS.pack(*self)
@@ -67,44 +75,63 @@ class OffloadSettings(NamedTuple):
         return cls(*_SETTINGS.unpack(value or bytes(_SETTINGS.size)))
 
 
+class Acceptance(IntEnum):
+    """What a link accepts without encapsulation (`enum acceptance`). Packets need a probe in the last 5 s."""
+
+    NOTHING = 0
+    PACKETS = 1
+    PROBES_TOO = 2
+
+
+class Exit(NamedTuple):
+    """A way out to the underlay (`struct exit`)."""
+
+    ifindex: int
+    next_hop_mac: bytes = bytes(6)
+    local_mac: bytes = bytes(6)
+
+
+def unpack_sighting(value: bytes | None) -> tuple[Exit, float]:
+    """Return how a link's last heartbeat or kernel probe left the host, and when."""
+    ifindex, next_hop_mac, local_mac, sent = _SIGHTING.unpack(value or bytes(_SIGHTING.size))
+    return Exit(ifindex, next_hop_mac, local_mac), sent / 1e9
+
+
 class KernelLink(NamedTuple):
-    """The underlay's path to a neighbour (`struct link`). Packets on it bypass IPsec, so an encrypted link has none."""
+    """A link to a neighbour (`struct link`). Packets on it bypass IPsec, so an encrypted link has none."""
 
     name: PeerName
-    ifindex: int  # the underlay's interface, which has Ethernet headers
+    exit: Exit  # of direct routing
     mtu: int  # the path's; larger packets are left to the VXLAN device
-    local_mac: bytes
-    next_hop_mac: bytes
     local: str  # the outer addresses and the UDP port
     remote: str
     port: int
     token: int = 0  # what the probes of this link carry
     encapsulate: bool = False  # the programs add and remove the VXLAN headers of cached flows, over IPv4 only
-    accept: bool = False  # directly routed packets are accepted
+    accept: Acceptance = Acceptance.NOTHING
     routed: bool = False  # the next hop is a gateway
     direct_until: tuple[float, float] = (0, 0)  # until when IPv4 and IPv6 packets are routed directly
+    epoch: int = 0  # a change moves all open TCP connections to VXLAN
 
     def pack(self) -> bytes:
         return _LINK.pack(
-            self.encapsulate and ":" not in self.remote, self.accept, self.routed, self.ifindex,
+            self.encapsulate and ":" not in self.remote, self.accept, self.routed, self.epoch & 0xFF, self.exit.ifindex,
             *(int(deadline * 1e9) for deadline in self.direct_until),
             _pack_name(self.name), self.token.to_bytes(8, "big"), pack_host(self.remote), pack_host(self.local),
-            self.next_hop_mac, self.local_mac, min(self.mtu, 0xFFFF), self.port.to_bytes(2, "big"),
+            self.exit.next_hop_mac, self.exit.local_mac, min(self.mtu, 0xFFFF), self.port.to_bytes(2, "big"),
         )  # fmt: skip
 
 
 def restrict_to_accepting(link: bytes) -> bytes:
     """Return a packed link with which nothing is sent or decapsulated."""
-    _, accept, routed, ifindex, _, _, *rest = _LINK.unpack(link)
-    return _LINK.pack(False, accept, routed, ifindex, 0, 0, *rest) if accept else NO_KERNEL_LINK
+    _, accept, routed, epoch, ifindex, _, _, *rest = _LINK.unpack(link)
+    return _LINK.pack(False, accept, routed, epoch, ifindex, 0, 0, *rest) if accept else NO_KERNEL_LINK
 
 
-def list_sender_keys(link: bytes) -> tuple[bytes, ...]:
-    """Return the keys under which the map `senders` has a packed link."""
-    _, accept, routed, _, _, _, name, _, _, _, next_hop_mac, *_ = _LINK.unpack(link)
-    if not accept:
-        return ()
-    return (name,) if routed else (name, next_hop_mac + bytes(2))
+def find_sender_key(link: bytes) -> bytes | None:
+    """Return the key under which the map `senders` has a packed link, if it does."""
+    _, accept, _, _, _, _, _, name, *_ = _LINK.unpack(link)
+    return name if accept else None
 
 
 class KernelBinding(NamedTuple):
@@ -114,12 +141,13 @@ class KernelBinding(NamedTuple):
     host: PeerName | None  # None for this host
     port: int = 0  # the ifindex of a local container's bridge port
 
-    def pack(self) -> bytes:
-        return _BINDING.pack(self.mac, _THIS_HOST if self.host is None else _pack_name(self.host), self.port)
+    def pack(self, known_at: int = 0) -> bytes:
+        """`known_at` is the second from which packets of a local address may be routed directly."""
+        return _BINDING.pack(self.mac, _THIS_HOST if self.host is None else _pack_name(self.host), self.port, known_at)
 
     @classmethod
     def unpack(cls, value: bytes) -> "KernelBinding":
-        mac, host, port = _BINDING.unpack(value)
+        mac, host, port, _ = _BINDING.unpack(value)
         return cls(mac, None if host == _THIS_HOST else PeerName(int.from_bytes(host[:6], "big")), port)
 
 
@@ -134,6 +162,25 @@ def unpack_binding_key(key: bytes) -> bytes:
 
 def _pack_name(name: PeerName) -> bytes:
     return name.to_bytes(6, "big") + b"\1\0"
+
+
+class KernelConnection(NamedTuple):
+    """One direction of a followed TCP connection."""
+
+    is_ipv6: bool
+    used_at: float
+    is_open: bool  # the handshake is complete, and this side has sent no FIN
+    is_behind: bool  # conntrack has missed segments
+
+    @classmethod
+    def unpack(cls, value: bytes) -> "KernelConnection":
+        is_ipv6, used, opening, finished, behind = _CONNECTION.unpack(value)
+        return cls(is_ipv6, used / 1e9, not (opening or finished), behind)
+
+    def encode_hand_back(self, key: bytes) -> bytes:
+        """Return the frame that requests a checkpoint of the kind HAND_BACK for the flow with this key."""
+        header = b"\x86\xdd\x60" if self.is_ipv6 else b"\x08\x00\x45"
+        return (_HAND_BACK.pack(key[:4], _HAND_BACK_KIND, key[4:]) + header).ljust(128, b"\0")
 
 
 class DirectCounters(NamedTuple):

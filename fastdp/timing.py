@@ -49,8 +49,8 @@ class Timing(NamedTuple):
     direct_idle: float = 30.0
     # Direct packets are accepted this long after their link has ended, since the peer's lease may still run.
     direct_linger: float = 5.0
-    # How often a next hop that the programs cannot use is tried again, apart from changes that netlink reports.
-    next_hop_retry: float = 30.0
+    # How often the interfaces that lead to neighbours are looked up again.
+    next_hop_refresh: float = 10.0
 
 
 TIMING = Timing()

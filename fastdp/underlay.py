@@ -3,7 +3,9 @@
 Each unencrypted link with a usable next hop (`fastdp.underlay_hops`) has an entry in the kernel. The entry permits
 encapsulation in eBPF, and direct routing while its probes pass (`fastdp.direct_prober`). Both are leases: without this
 router's renewal, the VXLAN device takes over within 3 s. No entry is written until this host has a container.
-Source: docs/direct-routing.md.
+
+Direct packets leave the way that VXLAN does: each round of probes begins with a VXLAN packet, and the programs report
+its interface and MAC addresses. Source: docs/direct-routing.md.
 """
 
 import asyncio
@@ -13,6 +15,7 @@ from ipaddress import ip_address
 from itertools import count
 from typing import TYPE_CHECKING, NamedTuple
 
+from fastdp.codec import encode_probe_request
 from fastdp.direct_codec import FEATURE, ON_LINK, ROUTED
 from fastdp.direct_link import DirectState
 from fastdp.direct_prober import TICKS_PER_ROUND, DirectProber
@@ -20,18 +23,19 @@ from fastdp.forwarder import FastForwarder
 from fastdp.maps import format_host
 from fastdp.next_hops import Ends, NextHop
 from fastdp.offload import Offload
-from fastdp.offload_maps import KernelLink
+from fastdp.offload_maps import Acceptance, Exit, KernelLink
 from fastdp.timing import TIMING
 from fastdp.underlay_hops import UnderlayHops
 from fastdp.underlay_neighbour import FAMILIES, NO_ADDRESSES, Neighbour
 from fastdp.underlay_programs import UnderlayPrograms
 from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.bindings import BindingTable
+from mesh.overlay.bridge_mtu import parse_announced_mtu
 
 if TYPE_CHECKING:
     from fastdp.report_types import DirectReport
 
-_TICKS_PER_RETRY = round(TIMING.next_hop_retry / TIMING.kernel_poll)
+_TICKS_PER_REFRESH = round(TIMING.next_hop_refresh / TIMING.kernel_poll)
 
 
 class UnderlayOptions(NamedTuple):
@@ -62,16 +66,18 @@ class UnderlayLinks:
         self._offload = offload
         self._options = options
         self._short_id = short_id
+        self._mtu = mtu
         self._log = log
         self._neighbours: dict[PeerName, Neighbour] = {}
         # Until when the entries of ended links, and the inherited ones, still accept packets; by short id.
         self._lingering = dict.fromkeys(offload.list_links(), loop.time() + TIMING.direct_linger)
+        self._older_links_until = loop.time() + TIMING.direct_linger
         self._ticks = count()
         self.programs = UnderlayPrograms(offload, log, encapsulate=options.encapsulate)
         self._hops = UnderlayHops(
             loop, self.programs, self._list_unencrypted_ends, self._on_resolved, needs_program=options.needs_program
         )
-        self._prober = DirectProber(ourself, short_id, mtu, self._update, self._hops.mark_outdated)
+        self._prober = DirectProber(ourself, short_id, mtu, self._confirm_exit, self._update)
         self._problem = ""
 
     def features(self) -> Mapping[str, str]:
@@ -94,7 +100,7 @@ class UnderlayLinks:
         """Begin with a confirmed link, which replaces an older one to the same peer."""
         if (previous := self._neighbours.get(link.peer)) is not None:
             self.remove_link(previous.link, linger=True)
-        ends = Ends(ip_address(format_host(link.route.local)), ip_address(format_host(link.route.next_hop)))
+        ends = Ends(ip_address(format_host(link.route.local)), ip_address(format_host(link.route.next_hop)), link.port)
         neighbour = self._neighbours[link.peer] = Neighbour(link, ends, self._find_refusal(link))
         if link.esp is None:
             self._hops.mark_outdated(ends)
@@ -111,6 +117,9 @@ class UnderlayLinks:
             return "--direct-routing off"
         if link.features.get(FEATURE) not in (ON_LINK, ROUTED):
             return "the peer does not offer it"
+        # Only the VXLAN device fits a packet to the receiver's bridge.
+        if parse_announced_mtu(link.features) != self._mtu:
+            return "the peer has another MTU"
         return ""
 
     def remove_link(self, link: FastForwarder, *, linger: bool) -> None:
@@ -131,6 +140,7 @@ class UnderlayLinks:
 
     def drop_lingering(self) -> None:
         """Accept direct packets only from peers that have a link."""
+        self._offload.clear_older_links()
         self._lingering = dict.fromkeys(self._lingering, 0.0)
         self._expire_lingering(self._loop.time())
 
@@ -142,13 +152,19 @@ class UnderlayLinks:
     # --- the kernel's entries, and the status ---
 
     def _find_obstacle(self, neighbour: Neighbour) -> str:
-        """Return why this host neither accepts nor sends direct packets on a link, or ""."""
+        """Return why this host neither reflects probes nor sends direct packets on a link, or ""."""
         if neighbour.refusal:
             return neighbour.refusal
         if not self._prober.is_open:
             return self._problem or NO_ADDRESSES
-        if neighbour.hop.problem or not neighbour.hop.is_gateway:
-            return neighbour.hop.problem
+        if problem := neighbour.hop.problem or neighbour.hop.shaper:
+            return problem
+        if neighbour.is_diverted:
+            return f"VXLAN packets do not leave through {neighbour.hop.interface}: IPsec or a routing rule applies"
+        if neighbour.exit is None:
+            return "the next hop is not known yet"
+        if not neighbour.is_routed:
+            return ""
         if self._options.direct_routing != "routed":
             return "the peer is behind a gateway"
         return "" if neighbour.link.features[FEATURE] == ROUTED else "the peer lacks --direct-routing routed"
@@ -158,20 +174,23 @@ class UnderlayLinks:
         link, hop, obstacle = neighbour.link, neighbour.hop, self._find_obstacle(neighbour)
         neighbour.usable = neighbour.may_send and not link.reason
         if obstacle or not neighbour.usable:
-            neighbour.paths.clear()
-        short_id, encapsulate = self._short_id(link.peer), self._options.encapsulate and neighbour.usable
+            neighbour.forget_paths()
+        short_id = self._short_id(link.peer)
+        encapsulate = self._options.encapsulate and neighbour.usable
         if short_id != neighbour.short_id:
             self._withdraw_entry(neighbour, linger=False)
             neighbour.short_id = short_id
-        if short_id is None or link.esp is not None or hop.problem or (obstacle and not encapsulate):
+        if short_id is None or link.esp is not None or hop.problem or (neighbour.refusal and not encapsulate):
             self._withdraw_entry(neighbour, linger=True)
         else:
             ipv4, ipv6 = (neighbour.paths[size].lease if size in neighbour.paths else 0.0 for size in FAMILIES)
-            local, remote = map(str, neighbour.ends)
+            # After an obstacle has appeared, the peer goes on sending until its lease ends.
+            accept = Acceptance.PACKETS if neighbour.exit else Acceptance.NOTHING
             entry = KernelLink(
-                link.peer, hop.ifindex, link.link.required_mtu, hop.own_mac, hop.mac, local, remote,
-                link.port, token=link.connection_uid, encapsulate=encapsulate, accept=not obstacle,
-                routed=hop.is_gateway, direct_until=(ipv4, ipv6),
+                link.peer, neighbour.exit or Exit(hop.ifindex), link.link.required_mtu, str(neighbour.ends.local),
+                str(neighbour.ends.remote), link.port, token=link.connection_uid, encapsulate=encapsulate,
+                accept=accept if obstacle else Acceptance.PROBES_TOO, routed=neighbour.is_routed,
+                direct_until=(ipv4, ipv6), epoch=neighbour.epoch,
             )  # fmt: skip
             if entry != neighbour.entry:
                 self._offload.set_link(short_id, entry)
@@ -190,8 +209,9 @@ class UnderlayLinks:
                 self._offload.set_link(short_id, other.entry)
                 return
         if linger and entry.accept:
-            # Without the token, probes are not reflected, which ends the peer's lease.
-            self._offload.set_link(short_id, entry._replace(token=0, encapsulate=False, direct_until=(0.0, 0.0)))
+            # Probes are no longer reflected, which ends the peer's lease.
+            accepting = entry._replace(accept=Acceptance.PACKETS, encapsulate=False, direct_until=(0.0, 0.0))
+            self._offload.set_link(short_id, accepting)
             self._lingering[short_id] = self._loop.time() + TIMING.direct_linger
         else:
             self._offload.delete_link(short_id)
@@ -206,7 +226,7 @@ class UnderlayLinks:
                 "InUse": neighbour.link.direct,
                 "Reason": neighbour.link.direct_reason,
                 "Interface": neighbour.hop.interface,
-                "NextHop": neighbour.hop.mac.hex(":"),
+                "NextHop": neighbour.exit.next_hop_mac.hex(":") if neighbour.exit else "",
                 "Encapsulates": neighbour.entry is not None and neighbour.entry.encapsulate,
                 "Fallbacks": neighbour.fallbacks,
                 "Sent": sent,
@@ -221,8 +241,13 @@ class UnderlayLinks:
         """Do what is due. Call it at the interval `TIMING.kernel_poll`."""
         now, tick = self._loop.time(), next(self._ticks)
         phase = tick % TICKS_PER_ROUND
-        if tick % _TICKS_PER_RETRY == 0:
-            self._hops.retry_failed()
+        if self._offload.has_older_links:
+            # Our programs would replace those that accept the last direct packets after an upgrade.
+            if now < self._older_links_until:
+                return
+            self._offload.clear_older_links()
+        if tick % _TICKS_PER_REFRESH == 0:
+            self._hops.mark_all_outdated()
         if self._lingering:
             self._expire_lingering(now)
         if not self._hops.is_open and self._neighbours and self._prober.bindings.own():
@@ -236,7 +261,7 @@ class UnderlayLinks:
 
     def _renew_entries(self) -> None:
         if self.programs.attached:
-            self._offload.renew(self._loop.time())
+            self._offload.renew_links(self._loop.time(), routes_directly=self._options.direct_routing != "off")
 
     def _open_sockets(self) -> None:
         if not self._options.needs_program:
@@ -274,6 +299,33 @@ class UnderlayLinks:
         if (neighbour := self._neighbours.get(peer)) is not None:
             self._prober.on_reply(neighbour, frame)
 
+    def _confirm_exit(self, neighbour: Neighbour) -> bool:
+        """Send a VXLAN packet, and note how it leaves the host. Return whether the link may be probed."""
+        if neighbour.entry is None or neighbour.short_id is None:
+            return False
+        now = self._loop.time()
+        neighbour.link.send_special(encode_probe_request(0))
+        way, sent_at = self._offload.read_sighting(neighbour.short_id)
+        was_diverted = neighbour.is_diverted
+        neighbour.is_diverted = now - sent_at > TIMING.kernel_poll or way.ifindex != neighbour.hop.ifindex
+        has_moved = not neighbour.is_diverted and way != neighbour.exit
+        if has_moved:
+            neighbour.exit = way
+            neighbour.forget_paths()
+            self._update_sharers(way)
+        elif neighbour.is_diverted != was_diverted:
+            self._update(neighbour)
+        if has_moved or (neighbour.is_diverted and not was_diverted):
+            self._hops.mark_outdated(neighbour.ends)
+        return not self._find_obstacle(neighbour)
+
+    def _update_sharers(self, way: Exit) -> None:
+        """Update the links with this exit. One MAC address for several hosts is a gateway that answers ARP for them."""
+        sharers = [neighbour for neighbour in self._neighbours.values() if neighbour.exit == way]
+        for neighbour in sharers:
+            neighbour.shares_exit = len({other.ends.remote for other in sharers}) > 1
+            self._update(neighbour)
+
     def _list_unencrypted_ends(self) -> set[Ends]:
         return {neighbour.ends for neighbour in self._neighbours.values() if neighbour.link.esp is None}
 
@@ -282,6 +334,6 @@ class UnderlayLinks:
         for neighbour in self._neighbours.values():
             hop = hops.get(neighbour.ends, neighbour.hop)
             if hop != neighbour.hop and neighbour.link.esp is None:
-                # Another next hop is another path, which must be proven anew.
-                neighbour.hop, neighbour.paths = hop, {}
+                neighbour.hop = hop
+                neighbour.forget_paths()
                 self._update(neighbour)

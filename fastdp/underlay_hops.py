@@ -1,13 +1,12 @@
-"""Follows the next hops of unencrypted links (`fastdp.next_hops`), and keeps the program on their interfaces.
+"""Looks up the next hops of unencrypted links (`fastdp.next_hops`), and keeps the programs on their interfaces.
 
 Netlink and the verifier may block, so that work is done by one job at a time in another thread.
 """
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
-from fastdp.next_hops import Ends, NextHop, NextHopWatch, resolve_next_hops
+from fastdp.next_hops import Ends, FilterWatch, NextHop, resolve_next_hops
 from fastdp.timing import TIMING
 from fastdp.underlay_programs import UnderlayPrograms
 
@@ -32,7 +31,7 @@ class UnderlayHops:
         self._list_ends = list_ends
         self._on_resolved = on_resolved
         self._needs_program = needs_program
-        self._watch: NextHopWatch | None = None
+        self._watch: FilterWatch | None = None
         self._hops: dict[Ends, NextHop] = {}
         self._outdated: set[Ends] = set()
         self._job: asyncio.Future[dict[Ends, NextHop]] | None = None
@@ -45,7 +44,7 @@ class UnderlayHops:
 
     def open(self) -> None:
         """Begin to resolve next hops. Raises OSError."""
-        self._watch = NextHopWatch()
+        self._watch = FilterWatch()
 
     def close(self) -> None:
         if self._job is not None:
@@ -56,26 +55,26 @@ class UnderlayHops:
     def mark_outdated(self, ends: Ends) -> None:
         self._outdated.add(ends)
 
-    def retry_failed(self) -> None:
-        self._outdated.update(ends for ends, hop in self._hops.items() if hop.problem)
+    def mark_all_outdated(self) -> None:
+        self._outdated.update(self._hops)
 
     def start_job(self, now: float, *, may_sweep: bool) -> None:
         """Resolve what is outdated. With `may_sweep`, interfaces that no link uses may lose the program."""
         # Notifications wait for a running job, whose result they may outdate.
         if self._job is not None:
             return
-        if self._watch is not None:
-            self._outdated |= self._watch.read_outdated(self._hops)
+        if self._watch is not None and self._watch.has_changed({hop.ifindex for hop in self._hops.values()}):
+            self.mark_all_outdated()
         sweep = may_sweep and self._sweep_at is not None and now >= self._sweep_at
-        # Until a link uses an interface, any may be the right one.
-        sweep = sweep and (not self._needs_program or bool(self._list_used_interfaces()))
+        # Until a link has been looked up, any interface may be the right one.
+        sweep = sweep and (not self._needs_program or bool(self._hops))
         if not (sweep or (self._outdated and self._watch is not None)):
             return
         current = self._list_ends()
         self._hops = {ends: hop for ends, hop in self._hops.items() if ends in current}
-        outdated: dict[Ends, NextHop | None] = {}
+        outdated: set[Ends] = set()
         if self._watch is not None:
-            outdated, self._outdated = {ends: self._hops.get(ends) for ends in self._outdated & current}, set()
+            outdated, self._outdated = self._outdated & current, set()
         used = self._list_used_interfaces() if sweep else None
         self._sweep_at = None if sweep else self._sweep_at
         self._job = self._loop.run_in_executor(None, self._resolve_and_attach, outdated, used)
@@ -84,9 +83,7 @@ class UnderlayHops:
     def _list_used_interfaces(self) -> set[int]:
         return {hop.ifindex for hop in self._hops.values() if not hop.problem}
 
-    def _resolve_and_attach(
-        self, outdated: Mapping[Ends, NextHop | None], used: set[int] | None
-    ) -> dict[Ends, NextHop]:
+    def _resolve_and_attach(self, outdated: Collection[Ends], used: set[int] | None) -> dict[Ends, NextHop]:
         """Find next hops, and put the program on their interfaces. Remove it from all others except the `used` ones."""
         try:
             hops = resolve_next_hops(outdated) if outdated else {}
@@ -104,9 +101,6 @@ class UnderlayHops:
         self._job = None
         self._hops |= job.result()
         if self._sweep_at is None and self._programs.attached - self._list_used_interfaces():
-            # On a port of the bridge or bond that is now in use, the program would drop direct packets as forged.
+            # On a port of the bridge or bond that is now in use, the program would take its packets first.
             self._sweep_at = self._loop.time() + TIMING.direct_linger
-        # One MAC address for several hosts is a gateway that answers ARP requests for them, as in some clouds.
-        holders = Counter(mac for _, mac in {(hop.address, hop.mac) for hop in self._hops.values()})
-        shared = {ends: hop._replace(is_gateway=True) for ends, hop in self._hops.items() if holders[hop.mac] > 1}
-        self._on_resolved(self._hops | shared)
+        self._on_resolved(self._hops)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from fastdp.direct_link import DirectPath, DirectState
 from fastdp.forwarder import FastForwarder
 from fastdp.next_hops import Ends, NextHop
-from fastdp.offload_maps import KernelLink
+from fastdp.offload_maps import Exit, KernelLink
 
 # IP families by the length of their addresses, in the order of `KernelLink.direct_until`.
 FAMILIES = {4: "IPv4", 16: "IPv6"}
@@ -15,12 +15,19 @@ _NOT_RESOLVED = NextHop("the next hop is not known yet")
 
 @dataclass(slots=True, eq=False)
 class Neighbour:
-    """One link. `refusal` is why it never routes directly, and `entry` what the kernel has under `short_id`."""
+    """One link. `refusal` is why it never routes directly, and `entry` what the kernel has under `short_id`.
+
+    `exit` is how its VXLAN packets were last seen to leave the host, and `is_diverted` that they no longer are.
+    """
 
     link: FastForwarder
     ends: Ends
     refusal: str
     hop: NextHop = _NOT_RESOLVED
+    exit: Exit | None = None
+    is_diverted: bool = False
+    shares_exit: bool = False
+    epoch: int = 0
     paths: dict[int, DirectPath] = field(default_factory=dict)
     short_id: int | None = None
     entry: KernelLink | None = None
@@ -29,6 +36,15 @@ class Neighbour:
     packets: int = 0
     in_use_until: float = 0.0
     fallbacks: int = 0
+
+    @property
+    def is_routed(self) -> bool:
+        return self.hop.is_gateway or self.shares_exit
+
+    def forget_paths(self) -> None:
+        """Make the link prove its paths anew. TCP segments may take another way meanwhile, so a new epoch begins."""
+        self.epoch += bool(self.paths)
+        self.paths.clear()
 
     def is_busy(self, now: float) -> bool:
         """Return whether the link needs a round of probes each second."""

@@ -1,7 +1,7 @@
-"""Keeps the program for direct routing and VXLAN decapsulation on the interfaces that lead to neighbours.
+"""Keeps the programs for direct routing and VXLAN in eBPF on the interfaces that lead to neighbours.
 
-The kernel drops an interface's outgoing packets for some milliseconds while it adds or deletes a qdisc. The first
-program is therefore attached before the router has links, and removing one leaves its qdisc.
+Before Linux 6.6 they need a qdisc, and the kernel drops an interface's outgoing packets for some milliseconds while it
+adds or deletes one. They are therefore attached before the router has links, and removing them leaves the qdisc.
 """
 
 import contextlib
@@ -12,7 +12,7 @@ from ipaddress import ip_address
 
 from fastdp.errors import KernelError
 from fastdp.offload import Offload
-from fastdp.offload_filters import list_underlays, remove_filter
+from fastdp.offload_filters import list_underlays, remove_programs
 from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
 
@@ -90,7 +90,7 @@ class UnderlayPrograms:
         with self._lock, contextlib.suppress(OSError):
             self.attached.intersection_update(ifindexes)
             for ifindex in () if self._closed else set(list_underlays()) - self.attached:
-                remove_filter(ifindex, "ingress")
+                remove_programs(ifindex)
 
     def restore(self) -> Iterator[str]:
         """Reattach the program where other software removed it, and yield a phrase for each repair.

@@ -6,7 +6,7 @@ from linux.netlink import codec
 from linux.netlink.conntrack import Conntrack
 from tests.namespaces import within
 
-TIME_WAIT = 7
+ESTABLISHED, CLOSE_WAIT, TIME_WAIT, CLOSE = 3, 5, 7, 8
 _CT_GET, _CTA_TUPLE_ORIG, _CTA_PROTOINFO, _CTA_TIMEOUT = 0x101, 1, 4, 7
 _CTA_TUPLE_PROTO, _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT = 2, 1, 2
 _CTA_PROTOINFO_TCP, _CTA_PROTOINFO_TCP_STATE = 1, 1

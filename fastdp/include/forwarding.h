@@ -39,7 +39,8 @@ enum count {
 
 // Our short id, that of the previous incarnation, and the indexes of sleeve's TAP, the control TAP and the VXLAN device.
 // `offload_layout` enables the programs of offload.bpf.c that have this number. Earlier releases write 0.
-struct config { __u32 ourself, previous, sleeve_ifindex, control_ifindex, vxlan_ifindex, offload_layout, spare[2]; };
+// Their own programs read `older_layout`.
+struct config { __u32 ourself, previous, sleeve_ifindex, control_ifindex, vxlan_ifindex, older_layout, offload_layout, spare; };
 // An underlay address as in bpf_tunnel_key: IPv6, or IPv4 as a number followed by zeros.
 struct host { __u32 word[4]; };
 // The route to a peer; `Route` in fastdp/maps.py describes the fields. `flags` are those of bpf_skb_set_tunnel_key.

@@ -3,48 +3,54 @@
 #include "packet.h"
 
 // Raise this with every change to the maps or tags, here and in fastdp/maps.py. Programs with another number are inert.
-#define OFFLOAD_LAYOUT 2
+#define OFFLOAD_LAYOUT 3
 #define NEXT TC_ACT_UNSPEC
 #define THIS_HOST 0                     // as the `host` of a binding
-#define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from a MAC address, and from THIS_HOST
+#define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from THIS_HOST
+#define HASH_FACTOR 0x9e3779b97f4a7c15  // 2^64 divided by the golden ratio
 
 // Tags in `tc_index`, which packet rules cannot change. forwarding.h has those of the copies that renew leases.
 #define PACKET_FROM 0xd000              // plus a short id, on the way to the VXLAN device: a packet that no device has received
-#define CLOSING_FROM_PEER 0x7ea9        // on the way to the VXLAN device, which gives it the tag CLOSING
+#define SENT_BY_US 0x7eaa               // on the way to the underlay: these programs have written the outer headers
+#define CHECKPOINT_REQUEST 0x7eab       // on the way to the VXLAN device; see connections.h
+#define CHECKPOINT_SEGMENT 0x7eac
 // The tags in `priority`, which a veth clears, so no container can set them. The lowest bits would select a qdisc's band.
 #define TRACED 0x7e400000
 #define TRACED_COPY 0x00100000          // repeats RENEWAL, which a foreign tc filter would overwrite
 #define SERIAL_MASK 0x000ffff0
 #define SERIAL_STEP 0x10
-#define CLOSING 0x7d000000              // plus the `port` of the flow's key: a packet that only conntrack must see
-#define PORT_MASK 0x00ffffff
+#define FOR_CONNTRACK (TRACED | TRACED_COPY)  // no trace has the serial number 0; weave_py/host/conntrack_rules.py drops it
 
 // fastdp/offload_maps.py has the names of these counters, in the same order.
 enum offload_count {
     HITS, MISSES, LEARNED, RENEWALS, DIRECT_OUT, DIRECT_IN, ENCAPSULATED, DECAPSULATED, WRONG_SENDER, PROBES,
-    OFFLOAD_COUNTS
+    CHECKPOINTS, OUT_OF_WINDOW, TABLE_FULL, FORGED, OFFLOAD_COUNTS
 };
 
-// Times are in nanoseconds of the monotonic clock. The UDP source ports of VXLAN are `port_count` from `first_port`.
-// `bridge_mac` is 0 until the bridge has its program.
+// Times are in nanoseconds of the monotonic clock. `OffloadSettings` in fastdp/offload_maps.py describes the fields.
+// Routers of other releases clear `cache_tcp` and `cache_udp`, so these keep their place.
 struct settings {
-    __u64 encapsulate_until, reflect_until, accept_until, bridge_mac;
-    __u32 generation;
-    __u16 first_port, port_count;
-    __u8 cache_tcp, cache_udp, decapsulate_gso, bridged_underlay, spare[4];
+    __u64 encapsulate_until, reflect_until, accept_until, cache_until;
+    __u32 generation, bridge_mtu;
+    __u8 cache_tcp, cache_udp, decapsulate_gso, bridged_underlay, follow_tcp, peer_counts, routes_directly, padding;
 };
-// The underlay's path to a neighbour on an unencrypted link; `KernelLink` in fastdp/offload_maps.py describes it.
-// `macs` are those of a frame to the neighbour, and `udp_port` and `token` are in network order.
+// A way out to the underlay: an interface, and the MAC addresses of a frame to the next hop.
+struct exit { __u32 ifindex; struct macs macs; };
+// An unencrypted link to a neighbour; `KernelLink` in fastdp/offload_maps.py describes it. `udp_port` and `token` are in
+// network order. Routers of other releases restrict and clear links, so the layout is fixed.
 struct link {
-    __u8 encapsulate, accept, routed, spare;
+    __u8 encapsulate, accept, routed, epoch;
     __u32 ifindex;
     __u64 direct_until[2], name, token;
     struct host remote, local;
     struct macs macs;
     __u16 mtu, udp_port;
 };
+// What the programs have seen of a link: how its last heartbeat left and when, and when they last reflected a probe.
+struct sighting { struct exit exit; __u64 sent, reflected; };
 // `host` is THIS_HOST or a peer's name with NAME_FLAG. `port` is the ifindex of a local container's bridge port.
-struct binding { __u64 mac, host; __u32 port, spare; };
+// By the second `known_at`, peers have this binding too.
+struct binding { __u64 mac, host; __u32 port, known_at; };
 // What the full path did with a packet. It came from `from_peer` or the key's port, and left for `to_peer` or `port`.
 // `routable` means that the receiver can restore the MAC addresses from its bindings.
 struct action {
@@ -55,33 +61,61 @@ struct action {
     __u8 translated, routable, spare[2];
     struct ip_pair addresses;
 } __attribute__((aligned(8)));
-// `renewing` is set once the copy has been sent, and `closing` by a FIN or RST.
+// The outer headers that the host gave to a VXLAN packet of a flow.
+struct tunnel { __u64 expires; struct exit exit; __u32 remote; __u16 source_port, spare; };
+// One direction of a TCP connection; see connections.h. Sequence numbers are in host order.
+struct tcp_side {
+    __u32 end;                          // after the last byte sent
+    __u32 ack, limit, max_window;       // what this side has acknowledged, and up to where it lets the other one send
+    __u32 exposed;                      // the highest `end` that conntrack may have seen
+    __u32 shown, shown_before;          // the acknowledged position in the last two checkpoints
+    __u32 shown_limit, due;             // the limit that conntrack knows for this side; the position of the next checkpoint
+    __u32 reset;                        // the sequence number of its last RST
+    __u16 window;
+    __u8 scale, burst, strays;          // the window scale is at least `scale`, and at most `max_scale`
+    __u8 opening, reopened, finished;   // it owes the handshake's ACK; a new SYN has passed; it has sent a FIN
+    __u8 unsettled;                     // conntrack waits for the acknowledgement of `exposed`
+    __u8 cached, behind, was_cached;    // the same on both sides; `behind`: conntrack has missed segments
+    __u8 max_scale, spare[3];
+};
+// `renewing` is set once the copy has been sent. Only the flows in `connections` have `reverse`, the hash of the other
+// direction, and `used`, the time of their last packet on the full path.
 struct flow {
-    struct flow_key key;
     __u64 expires;
     __u32 generation, sum_difference;
-    __u8 renewing, closing, spare[6];
+    struct flow_key key;
+    __u8 renewing, spare[7];
     struct action action;
+    struct tunnel tunnel;
+    __u64 reverse, used;
+    struct tcp_side tcp;
 };
 // The packet that this CPU last sent along the full path, as it was before the bridge.
 struct trace { struct packet packet; __u32 tag, generation, mark, from_peer; };
 // `missed` counts frames that could have been routed directly, had the path been proven.
 struct direct_traffic { __u64 sent, received, missed; };
 // All per-CPU data. The daemon reads `counts` and `links`. `now` is the time at the first packet of jiffy `tick`.
+// `sample` is the hash of the flow whose packet is on its way through a VXLAN device. `fresh` is too large for the stack.
 struct offload_cpu {
     __u64 counts[16];
-    __u64 tick, now, next_id;
-    struct trace trace;
     struct direct_traffic links[MAX_LINKS];
+    __u64 tick, now, next_id, sample;
+    struct trace trace;
+    struct flow fresh;
 };
 
 struct map DATA("maps") settings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct settings), 1, 0 };
 struct map DATA("maps") links = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct link), 4096, 0 };
-// The short ids of the links that accept direct routing, by the peer's name and by the MAC address of its host.
+struct map DATA("maps") sightings = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct sighting), 4096, 0 };
+// The short ids of the links that accept direct routing, by the peer's name.
 struct map DATA("maps") senders = { BPF_MAP_TYPE_HASH, 8, 4, 8192, BPF_F_NO_PREALLOC };
 struct map DATA("maps") bindings = { BPF_MAP_TYPE_HASH, sizeof(struct ip), sizeof(struct binding), 65536, BPF_F_NO_PREALLOC };
 // The flows by `hash_key`. The kernel would take longer to hash and compare a whole key.
 struct map DATA("maps") flows = { BPF_MAP_TYPE_LRU_HASH, 8, sizeof(struct flow), 32768, 0 };
+// The flows of the TCP connections that conntrack follows. None is evicted, since conntrack may lack what it knows.
+struct map DATA("maps") connections = { BPF_MAP_TYPE_HASH, 8, sizeof(struct flow), 131072, BPF_F_NO_PREALLOC };
+// The TCP connections that have never used VXLAN; see direct_routing.h.
+struct map DATA("maps") direct_tcp = { BPF_MAP_TYPE_LRU_HASH, 8, 8, 16384, 0 };
 struct map DATA("maps") offload_cpus = { BPF_MAP_TYPE_PERCPU_ARRAY, 4, sizeof(struct offload_cpu), 1, 0 };
 
 // What every program needs.
@@ -94,6 +128,17 @@ INLINE int differ(const void *left, const void *right, const int size)
     for (int i = 0; i < size / 8; i++)
         difference |= ((const __u64 *)left)[i] ^ ((const __u64 *)right)[i];
     return difference != 0;
+}
+
+// Flows with the same hash displace each other, which costs only time.
+INLINE __u64 hash_key(const struct flow_key *key)
+{
+    const __u64 *word = (const __u64 *)key;
+    __u64 hash = 0;
+    // Addresses differ in their last bytes, and a product spreads only the low bits of its factors.
+    for (int i = 0; i < 4; i++)
+        hash = (hash + __builtin_bswap64(word[i])) * HASH_FACTOR;
+    return (hash + word[4]) * HASH_FACTOR + word[5];
 }
 
 // Returns 0 if the programs must be inert, since a router of another release has taken over.
@@ -148,19 +193,25 @@ INLINE void count_frame_in(struct __sk_buff *skb, const struct peer *route)
 }
 
 // Passes a frame from a peer to the bridge, with these MAC addresses and as if the VXLAN device had received it.
-INLINE int redirect_to_bridge(struct __sk_buff *skb, const struct context *context, const struct macs *macs, __u32 tag)
+INLINE int redirect_to_bridge(struct __sk_buff *skb, const struct context *context, const struct macs *macs, __u32 peer)
 {
     if (write_macs(skb, macs))
         return TC_ACT_SHOT;
-    skb->tc_index = tag;
+    skb->tc_index = PACKET_FROM | (peer & SHORT_MASK);
     return redirect(context->config->vxlan_ifindex, BPF_F_INGRESS);
 }
 
-// Puts a frame into a container's namespace, past the host's end of its veth unless the frame may be `tracked`.
-// A frame that has crossed a bridge can have a conntrack entry, which only the veth removes before Linux 6.15.
-INLINE int redirect_to_container(struct __sk_buff *skb, __u32 port, int tracked)
+INLINE int redirect_to_underlay(struct __sk_buff *skb, __u32 ifindex)
 {
-    if (RARELY(tracked))
+    skb->tc_index = SENT_BY_US;
+    return redirect(ifindex, 0);
+}
+
+// Puts a frame into a container's namespace, past the host's end of its veth if the result is the same. A `tracked` frame
+// has crossed a bridge and can have a conntrack entry, which only the veth removes before Linux 6.15.
+INLINE int redirect_to_container(struct __sk_buff *skb, const struct context *context, __u32 port, int tracked)
+{
+    if (RARELY(tracked || !context->settings->peer_counts))
         return redirect(port, 0);
     if (READ_CONTEXT(skb, pkt_type) != HOST)
         change_type(skb, HOST);

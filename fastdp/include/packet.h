@@ -9,7 +9,7 @@
 #define IPV4_HEADER 20
 #define IPV6_HEADER 40
 #define UDP_HEADER 8
-#define TCP_FLAGS_END 14
+#define TCP_HEADER 20
 #define NO_OPTIONS 0x45                 // IPv4's version and header length
 #define IS_FRAGMENT NET16(0x3fff)       // the flag MF and the fragment offset
 #define FIRST_LINK_LOCAL_TYPE 130       // ICMPv6 types from here on are MLD and neighbour discovery
@@ -37,12 +37,14 @@ struct macs { __u32 word[3]; };
 // `port` is the ifindex of the bridge port on which the flow enters, or 0 if it comes from another host.
 struct flow_key { struct ip_pair addresses; __u32 ports, port; __u8 protocol, is_ipv6, spare[6]; };
 // `fingerprint` has the fields of the IP header that NAT leaves alone, among them TOS, length and TTL.
-// `header_size` is that of the IP and transport headers.
+// `header_size` is that of the IP and transport headers. The last three fields are TCP's, in network byte order.
 struct packet {
     struct flow_key key;
     struct macs macs;
     __u64 fingerprint;
-    __u8 ttl, ecn, tcp_flags, header_size;
+    __u8 ttl, tos, tcp_flags, header_size;
+    __u32 sequence, ack;
+    __u16 window;
 };
 
 INLINE int same_macs(const struct macs *left, const struct macs *right)
@@ -83,10 +85,13 @@ INLINE void map_ipv4(struct ip *address, __u32 ipv4)
 INLINE int parse_transport(const __u8 *header, const __u8 *end, __u8 protocol, int is_ipv6, __u32 port, struct packet *packet)
 {
     __u8 size = UDP_HEADER, flags = 0;
+    packet->sequence = packet->ack = packet->window = 0;
     if (protocol == TCP) {
-        if (RARELY(header + TCP_FLAGS_END > end))
+        if (RARELY(header + TCP_HEADER > end))
             return 0;
         size = header[12] >> 4 << 2, flags = header[13];
+        packet->sequence = *(const __u32 *)(header + 4), packet->ack = *(const __u32 *)(header + 8);
+        packet->window = *(const __u16 *)(header + 14);
     } else if (RARELY(protocol != UDP) &&
                (is_ipv6 ? protocol != ICMPV6 || header[0] >= FIRST_LINK_LOCAL_TYPE : protocol != ICMP)) {
         return 0;
@@ -114,27 +119,55 @@ INLINE int parse_packet(struct __sk_buff *skb, const int offset, __u32 port, str
         map_ipv4(&packet->key.addresses.source, *(const __u32 *)(ip + 12));
         map_ipv4(&packet->key.addresses.destination, *(const __u32 *)(ip + 16));
         packet->fingerprint = *(const __u32 *)ip | (__u64)*(const __u16 *)(ip + 4) << 32 | (__u64)ip[8] << 48;
-        packet->ttl = ip[8], packet->ecn = ip[1] & ECN_MASK;
+        packet->ttl = ip[8], packet->tos = ip[1];
         return parse_transport(ip + IPV4_HEADER, end, ip[9], 0, port, packet);
     }
     if (type != TYPE_IPV6 || ip + IPV6_HEADER + UDP_HEADER > end)
         return 0;
     packet->key.addresses = *(const struct ip_pair *)(ip + 8);
     packet->fingerprint = *(const __u32 *)ip | (__u64)*(const __u32 *)(ip + 4) << 32;
-    packet->ttl = ip[7], packet->ecn = ip[1] >> 4 & ECN_MASK;
+    packet->ttl = ip[7], packet->tos = ip[0] << 4 | ip[1] >> 4;
     return parse_transport(ip + IPV6_HEADER, end, ip[6], 1, port, packet);
 }
 
 // Moves the headers that `parse_packet` reads into the linear part of the buffer. Some drivers leave them in a page.
 INLINE void pull_headers(struct __sk_buff *skb)
 {
-    if (LIKELY(FRAME(skb) + ETHERNET + IPV6_HEADER + TCP_FLAGS_END <= FRAME_END(skb)))
+    if (LIKELY(FRAME(skb) + ETHERNET + IPV6_HEADER + TCP_HEADER <= FRAME_END(skb)))
         return;
-    __u32 size = ETHERNET + (skb->protocol == TYPE_IPV6 ? IPV6_HEADER : IPV4_HEADER) + TCP_FLAGS_END, length = skb->len;
+    __u32 size = ETHERNET + (skb->protocol == TYPE_IPV6 ? IPV6_HEADER : IPV4_HEADER) + TCP_HEADER, length = skb->len;
     if (size > length)
         size = length;
     if (RARELY(FRAME_END(skb) - FRAME(skb) < size))
         pull_data(skb, size);
+}
+
+INLINE __u32 get_ip_length(const struct packet *packet)
+{
+    return packet->key.is_ipv6 ? NET16(packet->fingerprint >> 32) + IPV6_HEADER : NET16(packet->fingerprint >> 16);
+}
+
+// Returns the size of the transport payload. The frame may be padded, and the IP header of a GSO frame may have no length.
+INLINE __u32 get_payload_size(const struct __sk_buff *skb, const struct packet *packet)
+{
+    if (READ_CONTEXT(skb, gso_size))
+        return READ_CONTEXT(skb, len) - ETHERNET - packet->header_size;
+    return get_ip_length(packet) - packet->header_size;
+}
+
+// Returns the key of the packets that answer one with these addresses and ports. They enter on `port`.
+INLINE struct flow_key reverse_key(const struct flow_key *key, const struct ip_pair *addresses, __u32 ports, __u32 port)
+{
+    return (struct flow_key){
+        { addresses->destination, addresses->source }, ports << 16 | ports >> 16, port, key->protocol, key->is_ipv6, { 0 },
+    };
+}
+
+INLINE __u16 fold_sum(__u64 sum)
+{
+    sum = (sum & 0xffff) + (sum >> 16);
+    sum = (sum & 0xffff) + (sum >> 16);
+    return sum + (sum >> 16);
 }
 
 // Returns the size of the largest IP packet that the frame becomes on the wire.

@@ -7,6 +7,7 @@ import ctypes
 import errno
 import os
 import struct
+from collections.abc import Iterator
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -30,6 +31,7 @@ _ATTACH = struct.Struct("=5I")
 _QUERY = struct.Struct("=II8xQI36x")
 _MAX_MAPS = _MAX_ATTACHED = 64
 _F_REPLACE = 4
+_BATCH_SIZE = 1024
 
 
 class MapType(IntEnum):
@@ -144,6 +146,24 @@ class BpfMap:
             return [self.get(_U32.pack(number)) or bytes(size) for number in range(count)]
         content = values.raw
         return [content[start : start + size] for start in range(0, size * count, size)]
+
+    def items(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the keys and values of a hash map; those that change meanwhile may be missing."""
+        key_size, size = self.info.key_size, self.info.value_size
+        keys, values, cursor = map(ctypes.create_string_buffer, (key_size * _BATCH_SIZE, size * _BATCH_SIZE, 8))
+        pointers, start, is_last = tuple(map(ctypes.addressof, (cursor, keys, values))), 0, False
+        while not is_last:
+            request = _BATCH.pack(start, *pointers, _BATCH_SIZE, self.descriptor, 0, 0)
+            attributes = ctypes.create_string_buffer(request, len(request))
+            try:
+                _call(_Command.LOOKUP_BATCH, attributes)
+            except BpfError as error:
+                if error.errno != errno.ENOENT:
+                    raise
+                is_last = True
+            start, all_keys, all_values = pointers[0], keys.raw, values.raw
+            for row in range(_BATCH.unpack(attributes.raw)[4]):
+                yield all_keys[row * key_size : (row + 1) * key_size], all_values[row * size : (row + 1) * size]
 
     def pop(self) -> bytes | None:
         """Remove and return the oldest value of a queue; None if it is empty."""

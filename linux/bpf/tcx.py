@@ -44,17 +44,29 @@ def remove_program(index: int, name: str, direction: str) -> bool:
         return present is not None
 
 
+def list_programs(index: int, direction: str) -> list[syscall.ProgramInfo]:
+    """Return the attached programs in order; none if tcx is not usable."""
+    with _open_programs(index, direction) as descriptors:
+        return list(map(syscall.get_program_info, descriptors))
+
+
 @contextlib.contextmanager
 def _open_program(index: int, name: str, direction: str) -> Iterator[int | None]:
     """Yield the descriptor of the attached program with this name; None if there is none, or tcx is not usable."""
-    with contextlib.ExitStack() as descriptors:
-        found = None
-        with contextlib.suppress(syscall.BpfError):
-            for program_id in syscall.query_programs(index, _ATTACH_TYPES[direction]):
-                # Another process may detach its program meanwhile.
-                with contextlib.suppress(syscall.BpfError):
-                    descriptor = syscall.open_program(program_id)
-                    descriptors.callback(os.close, descriptor)
-                    if syscall.get_program_info(descriptor).name == name:
-                        found = descriptor
-        yield found
+    with _open_programs(index, direction) as descriptors:
+        yield next((found for found in descriptors if syscall.get_program_info(found).name == name), None)
+
+
+@contextlib.contextmanager
+def _open_programs(index: int, direction: str) -> Iterator[list[int]]:
+    descriptors = []
+    with contextlib.suppress(syscall.BpfError):
+        for program_id in syscall.query_programs(index, _ATTACH_TYPES[direction]):
+            # Another process may detach its program meanwhile.
+            with contextlib.suppress(syscall.BpfError):
+                descriptors.append(syscall.open_program(program_id))
+    try:
+        yield descriptors
+    finally:
+        for descriptor in descriptors:
+            os.close(descriptor)

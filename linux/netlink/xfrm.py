@@ -158,11 +158,6 @@ class Xfrm(Session):
         with _as_xfrm_error("unable to read the policies"):
             return [policy for policy in map(_parse_policy, self.dump(_GETPOLICY, b"")) if policy is not None]
 
-    def list_outbound_selectors(self) -> list[tuple[IPv4Network | IPv6Network, IPv4Network | IPv6Network]]:
-        """Return source and target of the policies, of any program, that may transform or block outgoing UDP."""
-        with _as_xfrm_error("unable to read the policies"):
-            return list(filter(None, map(_parse_outbound_selector, self.dump(_GETPOLICY, b""))))
-
 
 def set_socket_policy(sock: socket.socket, policy: XfrmPolicy) -> None:
     """Give one socket a policy, which takes precedence over the host's. Raises OSError."""

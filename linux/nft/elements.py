@@ -39,7 +39,6 @@ class Key(Enum):
     PORT = _DataType(13, 2)
     INTERFACE = _DataType(41, 16)
     TC_CLASS = _DataType(23, 4)
-    INTEGER = _DataType(4, 4)
 
 
 KeyType = Key | tuple[Key, ...]

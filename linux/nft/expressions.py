@@ -27,8 +27,7 @@ _ICMPV6 = 58
 _LINK_HEADER, _NETWORK_HEADER, _TRANSPORT_HEADER = 0, 1, 2
 _SOURCE = {4: (12, 4), 6: (8, 16)}
 _DESTINATION = {4: (16, 4), 6: (24, 16)}
-_EQUAL, _NOT_EQUAL, _AT_MOST, _GREATER, _AT_LEAST = 0, 1, 3, 4, 5
-_HOST_TO_NETWORK = 1
+_EQUAL, _NOT_EQUAL, _AT_MOST, _AT_LEAST = 0, 1, 3, 5
 _ESTABLISHED_OR_RELATED = 0x2 | 0x4
 _FIB_ADDRESS_TYPE, _FIB_OF_SOURCE, _FIB_OF_DESTINATION = 3, 1, 2
 _UNICAST, _LOCAL_ADDRESS, _UNREACHABLE = 1, 2, 7
@@ -42,8 +41,8 @@ _ATTRIBUTE_HEADER_BYTES = 4
 _VERDICT_REGISTER = 0
 # A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
-COUNTER_OBJECT, CT_HELPER_OBJECT, CT_TIMEOUT_OBJECT = 1, 3, 7
-_CT_STATE, _CT_DIRECTION, _CT_STATUS, _CT_MARK, _CT_EXPIRATION, _CT_ID = 0, 1, 2, 3, 5, 23
+COUNTER_OBJECT, CT_HELPER_OBJECT = 1, 3
+_CT_STATE, _CT_DIRECTION, _CT_STATUS = 0, 1, 2
 _CT_REPLY = 1
 _QUEUE_BYPASS = 1
 # struct xt_NFQ_info_v3: the first queue, the number of queues, and flags.
@@ -172,6 +171,11 @@ def mark(value: int, mask: int = 0xFFFFFFFF, *, negate: bool = False) -> Express
     return _load_meta(_META_MARK) + masked + _compare_register(_pack_native(value), negate)
 
 
+def priority(value: int) -> Expression:
+    """Packets with this tc priority."""
+    return _load_meta(_META_PRIORITY) + _compare_register(_pack_native(value))
+
+
 def ip_source(network: str, *, negate: bool = False) -> Expression:
     """Packets from an address or network, IPv4 or IPv6. Negated: packets of the same IP version from elsewhere."""
     return _match_address(network, _SOURCE, negate)
@@ -249,27 +253,9 @@ def ct_is_reply() -> Expression:
     return _load_ct(_CT_DIRECTION) + _compare_register(bytes((_CT_REPLY,)))
 
 
-def ct_mark(value: int) -> Expression:
-    """Packets whose connection has this mark."""
-    return _load_ct(_CT_MARK) + _compare_register(_pack_native(value))
-
-
-def ct_expires_after(milliseconds: int) -> Expression:
-    """Packets whose conntrack entry lasts longer than this."""
-    # The kernel compares bytes, so the number must be in network byte order.
-    registers, sizes = (be32(1, _REGISTER), be32(2, _REGISTER)), (be32(4, 4), be32(5, 4))
-    load = _load_ct(_CT_EXPIRATION) + _encode_expression("byteorder", *registers, be32(3, _HOST_TO_NETWORK), *sizes)
-    return load + _encode_expression("cmp", be32(1, _REGISTER), be32(2, _GREATER), nested(3, be32(1, milliseconds)))
-
-
 def ct_has_helper() -> Expression:
     """Packets whose connection was given a conntrack helper by a rule."""
     return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_HELPER)) + _compare_register(bytes(4), negate=True)
-
-
-def ct_id_in(members: AnonymousSet) -> Expression:
-    """Packets whose conntrack entry has its ID in a set of integers."""
-    return _load_ct(_CT_ID) + _match_set(members, negate=False)
 
 
 def protocol(number: int) -> Expression:
@@ -389,16 +375,6 @@ def update_set(fields: Sequence[PacketField], name: str, attached: Expression) -
     attached_name_and_options = attached[_ATTRIBUTE_HEADER_BYTES:]
     options = (string(1, name), be32(3, _DYNSET_UPDATE), be32(4, _REGISTER), nested(7, attached_name_and_options))
     return _load_fields(fields) + _encode_expression("dynset", *options)
-
-
-def set_ct_timeouts(name: str) -> Expression:
-    """Give a connection the table's timeout policy `name`. This works only while its entry is being created."""
-    return _encode_expression("objref", be32(1, CT_TIMEOUT_OBJECT), string(2, name))
-
-
-def set_ct_mark(value: int) -> Expression:
-    """Replace the connection's mark."""
-    return _load_value(_pack_native(value)) + _encode_expression("ct", be32(2, _CT_MARK), be32(4, _REGISTER))
 
 
 def set_priority(value: int) -> Expression:

@@ -10,10 +10,10 @@ ends with an exception. Source: linux/netfilter/nf_tables.h.
 """
 
 import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from enum import Enum, IntEnum
 
-from linux.netlink.codec import NLM_F_APPEND, NLM_F_CREATE, be16, be32, be64, nested, string, u8
+from linux.netlink.codec import NLM_F_APPEND, NLM_F_CREATE, be32, be64, nested, string
 from linux.nft.elements import (
     Key,
     KeyType,
@@ -30,10 +30,8 @@ from linux.nft.elements import (
 from linux.nft.expressions import (
     ANONYMOUS_NAME,
     COUNTER_OBJECT,
-    CT_TIMEOUT_OBJECT,
     AnonymousSet,
     Expression,
-    TransportProtocol,
 )
 from linux.nft.wire import NftMessage, commit
 
@@ -47,11 +45,6 @@ SET_DYNAMIC = 0x20
 _GARBAGE_COLLECTION_MS = 10_000
 _VERDICT_TYPE = 0xFFFFFF00
 _SET_COMMENT = 7
-# CTA_TIMEOUT_TCP_*, by the names of the sysctls nf_conntrack_tcp_timeout_*.
-TCP_TIMEOUTS = {
-    "syn_sent": 1, "syn_recv": 2, "established": 3, "fin_wait": 4, "close_wait": 5, "last_ack": 6, "time_wait": 7,
-    "close": 8, "max_retrans": 10, "unacknowledged": 11,
-}  # fmt: skip
 
 
 class Family(IntEnum):
@@ -186,13 +179,6 @@ class Transaction:
         self._add_message(DELOBJ, 0, string(2, name) + be32(3, COUNTER_OBJECT), self._describe_object("counter", name))
 
     # --- conntrack timeouts ---
-
-    def add_tcp_timeouts(self, name: str, seconds: Mapping[str, int]) -> None:
-        """Create a timeout policy (`ct timeout`) with keys of `TCP_TIMEOUTS`; an existing one keeps its values."""
-        timeouts = nested(3, *(be32(TCP_TIMEOUTS[state], value) for state, value in seconds.items()))
-        policy = nested(4, be16(1, self._family), u8(2, TransportProtocol.TCP), timeouts)
-        body = string(2, name) + be32(3, CT_TIMEOUT_OBJECT) + policy
-        self._add_message(NEWOBJ, NLM_F_CREATE, body, self._describe_object("ct timeout", name))
 
     # --- sets and maps ---
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from fastdp.offload_filters import detach_offload, has_offload
 from lab.capture import PacketCounts, capture_packets
 from lab.environment import uses_offload
 from lab.net import inside, run
@@ -22,10 +23,12 @@ from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.fast_links import BACK, all_fast, filter_vxlan, none_fast, started
 from tests.e2e.test_kube_secret import await_event, write_secret
 from tests.kube_nodes import kubernetes, node
+from tests.namespaces import within
 from tests.rings import await_one_ring
 
 pytestmark = pytest.mark.skipif(not uses_offload(), reason="direct routing is off: unset WEAVE_TEST_OFFLOAD")
 TIMEOUT_S = 40
+AUTO = ("--direct-routing", "auto")
 PROBE_MARK = "weavedrp"
 DROP_PINGS_FROM_BRIDGE = (
     "table ip t { chain c { type filter hook input priority 0; iif weave ip protocol icmp drop; }; }"
@@ -68,8 +71,7 @@ def filter_switch(testbed: Cluster, *matches: str) -> None:
 
 
 def has_program(testbed: Cluster, number: int) -> bool:
-    command = inside(testbed.underlay.host(number).namespace, "tc", "filter", "show", "dev", "eth0", "ingress")
-    return "weave-offload" in run(*command)
+    return within(testbed.underlay.host(number).namespace, lambda: has_offload(socket.if_nametoindex("eth0")))
 
 
 def await_unencapsulated(testbed: Cluster, source: str, address: str) -> None:
@@ -81,7 +83,7 @@ def await_unencapsulated(testbed: Cluster, source: str, address: str) -> None:
 
 def test_link_routes_directly_falls_back_under_a_filter_and_returns() -> None:
     with cluster(fastdp=True) as testbed:
-        attached = started(testbed, 2)
+        attached = started(testbed, 2, *AUTO)
         router = testbed.routers[1]
         for number, container in attached.items():
             run("ip", "-n", container, "addr", "add", f"fd32::{number}/64", "dev", "ethwe", "nodad")
@@ -97,9 +99,9 @@ def test_link_routes_directly_falls_back_under_a_filter_and_returns() -> None:
 
         with run_echo_session(attached[1], attached[2], "10.32.0.2") as talk:
             filter_switch(testbed, "ip saddr 10.32.0.0/12 ip protocol tcp")
-            await_reason(testbed, 1, "IPv4 probes are lost (TCP)")
+            await_reason(testbed, 1, "IPv4 probes are lost (TCP, SYN)")
             await_exchanges(talk)
-            assert "direct routing: in use, but IPv4 probes are lost (TCP)" in router.weave("ping", "host2")
+            assert "direct routing: in use, but IPv4 probes are lost (TCP, SYN)" in router.weave("ping", "host2")
             assert all_fast(testbed) and describe_link(testbed, 1)["Fallbacks"] > 0
             filter_switch(testbed)
             await_direct(testbed)
@@ -110,11 +112,11 @@ def test_link_routes_directly_falls_back_under_a_filter_and_returns() -> None:
 @pytest.mark.slow
 def test_direct_routing_survives_changes_of_the_host_and_ends_with_fastdp() -> None:
     with cluster(fastdp=True) as testbed:
-        attached = started(testbed, 2)
+        attached = started(testbed, 2, *AUTO)
         first, host = testbed.routers[1], testbed.underlay.host(1).namespace
         await_direct(testbed)
         with run_echo_session(attached[1], attached[2], "10.32.0.2") as talk:
-            run(*inside(host, "tc", "qdisc", "del", "dev", "eth0", "clsact"))
+            assert within(host, lambda: detach_offload(socket.if_nametoindex("eth0")))
             wait_until("the program is restored", lambda: has_program(testbed, 1), TIMEOUT_S)
 
             run("ip", "-n", host, "link", "set", "eth0", "address", "02:00:00:99:99:99")
@@ -145,7 +147,7 @@ def test_direct_routing_survives_changes_of_the_host_and_ends_with_fastdp() -> N
             wait_until("pings pass in VXLAN", lambda: ping(attached[1], "10.32.0.2", count=1), TIMEOUT_S)
             await_exchanges(talk)
             first.stop(kill=True)
-            testbed.start(1, [2])
+            testbed.start(1, [2], *AUTO)
             await_unencapsulated(testbed, attached[1], "10.32.0.2")
 
             filter_vxlan(testbed, 2, "drop")
@@ -159,10 +161,10 @@ def test_direct_routing_survives_changes_of_the_host_and_ends_with_fastdp() -> N
 @pytest.mark.slow
 def test_flags_hand_back_and_reset_remove_the_program_from_the_underlay() -> None:
     with cluster(fastdp=True) as testbed:
-        # Adding the program's qdisc drops packets, so that precedes the first link.
+        # Before Linux 6.6, adding the program's qdisc drops packets, so that precedes the first link.
         testbed.start(1, []).stop()
         assert has_program(testbed, 1)
-        attached = started(testbed, 2)
+        attached = started(testbed, 2, *AUTO)
 
         def restart(*flags: str) -> None:
             testbed.routers[1].stop()
@@ -172,7 +174,7 @@ def test_flags_hand_back_and_reset_remove_the_program_from_the_underlay() -> Non
             wait_until(f"the program's presence is {present}", lambda: has_program(testbed, 1) == present, TIMEOUT_S)
 
         await_direct(testbed)
-        restart("--direct-routing", "off", "--flow-cache", "off")
+        restart("--flow-cache", "off")
         await_program(False)
         await_reason(testbed, 2, "the peer does not offer it")
         assert ping(attached[1], "10.32.0.2")
@@ -195,7 +197,7 @@ def test_flags_hand_back_and_reset_remove_the_program_from_the_underlay() -> Non
 @pytest.mark.slow
 def test_address_of_the_host_on_the_overlay_does_not_divert_the_underlays_packets() -> None:
     with cluster(fastdp=True) as testbed:
-        attached = started(testbed, 2)
+        attached = started(testbed, 2, *AUTO)
         router, host, peer = testbed.routers[1], *(testbed.underlay.host(number).namespace for number in (1, 2))
 
         def await_bindings(count: int) -> None:
@@ -265,7 +267,7 @@ def capture_marks(testbed: Cluster, *marks: str) -> contextlib.AbstractContextMa
 @pytest.mark.parametrize("flags", [(), ("--trusted-subnets", "10.98.0.0/24"), ("--no-fastdp",)], ids=" ".join)
 def test_restart_with_a_password_over_inherited_programs_sends_nothing_unencrypted(flags: tuple[str, ...]) -> None:
     with cluster(fastdp=True) as testbed:
-        attached = started(testbed, 2)
+        attached = started(testbed, 2, *AUTO)
         await_direct(testbed)
         with run_marked_flow(attached[1], attached[2], "10.32.0.2") as flow:
             # This shows that the capture would see the flow.
@@ -275,10 +277,10 @@ def test_restart_with_a_password_over_inherited_programs_sends_nothing_unencrypt
             assert wire.marked
             with capture_marks(testbed) as wire:
                 testbed.routers[1].stop(kill=True)
-                testbed.start(1, [2], *flags, password="first")
+                testbed.start(1, [2], *AUTO, *flags, password="first")
                 flow.mark = "confidential 1"
                 testbed.routers[2].stop(kill=True)
-                testbed.start(2, [1], *flags, password="first")
+                testbed.start(2, [1], *AUTO, *flags, password="first")
                 flow.await_arrival("confidential 2")
             assert not wire.marked
             with capture_marks(testbed, PROBE_MARK) as wire:
@@ -292,12 +294,12 @@ def test_restart_with_a_password_over_inherited_programs_sends_nothing_unencrypt
 @pytest.mark.slow
 def test_trusted_subnet_routes_directly_until_the_trust_is_withdrawn() -> None:
     with cluster(fastdp=True) as testbed:
-        attached = started(testbed, 2, "--trusted-subnets", "10.99.0.0/24", password="first")
+        attached = started(testbed, 2, *AUTO, "--trusted-subnets", "10.99.0.0/24", password="first")
         await_unencapsulated(testbed, attached[1], "10.32.0.2")
         with run_marked_flow(attached[1], attached[2], "10.32.0.2") as flow, capture_marks(testbed) as wire:
             flow.await_arrival("trusted")
             testbed.routers[1].stop(kill=True)
-            testbed.start(1, [2], "--trusted-subnets", "10.98.0.0/24", password="first")
+            testbed.start(1, [2], *AUTO, "--trusted-subnets", "10.98.0.0/24", password="first")
             flow.await_arrival("confidential")
         assert not wire.marked and not describe_link(testbed, 2).get("InUse")
 
@@ -309,7 +311,13 @@ def test_password_added_at_run_time_ends_direct_routing(tmp_path: Path) -> None:
             testbed.underlay.host(number)
             kube.add(number)
         for number in (1, 2):
-            kube.start(number, WEAVE_NO_FASTDP="", WEAVE_PASSWORD="", WEAVE_PASSWORD_SECRET="weave-passwd")
+            kube.start(
+                number,
+                WEAVE_NO_FASTDP="",
+                WEAVE_PASSWORD="",
+                WEAVE_PASSWORD_SECRET="weave-passwd",
+                WEAVE_DIRECT_ROUTING="auto",
+            )
         testbed.await_links(mesh_links(2))
         await_one_ring(testbed)
         one, two = testbed.attach(1), testbed.attach(2)

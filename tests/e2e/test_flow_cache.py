@@ -21,7 +21,6 @@ from tests.conntrack import read_timeouts
 from tests.e2e.cached_flows import SERVICE, TIMEOUT_S, Container, Flow, Mesh, cached_mesh
 from tests.namespaces import within
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
-from weave_py.host import conntrack_rules
 from weave_py.host.containers.attach import detach
 from weave_py.host.hand_back import hand_back
 from weave_py.npc.kernel import flows
@@ -277,24 +276,6 @@ def test_port_is_served_only_while_it_is_on_the_bridge(site: Site) -> None:
 
 
 @slow
-def test_idle_connection_outlasts_the_timeout_for_unacknowledged_data(site: Site) -> None:
-    mesh = site.mesh
-    mesh.execute(1, "sysctl", "-qw", f"{TIMEOUT}unacknowledged=1", f"{TIMEOUT}max_retrans=1")
-    connections = [mesh.connect(site.client, site.far, SOCK_STREAM, nat=True) for _ in range(5)]
-    time.sleep(1.2)
-    # The leases have ended. Conntrack sees the first of two segments, and cannot place the acknowledgement of both.
-    for flow in connections:
-        flow.server.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 0)
-        flow.client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        flow.client.send(b"1")
-        flow.client.send(b"2")
-    time.sleep(2.5)
-    for flow in connections:
-        assert flow.server.recv(2) == b"12"
-        mesh.await_cached(flow)
-
-
-@slow
 def test_ended_connections_are_noticed_and_their_entries_expire_soon(site: Site) -> None:
     mesh, ports = site.mesh, []
     idle = mesh.connect(site.client, site.far, SOCK_STREAM, nat=True)
@@ -317,25 +298,6 @@ def test_ended_connections_are_noticed_and_their_entries_expire_soon(site: Site)
 
     wait_until("no entry is kept for more than two minutes", expire_soon, TIMEOUT_S)
     idle.echo()
-
-
-@slow
-def test_connection_that_reuses_the_ports_of_a_reset_one_keeps_its_entry(site: Site) -> None:
-    mesh = site.mesh
-    with site.far.open_socket(SOCK_STREAM) as listener:
-        listener.bind(("", 7000))
-        listener.listen()
-        for is_first in (True, False):
-            client = mesh.sockets.enter_context(site.client.open_socket(SOCK_STREAM))
-            client.bind(("", 7001))
-            client.connect((site.far.addresses[4], 7000))
-            flow = Flow(client, mesh.sockets.enter_context(listener.accept()[0]))
-            mesh.await_cached(flow)
-            if is_first:
-                reset(client)
-    host = mesh.testbed.underlay.host(1).namespace
-    within(host, conntrack_rules.delete_reset_entries)
-    assert 7001 in read_timeouts(host)
 
 
 @slow
@@ -403,11 +365,10 @@ def test_connections_survive_every_change_of_mode_and_reset_restores_the_host() 
         assert f"changed {LIBERAL} from 0 to 1" in mesh.testbed.routers[1].log
         newer = mesh.connect(client, server, SOCK_STREAM, nat=True)
         mesh.await_cached(newer)
-        assert mesh.count_full_path(older, 1) >= 100
+        mesh.await_cached(older)
 
         mesh.testbed.routers[1].stop(kill=True)
-        time.sleep(1.5)
-        mesh.await_cached(newer)
+        wait_until("the cache ends without its router", lambda: mesh.count_full_path(newer, 1) >= 100, TIMEOUT_S)
         mesh.start(1, "auto")
         mesh.await_links()
         mesh.await_cached(newer)

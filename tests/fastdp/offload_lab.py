@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import socket
 import struct
 import time
@@ -14,7 +15,7 @@ from fastdp.codec import make_vni
 from fastdp.kernel import AttachedPrograms
 from fastdp.maps import KEY, FloodTree, KernelRoute, PathKind, ProgramConfig, pack_host
 from fastdp.offload import Offload
-from fastdp.offload_maps import KernelBinding, KernelLink
+from fastdp.offload_maps import Acceptance, Exit, KernelBinding, KernelLink
 from lab.net import Underlay, inside, run
 from lab.router import socket_in
 from linux.bpf.syscall import BpfMap
@@ -28,12 +29,15 @@ from weave_py.host.vxlan.external import ensure_vxlan
 PORT, MTU, TOKEN = 6784, 1376, 0x0123456789ABCDEF
 PATIENCE_S = 60
 FOREVER = 1e9
+MIN_BURST = 16
+KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 # The host of each container.
 HOMES = {1: 1, 2: 2, 3: 1}
 SERVICES = {4: "10.96.0.10", 6: "fd96::10"}
 FAMILIES = {4: socket.AF_INET, 6: socket.AF_INET6}
 _ALL_PROTOCOLS = 3
-_FLOW_KEY_SIZE = 48
+_TUNNEL_LEASE_OFFSET = 144
+DIRECT = {"accept": Acceptance.PROBES_TOO, "direct_until": (FOREVER, FOREVER)}
 
 
 def address_of(container: int, version: int = 4) -> str:
@@ -107,8 +111,16 @@ class Node:
         return 3 - self.number
 
     @property
+    def bridge_mac(self) -> bytes:
+        return name_of(self.number).to_bytes(6, "big")
+
+    @property
     def flows(self) -> BpfMap:
         return self.offload._maps["flows"]
+
+    @property
+    def connections(self) -> BpfMap:
+        return self.offload._maps["connections"]
 
     def start(self) -> None:
         """What a router does at its start, before it writes any map."""
@@ -134,7 +146,7 @@ class Node:
         def attach() -> None:
             self.indexes = {name: index for index, name in socket.if_nameindex()}
             self.offload.attach_bridge(self.indexes["weave"])
-            self.offload.attach_sink(self.indexes[TAP_NAME])
+            self.offload.attach_plain_port(self.indexes[TAP_NAME])
             self.offload.attach_underlay(self.indexes["eth0"])
             for container, home in HOMES.items():
                 if home == self.number:
@@ -154,10 +166,14 @@ class Node:
 
     def write_link(self, **changes) -> None:
         link = KernelLink(
-            name_of(self.other), self.indexes["eth0"], 1500, underlay_mac(self.number), underlay_mac(self.other),
+            name_of(self.other), Exit(self.indexes["eth0"], underlay_mac(self.other), underlay_mac(self.number)), 1500,
             f"10.99.0.{self.number}", f"10.99.0.{self.other}", PORT, TOKEN,
         )  # fmt: skip
         self.offload.set_link(short_id_of(self.other), link._replace(**changes))
+        self.set_last_probe(FOREVER)
+
+    def set_last_probe(self, time_s: float) -> None:
+        self.offload._maps["sightings"].set(KEY.pack(short_id_of(self.other)), struct.pack("=24xQ", int(time_s * 1e9)))
 
     def reset_maps(self) -> None:
         """Cache all flows, and leave the other host to the VXLAN device."""
@@ -168,22 +184,27 @@ class Node:
         self.kernel.maps["trees"].set(KEY.pack(short_id_of(self.number)), own_tree.pack())
         self.kernel.maps["trees"].set(KEY.pack(short_id_of(self.other)), FloodTree((), False).pack())
         self.offload.clear_links()
-        self.offload.renew(FOREVER)
-        self.offload.configure_cache(tcp=True, udp=True)
-        for key in self.flows.list_keys():
-            self.flows.delete(key)
+        self.offload.renew_links(FOREVER, routes_directly=True)
+        self.offload.renew_cache(FOREVER)
+        self.offload.configure_cache(tcp=True, udp=True, follow_tcp=True)
+        for flows in (self.flows, self.connections):
+            for key in flows.list_keys():
+                flows.delete(key)
         for container, home in HOMES.items():
             port = self.indexes.get(f"port{container}", 0)
             binding = KernelBinding(mac_of(container), None if port else name_of(home), port)
             for version in FAMILIES:
-                self.offload.set_binding(ip_address(address_of(container, version)).packed, binding)
+                self.offload.set_binding(ip_address(address_of(container, version)).packed, binding, 0)
 
-    def set_leases(self, seconds: float) -> None:
+    def set_leases(self, seconds: float, offset: int = 0) -> None:
         """Let all leases end after this time, so that a test need not race the clock."""
-        for key in self.flows.list_keys():
-            expires = struct.pack("=Q", int((time.monotonic() + seconds) * 1e9))
-            if flow := self.flows.get(key):
-                self.flows.set(key, flow[:_FLOW_KEY_SIZE] + expires + flow[_FLOW_KEY_SIZE + len(expires) :])
+        expires = struct.pack("=Q", int((time.monotonic() + seconds) * 1e9))
+        for flows in (self.flows, self.connections):
+            for key, flow in list(flows.items()):
+                flows.set(key, flow[:offset] + expires + flow[offset + len(expires) :])
+
+    def end_tunnel_leases(self) -> None:
+        self.set_leases(-1, _TUNNEL_LEASE_OFFSET)
 
     def set_rules(self, rules: str) -> None:
         run(*inside(self.namespace, "nft", "-f", "-"), stdin=f"table inet test {{\n{rules}\n}}")
@@ -243,11 +264,12 @@ class OffloadLab:
             if path == "encapsulation":
                 node.write_link(encapsulate=True)
             elif path == "direct":
-                node.write_link(accept=True, direct_until=(FOREVER, FOREVER))
+                node.write_link(**DIRECT)
 
     def hold_leases(self) -> None:
         for node in self.nodes.values():
             node.set_leases(FOREVER)
+            node.set_leases(FOREVER, _TUNNEL_LEASE_OFFSET)
 
     @contextlib.contextmanager
     def count(self, host: int) -> Iterator[Counter[str]]:
@@ -265,6 +287,10 @@ class OffloadLab:
         sock = self.open_socket(namespace, socket.SOCK_RAW, socket.AF_PACKET)
         sock.bind((interface, _ALL_PROTOCOLS))
         return sock
+
+    def inject(self, frame: bytes) -> None:
+        """Send a frame from the switch to host 2."""
+        self.capture(self.underlay.switch, "p2").send(frame)
 
     def connect(
         self, kind: int, target: int = 2, version: int = 4, *, by_service: bool = False
@@ -294,6 +320,10 @@ class OffloadLab:
         for _ in range(3):
             exchange(client, server)
         self.hold_leases()
+        if kind == socket.SOCK_STREAM:
+            # A burst resumes caching, should a lease have ended meanwhile.
+            for _ in range(MIN_BURST):
+                exchange(client, server)
         return client, server
 
 

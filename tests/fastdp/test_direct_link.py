@@ -35,8 +35,8 @@ def test_probe_and_reply_have_the_full_mtu_and_valid_checksums(kind: ProbeKind, 
     request = encode_direct_probe(MARKER._replace(kind=kind), MACS, source, destination, 1377, 0xDEADBEEF)
     for packet in (request[14:], reflect(request)[14:]):
         header, protocol = (20, packet[9]) if size == 4 else (40, packet[6])
-        assert len(packet) == 1377 and (size == 16 or checksum(packet[:20]) == 0)
-        pseudo_header = source + destination + bytes((0, protocol)) + (1377 - header).to_bytes(2, "big")
+        assert len(packet) == (94 if kind is ProbeKind.SYN else 1377) and (size == 16 or checksum(packet[:20]) == 0)
+        pseudo_header = source + destination + bytes((0, protocol)) + (len(packet) - header).to_bytes(2, "big")
         assert checksum((b"" if protocol == 1 else pseudo_header) + packet[header:]) == 0
 
 
@@ -104,7 +104,7 @@ def test_suspended_router_keeps_its_state_but_late_replies_grant_no_lease() -> N
     path.start_round(9, 101.0)
     assert path.attempt([ONE], [TWO], 101.0) and path.attempt([ONE], [TWO], 500.0)
     assert not any(path.on_reply(8, kind) for kind in ProbeKind)
-    assert [path.on_reply(9, kind) for kind in ProbeKind] == [False, False, True]
+    assert [path.on_reply(9, kind) for kind in ProbeKind] == [False, False, False, True]
     assert (path.state, path.lease) == (DirectState.DIRECT, 101.0 + TIMING.direct_lease)
 
 

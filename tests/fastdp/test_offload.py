@@ -33,7 +33,9 @@ from lab.net import inside, run
 from linux.bpf import syscall, tc, tcx
 from tests.conntrack import TIME_WAIT, read_states
 from tests.fastdp.offload_lab import (
+    DIRECT,
     FOREVER,
+    KERNEL,
     MTU,
     PATIENCE_S,
     PORT,
@@ -60,7 +62,6 @@ UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
 PATHS = ("tunnel key", "transmit device", "encapsulation", "direct")
 FORWARD = "chain forward {{ type filter hook forward priority 0; {}; }}"
 DROP_UDP = FORWARD.format("meta l4proto udp drop")
-DIRECT = {"accept": True, "direct_until": (FOREVER, FOREVER)}
 both_families = pytest.mark.parametrize("version", [4, 6])
 
 
@@ -221,7 +222,7 @@ def test_translation_and_decapsulation_keep_the_sum_that_the_nic_reported(lab, v
     outer = bytearray(build_udp("10.99.0.2", "10.99.0.1", payload, ports=(1, PORT)))
     outer[28:30] = bytes(2)
     with lab.count(1) as counts:
-        run_with_complete_checksum(node, "underlay_in", "eth0", underlay_mac(1) + underlay_mac(2) + outer)
+        run_with_complete_checksum(node, "weave_link_in", "eth0", underlay_mac(1) + underlay_mac(2) + outer)
     assert (
         counts["decapsulated"] == counts["hits"] == (version == 4 or has_feature(lab, KernelFeature.DECAPSULATE_IPV6))
     )
@@ -248,7 +249,7 @@ def test_udp_without_a_checksum_is_translated_without_one(lab):
     assert send_and_capture(lab, client, server)[50 + 40 : 50 + 42] == b"\0\0"
 
 
-@pytest.mark.parametrize("end", ["invalidation", "expiry", "switch", "rollback"])
+@pytest.mark.parametrize("end", ["invalidation", "expiry", "switch", "rollback", "absent router"])
 @pytest.mark.parametrize("host", [1, 2])
 def test_rules_apply_again_when_a_lease_ends(lab, end, host):
     client, server = lab.connect(UDP)
@@ -261,19 +262,41 @@ def test_rules_apply_again_when_a_lease_ends(lab, end, host):
         case "expiry":
             node.set_leases(-1)
         case "switch":
-            node.offload.configure_cache(tcp=True, udp=False)
+            node.offload.configure_cache(tcp=True, udp=False, follow_tcp=True)
         case "rollback":
             node.write_config(offload_layout=0)
+        case "absent router":
+            node.offload.renew_cache(time.monotonic() - 4)
     client.send(b"7 bytes")
     client.send(b"the next one")
     assert server.recv(100) == b"the next one"
 
 
 def test_tcp_is_not_cached_without_its_switch(lab):
-    lab.nodes[1].offload.configure_cache(tcp=False, udp=True)
+    lab.nodes[1].offload.configure_cache(tcp=False, udp=True, follow_tcp=True)
     with lab.count(1) as counts:
         exchange(*lab.connect(TCP, 3))
     assert not counts["learned"]
+
+
+@pytest.mark.parametrize("peer_counts", [False, True], ids=["before Linux 6.7", "as detected"])
+def test_container_counts_the_cached_packets_that_it_receives(lab, peer_counts):
+    client, server = lab.connect(UDP, 3)
+    node, capture = lab.nodes[1], lab.capture(lab.nodes[1].namespace, "port3")
+    detected = KERNEL >= (6, 7)
+    node.offload._change_settings(lambda old: old._replace(peer_counts=peer_counts and old.peer_counts))
+
+    def count_received():
+        return int(run(*inside(lab.containers[3], "cat", "/sys/class/net/eth0/statistics/rx_packets")))
+
+    before = count_received()
+    for _ in range(100):
+        exchange(client, server)
+    node.offload._change_settings(lambda old: old._replace(peer_counts=detected))
+    server.send(b"last")
+    assert count_received() - before >= 100
+    crossed = sum(frame[:6] == mac_of(3) and frame.endswith(b"message") for frame in read_until(capture, b"last"))
+    assert crossed == (0 if peer_counts and detected else 100)
 
 
 @pytest.mark.parametrize("change", ["meta mark set 1", "ip dscp set af11", "ip ttl set 9", "meta priority set 65537"])
@@ -287,7 +310,7 @@ def test_flow_is_not_learned_if_a_rule_changes_more_than_addresses(lab, change):
 
 def test_flow_is_learned_only_for_the_port_that_its_binding_names(lab):
     node = lab.nodes[1]
-    node.offload.set_binding(ip_address(address_of(3)).packed, KernelBinding(mac_of(3), None, node.indexes["port1"]))
+    node.offload.set_binding(ip_address(address_of(3)).packed, KernelBinding(mac_of(3), None, node.indexes["port1"]), 0)
     client, server = lab.connect(UDP, 3)
     with lab.count(1) as counts:
         exchange(client, server)
@@ -314,8 +337,7 @@ def close_both_ends(client, server):
 
 def list_tcp_flows(node):
     """The pairs of ports of a host's TCP flows."""
-    flows = filter(None, map(node.flows.get, node.flows.list_keys()))
-    return {struct.unpack_from("!2H", flow, 32) for flow in flows if flow[40] == socket.IPPROTO_TCP}
+    return {struct.unpack_from("!2H", flow, 48) for _, flow in node.connections.items()}
 
 
 @both_families
@@ -335,61 +357,15 @@ def test_closed_connection_reaches_time_wait_in_conntrack_and_leaves_the_cache(l
         assert read_states(node.namespace)[port] == TIME_WAIT
 
 
-@pytest.mark.parametrize("target", [2, 3])
-def test_half_closed_connection_skips_the_forward_hook_but_a_reset_does_not(lab, target):
-    lab.choose_path("direct")
-    client, server = lab.connect(TCP, target)
-    rules = "tcp flags rst counter accept; meta l4proto tcp drop"
-    for node in lab.nodes.values():
-        node.set_rules(FORWARD.format(rules))
-    client.shutdown(socket.SHUT_WR)
-    assert server.recv(1) == b""
-    transfer(server, client, 200_000)
-    server.close()
-    with pytest.raises(ConnectionResetError):
-        client.recv(1)
-    assert "packets 0" not in run(*inside(lab.nodes[1].namespace, "nft", "list chain inet test forward"))
-
-
-@pytest.mark.parametrize("fault", ["no program", "another MAC address", "input rule"])
-def test_fin_that_the_bridge_does_not_return_arrives_after_the_lease(lab, fault):
-    client, server = lab.connect(TCP, 3)
-    node, ip_link = lab.nodes[1], ("ip", "-n", lab.nodes[1].namespace, "link", "set", "weave", "address")
-    if fault == "no program":
-        within(node.namespace, lambda: detach_offload(node.indexes["weave"]))
-    elif fault == "another MAC address":
-        run(*ip_link, "02:00:00:00:00:99")
-    else:
-        chain = "chain input { type filter hook input priority 0; ip protocol tcp drop; }"
-        run(*inside(node.namespace, "nft", f"table bridge test {{ {chain}; }}"))
-    client.shutdown(socket.SHUT_WR)
-    node.set_leases(-1)
-    assert server.recv(1) == b""
-    run(*ip_link, name_of(1).to_bytes(6, "big").hex(":"))
-    node.attach_programs()
-
-
 def test_flow_that_has_the_hash_of_another_does_not_get_its_action(lab):
     client, server = lab.connect(UDP, 3)
     flows = lab.nodes[1].flows
     for key in flows.list_keys():
         flow = flows.get(key)
-        flows.set(key, flow[:32] + bytes(4) + flow[36:])
+        flows.set(key, flow[:48] + bytes(4) + flow[52:])
     with lab.count(1) as counts:
         exchange(client, server)
     assert (counts["misses"], counts["hits"], counts["learned"]) == (2, 0, 2)
-
-
-def test_syn_with_the_ports_of_a_cached_flow_ends_its_lease(lab):
-    client, server = lab.connect(TCP, 3)
-    syn = bytearray(build_udp(address_of(1), address_of(3), bytes(12)))
-    syn[11], syn[12:14] = socket.IPPROTO_TCP, bytes(2)
-    syn[12:14] = struct.pack("!H", 0xFFFF - sum_words(bytes(syn[2:22])))
-    syn[22:] = struct.pack("!2H8x2B6x", client.getsockname()[1], server.getsockname()[1], 0x50, 2)
-    with lab.count(1) as counts:
-        lab.capture(lab.containers[1]).send(mac_of(3) + mac_of(1) + syn)
-        exchange(client, server)
-    assert counts["misses"] >= 2 and counts["learned"]
 
 
 @pytest.mark.parametrize("host", [1, 2])
@@ -503,7 +479,7 @@ def test_copy_that_the_rules_send_elsewhere_is_dropped(lab, target):
     other = lab.open_socket(lab.containers[1], UDP)
     other.sendto(b"resolves the address", listener.getsockname())
     listener.recv(100)
-    within(node.namespace, lambda: node.offload.attach_sink(node.indexes["port3"]))
+    within(node.namespace, lambda: node.offload.attach_plain_port(node.indexes["port3"]))
     rule = f"ip daddr {SERVICES[4]} meta l4proto udp counter dnat to {address}:{listener.getsockname()[1]}"
     node.set_rules(f"chain moved {{ type nat hook prerouting priority -150; {rule}; }}")
     # In another zone, the flow is a new connection.
@@ -545,7 +521,7 @@ def test_cached_flow_returns_to_the_device_with_its_next_packet(lab, path, chang
             node.offload.delete_link(short_id_of(2))
         case "expired":
             node.write_link(**settings | {"direct_until": (time.monotonic() - 1, FOREVER)})
-            node.offload.renew(time.monotonic() - 4)
+            node.offload.renew_links(time.monotonic() - 4, routes_directly=True)
         case "other next hop":
             node.write_link(**settings, remote="10.99.0.9")
         case "relayed":
@@ -634,16 +610,72 @@ def test_encapsulation_gives_the_same_bytes_as_the_device(lab, version, tos):
     client.setsockopt(*option, tos)
     by_device = send_and_capture(lab, client, server)
     lab.choose_path("encapsulation")
-    by_program = send_and_capture(lab, client, server)
+    exchange(client, server)
+    lab.hold_leases()
+    with lab.count(1) as counts:
+        by_program = send_and_capture(lab, client, server)
+    assert counts["encapsulated"] == has_feature(lab, KernelFeature.ENCAPSULATE)
 
     def blank_varying(frame):
-        """The IDs of IPv4 with their checksums, and the source port."""
-        spans = [(18, 20), (24, 26), (34, 36), *([(68, 70), (74, 76)] if version == 4 else [])]
+        """The IDs of IPv4 with their checksums."""
+        spans = [(18, 20), (24, 26), *([(68, 70), (74, 76)] if version == 4 else [])]
         return bytes(0 if any(start <= at < end for start, end in spans) else byte for at, byte in enumerate(frame))
 
     assert blank_varying(by_program) == blank_varying(by_device) and sum_words(by_program[14:34]) == 0xFFFF
-    # Kernels differ in whether the range of ports includes its end.
-    assert int.from_bytes(by_device[34:36], "big") - int.from_bytes(by_program[34:36], "big") in (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("change", "undo"),
+    [
+        ("ip neigh replace 10.99.0.2 lladdr 02:ee:00:00:00:09 dev eth0", "ip neigh del 10.99.0.2 dev eth0"),
+        (f"ip rule add ipproto udp dport {PORT} blackhole", f"ip rule del ipproto udp dport {PORT} blackhole"),
+        ("ip xfrm policy add dst 10.99.0.2 dir out action block", "ip xfrm policy flush"),
+        (
+            f"nft table ip t {{ chain c {{ type filter hook output priority 0; udp dport {PORT} drop; }}; }}",
+            "nft flush ruleset",
+        ),
+    ],
+    ids=["neighbour", "rule by port", "IPsec policy", "output rule"],
+)
+def test_encapsulation_follows_the_hosts_decision_after_a_lease(lab, change, undo):
+    lab.choose_path("encapsulation")
+    node = lab.nodes[1]
+    node.write_route()
+    client, server = lab.connect(UDP)
+    run(*inside(node.namespace, *change.split()))
+    node.end_tunnel_leases()
+    for _ in range(3):
+        client.send(b"lost")
+    run(*inside(node.namespace, *undo.split()))
+    node.end_tunnel_leases()
+    client.send(b"last")
+    assert read_until(server, b"last") == [b"last"]
+
+
+@pytest.mark.parametrize("change", ["meta mark set 1", "ip dscp set af11", "meta priority set 65537"])
+def test_outer_headers_are_not_learned_if_a_rule_changes_the_packet(lab, change):
+    lab.choose_path("encapsulation")
+    lab.nodes[1].set_rules(f"chain out {{ type filter hook output priority 0; udp dport {PORT} {change}; }}")
+    with lab.count(1) as counts:
+        lab.connect(UDP)
+    assert counts["hits"] and not counts["encapsulated"]
+
+
+def test_lease_of_a_decapsulated_flow_is_not_renewed_if_an_input_rule_drops_vxlan(lab):
+    lab.choose_path("encapsulation")
+    client, _ = lab.connect(UDP)
+    lab.nodes[2].set_rules(f"chain in {{ type filter hook input priority 0; udp dport {PORT} drop; }}")
+    with lab.count(2) as counts:
+        force_renewal(lab, 2, lambda: client.send(b"message"))
+    assert not counts["learned"]
+
+
+@pytest.mark.skipif(KERNEL < (6, 6), reason="the kernel has no tcx: use Linux 6.6")
+def test_underlay_with_our_programs_can_get_an_ingress_qdisc(lab):
+    qdisc = "tc", "-n", lab.nodes[1].namespace, "qdisc"
+    run(*qdisc, "add", "dev", "eth0", "handle", "ffff:", "ingress")
+    run(*qdisc, "del", "dev", "eth0", "ingress")
+    assert within(lab.nodes[1].namespace, list_underlays) == [lab.nodes[1].indexes["eth0"]]
 
 
 @pytest.mark.parametrize("fault", ["none", "congestion", "UDP checksum", "IP checksum", "source", "VNI", "no link"])
@@ -676,7 +708,7 @@ def test_only_plain_vxlan_from_the_flows_link_is_decapsulated(lab, fault):
 def uncached(lab):
     lab.choose_path("direct")
     for node in lab.nodes.values():
-        node.offload.configure_cache(tcp=False, udp=False)
+        node.offload.configure_cache(tcp=False, udp=False, follow_tcp=True)
     return lab
 
 
@@ -697,7 +729,9 @@ def test_directly_routed_packets_meet_the_receivers_rules(uncached):
     assert not is_vxlan(send_and_capture(uncached, client, server))
 
 
-@pytest.mark.parametrize("reason", ["source", "destination", "fragment", "retained", "ttl 7", "ttl 255", "unproven"])
+@pytest.mark.parametrize(
+    "reason", ["source", "destination", "fragment", "retained", "ttl 7", "ttl 255", "unproven", "dscp", "new address"]
+)
 def test_what_direct_routing_cannot_carry_stays_in_vxlan(uncached, reason):
     client, server = uncached.connect(UDP)
     node = uncached.nodes[1]
@@ -709,13 +743,18 @@ def test_what_direct_routing_cannot_carry_stays_in_vxlan(uncached, reason):
         case ["source"]:
             node.offload.delete_binding(ip_address(address_of(1)).packed)
         case ["destination"]:
-            node.offload.set_binding(ip_address(address_of(2)).packed, KernelBinding(mac_of(2), name_of(7)))
+            node.offload.set_binding(ip_address(address_of(2)).packed, KernelBinding(mac_of(2), name_of(7)), 0)
         case ["retained"]:
             node.write_route(retained=True)
         case ["ttl", ttl]:
             client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, int(ttl))
+        case ["dscp"]:
+            client.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, 0xE0)
+        case ["new", "address"]:
+            binding = KernelBinding(mac_of(1), None, node.indexes["port1"])
+            node.offload.set_binding(ip_address(address_of(1)).packed, binding, FOREVER)
         case ["unproven"]:
-            node.write_link(accept=True, direct_until=(0, FOREVER))
+            node.write_link(**DIRECT | {"direct_until": (0, FOREVER)})
     capture = uncached.capture(node.namespace)
     client.send(bytes(1500 * (reason == "fragment")) + b"captured")
     server.recv(2000)
@@ -727,27 +766,22 @@ def test_what_direct_routing_cannot_carry_stays_in_vxlan(uncached, reason):
 def test_containers_address_is_refused_from_another_mac_address(lab, cached):
     lab.choose_path("direct")
     client, server = lab.connect(UDP)
+    lab.nodes[2].set_rules(FORWARD.format("iifname eth0 drop"))
     if not cached:
         lab.nodes[2].offload.invalidate_flows()
     packet = build_udp(
         address_of(1), address_of(2), b"forged", ports=(client.getsockname()[1], server.getsockname()[1])
     )
     with lab.count(2) as counts:
-        lab.capture(lab.nodes[1].namespace).send(underlay_mac(2) + underlay_mac(9) + packet)
+        lab.inject(underlay_mac(2) + underlay_mac(9) + packet)
         client.send(b"last")
         assert read_until(server, b"last") == [b"last"]
     assert counts["wrong-sender"] == 1
 
 
-def test_source_without_a_binding_gets_the_mac_address_of_its_peer(uncached):
-    client, server = uncached.connect(UDP)
-    uncached.nodes[2].offload.delete_binding(ip_address(address_of(1)).packed)
-    capture = uncached.capture(uncached.containers[2])
-    assert not is_vxlan(send_and_capture(uncached, client, server))
-    assert read_until(capture, b"captured")[-1][6:12] == name_of(1).to_bytes(6, "big")
-
-
-@pytest.mark.parametrize("case", ["outside client", "not accepted", "expired", "rollback", "routed"])
+@pytest.mark.parametrize(
+    "case", ["outside client", "source without a binding", "no probes", "not accepted", "expired", "rollback", "routed"]
+)
 def test_other_packets_from_the_underlay_are_left_to_the_host(uncached, case):
     node = uncached.nodes[2]
     server = uncached.open_socket(uncached.containers[2], UDP)
@@ -755,10 +789,14 @@ def test_other_packets_from_the_underlay_are_left_to_the_host(uncached, case):
     server.setsockopt(socket.IPPROTO_IP, 12, 1)  # IP_RECVTTL
     run(*inside(node.namespace, "sysctl", "-qw", "net.ipv4.conf.all.rp_filter=0", "net.ipv4.conf.eth0.rp_filter=0"))
     match case:
+        case "source without a binding":
+            node.offload.delete_binding(ip_address(address_of(1)).packed)
+        case "no probes":
+            node.set_last_probe(time.monotonic() - 6)
         case "not accepted":
             node.write_link(encapsulate=True)
         case "expired":
-            node.offload.renew(time.monotonic() - 16)
+            node.offload.renew_links(time.monotonic() - 16, routes_directly=True)
         case "rollback":
             node.write_config(offload_layout=0)
         case "routed":
@@ -766,9 +804,67 @@ def test_other_packets_from_the_underlay_are_left_to_the_host(uncached, case):
     source = "192.0.2.1" if case == "outside client" else address_of(1)
     sender = underlay_mac(9 if case in ("outside client", "routed") else 1)
     frame = underlay_mac(2) + sender + build_udp(source, address_of(2), b"message")
-    uncached.capture(uncached.nodes[1].namespace).send(frame)
+    uncached.inject(frame)
     ((_, _, ttl),) = server.recvmsg(100, 100)[1]
     assert ttl[0] == (64 if case == "routed" else 63)
+
+
+@pytest.mark.parametrize("kind", [UDP, TCP], ids=["udp", "tcp"])
+def test_payload_with_the_magic_of_probes_at_any_offset_is_routed_directly(uncached, kind):
+    client, server = uncached.connect(kind)
+    with uncached.count(2) as counts:
+        for offset in range(PROBE_OFFSET):
+            exchange(client, server, bytes(offset) + PROBE_MAGIC + PROBE_REQUEST + bytes(100))
+    assert counts["direct-in"] >= PROBE_OFFSET and not counts["probes"]
+
+
+def test_packet_that_the_host_routes_with_a_containers_source_does_not_leave(uncached):
+    node = uncached.nodes[1]
+    server = uncached.open_socket(uncached.containers[2], UDP)
+    server.bind((address_of(2), 4000))
+    route = "route", "add", f"{address_of(2)}/32", "via", "10.99.0.2"
+    forger = uncached.open_socket(node.namespace, UDP)
+    forger.setsockopt(socket.IPPROTO_IP, socket.IP_TRANSPARENT, 1)
+    forger.bind((address_of(1), 4000))
+    run("ip", "-n", node.namespace, *route)
+    with uncached.count(1) as counts:
+        forger.sendto(b"forged", server.getsockname())
+        uncached.open_socket(uncached.containers[1], UDP).sendto(b"last", server.getsockname())
+        received = read_until(server, b"last")
+        repeat_until(lambda: None, lambda: node.offload.read_counts()["forged"])
+    run("ip", "-n", node.namespace, "route", "del", *route[2:])
+    assert received == [b"last"] and counts["forged"] == 1
+
+
+@pytest.mark.parametrize("cached", [False, True])
+@pytest.mark.parametrize("detour", ["sender", "receiver", "epoch"])
+def test_connection_that_has_used_vxlan_stays_in_it_and_a_new_one_is_routed_directly(lab, cached, detour):
+    """A stateful firewall would find its later segments outside the window."""
+    lab.choose_path("direct")
+    for node in lab.nodes.values():
+        node.offload.configure_cache(tcp=cached, udp=False, follow_tcp=True)
+    client, server = lab.connect(TCP)
+    assert not is_vxlan(send_and_capture(lab, client, server))
+    node = lab.nodes[2 if detour == "receiver" else 1]
+    if detour == "epoch":
+        node.write_link(**DIRECT, epoch=1)
+    else:
+        node.write_link(**DIRECT | {"direct_until": (0, 0)})
+        exchange(client, server)
+        node.write_link(**DIRECT)
+    exchange(client, server)
+    assert is_vxlan(send_and_capture(lab, client, server)) and is_vxlan(send_and_capture(lab, server, client, b"back"))
+    assert not is_vxlan(send_and_capture(lab, *lab.connect(TCP)))
+
+
+def test_heartbeat_shows_how_the_host_sends_to_a_peer(uncached):
+    node, heartbeat = uncached.nodes[1], encode_packet(short_id_of(1), short_id_of(2), bytes(100))
+    uncached.connect(UDP)
+    run("ip", "-n", node.namespace, "neigh", "replace", "10.99.0.2", "lladdr", "02:ee:00:00:00:09", "dev", "eth0")
+    uncached.open_socket(node.namespace, UDP).sendto(heartbeat, ("10.99.0.2", PORT))
+    run("ip", "-n", node.namespace, "neigh", "del", "10.99.0.2", "dev", "eth0")
+    way, sent_at = node.offload.read_sighting(short_id_of(2))
+    assert way == (node.indexes["eth0"], underlay_mac(9), underlay_mac(1)) and 0 < sent_at <= time.monotonic()
 
 
 @both_families
@@ -786,8 +882,7 @@ def test_probe_with_the_links_token_is_returned_and_reaches_the_daemon(uncached,
 
     raw = uncached.capture(uncached.nodes[1].namespace)
     with uncached.count(2) as counts:
-        for token in (TOKEN + 1, TOKEN):
-            raw.send(underlay_mac(2) + underlay_mac(1) + build_probe(1, 2, PROBE_REQUEST, token))
+        raw.send(underlay_mac(2) + underlay_mac(1) + build_probe(1, 2, PROBE_REQUEST, TOKEN))
         repeat_until(read_upcall, lambda: PROBE_MAGIC in upcalls[-1])
     vni = make_vni(short_id_of(2), short_id_of(1))
     assert unpack_upcall(upcalls[-1]) == (UpcallReason.PROBE_REPLY, vni, pack_host("10.99.0.2"))
@@ -811,18 +906,33 @@ def test_foreign_qdisc_and_filters_are_left_alone_without_tcx(lab, monkeypatch):
         assert not has_offload(first)
         tc.attach(second, {"egress": node.kernel.loaded.forwarding["refuse"]}, 3, "foreign")
         with pytest.raises(KernelError, match="another tc filter has priority 3"):
-            node.offload.attach_sink(second)
+            node.offload.attach_plain_port(second)
+        tc.detach(second, "egress", 3)
+        tc.attach(second, {"egress": node.kernel.loaded.forwarding["refuse"]}, 4, "foreign")
         assert [node.offload.attach_underlay(second) for _ in range(2)] == [True, False]
         assert list_underlays() == [node.indexes["eth0"], second]
         assert [detach_offload(second) for _ in range(2)] == [True, False]
         assert [entry.name for entry in tc.list_filters(second, "egress")] == ["foreign"]
-        tc.detach(second, "egress", 3)
+        tc.detach(second, "egress", 4)
         assert node.offload.attach_underlay(second) and detach_offload(second)
         assert "clsact" not in run("tc", "qdisc", "show", "dev", "other1")
         run("ip", "link", "del", "other0")
         assert not detach_offload(second)
 
     within(node.namespace, check)
+
+
+def test_foreign_filter_in_the_place_of_ours_on_the_vxlan_device_is_named_and_no_failure(lab):
+    node, filters = lab.nodes[1], ("tc", "-n", lab.nodes[1].namespace, "filter")
+    place = "dev", "vxlan-6784", "ingress", "pref", "1"
+    run(*filters, "del", *place)
+    run(*filters, "add", *place, "protocol", "ip", "u32", "match", "ip", "protocol", "99", "0xff")
+    assert within(node.namespace, lambda: list(node.kernel.restore_programs())) == []
+    problems = list(node.offload.tunnel_problems.values())
+    run(*filters, "del", *place)
+    assert len(within(node.namespace, lambda: list(node.kernel.restore_programs()))) == 1
+    assert problems == ["the tc filter u32 has priority 1 at the ingress of vxlan-6784"]
+    assert not node.offload.tunnel_problems
 
 
 def test_programs_of_the_vxlan_device_are_restored(lab):

@@ -12,20 +12,24 @@ from fastdp.direct_codec import FEATURE, ON_LINK, ROUTED
 from fastdp.kernel import KernelError
 from fastdp.maps import KernelRoute, PathKind, pack_host
 from fastdp.next_hops import NextHop
-from fastdp.offload_maps import DirectCounters
+from fastdp.offload_maps import Acceptance, DirectCounters, Exit
 from fastdp.timing import TIMING
 from fastdp.underlay import UnderlayLinks, UnderlayOptions
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Update, Version
 from mesh.overlay.bindings import BindingTable
+from mesh.overlay.bridge_mtu import MTU_FEATURE
 from tests.fastdp.test_direct_link import reflect
 
 US = PeerName(1)
 
 
-def make_hop(number: int, ifindex: int = 2, **changes: object) -> NextHop:
-    mac = bytes((2, 0, 0, 0, 0, number))
-    return NextHop("", ifindex, "eth0", bytes(6), bytes((10, 99, 0, number)), mac)._replace(**changes)
+def make_hop(ifindex: int = 2, **changes: object) -> NextHop:
+    return NextHop("", ifindex, "eth0")._replace(**changes)
+
+
+def make_exit(number: int, ifindex: int = 2) -> Exit:
+    return Exit(ifindex, bytes((2, 0, 0, 0, 0, number)))
 
 
 class Host:
@@ -35,15 +39,16 @@ class Host:
         self.now, self.renewed_at = 100.0, 0.0
         # An entry and a program of the previous router.
         self.entries, self.programs = {4000: None}, {77}
-        self.counters, self.hops, self.outdated, self.short_ids = {}, {}, set(), {}
+        self.counters, self.hops, self.exits, self.sightings, self.short_ids = {}, {}, {}, {}, {}
+        self.has_older_links = self.filters_changed = False
         self.probes, self.in_flight, self.passes = Counter(), [], lambda frame: True
         self.attach_error = ""
-        watch = SimpleNamespace(read_outdated=self._read_outdated)
-        monkeypatch.setattr(underlay_hops, "NextHopWatch", lambda: watch)
+        watch = SimpleNamespace(has_changed=self._take_change)
+        monkeypatch.setattr(underlay_hops, "FilterWatch", lambda: watch)
         monkeypatch.setattr(direct_prober, "_open_packet_socket", lambda: self)
         monkeypatch.setattr(underlay_hops, "resolve_next_hops", self._resolve)
         monkeypatch.setattr(underlay_programs, "list_underlays", lambda: list(self.programs))
-        monkeypatch.setattr(underlay_programs, "remove_filter", lambda ifindex, _: self.programs.remove(ifindex))
+        monkeypatch.setattr(underlay_programs, "remove_programs", self.programs.remove)
         self.set_link, self.delete_link = self.entries.__setitem__, self.entries.pop
         self.list_links, self.read_direct_counters = self.entries.keys, self.counters.copy
         options, log = UnderlayOptions(mode, encapsulate), logging.getLogger()
@@ -60,8 +65,18 @@ class Host:
         future.set_result(call(*arguments))
         return future
 
-    def renew(self, now: float) -> None:
+    def renew_links(self, now: float, routes_directly: bool) -> None:
         self.renewed_at = now
+
+    def clear_older_links(self) -> None:
+        self.has_older_links = False
+
+    def send_vxlan(self, number: int) -> None:
+        if way := self.exits.get(number, make_exit(number)):
+            self.sightings[self.short_ids.get(number, number)] = way, self.now
+
+    def read_sighting(self, short_id: int) -> tuple[Exit, float]:
+        return self.sightings.get(short_id, (Exit(0), 0))
 
     def attach_underlay(self, ifindex: int) -> bool:
         if self.attach_error:
@@ -77,18 +92,21 @@ class Host:
         self.probes[frame[5]] += 1
         self.in_flight.append(frame)
 
-    def _read_outdated(self, hops: dict) -> set:
-        outdated, self.outdated = self.outdated, set()
-        return {ends for ends in hops if ends.remote.packed[3] in outdated}
+    def _take_change(self, ifindexes: set) -> bool:
+        changed, self.filters_changed = self.filters_changed, False
+        return changed
 
     def _resolve(self, outdated: dict) -> dict:
-        return {ends: self.hops.get(number := ends.remote.packed[3]) or make_hop(number) for ends in outdated}
+        return {ends: self.hops.get(ends.remote.packed[3]) or make_hop() for ends in outdated}
 
-    def connect(self, number: int, *, feature: str | None = ON_LINK, esp: object = None) -> SimpleNamespace:
+    def connect(
+        self, number: int, *, feature: str | None = ON_LINK, esp: object = None, mtu: int = 1376
+    ) -> SimpleNamespace:
         route = KernelRoute(PathKind.FAST, pack_host(f"10.99.0.{number}"), pack_host("10.99.0.1"), link=number)
         link = SimpleNamespace(
             peer=PeerName(number), route=route, port=6784, connection_uid=7, esp=esp, reason="", log_event=print,
-            features={FEATURE: feature} if feature else {}, link=SimpleNamespace(required_mtu=1426),
+            features={FEATURE: feature, MTU_FEATURE: str(mtu)}, link=SimpleNamespace(required_mtu=1426),
+            send_special=lambda _: self.send_vxlan(number),
         )  # fmt: skip
         self.advertise(number, bytes((10, 32, 0, number)))
         self.links.add_link(link)
@@ -118,7 +136,7 @@ def test_link_routes_directly_only_while_its_probes_pass(host: Host) -> None:
     host.passes, link = lambda frame: frame[23] != 6, host.connect(2)
     host.run(5)
     assert host.entries[2].accept and host.entries[2].encapsulate and not host.sends_directly(2)
-    assert (link.direct, link.direct_reason) == (False, "IPv4 probes are lost (TCP)")
+    assert (link.direct, link.direct_reason) == (False, "IPv4 probes are lost (TCP, SYN)")
     host.passes = lambda frame: True
     host.run(10)
     assert host.sends_directly(2) and (link.direct, link.direct_reason) == (True, "")
@@ -129,13 +147,53 @@ def test_link_routes_directly_only_while_its_probes_pass(host: Host) -> None:
     assert host.links.describe_links()[0]["Fallbacks"] == 1
 
 
+def test_link_whose_syn_probes_are_lost_stays_in_vxlan(host: Host) -> None:
+    host.passes, link = lambda frame: (frame[23], frame[47]) != (6, 2), host.connect(2)
+    host.run(5)
+    assert not host.sends_directly(2) and link.direct_reason == "IPv4 probes are lost (SYN)"
+
+
+@pytest.mark.parametrize("change", ["diverted", "shaper", "ingress filter"])
+def test_direct_routing_ends_within_a_round_of_a_change_on_the_host_and_returns_in_a_new_epoch(host, change) -> None:
+    link = host.connect(2)
+    host.run(5)
+    epoch = host.entries[2].epoch
+    if change == "diverted":
+        host.exits[2] = None
+    else:
+        host.hops[2] = make_hop(**{"shaper" if change == "shaper" else "problem": change})
+    host.filters_changed = True
+    host.run(TIMING.direct_round)
+    assert not host.sends_directly(2) and host.entries[2].accept is Acceptance.PACKETS
+    assert host.entries[2].encapsulate == (change != "ingress filter")
+    assert link.direct_reason == change or link.direct_reason.startswith("VXLAN packets do not leave through eth0")
+    host.exits, host.hops, host.filters_changed = {}, {}, True
+    host.run(3)
+    assert host.sends_directly(2) and host.entries[2].epoch != epoch
+
+
+def test_peer_with_another_mtu_is_not_routed_to_directly(host: Host) -> None:
+    link = host.connect(2, mtu=1300)
+    host.run(5)
+    assert not host.sends_directly(2) and link.direct_reason == "the peer has another MTU"
+
+
+def test_programs_of_the_previous_release_stay_until_its_peers_leases_have_ended(host: Host) -> None:
+    host.has_older_links = True
+    host.connect(2)
+    host.run(TIMING.direct_lease)
+    assert host.programs == {77} and host.has_older_links
+    host.run(2 * TIMING.direct_linger)
+    assert host.programs == {2} and not host.has_older_links
+
+
 def test_each_ip_family_is_proven_on_its_own(host: Host) -> None:
     host.passes, link = lambda frame: frame[12] == 8, host.connect(2)
     host.bindings.set_own({**host.bindings.own(), b"\xfd" * 16: b"own..."})
     host.advertise(2, bytes((10, 32, 0, 2)), b"\xfc" * 16)
     host.run(5)
     assert host.sends_directly(2) and not host.sends_directly(2, family=1)
-    assert (link.direct, link.direct_reason) == (True, "IPv6 probes are lost (ICMP, TCP, UDP)")
+    assert (link.direct, link.direct_reason) == (True, "IPv6 probes are lost (ICMP, TCP, SYN, UDP)")
 
 
 @pytest.mark.parametrize(
@@ -154,19 +212,25 @@ def test_both_ends_must_offer_the_kind_of_path_or_the_link_only_encapsulates(
     monkeypatch, mode, feature, gateway, reason
 ) -> None:
     host = Host(monkeypatch, mode)
-    host.hops[2], link = make_hop(2, is_gateway=gateway), host.connect(2, feature=feature)
+    host.hops[2], link = make_hop(is_gateway=gateway), host.connect(2, feature=feature)
     host.run(5)
     entry = host.entries[2]
     assert (link.direct_reason, entry.encapsulate, entry.routed) == (reason, True, gateway)
-    assert link.direct == entry.accept == host.sends_directly(2) == bool(host.probes) == (not reason)
+    assert (
+        link.direct
+        == (entry.accept is Acceptance.PROBES_TOO)
+        == host.sends_directly(2)
+        == bool(host.probes)
+        == (not reason)
+    )
     assert host.links.features().get(FEATURE) == {"auto": ON_LINK, "routed": ROUTED}.get(mode)
 
 
 def test_mac_address_that_answers_for_several_peers_is_a_gateway(host: Host) -> None:
-    host.hops[3], links = make_hop(3, mac=make_hop(2).mac), [host.connect(2), host.connect(3)]
+    host.exits[3], links = make_exit(2), [host.connect(2), host.connect(3)]
     host.run(5)
     assert [link.direct_reason for link in links] == ["the peer is behind a gateway"] * 2
-    assert not host.entries[2].accept
+    assert host.entries[2].accept is not Acceptance.PROBES_TOO
 
 
 def test_encrypted_link_removes_the_entry_of_its_predecessor_and_gets_none(host: Host) -> None:
@@ -210,7 +274,7 @@ def test_ended_link_only_accepts_until_the_peers_lease_is_over(host: Host) -> No
     host.links.remove_link(links[1], linger=False)
     host.run(TIMING.direct_lease)
     (entry,) = host.entries.values()
-    assert (entry.name, entry.accept, entry.token, entry.encapsulate, entry.direct_until) == (2, True, 0, False, (0, 0))
+    assert (entry.name, entry.accept, entry.encapsulate, entry.direct_until) == (2, Acceptance.PACKETS, False, (0, 0))
     host.run(TIMING.direct_linger)
     assert not host.entries
 
@@ -218,9 +282,11 @@ def test_ended_link_only_accepts_until_the_peers_lease_is_over(host: Host) -> No
 def test_new_next_hop_is_proven_before_use_and_the_old_interface_loses_the_program(host: Host) -> None:
     host.connect(2)
     host.run(6)
-    host.hops[2], host.outdated, host.passes = make_hop(2, ifindex=3), {2}, lambda frame: False
-    host.run(TIMING.kernel_poll)
-    assert host.entries[2].ifindex == 3 and not host.sends_directly(2)
+    host.hops[2], host.exits[2], host.passes = make_hop(3), make_exit(2, 3), lambda frame: False
+    host.run(TIMING.direct_round)
+    assert not host.sends_directly(2)
+    host.run(TIMING.direct_round)
+    assert host.entries[2].exit.ifindex == 3 and not host.sends_directly(2)
     host.run(6)
     assert host.programs == {3}
 
@@ -229,7 +295,7 @@ def test_link_that_returns_over_another_interface_removes_the_program_from_the_o
     link = host.connect(2)
     host.run(6)
     host.links.remove_link(link, linger=True)
-    host.hops[2] = make_hop(2, ifindex=3)
+    host.hops[2] = make_hop(3)
     host.connect(2)
     host.run(6)
     assert host.programs == {3}
@@ -258,7 +324,7 @@ def test_interface_that_takes_no_program_is_left_to_the_vxlan_device_and_tried_a
     host.run(6)
     assert not host.entries and link.direct_reason.endswith("takes no eBPF program: no clsact")
     host.attach_error = ""
-    host.run(TIMING.next_hop_retry)
+    host.run(TIMING.next_hop_refresh)
     assert host.sends_directly(2)
 
 
@@ -298,7 +364,7 @@ def test_idle_links_share_four_rounds_a_second_and_traffic_brings_one_back(host:
     assert all(link.direct for link in links)
     host.probes.clear()
     host.run(25)
-    assert host.probes.total() == 25 * 4 * 3 and len(host.probes) == 99
+    assert host.probes.total() == 25 * 4 * 4 and len(host.probes) == 99
     idle = next(number for number in range(2, 101) if not host.sends_directly(number))
     host.counters[idle] = DirectCounters(sent=0, received=0, missed=1)
     host.run(2)
@@ -308,7 +374,7 @@ def test_idle_links_share_four_rounds_a_second_and_traffic_brings_one_back(host:
     host.run(10)
     host.probes.clear()
     host.run(10)
-    assert host.probes.total() == 10 * 4 * 3 and all(link.direct for link in links)
+    assert host.probes.total() == 10 * 4 * 4 and all(link.direct for link in links)
 
 
 @pytest.mark.parametrize("count", [1, 3, 9])
@@ -321,4 +387,4 @@ def test_idle_links_of_a_small_mesh_keep_their_leases(host: Host, count: int) ->
     for _ in range(40):
         host.run(TIMING.kernel_poll)
         assert all(map(host.sends_directly, numbers))
-    assert max(host.probes.values()) <= 10 * 3
+    assert max(host.probes.values()) <= 10 * 4

@@ -175,7 +175,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         LocalContainers(bridge, settings.proc_path, store, ipam, names, log),
         route_export,
         bindings,
-        *create_flow_cache(settings, prepared.host, bindings, router.knows, log),
+        *create_flow_cache(settings, prepared.host, bindings, log),
         GroupGossip(router),
         anti_entropy,
         passwords,

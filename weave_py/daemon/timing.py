@@ -69,7 +69,8 @@ class Timing(NamedTuple):
     flow_cache_settle: float = 0.1  # a container's start causes dozens of notifications; also a rate limit
     br_netfilter_poll: float = 1.0  # while TCP is cached only because conntrack does not see the bridge
     binding_retention: float = 20.0  # longer than a kernel accepts directly routed packets without its router
-    dead_connection_period: float = 300.0  # conntrack's own timeout for unacknowledged data
+    observer_poll: float = 1.0  # the kernel reports no new capture, which must see all packets after 2 s
+    closing_connection: float = 120.0  # a connection that stays half-open or half-closed is no longer followed
 
     # --- DNS ---
     dns_retry: float = 10.0  # after an error of the host

@@ -1,4 +1,4 @@
-"""Checks of the flow cache: the kernel refuses it, or TCP takes the full path."""
+"""Checks of the flow cache: the kernel refuses it, TCP takes the full path, or foreign rules miss packets."""
 
 from collections.abc import Iterator
 
@@ -25,3 +25,21 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
     frames = sum(fastdp["Counts"].get(name, 0) for name in _FRAME_COUNTERS) if fastdp else 0
     if cache.get("TCPProblem") and (is_required or frames >= _MIN_FRAMES):
         yield warning(f"TCP is not cached, which costs CPU time: {cache['TCPProblem']}", cache["TCPRemedy"])
+
+
+def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
+    """Foreign rules that need every packet see only samples of cached flows."""
+    cache = host.sections.get("FlowCache")
+    if cache is None or not cache["Protocols"]:
+        return
+    if cache["Mode"] == "on":
+        remedy = "start the router with --flow-cache auto, or give the rule's traffic a packet mark"
+        if problem := cache.get("RulesProblem"):
+            yield warning(f"the flow cache may bypass rules that judge single packets: {problem}", remedy)
+        for rule in cache.get("JudgingRules", ()):
+            yield warning(f"the flow cache bypasses {rule}, which judges single packets", remedy)
+    for rule in cache.get("CountingRules", ()):
+        yield warning(
+            f"the flow cache bypasses {rule}, which therefore counts or logs too few packets",
+            "give the rule's traffic a packet mark, or start the router with --flow-cache off",
+        )

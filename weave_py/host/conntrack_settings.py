@@ -1,25 +1,17 @@
 """Prepares conntrack for the TCP connections of the flow cache, and undoes that.
 
-Theory of operation
+With br_netfilter, conntrack sees the bridge's packets, but misses most of a cached connection's. The eBPF programs keep
+it up to date (fastdp/include/connections.h). A segment can still arrive before such an update, and seem to be outside
+the window. Conntrack would not translate it, and the endpoint would answer with a reset. TCP is therefore cached only
+with the sysctl `tcp_be_liberal`, which applies to the whole host.
 
-With br_netfilter, conntrack sees the bridge's packets, but of a cached connection only two each second. That has three
-effects, and TCP is cached only while all of them are prevented:
-
-- The packets are outside the window that conntrack knows, so they are invalid: not translated, and dropped by
-  kube-proxy. The sysctl `tcp_be_liberal` accepts them.
-- After 2 GB a reset seems older than the last acknowledgement. The sysctl `tcp_ignore_invalid_rst` accepts it.
-- The last packet that conntrack saw may be unacknowledged data or a zero window, after which it forgets an idle
-  connection in five minutes. Those two timeouts must be as long as that of established connections.
-
-The sysctls apply to the whole host. The timeouts are set for each connection (`conntrack_rules`) if the kernel can.
 The previous values of sysctls are stored in the bridge's alias, which like them lasts until the host restarts.
-Source: Documentation/networking/nf_conntrack-sysctl.rst, net/netfilter/nf_conntrack_proto_tcp.c.
+Source: Documentation/networking/nf_conntrack-sysctl.rst.
 """
 
 import errno
 import logging
 import re
-import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
@@ -27,14 +19,12 @@ from linux import sysctl
 from linux.errors import as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft import readback
-from linux.nft.ruleset import TCP_TIMEOUTS
 from linux.nft.wire import NftError
 from weave_py.host import conntrack_rules
-from weave_py.host.timing import TIMING
 
 _PREFIX = "netfilter/nf_conntrack_"
-_SWITCHES = ("tcp_be_liberal", "tcp_ignore_invalid_rst")
-_SHORT_TIMEOUTS = ("max_retrans", "unacknowledged")
+_LIBERAL = "tcp_be_liberal"
+_DEFAULT_TIMEOUT_S = 5 * 86400
 _BR_NETFILTER = ("bridge/bridge-nf-call-iptables", "bridge/bridge-nf-call-ip6tables")
 _SAVED_VALUE = re.compile(r" ?\bwas:(tcp_\w+)=(\d+)")
 _USE_ON = "start the router with --flow-cache on, which changes this setting for the whole host"
@@ -55,15 +45,10 @@ class ConntrackSettings:
         self._bridge = bridge
         self._log = log
         self._may_write = may_write
-        self._has_timeout_policies = True
-        self._resets = 0
-        self._next_review = 0.0
         # The previous values of the sysctls that this router or an earlier one has changed.
         self._saved: dict[str, str] = {}
-        # Whether conntrack may see the bridge's packets.
-        self.is_tracked = True
-        # Whether connections have been cached under conntrack, and therefore expire late.
-        self.has_long_timeouts = False
+        # Whether the IP hooks see the bridge's packets, and whether conntrack may.
+        self.has_br_netfilter = self.is_tracked = True
 
     def describe_saved(self) -> dict[str, int]:
         """Return the previous values of the changed sysctls, by their full names."""
@@ -71,7 +56,7 @@ class ConntrackSettings:
 
     def has_tracking_begun(self) -> bool:
         """Return whether br_netfilter was turned on for the host since `reconcile`. This takes microseconds."""
-        return not self.is_tracked and any(sysctl.read(name) not in ("", "0") for name in _BR_NETFILTER)
+        return not self.has_br_netfilter and any(sysctl.read(name) not in ("", "0") for name in _BR_NETFILTER)
 
     def reconcile(self) -> Obstacle | None:
         """Make the settings that are allowed and missing. Return None if TCP can be cached. Raises HostError."""
@@ -80,48 +65,35 @@ class ConntrackSettings:
             if bridge is None:
                 raise OSError(errno.ENODEV, f"bridge {self._bridge} is gone")
             self._save_values(host, bridge, {})
-            has_br_netfilter = _has_br_netfilter(host, bridge)
+            self.has_br_netfilter = _has_br_netfilter(host, bridge)
             # Rules of the family `bridge` can enable conntrack without br_netfilter.
-            self.is_tracked = has_br_netfilter or readback.has_bridge_tables()
-            if has_br_netfilter:
-                conntrack_rules.exclude_helpers(self._bridge)
-            # Even if nothing is tracked yet: connections that begin just after br_netfilter is loaded need them.
-            obstacle = self._require_values(host, bridge, dict.fromkeys(_SWITCHES, 1))
-            if obstacle is not None or not self.is_tracked:
-                conntrack_rules.remove_rules(conntrack_rules.TCP_CHAINS)
-                return obstacle if self.is_tracked else None
-            self.has_long_timeouts = True
-            timeouts = {state: int(sysctl.read(f"{_PREFIX}tcp_timeout_{state}") or 0) for state in TCP_TIMEOUTS}
-            raised = dict.fromkeys(_SHORT_TIMEOUTS, timeouts["established"])
-            needs_policy = any(timeouts[state] < value for state, value in raised.items())
-            if needs_policy and has_br_netfilter and self._try_timeout_policy(timeouts | raised):
-                return None
-            obstacle = self._require_values(host, bridge, {f"tcp_timeout_{state}": raised[state] for state in raised})
-            if obstacle is None:
-                self._ensure_rules(None)
+            self.is_tracked = self.has_br_netfilter or readback.has_bridge_tables()
+            # Even if nothing is tracked yet: connections that begin just after br_netfilter is loaded need it.
+            obstacle = self._require_liberal(host, bridge)
+            if self.has_br_netfilter:
+                conntrack_rules.ensure_rules(self._bridge, follows_tcp=obstacle is None)
             else:
-                conntrack_rules.remove_rules(conntrack_rules.TCP_CHAINS)
-            return obstacle
+                conntrack_rules.remove_rules()
+            return obstacle if self.is_tracked else None
 
-    def _require_values(self, host: Rtnetlink, bridge: Link, minimums: Mapping[str, int]) -> Obstacle | None:
-        """Raise sysctls to these values, or return why that is not possible."""
-        current = {name: sysctl.read(_PREFIX + name) for name in minimums}
-        if absent := [name for name, value in current.items() if not value]:
-            remedy = f"use Linux 5.14 or later with the module nf_conntrack, {_USE_OFF}"
-            return Obstacle(f"the kernel lacks {_describe_sysctl(absent[0])}", remedy)
-        too_low = {name: value for name, value in current.items() if int(value) < minimums[name]}
-        for name, value in too_low.items():
-            if not self._may_write:
-                return Obstacle(f"conntrack sees bridged packets, and {_describe_sysctl(name)} is {value}", _USE_ON)
-            # Saved first, so that no change is ever without its previous value.
-            self._save_values(host, bridge, {name: value})
-            try:
-                sysctl.write_or_raise(_PREFIX + name, str(minimums[name]))
-            except OSError as error:
-                remedy = f"run 'sysctl -w {_describe_sysctl(name)}={minimums[name]}' on the host, {_USE_OFF}"
-                return Obstacle(f"unable to set {_describe_sysctl(name)}: {error.strerror}", remedy)
-            text = "flow cache: changed %s from %s to %d for the whole host; 'weave reset' restores it"
-            self._log.info(text, _describe_sysctl(name), value, minimums[name])
+    def _require_liberal(self, host: Rtnetlink, bridge: Link) -> Obstacle | None:
+        """Set the sysctl, or return why that is not possible."""
+        name, value = _describe_sysctl(_LIBERAL), sysctl.read(_PREFIX + _LIBERAL)
+        if not value:
+            return Obstacle(f"the kernel lacks {name}", f"load the module nf_conntrack, {_USE_OFF}")
+        if value != "0":
+            return None
+        if not self._may_write:
+            return Obstacle(f"conntrack sees bridged packets, and {name} is 0", _USE_ON)
+        # Saved first, so that no change is ever without its previous value.
+        self._save_values(host, bridge, {_LIBERAL: value})
+        try:
+            sysctl.write_or_raise(_PREFIX + _LIBERAL, "1")
+        except OSError as error:
+            return Obstacle(
+                f"unable to set {name}: {error.strerror}", f"run 'sysctl -w {name}=1' on the host, {_USE_OFF}"
+            )
+        self._log.info("flow cache: changed %s from 0 to 1 for the whole host; 'weave reset' restores it", name)
         return None
 
     def _save_values(self, host: Rtnetlink, bridge: Link, values: Mapping[str, str]) -> None:
@@ -132,33 +104,14 @@ class ConntrackSettings:
             words = (f"was:{name}={value}" for name, value in sorted(self._saved.items()))
             host.set_alias(bridge.index, " ".join((_SAVED_VALUE.sub("", bridge.alias), *words)).strip())
 
-    def _try_timeout_policy(self, timeouts: Mapping[str, int]) -> bool:
-        """Give new connections these timeouts. Return False if the kernel cannot do that. Raises NftError."""
-        try:
-            if self._has_timeout_policies:
-                self._ensure_rules(timeouts)
-        except NftError as error:
-            if error.errno not in (errno.ENOENT, errno.EOPNOTSUPP):
-                raise
-            self._log.info("flow cache: the kernel has no conntrack timeouts per connection: %s", error)
-            self._has_timeout_policies = False
-        return self._has_timeout_policies
 
-    def _ensure_rules(self, timeouts: Mapping[str, int] | None) -> None:
-        if conntrack_rules.ensure_rules(self._bridge, timeouts) or time.monotonic() >= self._next_review:
-            conntrack_rules.review_older_connections(self._bridge)
-            self._next_review = time.monotonic() + TIMING.older_connections_review_s
-
-    def delete_reset_entries(self) -> None:
-        """Delete the entries that have outlived a reset, if there are new ones. Raises HostError."""
-        with as_host_error("unable to delete the conntrack entries of reset connections", NftError):
-            if (resets := conntrack_rules.count_resets()) != self._resets:
-                conntrack_rules.delete_reset_entries()
-                self._resets = resets
+def read_idle_timeout() -> int:
+    """Return after how many seconds conntrack forgets an idle TCP connection."""
+    return int(sysctl.read(f"{_PREFIX}tcp_timeout_established") or _DEFAULT_TIMEOUT_S)
 
 
 def restore_settings(bridge: str) -> list[str]:
-    """Restore the sysctls and delete the timeout policies. Return the names of what was removed. Raises HostError."""
+    """Restore the sysctls and delete the rules. Return the names of what was removed. Raises HostError."""
     removed = []
     with as_host_error("unable to restore the conntrack settings", NftError), Rtnetlink() as host:
         link = host.get_link(bridge)

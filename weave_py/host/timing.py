@@ -13,8 +13,6 @@ class Timing(NamedTuple):
     # How long iptables waits for the xtables lock, and how long the whole command may take.
     xtables_lock_wait_s: int = 5
     iptables_timeout_s: float = 20.0
-    # How often to list conntrack's entries while there are connections from before the flow cache.
-    older_connections_review_s: float = 300.0
     # A router that was killed may release its state before its TAP device. The wait adds to the outage.
     host_lock_timeout_s: float = 1.0
     host_lock_poll_s: float = 0.005

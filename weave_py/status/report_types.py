@@ -265,6 +265,10 @@ class FlowCacheReport(TypedDict):
     Problem: str
     TCPProblem: NotRequired[str]
     TCPRemedy: NotRequired[str]
+    Suspended: NotRequired[str]  # the capture or rule because of which a protocol is not cached
+    JudgingRules: NotRequired[list[str]]  # the first foreign rules whose verdict differs between a flow's packets
+    CountingRules: NotRequired[list[str]]  # and those that only count or log them
+    RulesProblem: NotRequired[str]  # why they are unknown
     Ports: NotRequired[list[str]]
     UncachedPorts: NotRequired[dict[str, str]]  # with the reason
     PreviousSysctls: NotRequired[dict[str, int]]  # what `weave reset` restores

@@ -286,6 +286,9 @@ def format_flow_cache(report: "Report") -> str:
         rows.append(("Problem", cache["Problem"]))
     if cache.get("TCPProblem"):
         rows += [("Uncached TCP", cache["TCPProblem"]), ("Remedy", cache["TCPRemedy"])]
+    if cache.get("Suspended"):
+        rows.append(("Suspended", cache["Suspended"]))
+    rows += [("Packet rule", rule) for rule in (*cache.get("JudgingRules", ()), *cache.get("CountingRules", ()))]
     if "Ports" in cache:
         rows.append(("Ports", len(cache["Ports"])))
         rows += [("Uncached port", f"{name}: {reason}") for name, reason in cache["UncachedPorts"].items()]

@@ -12,7 +12,7 @@ from linux.netlink.session import Notification, Session
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_TC, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 4, 5, 9
 # The groups for the routes and policy routing rules of both families.
 ROUTE_GROUPS = (7, 8, 11, 19)
-RTM_NEWRULE, RTM_DELRULE, RTM_DELQDISC, RTM_DELTFILTER = 32, 33, 37, 45
+RTM_DELQDISC, RTM_DELTFILTER = 37, 45
 # When an interface is created, the mask of changed flags has all bits set.
 _ALL_FLAGS = 0xFFFFFFFF
 

@@ -75,15 +75,6 @@ class NeighbourRequests(Session):
         except FileNotFoundError:
             return None
 
-    def find_neighbour_mac(self, index: int, address: bytes) -> bytes:
-        """Look up a packed IP address in an interface's ARP or ND cache; return its MAC address, or b"" if unknown."""
-        family = socket.AF_INET if len(address) == 4 else socket.AF_INET6
-        try:
-            reply = self.query(_RTM_GETNEIGH, _NDMSG.pack(family, index, 0, 0, 0) + attribute(_NDA_DST, address))
-        except FileNotFoundError:
-            return b""
-        return parse_attributes(reply, _NDMSG.size).get(_NDA_LLADDR, b"")
-
     def tune_neighbours(self, index: int) -> None:
         """Shorten the ARP and ND timers of an interface, so that an address that has moved is found within seconds.
 
@@ -102,12 +93,3 @@ def is_default_vtep(event: Notification) -> bool:
     """Return whether a neighbour notification is about an all-zero FDB entry."""
     is_fdb = event.payload[0] == socket.AF_BRIDGE
     return is_fdb and parse_attributes(event.payload, _NDMSG.size).get(_NDA_LLADDR) == bytes(6)
-
-
-def parse_neighbour_event(event: Notification) -> tuple[int, bytes, bytes] | None:
-    """Return the interface, IP address and MAC address of a resolved neighbour; None for any other notification."""
-    if event.kind != _RTM_NEWNEIGH:
-        return None
-    family, index, *_ = _NDMSG.unpack_from(event.payload)
-    attributes = {} if family == socket.AF_BRIDGE else parse_attributes(event.payload, _NDMSG.size)
-    return (index, attributes[_NDA_DST], attributes[_NDA_LLADDR]) if _NDA_LLADDR in attributes else None

@@ -18,7 +18,7 @@ from linux.netlink.codec import (
     u32,
 )
 from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION, RT_SCOPE_LINK
-from linux.netlink.session import Notification, Session
+from linux.netlink.session import Session
 
 RT_TABLE_DEFAULT, RT_TABLE_MAIN, RT_TABLE_LOCAL = 253, 254, 255
 # The route types that do not forward packets, by their names in ip-route(8).
@@ -27,7 +27,7 @@ _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE, _RTM_GETRULE = 24, 25, 26, 34
 # Family, prefix lengths of destination and source, TOS, table, protocol, scope, type, flags.
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_METRICS, _RTA_MULTIPATH, _RTA_TABLE = 1, 4, 5, 6, 8, 9, 15
-_RTA_SRC, _RTA_VIA, _RTA_ENCAP = 2, 18, 22
+_RTA_SRC, _RTA_VIA, _RTA_ENCAP, _RTA_IP_PROTO, _RTA_DPORT = 2, 18, 22, 27, 29
 _RTAX_MTU, _RTAX_ADVMSS = 2, 8
 _RTPROT_ANY, _RTPROT_BOOT, _RTPROT_STATIC, _RTN_UNICAST = 0, 3, 4, 1
 _FRA_PRIORITY, _FRA_TABLE = 6, 15
@@ -103,12 +103,15 @@ class RouteRequests(Session):
         return None if route is None else route.ifindex
 
     def resolve_route(
-        self, address: IPv4Address | IPv6Address, source: IPv4Address | IPv6Address | None = None
+        self, address: IPv4Address | IPv6Address, source: IPv4Address | IPv6Address | None = None, udp_port: int = 0
     ) -> ResolvedRoute | None:
         """Return the route of this host's packets to an address, as `ip route get` does; None if there is none."""
         family, bits = FAMILY_BY_VERSION[address.version], address.max_prefixlen
         request = _RTMSG.pack(family, bits, 0 if source is None else bits, 0, 0, 0, 0, 0, 0)
         request += attribute(_RTA_DST, address.packed) + (b"" if source is None else attribute(_RTA_SRC, source.packed))
+        if udp_port:
+            request += attribute(_RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
+            request += attribute(_RTA_DPORT, udp_port.to_bytes(2, "big"))
         try:
             reply = self.query(_RTM_GETROUTE, request)
         except OSError as error:
@@ -147,15 +150,6 @@ class RouteRequests(Session):
         # A rule's header has the size of a route's, and also begins with the family.
         rules = (parse_attributes(reply, _RTMSG.size) for reply in self.dump(_RTM_GETRULE, _encode_rtmsg(family)))
         return [(decode_u32(rule.get(_FRA_PRIORITY, b"")), decode_u32(rule.get(_FRA_TABLE, b""))) for rule in rules]
-
-
-def parse_route_event(event: Notification) -> IPv4Network | IPv6Network | None:
-    """Return the destination of a route that was added or deleted; None for any other notification."""
-    if event.kind not in (_RTM_NEWROUTE, _RTM_DELROUTE):
-        return None
-    family, prefixlen, *_ = _RTMSG.unpack_from(event.payload)
-    network = IPv4Network if family == socket.AF_INET else IPv6Network
-    return network((parse_attributes(event.payload, _RTMSG.size).get(_RTA_DST, 0), prefixlen), strict=False)
 
 
 def _encode_rtmsg(family: int) -> bytes:

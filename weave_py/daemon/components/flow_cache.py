@@ -1,16 +1,17 @@
 """The control plane of the flow cache, whose eBPF programs repeat what the bridge and netfilter did to a flow.
 
 It attaches the programs to containers' ports (`port_programs`), enables TCP while conntrack tolerates that
-(`weave_py.host.conntrack_settings`), and invalidates all flows when network policy or our own rules change. Changes of
-addresses do the same (`kernel_bindings`). The rules of other programs take effect when a flow's lease ends: kube-proxy
-changes them constantly, and each invalidation can reorder packets. Source: docs/flow-cache.md.
+(`weave_py.host.conntrack_settings`), and stands back for whatever must see every packet (`packet_observers`). It
+invalidates all flows when network policy or our own rules change, and so do changes of addresses (`kernel_bindings`).
+The rules of other programs take effect when a flow's lease ends: kube-proxy changes them constantly, and each
+invalidation can reorder packets. Source: docs/flow-cache.md.
 """
 
 import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING
 
 from fastdp.errors import KernelError
@@ -18,33 +19,33 @@ from fastdp.offload import Offload
 from linux.errors import HostError
 from linux.netlink.session import Session
 from linux.nft.events import watch_tables
-from mesh.base.names import PeerName
 from mesh.base.timers import until_aligned_tick
 from weave_py.config.settings import Settings
 from weave_py.daemon.component import Component, Detail, Report, Tasks
 from weave_py.daemon.components.bindings import Bindings
-from weave_py.daemon.components.dead_connections import AbandonedAddresses, delete_connections
 from weave_py.daemon.components.kernel_bindings import KernelBindings
+from weave_py.daemon.components.packet_observers import PacketObservers
 from weave_py.daemon.components.port_programs import PortPrograms
 from weave_py.daemon.datapaths.setup import HostDatapath
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat, wait_for_event, watch_readable
 from weave_py.host import conntrack_rules
 from weave_py.host.bridge.cached_ports import remove_flow_cache
-from weave_py.host.conntrack_settings import ConntrackSettings, Obstacle
+from weave_py.host.conntrack_settings import ConntrackSettings, Obstacle, read_idle_timeout
+from weave_py.host.packet_rules.scan import CachedTraffic
 from weave_py.status.metrics import Family, counter, gauge
 
 if TYPE_CHECKING:
     from weave_py.status.report_types import FlowCacheReport
 
-_COUNTERS = ("hits", "misses", "learned", "renewals")
+_COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-window", "table-full")
+_MAX_REPORTED_RULES = 10
 
 
 def create_flow_cache(
     settings: Settings,
     host: HostDatapath,
     bindings: Bindings,
-    is_in_mesh: Callable[[PeerName], bool],
     log: logging.Logger,
 ) -> Iterator[Component]:
     """Yield the components that the flags and the kernel call for. Direct routing needs the bindings, too."""
@@ -52,7 +53,7 @@ def create_flow_cache(
     if kernel is not None and (mode != "off" or settings.direct_routing != "off"):
         yield KernelBindings(bindings, kernel.offload, log)
     if kernel is not None and mode != "off":
-        yield FlowCache(mode, settings.bridge, kernel.offload, bindings, is_in_mesh, log)
+        yield FlowCache(mode, settings.bridge, kernel.offload, lambda: kernel.ports, log)
     else:
         yield WithoutFlowCache(
             mode, settings.bridge, f"it needs fastdp with eBPF: {host.problem or '--no-fastdp'}", log
@@ -60,15 +61,14 @@ def create_flow_cache(
 
 
 class FlowCache(Component):
-    """The flow cache of one bridge. `mode` is auto or on."""
+    """The flow cache of one bridge. `mode` is auto or on, and `list_vxlan_ports` returns UDP ports."""
 
     def __init__(
         self,
         mode: str,
         bridge: str,
         offload: Offload,
-        bindings: Bindings,
-        is_in_mesh: Callable[[PeerName], bool],
+        list_vxlan_ports: Callable[[], Collection[int]],
         log: logging.Logger,
     ) -> None:
         self._mode = mode
@@ -77,15 +77,24 @@ class FlowCache(Component):
         self._log = log
         self._conntrack = ConntrackSettings(bridge, log, may_write=mode == "on")
         self._programs: PortPrograms | None = None
-        self._abandoned = AbandonedAddresses(bindings.table, is_in_mesh)
-        bindings.observers.append(self._abandoned.on_binding_changed)
+        self._observers = PacketObservers(
+            bridge, lambda: CachedTraffic(bridge, self._conntrack.has_br_netfilter, list_vxlan_ports())
+        )
+        self._is_prepared = asyncio.Event()
+        self._next_review = 0.0
+        self._suspension = ""
         self._protocols: list[str] = []
         self._tcp_obstacle: Obstacle | None = None
         self._problem = ""
         self._check_due = asyncio.Event()
 
     def list_tasks(self) -> Tasks:
-        return {"flow-cache": self._maintain_cache, "dead-connections": self._expire_connections}
+        return {
+            "flow-cache": self._maintain_cache,
+            "flow-cache-lease": self._renew_cache,
+            "packet-rules": self._watch_rules,
+            "idle-connections": self._expire_connections,
+        }
 
     async def _maintain_cache(self) -> None:
         # Flows that the previous router cached are still in use, so rules are watched from the start.
@@ -99,6 +108,8 @@ class FlowCache(Component):
                 self._check_due.clear()
                 try:
                     self._set_tcp_obstacle(await asyncio.to_thread(self._reconcile, self._programs))
+                    self._is_prepared.set()
+                    self._choose_protocols()
                 except (KernelError, OSError) as error:
                     # The router works without the cache, so this is no failure of the task.
                     self._set_problem(str(error))
@@ -117,20 +128,21 @@ class FlowCache(Component):
 
     async def _await_change(self) -> None:
         """Return after a notification, or after an interval, since the kernel reports no change of a sysctl."""
-        interval = TIMING.rules_check if self._conntrack.is_tracked else TIMING.br_netfilter_poll
+        interval = TIMING.rules_check if self._conntrack.has_br_netfilter else TIMING.br_netfilter_poll
         for _ in range(round(TIMING.rules_check / interval)):
             await wait_for_event(self._check_due, until_aligned_tick(interval, time.time()))
             if self._check_due.is_set() or self._conntrack.has_tracking_begun():
                 return
 
     def _reconcile(self, programs: PortPrograms) -> Obstacle | None:
-        """Update the conntrack settings, the protocols and the ports. Return why TCP is not cached. Blocks."""
+        """Update the conntrack settings and the ports. Return why TCP is not cached. Blocks."""
         try:
             obstacle = self._conntrack.reconcile()
         except HostError as error:
             obstacle = Obstacle(str(error), "correct that; the router tries again every ten seconds")
-        self._offload.configure_cache(tcp=obstacle is None, udp=True)
-        programs.reconcile()
+        if review := time.monotonic() >= self._next_review:
+            self._next_review = time.monotonic() + TIMING.rules_check / 2
+        programs.reconcile(review=review)
         return obstacle
 
     def _set_tcp_obstacle(self, obstacle: Obstacle | None) -> None:
@@ -139,7 +151,49 @@ class FlowCache(Component):
             self._log.log(level, "flow cache: TCP takes the full path: %s; %s", *obstacle)
         elif obstacle is None and self._tcp_obstacle is not None:
             self._log.info("flow cache: TCP is cached from now on")
-        self._tcp_obstacle, self._protocols = obstacle, ["tcp", "udp"] if obstacle is None else ["udp"]
+        self._tcp_obstacle = obstacle
+
+    def _explain_suspension(self, protocol: str) -> str:
+        """Return what must see every packet of a protocol, or ""."""
+        observers = self._observers
+        if observers.captured:
+            return f"a program captures the packets of {observers.captured}"
+        if self._mode == "on":
+            return ""
+        judging = observers.rules[protocol].judging
+        return observers.problem or (f"{min(judging)} judges single packets" if judging else "")
+
+    def _choose_protocols(self) -> None:
+        """Cache what nothing stands against, for some seconds. Raises KernelError."""
+        reasons = {protocol: self._explain_suspension(protocol) for protocol in ("udp", "tcp")}
+        # Checkpoints need the programs of the VXLAN device.
+        works = not self._offload.tunnel_problems
+        tcp, udp = works and self._tcp_obstacle is None and not reasons["tcp"], works and not reasons["udp"]
+        self._offload.configure_cache(tcp=tcp, udp=udp, follow_tcp=self._conntrack.is_tracked)
+        self._offload.renew_cache(time.monotonic())
+        suspension = reasons["udp"] or reasons["tcp"]
+        if suspension != self._suspension and self._observers.has_scanned:
+            self._log.info("flow cache: %s", f"suspended, since {suspension}" if suspension else "no longer suspended")
+            self._suspension = suspension
+        self._protocols = ["tcp"] * tcp + ["udp"] * udp
+
+    async def _renew_cache(self) -> None:
+        async def renew() -> None:
+            self._observers.find_captures()
+            with contextlib.suppress(KernelError):
+                self._choose_protocols()
+
+        await self._is_prepared.wait()
+        await repeat(renew, lambda: TIMING.observer_poll, self._log)
+
+    async def _watch_rules(self) -> None:
+        async def scan() -> None:
+            if await self._observers.scan_rules():
+                with contextlib.suppress(KernelError):
+                    self._choose_protocols()
+
+        await self._is_prepared.wait()
+        await repeat(scan, lambda: TIMING.observer_poll, self._log)
 
     def _set_problem(self, problem: str) -> None:
         if problem and problem != self._problem:
@@ -147,27 +201,28 @@ class FlowCache(Component):
         self._problem = problem
 
     async def _expire_connections(self) -> None:
-        async def delete_due() -> None:
-            addresses = self._abandoned.pop_due(time.monotonic())
-            if not self._conntrack.has_long_timeouts:
-                return
-            await asyncio.to_thread(self._conntrack.delete_reset_entries)
-            if addresses:
-                count = await asyncio.to_thread(delete_connections, self._bridge, addresses)
-                self._log.debug("flow cache: deleted %d conntrack entries of removed containers", count)
+        async def expire() -> None:
+            timeouts = read_idle_timeout(), TIMING.closing_connection
+            with contextlib.suppress(KernelError):
+                await asyncio.to_thread(self._offload.expire_connections, time.monotonic(), *timeouts)
 
-        await repeat(delete_due, lambda: TIMING.rules_check, self._log)
+        await asyncio.sleep(TIMING.closing_connection)
+        await repeat(expire, lambda: TIMING.closing_connection, self._log)
 
     def _describe_cache(self) -> "FlowCacheReport":
         ports = sorted(self._programs.ports.values()) if self._programs else []
         reason, remedy = self._tcp_obstacle or ("", "")
-        counts = self._offload.read_counts()
+        counts, rules = self._offload.read_counts(), self._observers.list_rules()
         return {
             "Mode": self._mode,
             "Protocols": self._protocols,
-            "Problem": self._problem,
+            "Problem": self._problem or next(iter(self._offload.tunnel_problems.values()), ""),
             "TCPProblem": reason,
             "TCPRemedy": remedy,
+            "Suspended": self._suspension,
+            "JudgingRules": sorted(rules.judging)[:_MAX_REPORTED_RULES],
+            "CountingRules": sorted(rules.counting)[:_MAX_REPORTED_RULES],
+            "RulesProblem": self._observers.problem if self._observers.has_scanned else "",
             "Ports": [name for name, obstacle in ports if not obstacle],
             "UncachedPorts": {name: obstacle for name, obstacle in ports if obstacle},
             "PreviousSysctls": self._conntrack.describe_saved(),

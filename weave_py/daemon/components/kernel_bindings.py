@@ -74,7 +74,7 @@ class KernelBindings(Component):
                 self._offload.delete_binding(address)
                 del self._entries[address]
             else:
-                self._offload.set_binding(address, entry)
+                self._offload.set_binding(address, entry, now)
                 self._entries[address] = entry
             outdated |= previous is not None
         self._changed.clear()

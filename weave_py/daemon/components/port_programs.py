@@ -11,6 +11,7 @@ from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.rtnetlink.events import RTNLGRP_TC, parse_ifindex, watch_interfaces
 from linux.netlink.traffic_control import TrafficControl
+from weave_py.host.bridge import bypass
 from weave_py.host.bridge.cached_ports import find_obstacle, leads_to_container
 from weave_py.host.bridge.tap import TAP_NAME
 
@@ -37,16 +38,19 @@ class PortPrograms:
     def close(self) -> None:
         self._notifications.close()
 
-    def reconcile(self) -> None:
-        """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError."""
+    def reconcile(self, *, review: bool = False) -> None:
+        """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError.
+
+        A `review` examines all of them: the kernel reports no tcx program, and not every XDP program.
+        """
         events = list(self._notifications.read_notifications())
-        if not events and not self.failures and self._index is not None:
+        if not (events or self.failures or review) and self._index is not None:
             return
         previous, self._index = self._index, None
         with Rtnetlink() as host, TrafficControl() as filters:
             bridge = host.get_link(self._bridge)
             master = -1 if bridge is None else bridge.index
-            if master != previous or any(event.kind == NLMSG_OVERRUN for event in events):
+            if review or master != previous or any(event.kind == NLMSG_OVERRUN for event in events):
                 stale = dict.fromkeys(self.ports) | {link.index: link for link in host.list_links()}
             else:
                 # The filters of a shared block have no interface index.
@@ -58,11 +62,12 @@ class PortPrograms:
             self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
             for index, link in stale.items():
                 if link is not None and leads_to_container(link, master):
-                    obstacle = find_obstacle(filters, link, qdiscs.get(index, set()))
+                    obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()))
                     ports[index] = link.name, self._update_port(link, obstacle)
                 elif ports.pop(index, None) is not None:
-                    self._release_port(index)
-            if any(not obstacle for _, obstacle in ports.values()):
+                    self._offload.invalidate_flows()
+                    detach_offload(index)
+            if ports:
                 self._attach_sinks(master)
         self.ports, self._index = ports, master
 
@@ -77,13 +82,19 @@ class PortPrograms:
                 if interface_exists(port.index):
                     self.failures = self.failures | {port.index: obstacle}
         if self.ports.get(port.index) != (port.name, obstacle):
-            self._release_port(port.index)
+            self._stop_caching(port)
         return obstacle
 
-    def _release_port(self, index: int) -> None:
-        # Without its programs the port would deliver the copies that renew leases, so the leases end first.
+    def _stop_caching(self, port: Link) -> None:
+        """End a port's flows. Its new programs drop the copies that are on their way, and update conntrack."""
         self._offload.invalidate_flows()
-        detach_offload(index)
+        try:
+            if port.alias != bypass.MARK:
+                self._offload.attach_plain_port(port.index)
+            else:
+                detach_offload(port.index)
+        except KernelError:
+            detach_offload(port.index)
         self._offload.invalidate_flows()
 
     def _attach_sinks(self, bridge: int) -> None:
@@ -91,4 +102,4 @@ class PortPrograms:
         with contextlib.suppress(KernelError):
             self._offload.attach_bridge(bridge)
         with contextlib.suppress(KernelError, OSError):
-            self._offload.attach_sink(socket.if_nametoindex(TAP_NAME))
+            self._offload.attach_plain_port(socket.if_nametoindex(TAP_NAME))

@@ -1,7 +1,8 @@
 """Selects the bridge ports that the flow cache may serve, and removes its programs.
 
-A cached packet goes straight into the container. It passes neither the port's qdisc nor its egress filters, so a port
-on which another program shapes, mirrors or filters traffic keeps the full path.
+A cached packet goes straight into the container. It passes neither the port's qdisc and filters nor the
+driver's XDP hook in the container. A port on which another program shapes, mirrors or filters traffic therefore keeps
+the full path.
 """
 
 import contextlib
@@ -9,11 +10,11 @@ from collections.abc import Set
 
 from fastdp.anti_spoofing import PROGRAM as ANTI_SPOOFING
 from fastdp.inherited import stop_caching
-from fastdp.offload_filters import FILTER_NAME, detach_offload, list_underlays
+from fastdp.offload_filters import FILTER_NAME, detach_offload, list_foreign_programs, list_underlays
 from linux.bpf.syscall import BpfError
 from linux.errors import as_host_error
 from linux.netlink.links import list_links
-from linux.netlink.rtnetlink import Link
+from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.traffic_control import EGRESS, INGRESS, TrafficControl
 from linux.nft.wire import NftError
 from weave_py.host import conntrack_rules
@@ -29,7 +30,7 @@ def leads_to_container(link: Link, bridge: int) -> bool:
     return link.master == bridge and link.peer is not None and link.peer_nsid is not None
 
 
-def find_obstacle(host: TrafficControl, port: Link, qdiscs: Set[str]) -> str:
+def find_obstacle(host: Rtnetlink, filters: TrafficControl, port: Link, qdiscs: Set[str]) -> str:
     """Return why a container's port with these kinds of qdiscs keeps the full path, or "". Raises OSError."""
     if port.alias == bypass.MARK:
         return "it bypasses the bridge"
@@ -37,16 +38,23 @@ def find_obstacle(host: TrafficControl, port: Link, qdiscs: Set[str]) -> str:
         return "it is down"
     if foreign := sorted(qdiscs - _OWN_QDISCS):
         return f"it has the qdisc {foreign[0]}"
-    for entry in (*host.list_filters(port.index, INGRESS), *host.list_filters(port.index, EGRESS)):
+    for entry in (*filters.list_filters(port.index, INGRESS), *filters.list_filters(port.index, EGRESS)):
         if entry.name not in (FILTER_NAME, ANTI_SPOOFING) and not is_port_filter(entry):
             return f"it has the tc filter {entry.name or entry.kind}"
+    if programs := list_foreign_programs(port.index, "ingress") + list_foreign_programs(port.index, "egress"):
+        return f"it has the tcx program {programs[0]}"
+    if port.peer is not None and port.peer_nsid is not None:
+        # This fails if the container has just ended.
+        with contextlib.suppress(OSError):
+            if (inner := host.get_link_in_namespace(port.peer, port.peer_nsid)) and inner.has_native_xdp:
+                return "the container has an XDP program"
     return ""
 
 
 def remove_flow_cache(bridge: str) -> list[str]:
     """Remove the programs and rules, and return the names of the interfaces that had programs. Raises HostError.
 
-    The conntrack settings stay, since connections that were cached need them until they end.
+    The conntrack setting stays, since connections that were cached may need it until they end.
     """
     with as_host_error("unable to remove the flow cache", NftError):
         links = list_links()

@@ -2,8 +2,9 @@
 
 import contextlib
 
+from fastdp import offload_filters
 from fastdp.inherited import clear_underlay_links
-from fastdp.offload_filters import detach_offload, has_offload, remove_filter
+from fastdp.offload_filters import detach_offload, has_offload
 from linux.bpf.syscall import BpfError
 from linux.errors import as_host_error
 from linux.netlink.links import list_links
@@ -12,7 +13,7 @@ from linux.netlink.links import list_links
 def remove_programs(bridge: str) -> list[str]:
     """Remove the program from all interfaces but a bridge and its ports; return a phrase for each. Raises HostError.
 
-    It is found by its filter's name, which needs no right to use eBPF. Its qdisc stays while the bridge exists, since
+    A tc filter is found by its name, which needs no right to use eBPF. Its qdisc stays while the bridge exists, since
     deleting one drops the interface's packets for a moment.
     """
     with as_host_error("unable to remove the BPF program for direct routing"):
@@ -27,5 +28,5 @@ def remove_programs(bridge: str) -> list[str]:
             if master == -1:
                 detach_offload(link.index)
             else:
-                remove_filter(link.index, "ingress")
+                offload_filters.remove_programs(link.index)
         return [f"the BPF program on {link.name}" for link in underlays]

@@ -31,7 +31,8 @@ class Host:
         self.bindings = Bindings("weave", router, LOG)
         self.bindings._replica = SimpleNamespace(publish=lambda changes: None)  # type: ignore[assignment]
         self.entries, self.invalidations = inherited, 0
-        self.set_binding, self.delete_binding = inherited.__setitem__, inherited.pop
+        self.set_binding = lambda address, binding, now: inherited.update({address: binding})
+        self.delete_binding = inherited.pop
 
     def list_bindings(self) -> dict[bytes, KernelBinding]:
         return dict(self.entries)
@@ -89,7 +90,7 @@ async def test_refused_write_is_logged_once_and_repeated(
 ) -> None:
     refusals = [KernelError("no memory")] * 3
 
-    def set_binding(address: bytes, binding: KernelBinding) -> None:
+    def set_binding(address: bytes, binding: KernelBinding, now: float) -> None:
         if refusals:
             raise refusals.pop()
         host.entries[address] = binding

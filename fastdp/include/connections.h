@@ -1,0 +1,368 @@
+// Keeps conntrack's view of a cached TCP connection true, although conntrack misses most of its segments.
+//
+// Theory of operation
+//
+// Conntrack derives a connection's state and timeout from its flags and sequence numbers. These programs follow the same
+// numbers, and report them in a *checkpoint*: a few bare ACKs from both sides, which pass conntrack
+// and are dropped. A checkpoint acknowledges only what the endpoints have, so it may come late or twice.
+//
+//   kind        sent when                                               conntrack then knows
+//   SETTLE      a lease is renewed; data that conntrack has seen is     what is acknowledged. It keeps the timeout of an
+//               acknowledged; a quarter of the window has been used     established connection if no more segments come
+//   HAND_BACK   a segment takes the full path after cached ones         what is unacknowledged too, and the true windows
+//   RESET       a RST takes the full path                               the same, and then it judges a replica of the RST
+//
+// Both directions are cached or neither is. A FIN ends caching for good. After any other segment on the full path, such as
+// a retransmission after the lease, caching resumes with the next burst. If the handshake was not seen, the window scales
+// are known only within bounds: the upper one judges segments, and the lower one spaces the checkpoints.
+//
+// The segment that causes a checkpoint passes before it, which needs the sysctl `tcp_be_liberal`. With that setting,
+// conntrack would also believe segments outside the window, so these programs drop those that it would have found invalid.
+// Source: RFC 9293, RFC 5961, RFC 7323, net/netfilter/nf_conntrack_proto_tcp.c.
+#pragma once
+#include "offload.h"
+
+#define MAX_WINDOW 0xffff
+#define MAX_SCALE 14
+#define NO_SCALE 0xff
+#define MAX_OPTIONS 12
+#define MAX_FLIGHT (1 << 26)
+// A connection with shorter bursts would spend more on checkpoints than it saves.
+#define MIN_BURST 16
+// After so many segments in a row outside the window, it is our view that is wrong. They pass, and the connection is
+// learned anew unless conntrack depends on it.
+#define MAX_STRAYS 8
+// The bridge drops a frame whose source has the group bit, should a request ever get there.
+#define REQUEST_MARK (GROUP << 16)
+// The source and destination of a checkpoint's frames, which the bridge therefore never forwards.
+#define CHECKPOINT_MAC 0x6b6863657702ULL
+
+enum tcp_option { END_OF_OPTIONS, NO_OPERATION, WINDOW_SCALE = 3 };
+enum checkpoint { SETTLE, HAND_BACK, RESET };
+
+struct tcp_header { __u32 ports, sequence, ack; __u8 offset, flags; __u16 window, checksum, urgent; };
+
+// Returns whether a sequence number comes after another one.
+INLINE int is_after(__u32 left, __u32 right)
+{
+    return (__s32)(right - left) < 0;
+}
+
+INLINE __u32 take_later(__u32 left, __u32 right)
+{
+    return is_after(left, right) ? left : right;
+}
+
+INLINE __u32 find_end(const struct __sk_buff *skb, const struct packet *packet)
+{
+    return NET32(packet->sequence) + get_payload_size(skb, packet) + !!(packet->tcp_flags & (SYN | FIN));
+}
+
+// Returns the window scale that a SYN announces, or NO_SCALE.
+INLINE __u8 read_scale(struct __sk_buff *skb, const struct packet *packet)
+{
+    __u32 offset = ETHERNET + TCP_HEADER + (packet->key.is_ipv6 ? IPV6_HEADER : IPV4_HEADER);
+    __u32 end = ETHERNET + packet->header_size;
+    __u8 option[3];
+    for (int i = 0; i < MAX_OPTIONS && offset + sizeof(option) <= end; i++) {
+        if (load_bytes(skb, offset, option, sizeof(option)) || option[0] == END_OF_OPTIONS)
+            break;
+        if (option[0] == WINDOW_SCALE)
+            return option[2] < MAX_SCALE ? option[2] : MAX_SCALE;
+        offset += option[0] == NO_OPERATION ? 1 : option[1];
+    }
+    return NO_SCALE;
+}
+
+// Returns the other direction of the flow with this hash, or 0 if a new connection has replaced it.
+INLINE struct flow *find_reverse(const struct flow *flow, __u64 hash)
+{
+    struct flow *reverse = map_lookup(&connections, &flow->reverse);
+    return LIKELY(reverse && reverse->reverse == hash) ? reverse : 0;
+}
+
+INLINE void delete_connection(const struct flow *flow, __u64 hash)
+{
+    __u64 reverse = flow->reverse;
+    map_delete(&connections, &hash);
+    map_delete(&connections, &reverse);
+}
+
+// Returns whether a segment answers the one that `request` describes.
+INLINE int answers_request(const struct context *context, const struct packet *packet, const struct flow *request,
+                           const struct tcp_side *reply)
+{
+    const struct tcp_side *side = &request->tcp;
+    if (packet->tcp_flags & SYN)
+        return side->opening && side->end == reply->ack;
+    return !side->opening && context->cpu->now < request->used + SECOND && side->end - reply->ack < MAX_FLIGHT &&
+           reply->end - side->ack < MAX_FLIGHT;
+}
+
+// Learns a segment of a new or unknown connection. Its flow `fresh` waits in `flows` until a segment answers it, and then
+// both move to `connections`.
+INLINE void begin_connection(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                             struct flow *fresh, __u64 hash)
+{
+    struct tcp_side *reply = &fresh->tcp;
+    int is_handshake = packet->tcp_flags & SYN;
+    reply->end = find_end(skb, packet), reply->ack = NET32(packet->ack), reply->window = NET16(packet->window);
+    reply->opening = !(packet->tcp_flags & ACK);
+    reply->max_scale = is_handshake ? read_scale(skb, packet) : MAX_SCALE;
+    struct flow_key key = reverse_key(&fresh->key, &fresh->action.addresses, fresh->action.ports, fresh->action.port);
+    __u64 reverse = hash_key(&key);
+    struct flow *request = reply->opening ? 0 : map_lookup(&flows, &reverse);
+    if (!request || differ(&request->key, &key, sizeof(key)) || !answers_request(context, packet, request, reply)) {
+        if (reply->opening || !is_handshake)
+            map_update(&flows, &hash, fresh, BPF_ANY);
+        return;
+    }
+    struct tcp_side *other = &request->tcp;
+    if (is_handshake) {
+        if (other->max_scale == NO_SCALE || reply->max_scale == NO_SCALE)
+            other->max_scale = reply->max_scale = 0;
+        other->scale = other->max_scale, reply->scale = reply->max_scale;
+        other->ack = reply->end;
+    }
+    // The window of a SYN is not scaled.
+    other->max_window = (__u32)other->window << (is_handshake ? 0 : MAX_SCALE), other->limit = other->ack + other->max_window;
+    reply->max_window = (__u32)reply->window << (is_handshake ? 0 : MAX_SCALE), reply->limit = reply->ack + reply->max_window;
+    request->reverse = hash, fresh->reverse = reverse;
+    if (map_update(&connections, &reverse, request, BPF_ANY) || map_update(&connections, &hash, fresh, BPF_ANY))
+        context->cpu->counts[TABLE_FULL]++;
+    map_delete(&flows, &reverse);
+}
+
+// --- following the segments ---
+
+INLINE int is_ahead(const struct packet *packet, const struct tcp_side *sender, const struct tcp_side *receiver)
+{
+    return is_after(NET32(packet->sequence), sender->end) && is_after(NET32(packet->sequence), receiver->limit);
+}
+
+INLINE int is_in_window(const struct packet *packet, const struct tcp_side *sender, const struct tcp_side *receiver)
+{
+    // An endpoint ignores a RST for acknowledged data, while other segments may be retransmissions.
+    __u32 first = receiver->ack - (packet->tcp_flags & RST ? 0 : receiver->max_window);
+    return !is_ahead(packet, sender, receiver) && !is_after(first, NET32(packet->sequence)) &&
+           !(packet->tcp_flags & ACK && is_after(NET32(packet->ack), receiver->end));
+}
+
+// Returns whether a segment needs nothing from conntrack. Its timeout differs while a window is closed.
+INLINE int is_ordinary(const struct packet *packet)
+{
+    return (packet->tcp_flags & (SYN | FIN | RST | ACK)) == ACK && packet->window;
+}
+
+// Records a segment that is in the window. Returns whether a checkpoint of the kind SETTLE is due.
+INLINE int advance_side(struct __sk_buff *skb, const struct packet *packet, struct tcp_side *sender, struct tcp_side *receiver)
+{
+    __u32 ack = NET32(packet->ack), window = (__u32)NET16(packet->window) << (sender->max_scale & 15);
+    // The data in flight fits into the receiver's window, which shows a lower bound of its scale.
+    if (RARELY(receiver->scale < receiver->max_scale) && NET32(packet->sequence) == sender->end &&
+        sender->end - receiver->ack > (receiver->window + 1U) << (receiver->scale & 15) && receiver->window)
+        receiver->scale++;
+    sender->end = take_later(find_end(skb, packet), sender->end);
+    sender->ack = take_later(ack, sender->ack);
+    sender->limit = take_later(ack + window, sender->limit);
+    sender->window = NET16(packet->window);
+    if (RARELY(window > sender->max_window))
+        sender->max_window = window;
+    sender->reopened = sender->strays = 0;
+    return RARELY(is_after(ack, receiver->due) || (receiver->unsettled && !is_after(receiver->exposed, ack)));
+}
+
+// Queues a checkpoint behind this packet. The request is a copy of it, with the flow's hash in place of the MAC addresses.
+INLINE void request_checkpoint(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u64 hash,
+                               enum checkpoint kind)
+{
+    struct macs request = { { hash, REQUEST_MARK | kind, hash >> 32 } };
+    write_macs(skb, &request);
+    skb->tc_index = CHECKPOINT_REQUEST;
+    clone_redirect(skb, context->config->vxlan_ifindex, BPF_F_INGRESS);
+    skb->tc_index = 0;
+    write_macs(skb, &packet->macs);
+}
+
+// Notes that conntrack has seen everything that a side has sent.
+INLINE void expose_side(struct tcp_side *sender, const struct tcp_side *receiver)
+{
+    sender->exposed = sender->end;
+    sender->unsettled = sender->end != receiver->ack;
+}
+
+INLINE void start_caching(struct tcp_side *sender, const struct tcp_side *receiver)
+{
+    expose_side(sender, receiver);
+    sender->cached = 1;
+    if (sender->was_cached)
+        return;
+    sender->shown = sender->shown_before = receiver->ack;
+    __u32 window = (receiver->limit - receiver->ack) >> ((receiver->max_scale - receiver->scale) & 15);
+    sender->shown_limit = receiver->ack + window, sender->due = receiver->ack + window / 2;
+    sender->was_cached = 1;
+}
+
+// Returns whether a segment outside the window must be dropped. Conntrack ignores old data in any case, and accepts any RST
+// of a closing connection.
+INLINE int refuse_stray(const struct packet *packet, struct tcp_side *sender, const struct tcp_side *receiver)
+{
+    if (sender->strays >= MAX_STRAYS)
+        return 0;
+    sender->strays++;
+    if (sender->reopened)
+        return 0;
+    if (packet->tcp_flags & RST)
+        return !sender->finished && !receiver->finished;
+    return packet->tcp_flags & FIN || is_ahead(packet, sender, receiver);
+}
+
+INLINE int is_exact_reset(const struct tcp_side *sender, const struct tcp_side *receiver)
+{
+    return sender->reset == receiver->ack || sender->reset == sender->end;
+}
+
+// Follows a segment that takes the full path. `leased`: both directions have a lease. Returns whether it must be dropped.
+INLINE int follow_segment(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct flow *flow,
+                          struct flow *reverse, __u64 hash, int leased)
+{
+    struct tcp_side *sender = &flow->tcp, *receiver = &reverse->tcp;
+    __u8 flags = packet->tcp_flags;
+    if (flags & SYN) {
+        sender->reopened = receiver->reopened = 1;
+        return 0;
+    }
+    if (!is_in_window(packet, sender, receiver)) {
+        if (sender->strays < MAX_STRAYS || (sender->behind && !sender->reopened))
+            return refuse_stray(packet, sender, receiver);
+        delete_connection(flow, hash);
+        return 0;
+    }
+    if (!(flags & (ACK | RST)))
+        return 0;
+    flow->used = reverse->used = context->cpu->now;
+    if (sender->cached)
+        sender->cached = receiver->cached = sender->burst = receiver->burst = 0;
+    enum checkpoint kind = HAND_BACK;
+    if (flags & RST) {
+        sender->reset = NET32(packet->sequence), kind = RESET;
+        sender->reopened = receiver->reopened = 0;
+        if (sender->finished || receiver->finished || !sender->was_cached) {
+            delete_connection(flow, hash);
+            return 0;
+        }
+    } else {
+        int is_due = advance_side(skb, packet, sender, receiver) && sender->was_cached;
+        sender->finished |= flags & FIN;
+        if (sender->finished && receiver->finished) {
+            if (!(flags & FIN))
+                delete_connection(flow, hash);
+            return 0;
+        }
+        // The states from here on do not depend on sequence numbers, unless the connection stays half-closed.
+        if (flags & FIN && !get_payload_size(skb, packet) && !sender->unsettled && !receiver->unsettled)
+            return 0;
+        sender->burst = leased ? sender->burst + 1 : 0;
+        if ((sender->opening || sender->burst >= MIN_BURST) && is_ordinary(packet) && !sender->finished && !receiver->finished) {
+            start_caching(sender, receiver);
+            start_caching(receiver, sender);
+        }
+        sender->opening = 0;
+        if (!sender->behind && !is_due)
+            return 0;
+        kind = sender->behind ? HAND_BACK : SETTLE;
+    }
+    sender->behind = receiver->behind = 0;
+    request_checkpoint(skb, context, packet, hash, kind);
+    return 0;
+}
+
+// --- checkpoints ---
+
+// Turns the frame into a segment without payload, and passes a copy to the bridge, which trims it to the IP length.
+INLINE void show_segment(struct __sk_buff *skb, const struct flow_key *key, __u8 flags, __u32 sequence, __u32 ack, __u16 window)
+{
+    const struct ip_pair *addresses = &key->addresses;
+    struct tcp_header tcp = { key->ports, NET32(sequence), NET32(ack), TCP_HEADER << 2, flags, NET16(window), 0, 0 };
+    __u32 sum = NET16(TCP + TCP_HEADER), offset;
+    if (key->is_ipv6) {
+        __u32 start[2] = { NET32(6 << 28), NET32(TCP_HEADER << 16 | TCP << 8 | ORIGIN_TTL) };
+        store_bytes(skb, ETHERNET, start, sizeof(start), BPF_F_RECOMPUTE_CSUM);
+        store_bytes(skb, ETHERNET + sizeof(start), addresses, sizeof(*addresses), BPF_F_RECOMPUTE_CSUM);
+        sum = csum_diff(0, 0, addresses, sizeof(*addresses), sum), offset = ETHERNET + IPV6_HEADER;
+    } else {
+        __u32 ip[5] = { NET32(NO_OPTIONS << 24 | (IPV4_HEADER + TCP_HEADER)), 0, NET32(ORIGIN_TTL << 24 | TCP << 16),
+                        addresses->source.word[3], addresses->destination.word[3] };
+        ip[2] |= (__u32)~fold_sum((__u32)csum_diff(0, 0, ip, sizeof(ip), 0)) << 16;
+        store_bytes(skb, ETHERNET, ip, sizeof(ip), BPF_F_RECOMPUTE_CSUM);
+        sum = csum_diff(0, 0, ip + 3, 8, sum), offset = ETHERNET + IPV4_HEADER;
+    }
+    tcp.checksum = ~fold_sum((__u32)csum_diff(0, 0, &tcp, sizeof(tcp), sum));
+    store_bytes(skb, offset, &tcp, sizeof(tcp), BPF_F_RECOMPUTE_CSUM);
+    clone_redirect(skb, READ_CONTEXT(skb, ifindex), BPF_F_INGRESS);
+}
+
+// Returns the acknowledged position of a side, or as much of it as conntrack would accept now.
+INLINE __u32 choose_position(const struct tcp_side *sender, const struct tcp_side *receiver)
+{
+    __u32 ack = receiver->ack;
+    return is_after(ack, sender->shown_limit) ? sender->shown_limit : ack;
+}
+
+INLINE void record_position(struct tcp_side *sender, const struct tcp_side *receiver, __u32 position)
+{
+    __u32 window = (__u32)MAX_WINDOW << (receiver->scale & 15);
+    sender->shown_before = sender->shown, sender->shown = position;
+    sender->shown_limit = position + window, sender->due = position + window / 4;
+    sender->unsettled = is_after(sender->exposed, position);
+}
+
+// Moves conntrack to what both sides have acknowledged. It accepts an acknowledgement only for data that it has seen, so
+// the first segments repeat those of earlier checkpoints, one of which may have been lost. The largest windows make the
+// next checkpoint come late. Returns whether conntrack's window was too small for the whole way.
+INLINE int settle_connection(struct __sk_buff *skb, struct flow *flow, struct flow *reverse)
+{
+    struct tcp_side *near = &flow->tcp, *far = &reverse->tcp;
+    __u32 here = choose_position(near, far), there = choose_position(far, near);
+    int is_short = here == near->shown_limit || there == far->shown_limit;
+    if (far->shown_before != far->shown)
+        show_segment(skb, &flow->key, ACK, here, far->shown_before, MAX_WINDOW);
+    show_segment(skb, &flow->key, ACK, here, far->shown, MAX_WINDOW);
+    show_segment(skb, &reverse->key, ACK, there, here, MAX_WINDOW);
+    show_segment(skb, &flow->key, ACK, here, there, MAX_WINDOW);
+    record_position(near, far, here);
+    record_position(far, near, there);
+    return is_short;
+}
+
+// Sends the checkpoint that this frame requests.
+INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context, const struct macs *request)
+{
+    __u64 hash = request->word[0] | (__u64)request->word[2] << 32;
+    enum checkpoint kind = request->word[1] & ~REQUEST_MARK;
+    struct flow *flow = map_lookup(&connections, &hash), *reverse = flow ? find_reverse(flow, hash) : 0;
+    if (!reverse)
+        return;
+    struct tcp_side *near = &flow->tcp, *far = &reverse->tcp;
+    // A SYN or the second FIN may have overtaken the request, and conntrack would take an ACK for its answer.
+    if (near->reopened || (near->finished && far->finished))
+        return;
+    struct macs macs = join_macs(CHECKPOINT_MAC, CHECKPOINT_MAC);
+    write_macs(skb, &macs);
+    skb->tc_index = CHECKPOINT_SEGMENT;
+    context->cpu->counts[CHECKPOINTS]++;
+    for (int round = 0; round < 2; round++)
+        if (!settle_connection(skb, flow, reverse))
+            break;
+    if (kind == SETTLE)
+        return;
+    expose_side(near, far);
+    expose_side(far, near);
+    show_segment(skb, &reverse->key, ACK, far->exposed, near->shown, far->window);
+    show_segment(skb, &flow->key, ACK, near->exposed, far->shown, near->window);
+    if (kind != RESET)
+        return;
+    show_segment(skb, &flow->key, RST, near->reset, 0, 0);
+    if (is_exact_reset(near, far))
+        delete_connection(flow, hash);
+}

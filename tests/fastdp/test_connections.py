@@ -1,0 +1,259 @@
+"""Conntrack's entry of a cached TCP connection is the one that it would have without the cache."""
+
+import fcntl
+import socket
+import struct
+import termios
+import time
+from ipaddress import ip_address
+
+import pytest
+
+from lab.net import inside, run
+from tests.conntrack import CLOSE, CLOSE_WAIT, ESTABLISHED, read_states, read_timeouts
+from tests.fastdp.offload_lab import (
+    MIN_BURST,
+    SERVICES,
+    address_of,
+    exchange,
+    mac_of,
+    open_offload_lab,
+    repeat_until,
+    sum_words,
+)
+from tests.fastdp.test_offload import FORWARD, TCP, both_families, force_renewal, transfer
+from tests.namespaces import within
+from weave_py.host import conntrack_rules
+from weave_py.host.bridge.cached_ports import remove_flow_cache
+
+# As kube-proxy sets them. Unacknowledged data has 300 s.
+TIMEOUTS = {ESTABLISHED: 86400, CLOSE_WAIT: 3600, CLOSE: 10}
+FIN, SYN, RST, ACK = 1, 2, 4, 16
+_TCP_REPAIR, _TCP_REPAIR_QUEUE, _TCP_QUEUE_SEQ, _RECEIVE_QUEUE, _SEND_QUEUE = 19, 20, 21, 1, 2
+
+
+@pytest.fixture(scope="module")
+def hosts():
+    with open_offload_lab() as lab:
+        for node in lab.nodes.values():
+            timeouts = "established=86400", "close_wait=3600"
+            run(
+                *inside(
+                    node.namespace, "sysctl", "-qw", *(f"net.netfilter.nf_conntrack_tcp_timeout_{t}" for t in timeouts)
+                )
+            )
+        yield lab
+
+
+@pytest.fixture
+def lab(hosts):
+    hosts.reset()
+    hosts.choose_path("encapsulation")
+    for node in hosts.nodes.values():
+        node.set_rules(FORWARD.format("ct state invalid drop"))
+        within(node.namespace, lambda: conntrack_rules.ensure_rules("weave", follows_tcp=True))
+    return hosts
+
+
+def connect(lab, *, adopted=False, version=4):
+    """Open a cached connection through a Service. An `adopted` one is older than the cache."""
+    for node in lab.nodes.values():
+        node.offload.configure_cache(tcp=not adopted, udp=True, follow_tcp=True)
+    client, server = lab.connect(TCP, version=version, by_service=True)
+    for node in lab.nodes.values():
+        node.offload.configure_cache(tcp=True, udp=True, follow_tcp=True)
+
+    def is_cached():
+        with lab.count(1) as near, lab.count(2) as far:
+            lab.hold_leases()
+            exchange(client, server)
+        return near["hits"] and far["hits"] and not near["misses"] + far["misses"]
+
+    repeat_until(lambda: exchange(client, server), is_cached)
+    return client, server
+
+
+def await_entry(lab, port, state, timeout=None):
+    """Wait until both hosts have an entry in this state, with the state's usual timeout or the given one."""
+    timeout = timeout or TIMEOUTS[state]
+
+    def read_entries():
+        return [(read_states(node.namespace)[port], read_timeouts(node.namespace)[port]) for node in lab.nodes.values()]
+
+    try:
+        repeat_until(
+            lambda: None,
+            lambda: all(found == state and timeout / 3 < left <= timeout for found, left in read_entries()),
+        )
+    except AssertionError:
+        pytest.fail(f"{read_entries()} instead of state {state} with {timeout} s")
+
+
+def read_sequence_numbers(sock):
+    """The next ones that a socket will send and receive."""
+    numbers = []
+    sock.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, 1)
+    for queue in (_SEND_QUEUE, _RECEIVE_QUEUE):
+        sock.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR_QUEUE, queue)
+        numbers.append(sock.getsockopt(socket.IPPROTO_TCP, _TCP_QUEUE_SEQ))
+    sock.setsockopt(socket.IPPROTO_TCP, _TCP_REPAIR, -1)
+    return numbers
+
+
+def build_segment(source, destination, flags, sequence, ack, payload=b""):
+    """The EtherType and an IPv4 packet between two socket addresses."""
+    ends = ip_address(source[0]).packed + ip_address(destination[0]).packed
+    header = struct.pack("!2H2I2BH", source[1], destination[1], sequence % 2**32, ack % 2**32, 0x50, flags, 500)
+    checksum = 0xFFFF - sum_words(ends + struct.pack("!2H", 6, 20 + len(payload)) + header + bytes(4) + payload)
+    start = struct.pack("!BBHHHBB", 0x45, 0, 40 + len(payload), 0, 0x4000, 64, 6)
+    ip = start + struct.pack("!H", 0xFFFF - sum_words(start + ends)) + ends
+    return b"\x08\x00" + ip + header + struct.pack("!2H", checksum, 0) + payload
+
+
+@both_families
+@pytest.mark.parametrize("adopted", [False, True], ids=["handshake seen", "adopted"])
+@pytest.mark.parametrize("closer", ["client", "server"])
+@pytest.mark.parametrize("size", [10, 30_000_000])
+def test_reset_closes_the_entry_at_once(lab, size, closer, adopted, version):
+    client, server = connect(lab, adopted=adopted, version=version)
+    port = client.getsockname()[1]
+    with lab.count(1) as counts:
+        transfer(client, server, size)
+        transfer(server, client, size)
+    assert counts["hits"] > counts["misses"]
+    await_entry(lab, port, ESTABLISHED)
+    first, second = (client, server) if closer == "client" else (server, client)
+    first.close()
+    with pytest.raises(ConnectionResetError):
+        second.recv(1)
+    await_entry(lab, port, CLOSE)
+    assert not any(node.connections.list_keys() for node in lab.nodes.values())
+
+
+def test_port_that_is_reused_after_a_reset_reaches_the_services_new_endpoint(lab):
+    client, _ = connect(lab)
+    source = client.getsockname()
+    listener, again = lab.open_socket(lab.containers[3], TCP), lab.open_socket(lab.containers[1], TCP)
+    listener.bind((address_of(3), 0))
+    listener.listen()
+    run(*inside(lab.nodes[1].namespace, "nft", "flush chain inet test services"))
+    rule = f"ip daddr {SERVICES[4]} meta l4proto tcp dnat to {address_of(3)}:{listener.getsockname()[1]}"
+    lab.nodes[1].set_rules(f"chain services {{ {rule}; }}")
+    client.close()
+    again.bind(source)
+    again.connect((SERVICES[4], 80))
+    lab.sockets.enter_context(listener.accept()[0])
+
+
+@pytest.mark.parametrize("closer", ["client", "server"])
+@pytest.mark.parametrize("size", [10, 30_000_000])
+def test_half_closed_connection_has_the_timeout_of_close_wait(lab, size, closer):
+    client, server = connect(lab)
+    transfer(client, server, size)
+    transfer(server, client, size)
+    first, second = (client, server) if closer == "client" else (server, client)
+    # A FIN behind unacknowledged data may be repeated at once, which conntrack takes for the other side's FIN.
+    repeat_until(lambda: None, lambda: not any(fcntl.ioctl(first, termios.TIOCOUTQ, bytes(4))))
+    second.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)
+    first.shutdown(socket.SHUT_WR)
+    assert second.recv(1) == b""
+    await_entry(lab, client.getsockname()[1], CLOSE_WAIT)
+    transfer(second, first, 100_000)
+    await_entry(lab, client.getsockname()[1], CLOSE_WAIT)
+
+
+@pytest.mark.parametrize("host", [1, 2])
+@pytest.mark.parametrize("last", ["renewal", "end of the lease"])
+def test_idle_connection_has_the_established_timeout_whichever_segment_conntrack_saw_last(lab, host, last):
+    client, server = connect(lab)
+    client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    for segments in range(1, MIN_BURST + 4):
+        if last == "renewal":
+            force_renewal(lab, host, lambda: transfer(client, server, 1))
+        else:
+            lab.nodes[host].set_leases(-1)
+        for _ in range(segments):
+            exchange(server, client)
+        await_entry(lab, client.getsockname()[1], ESTABLISHED)
+
+
+def test_unacknowledged_data_shortens_the_timeout_once_the_lease_has_ended(lab):
+    client, _ = connect(lab)
+    run(*inside(lab.containers[2], "nft", "table inet deaf { chain c { type filter hook input priority 0; drop; }; }"))
+    lab.sockets.callback(run, *inside(lab.containers[2], "nft", "delete table inet deaf"))
+    client.send(b"unanswered")
+    for node in lab.nodes.values():
+        node.set_leases(-1)
+    await_entry(lab, client.getsockname()[1], ESTABLISHED, 300)
+
+
+@pytest.mark.parametrize(
+    ("flags", "offset", "payload"),
+    [(RST, 2**30, b""), (RST, -100, b""), (FIN | ACK, 2**30, b""), (ACK, 7_000_000, b"stray"), (SYN, 2**30, b"")],
+    ids=["RST ahead", "old RST", "FIN ahead", "data ahead", "SYN"],
+)
+def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset, payload):
+    lab.nodes[1].set_rules("chain marks { type filter hook forward priority 5; ct state new ct mark set 7; }")
+    client, server = connect(lab)
+    sequence, ack = read_sequence_numbers(client)
+    stray = build_segment(client.getsockname(), client.getpeername(), flags, sequence + offset, ack, payload)
+    with lab.count(1) as counts:
+        lab.capture(lab.containers[1]).send(lab.nodes[1].bridge_mac + mac_of(1) + stray)
+        exchange(server, client)
+    assert counts["out-of-window"] == (flags != SYN)
+    await_entry(lab, client.getsockname()[1], ESTABLISHED)
+    entries = run(*inside(lab.nodes[1].namespace, "cat", "/proc/net/nf_conntrack")).splitlines()
+    assert any(f"sport={client.getsockname()[1]} " in entry and " mark=7 " in entry for entry in entries)
+
+
+def test_reset_from_a_stranger_on_the_underlay_leaves_the_connection_cached(lab):
+    lab.choose_path("direct")
+    client, server = connect(lab)
+    lab.nodes[2].set_rules(
+        "chain early { type filter hook prerouting priority -300; iifname eth0 tcp flags rst drop; }"
+    )
+    reset = build_segment(server.getpeername(), server.getsockname(), RST, read_sequence_numbers(client)[0], 0)
+    with lab.count(2) as counts:
+        lab.inject(bytes.fromhex("02ee00000002 02ee00000009") + reset)
+        exchange(client, server)
+    assert counts["wrong-sender"] == 1 and counts["hits"] and not counts["misses"]
+
+
+def test_checkpoints_reach_no_rule_and_no_container(lab):
+    client, server = connect(lab)
+    lab.nodes[1].set_rules("chain late { type filter hook prerouting priority -150; tcp window 65535 counter; }")
+    capture = lab.capture(lab.containers[1])
+    with lab.count(1) as counts:
+        force_renewal(lab, 1, lambda: exchange(client, server))
+        repeat_until(lambda: None, lambda: lab.nodes[1].offload.read_counts()["checkpoints"])
+    server.send(b"last")
+    frames = iter(lambda: capture.recv(2000), None)
+    while not (frame := next(frames)).endswith(b"last"):
+        assert frame[48:50] != b"\xff\xff"
+    assert counts["checkpoints"] and "packets 0 " in run(
+        *inside(lab.nodes[1].namespace, "nft", "list chain inet test late")
+    )
+
+
+@pytest.mark.parametrize("end", ["port is no longer cached", "cache is removed"])
+def test_reset_closes_the_entry_after_the_cache_has_let_go(lab, end):
+    client, server = connect(lab)
+    port, node = client.getsockname()[1], lab.nodes[1]
+    transfer(client, server, 100_000)
+    transfer(server, client, 100_000)
+    await_entry(lab, port, ESTABLISHED)
+    if end == "cache is removed":
+        within(node.namespace, lambda: remove_flow_cache("weave"))
+    else:
+        within(node.namespace, lambda: node.offload.attach_plain_port(node.indexes["port1"]))
+    lab.sockets.callback(node.attach_programs)
+    client.close()
+    await_entry(lab, port, CLOSE)
+
+
+def test_connections_without_an_end_are_forgotten_after_their_timeouts(lab):
+    node = lab.nodes[1]
+    connect(lab)
+    for idle, remaining in ((1000, 2), (100_000, 0)):
+        node.offload.expire_connections(time.monotonic() + idle, 86400, 120)
+        assert len(node.connections.list_keys()) == remaining

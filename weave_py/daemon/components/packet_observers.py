@@ -1,0 +1,58 @@
+"""Watches for the captures and foreign rules that must see every packet, and so stand against the flow cache."""
+
+import asyncio
+import time
+from collections.abc import Callable
+
+from linux.errors import HostError
+from weave_py.daemon.timing import TIMING
+from weave_py.host.bridge.captures import find_captured_interface
+from weave_py.host.packet_rules.model import Findings
+from weave_py.host.packet_rules.scan import CachedTraffic, find_packet_rules, read_revision
+
+PROTOCOLS = ("tcp", "udp")
+# A large ruleset that changes constantly is read so rarely that this takes a hundredth of a CPU.
+_PAUSE_PER_SCAN_SECOND = 100
+
+
+class PacketObservers:
+    """What was last found. `describe_traffic` returns what the cache would carry now."""
+
+    def __init__(self, bridge: str, describe_traffic: Callable[[], CachedTraffic]) -> None:
+        self._bridge = bridge
+        self._describe_traffic = describe_traffic
+        self._scanned: tuple[int | None, CachedTraffic] | None = None
+        self._next_scan = 0.0
+        self.has_scanned = False
+        self.captured = ""
+        self.rules = dict.fromkeys(PROTOCOLS, Findings())
+        # Why the rules are unknown.
+        self.problem = "the host's packet rules have not been read yet"
+
+    def find_captures(self) -> None:
+        """This takes microseconds. Raises OSError."""
+        self.captured = find_captured_interface(self._bridge)
+
+    async def scan_rules(self) -> bool:
+        """Read the rules if they may have changed. Return whether the result has."""
+        if time.monotonic() < self._next_scan:
+            return False
+        previous = self.rules, self.problem
+        try:
+            current = read_revision(), self._describe_traffic()
+            if current != self._scanned or current[0] is None:
+                self.rules, cpu_time = await asyncio.to_thread(_time_scan, current[1])
+                self._next_scan = time.monotonic() + cpu_time * _PAUSE_PER_SCAN_SECOND
+            self._scanned, self.problem = current, ""
+        except HostError as error:
+            self._scanned, self.problem, self._next_scan = None, str(error), time.monotonic() + TIMING.rules_check
+        self.has_scanned = True
+        return (self.rules, self.problem) != previous
+
+    def list_rules(self) -> Findings:
+        return self.rules["tcp"].merge(self.rules["udp"])
+
+
+def _time_scan(traffic: CachedTraffic) -> tuple[dict[str, Findings], float]:
+    started = time.thread_time()
+    return find_packet_rules(traffic), time.thread_time() - started
