@@ -189,6 +189,7 @@ class Runner:
             if not (lines := list(check())):
                 return True
             if limit.is_decided(began):
+                outcome.undecided.pop(name, None)
                 outcome.record_delay(name, lines, limit, began)
                 return False
             if began - limit.start > _SLOW_S:
