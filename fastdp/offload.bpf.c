@@ -7,7 +7,7 @@
 //   weave_plain_in  a port that is not cached, and sleeve's: follow the connections that were cached before
 //   tunnel_in       a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Directly routed packets,
 //                   the copies that renew flows from peers, and checkpoints enter the bridge here too
-//   tunnel_out      the same device's egress: learn the flow of a traced packet; route directly
+//   tunnel_out      the same device's egress: learn the flow of a traced packet; route directly or encapsulate
 //   weave_link_in   the underlay's interface: decapsulate a cached flow; receive direct routing and its probes
 //   weave_link_out  the same interface's egress: learn how the host sends VXLAN packets
 //   weave_sink      every other way out of the bridge: drop the copies that renew leases
@@ -44,7 +44,10 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
     if (link) {
         if (choose_direct(skb, context, packet, &action->addresses, action->ports, action->routable, route, link))
             return send_direct(skb, link);
-        int verdict = encapsulate(skb, context, packet, match->flow, link, vni);
+        struct tunnel *tunnel = &match->flow->tunnel, *shared;
+        if (RARELY(!tunnel->remote) && (shared = find_shared_tunnel(peer, route)))
+            *tunnel = *shared;
+        int verdict = encapsulate(skb, context, packet, &action->macs_after, tunnel, link, vni);
         if (verdict != NEXT)
             return verdict;
         context->cpu->sample = match->hash;
@@ -56,11 +59,15 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
     return set_tunnel_key(skb, route, vni, ORIGIN_TTL) ? drop(NO_KEY) : redirect(route->device, 0);
 }
 
+INLINE int is_from_peer(const struct flow *flow, const struct packet *packet, __u32 peer)
+{
+    return flow->action.from_peer == peer && same_macs(&flow->action.macs_before, &packet->macs);
+}
+
 INLINE int is_hit_from(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
                        const struct match *match, __u32 peer)
 {
-    return is_hit(skb, context, packet, match) && match->flow->action.from_peer == peer &&
-           same_macs(&match->flow->action.macs_before, &packet->macs);
+    return is_hit(skb, context, packet, match) && is_from_peer(match->flow, packet, peer);
 }
 
 // Delivers a packet of a cached flow from a peer. With `renewed`, the copy that renews its lease is on its way.
@@ -257,12 +264,20 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
         hash = learn_flow(skb, &context, &packet, 0, peer, routable);
     if (drop_if_copy(skb, tag) != NEXT)
         return TC_ACT_SHOT;
-    if (!route || !link || !choose_direct(skb, &context, &packet, &packet.key.addresses, packet.key.ports, routable, route, link)) {
-        context.cpu->sample = hash;
+    if (!route || !link)
         return NEXT;
-    }
-    count_frames_out(route, count_segments(skb), READ_CONTEXT(skb, len));
-    return send_direct(skb, link);
+    __u32 frames = count_segments(skb), bytes = READ_CONTEXT(skb, len);
+    const struct tunnel *shared = find_shared_tunnel(peer, route);
+    int verdict = NEXT;
+    if (choose_direct(skb, &context, &packet, &packet.key.addresses, packet.key.ports, routable, route, link))
+        verdict = send_direct(skb, link);
+    else if (shared && is_cacheable(&context, &packet) && !READ_CONTEXT(skb, mark) && !READ_CONTEXT(skb, priority))
+        verdict = encapsulate(skb, &context, &packet, &packet.macs, shared, link, context.config->ourself | peer << 12);
+    if (verdict == NEXT)
+        context.cpu->sample = hash;
+    else
+        count_frames_out(route, frames, bytes);
+    return verdict;
 }
 
 SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
@@ -281,17 +296,24 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
     if (outer && NET32(outer->vni) >> 20 == context.config->ourself && (sender.route = find_route(peer)) &&
         (sender.link = find_link(peer, sender.route)) && is_from_link(outer, sender.link)) {
         if (marks_flood(outer->ttl) || !parse_packet(skb, VXLAN_OVERHEAD, 0, &packet) || !is_plain(skb, outer, &packet) ||
-            !can_decapsulate(skb, &context, &packet) || packet.tcp_flags & (SYN | FIN | RST))
+            !can_decapsulate(skb, &context, &packet) || packet.tcp_flags & SYN)
             return NEXT;
         find_match(&context, &packet, &match);
-        if (!match.flow || !is_hit_from(skb, &context, &packet, &match, peer))
+        if (!match.flow || !has_lease(&context, match.flow) || !is_from_peer(match.flow, &packet, peer))
             return NEXT;
-        if ((renewed = claim_renewal(&context, match.flow)))
+        // The input path has admitted the flow, so a segment that closes it needs only the bridge.
+        int is_cached = is_hit(skb, &context, &packet, &match);
+        if (!is_cached && !(match.reverse && is_closing(&packet, &match) && is_cacheable(&context, &packet) &&
+                            fits_bridge(skb, &context, &packet)))
+            return NEXT;
+        if ((renewed = is_cached && claim_renewal(&context, match.flow)))
             send_outer_renewal(skb, &packet);
         if (decapsulate(skb, &context, &packet))
             return NEXT;
         record_received(&packet, sender.link, 0);
         count_frame_in(skb, sender.route);
+        if (RARELY(!is_cached))
+            return redirect_to_bridge(skb, &context, &packet.macs, peer);
     } else {
         if (!parse_packet(skb, 0, 0, &packet))
             return NEXT;

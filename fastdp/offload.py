@@ -49,6 +49,7 @@ _CACHE_S = 3
 _BINDING_SPREAD_S = 2
 # From this release on, a veth counts the packets of `bpf_redirect_peer`.
 _PEER_COUNTS_RELEASE = [6, 7]
+_PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
 _FEATURES_FRAME = (bytes(12) + b"\x08\x00\x45").ljust(256, b"\0")
 _LIMITS = {
     KernelFeature.ENCAPSULATE: "the VXLAN device encapsulates all packets: eBPF needs Linux 5.13 for that",
@@ -227,10 +228,15 @@ class Offload:
         """Let links use an interface."""
         with self._attach_lock, translate_errors():
             self._attach_new_tunnels()
+            first, last = map(int, _PORT_RANGE.read_text().split())
             gso = KernelFeature.DECAPSULATE_GSO in self._find_features()
             links = filter(None, map(get_link_by_index, {*self._bridged_underlays, index}))
             self._bridged_underlays = bridges = [link.index for link in links if link.kind == "bridge"]
-            self._change_settings(lambda old: old._replace(decapsulate_gso=gso, bridged_underlay=bool(bridges)))
+            self._change_settings(
+                lambda old: old._replace(
+                    first_port=first, port_count=last - first, decapsulate_gso=gso, bridged_underlay=bool(bridges)
+                )
+            )
             changed = ensure_program(index, "ingress", self._load_program(LINK_IN))
             return ensure_program(index, "egress", self._load_program(LINK_OUT)) | changed
 
@@ -427,4 +433,4 @@ def _refuse_foreign_filter(index: int, direction: str) -> None:
 
 
 def _advance_generation(settings: OffloadSettings) -> OffloadSettings:
-    return settings._replace(generation=(settings.generation + 1) & 0xFFFFFFFF)
+    return settings._replace(generation=(settings.generation + 1) & 0xFFFF)

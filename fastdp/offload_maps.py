@@ -22,9 +22,9 @@ OFFLOAD_COUNTS = (
     "wrong-sender", "probes", "checkpoints", "out-of-window", "table-full", "forged",
 )  # fmt: skip
 
-_SETTINGS = struct.Struct("=4Q2I7?x")
+_SETTINGS = struct.Struct("=4Q4H7?x")
 _LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
-_SIGHTING = struct.Struct("=I6s6sQ8x")
+_SIGHTING = struct.Struct("=I6s6sQ56x")
 _BINDING = struct.Struct("=6s2x8s2I")
 # Of `struct flow`: the key's family, the time of its last use, and the flags `opening`, `finished` and `behind`.
 _CONNECTION = struct.Struct("=57x?126xQ45x?x?2x?5x")
@@ -58,6 +58,8 @@ class OffloadSettings(NamedTuple):
     cache_until: int
     generation: int  # a change ends all leases
     bridge_mtu: int  # larger packets take the full path
+    first_port: int  # the UDP source ports of VXLAN
+    port_count: int
     cache_tcp: bool
     cache_udp: bool
     decapsulate_gso: bool

@@ -170,6 +170,7 @@ INLINE int handle_probe(struct __sk_buff *skb, const struct context *context, co
     if (probe->state != REQUEST_STATE || context->cpu->now >= context->settings->reflect_until)
         return TC_ACT_SHOT;
     sighting->reflected = context->cpu->now;
+    sighting->probed = (struct exit){ sender->link->ifindex, sender->link->macs };
     __u32 state = REPLY_STATE;
     long error = store_bytes(skb, PROBE_OFFSET + __builtin_offsetof(struct direct_probe, state), &state, sizeof(state), 0);
     if (packet->key.is_ipv6) {
@@ -180,6 +181,13 @@ INLINE int handle_probe(struct __sk_buff *skb, const struct context *context, co
         error |= store_bytes(skb, ETHERNET + 12, swapped, sizeof(swapped), 0);
     }
     return error ? TC_ACT_SHOT : send_direct(skb, sender->link);
+}
+
+// Returns whether a packet has come the reverse of a way out. Behind a gateway, the MAC address proves nothing.
+INLINE int arrives_by(struct __sk_buff *skb, const struct packet *packet, const struct link *link, __u32 ifindex,
+                      const struct macs *macs)
+{
+    return link->routed || (ifindex == READ_CONTEXT(skb, ifindex) && get_destination_mac(macs) == get_source_mac(&packet->macs));
 }
 
 // Returns whether a packet from the underlay is a container's, from `sender`, and then restores `packet->macs`.
@@ -195,20 +203,20 @@ INLINE int admit_direct(struct __sk_buff *skb, const struct context *context, st
     struct sighting *sighting;
     if (!source || !find_neighbour(source, sender) || !(sighting = map_lookup(&sightings, &sender->short_id)))
         return 0;
-    // Behind a gateway, the MAC address proves nothing.
     const struct link *link = sender->link;
-    if (!link->routed &&
-        (link->ifindex != READ_CONTEXT(skb, ifindex) || get_destination_mac(&link->macs) != get_source_mac(&packet->macs))) {
-        context->cpu->counts[WRONG_SENDER]++;
-        return 0;
-    }
     struct direct_probe probe;
     if (read_probe(skb, link, &probe)) {
-        *verdict = handle_probe(skb, context, packet, &probe, sender, sighting);
+        int is_expected = arrives_by(skb, packet, link, link->ifindex, &link->macs);
+        *verdict = is_expected ? handle_probe(skb, context, packet, &probe, sender, sighting) : TC_ACT_SHOT;
         return 0;
     }
     if (context->cpu->now >= sighting->reflected + ADMISSION)
         return 0;
+    // After our way to the peer has changed, the peer uses the last proven one until its lease ends.
+    if (!arrives_by(skb, packet, link, sighting->probed.ifindex, &sighting->probed.macs)) {
+        context->cpu->counts[WRONG_SENDER]++;
+        return 0;
+    }
     packet->macs = join_macs(destination->mac, source->mac);
     record_received(packet, link, 1);
     context->cpu->links[sender->route->link % MAX_LINKS].received += count_segments(skb);

@@ -72,6 +72,11 @@ INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, co
                   is_in_window(packet, &flow->tcp, &reverse->tcp));
 }
 
+INLINE int is_closing(const struct packet *packet, const struct match *match)
+{
+    return packet->tcp_flags & FIN || (match->flow->tcp.finished && match->reverse->tcp.finished);
+}
+
 // Accounts for a packet that takes the full path. Returns whether it must be dropped instead.
 INLINE int follow_miss(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
                        const struct match *match)

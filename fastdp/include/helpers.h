@@ -34,6 +34,7 @@ static long (*redirect_peer)(__u32, __u64) = (void *)BPF_FUNC_redirect_peer;
 static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
 static long (*pull_data)(void *, __u32) = (void *)BPF_FUNC_skb_pull_data;
 static long (*adjust_room)(void *, __s32, __u32, __u64) = (void *)BPF_FUNC_skb_adjust_room;
+static __u32 (*get_hash)(void *) = (void *)BPF_FUNC_get_hash_recalc;
 static __s64 (*csum_diff)(const void *, __u32, const void *, __u32, __u32) = (void *)BPF_FUNC_csum_diff;
 static long (*csum_level)(void *, __u64) = (void *)BPF_FUNC_csum_level;
 static long (*l3_csum_replace)(void *, __u32, __u64, __u64, __u64) = (void *)BPF_FUNC_l3_csum_replace;

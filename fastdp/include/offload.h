@@ -31,7 +31,7 @@ enum offload_count {
 // Routers of other releases clear `cache_tcp` and `cache_udp`, so these keep their place.
 struct settings {
     __u64 encapsulate_until, reflect_until, accept_until, cache_until;
-    __u32 generation, bridge_mtu;
+    __u16 generation, bridge_mtu, first_port, port_count;
     __u8 cache_tcp, cache_udp, decapsulate_gso, bridged_underlay, follow_tcp, peer_counts, routes_directly, padding;
 };
 // A way out to the underlay: an interface, and the MAC addresses of a frame to the next hop.
@@ -46,8 +46,11 @@ struct link {
     struct macs macs;
     __u16 mtu, udp_port;
 };
-// What the programs have seen of a link: how its last heartbeat left and when, and when they last reflected a probe.
-struct sighting { struct exit exit; __u64 sent, reflected; };
+// How the host has sent a VXLAN packet to the address `remote`. `source_port` is 0 if that was another flow's packet.
+struct tunnel { __u64 expires; struct exit exit; __u32 remote; __u16 source_port, spare; };
+// What the programs have seen of a link: how its last heartbeat left and when, when they last reflected a probe and by
+// which way, and how the last packet of its transmit device left.
+struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; struct tunnel tunnel; };
 // `host` is THIS_HOST or a peer's name with NAME_FLAG. `port` is the ifindex of a local container's bridge port.
 // By the second `known_at`, peers have this binding too.
 struct binding { __u64 mac, host; __u32 port, known_at; };
@@ -61,8 +64,6 @@ struct action {
     __u8 translated, routable, spare[2];
     struct ip_pair addresses;
 } __attribute__((aligned(8)));
-// The outer headers that the host gave to a VXLAN packet of a flow.
-struct tunnel { __u64 expires; struct exit exit; __u32 remote; __u16 source_port, spare; };
 // One direction of a TCP connection; see connections.h. Sequence numbers are in host order.
 struct tcp_side {
     __u32 end;                          // after the last byte sent

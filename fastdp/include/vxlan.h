@@ -2,7 +2,8 @@
 //
 // The programs know no routes. A flow's packet first goes through a device, the host's routing, IPsec policies and packet
 // rules. If it reaches the underlay as plain VXLAN, its outer headers serve the flow for a lease, and then the next packet
-// goes that way. Likewise, the copy that renews a decapsulated flow passes the host's input path.
+// goes that way. A transmit device has one route for all flows, so its last packet also serves those that are new or not
+// cached. Likewise, the copy that renews a decapsulated flow passes the host's input path.
 //
 // Whatever is unusual is left to the device, as is a packet for which the kernel refuses `adjust_room`.
 // Source: RFC 7348, RFC 6040, docs/protocol/vxlan.md.
@@ -41,16 +42,29 @@ INLINE __u16 sum_ip_header(const struct outer *outer)
     return fold_sum((__u64)word[0] + word[1] + word[2] + word[3] + word[4]);
 }
 
-// Returns the verdict for a packet of a flow, or NEXT if it is unchanged and a device must send it.
-INLINE int encapsulate(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
-                       const struct flow *flow, const struct link *link, __u32 vni)
+// Returns how the host sends a new flow's packets to a peer, or 0 if that may depend on the flow.
+INLINE struct tunnel *find_shared_tunnel(__u32 peer, const struct peer *route)
 {
-    const struct tunnel *tunnel = &flow->tunnel;
+    struct sighting *sighting = route && route->tx_ifindex ? map_lookup(&sightings, &peer) : 0;
+    return sighting ? &sighting->tunnel : 0;
+}
+
+// Returns the verdict for a frame with these MAC addresses, or NEXT if it is unchanged and a device must send it.
+INLINE int encapsulate(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                       const struct macs *macs, const struct tunnel *tunnel, const struct link *link, __u32 vni)
+{
+    const struct settings *options = context->settings;
     __u64 now = context->cpu->now;
     __u32 length = READ_CONTEXT(skb, len) - ETHERNET + VXLAN_OVERHEAD;
-    if (!link->encapsulate || now >= context->settings->encapsulate_until || now >= tunnel->expires ||
+    if (!link->encapsulate || now >= options->encapsulate_until || now >= tunnel->expires ||
         tunnel->remote != link->remote.word[0] || length > MAX_IP_LENGTH || get_wire_size(skb, packet) + VXLAN_OVERHEAD > link->mtu)
         return NEXT;
+    __u16 port = tunnel->source_port;
+    if (RARELY(!port)) {
+        // The device derives its source port in the same way, so a flow keeps its path through the underlay.
+        __u32 hash = get_hash(skb);
+        port = NET16(options->first_port + ((__u64)(hash ^ hash << 16) * options->port_count >> 32));
+    }
     __u32 id = context->cpu->next_id, ecn = packet->tos & ECN_MASK;
     context->cpu->next_id += count_segments(skb);
     if (adjust_room(skb, VXLAN_OVERHEAD, BPF_ADJ_ROOM_MAC, ENCAP_FLAGS))
@@ -66,10 +80,9 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct context *context, con
     outer->ttl = ORIGIN_TTL, outer->protocol = UDP, outer->checksum = 0;
     outer->source = NET32(link->local.word[0]), outer->destination = NET32(link->remote.word[0]);
     outer->checksum = ~sum_ip_header(outer);
-    outer->source_port = tunnel->source_port, outer->destination_port = link->udp_port;
-    outer->udp_length = NET16(length - IPV4_HEADER), outer->udp_checksum = 0;
+    outer->source_port = port, outer->destination_port = link->udp_port, outer->udp_length = NET16(length - IPV4_HEADER), outer->udp_checksum = 0;
     outer->flags = HAS_VNI, outer->vni = NET32(vni << 8);
-    outer->inner_macs = flow->action.macs_after, outer->inner_type = packet->key.is_ipv6 ? TYPE_IPV6 : TYPE_IPV4;
+    outer->inner_macs = *macs, outer->inner_type = packet->key.is_ipv6 ? TYPE_IPV6 : TYPE_IPV4;
     context->cpu->counts[ENCAPSULATED]++;
     return redirect_to_underlay(skb, tunnel->exit.ifindex);
 }
@@ -107,6 +120,9 @@ INLINE void learn_tunnel(struct __sk_buff *skb, const struct context *context, c
     tunnel->remote = link->remote.word[0], tunnel->source_port = outer->source_port;
     tunnel->expires = context->cpu->now + TUNNEL_LEASE;
     context->cpu->sample = 0;
+    struct tunnel *shared = find_shared_tunnel(peer, find_route(peer));
+    if (shared)
+        *shared = (struct tunnel){ tunnel->expires, tunnel->exit, tunnel->remote, 0, 0 };
 }
 
 INLINE int is_from_link(const struct outer *outer, const struct link *link)

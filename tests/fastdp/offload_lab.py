@@ -173,7 +173,9 @@ class Node:
         self.set_last_probe(FOREVER)
 
     def set_last_probe(self, time_s: float) -> None:
-        self.offload._maps["sightings"].set(KEY.pack(short_id_of(self.other)), struct.pack("=24xQ", int(time_s * 1e9)))
+        way = self.indexes["eth0"], underlay_mac(self.other), underlay_mac(self.number)
+        sighting = struct.pack("=24xQI6s6s32x", int(time_s * 1e9), *way)
+        self.offload._maps["sightings"].set(KEY.pack(short_id_of(self.other)), sighting)
 
     def reset_maps(self) -> None:
         """Cache all flows, and leave the other host to the VXLAN device."""
@@ -205,6 +207,7 @@ class Node:
 
     def end_tunnel_leases(self) -> None:
         self.set_leases(-1, _TUNNEL_LEASE_OFFSET)
+        self.set_last_probe(FOREVER)
 
     def set_rules(self, rules: str) -> None:
         run(*inside(self.namespace, "nft", "-f", "-"), stdin=f"table inet test {{\n{rules}\n}}")

@@ -28,9 +28,20 @@ from fastdp.maps import (
     unpack_upcall,
 )
 from fastdp.offload_filters import detach_offload, has_offload, list_underlays
-from fastdp.offload_maps import PROBE_MAGIC, PROBE_OFFSET, PROBE_REPLY, PROBE_REQUEST, KernelBinding, KernelFeature
+from fastdp.offload_maps import (
+    PROBE_MAGIC,
+    PROBE_OFFSET,
+    PROBE_REPLY,
+    PROBE_REQUEST,
+    Acceptance,
+    Exit,
+    KernelBinding,
+    KernelFeature,
+)
 from lab.net import inside, run
 from linux.bpf import syscall, tc, tcx
+from linux.errors import HostError
+from linux.netlink.rtnetlink import Rtnetlink
 from tests.conntrack import TIME_WAIT, read_states
 from tests.fastdp.offload_lab import (
     DIRECT,
@@ -57,6 +68,7 @@ from tests.namespaces import within
 from weave_py.daemon.datapaths.restorers import restore_sleeve_tap
 from weave_py.host.bridge.cached_ports import remove_flow_cache
 from weave_py.host.repair import BridgeSpec
+from weave_py.host.vxlan.external import remove_vxlans
 
 UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
 PATHS = ("tunnel key", "transmit device", "encapsulation", "direct")
@@ -419,6 +431,19 @@ def test_copy_is_dropped_although_the_vxlan_device_has_lost_its_filters(lab, hos
         node.attach_programs()
 
 
+def test_cache_ends_before_the_vxlan_device_is_removed(lab):
+    client, _ = lab.connect(UDP)
+    node = lab.nodes[1]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Rtnetlink, "delete_link", Mock(side_effect=InterruptedError))
+        lab.sockets.callback(node.attach_programs)
+        with pytest.raises(HostError):
+            within(node.namespace, lambda: remove_vxlans("weave"))
+    with lab.count(1) as counts:
+        client.send(b"not cached")
+    assert not counts["hits"]
+
+
 @pytest.mark.parametrize("path", ["tunnel key", "direct"])
 def test_removal_of_the_cache_ends_its_flows_so_that_no_copy_is_delivered(lab, path):
     lab.choose_path(path)
@@ -610,6 +635,7 @@ def test_encapsulation_gives_the_same_bytes_as_the_device(lab, version, tos):
     client.setsockopt(*option, tos)
     by_device = send_and_capture(lab, client, server)
     lab.choose_path("encapsulation")
+    lab.nodes[1].end_tunnel_leases()
     exchange(client, server)
     lab.hold_leases()
     with lab.count(1) as counts:
@@ -855,6 +881,13 @@ def test_connection_that_has_used_vxlan_stays_in_it_and_a_new_one_is_routed_dire
     exchange(client, server)
     assert is_vxlan(send_and_capture(lab, client, server)) and is_vxlan(send_and_capture(lab, server, client, b"back"))
     assert not is_vxlan(send_and_capture(lab, *lab.connect(TCP)))
+
+
+def test_packets_are_accepted_from_the_last_proven_way_after_ours_has_changed(uncached):
+    client, server = uncached.connect(UDP)
+    node = uncached.nodes[2]
+    node.write_link(accept=Acceptance.PROBES_TOO, exit=Exit(1, underlay_mac(9), underlay_mac(2)))
+    assert not is_vxlan(send_and_capture(uncached, client, server))
 
 
 def test_heartbeat_shows_how_the_host_sends_to_a_peer(uncached):

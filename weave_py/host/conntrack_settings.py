@@ -68,13 +68,12 @@ class ConntrackSettings:
             self.has_br_netfilter = _has_br_netfilter(host, bridge)
             # Rules of the family `bridge` can enable conntrack without br_netfilter.
             self.is_tracked = self.has_br_netfilter or readback.has_bridge_tables()
-            # Even if nothing is tracked yet: connections that begin just after br_netfilter is loaded need it.
-            obstacle = self._require_liberal(host, bridge)
+            obstacle = self._require_liberal(host, bridge) if self.is_tracked else None
             if self.has_br_netfilter:
                 conntrack_rules.ensure_rules(self._bridge, follows_tcp=obstacle is None)
             else:
                 conntrack_rules.remove_rules()
-            return obstacle if self.is_tracked else None
+            return obstacle
 
     def _require_liberal(self, host: Rtnetlink, bridge: Link) -> Obstacle | None:
         """Set the sysctl, or return why that is not possible."""

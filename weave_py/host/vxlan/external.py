@@ -4,9 +4,12 @@ They are isolated ports of the bridge, like sleeve's, and outlive the router so 
 bridge floods only to the first one. Source: docs/protocol/vxlan.md, "Packet".
 """
 
+import contextlib
 import socket
 from collections.abc import Callable
 
+from fastdp.inherited import stop_caching
+from linux.bpf.syscall import BpfError
 from linux.errors import HostError, as_host_error
 from linux.netlink.links import list_bridge_ports
 from linux.netlink.rtnetlink import Link, Rtnetlink
@@ -88,10 +91,14 @@ def remove_vxlans(bridge: str) -> list[str]:
 
     The kernel then forwards nothing between hosts. Containers that bypassed the bridge use it again. Raises HostError.
     """
-    programs = underlay.remove_programs(bridge)
     with as_host_error(f"unable to remove VXLAN devices of {bridge}"), Rtnetlink() as host:
-        bypass.remove_programs(bridge)
         devices = [port for port in list_bridge_ports(bridge) if is_external_vxlan(port)]
+        # The flow cache needs a device to update conntrack and to drop its copies, so it ends first.
+        for device in devices:
+            with contextlib.suppress(BpfError):
+                stop_caching(device.index)
+        programs = underlay.remove_programs(bridge)
+        bypass.remove_programs(bridge)
         for device in devices:
             host.delete_link(device.index)
         return [*(device.name for device in devices), *transmit.remove_all(), *programs]
