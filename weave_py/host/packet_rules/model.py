@@ -7,7 +7,7 @@ of cached traffic. A condition that cannot be decided may hold, and a test that 
 """
 
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import product
@@ -18,14 +18,19 @@ ESTABLISHED, NEW = 2, 8
 # The flags of a cached TCP segment: ACK, with any of PSH, URG, ECE and CWR.
 _CACHED_FLAGS = tuple(sum(flags, 0x10) for flags in product((0, 0x08), (0, 0x20), (0, 0x40), (0, 0x80)))
 
+# A rule that logs at such a rate wants only samples.
+_SAMPLERS = ("limit", "hashlimit")
+
 
 class Traffic(NamedTuple):
     """A kind of cached packets. `port` is the destination's, and `interface` the one in and out; None is any."""
 
-    protocol: int
-    state: int
+    version: int
+    protocol: int | None = None
+    state: int | None = None
     port: int | None = None
     interface: str | None = None
+    interface_index: int | None = None
 
 
 # Returns whether traffic matches, or None if some of its flows may.
@@ -35,8 +40,8 @@ Condition = Callable[[Traffic], bool | None]
 class Verdict(Enum):
     CONTINUE = auto()
     RETURN = auto()
-    # Such as accept and drop.
-    FINAL = auto()
+    ACCEPT = auto()
+    DROP = auto()
 
 
 @dataclass(slots=True)
@@ -64,7 +69,7 @@ class Rule:
         results = set(map(test, _CACHED_FLAGS))
         if len(results) > 1:
             self.per_packet = self.per_packet or "TCP flags"
-        self.conditions.append(lambda traffic: traffic.protocol == socket.IPPROTO_TCP and any(results))
+        self.require("protocol", lambda protocol: protocol == socket.IPPROTO_TCP and any(results))
 
 
 class Findings(NamedTuple):
@@ -77,49 +82,68 @@ class Findings(NamedTuple):
         return Findings(self.judging | other.judging, self.counting | other.counting)
 
 
-class _Outcome(NamedTuple):
-    findings: Findings = Findings()
+@dataclass(slots=True)
+class _Outcome:
+    """What a chain may do. Only accepted packets are cached, so a counter is `pending` while they may be dropped."""
+
+    judging: set[str] = field(default_factory=set)
+    counting: set[str] = field(default_factory=set)
+    pending: set[str] = field(default_factory=set)
     has_effect: bool = False
-    is_final: bool = False
+    may_accept: bool = False
+    may_return: bool = False
 
 
-def examine_chains(entries: Iterable[str], read_chain: Callable[[str], Sequence[Rule]], traffic: Traffic) -> Findings:
-    """Return the rules of one table that this traffic can reach from the chains `entries`."""
+_EMPTY_CHAIN = _Outcome(may_return=True)
+
+
+def examine_chains(
+    policies: Mapping[str, Verdict], read_chain: Callable[[str], Sequence[Rule]], traffic: Traffic
+) -> Findings:
+    """Return the rules of one table that this traffic can reach from the base chains in `policies`."""
     outcomes: dict[str, _Outcome] = {}
 
     def walk_chain(chain: str) -> _Outcome:
         if chain not in outcomes:
             # The kernel refuses loops, but a ruleset can change while it is read.
-            outcomes[chain] = _Outcome()
+            outcomes[chain] = _EMPTY_CHAIN
             outcomes[chain] = _walk_rules(read_chain(chain), walk_chain, traffic)
         return outcomes[chain]
 
     findings = Findings()
-    for entry in entries:
-        findings = findings.merge(walk_chain(entry).findings)
+    for chain, policy in policies.items():
+        outcome = _walk_rules((Rule("", jump=chain), Rule("", verdict=policy)), walk_chain, traffic)
+        findings = findings.merge(Findings(frozenset(outcome.judging), frozenset(outcome.counting)))
     return findings
 
 
 def _walk_rules(rules: Iterable[Rule], walk_chain: Callable[[str], _Outcome], traffic: Traffic) -> _Outcome:
-    judging: set[str] = set()
-    counting: set[str] = set()
-    has_effect = may_return = is_final = False
-    for rule in rules:
+    outcome = _Outcome()
+    pending: set[str] = set()
+    for rule in (*rules, Rule("", verdict=Verdict.RETURN)):
         results = {condition(traffic) for condition in rule.conditions}
         if False in results:
             continue
-        inner = walk_chain(rule.jump) if rule.jump else _Outcome()
-        judging |= inner.findings.judging
-        counting |= inner.findings.counting
-        matters = rule.alters or rule.verdict is not Verdict.CONTINUE or inner.has_effect
-        if rule.per_packet and matters:
-            judging.add(f"{rule.name} ({rule.per_packet})")
-        elif rule.counts and not (matters or rule.per_packet or rule.jump):
-            counting.add(rule.name)
-        has_effect |= rule.alters or rule.verdict is Verdict.FINAL or inner.has_effect
-        ends = rule.verdict is Verdict.FINAL or inner.is_final
-        may_return |= rule.verdict is Verdict.RETURN and not ends
-        if None not in results and not rule.per_packet and (ends or rule.verdict is Verdict.RETURN):
-            is_final = ends and not may_return
+        inner = walk_chain(rule.jump) if rule.jump else _EMPTY_CHAIN
+        has_effect = rule.alters or rule.verdict in (Verdict.ACCEPT, Verdict.DROP) or inner.has_effect
+        outcome.has_effect |= has_effect
+        outcome.judging |= inner.judging
+        outcome.counting |= inner.counting
+        if rule.verdict is Verdict.ACCEPT or inner.may_accept:
+            outcome.may_accept = True
+            outcome.counting |= pending
+            pending.clear()
+        if rule.per_packet not in _SAMPLERS:
+            pending |= inner.pending
+        if has_effect or rule.verdict is Verdict.RETURN:
+            if rule.per_packet:
+                outcome.judging.add(f"{rule.name} ({rule.per_packet})")
+        elif rule.counts and not rule.jump and rule.per_packet not in _SAMPLERS:
+            pending.add(rule.name)
+        if rule.verdict is Verdict.RETURN and inner.may_return:
+            outcome.may_return = True
+            outcome.pending |= pending
+        takes_all = None not in results and not rule.per_packet
+        if takes_all and not (rule.verdict is Verdict.CONTINUE and inner.may_return):
             break
-    return _Outcome(Findings(frozenset(judging), frozenset(counting)), has_effect, is_final)
+    return outcome

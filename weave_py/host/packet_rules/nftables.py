@@ -5,27 +5,33 @@ import operator
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from typing import Protocol
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes
 from linux.nft.readback import ParsedExpression, SetEntry
 from weave_py.host.packet_rules import xtables
-from weave_py.host.packet_rules.model import Rule, Verdict
+from weave_py.host.packet_rules.model import Rule, Traffic, Verdict
 
-# What a register holds: a field of `Traffic`, TCP's flags, or "" for anything else.
+# What a register holds: a key of `_ENCODERS`, or "" for anything else.
 _FLAGS = "flags"
-_META_FIELDS = {6: "interface", 7: "interface", 16: "protocol"}
+_META_FIELDS = {
+    1: "ethertype", 4: "interface_index", 5: "interface_index", 6: "interface", 7: "interface", 15: "version",
+    16: "protocol",
+}  # fmt: skip
 _PER_PACKET_META = {0: "length", 24: "random"}
 _CT_STATE = 0
 _PER_PACKET_CT = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
 _LINK_LAYER, _NETWORK, _TRANSPORT = 0, 1, 2
-# By base, offset and size. The protocol is at offset 9 in IPv4, and at 6 in IPv6.
-_PAYLOAD_FIELDS = {
-    (_NETWORK, 9, 1): "protocol", (_NETWORK, 6, 1): "protocol", (_TRANSPORT, 2, 2): "port", (_TRANSPORT, 13, 1): _FLAGS,
-}  # fmt: skip
-# The hop limit, the TTL and the checksum. The fields before them hold the DSCP, the length and the ID.
-_VARYING_IP_FIELDS, _FIRST_SHARED_IP_FIELD = ((7, 1), (8, 1), (10, 2)), 6
-_IPV6_HEADER, _ETHERNET_HEADER, _PORTS = 40, 18, 4
+# By base, offset and size.
+_PAYLOAD_FIELDS = {(_LINK_LAYER, 12, 2): "ethertype", (_TRANSPORT, 2, 2): "port", (_TRANSPORT, 13, 1): _FLAGS}
+# By IP version: the protocol's offset, and the bytes that a flow shares (also the fragment field and the addresses).
+_PROTOCOL_OFFSETS = {4: 9, 6: 6}
+_SHARED_IP_BYTES = {4: frozenset((6, 7, 9, *range(12, 20))), 6: frozenset((6, *range(8, 40)))}
+_ETHERNET_HEADER, _PORTS = 18, 4
 _ENCODERS: dict[str, Callable[..., bytes]] = {
+    "ethertype": {4: b"\x08\x00", 6: b"\x86\xdd"}.__getitem__,
+    "version": {4: b"\x02", 6: b"\x0a"}.__getitem__,
+    "interface_index": lambda index: index.to_bytes(4, sys.byteorder),
     "protocol": lambda number: bytes((number,)),
     "state": lambda state: state.to_bytes(4, sys.byteorder),
     "port": lambda port: port.to_bytes(2, "big"),
@@ -33,10 +39,14 @@ _ENCODERS: dict[str, Callable[..., bytes]] = {
     _FLAGS: lambda flags: bytes((flags,)),
 }
 _COMPARISONS = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge)
-_CONTINUE, _JUMP, _GOTO, _RETURN = -1, -3, -4, -5
+# Drop, accept, continue, jump, goto and return.
+_VERDICTS = {
+    0: Verdict.DROP, 1: Verdict.ACCEPT, -1: Verdict.CONTINUE, -3: Verdict.CONTINUE, -4: Verdict.RETURN,
+    -5: Verdict.RETURN,
+}  # fmt: skip
 _VERDICT_REGISTER, _TCP_OPTION = 0, 1
-# The types of stateful objects: a counter, and those that judge each packet.
-_COUNTER_OBJECT, _PER_PACKET_OBJECTS = 1, {2: "quota", 4: "limit"}
+_COUNTER_OBJECT, _QUOTA_OBJECT, _LIMIT_OBJECT = 1, 2, 4
+_PER_PACKET_OBJECTS = {_QUOTA_OBJECT: "quota", _LIMIT_OBJECT: "limit"}
 # These load or compute something that the packets of a flow share, unless their input differs.
 _FLOW_LOADS = frozenset(("byteorder", "fib", "hash", "rt", "socket", "xfrm", "tunnel"))
 _FLOW_TESTS = frozenset(("connlimit",))
@@ -44,26 +54,33 @@ _FLOW_ACTIONS = frozenset(("notrack", "tproxy"))
 _OBSERVERS = frozenset(("counter", "log", "last"))
 _PER_PACKET_ACTIONS = frozenset(("queue", "dup", "fwd", "synproxy", "flow_offload"))
 
-# Returns the entries of a set or map, or None if they are not worth reading.
-ReadSet = Callable[[str, bool], Sequence[SetEntry] | None]
+
+class Sets(Protocol):
+    """The sets and maps of a table."""
+
+    def list_entries(self, name: str) -> Sequence[SetEntry]: ...
+
+    def read_expressions(self, name: str) -> bytes:
+        """Return the encoded expressions that the set gives to each element, such as a limit."""
 
 
-def describe_rule(name: str, expressions: Sequence[ParsedExpression], read_set: ReadSet) -> Iterator[Rule]:
-    """Yield a rule, or one for each entry of its verdict map. `read_set` gets a name, and whether it is such a map."""
-    parser = _RuleParser(name, read_set)
+def describe_rule(rule: Rule, expressions: Sequence[ParsedExpression], sets: Sets) -> Iterator[Rule]:
+    """Complete a rule and yield it, or yield a copy for each entry of its verdict map."""
+    parser = _RuleParser(rule, sets)
     for kind, options in expressions:
         if kind == "lookup" and 3 in options and decode_be(options[3]) == _VERDICT_REGISTER:
             yield from parser.expand_map(decode_string(options[1]))
             return
         parser.add_expression(kind, options)
-    yield parser.rule
+    yield rule
 
 
 def _apply_verdict(rule: Rule, verdict: Attributes) -> None:
     code = int.from_bytes(verdict.get(1, b""), "big", signed=True)
     rule.jump = decode_string(verdict.get(2, b""))
-    if code not in (_CONTINUE, _JUMP):
-        rule.verdict = Verdict.RETURN if code in (_GOTO, _RETURN) else Verdict.FINAL
+    rule.verdict = _VERDICTS.get(code, Verdict.ACCEPT)
+    if code not in _VERDICTS:
+        rule.per_packet = "queue"
 
 
 def _read_value(attribute: bytes) -> bytes:
@@ -73,9 +90,9 @@ def _read_value(attribute: bytes) -> bytes:
 class _RuleParser:
     """Follows the register that the next test reads. A concatenation fills several, and is never decided."""
 
-    def __init__(self, name: str, read_set: ReadSet) -> None:
-        self.rule = Rule(name)
-        self._read_set = read_set
+    def __init__(self, rule: Rule, sets: Sets) -> None:
+        self.rule = rule
+        self._sets = sets
         self._field = ""
         self._mask = self._xor = b""
         self._loads = 0
@@ -91,11 +108,12 @@ class _RuleParser:
         elif kind in _OBSERVERS:
             rule.counts = True
         elif kind == "reject":
-            rule.verdict = Verdict.FINAL
+            rule.verdict = Verdict.DROP
         elif kind in _FLOW_ACTIONS:
             rule.alters = True
         else:
             rule.alters |= kind in _PER_PACKET_ACTIONS
+            rule.counts |= kind == "quota"
             self._load("", kind)
 
     def _load(self, field: str, per_packet: str = "") -> None:
@@ -117,19 +135,26 @@ class _RuleParser:
         elif field == _FLAGS:
             rule.require_flags(test_value)
         else:
-            rule.require(field, test_value)
+            rule.require("version" if field == "ethertype" else field, test_value)
 
     def _finish_test(self, test: Callable[[bytes], bool] | None) -> None:
         self._require(self.rule, test)
         self._loads = 0
 
     def expand_map(self, name: str) -> Iterator[Rule]:
-        for entry in self._read_set(name, True) or ():
+        self._add_element_state(self._sets.read_expressions(name))
+        for entry in self._sets.list_entries(name):
             if entry.verdict:
                 rule = dataclasses.replace(self.rule, conditions=list(self.rule.conditions))
                 self._require(rule, None if entry.is_interval else partial(operator.eq, entry.key))
                 _apply_verdict(rule, entry.verdict)
                 yield rule
+
+    def _add_element_state(self, expressions: bytes) -> None:
+        self.rule.counts |= b"counter\0" in expressions
+        for name in _PER_PACKET_OBJECTS.values():
+            if f"{name}\0".encode() in expressions:
+                self.rule.per_packet = self.rule.per_packet or name
 
     # --- one method for each kind of expression ---
 
@@ -156,7 +181,10 @@ class _RuleParser:
             return
         field = _PAYLOAD_FIELDS.get((base, offset, size), "")
         if base == _NETWORK:
-            is_shared = _FIRST_SHARED_IP_FIELD <= offset < _IPV6_HEADER and (offset, size) not in _VARYING_IP_FIELDS
+            # The table's family or an earlier test has selected the IP version.
+            version = 6 if any(condition(Traffic(4)) is False for condition in self.rule.conditions) else 4
+            field = "protocol" if (offset, size) == (_PROTOCOL_OFFSETS[version], 1) else ""
+            is_shared = _SHARED_IP_BYTES[version].issuperset(range(offset, offset + size))
         else:
             is_shared = offset + size <= {_LINK_LAYER: _ETHERNET_HEADER, _TRANSPORT: _PORTS}.get(base, 0)
         self._load(field, "" if field or is_shared else "a header field or the payload")
@@ -181,7 +209,10 @@ class _RuleParser:
         self._finish_test(lambda register: (first <= register <= last) != inverted)
 
     def _add_lookup(self, options: Attributes) -> None:
-        entries = self._read_set(decode_string(options[1]), False) if self._field else None
+        name = decode_string(options[1])
+        self._add_element_state(self._sets.read_expressions(name))
+        # A named set may be large, and rules can change it without a new generation.
+        entries = self._sets.list_entries(name) if self._field and name.startswith("__set") else None
         if entries is None or any(entry.is_interval for entry in entries):
             self._finish_test(None)
         else:
@@ -195,13 +226,13 @@ class _RuleParser:
 
     def _add_dynset(self, options: Attributes) -> None:
         # A meter has its limit or quota in a nested expression.
-        nested = options.get(7, b"") + options.get(10, b"")
-        self._load("", next((name for name in ("limit", "quota") if name.encode() in nested), ""))
+        declared = self._sets.read_expressions(decode_string(options[1]))
+        self._add_element_state(options.get(7, b"") + options.get(10, b"") + declared)
         self._finish_test(None)
 
     def _add_objref(self, options: Attributes) -> None:
         kind = decode_be(options.get(1))
-        self.rule.counts |= kind == _COUNTER_OBJECT
+        self.rule.counts |= kind in (_COUNTER_OBJECT, _QUOTA_OBJECT)
         # Without a type, a map supplies the object.
         per_packet = _PER_PACKET_OBJECTS.get(kind, "") if kind else "a map of stateful objects"
         self.rule.per_packet = self.rule.per_packet or per_packet

@@ -3,10 +3,10 @@
 Source: iptables-extensions(8), linux/netfilter/xt_conntrack.h, xt_tcpudp.h and xt_multiport.h.
 """
 
-import shlex
+import re
 import socket
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 
 from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Verdict
@@ -18,14 +18,16 @@ _FLOW_MATCHES = frozenset((
     "pkttype", "policy", "rpfilter", "rt", "sctp", "set", "socket", "state", "tcp", "tcpmss", "time", "udp",
 ))  # fmt: skip
 _COUNTING_TARGETS = frozenset(("LOG", "NFLOG", "TRACE", "AUDIT"))
-_FINAL_TARGETS = frozenset(("ACCEPT", "DROP", "REJECT"))
+_VERDICTS = {"ACCEPT": Verdict.ACCEPT, "DROP": Verdict.DROP, "REJECT": Verdict.DROP}
 # A cached flow keeps their result, or is not learned because of it.
 _FLOW_TARGETS = frozenset((
     "CHECKSUM", "CLASSIFY", "CONNMARK", "CONNSECMARK", "CT", "DSCP", "HL", "MARK", "NOTRACK", "SECMARK", "SET",
     "TCPMSS", "TOS", "TPROXY", "TTL",
 ))  # fmt: skip
 # Where struct xt_conntrack_mtinfo has `match_flags`, `invert_flags` and `state_mask`.
-_CONNTRACK, _CONNTRACK_STATE, _CONNTRACK_ALIAS = struct.Struct("=146xHHB"), 1, 1 << 13
+_CONNTRACK, _CONNTRACK_STATE, _CONNTRACK_ALIAS = struct.Struct("=146xHHH"), 1, 1 << 13
+# Some flows have these states, SNAT and DNAT.
+_NAT_STATES = 0xC0
 # struct xt_tcp: the ports, the option, the flags' mask and value, and what is inverted. xt_udp has only the ports.
 _TCP, _UDP = struct.Struct("=4H4B"), struct.Struct("=4HB")
 _INVERTS_PORT, _INVERTS_FLAGS = 2, 4
@@ -35,13 +37,15 @@ _ALL_PORTS = (0, 0xFFFF)
 _FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
 _STATES = {"ESTABLISHED": ESTABLISHED, "NEW": NEW}
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
+# A quoted string can contain line breaks.
+_WORD = re.compile(r'"(?:\\.|[^"\\])*"(?=\s)|\S+|\n', re.DOTALL)
 
 
 def add_target(rule: Rule, name: str) -> None:
     if name in _COUNTING_TARGETS:
         rule.counts = True
-    elif name in _FINAL_TARGETS:
-        rule.verdict = Verdict.FINAL
+    elif name in _VERDICTS:
+        rule.verdict = _VERDICTS[name]
     else:
         rule.alters = True
         if name not in _FLOW_TARGETS:
@@ -76,8 +80,7 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
     _add_match(rule, name)
     if name == "conntrack" and len(options) >= _CONNTRACK.size:
         tested, inverted, states = _CONNTRACK.unpack_from(options)
-        # Higher bits are SNAT and DNAT, which some flows have.
-        if tested & ~_CONNTRACK_ALIAS == _CONNTRACK_STATE and states < 64:
+        if tested & ~_CONNTRACK_ALIAS == _CONNTRACK_STATE and not states & _NAT_STATES:
             return _require_states(rule, states, bool(inverted & _CONNTRACK_STATE))
     elif name in _PROTOCOLS and len(options) >= (layout := _TCP if name == "tcp" else _UDP).size:
         first_source, last_source, first, last, *tcp, inverted = layout.unpack_from(options)
@@ -99,34 +102,43 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
 # --- iptables-legacy ---
 
 
-def parse_table(listing: str, description: str) -> dict[str, list[Rule]]:
-    """Return the rules by chain from the output of `iptables -S`. `description` names the program and the table."""
-    lines = [(line, _split_words(line)) for line in listing.splitlines() if line.startswith("-")]
-    chains: dict[str, list[Rule]] = {words[1]: [] for _, words in lines if words[0] in ("-P", "-N")}
-    for line, words in lines:
-        if words[0] == "-A" and words[1] in chains:
-            chains[words[1]].append(rule := Rule(f"{description} {line}", counts=True))
-            for option, values, inverted in _group_options(words[2:]):
-                if option in ("-j", "-g") and values:
-                    _add_jump(rule, values[0], is_chain=values[0] in chains, is_goto=option == "-g")
-                    break
-                _add_option(rule, option, values, inverted)
-    return chains
+def parse_table(listing: str, description: str) -> tuple[dict[str, Verdict], dict[str, list[Rule]]]:
+    """Return the policies and the rules by chain from the output of `iptables -S`. `description` names the table."""
+    policies: dict[str, Verdict] = {}
+    chains: dict[str, list[Rule]] = {}
+    for words in _split_commands(listing):
+        match words:
+            case ["-P", chain, policy]:
+                policies[chain], chains[chain] = _VERDICTS[policy], []
+            case ["-N", chain]:
+                chains[chain] = []
+            case ["-A", chain, *options]:
+                chains[chain].append(rule := Rule(f"{description} {' '.join(words)}", counts=True))
+                for option, values, inverted in _group_options(options):
+                    if option in ("-j", "-g") and values:
+                        _add_jump(rule, values[0], is_chain=values[0] in chains, is_goto=option == "-g")
+                        break
+                    _add_option(rule, option, values, inverted)
+    return policies, chains
 
 
-def _split_words(line: str) -> list[str]:
-    try:
-        return shlex.split(line)
-    except ValueError:
-        # A comment with a line break.
-        return line.split()
+def _split_commands(listing: str) -> Iterator[list[str]]:
+    words: list[str] = []
+    for word in _WORD.findall(listing):
+        if word == "\n":
+            yield words
+            words = []
+        else:
+            words.append(word)
 
 
 def _group_options(words: Sequence[str]) -> list[tuple[str, list[str], bool]]:
     """Return each option with its values, and whether it is inverted."""
     options: list[tuple[str, list[str], bool]] = []
     for previous, word in zip(("", *words), words, strict=False):
-        if options and (previous in ("--comment", "--string") or not word.startswith(("-", "!"))):
+        # A comment such as `-j` is not quoted.
+        is_comment = previous == "--comment" and not options[-1][1]
+        if options and (is_comment or not word.startswith(("-", "!"))):
             options[-1][1].append(word)
         elif word != "!":
             options.append((word, [], previous == "!"))
