@@ -4,8 +4,12 @@ import contextlib
 import itertools
 import os
 import re
+import select
 import socket
-from collections.abc import Iterator
+import threading
+from collections import Counter
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from ipaddress import ip_address, ip_interface, ip_network
 from typing import Any
@@ -144,6 +148,73 @@ class Mesh:
 
     def await_cached(self, flow: Flow) -> None:
         wait_until("the flow is cached", lambda: self.count_full_path(flow, 1, 2) < 25, TIMEOUT_S)
+
+
+@contextlib.contextmanager
+def repeat_in_background(step: Callable[[], None], pause: float) -> Iterator[Callable[[int], None]]:
+    """Repeat a step during the block. Yield a function that waits for so many more steps, or raises their error."""
+    stop, steps = threading.Event(), 0
+
+    def repeat() -> None:
+        nonlocal steps
+        while not stop.wait(pause):
+            step()
+            steps += 1
+
+    def await_steps(count: int) -> None:
+        wanted = steps + count
+        wait_until("the traffic goes on", lambda: steps >= wanted or task.done(), 2 * TIMEOUT_S)
+        if task.done():
+            task.result()
+
+    with ThreadPoolExecutor(1) as thread:
+        task = thread.submit(repeat)
+        try:
+            yield await_steps
+        finally:
+            stop.set()
+        task.result()
+
+
+@contextlib.contextmanager
+def expect_each_datagram_once(flow: Flow, *, may_lose: bool = False) -> Iterator[Callable[[], None]]:
+    """Send numbered datagrams both ways during the block. Yield a function that waits for longer than a lease."""
+    numbers, ends = itertools.count(), (flow.client, flow.server)
+    balance: Counter[bytes] = Counter()
+
+    def receive(timeout: float) -> None:
+        while readable := select.select(ends, [], [], timeout)[0]:
+            balance.update(sock.recv(99) for sock in readable)
+
+    def exchange() -> None:
+        for sock in ends:
+            sock.send(datagram := b"%d" % next(numbers))
+            balance[datagram] -= 1
+        receive(0)
+
+    with repeat_in_background(exchange, 0.004) as await_steps:
+        yield lambda: await_steps(300)
+    receive(0.5 * load_factor())
+    lost, duplicated = (sorted(map(int, wrong)) for wrong in (-balance, +balance))
+    assert not duplicated
+    assert len(lost) < len(balance) / 10 if may_lose else not lost
+
+
+def transfer(sender: socket.socket, receiver: socket.socket, megabytes: int) -> None:
+    block, remaining = bytearray(1 << 20), megabytes << 20
+
+    def send_all() -> None:
+        zeros = bytes(1 << 20)
+        for _ in range(megabytes):
+            sender.sendall(zeros)
+
+    with ThreadPoolExecutor(1) as thread:
+        sent = thread.submit(send_all)
+        while remaining:
+            size = receiver.recv_into(block)
+            assert size
+            remaining -= size
+        sent.result()
 
 
 def _find_gateway(host: int, version: int) -> str:

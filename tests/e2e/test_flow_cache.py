@@ -8,7 +8,6 @@ import socket
 import struct
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from socket import SOCK_DGRAM, SOCK_STREAM
 from typing import NamedTuple
 
@@ -18,7 +17,7 @@ from fastdp.offload_filters import detach_offload
 from lab.net import inside, run
 from lab.router import wait_until
 from tests.conntrack import read_timeouts
-from tests.e2e.cached_flows import SERVICE, TIMEOUT_S, Container, Flow, Mesh, cached_mesh
+from tests.e2e.cached_flows import SERVICE, TIMEOUT_S, Container, Flow, Mesh, cached_mesh, transfer
 from tests.namespaces import within
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
 from weave_py.host.containers.attach import detach
@@ -54,23 +53,6 @@ def is_blocked(flow: Flow) -> bool:
     while select.select([flow.server], [], [], 0.05)[0]:
         blocked = not flow.server.recv(100)
     return blocked
-
-
-def transfer(sender: socket.socket, receiver: socket.socket, megabytes: int) -> None:
-    block, remaining = bytearray(1 << 20), megabytes << 20
-
-    def send_all() -> None:
-        zeros = bytes(1 << 20)
-        for _ in range(megabytes):
-            sender.sendall(zeros)
-
-    with ThreadPoolExecutor(1) as thread:
-        sent = thread.submit(send_all)
-        while remaining:
-            size = receiver.recv_into(block)
-            assert size
-            remaining -= size
-        sent.result()
 
 
 def reset(sock: socket.socket) -> None:

@@ -1,11 +1,12 @@
-"""The doctor's findings about the flow cache."""
+"""The doctor's findings and the status lines about the flow cache."""
 
 from typing import Any
 
 import pytest
 
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.flow_cache import find_uncached_flows
+from weave_py.doctor.flow_cache import find_bypassed_rules, find_uncached_flows
+from weave_py.status.text import format_flow_cache
 
 UNCACHED_TCP = {"Protocols": ["udp"], "TCPProblem": "a setting is 0", "TCPRemedy": "set it"}
 TCP_FINDING = "TCP is not cached, which costs CPU time: a setting is 0"
@@ -30,3 +31,35 @@ def test_uncached_flows_are_findings(mode: str, cache: dict[str, Any], frames: i
     fastdp = None if frames is None else {"Counts": {"out-unicast": frames, "in-unicast": frames}}
     report: Any = {"Router": {"Fastdp": fastdp}, "FlowCache": {"Mode": mode, "Protocols": [], "Problem": "", **cache}}
     assert [finding.what for finding in find_uncached_flows(CheckedHost(report))] == expected
+
+
+JUDGES = "the flow cache bypasses rule 1, which judges single packets"
+COUNTS = "the flow cache bypasses rule 2, which therefore counts or logs too few packets"
+RULES = {"Protocols": ["tcp"], "JudgingRules": ["rule 1"], "CountingRules": ["rule 2"]}
+UNREAD = {"Protocols": ["udp"], "RulesProblem": "no iptables"}
+
+
+@pytest.mark.parametrize(
+    ("mode", "cache", "expected"),
+    [
+        ("on", RULES, [JUDGES, COUNTS]),
+        ("auto", RULES, [COUNTS]),
+        ("on", {**RULES, "Protocols": []}, []),
+        ("on", UNREAD, ["the flow cache may bypass rules that judge single packets: no iptables"]),
+        pytest.param("on", {"Protocols": ["udp"]}, [], id="earlier router"),
+    ],
+)
+def test_bypassed_rules_are_findings(mode: str, cache: dict[str, Any], expected: list[str]) -> None:
+    report: Any = {"FlowCache": {"Mode": mode, "Problem": "", **cache}}
+    assert [finding.what for finding in find_bypassed_rules(CheckedHost(report))] == expected
+
+
+def test_status_names_the_suspension_and_the_rules() -> None:
+    report: Any = {"FlowCache": {"Mode": "auto", "Problem": "", "Suspended": "a capture", **RULES}}
+    assert [line.strip() for line in format_flow_cache(report).splitlines()] == [
+        "Mode: auto",
+        "Protocols: tcp",
+        "Suspended: a capture",
+        "Packet rule: rule 1",
+        "Packet rule: rule 2",
+    ]

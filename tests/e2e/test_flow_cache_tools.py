@@ -1,0 +1,155 @@
+"""The flow cache beside the tools that need every packet: rate limits, captures, XDP, qdiscs and tc filters."""
+
+import contextlib
+import select
+import socket
+import time
+from collections.abc import Iterator
+from socket import SOCK_DGRAM
+
+import pytest
+
+from lab.differential.conditions import JUDGED_FRAME
+from lab.differential.kernel import set_xdp
+from lab.net import load_factor
+from lab.router import wait_until
+from tests.e2e.cached_flows import TIMEOUT_S, Flow, Mesh, cached_mesh, expect_each_datagram_once
+from tests.namespaces import within
+
+pytestmark = pytest.mark.slow
+CAPTURE_DELAY_S = 2
+ETH_P_ALL = 3
+HEADERS = 42
+
+
+@pytest.fixture(scope="module")
+def mesh() -> Iterator[Mesh]:
+    with cached_mesh("auto") as made:
+        yield made
+
+
+def open_cached_flow(mesh: Mesh, client_host: int) -> tuple[Flow, str, str]:
+    """Return a UDP flow to a new container on host 1, and that container's port and namespace."""
+    server = mesh.add_container(1)
+    flow = mesh.connect(mesh.add_container(client_host), server, SOCK_DGRAM)
+    mesh.await_cached(flow)
+    return flow, server.port, server.namespace
+
+
+def count_arrivals(flow: Flow, message: bytes, count: int = 50) -> int:
+    for _ in range(count):
+        flow.client.send(message)
+    arrived = 0
+    while select.select([flow.server], [], [], 0.1 * load_factor())[0]:
+        arrived += flow.server.recv(2000) == message
+    return arrived
+
+
+@contextlib.contextmanager
+def limit_rate(mesh: Mesh, flow: Flow) -> Iterator[None]:
+    """Let the samples of a cached flow pass on host 1, but no burst."""
+    port = flow.server.getsockname()[1]
+    mesh.execute(1, "nft", f"add rule inet test foreign udp dport {port} limit rate over 10/second drop")
+    try:
+        yield
+    finally:
+        mesh.execute(1, "nft", "flush chain inet test foreign")
+
+
+def test_auto_enforces_a_rate_limit_and_caches_again_without_it(mesh: Mesh) -> None:
+    flow, *_ = open_cached_flow(mesh, 2)
+    with limit_rate(mesh, flow):
+        wait_until("bursts are cut", lambda: all(count_arrivals(flow, b"x") < 25 for _ in range(10)), TIMEOUT_S, 0)
+        assert "chain inet test foreign (limit) judges single packets" in mesh.report(1)["Suspended"]
+        assert "foreign" not in mesh.testbed.routers[1].weave("doctor", check=False)
+    wait_until("the suspension ends", lambda: not mesh.report(1)["Suspended"], TIMEOUT_S)
+    mesh.await_cached(flow)
+
+
+def test_doctor_names_the_rate_limit_that_on_bypasses() -> None:
+    with cached_mesh("on") as mesh:
+        flow, *_ = open_cached_flow(mesh, 2)
+        router = mesh.testbed.routers[1]
+        with limit_rate(mesh, flow):
+            finding = "chain inet test foreign (limit), which judges single packets"
+            wait_until("the doctor names the rule", lambda: finding in router.weave("doctor", check=False), TIMEOUT_S)
+            assert mesh.report(1)["Protocols"] == ["tcp", "udp"]
+        wait_until("the rule is forgotten", lambda: not mesh.report(1)["JudgingRules"], TIMEOUT_S)
+
+
+@pytest.mark.parametrize("place", ["weave", "port", "any"])
+def test_capture_sees_every_packet_and_caching_resumes(mesh: Mesh, place: str) -> None:
+    flow, port, _ = open_cached_flow(mesh, 2)
+    interface = port if place == "port" else place
+    if place == "weave":
+        # As tcpdump does. Otherwise the bridge shows only its own frames.
+        mesh.execute(1, "ip", "link", "set", "weave", "promisc", "on")
+    host = mesh.testbed.underlay.host(1).namespace
+    with within(host, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))) as capture:
+        if place != "any":
+            capture.bind((interface, ETH_P_ALL))
+        deadline = time.monotonic() + CAPTURE_DELAY_S * load_factor()
+        while time.monotonic() < deadline:
+            flow.echo()
+            time.sleep(0.02)
+        seen = set()
+        for number in range(50):
+            while select.select([capture], [], [], 0)[0]:
+                capture.recv(1)
+            flow.client.send(message := b"captured %d" % number)
+            assert flow.server.recv(99) == message
+            while select.select([capture], [], [], 0)[0]:
+                frame, (name, *_) = capture.recvfrom(2000)
+                if frame.endswith(message) and name in (port, "weave"):
+                    seen.add(number)
+        assert len(seen) == 50
+        assert mesh.report(1)["Suspended"] == f"a program captures the packets of {interface}"
+    mesh.execute(1, "ip", "link", "set", "weave", "promisc", "off")
+    mesh.await_cached(flow)
+
+
+@pytest.mark.parametrize("client_host", [1, 2], ids=["local", "remote"])
+def test_native_xdp_program_in_a_container_sees_its_packets(mesh: Mesh, client_host: int) -> None:
+    flow, _, namespace = open_cached_flow(mesh, client_host)
+    judged = bytes(JUDGED_FRAME - HEADERS)
+    assert count_arrivals(flow, judged) == 50
+    set_xdp(namespace, "native", True)
+    wait_until("the program drops", lambda: not any(count_arrivals(flow, judged) for _ in range(10)), TIMEOUT_S, 0)
+    assert count_arrivals(flow, b"other") == 50
+    set_xdp(namespace, "native", False)
+    mesh.await_cached(flow)
+
+
+@pytest.mark.parametrize("client_host", [1, 2], ids=["local", "remote"])
+def test_port_that_gets_and_loses_a_qdisc_duplicates_nothing(mesh: Mesh, client_host: int) -> None:
+    flow, port, _ = open_cached_flow(mesh, client_host)
+    # Linux itself drops packets while it replaces a qdisc.
+    with expect_each_datagram_once(flow, may_lose=True) as await_datagrams:
+        for _ in range(3):
+            mesh.execute(1, "tc", "qdisc", "add", "dev", port, "root", "pfifo", "limit", "1000")
+            wait_until("the port is excluded", lambda: port in mesh.report(1)["UncachedPorts"], TIMEOUT_S)
+            await_datagrams()
+            mesh.execute(1, "tc", "qdisc", "del", "dev", port, "root")
+            wait_until("the port is cached", lambda: port in mesh.report(1)["Ports"], TIMEOUT_S)
+            await_datagrams()
+
+
+@pytest.mark.parametrize("direction", ["ingress", "egress"])
+def test_foreign_filter_of_the_vxlan_device_is_named_and_leaves_the_router_ready(direction: str) -> None:
+    with cached_mesh("auto") as mesh:
+        client, server = mesh.add_container(1), mesh.add_container(2)
+        mesh.testbed.routers[1].stop()
+        place = f"dev vxlan-6784 {direction} prio 1"
+        mesh.execute(1, *f"tc filter del {place}".split())
+        mesh.execute(1, *f"tc filter add {place} protocol all u32 match u32 0 0xffffffff at 12".split())
+        mesh.start(1, "auto")
+        router = mesh.testbed.routers[1]
+        wait_until("the filter is named", lambda: "u32" in mesh.report(1)["Problem"], TIMEOUT_S)
+        assert "vxlan-6784" in mesh.report(1)["Problem"] and "u32" in router.weave("doctor", check=False)
+        wait_until("the router is ready", lambda: router.request("GET", "/ready").status == 200, TIMEOUT_S)
+        flow = mesh.connect(client, server, SOCK_DGRAM)
+        with expect_each_datagram_once(flow) as await_datagrams:
+            await_datagrams()
+        assert router.request("GET", "/ready").status == 200
+        mesh.execute(1, *f"tc filter del {place}".split())
+        mesh.await_cached(flow)
