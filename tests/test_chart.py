@@ -140,7 +140,7 @@ def changed() -> dict[tuple[str, str], Object]:
 
 
 @each_helm
-@pytest.mark.parametrize("values", [{}, CHANGED_VALUES], ids=["defaults", "changed"])
+@pytest.mark.parametrize("values", [{}, CHANGED_VALUES], ids=["defaults", "direct routing", "changed"])
 def test_chart_passes_lint(helm: str, values: Object) -> None:
     done = run_helm("lint", values, "--strict", helm=helm)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -211,7 +211,7 @@ def test_values_reach_the_settings_of_the_programs(changed: dict[tuple[str, str]
         ({"directRouting": "auto"}, ("on", "auto")),
         ({"flowCache": False, "directRouting": False}, ("off", "off")),
     ],
-    ids=["defaults", "off without quotes"],
+    ids=["defaults", "direct routing", "off without quotes"],
 )
 def test_modes_reach_the_router(values: Object, modes: tuple[str, str]) -> None:
     router = Settings(parse_environment(get_variables(render(values), "weave")).build_arguments((), 1))

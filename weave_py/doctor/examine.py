@@ -11,6 +11,7 @@ from weave_py.doctor.check import Check, CheckedHost
 from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.cluster_set import describe_clusters
 from weave_py.doctor.finding import Finding, Severity, pluralize
+from weave_py.doctor.kernel import describe_conntrack
 from weave_py.doctor.paths import describe_nat
 from weave_py.log import escape_unprintable
 
@@ -24,6 +25,8 @@ class CheckResult:
     # What is known about this host's place in the network. It is no problem, so it does not affect the exit code.
     network: Sequence[str] = ()
     clusters: Sequence[str] = ()
+    # The same for what the flow cache has changed in conntrack.
+    conntrack: Sequence[str] = ()
 
 
 class FindingRow(TypedDict):
@@ -43,6 +46,7 @@ class DoctorDocument(TypedDict):
     Repaired: list[str]
     Network: NotRequired[list[str]]
     Clusters: NotRequired[list[str]]
+    Conntrack: NotRequired[list[str]]
 
 
 def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResult:
@@ -64,7 +68,9 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
     order = (Severity.ERROR, Severity.WARNING)
     findings.sort(key=lambda finding: (order.index(finding.severity), SUBJECTS.index(finding.check)))
     not_checked = {subject: reason for subject, reason in skipped.items() if subject not in checked}
-    return CheckResult(tuple(findings), not_checked, describe_nat(host), describe_clusters(host))
+    return CheckResult(
+        tuple(findings), not_checked, describe_nat(host), describe_clusters(host), describe_conntrack(host)
+    )
 
 
 def _reason_to_skip(check: Check, host: CheckedHost) -> str:
@@ -105,6 +111,8 @@ def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorD
     }
     if result.clusters:
         document["Clusters"] = list(result.clusters)
+    if result.conntrack:
+        document["Conntrack"] = list(result.conntrack)
     return document
 
 
@@ -117,6 +125,7 @@ def format_document(document: DoctorDocument) -> str:
         if finding["Fixable"]:
             lines.append("        or: weave doctor --fix")
     lines += [f"network: {escape_unprintable(line)}" for line in document.get("Network", ())]
+    lines += [f"conntrack: {escape_unprintable(line)}" for line in document.get("Conntrack", ())]
     lines += [f"cluster {escape_unprintable(line)}" for line in document.get("Clusters", ())]
     total = pluralize(len(document["Findings"]), "finding") if document["Findings"] else "no findings"
     lines.append(f"checked: {', '.join(document['Checked'])}; {total}")
