@@ -10,10 +10,13 @@ from bench.sleeve import ECHO, PACKET_RATE, THROUGHPUT
 from bench.tables import Table, Value, format_table
 
 _LINE_LENGTH = 120
-# Our row of the table "pods" and the one that it is compared with, by measurement.
+# The row of the table "pods" that has the chart's defaults.
+_DEFAULTS_ROW = "weave_py, VXLAN"
+# A column of that table and the row that it is compared with, by measurement.
 _POD_HEADLINES = {
-    "CPU time of a request and its response between pods, µs": ("weave_py, direct routing", "Flannel host-gw"),
-    "the same over VXLAN, µs": ("weave_py, VXLAN", "Flannel vxlan"),
+    "CPU time of a request and its response between pods, µs": ("request/response", "Flannel vxlan"),
+    "the same, where Flannel needs no encapsulation, µs": ("request/response", "Flannel host-gw"),
+    "CPU time of a new connection between pods, µs": ("new connections", "Flannel vxlan"),
 }
 # A table whose columns begin with weave_py, another program and their ratio, and its row, by measurement.
 _PROGRAM_HEADLINES = {
@@ -53,9 +56,8 @@ def _format_headlines(tables: Mapping[str, Table]) -> str:
 
 def _list_headlines(tables: Mapping[str, Table]) -> Iterator[Sequence[Value]]:
     if pods := tables.get("pods"):
-        column = pods.header.index("request/response")
-        for label, (our_row, other_row) in _POD_HEADLINES.items():
-            ours, other = pods.get_value(our_row, column), pods.get_value(other_row, column)
+        for label, (title, other_row) in _POD_HEADLINES.items():
+            ours, other = (pods.get_value(row, pods.header.index(title)) for row in (_DEFAULTS_ROW, other_row))
             yield label, ours, other, _divide(ours, other), other_row
     for label, (name, row) in _PROGRAM_HEADLINES.items():
         if table := tables.get(name):
