@@ -239,7 +239,7 @@ def _match_packets(fault: Fault, hosts: list[int]) -> list[str]:
         Kind.CUT_UDP: _UDP,
         Kind.CUT_VXLAN: "udp dport 6784",
         Kind.LOSS: f"numgen random mod 100 < {fault.amount}",
-        Kind.DROP_LARGE: f"{_UDP} ip length > {_SMALL_MTU}",
+        Kind.DROP_LARGE: f"{_UDP} meta length > {_SMALL_MTU}",
     }
     if fault.kind in both_ways:
         return [f"{direction(host)} {both_ways[fault.kind]}" for direction in (sent_by, sent_to)]

@@ -19,12 +19,12 @@ class Switch:
         self._add_table("storm", [f"{limit} counter drop"])
 
     def drop(self, *matches: str) -> str:
-        """Drop the IP packets that match any of these nft expressions; returns the argument for `restore`.
+        """Drop the packets that match any of these nft expressions; returns the argument for `restore`.
 
-        ARP still passes, as it does when the fault is beyond the first-hop gateway.
+        ARP still passes, as it does when the fault is beyond the first-hop gateway. Directly routed IPv6 does not.
         """
         table = f"fault{next(self._numbers)}"
-        self._add_table(table, [f"ether type ip {match} drop" for match in matches])
+        self._add_table(table, [f"ether type != arp {match} drop" for match in matches])
         return table
 
     def restore(self, table: str) -> None:
