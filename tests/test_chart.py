@@ -140,7 +140,7 @@ def changed() -> dict[tuple[str, str], Object]:
 
 
 @each_helm
-@pytest.mark.parametrize("values", [{}, CHANGED_VALUES], ids=["defaults", "direct routing", "changed"])
+@pytest.mark.parametrize("values", [{}, CHANGED_VALUES], ids=["defaults", "changed"])
 def test_chart_passes_lint(helm: str, values: Object) -> None:
     done = run_helm("lint", values, "--strict", helm=helm)
     assert done.returncode == 0, done.stdout + done.stderr
