@@ -43,7 +43,7 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
     const struct link *link = find_link(peer, route);
     if (link) {
         if (choose_direct(skb, context, packet, &action->addresses, action->ports, action->routable, route, link))
-            return send_direct(skb, link);
+            return send_direct(skb, context, link);
         struct tunnel *tunnel = &match->flow->tunnel, *shared;
         if (RARELY(!tunnel->remote) && (shared = find_shared_tunnel(peer, route)))
             *tunnel = *shared;
@@ -99,10 +99,10 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
     const struct peer *route = 0;
     if (!flow || !is_hit(skb, &context, &packet, &match) || !same_macs(&flow->action.macs_before, &packet.macs) ||
         (!flow->action.port && !(route = find_route(flow->action.to_peer)))) {
-        if (follow_miss(skb, &context, &packet, &match))
-            return TC_ACT_SHOT;
-        trace_packet(skb, &context, &packet, NO_SHORT, 0);
-        return NEXT;
+        enum miss miss = follow_miss(skb, &context, &packet, &match);
+        if (miss == TRACE)
+            trace_packet(skb, &context, &packet, NO_SHORT, 0);
+        return miss == DROP ? TC_ACT_SHOT : NEXT;
     }
     int renewed = claim_renewal(&context, flow);
     if (renewed)
@@ -124,7 +124,7 @@ SECTION("weave_plain_in") int packet_from_plain_port(struct __sk_buff *skb)
         !parse_packet(skb, 0, port == context.config->sleeve_ifindex ? 0 : port, &packet) || !is_followed(&context, &packet.key))
         return NEXT;
     find_match(&context, &packet, &match);
-    return follow_miss(skb, &context, &packet, &match) ? TC_ACT_SHOT : NEXT;
+    return follow_miss(skb, &context, &packet, &match) == DROP ? TC_ACT_SHOT : NEXT;
 }
 
 SECTION("weave_port_out") int packet_to_port(struct __sk_buff *skb)
@@ -155,7 +155,8 @@ INLINE int enter_bridge(struct __sk_buff *skb, const struct context *context, co
     __u64 source = get_source_mac(&packet->macs);
     if (!(source & GROUP))
         learn_remote(source, peer, context->cpu->now);
-    trace_packet(skb, context, packet, peer, is_copy);
+    if (is_copy)
+        trace_packet(skb, context, packet, peer, 1);
     // With this verdict, the kernel copies the class to `tc_index`.
     skb->tc_classid = is_copy ? RENEWAL : 0;
     return TC_ACT_OK;
@@ -223,13 +224,12 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
         count_frame_in(skb, route);
         return receive_flow(skb, &context, &packet, &match, 0, 0);
     }
-    if (follow_miss(skb, &context, &packet, &match))
+    enum miss miss = follow_miss(skb, &context, &packet, &match);
+    if (miss == DROP)
         return TC_ACT_SHOT;
-    if (is_ours)
-        return enter_bridge(skb, &context, &packet, peer, 0);
-    if (route)
+    if (miss == TRACE && (is_ours || route))
         trace_packet(skb, &context, &packet, peer, 0);
-    return NEXT;
+    return is_ours ? enter_bridge(skb, &context, &packet, peer, 0) : NEXT;
 }
 
 // Returns the route of a frame from the bridge and sets `peer`, or returns 0 if fastdp.bpf.c must decide.
@@ -270,7 +270,7 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
     const struct tunnel *shared = find_shared_tunnel(peer, route);
     int verdict = NEXT;
     if (choose_direct(skb, &context, &packet, &packet.key.addresses, packet.key.ports, routable, route, link))
-        verdict = send_direct(skb, link);
+        verdict = send_direct(skb, &context, link);
     else if (shared && is_cacheable(&context, &packet) && !READ_CONTEXT(skb, mark) && !READ_CONTEXT(skb, priority))
         verdict = encapsulate(skb, &context, &packet, &packet.macs, shared, link, context.config->ourself | peer << 12);
     if (verdict == NEXT)
@@ -331,7 +331,7 @@ SECTION("weave_link_out") int packet_to_underlay(struct __sk_buff *skb)
 {
     struct context context;
     struct packet packet;
-    if (READ_CONTEXT(skb, tc_index) == SENT_BY_US || !is_untagged(skb) || !load_context(&context) ||
+    if (!load_context(&context) || LIKELY(is_sent_by_us(skb, &context)) || !is_untagged(skb) ||
         RARELY(context.cpu->now >= context.settings->accept_until))
         return NEXT;
     const struct outer *outer = context.cpu->sample ? find_outer(skb) : 0;

@@ -35,7 +35,7 @@ _COUNTS = struct.Struct("=16Q")
 _DIRECT = struct.Struct("=3Q")
 # `struct offload_cpu`: the counters, the traffic of every link, and what only the programs use.
 _DIRECT_OFFSET = _COUNTS.size
-OFFLOAD_CPU_SIZE = _DIRECT_OFFSET + MAX_LINKS * _DIRECT.size + 136 + _CONNECTION.size
+OFFLOAD_CPU_SIZE = _DIRECT_OFFSET + MAX_LINKS * _DIRECT.size + 144 + _CONNECTION.size
 NO_KERNEL_LINK = bytes(_LINK.size)
 _THIS_HOST = bytes(8)
 _IPV4_MAPPED = bytes(10) + b"\xff\xff"

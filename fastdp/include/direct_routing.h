@@ -112,9 +112,9 @@ INLINE int choose_direct(struct __sk_buff *skb, const struct context *context, c
     return directly;
 }
 
-INLINE int send_direct(struct __sk_buff *skb, const struct link *link)
+INLINE int send_direct(struct __sk_buff *skb, const struct context *context, const struct link *link)
 {
-    return write_macs(skb, &link->macs) ? TC_ACT_SHOT : redirect_to_underlay(skb, link->ifindex);
+    return write_macs(skb, &link->macs) ? TC_ACT_SHOT : redirect_to_underlay(skb, context, link->ifindex);
 }
 
 // Returns whether a packet is a probe of this link. No container knows the token, so no payload can pass for one.
@@ -180,7 +180,7 @@ INLINE int handle_probe(struct __sk_buff *skb, const struct context *context, co
         __u32 swapped[2] = { addresses->destination.word[3], addresses->source.word[3] };
         error |= store_bytes(skb, ETHERNET + 12, swapped, sizeof(swapped), 0);
     }
-    return error ? TC_ACT_SHOT : send_direct(skb, sender->link);
+    return error ? TC_ACT_SHOT : send_direct(skb, context, sender->link);
 }
 
 // Returns whether a packet has come the reverse of a way out. Behind a gateway, the MAC address proves nothing.

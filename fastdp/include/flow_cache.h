@@ -12,6 +12,9 @@
 
 #define LEASE SECOND
 
+// What to do with a packet that is not cached. There is nothing to learn from a connection's last segments.
+enum miss { TRACE, PASS, DROP };
+
 // A packet's flow, whatever its lease, or 0. `reverse` is the other direction if the flow is in `connections`.
 struct match { struct flow *flow, *reverse; __u64 hash; };
 
@@ -77,17 +80,18 @@ INLINE int is_closing(const struct packet *packet, const struct match *match)
     return packet->tcp_flags & FIN || (match->flow->tcp.finished && match->reverse->tcp.finished);
 }
 
-// Accounts for a packet that takes the full path. Returns whether it must be dropped instead.
-INLINE int follow_miss(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
-                       const struct match *match)
+// Accounts for a packet that takes the full path.
+INLINE enum miss follow_miss(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                             const struct match *match)
 {
     if (!match->flow || !match->reverse)
-        return 0;
+        return TRACE;
+    int closes = is_closing(packet, match);
     int leased = has_lease(context, match->flow) && has_lease(context, match->reverse);
     if (!follow_segment(skb, context, packet, match->flow, match->reverse, match->hash, leased))
-        return 0;
+        return closes ? PASS : TRACE;
     context->cpu->counts[OUT_OF_WINDOW]++;
-    return 1;
+    return DROP;
 }
 
 // Records a packet that takes the full path.

@@ -100,7 +100,7 @@ struct direct_traffic { __u64 sent, received, missed; };
 struct offload_cpu {
     __u64 counts[16];
     struct direct_traffic links[MAX_LINKS];
-    __u64 tick, now, next_id, sample;
+    __u64 tick, now, next_id, sample, sent_from;
     struct trace trace;
     struct flow fresh;
 };
@@ -202,10 +202,17 @@ INLINE int redirect_to_bridge(struct __sk_buff *skb, const struct context *conte
     return redirect(context->config->vxlan_ifindex, BPF_F_INGRESS);
 }
 
-INLINE int redirect_to_underlay(struct __sk_buff *skb, __u32 ifindex)
+INLINE int redirect_to_underlay(struct __sk_buff *skb, const struct context *context, __u32 ifindex)
 {
     skb->tc_index = SENT_BY_US;
+    context->cpu->sent_from = READ_CONTEXT(skb, ingress_ifindex);
     return redirect(ifindex, 0);
+}
+
+// A container's own tc filter can set the tag, but the host routes no packet from the interface of our last one.
+INLINE int is_sent_by_us(struct __sk_buff *skb, const struct context *context)
+{
+    return READ_CONTEXT(skb, tc_index) == SENT_BY_US && READ_CONTEXT(skb, ingress_ifindex) == context->cpu->sent_from;
 }
 
 // Puts a frame into a container's namespace, past the host's end of its veth if the result is the same. A `tracked` frame

@@ -84,7 +84,7 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct context *context, con
     outer->flags = HAS_VNI, outer->vni = NET32(vni << 8);
     outer->inner_macs = *macs, outer->inner_type = packet->key.is_ipv6 ? TYPE_IPV6 : TYPE_IPV4;
     context->cpu->counts[ENCAPSULATED]++;
-    return redirect_to_underlay(skb, tunnel->exit.ifindex);
+    return redirect_to_underlay(skb, context, tunnel->exit.ifindex);
 }
 
 // Returns the headers of an IPv4 packet that may be VXLAN, or 0.
