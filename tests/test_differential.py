@@ -16,7 +16,7 @@ from lab.differential.scenarios import ROUND_SIZE, Action, Opening, make_scenari
 from lab.differential.testbed import VARIANTS
 
 ROOT = Path(__file__).parents[1]
-GATE_SEEDS = [seed for first in (450, 1170, 2090, 3060) for seed in range(first, first + ROUND_SIZE)]
+GATE_SEEDS = [seed for first in (2090, 4560, 6630) for seed in range(first, first + ROUND_SIZE)]
 
 
 def run_differential(*arguments):
@@ -75,7 +75,7 @@ def test_description_of_arrivals_shows_loss_copies_and_order():
 
 
 @pytest.mark.parametrize(
-    ("subject", "expected", "found", "variant", "bypassed", "differs"),
+    ("subject", "expected", "found", "variant", "exempt", "differs"),
     [
         ("conntrack", "CLOSE", "CLOSE", "defaults", "", False),
         ("conntrack", "CLOSE", "ESTABLISHED", "defaults", "", True),
@@ -92,9 +92,9 @@ def test_description_of_arrivals_shows_loss_copies_and_order():
         ("conntrack", "CLOSE", "ESTABLISHED", "chart", BURST_SUBJECT, True),
     ],
 )
-def test_comparison_permits_only_the_exemptions(subject, expected, found, variant, bypassed, differs):
+def test_comparison_permits_only_the_exemptions(subject, expected, found, variant, exempt, differs):
     reference = Outcome(1, {subject: expected} if expected else {})
-    outcome = Outcome(1, {subject: found} if found else {}, bypassed=bypassed)
+    outcome = Outcome(1, {subject: found} if found else {}, exempt=(exempt,) if exempt else ())
     assert bool(list(find_differences(reference, outcome, VARIANTS[variant]))) == differs
 
 

@@ -102,7 +102,7 @@ def _report_run(scenarios: list[Scenario], arguments: argparse.Namespace, direct
                 "differ": differences,
                 "cached": outcome.cached,
                 "direct": outcome.direct,
-                "bypassed": outcome.bypassed,
+                "exempt": outcome.exempt,
             }
             counts.update((variant, fact) for fact, holds in facts.items() if holds)
         if lines:
@@ -116,7 +116,7 @@ def _report_run(scenarios: list[Scenario], arguments: argparse.Namespace, direct
     for variant in arguments.variants:
         print(
             f"{variant.name}: {counts[variant, 'differ']} differ, {counts[variant, 'cached']} proven to be cached, "
-            f"{counts[variant, 'direct']} routed directly, {counts[variant, 'bypassed']} may bypass a rule"
+            f"{counts[variant, 'direct']} routed directly, {counts[variant, 'exempt']} with a permitted difference"
         )
     print(f"{len(scenarios)} scenarios, {differing} with differences")
     return differing

@@ -9,7 +9,7 @@ from lab.differential.testbed import Variant
 def find_differences(reference: Outcome, outcome: Outcome, variant: Variant) -> Iterator[str]:
     """Yield a line for each difference. A problem of either side explains the subjects that it lacks."""
     yield from outcome.problems
-    exempt = (ENCAPSULATION_SUBJECT,) * variant.routes_directly + (outcome.bypassed,) * bool(outcome.bypassed)
+    exempt = (ENCAPSULATION_SUBJECT,) * variant.routes_directly + outcome.exempt
     for subject in reference.record | outcome.record:
         expected, found = reference.record.get(subject), outcome.record.get(subject)
         if (

@@ -96,8 +96,8 @@ def _route_by_nexthop(change: str) -> Condition:
     return Condition(Scope.HOST, add, (change,), clean=("ip nexthop del id 7",), times=(Time.REMOVED,))
 
 
-def _block_by_ipsec(selector: str, trait: Trait) -> Condition:
-    traits = (trait, Trait.ENDS_LINK, Trait.SPOILS_HOSTS, *_DROPS)
+def _block_by_ipsec(selector: str, *more: Trait) -> Condition:
+    traits = (*more, Trait.ENDS_LINK, Trait.SPOILS_HOSTS, *_DROPS)
     return Condition(Scope.HOST, (f"ip xfrm policy add {selector} action block",), traits=traits, times=(Time.ADDED,))
 
 
@@ -159,9 +159,10 @@ def _list_packet_rules() -> dict[str, Condition]:
         ):
             rule = f"{{ip}} daddr {{server}} {nft}"
             rules[f"{name}-{kind}"] = _add_nft_rule(Scope.RULE, family, hook, rule, *traits)
+        # In the table `filter`, the router accepts the bridge's packets ahead of these rules, at a time of its own.
         for name, program, more in (
-            ("iptables", "{iptables}-nft", ()),
-            ("iptables-legacy", "{iptables}-legacy -w", (Trait.SPOILS_HOSTS,)),
+            ("iptables", "{iptables}-nft -t mangle", ()),
+            ("iptables-legacy", "{iptables}-legacy -w -t mangle", (Trait.SPOILS_HOSTS,)),
         ):
             rules[f"{name}-{kind}"] = _add_iptables_rule(program, "FORWARD", "-d {server}", iptables, *traits, *more)
     for hook in ("input", "output"):
@@ -189,7 +190,7 @@ CONDITIONS: dict[str, Condition] = {
     "nexthop-replaced": _route_by_nexthop("ip nexthop replace id 7 via {peer} dev eth0"),
     "ipsec-block-output": _block_by_ipsec("dst {peer} dir out", Trait.BLOCKS_OUTPUT),
     "ipsec-block-vxlan": _block_by_ipsec("dst {peer} proto udp dport 6784 dir out", Trait.BLOCKS_OUTPUT),
-    "ipsec-block-input": _block_by_ipsec("src {peer} dir in", Trait.BLOCKS_INPUT),
+    "ipsec-block-input": _block_by_ipsec("src {peer} dir in", Trait.BLOCKS_INPUT, Trait.EXPECTS_VXLAN),
     "underlay-shaper": _shape(Scope.HOST, "eth0", "protocol ip u32 match ip dst {peer}"),
     "underlay-ingress-qdisc": _shape_ingress(),
     "underlay-egress-filter": _filter(Scope.HOST, "eth0", "egress", f"protocol ip u32 match ip dst {{peer}} {_MIRROR}"),

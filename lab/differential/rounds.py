@@ -8,6 +8,7 @@
 """
 
 import contextlib
+import itertools
 import os
 import re
 import socket
@@ -22,7 +23,7 @@ from lab.differential.conditions import BLOCKS, LIMIT_BURST, LIMIT_PER_S, Scope,
 from lab.differential.connections import TcpFlow
 from lab.differential.flows import BURST, Flow, Record, UdpFlow
 from lab.differential.packets import SLEEVE_PORT, SYN, VXLAN_PORT, Capture, Sighting, encode_tcp
-from lab.differential.scenarios import Placement, Scenario, Step
+from lab.differential.scenarios import Action, Placement, Scenario, Step
 from lab.differential.testbed import SWITCH_PORTS, TIMEOUT_S, Testbed, execute, make_underlay_mac
 from lab.net import LabError
 from lab.router import socket_in, wait_until
@@ -31,6 +32,8 @@ from lab.router import socket_in, wait_until
 BURST_SUBJECT, COUNTER_SUBJECT, ENCAPSULATION_SUBJECT = "burst", "the rule has counted", "encapsulation"
 # The time within which a router must follow a change: a lease, or the notice of a capture.
 _REACTION_S = 2.0
+# Direct routing gives way to VXLAN within 3 s of a change of the underlay.
+_FALLBACK_S = 3.25
 # Conntrack takes a UDP flow for a stream once it has seen a packet after 2 s, and the cache may hide a lease of them.
 _STREAM_S = 3.6
 _TICK_S = 0.1
@@ -43,14 +46,14 @@ _SERIES = {True: "from-client", False: "from-server"}
 class Outcome:
     """What a scenario has shown in one variant. `problems` count whatever the reference has shown.
 
-    `bypassed` is the beginning of the subjects that a rule changes which the router may bypass.
+    `exempt` has the beginnings of the subjects that may differ.
     `cached` is whether the proof was due and has succeeded.
     """
 
     seed: int
     record: Record
     problems: list[str] = field(default_factory=list)
-    bypassed: str = ""
+    exempt: tuple[str, ...] = ()
     cached: bool = False
     direct: bool = False
 
@@ -122,7 +125,9 @@ class _Site:
         if program == "nft":
             table = arguments.split(";")[0].removeprefix("'add ")
             return int(re.findall(r"packets (\d+)", execute(self.namespace, f"nft list {table}"))[0])
-        return int(execute(self.namespace, f"{program} -w -nvxL {self.fields['audit']}").splitlines()[2].split()[0])
+        return int(
+            execute(self.namespace, f"{program} -w -t mangle -nvxL {self.fields['audit']}").splitlines()[2].split()[0]
+        )
 
 
 class Round:
@@ -134,6 +139,7 @@ class Round:
         self._brief = {flow: TcpFlow(flow.scenario, testbed, magic, 1) for flow in self._flows if flow.scenario.brief}
         self._outcomes = {flow: Outcome(flow.scenario.seed, flow.record) for flow in self._flows}
         self._patience = _RETRIES
+        self._doctors: dict[int, str] = {}
         self._broken: set[Flow] = set()
         self._sites = [_Site(flow.scenario.own, flow, shared=False) for flow in self._flows if flow.scenario.own]
         if shared := scenarios[0].shared:
@@ -150,7 +156,7 @@ class Round:
             for site in self._sites:
                 cleanup.callback(site.clean)
             self._await_fast_paths()
-            self._testbed.announce_containers()
+            self._testbed.announce_addresses()
             self._write_rules()
             self._switch_sites({site: True for site in self._sites if site.placement.holds(False)})
             self._run_phase("opening", lambda flow: flow.open())
@@ -162,7 +168,8 @@ class Round:
                 if not all(flow.scenario.tcp for flow in self._flows):
                     time.sleep(max(0, stream_time - time.monotonic()))
             self._observe_bursts()
-            self._consult_doctor()
+            for flow, outcome in self._outcomes.items():
+                outcome.exempt += (*self._exempt_rules(flow), *self._exempt_strays(flow))
             # A TCP connection that has begun on the full path may stay there.
             self._prove_cache(flow for flow in self._flows if not (flow.scenario.tcp or self._outcomes[flow].cached))
             self._run_phase("steps", self._take_steps)
@@ -218,7 +225,9 @@ class Round:
     def _switch_sites(self, changes: dict[_Site, bool]) -> None:
         for site, active in changes.items():
             site.switch(active)
-        if changes:
+        if self._testbed.variant.routes_directly and any(site.shared for site in changes):
+            self._testbed.pause(_FALLBACK_S)
+        elif changes:
             self._testbed.pause(_REACTION_S)
 
     @contextlib.contextmanager
@@ -334,7 +343,7 @@ class Round:
             after = _count_uncaptured(namespace, capture, sightings)
         headers.update(each[4:7] for each in sightings if each[:2] == (flow.scenario.seed, _SERIES[by_client]))
         for unit, first, last, margin in zip(("frames", "bytes"), before, after, (1, 100), strict=True):
-            subject = f"receive counter {_SERIES[by_client]}, {unit} beyond the captured ones"
+            subject = f"{BURST_SUBJECT} {_SERIES[by_client]}: receive counter, {unit} beyond the captured ones"
             # A late ACK may be counted and not yet captured.
             flow.record[subject] = last - first - margin, last - first + margin
 
@@ -364,21 +373,41 @@ class Round:
         flow.record[f"{ENCAPSULATION_SUBJECT} {_SERIES[by_client]}: port, traffic class, TTL"] = str(outer)
         self._outcomes[flow].direct |= any(not {VXLAN_PORT, SLEEVE_PORT} & set(each.ports) for each in sent)
 
-    def _consult_doctor(self) -> None:
-        """Note the rules that the router may bypass, since the doctor names them or they select VXLAN packets."""
+    # --- the permitted differences ---
+
+    def _is_named_by_doctor(self, host: int, word: str) -> bool:
+        if host not in self._doctors:
+            self._doctors[host] = self._testbed.run_doctor(host)
+        return bool(re.search(rf"{word}\b", self._doctors[host]))
+
+    def _exempt_rules(self, flow: Flow) -> Iterator[str]:
+        """Yield the subjects of the rules that may be bypassed: the doctor names them, or they select VXLAN packets."""
         variant = self._testbed.variant
-        findings: dict[int, str] = {}
-        for flow, outcome in self._outcomes.items():
-            for site in self._list_sites(flow):
-                if not (site.is_active and {Trait.RULE, Trait.FORBIDS_CACHE} <= set(site.traits)):
-                    continue
-                if Trait.EXPECTS_VXLAN in site.traits and variant.routes_directly:
-                    outcome.bypassed = BURST_SUBJECT
-                elif variant.flow_cache == "on" or (variant.flow_cache != "off" and Trait.COUNTS in site.traits):
-                    if site.host not in findings:
-                        findings[site.host] = self._testbed.run_doctor(site.host)
-                    if re.search(rf"\b{site.fields['audit']}\b", findings[site.host]):
-                        outcome.bypassed = COUNTER_SUBJECT if Trait.COUNTS in site.traits else BURST_SUBJECT
+        for site in self._list_sites(flow):
+            if not (site.is_active and Trait.FORBIDS_CACHE in site.traits):
+                continue
+            counts = Trait.COUNTS in site.traits
+            may_bypass = Trait.RULE in site.traits and variant.flow_cache in (("on", "") if counts else ("on",))
+            if (Trait.EXPECTS_VXLAN in site.traits and variant.routes_directly) or (
+                may_bypass and self._is_named_by_doctor(site.host, site.fields["audit"])
+            ):
+                yield COUNTER_SUBJECT if counts else BURST_SUBJECT
+
+    def _exempt_strays(self, flow: Flow) -> Iterator[str]:
+        """Yield the subjects from a FIN or RST outside the window on, if `tcp_be_liberal` lets conntrack believe it.
+
+        The cache drops such segments, so this applies only to a connection that it does not carry.
+        """
+        is_carried = self._outcomes[flow].cached and not any(site.forbids_cache(flow) for site in self._sites)
+        steps = (step for step in flow.scenario.steps if step.action is not Action.REUSE)
+        later = list(itertools.dropwhile(lambda step: step.action not in (Action.FIN, Action.RESET_OUTSIDE), steps))
+        if not later or is_carried or self._testbed.variant.flow_cache != "on":
+            return
+        if all(self._is_named_by_doctor(host, "tcp_be_liberal") for host in {1, flow.server.host}):
+            for step in later:
+                yield from (f"{step}: conntrack", f"{step}, ")
+
+    # --- the steps ---
 
     def _take_steps(self, flow: Flow) -> None:
         _take_each(flow, flow.scenario.steps, "")

@@ -40,6 +40,10 @@ _RULES = """table inet cluster {
         iifname "eth0" ip daddr 10.32.0.0/12 drop
         iifname "eth0" ip6 daddr fd00:32::/64 drop
     }
+}
+# A redirect quotes a message, and would be taken for a copy of it. Only IPv4 has a sysctl for this.
+table ip6 cluster {
+    chain output { type filter hook output priority 0; icmpv6 type nd-redirect drop; }
 }"""
 _HOST_SYSCTLS = {
     "ipv4/ip_forward": 1,
@@ -248,12 +252,17 @@ class Testbed:
             for router in self.routers.values():
                 router.request("GET", "/ready")
 
-    def announce_containers(self) -> None:
-        """Send a gratuitous ARP request for each container, since frames to a silent one would be flooded."""
-        for container in (each for trio in self.containers.values() for each in trio):
-            mac, address = bytes.fromhex(container.mac.replace(":", "")), socket.inet_aton(container.addresses[4])
-            with socket_in(container.namespace, socket.SOCK_RAW, socket.AF_PACKET) as sock:
-                sock.sendto(b"\xff" * 6 + mac + _ARP_REQUEST + mac + address + bytes(6) + address, ("ethwe", 0))
+    def announce_addresses(self) -> None:
+        """Send a gratuitous ARP request for the gateway and each container, since frames to silent ones are flooded."""
+        containers = (each for trio in self.containers.values() for each in trio)
+        senders = [(each.namespace, "ethwe", each.mac, each.addresses[4]) for each in containers]
+        for namespace, interface, mac, address in (
+            *senders,
+            (self.hosts[1].namespace, "weave", peer_name(1), GATEWAY[4]),
+        ):
+            source, owned = bytes.fromhex(mac.replace(":", "")), socket.inet_aton(address)
+            with socket_in(namespace, socket.SOCK_RAW, socket.AF_PACKET) as sock:
+                sock.sendto(b"\xff" * 6 + source + _ARP_REQUEST + source + owned + bytes(6) + owned, (interface, 0))
 
     def describe_cache(self, number: int) -> dict[str, Any]:
         return dict(self.routers[number].report()["FlowCache"])
