@@ -177,9 +177,10 @@ def repeat_in_background(step: Callable[[], None], pause: float) -> Iterator[Cal
 
 
 @contextlib.contextmanager
-def expect_each_datagram_once(flow: Flow, *, may_lose: bool = False) -> Iterator[Callable[[], None]]:
+def expect_each_datagram_once(*flows: Flow, may_lose: bool = False) -> Iterator[Callable[[], None]]:
     """Send numbered datagrams both ways during the block. Yield a function that waits for longer than a lease."""
-    numbers, ends = itertools.count(), (flow.client, flow.server)
+    ends = [sock for flow in flows for sock in (flow.client, flow.server)]
+    numbers, senders = itertools.count(), itertools.cycle(ends)
     balance: Counter[bytes] = Counter()
 
     def receive(timeout: float) -> None:
@@ -187,7 +188,7 @@ def expect_each_datagram_once(flow: Flow, *, may_lose: bool = False) -> Iterator
             balance.update(sock.recv(99) for sock in readable)
 
     def exchange() -> None:
-        for sock in ends:
+        for sock in itertools.islice(senders, min(len(ends), 10)):
             sock.send(datagram := b"%d" % next(numbers))
             balance[datagram] -= 1
         receive(0)

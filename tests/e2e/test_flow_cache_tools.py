@@ -122,10 +122,14 @@ def test_native_xdp_program_in_a_container_sees_its_packets(mesh: Mesh, client_h
 
 @pytest.mark.parametrize("client_host", [1, 2], ids=["local", "remote"])
 def test_port_that_gets_and_loses_a_qdisc_duplicates_nothing(mesh: Mesh, client_host: int) -> None:
-    flow, port, _ = open_cached_flow(mesh, client_host)
+    client, server = mesh.add_container(client_host), mesh.add_container(1)
+    # With so many flows, some lease is being renewed with a copy at any moment.
+    port, flows = server.port, [mesh.connect(client, server, SOCK_DGRAM) for _ in range(200)]
+    mesh.await_cached(flows[0])
     # Linux itself drops packets while it replaces a qdisc.
-    with expect_each_datagram_once(flow, may_lose=True) as await_datagrams:
-        for _ in range(3):
+    with expect_each_datagram_once(*flows, may_lose=True) as await_datagrams:
+        await_datagrams()
+        for _ in range(2):
             mesh.execute(1, "tc", "qdisc", "add", "dev", port, "root", "pfifo", "limit", "1000")
             wait_until("the port is excluded", lambda: port in mesh.report(1)["UncachedPorts"], TIMEOUT_S)
             await_datagrams()
