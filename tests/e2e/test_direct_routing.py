@@ -6,6 +6,7 @@ import re
 import signal
 import socket
 import threading
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -16,10 +17,11 @@ import pytest
 from fastdp.offload_filters import detach_offload, has_offload
 from lab.capture import PacketCounts, capture_packets
 from lab.environment import uses_offload
-from lab.net import inside, run
+from lab.net import inside, load_factor, run
 from lab.router import RANGE, socket_in, wait_until
 from lab.traffic import EchoSession, ping, run_echo_session, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
+from tests.e2e.cached_flows import repeat_in_background, transfer
 from tests.e2e.fast_links import BACK, all_fast, filter_vxlan, none_fast, started
 from tests.e2e.test_kube_secret import await_event, write_secret
 from tests.kube_nodes import kubernetes, node
@@ -33,6 +35,10 @@ PROBE_MARK = "weavedrp"
 DROP_PINGS_FROM_BRIDGE = (
     "table ip t { chain c { type filter hook input priority 0; iif weave ip protocol icmp drop; }; }"
 )
+# To conntrack, the ICMP probes are invalid.
+DROP_INVALID = """table ip t {
+    chain c { type filter hook forward priority 0; ip protocol icmp accept; ct state invalid drop; }
+}"""
 
 
 def describe_link(testbed: Cluster, number: int) -> dict[str, Any]:
@@ -107,6 +113,57 @@ def test_link_routes_directly_falls_back_under_a_filter_and_returns() -> None:
             await_direct(testbed)
             await_unencapsulated(testbed, attached[1], "10.32.0.2")
             await_exchanges(talk)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [(), AUTO], ids=["default", "auto"])
+def test_tcp_opens_behind_a_switch_that_permits_only_established_tcp(flags: tuple[str, ...]) -> None:
+    with cluster(fastdp=True) as testbed:
+        testbed.underlay.host(1)
+        filter_switch(testbed, "ip saddr 10.32.0.0/12 tcp flags & (ack | rst) == 0")
+        attached = started(testbed, 2, *flags)
+        if flags:
+            for number in (1, 2):
+                await_reason(testbed, number, "IPv4 probes are lost (SYN)")
+        # Direct routing would begin within this time.
+        for _ in range(10):
+            send_tcp_stream(attached[1], attached[2], "10.32.0.2", 100_000)
+            send_tcp_stream(attached[2], attached[1], "10.32.0.1", 100_000)
+            time.sleep(0.5)
+        assert not any(describe_link(testbed, number).get("Sent") for number in (1, 2))
+
+
+@pytest.mark.slow
+def test_restart_behind_a_switch_that_drops_invalid_segments_stalls_no_connection() -> None:
+    with cluster(fastdp=True) as testbed, contextlib.ExitStack() as stack:
+        testbed.underlay.host(1)
+        run(*inside(testbed.underlay.switch, "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=1"))
+        run(*inside(testbed.underlay.switch, "nft", "-f", "-"), stdin=DROP_INVALID)
+        attached = started(testbed, 2, *AUTO)
+        await_direct(testbed)
+        await_unencapsulated(testbed, attached[1], "10.32.0.2")
+        client, listener = (stack.enter_context(socket_in(attached[number], socket.SOCK_STREAM)) for number in (1, 2))
+        listener.bind(("10.32.0.2", 0))
+        listener.listen()
+        client.connect(listener.getsockname())
+        server = stack.enter_context(listener.accept()[0])
+        for sock in (client, server):
+            sock.settimeout(10 * load_factor())
+
+        def exchange() -> None:
+            transfer(client, server, 2)
+            transfer(server, client, 2)
+
+        sent = describe_link(testbed, 1)["Sent"]
+        with repeat_in_background(exchange, 0.05) as await_steps:
+            await_steps(5)
+            assert describe_link(testbed, 1)["Sent"] > sent + 100
+            testbed.routers[1].stop()
+            # The switch misses more than a window of the connection.
+            await_steps(20)
+            testbed.start(1, [2], *AUTO)
+            await_direct(testbed)
+            await_steps(40)
 
 
 @pytest.mark.slow
