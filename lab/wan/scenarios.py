@@ -48,11 +48,11 @@ class Failover:
     flaps: bool
 
 
-def build_triangle(wan: Wan, nat: Nat | None = None, *, same_lan: bool = False) -> Triangle:
+def build_triangle(wan: Wan, nat: Nat | None = None, *, same_lan: bool = False, flags: Sequence[str] = ()) -> Triangle:
     """Start a triangle whose two hosts are public, behind a gateway each, or in one LAN."""
     hub, sender = wan.add_host("hub"), wan.add_host("sender", *filter(None, [nat]))
     receiver = wan.add_lan_host("receiver", sender) if same_lan else wan.add_host("receiver", *filter(None, [nat]))
-    wan.start_star([hub])
+    wan.start_star([hub], *flags)
     if same_lan:
         wan.connect(sender, [receiver])
     for pair in ((sender, hub), (receiver, hub), (sender, receiver)):

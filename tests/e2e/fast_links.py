@@ -47,6 +47,12 @@ def all_fast(testbed: Cluster) -> bool:
     return all(set(paths(testbed, number).values()) == {"fastdp"} for number in testbed.routers)
 
 
+def all_direct(testbed: Cluster) -> bool:
+    """Return whether all links of a full mesh route directly."""
+    links = [link for number in testbed.routers for link in fastdp(testbed, number)["DirectRouting"] or ()]
+    return sum(link["InUse"] for link in links) == len(testbed.routers) * (len(testbed.routers) - 1)
+
+
 def none_fast(testbed: Cluster) -> bool:
     return all("fastdp" not in paths(testbed, number).values() for number in testbed.routers)
 

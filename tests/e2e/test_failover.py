@@ -6,7 +6,7 @@ from lab.router import peer_name, wait_until
 from lab.traffic import ping
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.e2e.esp import NO_ESP
-from tests.e2e.fast_links import NO_BPF, all_fast, containers, filter_vxlan, paths, started, terminations
+from tests.e2e.fast_links import NO_BPF, all_direct, all_fast, containers, filter_vxlan, paths, started, terminations
 
 LIMIT_S = 20
 
@@ -42,9 +42,11 @@ def routes_directly(testbed: Cluster) -> bool:
 def test_link_that_drops_udp_is_left_for_a_relay(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     if path == "sleeve in Python":
         monkeypatch.setenv("WEAVE_SLEEVE", "python")
-    flags = ("--flow-cache=off", "--direct-routing=off") if path == "VXLAN without offloads" else ()
+    flags = {"VXLAN without offloads": ["--flow-cache=off"], "direct routing": ["--direct-routing=auto"]}.get(path, [])
     with cluster(fastdp=path != "sleeve in Python") as testbed:
         sender = start_triangle(testbed, *flags, without=NO_BPF if path == "per-peer VXLAN" else ())
+        if path == "direct routing":
+            wait_until("the links route directly", lambda: all_direct(testbed), LIMIT_S)
         testbed.underlay.block(3, 2)
         await_log(testbed, sender, "link withdrawn")
         for number in (2, 3):
@@ -54,7 +56,7 @@ def test_link_that_drops_udp_is_left_for_a_relay(path: str, monkeypatch: pytest.
 
 def test_blocked_vxlan_port_is_left_for_sleeve_and_not_for_a_relay() -> None:
     with cluster(fastdp=True) as testbed:
-        sender = start_triangle(testbed, "--direct-routing=off")
+        sender = start_triangle(testbed)
         wait_until("all links use fastdp", lambda: all_fast(testbed), LIMIT_S)
         ended = terminations(testbed)
         filter_vxlan(testbed, 3, f"ip saddr {testbed.underlay.host(2).address} drop")

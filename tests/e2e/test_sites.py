@@ -32,7 +32,7 @@ def test_dead_link_is_left_for_a_relay_until_it_works(password: str | None, fast
 
 def test_dead_link_with_direct_routing_is_left_for_a_relay() -> None:
     with create_wan(password=None) as wan:
-        triangle = build_triangle(wan, Nat.PORT_PRESERVING, same_lan=True)
+        triangle = build_triangle(wan, Nat.PORT_PRESERVING, same_lan=True, flags=("--direct-routing=auto",))
 
         def routes_directly() -> bool:
             links = wan.routers[triangle.sender].report()["Router"]["Connections"]

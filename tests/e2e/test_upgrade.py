@@ -14,20 +14,22 @@ from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import IPv4Address
 from pathlib import Path
+from socket import SOCK_DGRAM, SOCK_STREAM
 from typing import Any
 
 import pytest
 
 from lab.environment import uses_offload
 from lab.net import run
-from lab.releases import EARLY_BUILD, FINAL_BUILD, list_build_variables
+from lab.releases import EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD, list_build_variables
 from lab.router import RANGE, Router, peer_name, wait_until
 from lab.traffic import lookup, ping, run_echo_session
 from lab.wan.probes import Pinger
 from mesh.base.names import format_peer_name
 from tests.clusters import Attached, Cluster, cluster, mesh_links
-from tests.e2e.fast_links import all_fast, fastdp
-from tests.e2e.test_direct_routing import await_exchanges
+from tests.e2e.cached_flows import cached_mesh, expect_each_datagram_once, repeat_in_background, transfer
+from tests.e2e.fast_links import all_direct, all_fast, fastdp
+from tests.e2e.test_direct_routing import await_exchanges, filter_switch
 from tests.releases import require_release
 from tests.rings import (
     assert_unique_addresses,
@@ -215,9 +217,9 @@ def assert_copy_of_state_opens(router: Router, directory: Path) -> None:
         assert {ident: sorted(held.cidrs) for ident, held in store.owned().items()} == router.list_allocations()
 
 
-def is_routing_directly(testbed: Cluster) -> bool:
-    links = [link for number in HOSTS for link in fastdp(testbed, number)["DirectRouting"] or ()]
-    return sum(link["InUse"] for link in links) == len(HOSTS) * (len(HOSTS) - 1)
+def is_caching(router: Router) -> bool:
+    cache = router.report()["FlowCache"]
+    return bool(cache["Protocols"] and cache["Ports"])
 
 
 @pytest.mark.parametrize(
@@ -256,6 +258,49 @@ def test_rolling_upgrade_and_rollback_keep_traffic_and_state(release: str, passw
                 await_version(version)
                 if build is None and testbed.fastdp and uses_offload():
                     # The rollback must cope with kernel objects that the earlier release does not know.
-                    wait_until("all hosts route directly", partial(is_routing_directly, testbed), TIMEOUT_S)
+                    await_each(testbed, "all hosts cache flows", is_caching)
         for router in testbed.routers.values():
             assert "Traceback" not in router.log
+
+
+@pytest.mark.parametrize("groups", [[(1,), (2,)], [(1, 2)]], ids=["host by host", "both at once"])
+def test_upgrade_moves_directly_routed_flows_to_vxlan_and_rollback_keeps_them(groups: list[tuple[int, ...]]) -> None:
+    earlier = require_release(FAST_PATH_BUILD)
+    with cached_mesh("on", build=earlier) as mesh:
+        testbed, client, server = mesh.testbed, mesh.add_container(1), mesh.add_container(2)
+        wait_until("both hosts route directly", partial(all_direct, testbed), TIMEOUT_S)
+        stream, datagrams = (mesh.connect(client, server, kind, nat=True) for kind in (SOCK_STREAM, SOCK_DGRAM))
+        for flow in (stream, datagrams):
+            mesh.await_cached(flow)
+        assert all(fastdp(testbed, number)["DirectRouting"][0]["Sent"] for number in (1, 2))
+
+        def exchange() -> None:
+            transfer(stream.client, stream.server, 1)
+            transfer(stream.server, stream.client, 1)
+
+        def change_release(build: Path | None, *, may_lose: bool) -> None:
+            with (
+                repeat_in_background(exchange, 0.1) as await_exchanges,
+                expect_each_datagram_once(datagrams, may_lose=may_lose) as await_datagrams,
+            ):
+                for group in groups:
+                    await_exchanges(2)
+                    for number in group:
+                        testbed.routers[number].stop()
+                        assert "Traceback" not in testbed.routers[number].log
+                    for number in group:
+                        mesh.start(number, "on", build=build)
+                    mesh.await_links()
+                    await_datagrams()
+                if build:
+                    wait_until("both hosts route directly again", partial(all_direct, testbed), TIMEOUT_S)
+                else:
+                    filter_switch(testbed, "ip saddr 10.32.0.0/12", "ip daddr 10.32.0.0/12")
+                await_datagrams()
+                await_exchanges(5)
+            filter_switch(testbed)
+
+        change_release(None, may_lose=False)
+        for flow in (stream, datagrams):
+            mesh.await_cached(flow)
+        change_release(earlier, may_lose=True)
