@@ -59,15 +59,11 @@ INLINE int send_flow(struct __sk_buff *skb, const struct context *context, const
     return set_tunnel_key(skb, route, vni, ORIGIN_TTL) ? drop(NO_KEY) : redirect(route->device, 0);
 }
 
-INLINE int is_from_peer(const struct flow *flow, const struct packet *packet, __u32 peer)
-{
-    return flow->action.from_peer == peer && same_macs(&flow->action.macs_before, &packet->macs);
-}
-
 INLINE int is_hit_from(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
                        const struct match *match, __u32 peer)
 {
-    return is_hit(skb, context, packet, match) && is_from_peer(match->flow, packet, peer);
+    return is_hit(skb, context, packet, match) && match->flow->action.from_peer == peer &&
+           same_macs(&match->flow->action.macs_before, &packet->macs);
 }
 
 // Delivers a packet of a cached flow from a peer. With `renewed`, the copy that renews its lease is on its way.
@@ -75,7 +71,7 @@ INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, co
                         const struct match *match, int renewed, int tracked)
 {
     struct flow *flow = match->flow;
-    if (claim_renewal(context, flow)) {
+    if (claim_renewal(context, packet, flow)) {
         send_renewal(skb, flow, context->config->vxlan_ifindex, RENEWAL_FROM | (flow->action.from_peer & SHORT_MASK));
         renewed = 1;
     }
@@ -104,7 +100,7 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
             trace_packet(skb, &context, &packet, NO_SHORT, 0);
         return miss == DROP ? TC_ACT_SHOT : NEXT;
     }
-    int renewed = claim_renewal(&context, flow);
+    int renewed = claim_renewal(&context, &packet, flow);
     if (renewed)
         send_renewal(skb, flow, port, RENEWAL);
     if (apply_flow(skb, &context, &packet, &match, renewed))
@@ -299,21 +295,14 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
             !can_decapsulate(skb, &context, &packet) || packet.tcp_flags & SYN)
             return NEXT;
         find_match(&context, &packet, &match);
-        if (!match.flow || !has_lease(&context, match.flow) || !is_from_peer(match.flow, &packet, peer))
+        if (!match.flow || !is_hit_from(skb, &context, &packet, &match, peer))
             return NEXT;
-        // The input path has admitted the flow, so a segment that closes it needs only the bridge.
-        int is_cached = is_hit(skb, &context, &packet, &match);
-        if (!is_cached && !(match.reverse && is_closing(&packet, &match) && is_cacheable(&context, &packet) &&
-                            fits_bridge(skb, &context, &packet)))
-            return NEXT;
-        if ((renewed = is_cached && claim_renewal(&context, match.flow)))
+        if ((renewed = claim_renewal(&context, &packet, match.flow)))
             send_outer_renewal(skb, &packet);
         if (decapsulate(skb, &context, &packet))
             return NEXT;
         record_received(&packet, sender.link, 0);
         count_frame_in(skb, sender.route);
-        if (RARELY(!is_cached))
-            return redirect_to_bridge(skb, &context, &packet.macs, peer);
     } else {
         if (!parse_packet(skb, 0, 0, &packet))
             return NEXT;

@@ -10,10 +10,11 @@
 //   SETTLE      a lease is renewed; data that conntrack has seen is     what is acknowledged. It keeps the timeout of an
 //               acknowledged; a quarter of the window has been used     established connection if no more segments come
 //   HAND_BACK   a segment takes the full path after cached ones         what is unacknowledged too, and the true windows
-//   RESET       a RST takes the full path                               the same, and then it judges a replica of the RST
+//   RESET       a RST with the expected sequence number passes          the same, and then it sees a replica of the RST
 //
-// Both directions are cached or neither is. A FIN ends caching for good. After any other segment on the full path, such as
-// a retransmission after the lease, caching resumes with the next burst. If the handshake was not seen, the window scales
+// Both directions are cached or neither is. A FIN ends caching for good: conntrack sees every segment from then on, though
+// of a bare FIN and the last ACK only a copy. After any other segment on the full path, such as a retransmission after the
+// lease, caching resumes with the next burst. If the handshake was not seen, the window scales
 // are known only within bounds: the upper one judges segments, and the lower one spaces the checkpoints.
 //
 // The segment that causes a checkpoint passes before it, which needs the sysctl `tcp_be_liberal`. With that setting,
@@ -203,6 +204,34 @@ INLINE void start_caching(struct tcp_side *sender, const struct tcp_side *receiv
     sender->was_cached = 1;
 }
 
+// Returns whether a segment is a bare FIN or the last ACK, while conntrack waits for no acknowledgement. The states that
+// these lead to do not depend on sequence numbers, so they need no checkpoint.
+INLINE int closes_quietly(const struct __sk_buff *skb, const struct packet *packet, const struct tcp_side *sender,
+                          const struct tcp_side *receiver)
+{
+    __u8 flags = packet->tcp_flags & (SYN | FIN | RST | ACK);
+    return (flags == (FIN | ACK) || (flags == ACK && sender->finished && receiver->finished)) &&
+           NET32(packet->sequence) == sender->end && !get_payload_size(skb, packet) && !sender->unsettled &&
+           !receiver->unsettled && !sender->reopened;
+}
+
+// Records such a segment of a connection that has leases, and shows conntrack a copy of it. Overwrites the MAC addresses.
+INLINE void close_side(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct flow *flow,
+                       struct flow *reverse, __u64 hash)
+{
+    struct macs macs = join_macs(CHECKPOINT_MAC, CHECKPOINT_MAC);
+    write_macs(skb, &macs);
+    skb->tc_index = CHECKPOINT_SEGMENT;
+    clone_redirect(skb, context->config->vxlan_ifindex, BPF_F_INGRESS);
+    skb->tc_index = 0;
+    advance_side(skb, packet, &flow->tcp, &reverse->tcp);
+    flow->tcp.cached = reverse->tcp.cached = 0;
+    flow->tcp.finished = 1;
+    // The entries stay readable until the program ends.
+    if (!(packet->tcp_flags & FIN))
+        delete_connection(flow, hash);
+}
+
 // Returns whether a segment outside the window must be dropped. Conntrack ignores old data in any case, and accepts any RST
 // of a closing connection.
 INLINE int refuse_stray(const struct packet *packet, struct tcp_side *sender, const struct tcp_side *receiver)
@@ -215,11 +244,6 @@ INLINE int refuse_stray(const struct packet *packet, struct tcp_side *sender, co
     if (packet->tcp_flags & RST)
         return !sender->finished && !receiver->finished;
     return packet->tcp_flags & FIN || is_ahead(packet, sender, receiver);
-}
-
-INLINE int is_exact_reset(const struct tcp_side *sender, const struct tcp_side *receiver)
-{
-    return sender->reset == receiver->ack || sender->reset == sender->end;
 }
 
 // Follows a segment that takes the full path. `leased`: both directions have a lease. Returns whether it must be dropped.
@@ -245,13 +269,17 @@ INLINE int follow_segment(struct __sk_buff *skb, const struct context *context, 
         sender->cached = receiver->cached = sender->burst = receiver->burst = 0;
     enum checkpoint kind = HAND_BACK;
     if (flags & RST) {
-        sender->reset = NET32(packet->sequence), kind = RESET;
+        // The receiver answers any other RST with an ACK, and keeps the connection (RFC 5961, section 3.2).
+        sender->reset = NET32(packet->sequence);
+        if (sender->reset == receiver->ack || sender->reset == sender->end)
+            kind = RESET;
         sender->reopened = receiver->reopened = 0;
         if (sender->finished || receiver->finished || !sender->was_cached) {
             delete_connection(flow, hash);
             return 0;
         }
     } else {
+        int is_quiet = closes_quietly(skb, packet, sender, receiver);
         int is_due = advance_side(skb, packet, sender, receiver) && sender->was_cached;
         sender->finished |= flags & FIN;
         if (sender->finished && receiver->finished) {
@@ -259,8 +287,7 @@ INLINE int follow_segment(struct __sk_buff *skb, const struct context *context, 
                 delete_connection(flow, hash);
             return 0;
         }
-        // The states from here on do not depend on sequence numbers, unless the connection stays half-closed.
-        if (flags & FIN && !get_payload_size(skb, packet) && !sender->unsettled && !receiver->unsettled)
+        if (is_quiet)
             return 0;
         sender->burst = leased ? sender->burst + 1 : 0;
         if ((sender->opening || sender->burst >= MIN_BURST) && is_ordinary(packet) && !sender->finished && !receiver->finished) {
@@ -363,6 +390,5 @@ INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context
     if (kind != RESET)
         return;
     show_segment(skb, &flow->key, RST, near->reset, 0, 0);
-    if (is_exact_reset(near, far))
-        delete_connection(flow, hash);
+    delete_connection(flow, hash);
 }

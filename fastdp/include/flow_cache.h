@@ -71,8 +71,8 @@ INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, co
         return 0;
     if (!reverse)
         return LIKELY(packet->key.protocol != TCP || is_ordinary(packet));
-    return LIKELY(flow->tcp.cached && is_ordinary(packet) && has_lease(context, reverse) &&
-                  is_in_window(packet, &flow->tcp, &reverse->tcp));
+    return LIKELY(has_lease(context, reverse) && is_in_window(packet, &flow->tcp, &reverse->tcp)) &&
+           (LIKELY(flow->tcp.cached && is_ordinary(packet)) || closes_quietly(skb, packet, &flow->tcp, &reverse->tcp));
 }
 
 INLINE int is_closing(const struct packet *packet, const struct match *match)
@@ -189,9 +189,11 @@ INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, co
 }
 
 // Returns whether the caller must now send the copy that renews a flow's lease.
-INLINE int claim_renewal(const struct context *context, struct flow *flow)
+INLINE int claim_renewal(const struct context *context, const struct packet *packet, struct flow *flow)
 {
-    if (LIKELY(context->cpu->now + LEASE / 2 < flow->expires) || flow->renewing)
+    // Conntrack would take a second copy of a FIN for that of the other side.
+    if (LIKELY(context->cpu->now + LEASE / 2 < flow->expires) || flow->renewing || packet->tcp_flags & FIN ||
+        flow->tcp.finished)
         return 0;
     flow->renewing = 1;
     context->cpu->counts[RENEWALS]++;
@@ -215,7 +217,9 @@ INLINE long apply_flow(struct __sk_buff *skb, const struct context *context, con
     struct flow *flow = match->flow;
     const struct action *action = &flow->action;
     context->cpu->counts[HITS]++;
-    if (match->reverse) {
+    if (match->reverse && RARELY(is_closing(packet, match))) {
+        close_side(skb, context, packet, flow, match->reverse, match->hash);
+    } else if (match->reverse) {
         struct tcp_side *sender = &flow->tcp, *receiver = &match->reverse->tcp;
         if (RARELY(!sender->behind))
             sender->behind = receiver->behind = 1;

@@ -189,8 +189,8 @@ def test_unacknowledged_data_shortens_the_timeout_once_the_lease_has_ended(lab):
 
 @pytest.mark.parametrize(
     ("flags", "offset", "payload"),
-    [(RST, 2**30, b""), (RST, -100, b""), (FIN | ACK, 2**30, b""), (ACK, 7_000_000, b"stray"), (SYN, 2**30, b"")],
-    ids=["RST ahead", "old RST", "FIN ahead", "data ahead", "SYN"],
+    [(RST, 2**30, b""), (RST, -100, b""), (RST, 100, b""), (FIN | ACK, 2**30, b""), (ACK, 7_000_000, b"stray"), (SYN, 2**30, b"")],
+    ids=["RST ahead", "old RST", "inexact RST", "FIN ahead", "data ahead", "SYN"],
 )
 def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset, payload):
     lab.nodes[1].set_rules("chain marks { type filter hook forward priority 5; ct state new ct mark set 7; }")
@@ -200,7 +200,7 @@ def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset
     with lab.count(1) as counts:
         lab.capture(lab.containers[1]).send(lab.nodes[1].bridge_mac + mac_of(1) + stray)
         exchange(server, client)
-    assert counts["out-of-window"] == (flags != SYN)
+    assert counts["out-of-window"] == (flags != SYN and offset != 100)
     await_entry(lab, client.getsockname()[1], ESTABLISHED)
     entries = run(*inside(lab.nodes[1].namespace, "cat", "/proc/net/nf_conntrack")).splitlines()
     assert any(f"sport={client.getsockname()[1]} " in entry and " mark=7 " in entry for entry in entries)
