@@ -188,8 +188,8 @@ INLINE void request_checkpoint(struct __sk_buff *skb, const struct context *cont
 // Notes that conntrack has seen everything that a side has sent.
 INLINE void expose_side(struct tcp_side *sender, const struct tcp_side *receiver)
 {
-    sender->exposed = sender->end;
-    sender->unsettled = sender->end != receiver->ack;
+    sender->exposed = sender->unsettled ? take_later(sender->exposed, sender->end) : sender->end;
+    sender->unsettled = sender->exposed != receiver->ack;
 }
 
 INLINE void start_caching(struct tcp_side *sender, const struct tcp_side *receiver)
@@ -273,6 +273,8 @@ INLINE int follow_segment(struct __sk_buff *skb, const struct context *context, 
         sender->reset = NET32(packet->sequence);
         if (sender->reset == receiver->ack || sender->reset == sender->end)
             kind = RESET;
+        // Conntrack takes its sequence number for data that has been sent.
+        sender->exposed = take_later(sender->reset, sender->end), sender->unsettled = 1;
         sender->reopened = receiver->reopened = 0;
         if (sender->finished || receiver->finished || !sender->was_cached) {
             delete_connection(flow, hash);
@@ -385,8 +387,8 @@ INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context
         return;
     expose_side(near, far);
     expose_side(far, near);
-    show_segment(skb, &reverse->key, ACK, far->exposed, near->shown, far->window);
-    show_segment(skb, &flow->key, ACK, near->exposed, far->shown, near->window);
+    show_segment(skb, &reverse->key, ACK, far->end, near->shown, far->window);
+    show_segment(skb, &flow->key, ACK, near->end, far->shown, near->window);
     if (kind != RESET)
         return;
     show_segment(skb, &flow->key, RST, near->reset, 0, 0);

@@ -189,7 +189,14 @@ def test_unacknowledged_data_shortens_the_timeout_once_the_lease_has_ended(lab):
 
 @pytest.mark.parametrize(
     ("flags", "offset", "payload"),
-    [(RST, 2**30, b""), (RST, -100, b""), (RST, 100, b""), (FIN | ACK, 2**30, b""), (ACK, 7_000_000, b"stray"), (SYN, 2**30, b"")],
+    [
+        (RST, 2**30, b""),
+        (RST, -100, b""),
+        (RST, 100, b""),
+        (FIN | ACK, 2**30, b""),
+        (ACK, 7_000_000, b"stray"),
+        (SYN, 2**30, b""),
+    ],
     ids=["RST ahead", "old RST", "inexact RST", "FIN ahead", "data ahead", "SYN"],
 )
 def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset, payload):
@@ -201,6 +208,10 @@ def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset
         lab.capture(lab.containers[1]).send(lab.nodes[1].bridge_mac + mac_of(1) + stray)
         exchange(server, client)
     assert counts["out-of-window"] == (flags != SYN and offset != 100)
+    if offset == 100:
+        # Conntrack waits for the acknowledgement of that sequence number, also without the cache.
+        for _ in range(2 * MIN_BURST):
+            exchange(client, server)
     await_entry(lab, client.getsockname()[1], ESTABLISHED)
     entries = run(*inside(lab.nodes[1].namespace, "cat", "/proc/net/nf_conntrack")).splitlines()
     assert any(f"sport={client.getsockname()[1]} " in entry and " mark=7 " in entry for entry in entries)
