@@ -16,7 +16,7 @@ from lab.differential.scenarios import ROUND_SIZE, Action, Opening, make_scenari
 from lab.differential.testbed import VARIANTS
 
 ROOT = Path(__file__).parents[1]
-GATE_SEEDS = [seed for first in (4560, 5870, 7470) for seed in range(first, first + ROUND_SIZE)]
+GATE_SEEDS = [seed for first in (4560, 5870, 6630, 7470) for seed in range(first, first + ROUND_SIZE)]
 
 
 def run_differential(*arguments):
