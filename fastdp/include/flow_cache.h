@@ -64,7 +64,8 @@ INLINE int fits_bridge(const struct __sk_buff *skb, const struct context *contex
 }
 
 // Returns whether the packet may skip the full path.
-INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, const struct packet *packet, const struct match *match)
+INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                  const struct match *match)
 {
     const struct flow *flow = match->flow, *reverse = match->reverse;
     if (!flow || !has_lease(context, flow) || !is_cacheable(context, packet) || !fits_bridge(skb, context, packet))

@@ -57,7 +57,8 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct context *context, con
     __u64 now = context->cpu->now;
     __u32 length = READ_CONTEXT(skb, len) - ETHERNET + VXLAN_OVERHEAD;
     if (!link->encapsulate || now >= options->encapsulate_until || now >= tunnel->expires ||
-        tunnel->remote != link->remote.word[0] || length > MAX_IP_LENGTH || get_wire_size(skb, packet) + VXLAN_OVERHEAD > link->mtu)
+        tunnel->remote != link->remote.word[0] || length > MAX_IP_LENGTH ||
+        get_wire_size(skb, packet) + VXLAN_OVERHEAD > link->mtu)
         return NEXT;
     __u16 port = tunnel->source_port;
     if (RARELY(!port)) {
@@ -80,7 +81,8 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct context *context, con
     outer->ttl = ORIGIN_TTL, outer->protocol = UDP, outer->checksum = 0;
     outer->source = NET32(link->local.word[0]), outer->destination = NET32(link->remote.word[0]);
     outer->checksum = ~sum_ip_header(outer);
-    outer->source_port = port, outer->destination_port = link->udp_port, outer->udp_length = NET16(length - IPV4_HEADER), outer->udp_checksum = 0;
+    outer->source_port = port, outer->destination_port = link->udp_port;
+    outer->udp_length = NET16(length - IPV4_HEADER), outer->udp_checksum = 0;
     outer->flags = HAS_VNI, outer->vni = NET32(vni << 8);
     outer->inner_macs = *macs, outer->inner_type = packet->key.is_ipv6 ? TYPE_IPV6 : TYPE_IPV4;
     context->cpu->counts[ENCAPSULATED]++;

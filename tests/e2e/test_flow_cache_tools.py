@@ -9,6 +9,7 @@ from socket import SOCK_DGRAM
 
 import pytest
 
+from fastdp.offload_filters import has_offload
 from lab.differential.conditions import JUDGED_FRAME
 from lab.differential.kernel import set_xdp
 from lab.net import load_factor
@@ -133,6 +134,8 @@ def test_port_that_gets_and_loses_a_qdisc_duplicates_nothing(mesh: Mesh, client_
             mesh.execute(1, "tc", "qdisc", "add", "dev", port, "root", "pfifo", "limit", "1000")
             wait_until("the port is excluded", lambda: port in mesh.report(1)["UncachedPorts"], TIMEOUT_S)
             await_datagrams()
+            # The moment in which a copy would escape is too short to hit, so its cause is checked too.
+            assert within(mesh.testbed.underlay.host(1).namespace, lambda: has_offload(socket.if_nametoindex(port)))
             mesh.execute(1, "tc", "qdisc", "del", "dev", port, "root")
             wait_until("the port is cached", lambda: port in mesh.report(1)["Ports"], TIMEOUT_S)
             await_datagrams()

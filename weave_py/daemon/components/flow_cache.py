@@ -212,7 +212,7 @@ class FlowCache(Component):
     def _describe_cache(self) -> "FlowCacheReport":
         ports = sorted(self._programs.ports.values()) if self._programs else []
         reason, remedy = self._tcp_obstacle or ("", "")
-        counts, rules = self._offload.read_counts(), self._observers.list_rules()
+        counts, rules = self._offload.read_counts(), self._observers.list_rules(self._protocols)
         return {
             "Mode": self._mode,
             "Protocols": self._protocols,

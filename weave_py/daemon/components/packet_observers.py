@@ -1,8 +1,9 @@
 """Watches for the captures and foreign rules that must see every packet, and so stand against the flow cache."""
 
 import asyncio
+import resource
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from linux.errors import HostError
 from weave_py.daemon.timing import TIMING
@@ -11,8 +12,8 @@ from weave_py.host.packet_rules.model import Findings
 from weave_py.host.packet_rules.scan import CachedTraffic, find_packet_rules, read_revision
 
 PROTOCOLS = ("tcp", "udp")
-# A large ruleset that changes constantly is read so rarely that this takes a hundredth of a CPU.
-_PAUSE_PER_SCAN_SECOND = 100
+# A large ruleset that changes constantly is read so rarely that this takes 2 % of a CPU at most.
+_PAUSE_PER_SCAN_SECOND = 50
 
 
 class PacketObservers:
@@ -49,10 +50,18 @@ class PacketObservers:
         self.has_scanned = True
         return (self.rules, self.problem) != previous
 
-    def list_rules(self) -> Findings:
-        return self.rules["tcp"].merge(self.rules["udp"])
+    def list_rules(self, cached: Collection[str]) -> Findings:
+        """Return the judging rules of all protocols, and the counting rules of those that are `cached`."""
+        judging = self.rules["tcp"].judging | self.rules["udp"].judging
+        return Findings(judging, frozenset(rule for protocol in cached for rule in self.rules[protocol].counting))
 
 
 def _time_scan(traffic: CachedTraffic) -> tuple[dict[str, Findings], float]:
-    started = time.thread_time()
-    return find_packet_rules(traffic), time.thread_time() - started
+    started = _read_cpu_time()
+    return find_packet_rules(traffic), _read_cpu_time() - started
+
+
+def _read_cpu_time() -> float:
+    """Return the CPU time of this thread, and of the programs that list legacy tables."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.thread_time() + children.ru_utime + children.ru_stime

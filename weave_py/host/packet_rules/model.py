@@ -15,8 +15,8 @@ from typing import NamedTuple
 
 # Conntrack's states, as both nftables and xtables encode them.
 ESTABLISHED, NEW = 2, 8
-# The flags of a cached TCP segment: ACK, with any of PSH, URG, ECE and CWR.
-_CACHED_FLAGS = tuple(sum(flags, 0x10) for flags in product((0, 0x08), (0, 0x20), (0, 0x40), (0, 0x80)))
+# The flags of a cached TCP segment: ACK, with any of FIN, PSH, URG, ECE and CWR.
+_CACHED_FLAGS = tuple(sum(flags, 0x10) for flags in product((0, 0x01), (0, 0x08), (0, 0x20), (0, 0x40), (0, 0x80)))
 
 # A rule that logs at such a rate wants only samples.
 _SAMPLERS = ("limit", "hashlimit")
