@@ -306,6 +306,10 @@ class Offload:
 
         def change(old: OffloadSettings) -> OffloadSettings:
             new = old._replace(cache_tcp=tcp, cache_udp=udp, follow_tcp=follow_tcp)
+            if old.follow_tcp and not follow_tcp:
+                # Segments pass unseen from now on, which would later make them seem to be outside the window.
+                for key in self._maps["connections"].list_keys():
+                    self._maps["connections"].delete(key)
             return old if new == old else _advance_generation(new)
 
         if tcp or udp or self._maps:
@@ -339,11 +343,12 @@ class Offload:
         with self._attach_lock, translate_errors():
             if (connections := self._maps.get("connections")) is None:
                 return
-            # Only this method uses the map, so the event loop need not wait for it.
+            # Reading shares no buffer with other threads, so the event loop need not wait for it.
             for key, value in connections.items():
                 connection = KernelConnection.unpack(value)
                 if now - connection.used_at > (idle_timeout if connection.is_open else closing_timeout):
-                    connections.delete(key)
+                    with self._map_lock:
+                        connections.delete(key)
 
     # --- bindings ---
 

@@ -27,7 +27,7 @@ _LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
 _SIGHTING = struct.Struct("=I6s6sQ56x")
 _BINDING = struct.Struct("=6s2x8s2I")
 # Of `struct flow`: the key's family, the time of its last use, and the flags `opening`, `finished` and `behind`.
-_CONNECTION = struct.Struct("=57x?126xQ45x?x?2x?5x")
+_CONNECTION = struct.Struct("=57x?126xQ41x?x?2x?9x")
 # The MAC addresses of a checkpoint's request: the flow's hash around REQUEST_MARK with HAND_BACK.
 _HAND_BACK = struct.Struct("=4sI4s")
 _HAND_BACK_KIND = 0x10001

@@ -4,7 +4,8 @@
 //
 // Conntrack derives a connection's state and timeout from its flags and sequence numbers. These programs follow the same
 // numbers, and report them in a *checkpoint*: a few bare ACKs from both sides, which pass conntrack
-// and are dropped. A checkpoint acknowledges only what the endpoints have, so it may come late or twice.
+// and are dropped. A checkpoint acknowledges only what the endpoints have, so it may come late or twice. A rule before
+// conntrack or a full queue can drop it; flow_cache.h then stops the connection within a window of conntrack's view.
 //
 //   kind        sent when                                               conntrack then knows
 //   SETTLE      a lease is renewed; data that conntrack has seen is     what is acknowledged. It keeps the timeout of an
@@ -24,6 +25,7 @@
 #include "offload.h"
 
 #define MAX_WINDOW 0xffff
+#define LARGE_LAG 0xe000U               // a little less than the largest window
 #define MAX_SCALE 14
 #define NO_SCALE 0xff
 #define MAX_OPTIONS 12
@@ -155,6 +157,11 @@ INLINE int is_ordinary(const struct packet *packet)
     return (packet->tcp_flags & (SYN | FIN | RST | ACK)) == ACK && packet->window;
 }
 
+INLINE __u32 get_shown_window(const struct tcp_side *receiver)
+{
+    return (__u32)MAX_WINDOW << (receiver->scale & 15);
+}
+
 // Records a segment that is in the window. Returns whether a checkpoint of the kind SETTLE is due.
 INLINE int advance_side(struct __sk_buff *skb, const struct packet *packet, struct tcp_side *sender, struct tcp_side *receiver)
 {
@@ -198,7 +205,7 @@ INLINE void start_caching(struct tcp_side *sender, const struct tcp_side *receiv
     sender->cached = 1;
     if (sender->was_cached)
         return;
-    sender->shown = sender->shown_before = receiver->ack;
+    sender->shown = receiver->ack;
     __u32 window = (receiver->limit - receiver->ack) >> ((receiver->max_scale - receiver->scale) & 15);
     sender->shown_limit = receiver->ack + window, sender->due = receiver->ack + window / 2;
     sender->was_cached = 1;
@@ -340,22 +347,23 @@ INLINE __u32 choose_position(const struct tcp_side *sender, const struct tcp_sid
 
 INLINE void record_position(struct tcp_side *sender, const struct tcp_side *receiver, __u32 position)
 {
-    __u32 window = (__u32)MAX_WINDOW << (receiver->scale & 15);
-    sender->shown_before = sender->shown, sender->shown = position;
+    __u32 window = get_shown_window(receiver);
+    sender->shown = position;
     sender->shown_limit = position + window, sender->due = position + window / 4;
     sender->unsettled = is_after(sender->exposed, position);
 }
 
-// Moves conntrack to what both sides have acknowledged. It accepts an acknowledgement only for data that it has seen, so
-// the first segments repeat those of earlier checkpoints, one of which may have been lost. The largest windows make the
-// next checkpoint come late. Returns whether conntrack's window was too small for the whole way.
+// Moves conntrack to what both sides have acknowledged. It accepts an acknowledgement only for data that it has seen, and
+// at most a window before its end. Earlier checkpoints may have been lost, so the first segments try three distances. The
+// largest windows make the next checkpoint come late. Returns whether conntrack's window was too small for the whole way.
 INLINE int settle_connection(struct __sk_buff *skb, struct flow *flow, struct flow *reverse)
 {
     struct tcp_side *near = &flow->tcp, *far = &reverse->tcp;
     __u32 here = choose_position(near, far), there = choose_position(far, near);
     int is_short = here == near->shown_limit || there == far->shown_limit;
-    if (far->shown_before != far->shown)
-        show_segment(skb, &flow->key, ACK, here, far->shown_before, MAX_WINDOW);
+    if (near->scale)
+        show_segment(skb, &flow->key, ACK, here, far->shown - (LARGE_LAG << (near->scale & 15)), MAX_WINDOW);
+    show_segment(skb, &flow->key, ACK, here, far->shown - LARGE_LAG, MAX_WINDOW);
     show_segment(skb, &flow->key, ACK, here, far->shown, MAX_WINDOW);
     show_segment(skb, &reverse->key, ACK, there, here, MAX_WINDOW);
     show_segment(skb, &flow->key, ACK, here, there, MAX_WINDOW);

@@ -210,6 +210,20 @@ INLINE void send_renewal(struct __sk_buff *skb, const struct flow *flow, __u32 i
     skb->tc_index = 0;
 }
 
+// Makes both directions renew their leases, or ends them if the last renewal has not come back. What drops such a copy may
+// drop checkpoints too, and conntrack cannot catch up with a connection that is more than a window ahead.
+INLINE void confirm_leases(const struct context *context, struct flow *flow, struct flow *reverse, int renewed)
+{
+    __u64 soon = context->cpu->now + LEASE / 2;
+    reverse->tcp.due = flow->tcp.ack + get_shown_window(&flow->tcp) / 4;
+    if (reverse->renewing || (flow->renewing && !renewed))
+        flow->expires = 0;
+    if (flow->expires > soon)
+        flow->expires = soon;
+    if (reverse->expires > soon)
+        reverse->expires = soon;
+}
+
 // Does to a packet what the packet rules did to its flow. With `renewed`, conntrack sees a copy of it. Returns non-zero on
 // failure.
 INLINE long apply_flow(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
@@ -225,6 +239,8 @@ INLINE long apply_flow(struct __sk_buff *skb, const struct context *context, con
         if (RARELY(!sender->behind))
             sender->behind = receiver->behind = 1;
         if (RARELY(advance_side(skb, packet, sender, receiver) | renewed)) {
+            if (is_after(sender->ack, receiver->due))
+                confirm_leases(context, flow, match->reverse, renewed);
             if (renewed)
                 expose_side(sender, receiver);
             request_checkpoint(skb, context, packet, match->hash, SETTLE);

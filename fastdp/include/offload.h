@@ -69,7 +69,7 @@ struct tcp_side {
     __u32 end;                          // after the last byte sent
     __u32 ack, limit, max_window;       // what this side has acknowledged, and up to where it lets the other one send
     __u32 exposed;                      // the highest `end` that conntrack may have seen
-    __u32 shown, shown_before;          // the acknowledged position in the last two checkpoints
+    __u32 shown;                        // the acknowledged position in the last checkpoint
     __u32 shown_limit, due;             // the limit that conntrack knows for this side; the position of the next checkpoint
     __u32 reset;                        // the sequence number of its last RST
     __u16 window;
@@ -77,7 +77,7 @@ struct tcp_side {
     __u8 opening, reopened, finished;   // it owes the handshake's ACK; a new SYN has passed; it has sent a FIN
     __u8 unsettled;                     // conntrack waits for the acknowledgement of `exposed`
     __u8 cached, behind, was_cached;    // the same on both sides; `behind`: conntrack has missed segments
-    __u8 max_scale, spare[3];
+    __u8 max_scale, spare[7];
 };
 // `renewing` is set once the copy has been sent. Only the flows in `connections` have `reverse`, the hash of the other
 // direction, and `used`, the time of their last packet on the full path.

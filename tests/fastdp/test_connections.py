@@ -5,6 +5,7 @@ import socket
 import struct
 import termios
 import time
+from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 
 import pytest
@@ -175,6 +176,46 @@ def test_idle_connection_has_the_established_timeout_whichever_segment_conntrack
         for _ in range(segments):
             exchange(server, client)
         await_entry(lab, client.getsockname()[1], ESTABLISHED)
+
+
+@pytest.mark.parametrize("blocked", [1, 2], ids=["client", "server"])
+@pytest.mark.parametrize("load", ["exchanges", "bulk"])
+def test_entry_recovers_after_a_rule_before_conntrack_has_dropped_checkpoints(lab, load, blocked):
+    client, server = connect(lab)
+    port, node = client.getsockname()[1], lab.nodes[1]
+    transfer(client, server, 3_000_000)
+    node.set_rules(
+        f"chain raw {{ type filter hook prerouting priority -300; ip saddr {address_of(blocked)} counter drop; }}"
+    )
+    if load == "exchanges":
+        for _ in range(4):
+            node.set_leases(0.49)
+            exchange(client, server)
+            lab.hold_leases()
+        run(*inside(node.namespace, "nft", "flush chain inet test raw"))
+        node.set_leases(-1)
+    else:
+        with ThreadPoolExecutor(1) as thread, lab.count(1) as counts:
+            before = node.offload.read_counts()["misses"]
+            done = thread.submit(transfer, client, server, 40_000_000)
+            repeat_until(lambda: None, lambda: done.done() or node.offload.read_counts()["misses"] > before)
+            run(*inside(node.namespace, "nft", "flush chain inet test raw"))
+            done.result()
+        assert counts["misses"]
+    for _ in range(2 * MIN_BURST):
+        exchange(client, server)
+    await_entry(lab, port, ESTABLISHED)
+    client.close()
+    await_entry(lab, port, CLOSE)
+
+
+def test_connection_goes_on_after_a_time_in_which_it_was_not_followed(lab):
+    client, server = connect(lab)
+    for follow_tcp in (False, True):
+        lab.nodes[1].offload.configure_cache(tcp=True, udp=True, follow_tcp=follow_tcp)
+        with lab.count(1) as counts:
+            transfer(client, server, 10_000_000)
+        assert not counts["out-of-window"]
 
 
 def test_unacknowledged_data_shortens_the_timeout_once_the_lease_has_ended(lab):

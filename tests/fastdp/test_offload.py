@@ -252,7 +252,9 @@ def test_cached_packets_from_a_bridged_underlay_cross_the_veth_that_removes_thei
     client.send(b"crosses")
     assert server.recv(100) == b"crosses"
     node.attach_programs()
-    assert sum(frame[:6] == mac_of(2) and frame.endswith(b"message") for frame in read_until(capture, b"crosses")) == 0
+    crossed = sum(frame[:6] == mac_of(2) and frame.endswith(b"message") for frame in read_until(capture, b"crosses"))
+    # Before Linux 6.7, every packet crosses the veth.
+    assert crossed == (KERNEL < (6, 7))
 
 
 def test_udp_without_a_checksum_is_translated_without_one(lab):
