@@ -348,6 +348,9 @@ class Offload:
                 connection = KernelConnection.unpack(value)
                 if now - connection.used_at > (idle_timeout if connection.is_open else closing_timeout):
                     with self._map_lock:
+                        reverse = connections.get(connection.reverse)
+                        if reverse and KernelConnection.unpack(reverse).reverse == key:
+                            connections.delete(connection.reverse)
                         connections.delete(key)
 
     # --- bindings ---

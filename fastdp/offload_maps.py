@@ -26,8 +26,8 @@ _SETTINGS = struct.Struct("=4Q4H7?x")
 _LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
 _SIGHTING = struct.Struct("=I6s6sQ56x")
 _BINDING = struct.Struct("=6s2x8s2I")
-# Of `struct flow`: the key's family, the time of its last use, and the flags `opening`, `finished` and `behind`.
-_CONNECTION = struct.Struct("=57x?126xQ41x?x?2x?9x")
+# Of `struct flow`: `is_ipv6` of its key, `reverse`, `used`, and the flags `opening`, `finished` and `behind`.
+_CONNECTION = struct.Struct("=57x?118x8sQ41x?x?2x?9x")
 # The MAC addresses of a checkpoint's request: the flow's hash around REQUEST_MARK with HAND_BACK.
 _HAND_BACK = struct.Struct("=4sI4s")
 _HAND_BACK_KIND = 0x10001
@@ -170,14 +170,15 @@ class KernelConnection(NamedTuple):
     """One direction of a followed TCP connection."""
 
     is_ipv6: bool
+    reverse: bytes  # the key of the other direction
     used_at: float
     is_open: bool  # the handshake is complete, and this side has sent no FIN
     is_behind: bool  # conntrack has missed segments
 
     @classmethod
     def unpack(cls, value: bytes) -> "KernelConnection":
-        is_ipv6, used, opening, finished, behind = _CONNECTION.unpack(value)
-        return cls(is_ipv6, used / 1e9, not (opening or finished), behind)
+        is_ipv6, reverse, used, opening, finished, behind = _CONNECTION.unpack(value)
+        return cls(is_ipv6, reverse, used / 1e9, not (opening or finished), behind)
 
     def encode_hand_back(self, key: bytes) -> bytes:
         """Return the frame that requests a checkpoint of the kind HAND_BACK for the flow with this key."""

@@ -10,6 +10,7 @@ from ipaddress import ip_address
 
 import pytest
 
+from fastdp.offload_filters import detach_offload
 from lab.net import inside, run
 from tests.conntrack import CLOSE, CLOSE_WAIT, ESTABLISHED, read_states, read_timeouts
 from tests.fastdp.offload_lab import (
@@ -295,17 +296,24 @@ def test_reset_closes_the_entry_after_the_cache_has_let_go(lab, end):
     transfer(server, client, 100_000)
     await_entry(lab, port, ESTABLISHED)
     if end == "cache is removed":
+        # As on an encrypted link, the maps can be found only through the VXLAN device.
+        within(node.namespace, lambda: detach_offload(node.indexes["eth0"]))
         within(node.namespace, lambda: remove_flow_cache("weave"))
     else:
         within(node.namespace, lambda: node.offload.attach_plain_port(node.indexes["port1"]))
     lab.sockets.callback(node.attach_programs)
+    assert len(node.connections.list_keys()) == (0 if end == "cache is removed" else 2)
     client.close()
     await_entry(lab, port, CLOSE)
 
 
-def test_connections_without_an_end_are_forgotten_after_their_timeouts(lab):
+@pytest.mark.parametrize(("half_closed", "timeout"), [(False, 86400), (True, 120)])
+def test_connection_without_an_end_is_forgotten_after_its_timeout(lab, half_closed, timeout):
     node = lab.nodes[1]
-    connect(lab)
-    for idle, remaining in ((1000, 2), (100_000, 0)):
+    client, server = connect(lab)
+    if half_closed:
+        server.shutdown(socket.SHUT_WR)
+        assert client.recv(1) == b""
+    for idle, remaining in ((0, 2), (timeout + 1, 0)):
         node.offload.expire_connections(time.monotonic() + idle, 86400, 120)
         assert len(node.connections.list_keys()) == remaining
