@@ -265,7 +265,7 @@ class Bindings(Component):
                     self._announcements[address] = now + TIMING.announcement_interval, times - 1
             if macs := {address: own[address] for address in due if address in own and address not in self._duplicates}:
                 try:
-                    await asyncio.to_thread(_announce_sole_owners, self._bridge, macs)
+                    await asyncio.to_thread(_announce_sole_owners, self._bridge, macs, dict(self.ports))
                 except OSError as error:
                     self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
 
@@ -282,11 +282,18 @@ def _probe_ports(bridge: str, claims: Collection[_Claim]) -> set[_Claim]:
     return {claim for claim in claims if (claim.address, claim.mac) in answers}
 
 
-def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes]) -> None:
-    """Announce the addresses for which only these MAC addresses answer in the whole network. Raises OSError."""
+def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes], ports: dict[bytes, int]) -> None:
+    """Announce the addresses for which only these MAC addresses answer in the whole network. Raises OSError.
+
+    `ports` has the port of each address, or 0 for the bridge's own.
+    """
     answers = find_owners(bridge, [(bridge, address) for address in macs], TIMING.network_probe_timeout)
     owners = Counter(address for address, _ in answers)
     sole = [(address, mac) for address, mac in macs.items() if (address, mac) in answers and owners[address] == 1]
+    # A MAC address that has moved to another host has answered from there, and an announcement would pull it back.
+    claims = {_Claim(ports[address], address, mac) for address, mac in sole if ports.get(address)}
+    moved = {claim.address for claim in claims - _probe_ports(bridge, claims)} if claims else set()
+    sole = [(address, mac) for address, mac in sole if address not in moved]
     announce_bindings(bridge, [(mac, ip_interface(address), answers[address, mac]) for address, mac in sole])
 
 

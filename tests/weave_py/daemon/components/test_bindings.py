@@ -19,7 +19,9 @@ async def test_first_scan_announces_only_containers_that_are_younger_than_the_ro
     monkeypatch.setattr(bindings, "_scan_bridge", lambda addresses, filters: {3: older, 4: younger})
     monkeypatch.setattr(bindings, "_probe_ports", lambda bridge, claims: claims)
     monkeypatch.setattr(
-        bindings, "_announce_sole_owners", lambda bridge, macs: loop.call_soon_threadsafe(announced.put_nowait, macs)
+        bindings,
+        "_announce_sole_owners",
+        lambda bridge, macs, ports: loop.call_soon_threadsafe(announced.put_nowait, macs),
     )
     component = bindings.Bindings("weave", SimpleNamespace(ourself=1), logging.getLogger("test"))
     component._replica = SimpleNamespace(publish=lambda changes: None)
@@ -29,3 +31,13 @@ async def test_first_scan_announces_only_containers_that_are_younger_than_the_ro
         for task in tasks:
             task.cancel()
     assert macs == {younger.addresses[0]: younger.mac}
+
+
+def test_address_that_answers_only_from_another_host_is_not_announced(monkeypatch):
+    stayed, moved, exposed = (bytes((10, 32, 0, number)) for number in (1, 2, 3))
+    macs, announced = {address: b"\2\0" + address for address in (stayed, moved, exposed)}, []
+    monkeypatch.setattr(bindings, "find_owners", lambda *_: dict.fromkeys(macs.items(), False))
+    monkeypatch.setattr(bindings, "_probe_ports", lambda _, claims: {claim for claim in claims if claim.port == 3})
+    monkeypatch.setattr(bindings, "announce_bindings", lambda _, entries: announced.extend(entries))
+    bindings._announce_sole_owners("weave", macs, {stayed: 3, moved: 4, exposed: 0})
+    assert [mac for mac, *_ in announced] == [macs[stayed], macs[exposed]]
