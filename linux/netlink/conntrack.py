@@ -1,4 +1,4 @@
-"""Lists and deletes the entries of the kernel's connection tracking (conntrack).
+"""Lists, changes and deletes the entries of the kernel's connection tracking (conntrack).
 
 Source: linux/netfilter/nfnetlink_conntrack.h.
 """
@@ -13,10 +13,13 @@ from linux.netlink import codec
 from linux.netlink.session import Session
 
 _COUNT_SYSCTL = Path("/proc/sys/net/netfilter/nf_conntrack_count")
-_CT_GET, _CT_DELETE = 0x101, 0x102
+_CT_NEW, _CT_GET, _CT_DELETE = 0x100, 0x101, 0x102
 _CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID = 1, 2, 12
 _CTA_MARK, _CTA_MARK_MASK = 8, 21
 _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
+_CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_TCP_FLAGS = 4, 1, (4, 5)
+# IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED and IP_CT_TCP_FLAG_MAXACK_SET.
+_ACKNOWLEDGEMENT_FLAGS = 0x10 | 0x20
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 # The attributes that hold the source and the destination address, by family.
 _CTA_IP: dict[int, tuple[int, int]] = {socket.AF_INET: (1, 2), socket.AF_INET6: (3, 4)}
@@ -33,15 +36,11 @@ class FiveTuple(NamedTuple):
 
 
 class ConntrackEntry(NamedTuple):
-    """A tracked connection: the tuple of its first packet, that of replies, and the payload that selects it.
-
-    `ident` is the entry's ID, as the expression `ct id` loads it.
-    """
+    """A tracked connection: the tuple of its first packet, that of replies, and the payload that selects it."""
 
     original: FiveTuple
     reply: FiveTuple
     selector: bytes
-    ident: bytes
 
 
 class Conntrack(Session):
@@ -59,7 +58,7 @@ class Conntrack(Session):
                 selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, original)
                 selector += codec.attribute(_CTA_ID, attributes[_CTA_ID]) if _CTA_ID in attributes else b""
                 tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
-                yield ConntrackEntry(*tuples, selector, attributes.get(_CTA_ID, b""))
+                yield ConntrackEntry(*tuples, selector)
 
     def delete_entry(self, entry: ConntrackEntry) -> bool:
         """Delete an entry; return whether it still existed."""
@@ -68,6 +67,14 @@ class Conntrack(Session):
         except FileNotFoundError:
             return False
         return True
+
+    def forget_acknowledgements(self, entry: ConntrackEntry) -> None:
+        """Make a TCP entry accept any reset, until it sees an acknowledgement in its window."""
+        flags = (codec.attribute(kind, bytes((0, _ACKNOWLEDGEMENT_FLAGS))) for kind in _CTA_TCP_FLAGS)
+        with contextlib.suppress(FileNotFoundError):
+            self.execute(
+                _CT_NEW, entry.selector + codec.nested(_CTA_PROTOINFO, codec.nested(_CTA_PROTOINFO_TCP, *flags))
+            )
 
     def delete_marked(self, mark: int) -> None:
         """Delete all entries with exactly this connection mark. The kernel scans its whole table."""

@@ -27,9 +27,11 @@ from lab.traffic import lookup, ping, run_echo_session
 from lab.wan.probes import Pinger
 from mesh.base.names import format_peer_name
 from tests.clusters import Attached, Cluster, cluster, mesh_links
+from tests.conntrack import CLOSE, read_states
 from tests.e2e.cached_flows import cached_mesh, expect_each_datagram_once, repeat_in_background, transfer
 from tests.e2e.fast_links import all_direct, all_fast, fastdp
 from tests.e2e.test_direct_routing import await_exchanges, filter_switch
+from tests.e2e.test_flow_cache import reset
 from tests.releases import require_release
 from tests.rings import (
     assert_unique_addresses,
@@ -274,6 +276,10 @@ def test_upgrade_moves_directly_routed_flows_to_vxlan_and_rollback_keeps_them(gr
             mesh.await_cached(flow)
         assert all(fastdp(testbed, number)["DirectRouting"][0]["Sent"] for number in (1, 2))
 
+        idle = mesh.connect(client, server, SOCK_STREAM, nat=True)
+        mesh.await_cached(idle)
+        idle.echo(100)
+
         def exchange() -> None:
             transfer(stream.client, stream.server, 1)
             transfer(stream.server, stream.client, 1)
@@ -303,4 +309,10 @@ def test_upgrade_moves_directly_routed_flows_to_vxlan_and_rollback_keeps_them(gr
         change_release(None, may_lose=False)
         for flow in (stream, datagrams):
             mesh.await_cached(flow)
+        # The earlier release has left conntrack with outdated sequence numbers.
+        port = idle.client.getsockname()[1]
+        reset(idle.client)
+        wait_until(
+            "the reset closes the entry", lambda: read_states(testbed.underlay.host(1).namespace)[port] == CLOSE, 9
+        )
         change_release(earlier, may_lose=True)

@@ -7,15 +7,21 @@ Helpers. A conntrack helper, such as that of FTP or SIP, must see every packet. 
 one, a chain changes the tc priority of such connections' packets, which keeps the flow cache from learning them.
 """
 
+import socket
 from collections.abc import Collection
+from ipaddress import ip_address
 from pathlib import Path
 
+from linux.netlink.conntrack import Conntrack
+from linux.netlink.links import list_host_addresses
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook, Transaction
 
 TABLE = "weave_flow_cache"
 _CHECKPOINTS, _HELPERS = "checkpoints", "helpers"
+# The chain with which weave_py 0.2.0 cached TCP.
+_OLDER_CHAIN = "forward"
 # Just after conntrack, and after the usual filters, one of which may assign a helper.
 _AFTER_CONNTRACK, _AFTER_FILTERS = -199, 200
 _LEGACY_TABLES = tuple(Path("/proc/thread-self/net", name) for name in ("ip_tables_names", "ip6_tables_names"))
@@ -61,10 +67,22 @@ def _may_assign_helpers() -> bool:
 
 def remove_rules(keep: Collection[str] = ()) -> None:
     """Delete chains. The timeout policies of weave_py 0.2.0 stay, because the connections that it cached need them."""
+    chains = set(readback.list_chains(TABLE) if TABLE in readback.list_tables() else ()) - set(keep)
+    if _OLDER_CHAIN in chains:
+        _release_older_connections()
     with Transaction(TABLE) as change:
-        for chain in readback.list_chains(TABLE) if TABLE in readback.list_tables() else ():
-            if chain not in keep:
-                change.delete_chain(chain)
+        for chain in chains:
+            change.delete_chain(chain)
+
+
+def _release_older_connections() -> None:
+    """Let resets close the entries that 0.2.0 has left with outdated sequence numbers. Its chain saw to that so far."""
+    own = {ip_address(address).packed for address in list_host_addresses()}
+    with Conntrack() as conntrack:
+        for entry in list(conntrack.list_entries()):
+            is_forwarded = own.isdisjoint((entry.original.source, entry.reply.source))
+            if entry.original.protocol == socket.IPPROTO_TCP and is_forwarded:
+                conntrack.forget_acknowledgements(entry)
 
 
 def remove_table() -> bool:
