@@ -14,7 +14,7 @@ from pathlib import Path
 from fastdp.anti_spoofing import program_name
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
-from fastdp.maps import KEY, LinkCounters, ProgramConfig, slice_traffic, unpack_counts, unpack_learned
+from fastdp.maps import KEY, OFFLOAD_LAYOUT, LinkCounters, ProgramConfig, slice_traffic, unpack_counts, unpack_learned
 from fastdp.offload import OFFLOAD_MAPS, Offload
 from fastdp.offload_filters import FILTER_NAME
 from linux.bpf import tc
@@ -110,6 +110,9 @@ class AttachedPrograms:
             self.control_ifindex = socket.if_nametoindex(control_name)
             self.offload.protect_new_tap(self.sleeve_ifindex)
             config = ProgramConfig.unpack(self.maps["config"].get(KEY.pack(0)))
+            if config.offload_layout != OFFLOAD_LAYOUT:
+                # A router of another release has run meanwhile.
+                self.offload.forget_connections()
             # The short id of the previous router; None if there was none.
             self.previous_short_id = config.ourself if self.adopted and config.vxlan_ifindex else None
             self._attach_programs(index)

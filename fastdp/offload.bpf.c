@@ -98,7 +98,7 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
         enum miss miss = follow_miss(skb, &context, &packet, &match);
         if (miss == TRACE)
             trace_packet(skb, &context, &packet, NO_SHORT, 0);
-        return miss == DROP ? TC_ACT_SHOT : NEXT;
+        return pass_miss(skb, miss);
     }
     int renewed = claim_renewal(&context, &packet, flow);
     if (renewed)
@@ -120,7 +120,7 @@ SECTION("weave_plain_in") int packet_from_plain_port(struct __sk_buff *skb)
         !parse_packet(skb, 0, port == context.config->sleeve_ifindex ? 0 : port, &packet) || !is_followed(&context, &packet.key))
         return NEXT;
     find_match(&context, &packet, &match);
-    return follow_miss(skb, &context, &packet, &match) == DROP ? TC_ACT_SHOT : NEXT;
+    return pass_miss(skb, follow_miss(skb, &context, &packet, &match));
 }
 
 SECTION("weave_port_out") int packet_to_port(struct __sk_buff *skb)
@@ -158,22 +158,26 @@ INLINE int enter_bridge(struct __sk_buff *skb, const struct context *context, co
     return TC_ACT_OK;
 }
 
-// Handles the two kinds of frames that make up a checkpoint.
+// Handles the frames that make up a checkpoint.
 INLINE int pass_checkpoint(struct __sk_buff *skb, __u32 tag)
 {
     struct context context;
-    if (tag == CHECKPOINT_SEGMENT) {
-        skb->priority = FOR_CONNTRACK;
-        skb->tc_classid = RENEWAL;
-        return TC_ACT_OK;
-    }
     const __u8 *frame = FRAME(skb);
-    if (frame + ETHERNET <= FRAME_END(skb)) {
-        struct macs request = *(const struct macs *)frame;
+    if (frame + ETHERNET > FRAME_END(skb))
+        return TC_ACT_SHOT;
+    struct macs request = *(const struct macs *)frame, macs = join_macs(CHECKPOINT_MAC, CHECKPOINT_MAC);
+    if (tag == CHECKPOINT_REQUEST) {
         if (load_context(&context))
             send_checkpoint(skb, &context, &request);
+        return TC_ACT_SHOT;
     }
-    return TC_ACT_SHOT;
+    if (tag == LAST_SEGMENT) {
+        end_connection(&request);
+        write_macs(skb, &macs);
+    }
+    skb->priority = FOR_CONNTRACK;
+    skb->tc_classid = RENEWAL;
+    return TC_ACT_OK;
 }
 
 SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
@@ -189,7 +193,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     // Every packet from the network has a tunnel key, so no sender can forge the tags.
     int is_ours = read_tunnel_key(skb, &key, &remote) != 0;
     __u32 tag = READ_CONTEXT(skb, tc_index), kind = tag & ~SHORT_MASK;
-    if (is_ours && (tag == CHECKPOINT_REQUEST || tag == CHECKPOINT_SEGMENT))
+    if (is_ours && (tag == CHECKPOINT_REQUEST || tag == CHECKPOINT_SEGMENT || tag == LAST_SEGMENT))
         return pass_checkpoint(skb, tag);
     if (is_ours && kind != PACKET_FROM && kind != RENEWAL_FROM)
         return NEXT;
@@ -223,6 +227,8 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
     enum miss miss = follow_miss(skb, &context, &packet, &match);
     if (miss == DROP)
         return TC_ACT_SHOT;
+    if (miss == DEFER)
+        return redirect_to_bridge(skb, &context, &packet.macs, peer);
     if (miss == TRACE && (is_ours || route))
         trace_packet(skb, &context, &packet, peer, 0);
     return is_ours ? enter_bridge(skb, &context, &packet, peer, 0) : NEXT;

@@ -307,9 +307,7 @@ class Offload:
         def change(old: OffloadSettings) -> OffloadSettings:
             new = old._replace(cache_tcp=tcp, cache_udp=udp, follow_tcp=follow_tcp)
             if old.follow_tcp and not follow_tcp:
-                # Segments pass unseen from now on, which would later make them seem to be outside the window.
-                for key in self._maps["connections"].list_keys():
-                    self._maps["connections"].delete(key)
+                self.forget_connections()
             return old if new == old else _advance_generation(new)
 
         if tcp or udp or self._maps:
@@ -337,6 +335,12 @@ class Offload:
         )
 
     # --- connections ---
+
+    def forget_connections(self) -> None:
+        """Call it if segments pass unseen, since the later ones would seem to be outside the window."""
+        with self._map_lock, translate_errors():
+            for key in self._maps["connections"].list_keys() if self._maps else ():
+                self._maps["connections"].delete(key)
 
     def expire_connections(self, now: float, idle_timeout: float, closing_timeout: float) -> None:
         """Forget the connections that have been idle for so long, without an end that the programs saw. Blocks."""

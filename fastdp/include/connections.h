@@ -18,6 +18,9 @@
 // lease, caching resumes with the next burst. If the handshake was not seen, the window scales
 // are known only within bounds: the upper one judges segments, and the lower one spaces the checkpoints.
 //
+// Checkpoints and copies wait in the CPU's backlog. A connection is therefore kept until its last one has passed, and a SYN
+// that reuses its ports goes to the back of that queue meanwhile.
+//
 // The segment that causes a checkpoint passes before it, which needs the sysctl `tcp_be_liberal`. With that setting,
 // conntrack would also believe segments outside the window, so these programs drop those that it would have found invalid.
 // Source: RFC 9293, RFC 5961, RFC 7323, net/netfilter/nf_conntrack_proto_tcp.c.
@@ -32,9 +35,11 @@
 #define MAX_FLIGHT (1 << 26)
 // A connection with shorter bursts would spend more on checkpoints than it saves.
 #define MIN_BURST 16
-// After so many segments in a row outside the window, it is our view that is wrong. They pass, and the connection is
-// learned anew unless conntrack depends on it.
+// After so many segments in a row outside the window, or a retransmission of one, it is our view that is wrong. They pass,
+// and the connection is learned anew unless conntrack depends on it.
 #define MAX_STRAYS 8
+// After so many turns in the backlog a SYN is dropped, and its retransmission passes.
+#define MAX_DEFERRALS 32
 // The bridge drops a frame whose source has the group bit, should a request ever get there.
 #define REQUEST_MARK (GROUP << 16)
 // The source and destination of a checkpoint's frames, which the bridge therefore never forwards.
@@ -42,6 +47,8 @@
 
 enum tcp_option { END_OF_OPTIONS, NO_OPERATION, WINDOW_SCALE = 3 };
 enum checkpoint { SETTLE, HAND_BACK, RESET };
+// What to do with a packet that is not cached. There is nothing to learn from a connection's last segments.
+enum miss { TRACE, PASS, DROP, DEFER };
 
 struct tcp_header { __u32 ports, sequence, ack; __u8 offset, flags; __u16 window, checksum, urgent; };
 
@@ -180,16 +187,49 @@ INLINE int advance_side(struct __sk_buff *skb, const struct packet *packet, stru
     return RARELY(is_after(ack, receiver->due) || (receiver->unsettled && !is_after(receiver->exposed, ack)));
 }
 
-// Queues a checkpoint behind this packet. The request is a copy of it, with the flow's hash in place of the MAC addresses.
-INLINE void request_checkpoint(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u64 hash,
-                               enum checkpoint kind)
+// Returns the MAC addresses that carry a flow's hash to the VXLAN device.
+INLINE struct macs encode_request(__u64 hash, enum checkpoint kind)
 {
-    struct macs request = { { hash, REQUEST_MARK | kind, hash >> 32 } };
-    write_macs(skb, &request);
-    skb->tc_index = CHECKPOINT_REQUEST;
+    return (struct macs){ { hash, REQUEST_MARK | kind, hash >> 32 } };
+}
+
+INLINE __u64 decode_hash(const struct macs *request)
+{
+    return request->word[0] | (__u64)request->word[2] << 32;
+}
+
+// Queues a copy of the packet for the VXLAN device, with other MAC addresses and a tag.
+INLINE void queue_copy(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct macs macs,
+                       __u32 tag)
+{
+    write_macs(skb, &macs);
+    skb->tc_index = tag;
     clone_redirect(skb, context->config->vxlan_ifindex, BPF_F_INGRESS);
     skb->tc_index = 0;
     write_macs(skb, &packet->macs);
+}
+
+INLINE void request_checkpoint(struct __sk_buff *skb, const struct context *context, const struct packet *packet, __u64 hash,
+                               enum checkpoint kind)
+{
+    queue_copy(skb, context, packet, encode_request(hash, kind), CHECKPOINT_REQUEST);
+}
+
+// Queues a copy of the ACK that ends a connection.
+INLINE void queue_last_ack(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct flow *flow,
+                           struct flow *reverse, __u64 hash)
+{
+    flow->tcp.ending = reverse->tcp.ending = 1;
+    queue_copy(skb, context, packet, encode_request(hash, RESET), LAST_SEGMENT);
+}
+
+// Forgets the connection whose last segment is about to pass conntrack.
+INLINE void end_connection(const struct macs *request)
+{
+    __u64 hash = decode_hash(request);
+    const struct flow *flow = map_lookup(&connections, &hash);
+    if (flow && flow->tcp.ending)
+        delete_connection(flow, hash);
 }
 
 // Notes that conntrack has seen everything that a side has sent.
@@ -219,33 +259,31 @@ INLINE int closes_quietly(const struct __sk_buff *skb, const struct packet *pack
     __u8 flags = packet->tcp_flags & (SYN | FIN | RST | ACK);
     return (flags == (FIN | ACK) || (flags == ACK && sender->finished && receiver->finished)) &&
            NET32(packet->sequence) == sender->end && !get_payload_size(skb, packet) && !sender->unsettled &&
-           !receiver->unsettled && !sender->reopened;
+           !receiver->unsettled && !sender->reopened && !sender->ending;
 }
 
-// Records such a segment of a connection that has leases, and shows conntrack a copy of it. Overwrites the MAC addresses.
+// Records such a segment of a connection that has leases, and shows conntrack a copy of it.
 INLINE void close_side(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct flow *flow,
                        struct flow *reverse, __u64 hash)
 {
-    struct macs macs = join_macs(CHECKPOINT_MAC, CHECKPOINT_MAC);
-    write_macs(skb, &macs);
-    skb->tc_index = CHECKPOINT_SEGMENT;
-    clone_redirect(skb, context->config->vxlan_ifindex, BPF_F_INGRESS);
-    skb->tc_index = 0;
     advance_side(skb, packet, &flow->tcp, &reverse->tcp);
     flow->tcp.cached = reverse->tcp.cached = 0;
     flow->tcp.finished = 1;
-    // The entries stay readable until the program ends.
-    if (!(packet->tcp_flags & FIN))
-        delete_connection(flow, hash);
+    if (packet->tcp_flags & FIN)
+        queue_copy(skb, context, packet, join_macs(CHECKPOINT_MAC, CHECKPOINT_MAC), CHECKPOINT_SEGMENT);
+    else
+        queue_last_ack(skb, context, packet, flow, reverse, hash);
 }
 
 // Returns whether a segment outside the window must be dropped. Conntrack ignores old data in any case, and accepts any RST
 // of a closing connection.
 INLINE int refuse_stray(const struct packet *packet, struct tcp_side *sender, const struct tcp_side *receiver)
 {
+    if (sender->strays && sender->stray == packet->sequence)
+        sender->strays = MAX_STRAYS;
     if (sender->strays >= MAX_STRAYS)
         return 0;
-    sender->strays++;
+    sender->strays++, sender->stray = packet->sequence;
     if (sender->reopened)
         return 0;
     if (packet->tcp_flags & RST)
@@ -253,51 +291,70 @@ INLINE int refuse_stray(const struct packet *packet, struct tcp_side *sender, co
     return packet->tcp_flags & FIN || is_ahead(packet, sender, receiver);
 }
 
-// Follows a segment that takes the full path. `leased`: both directions have a lease. Returns whether it must be dropped.
-INLINE int follow_segment(struct __sk_buff *skb, const struct context *context, const struct packet *packet, struct flow *flow,
-                          struct flow *reverse, __u64 hash, int leased)
+// Follows a SYN with the ports of a known connection.
+INLINE enum miss follow_syn(struct flow *flow, struct flow *reverse, __u64 hash)
+{
+    if (!flow->tcp.ending)
+        flow->tcp.reopened = reverse->tcp.reopened = 1;
+    else if (flow->tcp.deferrals <= MAX_DEFERRALS)
+        return flow->tcp.deferrals++ < MAX_DEFERRALS ? DEFER : DROP;
+    else
+        delete_connection(flow, hash);
+    return TRACE;
+}
+
+// Records a RST that is in the window, and returns the checkpoint that it needs.
+INLINE enum checkpoint record_reset(const struct packet *packet, struct tcp_side *sender, struct tcp_side *receiver)
+{
+    sender->reset = NET32(packet->sequence);
+    sender->reopened = receiver->reopened = 0;
+    // Conntrack takes its sequence number for data that has been sent.
+    sender->exposed = take_later(sender->reset, sender->end), sender->unsettled = 1;
+    // The receiver answers any other RST with an ACK, and keeps the connection (RFC 5961, section 3.2).
+    if (sender->reset != receiver->ack && sender->reset != sender->end && !sender->finished && !receiver->finished)
+        return HAND_BACK;
+    sender->ending = receiver->ending = 1;
+    return RESET;
+}
+
+// Follows a segment that takes the full path. `leased`: both directions have a lease.
+INLINE enum miss follow_segment(struct __sk_buff *skb, const struct context *context, const struct packet *packet,
+                                struct flow *flow, struct flow *reverse, __u64 hash, int leased)
 {
     struct tcp_side *sender = &flow->tcp, *receiver = &reverse->tcp;
     __u8 flags = packet->tcp_flags;
-    if (flags & SYN) {
-        sender->reopened = receiver->reopened = 1;
-        return 0;
-    }
+    if (flags & SYN)
+        return follow_syn(flow, reverse, hash);
+    if (sender->ending || !(flags & (ACK | RST)))
+        return PASS;
     if (!is_in_window(packet, sender, receiver)) {
         if (sender->strays < MAX_STRAYS || (sender->behind && !sender->reopened))
-            return refuse_stray(packet, sender, receiver);
+            return refuse_stray(packet, sender, receiver) ? DROP : PASS;
         delete_connection(flow, hash);
-        return 0;
+        return PASS;
     }
-    if (!(flags & (ACK | RST)))
-        return 0;
     flow->used = reverse->used = context->cpu->now;
     if (sender->cached)
         sender->cached = receiver->cached = sender->burst = receiver->burst = 0;
-    enum checkpoint kind = HAND_BACK;
+    if (flags & RST && !sender->was_cached) {
+        delete_connection(flow, hash);
+        return PASS;
+    }
+    enum checkpoint kind;
     if (flags & RST) {
-        // The receiver answers any other RST with an ACK, and keeps the connection (RFC 5961, section 3.2).
-        sender->reset = NET32(packet->sequence);
-        if (sender->reset == receiver->ack || sender->reset == sender->end)
-            kind = RESET;
-        // Conntrack takes its sequence number for data that has been sent.
-        sender->exposed = take_later(sender->reset, sender->end), sender->unsettled = 1;
-        sender->reopened = receiver->reopened = 0;
-        if (sender->finished || receiver->finished || !sender->was_cached) {
-            delete_connection(flow, hash);
-            return 0;
-        }
+        kind = record_reset(packet, sender, receiver);
     } else {
         int is_quiet = closes_quietly(skb, packet, sender, receiver);
         int is_due = advance_side(skb, packet, sender, receiver) && sender->was_cached;
         sender->finished |= flags & FIN;
         if (sender->finished && receiver->finished) {
+            // The copy of a FIN may still be queued, and needs an ACK behind it.
             if (!(flags & FIN))
-                delete_connection(flow, hash);
-            return 0;
+                queue_last_ack(skb, context, packet, flow, reverse, hash);
+            return PASS;
         }
         if (is_quiet)
-            return 0;
+            return PASS;
         sender->burst = leased ? sender->burst + 1 : 0;
         if ((sender->opening || sender->burst >= MIN_BURST) && is_ordinary(packet) && !sender->finished && !receiver->finished) {
             start_caching(sender, receiver);
@@ -305,12 +362,12 @@ INLINE int follow_segment(struct __sk_buff *skb, const struct context *context, 
         }
         sender->opening = 0;
         if (!sender->behind && !is_due)
-            return 0;
+            return TRACE;
         kind = sender->behind ? HAND_BACK : SETTLE;
     }
     sender->behind = receiver->behind = 0;
     request_checkpoint(skb, context, packet, hash, kind);
-    return 0;
+    return TRACE;
 }
 
 // --- checkpoints ---
@@ -372,22 +429,13 @@ INLINE int settle_connection(struct __sk_buff *skb, struct flow *flow, struct fl
     return is_short;
 }
 
-// Sends the checkpoint that this frame requests.
-INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context, const struct macs *request)
+// Moves conntrack to what both sides have sent, or with the kind SETTLE, acknowledged.
+INLINE void update_conntrack(struct __sk_buff *skb, struct flow *flow, struct flow *reverse, enum checkpoint kind)
 {
-    __u64 hash = request->word[0] | (__u64)request->word[2] << 32;
-    enum checkpoint kind = request->word[1] & ~REQUEST_MARK;
-    struct flow *flow = map_lookup(&connections, &hash), *reverse = flow ? find_reverse(flow, hash) : 0;
-    if (!reverse)
-        return;
     struct tcp_side *near = &flow->tcp, *far = &reverse->tcp;
-    // A SYN or the second FIN may have overtaken the request, and conntrack would take an ACK for its answer.
-    if (near->reopened || (near->finished && far->finished))
-        return;
     struct macs macs = join_macs(CHECKPOINT_MAC, CHECKPOINT_MAC);
     write_macs(skb, &macs);
     skb->tc_index = CHECKPOINT_SEGMENT;
-    context->cpu->counts[CHECKPOINTS]++;
     for (int round = 0; round < 2; round++)
         if (!settle_connection(skb, flow, reverse))
             break;
@@ -397,8 +445,23 @@ INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context
     expose_side(far, near);
     show_segment(skb, &reverse->key, ACK, far->end, near->shown, far->window);
     show_segment(skb, &flow->key, ACK, near->end, far->shown, near->window);
+}
+
+// Sends the checkpoint that this frame requests.
+INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context, const struct macs *request)
+{
+    __u64 hash = decode_hash(request);
+    enum checkpoint kind = request->word[1] & ~REQUEST_MARK;
+    struct flow *flow = map_lookup(&connections, &hash), *reverse = flow ? find_reverse(flow, hash) : 0;
+    if (!reverse || (kind == RESET) != flow->tcp.ending)
+        return;
+    context->cpu->counts[CHECKPOINTS]++;
+    // A SYN or the second FIN may have overtaken the request, and conntrack would take an ACK for its answer.
+    if (!flow->tcp.reopened && !(flow->tcp.finished && reverse->tcp.finished))
+        update_conntrack(skb, flow, reverse, kind);
     if (kind != RESET)
         return;
-    show_segment(skb, &flow->key, RST, near->reset, 0, 0);
-    delete_connection(flow, hash);
+    write_macs(skb, request);
+    skb->tc_index = LAST_SEGMENT;
+    show_segment(skb, &flow->key, RST, flow->tcp.reset, 0, 0);
 }

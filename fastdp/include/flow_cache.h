@@ -12,9 +12,6 @@
 
 #define LEASE SECOND
 
-// What to do with a packet that is not cached. There is nothing to learn from a connection's last segments.
-enum miss { TRACE, PASS, DROP };
-
 // A packet's flow, whatever its lease, or 0. `reverse` is the other direction if the flow is in `connections`.
 struct match { struct flow *flow, *reverse; __u64 hash; };
 
@@ -87,12 +84,16 @@ INLINE enum miss follow_miss(struct __sk_buff *skb, const struct context *contex
 {
     if (!match->flow || !match->reverse)
         return TRACE;
-    int closes = is_closing(packet, match);
     int leased = has_lease(context, match->flow) && has_lease(context, match->reverse);
-    if (!follow_segment(skb, context, packet, match->flow, match->reverse, match->hash, leased))
-        return closes ? PASS : TRACE;
-    context->cpu->counts[OUT_OF_WINDOW]++;
-    return DROP;
+    enum miss miss = follow_segment(skb, context, packet, match->flow, match->reverse, match->hash, leased);
+    context->cpu->counts[OUT_OF_WINDOW] += miss == DROP;
+    return miss;
+}
+
+// Returns the verdict for such a packet at the ingress of a bridge port.
+INLINE int pass_miss(struct __sk_buff *skb, enum miss miss)
+{
+    return miss == DROP ? TC_ACT_SHOT : miss == DEFER ? (int)redirect(READ_CONTEXT(skb, ifindex), BPF_F_INGRESS) : NEXT;
 }
 
 // Records a packet that takes the full path.

@@ -14,6 +14,7 @@
 #define SENT_BY_US 0x7eaa               // on the way to the underlay: these programs have written the outer headers
 #define CHECKPOINT_REQUEST 0x7eab       // on the way to the VXLAN device; see connections.h
 #define CHECKPOINT_SEGMENT 0x7eac
+#define LAST_SEGMENT 0x7ead
 // The tags in `priority`, which a veth clears, so no container can set them. The lowest bits would select a qdisc's band.
 #define TRACED 0x7e400000
 #define TRACED_COPY 0x00100000          // repeats RENEWAL, which a foreign tc filter would overwrite
@@ -77,7 +78,10 @@ struct tcp_side {
     __u8 opening, reopened, finished;   // it owes the handshake's ACK; a new SYN has passed; it has sent a FIN
     __u8 unsettled;                     // conntrack waits for the acknowledgement of `exposed`
     __u8 cached, behind, was_cached;    // the same on both sides; `behind`: conntrack has missed segments
-    __u8 max_scale, spare[7];
+    __u8 max_scale;
+    __u8 ending;                        // the same on both sides: the segment that closes conntrack's entry is queued
+    __u8 deferrals, spare;              // how often a new SYN has waited for that
+    __u32 stray;                        // the sequence number of the last segment outside the window
 };
 // `renewing` is set once the copy has been sent. Only the flows in `connections` have `reverse`, the hash of the other
 // direction, and `used`, the time of their last packet on the full path.

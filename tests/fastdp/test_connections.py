@@ -129,7 +129,7 @@ def test_reset_closes_the_entry_at_once(lab, size, closer, adopted, version):
     with pytest.raises(ConnectionResetError):
         second.recv(1)
     await_entry(lab, port, CLOSE)
-    assert not any(node.connections.list_keys() for node in lab.nodes.values())
+    repeat_until(lambda: None, lambda: not any(node.connections.list_keys() for node in lab.nodes.values()))
 
 
 def test_port_that_is_reused_after_a_reset_reaches_the_services_new_endpoint(lab):
@@ -145,6 +145,66 @@ def test_port_that_is_reused_after_a_reset_reaches_the_services_new_endpoint(lab
     again.bind(source)
     again.connect((SERVICES[4], 80))
     lab.sockets.enter_context(listener.accept()[0])
+
+
+@pytest.mark.parametrize("closing", ["RST", "FIN and RST", "last ACK"])
+def test_syn_that_is_queued_right_behind_the_last_segment_gets_a_new_entry(lab, closing):
+    client, server = connect(lab)
+    source, service, inner = client.getsockname(), client.getpeername(), lab.containers[1]
+    await_entry(lab, source[1], ESTABLISHED)
+    if closing == "last ACK":
+        # The container's own ACK is lost, and the test sends it below.
+        run(
+            *inside(
+                inner,
+                "nft",
+                "table ip mute { chain c { type filter hook output priority 0; tcp flags == ack drop; }; }",
+            )
+        )
+        lab.sockets.callback(run, *inside(inner, "nft", "delete table ip mute"))
+        for first, second in ((client, server), (server, client)):
+            first.shutdown(socket.SHUT_WR)
+            if first is client:
+                sequence, ack = read_sequence_numbers(client)
+            assert second.recv(1) == b""
+        segments = [(ACK, sequence, ack + 1)]
+    else:
+        sequence, ack = read_sequence_numbers(client)
+        segments = [(RST, sequence, 0)] if closing == "RST" else [(FIN | ACK, sequence, ack), (RST, sequence + 1, 0)]
+    run(*inside(lab.nodes[1].namespace, "nft", "flush chain inet test services"))
+    lab.nodes[1].set_rules(f"chain services {{ ip daddr {SERVICES[4]} dnat to {address_of(3)}; }}")
+    # A shaper holds the segments behind a large frame, and releases them together.
+    shaper = "tc", "-n", inner, "qdisc", "add", "dev", "eth0", "root"
+    run(*shaper, "tbf", "rate", "100kbit", "burst", "1500", "peakrate", "1gbit", "mtu", "1500", "limit", "9000")
+    lab.sockets.callback(run, *shaper[:4], "del", *shaper[5:])
+    raw, capture = lab.capture(inner), lab.capture(lab.containers[3])
+    for _ in range(2):
+        raw.send(mac_of(3) + mac_of(1) + b"\x88\xb5" + bytes(1300))
+    for flags, number, ack_number in (*segments, (SYN, sequence + 100_000, 0)):
+        raw.send(lab.nodes[1].bridge_mac + mac_of(1) + build_segment(source, service, flags, number, ack_number))
+    while capture.recv(2000)[34:36] != source[1].to_bytes(2, "big"):
+        pass
+
+
+def test_retransmission_passes_after_segments_have_gone_unseen(lab):
+    client, server = connect(lab)
+    node = lab.nodes[1]
+    node.write_config(offload_layout=0)
+    transfer(client, server, 30_000_000)
+    node.write_config()
+    with lab.count(1) as counts:
+        transfer(client, server, 1)
+    assert counts["out-of-window"] == 1
+
+
+def test_router_forgets_the_connections_after_one_of_another_release(lab):
+    connect(lab)
+    node = lab.nodes[1]
+    node.write_config(offload_layout=0)
+    node.stop()
+    node.start()
+    node.attach_programs()
+    assert not node.connections.list_keys()
 
 
 @pytest.mark.parametrize("closer", ["client", "server"])
