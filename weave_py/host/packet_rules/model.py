@@ -13,8 +13,8 @@ from enum import Enum, auto
 from itertools import product
 from typing import NamedTuple
 
-# Conntrack's states, as both nftables and xtables encode them.
-ESTABLISHED, NEW = 2, 8
+# Conntrack's states, as nftables encodes them.
+ESTABLISHED, NEW, UNTRACKED = 2, 8, 64
 # The flags of a cached TCP segment: ACK, with any of FIN, PSH, URG, ECE and CWR.
 _CACHED_FLAGS = tuple(sum(flags, 0x10) for flags in product((0, 0x01), (0, 0x08), (0, 0x20), (0, 0x40), (0, 0x80)))
 
@@ -55,6 +55,7 @@ class Rule:
     jump: str = ""
     alters: bool = False
     counts: bool = False
+    may_untrack: bool = False
 
     def require(self, attribute: str, test: Callable[..., bool]) -> None:
         """Add a condition on a field of `Traffic`."""

@@ -111,6 +111,7 @@ class _RuleParser:
             rule.verdict = Verdict.DROP
         elif kind in _FLOW_ACTIONS:
             rule.alters = True
+            rule.may_untrack |= kind == "notrack"
         else:
             rule.alters |= kind in _PER_PACKET_ACTIONS
             rule.counts |= kind == "quota"

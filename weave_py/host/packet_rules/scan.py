@@ -16,7 +16,16 @@ from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall.forward_chain import WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
 from weave_py.host.packet_rules import nftables, xtables
-from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Findings, Rule, Traffic, Verdict, examine_chains
+from weave_py.host.packet_rules.model import (
+    ESTABLISHED,
+    NEW,
+    UNTRACKED,
+    Findings,
+    Rule,
+    Traffic,
+    Verdict,
+    examine_chains,
+)
 
 # The rules of these tables are written for the flow cache.
 OWN_TABLES = frozenset((
@@ -58,12 +67,29 @@ def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
     found = dict.fromkeys(_PROTOCOLS.values(), Findings())
     with as_host_error(_UNREADABLE, NftError, *_PARSER_ERRORS), NftSession() as session:
         bridge = get_link(cached.bridge)
-        for table in (*_list_nft_tables(session), *_list_legacy_tables()):
+        tables = (*_list_nft_tables(session), *_list_legacy_tables())
+        may_untrack = any(map(_may_untrack, tables))
+        for table in tables:
             for hook, chains in table.entries.items():
                 for traffic, protocols in _list_traffic(cached, bridge.index if bridge else None, table.family, hook):
-                    findings = examine_chains(chains, table.read_chain, traffic)
-                    found |= {protocol: found[protocol].merge(findings) for protocol in protocols}
+                    for state in (traffic.state, UNTRACKED) if may_untrack else (traffic.state,):
+                        findings = examine_chains(chains, table.read_chain, traffic._replace(state=state))
+                        found |= {protocol: found[protocol].merge(findings) for protocol in protocols}
     return {protocol: Findings(*map(_escape_names, findings)) for protocol, findings in found.items()}
+
+
+def _may_untrack(table: _Table) -> bool:
+    """Return whether a table has a rule that may exempt packets from conntrack."""
+    unread = [chain for hook in (Hook.PREROUTING, Hook.OUTPUT) for chain in table.entries.get(hook, ())]
+    seen = set(unread)
+    while unread:
+        for rule in table.read_chain(unread.pop()):
+            if rule.may_untrack:
+                return True
+            if rule.jump and rule.jump not in seen:
+                seen.add(rule.jump)
+                unread.append(rule.jump)
+    return False
 
 
 def _escape_names(names: frozenset[str]) -> frozenset[str]:

@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Verdict
+from weave_py.host.packet_rules.model import ESTABLISHED, NEW, UNTRACKED, Rule, Verdict
 
 # These matches test nothing that differs between the cached packets of a flow.
 _FLOW_MATCHES = frozenset((
@@ -28,6 +28,7 @@ _FLOW_TARGETS = frozenset((
 _CONNTRACK, _CONNTRACK_STATE, _CONNTRACK_ALIAS = struct.Struct("=146xHHH"), 1, 1 << 13
 # Some flows have these states, SNAT and DNAT.
 _NAT_STATES = 0xC0
+_UNTRACKED_STATE = 0x100
 # struct xt_tcp: the ports, the option, the flags' mask and value, and what is inverted. xt_udp has only the ports.
 _TCP, _UDP = struct.Struct("=4H4B"), struct.Struct("=4HB")
 _INVERTS_PORT, _INVERTS_FLAGS = 2, 4
@@ -35,7 +36,7 @@ _INVERTS_PORT, _INVERTS_FLAGS = 2, 4
 _MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
 _ALL_PORTS = (0, 0xFFFF)
 _FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
-_STATES = {"ESTABLISHED": ESTABLISHED, "NEW": NEW}
+_STATES = {"ESTABLISHED": ESTABLISHED, "NEW": NEW, "UNTRACKED": UNTRACKED}
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 # A quoted string can contain line breaks.
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"(?=\s)|\S+|\n', re.DOTALL)
@@ -47,7 +48,7 @@ def add_target(rule: Rule, name: str) -> None:
     elif name in _VERDICTS:
         rule.verdict = _VERDICTS[name]
     else:
-        rule.alters = True
+        rule.alters, rule.may_untrack = True, name in ("CT", "NOTRACK")
         if name not in _FLOW_TARGETS:
             rule.per_packet = name
 
@@ -81,6 +82,7 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
     if name == "conntrack" and len(options) >= _CONNTRACK.size:
         tested, inverted, states = _CONNTRACK.unpack_from(options)
         if tested & ~_CONNTRACK_ALIAS == _CONNTRACK_STATE and not states & _NAT_STATES:
+            states |= UNTRACKED if states & _UNTRACKED_STATE else 0
             return _require_states(rule, states, bool(inverted & _CONNTRACK_STATE))
     elif name in _PROTOCOLS and len(options) >= (layout := _TCP if name == "tcp" else _UDP).size:
         first_source, last_source, first, last, *tcp, inverted = layout.unpack_from(options)

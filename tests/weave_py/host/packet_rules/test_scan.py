@@ -205,6 +205,20 @@ def test_rule_of_iptables(host: str, program: str, lines: str, expected: str) ->
     assert summarize(host) == expected
 
 
+def test_limit_for_untracked_packets_is_found_once_nftables_may_untrack_some(host: str) -> None:
+    load_chain(host, "inet", "forward", f"ct state untracked {LIMIT}")
+    assert summarize(host) == NOTHING
+    load(host, "table ip early { chain c { type filter hook prerouting priority raw; udp dport 53 notrack; }; }")
+    assert summarize(host) == BOTH
+
+
+def test_limit_for_untracked_packets_is_found_once_iptables_may_untrack_some(host: str, program: str) -> None:
+    restore(host, program, f"*filter\n-A FORWARD -m conntrack --ctstate UNTRACKED {XT_LIMIT}\nCOMMIT\n")
+    assert summarize(host) == NOTHING
+    iptables(host, program, "-t", "raw", "-A", "PREROUTING", "-j", "CT", "--notrack")
+    assert summarize(host) == BOTH
+
+
 @pytest.mark.parametrize("name", rulesets.IPTABLES)
 def test_common_iptables_ruleset_has_no_finding_and_hides_none(host: str, program: str, name: str) -> None:
     restore(host, program, rulesets.IPTABLES[name])
