@@ -22,6 +22,14 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
             f"the flow cache cannot run, which costs CPU time: {cache['Problem']}",
             "fix this and restart the router; or start it with --flow-cache off",
         )
+    if is_required and cache.get("Suspended"):
+        yield warning(f"the flow cache is suspended, which costs CPU time: {cache['Suspended']}", "end that capture")
+    if count := cache.get("Counts", {}).get("table-full"):
+        yield warning(
+            f"the flow cache's table was full {count} times, which costs CPU time for new TCP connections",
+            "keep the host below 65,536 open connections between containers",
+            key="the flow cache's table was full",
+        )
     frames = sum(fastdp["Counts"].get(name, 0) for name in _FRAME_COUNTERS) if fastdp else 0
     if cache.get("TCPProblem") and (is_required or frames >= _MIN_FRAMES):
         yield warning(f"TCP is not cached, which costs CPU time: {cache['TCPProblem']}", cache["TCPRemedy"])
@@ -33,7 +41,7 @@ def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
     if cache is None or not cache["Protocols"]:
         return
     if cache["Mode"] == "on":
-        remedy = "start the router with --flow-cache auto, or give the rule's traffic a packet mark"
+        remedy = "start the router with --flow-cache auto, which caches nothing that reaches the rule"
         if problem := cache.get("RulesProblem"):
             yield warning(f"the flow cache may bypass rules that judge single packets: {problem}", remedy)
         for rule in cache.get("JudgingRules", ()):
@@ -41,5 +49,5 @@ def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
     for rule in cache.get("CountingRules", ()):
         yield warning(
             f"the flow cache bypasses {rule}, which therefore counts or logs too few packets",
-            "give the rule's traffic a packet mark, or start the router with --flow-cache off",
+            "if it must see every packet, start the router with --flow-cache off",
         )

@@ -25,6 +25,14 @@ REFUSAL = "the flow cache cannot run, which costs CPU time: refused"
         ("auto", {"Problem": "refused"}, 0, []),
         ("on", {"Problem": "--no-fastdp"}, None, []),
         ("off", {}, 10**9, []),
+        ("on", {"Suspended": "a capture"}, 0, ["the flow cache is suspended, which costs CPU time: a capture"]),
+        ("auto", {"Suspended": "a rule"}, 0, []),
+        (
+            "on",
+            {"Counts": {"table-full": 3}},
+            0,
+            ["the flow cache's table was full 3 times, which costs CPU time for new TCP connections"],
+        ),
     ],
 )
 def test_uncached_flows_are_findings(mode: str, cache: dict[str, Any], frames: int | None, expected: list[str]) -> None:
