@@ -211,6 +211,8 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
                 return NEXT;
             route = 0;
         }
+        if (route)
+            record_admission(&context, peer);
         record_received(&packet, map_lookup(&links, &peer), 0);
     }
     find_match(&context, &packet, &match);
@@ -298,11 +300,16 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
     if (outer && NET32(outer->vni) >> 20 == context.config->ourself && (sender.route = find_route(peer)) &&
         (sender.link = find_link(peer, sender.route)) && is_from_link(outer, sender.link)) {
         if (marks_flood(outer->ttl) || !parse_packet(skb, VXLAN_OVERHEAD, 0, &packet) || !is_plain(skb, outer, &packet) ||
-            !can_decapsulate(skb, &context, &packet) || packet.tcp_flags & SYN)
+            !can_decapsulate(skb, &context, &packet))
             return NEXT;
         find_match(&context, &packet, &match);
-        if (!match.flow || !is_hit_from(skb, &context, &packet, &match, peer))
-            return NEXT;
+        if (!match.flow || !is_hit_from(skb, &context, &packet, &match, peer)) {
+            if (!is_admitted_handshake(skb, &context, &packet, &match, peer) || decapsulate(skb, &context, &packet))
+                return NEXT;
+            record_received(&packet, sender.link, 0);
+            count_frame_in(skb, sender.route);
+            return redirect_to_bridge(skb, &context, &packet.macs, peer);
+        }
         if ((renewed = claim_renewal(&context, &packet, match.flow)))
             send_outer_renewal(skb, &packet);
         if (decapsulate(skb, &context, &packet))

@@ -24,7 +24,7 @@ OFFLOAD_COUNTS = (
 
 _SETTINGS = struct.Struct("=4Q4H7?x")
 _LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
-_SIGHTING = struct.Struct("=I6s6sQ56x")
+_SIGHTING = struct.Struct("=I6s6sQ64x")
 _BINDING = struct.Struct("=6s2x8s2I")
 # Of `struct flow`: `is_ipv6` of its key, `reverse`, `used`, and the flags `opening`, `finished` and `behind`.
 _CONNECTION = struct.Struct("=57x?118x8sQ41x?x?2x?9x")

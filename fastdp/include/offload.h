@@ -50,8 +50,8 @@ struct link {
 // How the host has sent a VXLAN packet to the address `remote`. `source_port` is 0 if that was another flow's packet.
 struct tunnel { __u64 expires; struct exit exit; __u32 remote; __u16 source_port, spare; };
 // What the programs have seen of a link: how its last heartbeat left and when, when they last reflected a probe and by
-// which way, and how the last packet of its transmit device left.
-struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; struct tunnel tunnel; };
+// which way, how the last packet of its transmit device left, and when the host's input path last admitted a packet.
+struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; struct tunnel tunnel; __u64 admitted; };
 // `host` is THIS_HOST or a peer's name with NAME_FLAG. `port` is the ifindex of a local container's bridge port.
 // By the second `known_at`, peers have this binding too.
 struct binding { __u64 mac, host; __u32 port, known_at; };

@@ -3,7 +3,8 @@
 // The programs know no routes. A flow's packet first goes through a device, the host's routing, IPsec policies and packet
 // rules. If it reaches the underlay as plain VXLAN, its outer headers serve the flow for a lease, and then the next packet
 // goes that way. A transmit device has one route for all flows, so its last packet also serves those that are new or not
-// cached. Likewise, the copy that renews a decapsulated flow passes the host's input path.
+// cached. Likewise, the copy that renews a decapsulated flow passes the host's input path, and a handshake is
+// decapsulated only just after that path has admitted a packet of its link.
 //
 // Whatever is unusual is left to the device, as is a packet for which the kernel refuses `adjust_room`.
 // Source: RFC 7348, RFC 6040, docs/protocol/vxlan.md.
@@ -148,6 +149,27 @@ INLINE int can_decapsulate(struct __sk_buff *skb, const struct context *context,
     __u32 headers = VXLAN_OVERHEAD + ETHERNET + inner->header_size;
     return LIKELY(context->settings->decapsulate_gso) ||
            (!READ_CONTEXT(skb, gso_size) && (inner->key.protocol != TCP || READ_CONTEXT(skb, len) == headers));
+}
+
+// Notes that the host's input path has passed a packet of a link to the VXLAN device.
+INLINE void record_admission(const struct context *context, __u32 peer)
+{
+    struct sighting *sighting = map_lookup(&sightings, &peer);
+    if (sighting && sighting->admitted != context->cpu->now)
+        sighting->admitted = context->cpu->now;
+}
+
+// Returns whether a packet belongs to a handshake that the VXLAN device would pass to the bridge, and do nothing else with.
+INLINE int is_admitted_handshake(struct __sk_buff *skb, const struct context *context, const struct packet *inner,
+                                 const struct match *match, __u32 peer)
+{
+    if (!(inner->tcp_flags & SYN || (match->flow && match->flow->tcp.opening)) || !is_cacheable(context, inner) ||
+        !fits_bridge(skb, context, inner))
+        return 0;
+    __u64 destination = get_destination_mac(&inner->macs);
+    const struct address *local = map_lookup(&locals, &destination);
+    const struct sighting *sighting = map_lookup(&sightings, &peer);
+    return local && !local->port && sighting && context->cpu->now < sighting->admitted + TUNNEL_LEASE;
 }
 
 // Sends the copy that renews a lease to the host's IP stack, which passes it to the VXLAN device. The group bit in its

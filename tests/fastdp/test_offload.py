@@ -698,6 +698,27 @@ def test_lease_of_a_decapsulated_flow_is_not_renewed_if_an_input_rule_drops_vxla
     assert not counts["learned"]
 
 
+def test_handshake_is_decapsulated_only_while_the_input_path_admits_its_link(lab):
+    lab.choose_path("encapsulation")
+    node, datagrams = lab.nodes[2], lab.connect(UDP)
+    listener = lab.open_socket(lab.containers[2], TCP)
+    listener.bind((address_of(2), 0))
+    listener.listen()
+
+    def count_decapsulated_syns():
+        with lab.count(2) as counts:
+            client = lab.open_socket(lab.containers[1], TCP)
+            client.setblocking(False)
+            client.connect_ex(listener.getsockname())
+            client.close()
+        return counts["decapsulated"]
+
+    repeat_until(lambda: force_renewal(lab, 2, lambda: exchange(*datagrams)), count_decapsulated_syns)
+    node.set_rules(f"chain in {{ type filter hook input priority 0; udp dport {PORT} drop; }}")
+    node.set_last_probe(FOREVER)
+    assert not count_decapsulated_syns()
+
+
 @pytest.mark.skipif(KERNEL < (6, 6), reason="the kernel has no tcx: use Linux 6.6")
 def test_underlay_with_our_programs_can_get_an_ingress_qdisc(lab):
     qdisc = "tc", "-n", lab.nodes[1].namespace, "qdisc"
