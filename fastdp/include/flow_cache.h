@@ -11,6 +11,7 @@
 #include "connections.h"
 
 #define LEASE SECOND
+#define ANSWER_TIME (LEASE / 4)
 
 // A packet's flow, whatever its lease, or 0. `reverse` is the other direction if the flow is in `connections`.
 struct match { struct flow *flow, *reverse; __u64 hash; };
@@ -60,12 +61,26 @@ INLINE int fits_bridge(const struct __sk_buff *skb, const struct context *contex
     return READ_CONTEXT(skb, gso_size) || LIKELY(get_ip_length(packet) <= context->settings->bridge_mtu);
 }
 
+// Returns whether the answer to a request would still be cached. Renewals fail once the conntrack entry has been deleted. A
+// request must then take the full path first, since an answer would create the entry the wrong way round.
+INLINE int covers_answer(const struct context *context, const struct flow *flow, const struct flow *reverse)
+{
+    __u64 later = context->cpu->now + ANSWER_TIME;
+    if (flow->is_reply)
+        return 1;
+    if (reverse)
+        return LIKELY(later < flow->expires && later < reverse->expires);
+    reverse = map_lookup(&flows, &flow->reverse);
+    return LIKELY(!reverse || !reverse->renewing || later - reverse->expires >= LEASE);
+}
+
 // Returns whether the packet may skip the full path.
 INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, const struct packet *packet,
                   const struct match *match)
 {
     const struct flow *flow = match->flow, *reverse = match->reverse;
-    if (!flow || !has_lease(context, flow) || !is_cacheable(context, packet) || !fits_bridge(skb, context, packet))
+    if (!flow || !has_lease(context, flow) || !is_cacheable(context, packet) || !fits_bridge(skb, context, packet) ||
+        !covers_answer(context, flow, reverse))
         return 0;
     if (!reverse)
         return LIKELY(packet->key.protocol != TCP || is_ordinary(packet));
@@ -154,6 +169,8 @@ INLINE struct flow *describe_flow(const struct context *context, const struct pa
         action->translated = 1;
         fresh->sum_difference = csum_diff(&key->addresses, sizeof(key->addresses), &action->addresses, sizeof(key->addresses), 0);
     }
+    struct flow_key reverse = reverse_key(key, &action->addresses, action->ports, port);
+    fresh->reverse = hash_key(&reverse);
     return fresh;
 }
 
@@ -172,6 +189,8 @@ INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, co
     if (!flow || differ(&flow->action, &fresh->action, sizeof(fresh->action))) {
         // An LRU map reuses a replaced entry at once, while another CPU may still read it. Renewals are made in place.
         if (!flow || !followed) {
+            const struct flow *request = map_lookup(&flows, &fresh->reverse);
+            fresh->is_reply = request && !request->is_reply && context->cpu->now < request->expires;
             context->cpu->counts[LEARNED]++;
             map_update(&flows, &hash, fresh, BPF_ANY);
             return hash;

@@ -83,13 +83,13 @@ struct tcp_side {
     __u8 deferrals, spare;              // how often a new SYN has waited for that
     __u32 stray;                        // the sequence number of the last segment outside the window
 };
-// `renewing` is set once the copy has been sent. Only the flows in `connections` have `reverse`, the hash of the other
-// direction, and `used`, the time of their last packet on the full path.
+// `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and
+// `used` the time of the last packet on the full path. Only TCP under conntrack has `tcp`.
 struct flow {
     __u64 expires;
     __u32 generation, sum_difference;
     struct flow_key key;
-    __u8 renewing, spare[7];
+    __u8 renewing, is_reply, spare[6];
     struct action action;
     struct tunnel tunnel;
     __u64 reverse, used;

@@ -43,6 +43,7 @@ _VERDICT_REGISTER = 0
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 COUNTER_OBJECT, CT_HELPER_OBJECT = 1, 3
 _CT_STATE, _CT_DIRECTION, _CT_STATUS = 0, 1, 2
+_IPS_CONFIRMED = 1 << 3
 _CT_REPLY = 1
 _QUEUE_BYPASS = 1
 # struct xt_NFQ_info_v3: the first queue, the number of queues, and flags.
@@ -171,9 +172,10 @@ def mark(value: int, mask: int = 0xFFFFFFFF, *, negate: bool = False) -> Express
     return _load_meta(_META_MARK) + masked + _compare_register(_pack_native(value), negate)
 
 
-def priority(value: int) -> Expression:
-    """Packets with this tc priority."""
-    return _load_meta(_META_PRIORITY) + _compare_register(_pack_native(value))
+def priority(value: int, mask: int = 0xFFFFFFFF) -> Expression:
+    """Packets whose tc priority, under the mask, equals `value`."""
+    masked = b"" if mask == 0xFFFFFFFF else _mask_register(_pack_native(mask))
+    return _load_meta(_META_PRIORITY) + masked + _compare_register(_pack_native(value))
 
 
 def ip_source(network: str, *, negate: bool = False) -> Expression:
@@ -251,6 +253,11 @@ def ct_state(states: ConntrackState) -> Expression:
 def ct_is_reply() -> Expression:
     """Packets in the reply direction of a tracked connection."""
     return _load_ct(_CT_DIRECTION) + _compare_register(bytes((_CT_REPLY,)))
+
+
+def ct_is_unconfirmed() -> Expression:
+    """Packets that would create their conntrack entry."""
+    return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_CONFIRMED)) + _compare_register(_pack_native(0))
 
 
 def ct_has_helper() -> Expression:

@@ -12,8 +12,10 @@ import pytest
 
 from fastdp.offload_filters import detach_offload
 from lab.net import inside, run
+from linux.netlink.conntrack import Conntrack, delete_udp_entries
 from tests.conntrack import CLOSE, CLOSE_WAIT, ESTABLISHED, read_states, read_timeouts
 from tests.fastdp.offload_lab import (
+    FOREVER,
     MIN_BURST,
     SERVICES,
     address_of,
@@ -330,6 +332,39 @@ def test_reset_from_a_stranger_on_the_underlay_leaves_the_connection_cached(lab)
         lab.inject(bytes.fromhex("02ee00000002 02ee00000009") + reset)
         exchange(client, server)
     assert counts["wrong-sender"] == 1 and counts["hits"] and not counts["misses"]
+
+
+@pytest.mark.parametrize("host", [1, 2])
+def test_denied_udp_flow_ends_once_its_entry_is_deleted_although_an_answer_is_renewed_first(lab, host):
+    client, server = lab.connect(socket.SOCK_DGRAM)
+    node, port = lab.nodes[host], server.getsockname()[1]
+    rules = f"ct state established accept; udp dport {port} udp length < 20 drop"
+    node.set_rules(f"chain deny {{ type filter hook forward priority 1; {rules}; }}")
+    assert within(node.namespace, lambda: delete_udp_entries(port)) == 1
+    force_renewal(lab, host, lambda: server.send(b"answer"))
+    # Only the answers' lease ends.
+    for key, flow in list(node.flows.items()):
+        is_answer = flow[48:50] == port.to_bytes(2, "big")
+        expires = time.monotonic() - 0.02 if is_answer else FOREVER
+        node.flows.set(key, struct.pack("=Q", int(expires * 1e9)) + flow[8:])
+    client.send(b"denied")
+    client.send(b"long enough to pass")
+    assert server.recv(100) == b"long enough to pass"
+
+
+def test_connection_through_a_service_survives_the_deletion_of_its_entry_between_two_exchanges(lab):
+    client, server = connect(lab)
+    node, port = lab.nodes[1], client.getsockname()[1]
+    repeat_until(lambda: None, lambda: not any(fcntl.ioctl(server, termios.TIOCOUTQ, bytes(4))))
+    with within(node.namespace, Conntrack) as conntrack:
+        (entry,) = (entry for entry in conntrack.list_entries() if entry.original.source_port == port)
+        conntrack.delete_entry(entry)
+    node.set_leases(0.2)
+    client.send(b"request")
+    assert server.recv(100) == b"request"
+    node.set_leases(-1)
+    server.send(b"answer")
+    assert client.recv(100) == b"answer"
 
 
 def test_checkpoints_reach_no_rule_and_no_container(lab):

@@ -1,7 +1,8 @@
 """The nftables rules of the flow cache. Functions raise NftError, OSError.
 
 Checkpoints. The segments that keep conntrack up to date (fastdp/include/connections.h) are dropped as soon as it has
-seen them, so that they create no entry and meet no other rule.
+seen them, so that they create no entry and meet no other rule. A copy that renews a lease must create no entry either:
+after an operator has deleted one, the copy of an answer would make the denied requests pass as replies.
 
 Helpers. A conntrack helper, such as that of FTP or SIP, must see every packet. While the host has rules that may assign
 one, a chain changes the tc priority of such connections' packets, which keeps the flow cache from learning them.
@@ -12,7 +13,7 @@ from collections.abc import Collection
 from ipaddress import ip_address
 from pathlib import Path
 
-from linux.netlink.conntrack import Conntrack
+from linux.netlink.conntrack import Conntrack, is_active
 from linux.netlink.links import list_host_addresses
 from linux.nft import expressions as nf
 from linux.nft import readback
@@ -25,32 +26,32 @@ _OLDER_CHAIN = "forward"
 # Just after conntrack, and after the usual filters, one of which may assign a helper.
 _AFTER_CONNTRACK, _AFTER_FILTERS = -199, 200
 _LEGACY_TABLES = tuple(Path("/proc/thread-self/net", name) for name in ("ip_tables_names", "ip6_tables_names"))
-# FOR_CONNTRACK in fastdp/include/offload.h.
-_CHECKPOINT_PRIORITY = 0x7E500000
+# FOR_CONNTRACK in fastdp/include/offload.h. The copies that renew leases add a serial number outside the mask.
+_CHECKPOINT_PRIORITY, _COPY_MASK = 0x7E500000, 0xFFF00000
 # No qdisc has this handle, and pfifo_fast reads only the lowest bits, so the packets are queued as before.
 _UNCACHED_PRIORITY = 0x7EA70000
 
 
 def ensure_rules(bridge: str, *, follows_tcp: bool) -> None:
     """Create the chains that a bridge with br_netfilter needs now, and delete all others."""
-    wanted = {}
-    if follows_tcp:
-        wanted[_CHECKPOINTS] = Hook.PREROUTING, _AFTER_CONNTRACK, nf.priority(_CHECKPOINT_PRIORITY) + nf.drop()
-    # Its test costs time, and would turn conntrack on.
+    wanted: dict[str, tuple[Hook, int, list[nf.Expression]]] = {}
+    # Any test of conntrack's state would turn conntrack on.
+    if follows_tcp or is_active():
+        creates_entry = nf.priority(_CHECKPOINT_PRIORITY, _COPY_MASK) + nf.ct_is_unconfirmed()
+        drops = [match + nf.drop() for match in (nf.priority(_CHECKPOINT_PRIORITY), creates_entry)]
+        wanted[_CHECKPOINTS] = Hook.PREROUTING, _AFTER_CONNTRACK, drops
     if _may_assign_helpers():
-        bridged = nf.in_interface(bridge) + nf.out_interface(bridge)
-        wanted[_HELPERS] = (
-            Hook.FORWARD,
-            _AFTER_FILTERS,
-            nf.ct_has_helper() + bridged + nf.set_priority(_UNCACHED_PRIORITY),
-        )
+        has_helper = nf.ct_has_helper() + nf.in_interface(bridge) + nf.out_interface(bridge)
+        wanted[_HELPERS] = Hook.FORWARD, _AFTER_FILTERS, [has_helper + nf.set_priority(_UNCACHED_PRIORITY)]
     remove_rules(keep=wanted)
-    for chain, (hook, priority, rule) in wanted.items():
-        if not readback.list_rules(TABLE, chain):
+    for chain, (hook, priority, rules) in wanted.items():
+        if len(readback.list_rules(TABLE, chain)) != len(rules):
             with Transaction(TABLE) as change:
                 change.ensure_table()
                 change.add_chain(chain, hook, priority)
-                change.add_rule(chain, rule)
+                change.flush_chain(chain)
+                for rule in rules:
+                    change.add_rule(chain, rule)
 
 
 def _may_assign_helpers() -> bool:
