@@ -38,8 +38,8 @@
 // After so many segments in a row outside the window, or a retransmission of one, it is our view that is wrong. They pass,
 // and the connection is learned anew unless conntrack depends on it.
 #define MAX_STRAYS 8
-// After so many turns in the backlog a SYN is dropped, and its retransmission passes.
-#define MAX_DEFERRALS 32
+// After so long in the backlog a SYN is dropped, and its retransmission passes. With RPS it waits for another CPU.
+#define MAX_DEFERRAL (SECOND / 100)
 // The bridge drops a frame whose source has the group bit, should a request ever get there.
 #define REQUEST_MARK (GROUP << 16)
 // The source and destination of a checkpoint's frames, which the bridge therefore never forwards.
@@ -49,6 +49,7 @@ enum tcp_option { END_OF_OPTIONS, NO_OPERATION, WINDOW_SCALE = 3 };
 enum checkpoint { SETTLE, HAND_BACK, RESET };
 // What to do with a packet that is not cached. There is nothing to learn from a connection's last segments.
 enum miss { TRACE, PASS, DROP, DEFER };
+enum next_syn { SYN_AWAITED, SYN_DEFERRED, SYN_DROPPED };
 
 struct tcp_header { __u32 ports, sequence, ack; __u8 offset, flags; __u16 window, checksum, urgent; };
 
@@ -292,15 +293,20 @@ INLINE int refuse_stray(const struct packet *packet, struct tcp_side *sender, co
 }
 
 // Follows a SYN with the ports of a known connection.
-INLINE enum miss follow_syn(struct flow *flow, struct flow *reverse, __u64 hash)
+INLINE enum miss follow_syn(struct flow *flow, struct flow *reverse, __u64 hash, __u64 now)
 {
-    if (!flow->tcp.ending)
+    if (!flow->tcp.ending) {
         flow->tcp.reopened = reverse->tcp.reopened = 1;
-    else if (flow->tcp.deferrals <= MAX_DEFERRALS)
-        return flow->tcp.deferrals++ < MAX_DEFERRALS ? DEFER : DROP;
-    else
+        return TRACE;
+    }
+    if (flow->tcp.next_syn == SYN_DROPPED) {
         delete_connection(flow, hash);
-    return TRACE;
+        return TRACE;
+    }
+    if (flow->tcp.next_syn == SYN_AWAITED)
+        flow->used = now;
+    flow->tcp.next_syn = now <= flow->used + MAX_DEFERRAL ? SYN_DEFERRED : SYN_DROPPED;
+    return flow->tcp.next_syn == SYN_DEFERRED ? DEFER : DROP;
 }
 
 // Records a RST that is in the window, and returns the checkpoint that it needs.
@@ -324,7 +330,7 @@ INLINE enum miss follow_segment(struct __sk_buff *skb, const struct context *con
     struct tcp_side *sender = &flow->tcp, *receiver = &reverse->tcp;
     __u8 flags = packet->tcp_flags;
     if (flags & SYN)
-        return follow_syn(flow, reverse, hash);
+        return follow_syn(flow, reverse, hash, context->cpu->now);
     if (sender->ending || !(flags & (ACK | RST)))
         return PASS;
     if (!is_in_window(packet, sender, receiver)) {

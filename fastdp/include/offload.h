@@ -80,7 +80,7 @@ struct tcp_side {
     __u8 cached, behind, was_cached;    // the same on both sides; `behind`: conntrack has missed segments
     __u8 max_scale;
     __u8 ending;                        // the same on both sides: the segment that closes conntrack's entry is queued
-    __u8 deferrals, spare;              // how often a new SYN has waited for that
+    __u8 next_syn, spare;               // whether a new SYN waits for that
     __u32 stray;                        // the sequence number of the last segment outside the window
 };
 // `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and
