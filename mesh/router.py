@@ -298,6 +298,7 @@ class Router:
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
         restarted = entry is not None and entry.uid not in (0, features.uid)
         reachable = name in self.routes.unicast_all
+        replaces = name in self.connections and self.connections[name].established
         self.topology.add_neighbour(name, features.nickname, features.uid, features.short_id)
         if self.topology.lacks_short_id:
             self._choose_short_id()
@@ -316,8 +317,9 @@ class Router:
         self.topology.add_link(name, connection.address, connection.outbound and not connection.punched)
         remark = " (new peer)" if entry is None else " (restarted peer)" if restarted else ""
         connection.log(f"connection added{remark}{' by hole punching' if connection.punched else ''}")
-        # A restarted peer has lost its state, even if its previous incarnation still seems reachable.
-        if restarted or not reachable:
+        # A restarted peer has lost its state, even if its previous incarnation still seems reachable. The gossip
+        # that waited in a replaced connection is lost as well.
+        if restarted or replaces or not reachable:
             self._channels.send_full_state(connection)
         self._recalculation.request()
         self._topology_gossip.announce(name)

@@ -193,15 +193,20 @@ def test_link_stays_listed_while_tcp_carries_its_frames():
     assert mesh.read_status(SENDER, RECEIVER).state is LinkState.WITHDRAWN
 
 
-def test_stalled_connection_is_replaced_when_a_new_one_gets_through():
+@pytest.mark.parametrize("sender", [1, 2])
+def test_stalled_connection_is_replaced_when_a_new_one_gets_through_and_its_gossip_is_repeated(sender):
     """A gateway that has lost its state drops the segments of old connections, and passes new ones."""
     mesh = ProbedMesh(Shape.CHAIN, 2)
+    notes = {number: Notes(mesh, number) for number in mesh.nodes}
     old = mesh.nodes[2].router.connections[PeerName(1)]
     for wire in (old.wire, old.wire.other):
         wire._path_is_open = lambda: False
     old.overlay.paths[0].send_alone = lambda *frame: None
+    notes[sender].received.append(b"news")
+    notes[sender].channel.broadcast(b"news")
     mesh.nodes[2].router.failover.check_link(PeerName(1))
     assert mesh.clock.run(4, lambda: not old.active and mesh.is_complete())
+    assert mesh.clock.run(1, lambda: b"news" in notes[3 - sender].received)
 
 
 def test_idle_link_is_probed_only_from_behind_nat(monkeypatch):
