@@ -229,8 +229,12 @@ class Router:
 
         Connections of peers that proved none of them are closed; all others stay and are rekeyed.
         """
-        has_new, self.passwords = not set(passwords) <= set(self.passwords), passwords
-        if has_new:
+        previous, self.passwords = set(self.passwords), passwords
+        if not previous.issubset(passwords):
+            # A handshake accepts the passwords with which it began.
+            for connection in list(self._handshaking):
+                connection.close(MeshError("a password was withdrawn during the handshake"))
+        if not previous.issuperset(passwords):
             self.connection_maker.retry_refused()
             self.nat.retry_now()
         for connection in list(self.connections.values()):

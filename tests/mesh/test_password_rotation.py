@@ -322,3 +322,17 @@ def test_password_change_survives_encoding() -> None:
             continue
     with pytest.raises(ProtocolError):
         decode_change(b"\0")
+
+
+def test_handshake_that_began_before_finish_cannot_complete_with_the_old_password() -> None:
+    made = mesh(2)
+    author, router = made.rotations[1], made.network.nodes[1].router
+    author.rotate(b"new")
+    made.network.clock.run(1)
+    made.query(1)
+    made.add(3, foreign=True).connect([made.network.nodes[1]])
+    while all(connection.active for connection in router.all_connections()):
+        made.network.clock.run(made.network.base_latency / 4)
+    author.finish()
+    made.network.clock.run(30)
+    assert set(router.connections) == {PeerName(2)}

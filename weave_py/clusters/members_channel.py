@@ -150,11 +150,8 @@ class MembersChannel:
     def _update_passwords(self) -> None:
         router, passwords = self.router, self._list_passwords()
         if passwords[0] != router.passwords[0]:
-            for connection in list(router.all_connections()):
-                if connection.active:
-                    self._lingering.setdefault(connection, router.now())
-                else:
-                    connection.close(MeshError("the mesh's secret has changed"))
+            for connection in router.connections.values():
+                self._lingering.setdefault(connection, router.now())
         if passwords != router.passwords:
             router.change_passwords(passwords, router.connections.keys())
 
