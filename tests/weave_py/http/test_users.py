@@ -27,10 +27,11 @@ pytestmark = pytest.mark.root
 NOBODY = 65534
 
 
-def connect_as(user: int, port: int, request: bytes = b"") -> socket.socket:
+def connect_as(user: int, port: int, request: bytes = b"", source: str = "127.0.0.1") -> socket.socket:
     """A connection whose socket belongs to a user. It blocks the event loop, so the server has not accepted it yet."""
     client = socket.socket()
     os.fchown(client.fileno(), user, user)
+    client.bind((source, 0))
     client.connect(("127.0.0.1", port))
     client.sendall(request)
     client.setblocking(False)
@@ -67,7 +68,8 @@ async def test_user_who_closes_the_socket_early_is_not_root() -> None:
 def test_listener_or_new_connection_on_the_port_of_a_reset_client_is_not_its_owner() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         ours = listener.getsockname()
-        with connect_as(NOBODY, ours[1]) as client:
+        # On 127.0.0.1, another test's connection may have the same source port.
+        with connect_as(NOBODY, ours[1], source="127.0.0.77") as client:
             accepted, theirs = listener.accept()
             assert socket_owner.find_tcp_peer_uid(accepted) == NOBODY
             client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
