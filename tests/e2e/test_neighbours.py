@@ -1,15 +1,16 @@
 """ARP and neighbour discovery reach every host, and containers follow an address that moves."""
 
+import select
 import socket
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from ipaddress import ip_address
 
 import pytest
 
 from fastdp import anti_spoofing as guard
-from lab.net import inside, load_factor, run
+from lab.net import inside, run
 from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping
 from linux import netns
@@ -21,33 +22,33 @@ from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.mesh import find_duplicate_addresses
 from weave_py.host.containers.discovery import is_container_port
 
-_ALL, _IPV4, _OUTGOING = 3, 0x0800, 4
+_ALL, _IPV4 = 3, 0x0800
 _ARP, _IPV6 = b"\x08\x06", b"\x86\xdd"
 
 
 @contextmanager
-def count_solicitations(container: str, address: str) -> Iterator[list[int]]:
-    """Count the ARP requests or neighbour solicitations for an address that reach a container during the block."""
-    sock = socket_in(container, socket.SOCK_RAW, socket.AF_PACKET)
-    sock.bind(("ethwe", _ALL))
-    target = ip_address(address).packed
-    counts: list[int] = []
-    try:
-        yield counts
-        time.sleep(0.3 * load_factor())
-        sock.setblocking(False)
-        count = 0
-        while True:
-            try:
-                data, (_, _, kind, _, _) = sock.recvfrom(2048)
-            except BlockingIOError:
-                break
+def watch_solicitations(container: str, asker: str, address: str) -> Iterator[Callable[[], int]]:
+    """Yield a function that counts the flooded requests for an address that a container has seen from `asker`.
+
+    Routers probe addresses, and owners announce them, with the same kind of frame.
+    """
+    target, source = ip_address(address).packed, bytes.fromhex(mac_of(asker).replace(":", ""))
+    seen = []
+
+    def count() -> int:
+        while select.select([sock], [], [], 0)[0]:
+            data, (_, _, kind, _, _) = sock.recvfrom(2048)
             arp = data[12:14] == _ARP and data[20:22] == b"\0\1" and data[38:42] == target
             solicitation = data[12:14] == _IPV6 and data[20] == 58 and data[54] == 135 and data[62:78] == target
-            count += kind != _OUTGOING and (arp or solicitation)
-        counts.append(count)
-    finally:
-        sock.close()
+            # A port in hairpin mode returns a flood to its sender.
+            is_echo = container == asker and kind != socket.PACKET_OUTGOING
+            if (arp or solicitation) and data[0] & 1 and data[6:12] == source and not is_echo:
+                seen.append(data)
+        return len(seen)
+
+    with socket_in(container, socket.SOCK_RAW, socket.AF_PACKET) as sock:
+        sock.bind(("ethwe", _ALL))
+        yield count
 
 
 def start_three_hosts(
@@ -81,11 +82,20 @@ def test_every_host_receives_an_arp_request_once(slow: tuple[int, ...]) -> None:
     with cluster(fastdp=True) as testbed:
         one, two, other = start_three_hosts(testbed, slow)
         for address in ("10.32.0.2", "fd32::2"):
-            assert ping(one, address, count=1)
-            forget(one)
-            with count_solicitations(two, address) as at_owner, count_solicitations(other, address) as at_bystander:
-                assert ping(one, address, count=1)
-            assert at_owner == at_bystander != [0], address
+            with (
+                watch_solicitations(one, one, address) as count_sent,
+                watch_solicitations(two, one, address) as count_at_owner,
+                watch_solicitations(other, one, address) as count_at_bystander,
+            ):
+                # The second request is for an address that the routers have seen in use.
+                for _ in range(2):
+                    forget(one)
+                    assert ping(one, address)
+                wait_until(
+                    "the requests arrive", lambda: min(count_at_owner(), count_at_bystander()) >= count_sent(), 30
+                )
+                time.sleep(0.3)  # for copies
+                assert count_at_owner() == count_at_bystander() == count_sent() >= 2, address
         run("ip", "-n", other, "addr", "add", "fd32::2/64", "dev", "ethwe")
         wait_until(
             "duplicate address detection fails",

@@ -324,10 +324,19 @@ class OffloadLab:
             exchange(client, server)
         self.hold_leases()
         if kind == socket.SOCK_STREAM:
-            # A burst resumes caching, should a lease have ended meanwhile.
+            repeat_until(lambda: None, lambda: self._resume_caching(client, server))
+        return client, server
+
+    def _resume_caching(self, client: socket.socket, server: socket.socket) -> bool:
+        """Send the burst that a connection needs if a lease has ended. Return whether its leases are still held."""
+        with self.count(1) as first, self.count(2) as second:
             for _ in range(MIN_BURST):
                 exchange(client, server)
-        return client, server
+        # A segment on the full path gets a lease of the usual length.
+        if first["learned"] or second["learned"]:
+            self.hold_leases()
+            return False
+        return True
 
 
 def exchange(client: socket.socket, server: socket.socket, message: bytes = b"message") -> None:

@@ -9,6 +9,7 @@ import socket
 import struct
 import threading
 import time
+from functools import partial
 from ipaddress import ip_address
 from unittest.mock import Mock
 
@@ -109,6 +110,13 @@ def transfer(sender, receiver, size):
     assert received == content
 
 
+def is_transfer_cached(lab, sender, receiver):
+    """Transfer data, and return whether most of its segments skipped the full path."""
+    with lab.count(1) as counts:
+        transfer(sender, receiver, 200_000)
+    return counts["hits"] > counts["misses"]
+
+
 def send_and_capture(lab, client, server, message=b"captured"):
     """The frame that carries a message on the underlay."""
     capture = lab.capture(lab.nodes[2].namespace)
@@ -147,13 +155,22 @@ def test_cached_flows_to_a_service_skip_the_rules_and_keep_valid_checksums(lab, 
         connections.append(lab.connect(kind, target, version, by_service=True))
     for node in lab.nodes.values():
         node.set_rules(FORWARD.format("meta l4proto { tcp, udp } drop"))
-    for offloads in ("off", "on"):
-        set_offloads(lab, offloads)
-        run(*inside(lab.containers[1], "ethtool", "-K", "eth0", "tx", offloads, "rx", offloads))
+
+    def set_all_offloads(state):
+        set_offloads(lab, state)
+        run(*inside(lab.containers[1], "ethtool", "-K", "eth0", "tx", state, "rx", state))
+
+    for state in ("off", "on"):
+        set_all_offloads(state)
         for client, server in connections:
             exchange(client, server)
-        transfer(*connections[1], 200_000)
-        transfer(*reversed(connections[1]), 200_000)
+    # A bulk transfer has its leases confirmed, which the rule would prevent.
+    for node in lab.nodes.values():
+        run(*inside(node.namespace, "nft", "flush chain inet test forward"))
+    for state in ("off", "on"):
+        set_all_offloads(state)
+        for ends in (connections[1], connections[1][::-1]):
+            repeat_until(lambda: None, partial(is_transfer_cached, lab, *ends))
 
 
 @both_families
