@@ -404,6 +404,7 @@ class Router:
         if connection.established or not connection.active:
             return
         connection.established = True
+        connection.wire.extend_timeout()
         now = self._scheduler.now()
         self._congestion.record_setup(now - connection.opened_at, now)
         self.topology.establish_link(connection.name)

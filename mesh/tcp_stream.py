@@ -94,7 +94,8 @@ class TcpStream(asyncio.Protocol):
         idle_s = timing.keepalive_idle_outbound if self._attempt else timing.keepalive_idle_inbound
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, timing.keepalive_interval)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * timing.keepalive_timeout))
+        timeout_s = timing.setup_timeout if self._attempt else timing.keepalive_timeout
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, round(1000 * timeout_s))
         # Older kernels refuse the option, and keep doubling the interval.
         with contextlib.suppress(OSError):
             sock.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, round(1000 * timing.max_retransmit))
@@ -157,6 +158,9 @@ class TcpStream(asyncio.Protocol):
             return 0
         queued: int = struct.unpack("i", fcntl.ioctl(self._transport.get_extra_info("socket"), _SIOCOUTQ, bytes(4)))[0]
         return self.unsent() + queued
+
+    def extend_timeout(self) -> None:
+        self.set_option(socket.TCP_USER_TIMEOUT, round(1000 * self._service.timing.keepalive_timeout))
 
     def tcp_info(self) -> bytes:
         """The kernel's struct tcp_info; empty once the stream is closed."""

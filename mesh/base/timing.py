@@ -23,6 +23,8 @@ class Timing(NamedTuple):
     keepalive_interval: int = 1
     # The kernel ends a stream after this time without an acknowledgement.
     keepalive_timeout: float = 90.0
+    # The same for a dialled stream until its link is established. Only then does failure detection redial it.
+    setup_timeout: float = 5.0
     # The cap on TCP's retransmission backoff, so that a stream resumes soon after an outage.
     max_retransmit: float = 1.0
     # The wait after an address change on the host, so that an address that is replaced at once ends no connection.

@@ -154,6 +154,9 @@ class Association:
     def unacknowledged(self) -> int:
         return self._stream.unacknowledged
 
+    def extend_timeout(self) -> None:
+        """Nothing to change: connectivity checks watch an association from its start."""
+
     # --- `CheckEffects` ---
 
     def send_datagram(self, kind: DatagramKind, body: bytes, destination: Address, ttl: int | None = None) -> None:

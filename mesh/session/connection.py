@@ -48,6 +48,9 @@ class Wire(Protocol):
     def unacknowledged(self) -> int:
         """Bytes accepted by `send` that the peer's host has not acknowledged yet."""
 
+    def extend_timeout(self) -> None:
+        """Outlast long outages from now on, since failure detection has taken over."""
+
 
 class ConnectionState(Enum):
     """The stages of a connection, in order."""

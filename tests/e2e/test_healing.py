@@ -8,6 +8,7 @@ import pytest
 from lab.net import inside, load_factor, run
 from lab.router import wait_until
 from lab.traffic import ping
+from mesh.base.timing import Timing
 from tests.clusters import Cluster, chain_links, cluster
 from tests.frames import assert_floods_arrive_once
 
@@ -56,3 +57,29 @@ def test_update_that_waited_in_a_cut_stream_arrives_within_seconds() -> None:
         time.sleep(15)
         testbed.underlay.clear(1)
         testbed.await_routes(HEALS_WITHIN_S * load_factor())
+
+
+@pytest.mark.slow
+def test_connection_that_a_firewall_forgets_during_the_handshake_is_dialled_again() -> None:
+    """Only the protocol headers pass. The handshake's own time limit is 60 s."""
+    with cluster() as testbed:
+        namespace = testbed.underlay.host(2).namespace
+        script = """table inet lab {
+            chain mark_new { type filter hook output priority -10; tcp dport 6783 ct state new ct mark set 1; }
+            chain forget { ct mark 1 ct direction reply meta length > 100 ct mark set 2; ct mark 2 counter drop; }
+            chain input { type filter hook input priority 0; jump forget; }
+            chain output { type filter hook output priority 0; jump forget; }
+        }"""
+        run(*inside(namespace, "nft", "-f", "-"), stdin=script)
+        testbed.start(1, [])
+        testbed.start(2, [1])
+        list_rules = inside(namespace, "nft", "list chain inet lab forget")
+        wait_until("the firewall drops the connection", lambda: "packets 0 " not in run(*list_rules), 30)
+        run(*inside(namespace, "nft", "flush chain inet lab mark_new"))
+        assert not testbed.neighbours(2)
+        wait_until("the link is established", lambda: testbed.neighbours(2) == {1}, 20)
+        # An established link outlasts a longer loss of its control connection.
+        before = testbed.routers[2].report()["Router"]["TerminationCount"]
+        drop(testbed, 1, 2, "tcp")
+        time.sleep(Timing().setup_timeout + 2)
+        assert testbed.routers[2].report()["Router"]["TerminationCount"] == before

@@ -219,6 +219,9 @@ class SimWire:
     def unacknowledged(self) -> int:
         return sum(map(len, self._stalled or ()))
 
+    def extend_timeout(self) -> None:
+        """The simulated kernel ends no stream by itself."""
+
     def ended(self) -> None:
         """The other end reset the stream."""
         if self.open:
