@@ -252,6 +252,12 @@ INLINE void start_caching(struct tcp_side *sender, const struct tcp_side *receiv
     sender->was_cached = 1;
 }
 
+INLINE void stop_caching(struct tcp_side *sender, struct tcp_side *receiver)
+{
+    if (sender->cached)
+        sender->cached = receiver->cached = sender->burst = receiver->burst = 0;
+}
+
 // Returns whether a segment is a bare FIN or the last ACK, while conntrack waits for no acknowledgement. The states that
 // these lead to do not depend on sequence numbers, so they need no checkpoint.
 INLINE int closes_quietly(const struct __sk_buff *skb, const struct packet *packet, const struct tcp_side *sender,
@@ -296,6 +302,8 @@ INLINE int refuse_stray(const struct packet *packet, struct tcp_side *sender, co
 INLINE enum miss follow_syn(struct flow *flow, struct flow *reverse, __u64 hash, __u64 now)
 {
     if (!flow->tcp.ending) {
+        // Conntrack believes any RST until it has seen another segment.
+        stop_caching(&flow->tcp, &reverse->tcp);
         flow->tcp.reopened = reverse->tcp.reopened = 1;
         return TRACE;
     }
@@ -340,8 +348,7 @@ INLINE enum miss follow_segment(struct __sk_buff *skb, const struct context *con
         return PASS;
     }
     flow->used = reverse->used = context->cpu->now;
-    if (sender->cached)
-        sender->cached = receiver->cached = sender->burst = receiver->burst = 0;
+    stop_caching(sender, receiver);
     if (flags & RST && !sender->was_cached) {
         delete_connection(flow, hash);
         return PASS;
