@@ -21,6 +21,7 @@ from fastdp.maps import KEY
 from fastdp.offload_filters import FILTER_NAME, LINK_IN, LINK_OUT, PLAIN_IN, PORT_IN, PORT_OUT, SINK, ensure_program
 from fastdp.offload_maps import (
     NO_KERNEL_LINK,
+    ConnectionEnds,
     DirectCounters,
     Exit,
     KernelBinding,
@@ -342,20 +343,21 @@ class Offload:
             for key in self._maps["connections"].list_keys() if self._maps else ():
                 self._maps["connections"].delete(key)
 
-    def expire_connections(self, now: float, idle_timeout: float, closing_timeout: float) -> None:
-        """Forget the connections that have been idle for so long, without an end that the programs saw. Blocks."""
+    def expire_connections(self, idle_since: float, list_tracked: Callable[[], Collection[ConnectionEnds]]) -> None:
+        """Forget the idle connections that conntrack no longer has, whose end the programs have not seen. Blocks."""
         with self._attach_lock, translate_errors():
             if (connections := self._maps.get("connections")) is None:
                 return
             # Reading shares no buffer with other threads, so the event loop need not wait for it.
-            for key, value in connections.items():
-                connection = KernelConnection.unpack(value)
-                if now - connection.used_at > (idle_timeout if connection.is_open else closing_timeout):
+            flows = ((key, KernelConnection.unpack(value)) for key, value in connections.items())
+            idle = {key: flow for key, flow in flows if flow.used_at < idle_since}
+            tracked = list_tracked() if idle else ()
+            for key, flow in idle.items():
+                if flow.ends not in tracked:
                     with self._map_lock:
-                        reverse = connections.get(connection.reverse)
-                        if reverse and KernelConnection.unpack(reverse).reverse == key:
-                            connections.delete(connection.reverse)
-                        connections.delete(key)
+                        # A new connection may have taken the ports meanwhile.
+                        if (value := connections.get(key)) and KernelConnection.unpack(value).used_at < idle_since:
+                            connections.delete(key)
 
     # --- bindings ---
 

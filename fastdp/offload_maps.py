@@ -26,16 +26,16 @@ _SETTINGS = struct.Struct("=4Q4H7?x")
 _LINK = struct.Struct("=?B?BI2Q8s8s16s16s6s6sH2s")
 _SIGHTING = struct.Struct("=I6s6sQ64x")
 _BINDING = struct.Struct("=6s2x8s2I")
-# Of `struct flow`: `is_ipv6` of its key, `reverse`, `used`, and the flags `opening`, `finished` and `behind`.
-_CONNECTION = struct.Struct("=57x?118x8sQ41x?x?2x?9x")
+# Of `struct flow`: the addresses, ports and `is_ipv6` of its key, `used`, and the flag `behind`.
+_CONNECTION = struct.Struct("=16x16s16s2s2s5x?126xQ46x?9x")
 # The MAC addresses of a checkpoint's request: the flow's hash around REQUEST_MARK with HAND_BACK.
 _HAND_BACK = struct.Struct("=4sI4s")
 _HAND_BACK_KIND = 0x10001
 _COUNTS = struct.Struct("=16Q")
 _DIRECT = struct.Struct("=3Q")
 # `struct offload_cpu`: the counters, the traffic of every link, and what only the programs use.
-_DIRECT_OFFSET = _COUNTS.size
-OFFLOAD_CPU_SIZE = _DIRECT_OFFSET + MAX_LINKS * _DIRECT.size + 144 + _CONNECTION.size
+_CPU_STATE_SIZE = 144  # the members from `tick` to `trace`
+OFFLOAD_CPU_SIZE = _COUNTS.size + MAX_LINKS * _DIRECT.size + _CPU_STATE_SIZE + _CONNECTION.size
 NO_KERNEL_LINK = bytes(_LINK.size)
 _THIS_HOST = bytes(8)
 _IPV4_MAPPED = bytes(10) + b"\xff\xff"
@@ -166,19 +166,24 @@ def _pack_name(name: PeerName) -> bytes:
     return name.to_bytes(6, "big") + b"\1\0"
 
 
+# The packed source and destination addresses of a direction, and its ports.
+ConnectionEnds = tuple[bytes, bytes, int, int]
+
+
 class KernelConnection(NamedTuple):
     """One direction of a followed TCP connection."""
 
+    ends: ConnectionEnds
     is_ipv6: bool
-    reverse: bytes  # the key of the other direction
     used_at: float
-    is_open: bool  # the handshake is complete, and this side has sent no FIN
     is_behind: bool  # conntrack has missed segments
 
     @classmethod
     def unpack(cls, value: bytes) -> "KernelConnection":
-        is_ipv6, reverse, used, opening, finished, behind = _CONNECTION.unpack(value)
-        return cls(is_ipv6, reverse, used / 1e9, not (opening or finished), behind)
+        source, destination, *ports, is_ipv6, used, behind = _CONNECTION.unpack(value)
+        source_port, destination_port = (int.from_bytes(port, "big") for port in ports)
+        ends = unpack_binding_key(source), unpack_binding_key(destination), source_port, destination_port
+        return cls(ends, is_ipv6, used / 1e9, behind)
 
     def encode_hand_back(self, key: bytes) -> bytes:
         """Return the frame that requests a checkpoint of the kind HAND_BACK for the flow with this key."""
@@ -204,7 +209,7 @@ def unpack_direct_counters(values: bytes) -> dict[int, DirectCounters]:
     """Return the counters that are not all zero by the links' indexes, summed over the per-CPU `values`."""
     # Added as one long number for each CPU, since no counter overflows into the next.
     size = MAX_LINKS * _DIRECT.size
-    starts = range(_DIRECT_OFFSET, len(values), OFFLOAD_CPU_SIZE)
+    starts = range(_COUNTS.size, len(values), OFFLOAD_CPU_SIZE)
     total = sum(int.from_bytes(values[start : start + size], "little") for start in starts)
     rows = _DIRECT.iter_unpack(total.to_bytes(size, "little"))
     return {link: DirectCounters(*row) for link, row in enumerate(rows) if any(row)}

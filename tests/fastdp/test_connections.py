@@ -27,6 +27,7 @@ from tests.fastdp.offload_lab import (
 )
 from tests.fastdp.test_offload import FORWARD, TCP, both_families, force_renewal, transfer
 from tests.namespaces import within
+from weave_py.daemon.components.flow_cache import list_tracked_connections
 from weave_py.host import conntrack_rules
 from weave_py.host.bridge.cached_ports import remove_flow_cache
 
@@ -91,6 +92,14 @@ def await_entry(lab, port, state, timeout=None):
         )
     except AssertionError:
         pytest.fail(f"{read_entries()} instead of state {state} with {timeout} s")
+
+
+def delete_entry(lab, port, server):
+    """Delete the entry of a client's port on host 1, once no acknowledgement can bring it back."""
+    repeat_until(lambda: None, lambda: not any(fcntl.ioctl(server, termios.TIOCOUTQ, bytes(4))))
+    with within(lab.nodes[1].namespace, Conntrack) as conntrack:
+        (entry,) = (entry for entry in conntrack.list_entries() if entry.original.source_port == port)
+        conntrack.delete_entry(entry)
 
 
 def read_sequence_numbers(sock):
@@ -321,6 +330,17 @@ def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset
     assert any(f"sport={client.getsockname()[1]} " in entry and " mark=7 " in entry for entry in entries)
 
 
+def test_inexact_reset_does_not_close_the_entry_after_a_stray_syn(lab):
+    """Conntrack believes any RST while a SYN is the last segment that it has seen."""
+    client, server = connect(lab)
+    for flags, offset in ((SYN, 2**20), (RST, 100)):
+        sequence, _ = read_sequence_numbers(client)
+        stray = build_segment(client.getsockname(), client.getpeername(), flags, sequence + offset, 0)
+        lab.capture(lab.containers[1]).send(lab.nodes[1].bridge_mac + mac_of(1) + stray)
+        exchange(server, client)
+    assert [read_states(node.namespace)[client.getsockname()[1]] for node in lab.nodes.values()] == [ESTABLISHED] * 2
+
+
 def test_reset_from_a_stranger_on_the_underlay_leaves_the_connection_cached(lab):
     lab.choose_path("direct")
     client, server = connect(lab)
@@ -355,10 +375,7 @@ def test_denied_udp_flow_ends_once_its_entry_is_deleted_although_an_answer_is_re
 def test_connection_through_a_service_survives_the_deletion_of_its_entry_between_two_exchanges(lab):
     client, server = connect(lab)
     node, port = lab.nodes[1], client.getsockname()[1]
-    repeat_until(lambda: None, lambda: not any(fcntl.ioctl(server, termios.TIOCOUTQ, bytes(4))))
-    with within(node.namespace, Conntrack) as conntrack:
-        (entry,) = (entry for entry in conntrack.list_entries() if entry.original.source_port == port)
-        conntrack.delete_entry(entry)
+    delete_entry(lab, port, server)
     node.set_leases(0.2)
     client.send(b"request")
     assert server.recv(100) == b"request"
@@ -402,13 +419,17 @@ def test_reset_closes_the_entry_after_the_cache_has_let_go(lab, end):
     await_entry(lab, port, CLOSE)
 
 
-@pytest.mark.parametrize(("half_closed", "timeout"), [(False, 86400), (True, 120)])
-def test_connection_without_an_end_is_forgotten_after_its_timeout(lab, half_closed, timeout):
+@both_families
+def test_idle_connection_is_forgotten_once_conntrack_no_longer_has_it(lab, version):
     node = lab.nodes[1]
-    client, server = connect(lab)
-    if half_closed:
-        server.shutdown(socket.SHUT_WR)
-        assert client.recv(1) == b""
-    for idle, remaining in ((0, 2), (timeout + 1, 0)):
-        node.offload.expire_connections(time.monotonic() + idle, 86400, 120)
-        assert len(node.connections.list_keys()) == remaining
+    client, server = connect(lab, version=version)
+    port = client.getsockname()[1]
+
+    def count_flows_after_expiry(idle_since):
+        within(node.namespace, lambda: node.offload.expire_connections(idle_since, list_tracked_connections))
+        return len(node.connections.list_keys())
+
+    assert count_flows_after_expiry(FOREVER) == 2
+    delete_entry(lab, port, server)
+    assert count_flows_after_expiry(0) == 2
+    assert count_flows_after_expiry(FOREVER) == 0

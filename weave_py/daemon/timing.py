@@ -70,7 +70,7 @@ class Timing(NamedTuple):
     br_netfilter_poll: float = 1.0  # while TCP is cached only because conntrack does not see the bridge
     binding_retention: float = 20.0  # longer than a kernel accepts directly routed packets without its router
     observer_poll: float = 1.0  # the kernel reports no new capture, which must see all packets after 2 s
-    closing_connection: float = 120.0  # a connection that stays half-open or half-closed is no longer followed
+    idle_connection: float = 120.0  # then the flow cache asks whether conntrack still has the connection
 
     # --- DNS ---
     dns_retry: float = 10.0  # after an error of the host

@@ -24,7 +24,6 @@ from weave_py.host import conntrack_rules
 
 _PREFIX = "netfilter/nf_conntrack_"
 _LIBERAL = "tcp_be_liberal"
-_DEFAULT_TIMEOUT_S = 5 * 86400
 _BR_NETFILTER = ("bridge/bridge-nf-call-iptables", "bridge/bridge-nf-call-ip6tables")
 _SAVED_VALUE = re.compile(r" ?\bwas:(tcp_\w+)=(\d+)")
 _USE_ON = "start the router with --flow-cache on, which changes this setting for the whole host"
@@ -102,11 +101,6 @@ class ConntrackSettings:
         if self._saved != stored:
             words = (f"was:{name}={value}" for name, value in sorted(self._saved.items()))
             host.set_alias(bridge.index, " ".join((_SAVED_VALUE.sub("", bridge.alias), *words)).strip())
-
-
-def read_idle_timeout() -> int:
-    """Return after how many seconds conntrack forgets an idle TCP connection."""
-    return int(sysctl.read(f"{_PREFIX}tcp_timeout_established") or _DEFAULT_TIMEOUT_S)
 
 
 def restore_settings(bridge: str) -> list[str]:

@@ -10,13 +10,16 @@ invalidation can reorder packets. Source: docs/flow-cache.md.
 import asyncio
 import contextlib
 import logging
+import socket
 import time
 from collections.abc import Callable, Collection, Iterator
 from typing import TYPE_CHECKING
 
 from fastdp.errors import KernelError
 from fastdp.offload import Offload
+from fastdp.offload_maps import ConnectionEnds
 from linux.errors import HostError
+from linux.netlink.conntrack import Conntrack
 from linux.netlink.session import Session
 from linux.nft.events import watch_tables
 from mesh.base.timers import until_aligned_tick
@@ -31,7 +34,7 @@ from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat, wait_for_event, watch_readable
 from weave_py.host import conntrack_rules
 from weave_py.host.bridge.cached_ports import remove_flow_cache
-from weave_py.host.conntrack_settings import ConntrackSettings, Obstacle, read_idle_timeout
+from weave_py.host.conntrack_settings import ConntrackSettings, Obstacle
 from weave_py.host.packet_rules.scan import CachedTraffic
 from weave_py.status.metrics import Family, counter, gauge
 
@@ -58,6 +61,13 @@ def create_flow_cache(
         yield WithoutFlowCache(
             mode, settings.bridge, f"it needs fastdp with eBPF: {host.problem or '--no-fastdp'}", log
         )
+
+
+def list_tracked_connections() -> set[ConnectionEnds]:
+    """Return both directions of each TCP connection that conntrack has. Blocks, and raises OSError."""
+    with Conntrack() as conntrack:
+        directions = (direction for entry in conntrack.list_entries() for direction in (entry.original, entry.reply))
+        return {direction[:4] for direction in directions if direction.protocol == socket.IPPROTO_TCP}
 
 
 class FlowCache(Component):
@@ -202,12 +212,12 @@ class FlowCache(Component):
 
     async def _expire_connections(self) -> None:
         async def expire() -> None:
-            timeouts = read_idle_timeout(), TIMING.closing_connection
+            idle_since = time.monotonic() - TIMING.idle_connection
             with contextlib.suppress(KernelError):
-                await asyncio.to_thread(self._offload.expire_connections, time.monotonic(), *timeouts)
+                await asyncio.to_thread(self._offload.expire_connections, idle_since, list_tracked_connections)
 
-        await asyncio.sleep(TIMING.closing_connection)
-        await repeat(expire, lambda: TIMING.closing_connection, self._log)
+        await asyncio.sleep(TIMING.idle_connection)
+        await repeat(expire, lambda: TIMING.idle_connection, self._log)
 
     def _describe_cache(self) -> "FlowCacheReport":
         ports = sorted(self._programs.ports.values()) if self._programs else []
