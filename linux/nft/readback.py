@@ -4,6 +4,7 @@ A missing table, chain or set reads as empty. Errors are raised as NftError. Sou
 """
 
 import errno
+import re
 import struct
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
@@ -139,6 +140,15 @@ def list_set_entries(channel: NftSession, family: int, table: str, name: str) ->
         )
         for element in elements
     ]
+
+
+def read_element_expressions(channel: NftSession, family: int, table: str, name: str) -> bytes:
+    """Return the encoded limits, quotas and counters of a set's elements, in a table of any family."""
+    replies = _dump_if_exists(GETELEMENT, family, string(1, table) + string(2, name), f"set {table} {name}", channel)
+    # Sets can be large, and searching their bytes is much quicker than parsing them.
+    lists = (items for reply in replies if re.search(rb"(limit|quota|counter)\0", items := reply.get(3, b"")))
+    elements = (parse_attributes(item) for items in lists for _, item in split_attributes(items))
+    return b"".join(element.get(7, b"") + element.get(11, b"") for element in elements)
 
 
 def list_sets(channel: NftSession, table: str) -> tuple[str, ...]:

@@ -61,7 +61,7 @@ class Sets(Protocol):
     def list_entries(self, name: str) -> Sequence[SetEntry]: ...
 
     def read_expressions(self, name: str) -> bytes:
-        """Return the encoded expressions that the set gives to each element, such as a limit."""
+        """Return the encoded expressions of the set's elements, such as a limit."""
 
 
 def describe_rule(rule: Rule, expressions: Sequence[ParsedExpression], sets: Sets) -> Iterator[Rule]:

@@ -3,11 +3,12 @@
 import socket
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
+from linux import ebtables
 from linux.errors import HostError, as_host_error
 from linux.netlink.codec import decode_be, decode_string, parse_attributes, string
 from linux.netlink.links import get_link
@@ -64,8 +65,11 @@ class _Table(NamedTuple):
 
 def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
     """Return the foreign rules that miss packets if `tcp` or `udp` is cached. Blocks. Raises HostError."""
-    found = dict.fromkeys(_PROTOCOLS.values(), Findings())
     with as_host_error(_UNREADABLE, NftError, *_PARSER_ERRORS), NftSession() as session:
+        # These rules are not read, so each of them may judge single packets.
+        unread = (name for name in ebtables.list_tables() if ebtables.count_rules(name))
+        judging = frozenset(f"the rules of ebtables-legacy -t {name} (unknown)" for name in unread)
+        found = dict.fromkeys(_PROTOCOLS.values(), Findings(judging))
         bridge = get_link(cached.bridge)
         tables = (*_list_nft_tables(session), *_list_legacy_tables())
         may_untrack = any(map(_may_untrack, tables))
@@ -100,7 +104,8 @@ def _escape_names(names: frozenset[str]) -> frozenset[str]:
 def read_revision() -> int | None:
     """Return a number that changes with the rules, or None if legacy tables hide their changes. Raises HostError."""
     with as_host_error(_UNREADABLE, NftError), NftSession() as session:
-        return None if any(map(_list_legacy_names, _LEGACY_NAMES)) else session.get_generation()
+        has_legacy_tables = ebtables.list_tables() or any(map(_list_legacy_names, _LEGACY_NAMES))
+        return None if has_legacy_tables else session.get_generation()
 
 
 def _list_traffic(
@@ -138,13 +143,15 @@ class _NftTable:
     def __init__(self, session: NftSession, family: int, name: str) -> None:
         self._session, self._family, self._name = session, family, name
         sets = session.dump(readback.GETSET, family, string(1, name), f"the sets of table {name}")
-        self._expressions = {decode_string(found[2]): found.get(17, b"") + found.get(18, b"") for found in sets}
+        self._declared = {decode_string(found[2]): found.get(17, b"") + found.get(18, b"") for found in sets}
+        self._of_elements = cache(partial(readback.read_element_expressions, session, family, name))
 
     def list_entries(self, name: str) -> Sequence[readback.SetEntry]:
         return readback.list_set_entries(self._session, self._family, self._name, name)
 
     def read_expressions(self, name: str) -> bytes:
-        return self._expressions.get(name, b"")
+        # Unless the set declares expressions for all elements, each can have its own.
+        return self._declared.get(name) or self._of_elements(name)
 
     def read_chain(self, chain: str) -> list[Rule]:
         place = f"chain {_FAMILY_NAMES[self._family]} {self._name} {chain}"

@@ -1,5 +1,6 @@
 """Real rules in a namespace: which of them judge or count the packets of cached flows."""
 
+import shutil
 from collections.abc import Iterator
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from fastdp import esp_rules
 from lab.net import inside
 from lab.net import run as run_with_input
+from linux import ebtables
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, restore, works
@@ -26,6 +28,7 @@ DECLARATIONS = """
     limit slow { rate over 10/second; }
     set clients { type ipv4_addr; flags dynamic; size 99; }
     set limited { type ipv4_addr; limit rate over 10/second; elements = { 10.32.0.1 }; }
+    set commented { type ipv4_addr; elements = { 10.32.0.1 comment "no limit" }; }
     chain limiter { limit rate over 10/second drop; }
     chain dropper { drop; }
     chain accepter { accept; }
@@ -92,6 +95,8 @@ def load_chain(host: str, family: str, hook: str, body: str) -> None:
         ("meter m { ip saddr limit rate over 10/second } drop", BOTH),
         ("update @clients { ip saddr limit rate over 10/second } drop", BOTH),
         ("ip saddr @limited drop", BOTH),
+        ("ip saddr { 10.32.0.1, 10.32.0.2 limit rate over 10/second } drop", BOTH),
+        ("ip saddr @commented drop", NOTHING),
         ("ip saddr vmap @by_address", BOTH),
         ("meta l4proto vmap { tcp : jump limiter, udp : accept }", TCP),
         ("tcp dport vmap { 1-99 : goto limiter }", TCP),
@@ -276,10 +281,21 @@ def test_legacy_chains_that_are_nested_too_deep_raise_host_error(host: str) -> N
         scan(host)
 
 
-def test_revision_changes_with_a_map_and_is_unknown_with_legacy_tables(host: str) -> None:
+def test_revision_changes_with_a_map_and_is_unknown_with_legacy_tables(host: str, monkeypatch) -> None:
+    monkeypatch.setattr(ebtables, "list_tables", list)  # their modules serve the whole machine
     load_chain(host, "inet", "forward", "ip saddr vmap @by_address")
     before = within(host, read_revision)
     load(host, "add element inet t by_address { 10.32.0.2 : drop }")
     assert within(host, read_revision) not in (before, None)
     works(host, LEGACY)
     assert within(host, read_revision) is None
+
+
+@pytest.mark.parametrize(("table", "chain"), [("filter", "FORWARD"), ("nat", "PREROUTING"), ("broute", "BROUTING")])
+def test_rules_of_legacy_ebtables_count_as_judging(host: str, table: str, chain: str) -> None:
+    command = inside(host, "ebtables-legacy", "-t", table)
+    if not shutil.which("ebtables-legacy") or "entries: 0" not in run_with_input(*command, "-L", check=False):
+        pytest.skip("no legacy ebtables: script/test-guest tests/weave_py/host/packet_rules")
+    assert summarize(host) == NOTHING and within(host, read_revision) is None
+    run(*command, "-A", chain, "--limit", "10/second", "-j", "ACCEPT")
+    assert scan(host)["udp"].judging == {f"the rules of ebtables-legacy -t {table} (unknown)"}
