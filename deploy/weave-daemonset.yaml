@@ -1,5 +1,5 @@
 # weave_py on Kubernetes 1.30 to 1.36: kubectl apply -f weave-daemonset.yaml
-# For 1.27 to 1.29, delete the line with the field for AppArmor first (docs/kubernetes.md).
+# For 1.27 to 1.29, delete the lines that name the field for AppArmor first (docs/kubernetes.md).
 #
 # The names and the selector are Weave Net's, so this manifest can be applied over an existing Weave Net. A node's state
 # is in /var/lib/weave.
@@ -272,3 +272,45 @@ spec:
         - {name: lib-modules, hostPath: {path: /lib/modules}}
         - {name: tun, hostPath: {path: /dev/net/tun, type: CharDevice}}
         - {name: xtables-lock, hostPath: {path: /run/xtables.lock, type: FileOrCreate}}
+---  # needs 1.30, like appArmorProfile
+apiVersion: admissionregistration.k8s.io/v1  # needs 1.30, like appArmorProfile
+kind: ValidatingAdmissionPolicy  # needs 1.30, like appArmorProfile
+metadata:  # needs 1.30, like appArmorProfile
+  name: weave-net  # needs 1.30, like appArmorProfile
+  labels:  # needs 1.30, like appArmorProfile
+    name: weave-net  # needs 1.30, like appArmorProfile
+    app.kubernetes.io/name: weave-net  # needs 1.30, like appArmorProfile
+    app.kubernetes.io/component: network  # needs 1.30, like appArmorProfile
+spec:  # needs 1.30, like appArmorProfile
+  failurePolicy: Fail  # needs 1.30, like appArmorProfile
+  matchConstraints:  # needs 1.30, like appArmorProfile
+    resourceRules:  # needs 1.30, like appArmorProfile
+      - {apiGroups: [""], apiVersions: [v1], resources: [nodes, nodes/status], operations: [UPDATE], scope: "*"}  # needs 1.30, like appArmorProfile
+      - {apiGroups: [""], apiVersions: [v1], resources: [configmaps], operations: [CREATE], scope: "*"}  # needs 1.30, like appArmorProfile
+  matchConditions:  # needs 1.30, like appArmorProfile
+    - name: by-router  # needs 1.30, like appArmorProfile
+      expression: "request.userInfo.username == 'system:serviceaccount:kube-system:weave-net'"  # needs 1.30, like appArmorProfile
+  variables:  # needs 1.30, like appArmorProfile
+    - {name: isNode, expression: "request.resource.resource == 'nodes'"}  # needs 1.30, like appArmorProfile
+    - {name: ownNodes, expression: "request.userInfo.?extra[?'authentication.kubernetes.io/node-name'].orValue([])"}  # needs 1.30, like appArmorProfile
+    - {name: keepsLabels, expression: "object.metadata.?labels == oldObject.metadata.?labels"}  # needs 1.30, like appArmorProfile
+    - {name: keepsOwners, expression: "object.metadata.?ownerReferences == oldObject.metadata.?ownerReferences"}  # needs 1.30, like appArmorProfile
+  validations:  # needs 1.30, like appArmorProfile
+    - expression: "!variables.isNode || object.metadata.name in variables.ownNodes"  # needs 1.30, like appArmorProfile
+      message: a router may change only the Node that its pod's token names  # needs 1.30, like appArmorProfile
+    - expression: "!variables.isNode || variables.keepsLabels && variables.keepsOwners"  # needs 1.30, like appArmorProfile
+      message: a router may not change the labels or owners of its Node  # needs 1.30, like appArmorProfile
+    - expression: "variables.isNode || object.metadata.name == 'weave-net'"  # needs 1.30, like appArmorProfile
+      message: a router may create only the ConfigMap weave-net  # needs 1.30, like appArmorProfile
+---  # needs 1.30, like appArmorProfile
+apiVersion: admissionregistration.k8s.io/v1  # needs 1.30, like appArmorProfile
+kind: ValidatingAdmissionPolicyBinding  # needs 1.30, like appArmorProfile
+metadata:  # needs 1.30, like appArmorProfile
+  name: weave-net  # needs 1.30, like appArmorProfile
+  labels:  # needs 1.30, like appArmorProfile
+    name: weave-net  # needs 1.30, like appArmorProfile
+    app.kubernetes.io/name: weave-net  # needs 1.30, like appArmorProfile
+    app.kubernetes.io/component: network  # needs 1.30, like appArmorProfile
+spec:  # needs 1.30, like appArmorProfile
+  policyName: weave-net  # needs 1.30, like appArmorProfile
+  validationActions: [Deny]  # needs 1.30, like appArmorProfile

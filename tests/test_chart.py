@@ -14,6 +14,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from tests.bird import BIRD_USER
 from weave_py import __version__
 from weave_py.cli import main
 from weave_py.config.settings import Settings
@@ -225,6 +226,23 @@ def test_bgp_values_reach_the_configuration_of_bird(
     config = capsys.readouterr().out
     for line in ("table 4000000000;", "local as 4200000000;", "192.0.2.1 as 4200000001;", "fd00::1 as 64513;"):
         assert line in config
+
+
+def test_bird_has_another_user_and_no_token(changed: dict[tuple[str, str], Object]) -> None:
+    """tests/e2e/test_bgp.py runs this command."""
+    bird = get_container(changed, "bird")
+    assert bird["command"] == [*BIRD_USER, "weave-bird"]
+    assert not bird["securityContext"]["allowPrivilegeEscalation"]
+    assert f"--regid={bird['securityContext']['runAsGroup']}" in BIRD_USER
+    mounts = {mount["mountPath"]: mount["name"] for mount in bird["volumeMounts"]}
+    assert "/var/run/secrets/kubernetes.io/serviceaccount" in mounts
+    assert all({"name": name, "emptyDir": {}} in get_pod(changed)["spec"]["volumes"] for name in mounts.values())
+
+
+@pytest.mark.parametrize(("version", "count"), [("1.29", 0), ("1.30", 2)])
+def test_admission_policy_is_rendered_where_kubernetes_has_it(version: str, count: int) -> None:
+    """tests/kubernetes/test_rights.py tests its effect."""
+    assert sum(kind.startswith("ValidatingAdmissionPolicy") for kind, _ in render({}, version)) == count
 
 
 def test_text_in_values_stays_text(changed: dict[tuple[str, str], Object]) -> None:

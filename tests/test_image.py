@@ -38,7 +38,7 @@ def containers() -> dict[str, dict[str, Any]]:
 
 @pytest.mark.parametrize("version", VERSIONS)
 def test_manifest_matches_the_schema(version: str) -> None:
-    """Before 1.30 the manual has the line with `appArmorProfile` deleted."""
+    """Before 1.30 the manual has the lines with `appArmorProfile` deleted, which include the admission policy."""
     text = MANIFEST.read_text()
     if version < "1.30":
         text = re.sub(r".*appArmorProfile.*\n", "", text)
@@ -56,6 +56,8 @@ def test_manifest_keeps_the_names_and_selector_of_weave_net() -> None:
         ("Role", "weave-net", "kube-system"),
         ("RoleBinding", "weave-net", "kube-system"),
         ("DaemonSet", "weave-net", "kube-system"),
+        ("ValidatingAdmissionPolicy", "weave-net", None),
+        ("ValidatingAdmissionPolicyBinding", "weave-net", None),
     ]
     spec = daemon_set()["spec"]
     assert spec["selector"]["matchLabels"] == {"name": "weave-net"}

@@ -20,6 +20,7 @@ import pytest
 from lab.net import Host, inside, run
 from lab.router import socket_in, wait_until
 from lab.traffic import ping
+from tests.bird import BIRD_USER
 from tests.clusters import Attached, Cluster, cluster, mesh_links
 from tests.namespaces import namespace
 
@@ -30,6 +31,13 @@ pytestmark = [
 ]
 
 WEAVE_BIRD = Path(__file__).parents[2] / "deploy/weave-bird"
+# The container's capabilities and command. The checkout and the test's files may be closed to other users, so BIRD also
+# gets CAP_DAC_READ_SEARCH here.
+CONTAINER = (
+    *("setpriv", "--no-new-privs", "--bounding-set=-all,+net_bind_service,+setuid,+setgid,+dac_read_search"),
+    *(word.replace("+net_bind_service", "+net_bind_service,+dac_read_search") for word in BIRD_USER),
+    str(WEAVE_BIRD),
+)
 RACKS, TABLE, TIMEOUT_S = (1, 2), 6783, 90
 # The networks are numbered: 1 and 2 are the racks, 3 is between them, and 4 is the client's.
 BETWEEN, OUTSIDE = 3, 4
@@ -137,12 +145,13 @@ class DataCentre:
         self.testbed.start(rack, [3 - rack], "--ipalloc-range6=fd32::/64", *flags)
 
     def start_host_bird(self, rack: int) -> "subprocess.Popen[bytes]":
-        """Run BIRD as the chart does: with the routers of all racks as peers, and with one capability."""
+        """Run BIRD as the chart does: with the routers of all racks as peers, and as another user."""
         directory = self.testbed.directory / f"bird{rack}"
         directory.mkdir(exist_ok=True)
+        directory.chmod(0o777)
         peers = [f"--peer={address}={RACK_AS[other]}" for other in RACKS for address in list_addresses(other, ROUTER)]
-        confine = ("env", f"BIRD_DIR={directory}", "setpriv", "--bounding-set=-all,+net_bind_service")
-        command = (str(WEAVE_BIRD), f"--table={TABLE}", f"--as={HOST_AS[rack]}", *peers)
+        confine = ("env", f"BIRD_DIR={directory}", *CONTAINER)
+        command = (f"--table={TABLE}", f"--as={HOST_AS[rack]}", *peers)
         return self._spawn(*inside(self.testbed.underlay.host(rack).namespace, *confine, *command))
 
     def _spawn(self, *command: str) -> "subprocess.Popen[bytes]":
@@ -257,12 +266,16 @@ def test_bird_of_a_new_pod_waits_for_the_port_of_the_old_one(tmp_path: Path) -> 
         configure_interface(rack, "eth0", 1, ROUTER, gateway=0)
         old.bind(("", 179))
         old.listen()
-        command = inside(host, str(WEAVE_BIRD), *options)
+        tmp_path.chmod(0o777)
+        command = inside(host, *CONTAINER, *options)
         with subprocess.Popen(command, env=environment, stderr=subprocess.PIPE, text=True) as new:
             try:
                 assert new.stderr is not None and new.stderr.readline().startswith("Waiting for the BGP daemon")
                 old.close()
                 wait_until("BIRD listens", lambda: '"bird"' in run(*inside(host, "ss", "-ltp")), TIMEOUT_S)
+                for pid in run("ip", "netns", "pids", host).split():
+                    status = Path(f"/proc/{pid}/status").read_text()
+                    assert "Uid:" + "\t65532" * 4 in status and "CapPrm:\t0000000000000404" in status
             finally:
                 new.terminate()
         assert new.returncode == 0

@@ -204,7 +204,16 @@ spec:
         # It has no readiness probe: a router that is down must not stop a rolling update.
         - name: bird
           {{- include "weave-net.image" . | nindent 10 }}
-          command: [weave-bird]
+          # With runAsUser, BIRD would lose the capability for port 179, since Kubernetes sets no ambient ones.
+          # setpriv changes the user and gives up all other capabilities before anything else runs.
+          command:
+            - setpriv
+            - --reuid=65532
+            - --regid=65532
+            - --clear-groups
+            - --inh-caps=-all,+net_bind_service
+            - --ambient-caps=+net_bind_service
+            - weave-bird
           args:
             - --table={{ int64 $bgp.table }}
             - --as={{ int64 $bgp.localAs }}
@@ -215,17 +224,22 @@ spec:
           resources:
             {{- $bgp.resources | default dict | toYaml | nindent 12 }}
           securityContext:
+            # The group lets `kubectl exec` run birdc.
+            runAsGroup: 65532
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              add: [NET_BIND_SERVICE]
+              add: [NET_BIND_SERVICE, SETUID, SETGID]
           volumeMounts:
             - {name: bird-run, mountPath: /run/bird}
+            # Kubernetes gives no token to a container that has a mount at this path.
+            - {name: no-token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
         {{- end }}
       volumes:
         {{- if $bgp.peers }}
         - {name: bird-run, emptyDir: {}}
+        - {name: no-token, emptyDir: {}}
         {{- end }}
         - {name: weavedb, hostPath: {path: /var/lib/weave, type: DirectoryOrCreate}}
         # The history of flows. weave-npc gets only this part, since the router's has the passwords.

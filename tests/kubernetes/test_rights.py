@@ -1,0 +1,33 @@
+"""What a node can do with its router's token."""
+
+import json
+
+from lab.kubernetes.cluster import SYSTEM, Cluster
+from lab.kubernetes.product import find_router_pod
+
+CONDITION = {"status": {"conditions": [{"type": "NetworkUnavailable", "status": "False", "reason": "WeaveIsUp"}]}}
+
+
+def test_router_changes_only_its_own_node_and_config_map(cluster: Cluster) -> None:
+    own, other = cluster.nodes[:2]
+    pod = find_router_pod(cluster, own)["metadata"]["name"]
+    binding = ("--bound-object-kind=Pod", f"--bound-object-name={pod}")
+    token = cluster.kubectl("create", "token", "weave-net", "-n", SYSTEM, *binding).strip()
+
+    def find_refusal(*arguments: str, stdin: str = "") -> str:
+        done = cluster.run("kubectl", f"--token={token}", "-n", SYSTEM, *arguments, "--dry-run=server", stdin=stdin)
+        return done.stderr if done.returncode else ""
+
+    def patch_node(name: str, patch: object) -> str:
+        # Given a name instead of a file, kubectl would first read the subresource, which a router may not.
+        node = json.dumps({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}})
+        return find_refusal("patch", "--filename=-", "--subresource=status", f"--patch={json.dumps(patch)}", stdin=node)
+
+    for patch in (CONDITION, {"metadata": {"annotations": {"example.org/note": "a"}}}):
+        assert patch_node(own.name, patch) == ""
+        assert "only the Node that its pod's token names" in patch_node(other.name, patch)
+    owner = {"apiVersion": "v1", "kind": "Namespace", "name": "absent", "uid": "1"}
+    for metadata in ({"labels": {"example.org/pool": "a"}}, {"ownerReferences": [owner]}):
+        assert "labels or owners" in patch_node(own.name, {"metadata": metadata})
+    assert "only the ConfigMap weave-net" in find_refusal("create", "configmap", "coredns-custom")
+    assert "denied" not in find_refusal("create", "configmap", "weave-net")
