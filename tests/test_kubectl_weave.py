@@ -18,27 +18,52 @@ case "$*" in
     *"plugin cluster "*)
         for step; do :; done
         cat >>"${0%/*}/input"
-        [ "$step" = await ] || echo "output of $step"
+        case $step in
+            plan) cat printed 2>/dev/null || echo '{"settings": "e30="}' ;;
+            token) echo "${TOKEN-weave1-token}" ;;
+        esac
         # A file with the step's name has its exit code, once.
         code=$(cat "$step" 2>/dev/null && rm "$step")
         exit "${code:-0}" ;;
-    "apply --server-side"*) cat >/dev/null; [ ! -e refusal ] || { cat refusal >&2; rm refusal; exit 1; } ;;
+    "create --filename="*) cat "${2#*=}" >>submitted ;;
+    "create "*--from-file=*) for word; do case $word in --from-file=*) cat "${word##*=}" >>submitted ;; esac; done ;;
+    *'"weave")].image}') echo weave-py:test ;;
+    *EXPECT_NPC*) echo "${EXPECT_NPC-}" ;;
+    *EXTRA_ARGS*) echo "${EXTRA_ARGS-}" ;;
+    *".imagePullSecrets}") echo '[{"name":"pull"}]' ;;
+    *".nodeSelector}") echo '{"pool":"a"}' ;;
+    *".tolerations["*) echo '        - {"key":"dedicated","operator":"Exists"}' ;;
+    *"{.metadata.uid}") echo 1234 ;;
+    "get namespace "*) echo "${NAMESPACE-}" ;;
+    *"{.spec.externalTrafficPolicy}"*) printf %s "${EXPOSURE-}" ;;
+    *"{.spec.clusterIP}") echo 10.96.0.53 ;;
+    *"-- weave ui" | *" one "*"weave report --bundle"*) cat printed ;;
+    "apply --server-side"*) cat >>submitted; [ ! -e refusal ] || { cat refusal >&2; rm refusal; exit 1; } ;;
     *"secret/weave-clusters --ignore-not-found --output=name" | *"secrets,services,crds"*) echo "${GATEWAY-}" ;;
     "patch "*configmap/*) echo patched ;;
     *"k8s-app=kube-dns"*) echo deployment/coredns ;;
     *"{.spec.strategy}") echo '{"type":"Recreate"}' ;;
-    "get crd/serviceimports"*) echo crd ;;
+    "get crd/serviceimports"*) echo "${CRD-crd}" ;;
     "get serviceimports"*) echo "${FOREIGN_IMPORT-}" ;;
     *"pods --selector=name=weave-net"*) printf 'pod %s\n' "n2 old Ready" "n1 one Ready" "n2 new NotReady" \
-        "n3 three CrashLoopBackOff" "n4 four Ready" ;;
-    *"get nodes --selector"*) printf 'node %s\n' "n1 True" "n2 True" "n3 True" "n4 Unknown" "n5 False" ;;
+        "n3 three CrashLoopBackOff" "n4 four Ready"; seq -f 'pod m%g more Ready' "${MORE_NODES-0}" ;;
+    *"get nodes --selector"*) printf 'node %s\n' "n1 True" "n2 True" "n3 True" "n4 Unknown" "n5 False"
+        seq -f 'node m%g True' "${MORE_NODES-0}" ;;
     *"get pod "*" -- web") echo "shop/web n2 " ;;
     *"get pod "*" -- db") echo "shop/db n1 " ;;
     *"get pod "*" -- pending") echo "shop/pending  " ;;
     *release-name*) echo "${RELEASE-my-release}" ;;
     *coredns-configmap*) echo "${RECORDED-}" ;;
-    *"get "*"configmap/"*go-template*) [ -n "${COREFILE-}" ] && printf '7\n%s\n' "$COREFILE" ;;
-    *"corefile "*) cat; echo changed ;;
+    *"get "*"configmap/coredns-custom "*) ;;
+    *"get "*"configmap/"*go-template*) if [ -e Corefile ]; then echo 7; cat Corefile; exit; fi
+        [ -n "${COREFILE-}" ] && printf '7\n%s\n' "$COREFILE" ;;
+    *"corefile "*)
+        if [ -e printed ]; then cat printed; exit; fi
+        cat
+        case $* in *clusterset.local) zone=clusterset.local by=gateway ;; *) zone=weave.local by=kube ;; esac
+        case $* in *"corefile add"*) printf '%s\n' "$zone:53 {" "    # Managed by weave-$by: changes are overwritten." \
+            "    errors" "    cache 1" "    loadbalance" "    forward . 10.96.0.53" "}" ;; esac ;;
+    "api-resources --api-group=admission"*) printf 'validating%s.x\n' admissionpolicies admissionpolicybindings ;;
     version) [ -z "${INTERRUPTS-}" ] || kill -TERM "$PPID" ;;
     *"containers[0].image"*) echo weave-py:test ;;
     *"old "*"weave doctor"* | *"old "*"weave report --bundle"*) exec sleep 600 ;;
@@ -50,7 +75,7 @@ case "$*" in
     *" one "*"test -e"*) exit "${IMAGE_TEST:-${NEWEST_ROUTER_TEST:-0}}" ;;
     *"test -e"*) exit "${IMAGE_TEST:-0}" ;;
     *"-- weave status agree") echo differs; printf '%s\n' reason "command terminated with exit code 7" >&2; exit 7 ;;
-    *"check manifest"*) cat >/dev/null ;;
+    *"check manifest"*) cat >/dev/null; [ ! -e printed ] || cat printed ;;
     *"wait "*) kill -TERM "$PPID" ;;
 esac
 """
@@ -236,7 +261,11 @@ def test_terminated_bundle_leaves_no_file(plugin: Plugin) -> None:
 
 @pytest.mark.parametrize(("line", "recorded"), [("dns enable --configmap other", ""), ("dns disable", "other")])
 def test_dns_changes_the_given_or_recorded_config_map(plugin: Plugin, line: str, recorded: str) -> None:
-    assert plugin.run(*line.split(), RELEASE="", RECORDED=recorded, COREFILE=". {}")[0] == 0
+    corefile = ". { }"
+    if "disable" in line:
+        (plugin.directory / "printed").write_text(f"{corefile}\n")
+        corefile += "\nweave.local {\n forward . 10.96.0.53\n}"
+    assert plugin.run(*line.split(), RELEASE="", RECORDED=recorded, COREFILE=corefile)[0] == 0
     assert next(call[2] for call in plugin.calls if call[0] == "patch") == "configmap/other"
 
 
@@ -247,6 +276,8 @@ def test_uninstall_names_nodes_that_are_not_clean_and_deletes_only_with_force(pl
     assert [call for call in plugin.calls if call[0] == "delete"] == []
     assert plugin.run("uninstall", "--yes", "--force")[0] == 1
     assert plugin.calls[-1][:3] == ["delete", "--namespace=kube-system", "daemonset/weave-net"]
+    for kind in ("validatingadmissionpolicies.x", "validatingadmissionpolicybindings.x"):
+        assert ["delete", kind, "--selector=name=weave-net", "--ignore-not-found"] in plugin.calls
 
 
 def test_try_sends_a_local_file_and_keeps_exit_code_1_for_broken_flows(plugin: Plugin) -> None:
@@ -278,7 +309,7 @@ def test_token_reaches_the_router_only_on_standard_input(plugin: Plugin, encodin
         result = plugin.run("cluster", "join", "--name", "east", "weave1-secret")
     else:
         stdin = "weave1-se\r\ncret\r\n".encode(encoding).decode("latin-1")
-        result = plugin.run("cluster", "join", "--name", "east", "-", stdin=stdin, COREFILE=". {}")
+        result = plugin.run("cluster", "join", "--name", "east", "-", stdin=stdin, COREFILE=". { }")
     assert "weave1-secret\0" in (plugin.directory / "input").read_text()
     assert "weave1-" not in (plugin.directory / "calls").read_text() + result[1] + result[2]
     assert [call[1] for call in plugin.calls if call[0] == "apply"] == ["--server-side"]
@@ -287,8 +318,8 @@ def test_token_reaches_the_router_only_on_standard_input(plugin: Plugin, encodin
 def test_invite_prints_only_the_token_and_restores_the_strategy_of_coredns(plugin: Plugin) -> None:
     (plugin.directory / "plan").write_text("4")
     (plugin.directory / "refusal").write_text("the object has been modified")
-    code, output, errors = plugin.run("cluster", "invite", "--name=west", "--timeout=1m5s", COREFILE=". {}")
-    assert (code, output, errors) == (0, "output of token\n", "")
+    code, output, errors = plugin.run("cluster", "invite", "--name=west", "--timeout=1m5s", COREFILE=". { }")
+    assert (code, output, errors) == (0, "weave1-token\n", "")
     assert plugin.list_changes() == [
         *("plan", "apply", "plan", "apply", "patch configmap/coredns", "patch deployment/coredns", "rollout restart"),
         *("await", "rollout status", "token", "patch deployment/coredns"),
@@ -300,13 +331,13 @@ def test_invite_prints_only_the_token_and_restores_the_strategy_of_coredns(plugi
 @pytest.mark.parametrize(("file", "last"), [("plan", "plan"), ("refusal", "apply"), ("await", "await")])
 def test_join_fails_with_its_first_failed_step(plugin: Plugin, file: str, last: str) -> None:
     (plugin.directory / file).write_text("1")
-    assert plugin.run("cluster", "join", "token", COREFILE=". {}")[0] == 1
+    assert plugin.run("cluster", "join", "token", COREFILE=". { }")[0] == 1
     assert [change for change in plugin.list_changes() if not change.startswith("patch")][-1] == last
 
 
 def test_join_after_a_refusal_replaces_only_the_gateways_and_their_identity(plugin: Plugin) -> None:
     (plugin.directory / "plan").write_text("3")
-    assert plugin.run("cluster", "join", "token", GATEWAY="secret", COREFILE=". {}")[0] == 0
+    assert plugin.run("cluster", "join", "token", GATEWAY="secret", COREFILE=". { }")[0] == 0
     assert plugin.list_changes()[:9] == [
         *("plan", "plan", "apply", "await", "delete deployments,replicasets", "delete pods"),
         *("delete configmap/weave-clusters", "plan", "apply"),
@@ -316,24 +347,24 @@ def test_join_after_a_refusal_replaces_only_the_gateways_and_their_identity(plug
 @pytest.mark.parametrize("foreign_import", ["", "serviceimport/db"])
 def test_leave_goes_on_without_a_gateway_and_keeps_crds_that_others_use(plugin: Plugin, foreign_import: str) -> None:
     (plugin.directory / "await").write_text("1")
-    code, _, errors = plugin.run("cluster", "leave", GATEWAY="secret", COREFILE=". {}", FOREIGN_IMPORT=foreign_import)
+    code, _, errors = plugin.run("cluster", "leave", GATEWAY="secret", COREFILE=". { }", FOREIGN_IMPORT=foreign_import)
     assert code == 0 and errors.startswith("No other cluster could be notified")
     changes = plugin.list_changes()
     assert changes.index("delete pods") < changes.index("delete endpointslices,services")
     selectors = [call[2].partition(",")[2] for call in plugin.calls if call[:2] == ["delete", "crds"]]
     assert selectors == ([] if foreign_import else ["!multicluster.x-k8s.io/release-version"])
-    assert ["corefile", "remove", "--domain=clusterset.local"] in [call[-3:] for call in plugin.calls]
+    assert ["corefile", "remove", "10.96.0.53", "--domain=clusterset.local"] in [call[-4:] for call in plugin.calls]
 
 
 @pytest.mark.parametrize("gateway", ["", "secret"])
 def test_leave_reports_that_a_cluster_without_gateways_is_not_joined(plugin: Plugin, gateway: str) -> None:
-    code, output, _ = plugin.run("cluster", "leave", GATEWAY=gateway, COREFILE=". {}")
+    code, output, _ = plugin.run("cluster", "leave", GATEWAY=gateway, COREFILE=". { }")
     assert (code, "not joined to any other" in output) == (0, not gateway)
 
 
 def test_leave_deletes_every_kind_that_joining_creates(plugin: Plugin) -> None:
     planned = test_cluster_commands.plan("invite --name west")
-    assert planned is not None and plugin.run("cluster", "leave", IMAGE_TEST="1", COREFILE=". {}")[0] == 0
+    assert planned is not None and plugin.run("cluster", "leave", IMAGE_TEST="1", COREFILE=". { }")[0] == 0
     words = (word for call in plugin.calls if call[0] == "delete" for word in ",".join(call).split(","))
     deleted = {word.split("/")[0].replace("ies", "y").removesuffix("s") for word in words}
     assert {item["kind"].lower() for item in planned.objects} - deleted == {"customresourcedefinition"}

@@ -2,7 +2,7 @@
 
 | step | runs in | does |
 | --- | --- | --- |
-| `manifest` | a router's pod | prints the test pods, their Services and a NetworkPolicy |
+| `manifest` | a router's pod | prints the test objects; the plugin reads their annotations, that of 0.2.0 all |
 | `serve` | each test pod | answers the probes |
 | `probe` | each test pod | tests the paths to the other pods, their Services and names, and the MTU |
 | `probe-policy` | each test pod | tests the NetworkPolicy, after the plugin has labelled the pods for it |

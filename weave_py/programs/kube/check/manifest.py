@@ -1,4 +1,7 @@
-"""Builds the Kubernetes objects of a check, without I/O. The pods meet the Pod Security level `restricted`."""
+"""Builds the Kubernetes objects of a check, without I/O. The pods meet the Pod Security level `restricted`.
+
+The plugin of 0.2.0 creates them. deploy/kubectl-weave trusts no node and composes its own; a test keeps the two equal.
+"""
 
 import random
 from collections.abc import Sequence

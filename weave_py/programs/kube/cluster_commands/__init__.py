@@ -2,7 +2,7 @@
 
 | step | does |
 | --- | --- |
-| `plan` | checks the command, and prints the objects that the plugin applies |
+| `plan` | checks the command, and prints the objects; the plugin reads the Secret's settings, that of 0.2.0 all |
 | `await` | waits until the gateway has acted on them, and prints the result |
 | `token` | prints the token |
 | `status` | prints the table |

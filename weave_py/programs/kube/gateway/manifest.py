@@ -1,4 +1,7 @@
-"""Builds the Kubernetes objects of the gateways, without I/O. `kubectl weave cluster` applies them."""
+"""Builds the Kubernetes objects of the gateways, without I/O.
+
+The plugin of 0.2.0 applies them. deploy/kubectl-weave trusts no node and composes its own; a test keeps the two equal.
+"""
 
 from typing import NamedTuple
 
