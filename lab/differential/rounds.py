@@ -281,12 +281,12 @@ class Round:
     def _send_proof(self, flow: Flow) -> None:
         messages = flow.make_messages("proof", [40] * _PROOF_MESSAGES)
         for by_client in flow.directions:
-            for series in [[message] for message in messages] if flow.scenario.stranger else [messages]:
-                if flow.scenario.stranger:
-                    self._send_as_stranger(flow)
+            for series in [[message] for message in messages] if flow.scenario.forged_syns else [messages]:
+                if flow.scenario.forged_syns:
+                    self._send_forged_syn(flow)
                 flow.send_series(by_client, series)
 
-    def _send_as_stranger(self, flow: Flow) -> None:
+    def _send_forged_syn(self, flow: Flow) -> None:
         """Send host 2 a SYN of the flow from an unknown MAC address."""
         kind = b"\x08\0" if flow.scenario.version == 4 else b"\x86\xdd"
         frame = (

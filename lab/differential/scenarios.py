@@ -84,7 +84,7 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """`shared` is the condition of the round. A `stranger` on the underlay sends SYNs with the flow's addresses.
+    """`shared` is the condition of the round. With `forged_syns`, the underlay sends SYNs with the flow's addresses.
 
     `steps` follow the change of the conditions. A `brief` connection is a further one, which is closed in the same way
     right after its first messages.
@@ -102,7 +102,7 @@ class Scenario:
     one_way: bool
     mark: int
     traffic_class: int
-    stranger: bool
+    forged_syns: bool
     opening: Opening
     steps: tuple[Step, ...]
     brief: tuple[Step, ...]
@@ -133,7 +133,7 @@ class Scenario:
             "one-way": self.one_way,
             f"connection mark {self.mark:#x}": self.mark,
             f"traffic class {self.traffic_class:#x}": self.traffic_class,
-            "a stranger's SYNs": self.stranger,
+            "forged SYNs": self.forged_syns,
             f"opening {self.opening}": self.tcp,
         }
         parts = [word for word, applies in words.items() if applies] + list(map(str, self.placements))
@@ -194,7 +194,7 @@ def make_scenario(seed: int) -> Scenario:
     if is_blocked or Trait.LIMITS_RATE in traits:
         steps = closing = ()
     mark, traffic_class = rng.choice((0, 0x2A, 0x4000)), rng.choice((0, 0, 0xB8, 0xE0))
-    stranger = tcp and remote and not (dnat or snat) and rng.random() < 0.3
+    forged_syns = tcp and remote and not (dnat or snat) and rng.random() < 0.3
     brief = closing if tcp and rng.random() < 0.5 else ()
-    flow = tcp, rng.choice((4, 6)), remote, dnat, snat, one_way, mark, traffic_class, stranger, opening
+    flow = tcp, rng.choice((4, 6)), remote, dnat, snat, one_way, mark, traffic_class, forged_syns, opening
     return Scenario(seed, br_netfilter, shared, own, *flow, steps + closing, brief)

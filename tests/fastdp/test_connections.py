@@ -341,7 +341,7 @@ def test_inexact_reset_does_not_close_the_entry_after_a_stray_syn(lab):
     assert [read_states(node.namespace)[client.getsockname()[1]] for node in lab.nodes.values()] == [ESTABLISHED] * 2
 
 
-def test_reset_from_a_stranger_on_the_underlay_leaves_the_connection_cached(lab):
+def test_forged_reset_from_the_underlay_leaves_the_connection_cached(lab):
     lab.choose_path("direct")
     client, server = connect(lab)
     lab.nodes[2].set_rules(
