@@ -46,7 +46,10 @@ class Verdict(Enum):
 
 @dataclass(slots=True)
 class Rule:
-    """`per_packet` names what it tests or does for each packet. `alters` packets or marks; `counts` or logs them."""
+    """`per_packet` names what it tests or does for each packet. `alters` packets or marks; `counts` or logs them.
+
+    It `remembers` if it writes what other rules can read, such as a set of banned addresses.
+    """
 
     name: str
     conditions: list[Condition] = field(default_factory=list)
@@ -54,6 +57,7 @@ class Rule:
     verdict: Verdict = Verdict.CONTINUE
     jump: str = ""
     alters: bool = False
+    remembers: bool = False
     counts: bool = False
     may_untrack: bool = False
 
@@ -127,7 +131,7 @@ def _walk_rules(rules: Iterable[Rule], walk_chain: Callable[[str], _Outcome], tr
             continue
         inner = walk_chain(rule.jump) if rule.jump else _EMPTY_CHAIN
         has_effect = rule.alters or rule.verdict in (Verdict.ACCEPT, Verdict.DROP) or inner.has_effect
-        outcome.has_effect |= has_effect
+        outcome.has_effect |= has_effect or rule.remembers
         outcome.judging |= inner.judging
         outcome.counting |= inner.counting
         if rule.verdict is Verdict.ACCEPT or inner.may_accept:
@@ -136,7 +140,7 @@ def _walk_rules(rules: Iterable[Rule], walk_chain: Callable[[str], _Outcome], tr
             pending.clear()
         if rule.per_packet not in _SAMPLERS:
             pending |= inner.pending
-        if has_effect or rule.verdict is Verdict.RETURN:
+        if has_effect or rule.verdict is Verdict.RETURN or (rule.remembers and rule.per_packet):
             if rule.per_packet:
                 outcome.judging.add(f"{rule.name} ({rule.per_packet})")
         elif rule.counts and not rule.jump and rule.per_packet not in _SAMPLERS:

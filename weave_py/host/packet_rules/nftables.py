@@ -52,7 +52,8 @@ _FLOW_LOADS = frozenset(("byteorder", "fib", "hash", "rt", "socket", "xfrm", "tu
 _FLOW_TESTS = frozenset(("connlimit",))
 _FLOW_ACTIONS = frozenset(("notrack", "tproxy"))
 _OBSERVERS = frozenset(("counter", "log", "last"))
-_PER_PACKET_ACTIONS = frozenset(("queue", "dup", "fwd", "synproxy", "flow_offload"))
+# Any other expression may have an effect of its own.
+_PER_PACKET_TESTS = frozenset(("limit", "quota", "numgen"))
 
 
 class Sets(Protocol):
@@ -113,7 +114,7 @@ class _RuleParser:
             rule.alters = True
             rule.may_untrack |= kind == "notrack"
         else:
-            rule.alters |= kind in _PER_PACKET_ACTIONS
+            rule.alters |= kind not in _PER_PACKET_TESTS
             rule.counts |= kind == "quota"
             self._load("", kind)
 
@@ -229,6 +230,7 @@ class _RuleParser:
         # A meter has its limit or quota in a nested expression.
         declared = self._sets.read_expressions(decode_string(options[1]))
         self._add_element_state(options.get(7, b"") + options.get(10, b"") + declared)
+        self.rule.remembers = True
         self._finish_test(None)
 
     def _add_objref(self, options: Attributes) -> None:
@@ -238,6 +240,8 @@ class _RuleParser:
         per_packet = _PER_PACKET_OBJECTS.get(kind, "") if kind else "a map of stateful objects"
         self.rule.per_packet = self.rule.per_packet or per_packet
         self.rule.alters |= not per_packet and kind != _COUNTER_OBJECT
+        # All rules that name an object share its state.
+        self.rule.remembers |= bool(per_packet)
         self._loads = 0
 
     def _add_match(self, options: Attributes) -> None:

@@ -17,6 +17,11 @@ _FLOW_MATCHES = frozenset((
     "helper", "icmp", "icmp6", "iprange", "ipv6header", "ipvs", "mac", "mark", "mh", "multiport", "owner", "physdev",
     "pkttype", "policy", "rpfilter", "rt", "sctp", "set", "socket", "state", "tcp", "tcpmss", "time", "udp",
 ))  # fmt: skip
+# These do, but leave nothing for other rules. Any other match may, as `recent` does.
+_PER_PACKET_TESTS = frozenset((
+    "bpf", "connbytes", "dscp", "ecn", "hashlimit", "hl", "length", "limit", "quota", "statistic", "string", "tos",
+    "ttl", "u32",
+))  # fmt: skip
 _COUNTING_TARGETS = frozenset(("LOG", "NFLOG", "TRACE", "AUDIT"))
 _VERDICTS = {"ACCEPT": Verdict.ACCEPT, "DROP": Verdict.DROP, "REJECT": Verdict.DROP}
 # A cached flow keeps their result, or is not learned because of it.
@@ -34,6 +39,8 @@ _TCP, _UDP = struct.Struct("=4H4B"), struct.Struct("=4HB")
 _INVERTS_PORT, _INVERTS_FLAGS = 2, 4
 # struct xt_multiport_v1: the direction, the count, the ports, which of them begin a range, and whether it is inverted.
 _MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
+# struct xt_set_info_match_v4: the operators that compare an element's packets and bytes.
+_SET_COUNTERS = struct.Struct("=16xB15xB")
 _ALL_PORTS = (0, 0xFFFF)
 _FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
 _STATES = {"ESTABLISHED": ESTABLISHED, "NEW": NEW, "UNTRACKED": UNTRACKED}
@@ -58,6 +65,8 @@ def _add_match(rule: Rule, name: str) -> None:
         rule.counts = True
     elif name not in _FLOW_MATCHES and name != "comment":
         rule.per_packet = rule.per_packet or name
+        rule.remembers |= name not in _PER_PACKET_TESTS
+    rule.remembers |= name == "connlabel"
 
 
 def _require_ports(rule: Rule, ranges: Sequence[Sequence[int]], inverted: bool) -> None:
@@ -98,6 +107,8 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
         ports = struct.unpack("=15H", packed)[:count]
         if direction == _MULTIPORT_DESTINATION:
             return _require_ports(rule, [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))], inverted)
+    elif name == "set" and len(options) >= _SET_COUNTERS.size and any(_SET_COUNTERS.unpack_from(options)):
+        rule.per_packet = "the counters of a set"
     return None if name == "comment" else rule.require_unknown()
 
 
@@ -175,6 +186,8 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             _require_flags(rule, mask, value, inverted)
         case "--tcp-option", _:
             rule.per_packet = "a TCP option"
+        case _ if option.startswith(("--packets-", "--bytes-")):
+            rule.per_packet = "the counters of a set"
         case "--comment", _:
             pass
         case _:

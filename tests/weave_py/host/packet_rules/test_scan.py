@@ -11,7 +11,7 @@ from lab.net import run as run_with_input
 from linux import ebtables
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
-from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, restore, works
+from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.host.packet_rules import rulesets
 from weave_py.host import conntrack_rules
 from weave_py.host.firewall import rules
@@ -30,6 +30,7 @@ DECLARATIONS = """
     set limited { type ipv4_addr; limit rate over 10/second; elements = { 10.32.0.1 }; }
     set commented { type ipv4_addr; elements = { 10.32.0.1 comment "no limit" }; }
     chain limiter { limit rate over 10/second drop; }
+    chain banner { add @clients { ip saddr }; }
     chain dropper { drop; }
     chain accepter { accept; }
     chain returner { return; drop; }
@@ -94,6 +95,11 @@ def load_chain(host: str, family: str, hook: str, body: str) -> None:
         ('quota name "budget" drop', BOTH),
         ("meter m { ip saddr limit rate over 10/second } drop", BOTH),
         ("update @clients { ip saddr limit rate over 10/second } drop", BOTH),
+        ("limit rate over 10/second add @clients { ip saddr }", BOTH),
+        ("update @clients { ip saddr limit rate over 10/second }", BOTH),
+        ("meta length > 1000 jump banner", BOTH),
+        ('limit name "slow"', BOTH),
+        ("add @clients { ip saddr }", NOTHING),
         ("ip saddr @limited drop", BOTH),
         ("ip saddr { 10.32.0.1, 10.32.0.2 limit rate over 10/second } drop", BOTH),
         ("ip saddr @commented drop", NOTHING),
@@ -181,6 +187,7 @@ def test_rule_that_needs_no_br_netfilter(host: str, family: str, hook: str, body
         ("FORWARD -p tcp --tcp-flags PSH PSH -j DROP", TCP),
         ("FORWARD -m statistic --mode nth --every 2 --packet 0 -j DROP", BOTH),
         ("FORWARD -p tcp -j NFQUEUE --queue-bypass", TCP),
+        ("FORWARD -m recent --set --name seen", BOTH),
         (f"FORWARD -m comment --comment -j {XT_LIMIT}", BOTH),
         (f"FORWARD -i wea+ -g user; user {XT_LIMIT}", BOTH),
         ("FORWARD -m length --length 99 -j user; user -j DROP", BOTH),
@@ -207,6 +214,14 @@ def test_rule_that_needs_no_br_netfilter(host: str, family: str, hook: str, body
 def test_rule_of_iptables(host: str, program: str, lines: str, expected: str) -> None:
     appended = "".join(f"-A {line}\n" for line in lines.split("; "))
     restore(host, program, f"*filter\n:user - [0:0]\n{appended}COMMIT\n")
+    assert summarize(host) == expected
+
+
+@pytest.mark.parametrize(("option", "expected"), [("", NOTHING), ("--packets-gt 9", BOTH), ("--bytes-lt 9", BOTH)])
+def test_set_match_judges_packets_if_it_compares_counters(host: str, program: str, option: str, expected: str) -> None:
+    needs("ipset")
+    run(*inside(host, "ipset", "create", "clients", "hash:ip", "counters"))
+    restore(host, program, f"*filter\n-A FORWARD -m set --match-set clients src {option} -j DROP\nCOMMIT\n")
     assert summarize(host) == expected
 
 
