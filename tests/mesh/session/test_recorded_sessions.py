@@ -9,7 +9,7 @@ import pytest
 from mesh.base.config import MeshConfig
 from mesh.base.names import parse_peer_name
 from mesh.peering.admission import break_tie
-from mesh.peering.connection_maker import DirectPeer
+from mesh.peering.direct_peers import DirectPeer
 from mesh.router import Router
 from mesh.session.messages import Tag, decode_gossip, encode_gossip
 from tests.mesh.sim import Clock, SimOverlay
@@ -33,6 +33,9 @@ class Listening:
 
     def unsent(self) -> int:
         return 0
+
+    def extend_timeout(self) -> None:
+        """It never times out."""
 
 
 @pytest.mark.parametrize("ours", ["dialer", "acceptor"])
