@@ -27,7 +27,8 @@ from mesh.handshakes import HandshakeFactory
 from mesh.nat.traversal import NatTraversal
 from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
 from mesh.peering import admission
-from mesh.peering.connection_maker import ConnectionMaker, LostConnection
+from mesh.peering.connection_maker import ConnectionMaker
+from mesh.peering.lost_connections import LostConnection
 from mesh.peering.name_collisions import NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import Connection, Wire
@@ -337,7 +338,8 @@ class Router:
         if existing is not None and existing.uid == replaced:
             existing.close(MeshError("replaced, since it did not answer"))
         elif existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
-            admission.check_duplicate(connection, existing, self.topology.ourself)
+            stalled = self.failover.is_stalled(existing)
+            admission.check_duplicate(connection, existing, self.topology.ourself, stalled=stalled)
         # The route to a returning peer may be stale: its other links may have failed too, and not yet timed out.
         returning = restarted or self.connection_maker.was_neighbour(connection)
         relayed = not returning and connection.name in self.routes.unicast_all

@@ -26,7 +26,7 @@ from mesh.base.status import MeshStatus
 from mesh.base.timers import CoalescedCall
 from mesh.base.timing import TIMING, Timing
 from mesh.gossip.channels import GossipChannel
-from mesh.peering.connection_maker import DirectPeer
+from mesh.peering.direct_peers import DirectPeer, order_hosts
 from mesh.router import Router
 from mesh.session.connection import Connection
 from mesh.tcp_stream import TcpStream, normalise_address
@@ -142,7 +142,9 @@ class MeshService:
         peers = maker.list_unreached_peers(self.router.failover.is_stalled)
         results = await asyncio.gather(*(self._resolve_peer(peer.given) for peer in peers))
         for peer, result in zip(peers, results, strict=True):
-            if isinstance(result, DirectPeer) and result != peer and peer.given in maker.direct_peers:
+            if isinstance(result, str) or peer.given not in maker.direct_peers:
+                continue
+            if set(result.addresses) != set(peer.addresses):
                 self._log.info("%s now resolves to %s", peer.given, ", ".join(result.addresses))
                 maker.add_direct_peers([result])
 
@@ -216,9 +218,8 @@ class MeshService:
         except OSError as error:
             text = "no such host" if error.errno == socket.EAI_NONAME else error.strerror
             return f"lookup {host}: {text}"
-        # IPv4 is preferred, since Weave Net carries frames over IPv4 only.
-        hosts = sorted((str(result[4][0]) for result in results), key=lambda host: ":" in host)
-        return DirectPeer(peer, tuple(address_text((host, dial_port)) for host in hosts[:1]), port is not None)
+        hosts = order_hosts(str(result[4][0]) for result in results)
+        return DirectPeer(peer, tuple(address_text((host, dial_port)) for host in hosts), port is not None)
 
     def _start_dial(self, address: str, attempt: int) -> None:
         self._start_task(self._dial_address(address, attempt), f"dialling {address}")
@@ -254,6 +255,8 @@ class MeshService:
                         raise AddressGoneError(f"this host no longer has the address {source}")
                     raise TimeoutError
                 await dial
+                if not stream.has_connection:
+                    raise ConnectionResetError(errno.ECONNRESET, "reset before the first byte")
         finally:
             dial.cancel()
             self._dial_sources.pop(source_lost, None)

@@ -47,6 +47,11 @@ class TcpStream(asyncio.Protocol):
         self._abandoned = False
         self._batch = bytearray()
 
+    @property
+    def has_connection(self) -> bool:
+        """Whether the router has got the stream, and so will report its end."""
+        return self._connection is not None
+
     def abandon(self) -> bool:
         """Abandon the attempt after the dial timeout. Returns False if the connection was made already.
 
@@ -78,7 +83,7 @@ class TcpStream(asyncio.Protocol):
             self._local = normalise_address(stream.get_extra_info("sockname"))
             self._remote = normalise_address(stream.get_extra_info("peername"))
         except (OSError, TypeError):
-            # The peer closed the connection before it was accepted.
+            # The peer has reset the connection already.
             stream.abort()
             return
         stream.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)

@@ -13,6 +13,10 @@ class Timing(NamedTuple):
     dial_timeout: float = 3.5
     # A busy router sees that timeout before a connect that completed in time, so it checks again after this wait.
     dial_recheck: float = 0.01
+    # An attempt that has reported no outcome by then has failed. This includes its wait for a free descriptor.
+    attempt_timeout: float = 30.0
+    # The head start of a name's address before the next one is dialled (RFC 8305, section 5).
+    next_address_delay: float = 0.25
     resolve_timeout: float = 10.0
     # The pause after a failed accept, and the minimum time between two log lines about such failures.
     accept_retry: float = 0.05

@@ -206,9 +206,10 @@ class Failover:
         if connection.punched or not (connection.outbound or (config.discovery and not link.peer_detects)):
             return
         address = connection.address if connection.outbound else with_port(connection.address, config.port)
-        self._redials[address] = link, self._scheduler.now() + self._timing.dial_timeout
         self._maker.on_disconnected(connection)
-        self._maker.dial_again(address)
+        for alternative in self._maker.list_alternatives(address):
+            self._redials[alternative] = link, self._scheduler.now() + self._timing.dial_timeout
+            self._maker.dial_again(alternative)
 
     # --- timers ---
 

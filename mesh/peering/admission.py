@@ -39,7 +39,7 @@ def check_identity(connection: Connection, ours: PeerEntry) -> None:
     raise PermanentError(f'local "{ourselves}" and remote "{connection.label}" peer names collision')
 
 
-def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntry) -> None:
+def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntry, *, stalled: bool) -> None:
     """Close the existing connection to the same peer if it loses. Raises MeshError if the new one does."""
     error = MeshError(f"Multiple connections to {connection.label} added to {peer_label(ours.name, ours.nickname)}")
     keep_existing, keep_new = break_tie(existing.uid, connection.uid)
@@ -48,6 +48,8 @@ def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntr
         error = MeshError("replaced by a TCP connection")
     elif connection.features is not None and connection.features.raw.get(REPLACES_FEATURE) == str(existing.uid):
         keep_existing, keep_new = False, True
+    elif stalled:
+        keep_existing, keep_new, error = False, True, MeshError("replaced, since it did not answer")
     elif existing.session_key is None and connection.session_key is not None:
         keep_existing, keep_new, error = False, True, MeshError("replaced by an encrypted connection")
     if not keep_existing:

@@ -10,39 +10,18 @@ Source: docs/protocol/handshake.md, "Connection maker".
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
-from typing import NamedTuple
 
 from mesh.base.context import Context
-from mesh.base.errors import AddressGoneError, PeerTimeoutError
+from mesh.base.errors import AddressGoneError, MeshError, PeerTimeoutError
 from mesh.base.names import PeerName, host_of
 from mesh.base.status import ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
+from mesh.peering.direct_peers import DirectPeer, find_alternatives
 from mesh.peering.discovery import Discovery, with_port
+from mesh.peering.lost_connections import LostConnection
 from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
-
-# A replacing connection gets a lower uid than the old one. Below this bound, its uid would be easy to guess.
-_MIN_UID_BOUND = 1 << 40
-
-
-class DirectPeer(NamedTuple):
-    """A peer as the operator gave it, with the addresses that its name resolved to."""
-
-    given: str
-    addresses: tuple[str, ...]
-    explicit_port: bool
-
-
-class LostConnection(NamedTuple):
-    """A closed connection that the peer may still hold, so that it would refuse a new one as a duplicate.
-
-    Weave Net 2.8 prefers the new connection only if its uid is below `uid_bound`; 0 means no bound.
-    """
-
-    uid: int = 0
-    uid_bound: int = 0
-    expires_at: float = 0.0
 
 
 class ConnectionMaker:
@@ -55,6 +34,8 @@ class ConnectionMaker:
         self._dial = dial
         self._discovery = Discovery(router, context)
         self._direct_peers: dict[str, DirectPeer] = {}
+        # For a name with several addresses: all of them, by each one.
+        self._alternatives: dict[str, tuple[str, ...]] = {}
         self._targets: dict[str, Target] = {}
         # The result of the last search: addresses to dial, with the seconds to wait for an inbound connection first.
         self._addresses: dict[str, float] = {}
@@ -124,13 +105,19 @@ class ConnectionMaker:
 
     def list_errors(self) -> dict[str, str]:
         """The last error of each address that has failed since it was last connected."""
-        return {address: target.last_error for address, target in self._targets.items() if target.last_error}
+        needed = (target for target in self._targets.values() if not target.is_spare)
+        return {target.address: target.last_error for target in needed if target.last_error}
 
     def list_unreached_peers(self, is_stalled: Callable[[Connection], bool]) -> list[DirectPeer]:
         """The direct peers whose last attempt has failed, or whose connection has stalled."""
         failed = {address for address, target in self._targets.items() if target.last_error is not None}
-        failed.update(connection.address for connection in self._router.connections.values() if is_stalled(connection))
-        return [peer for peer in self._direct_peers.values() if failed.issuperset(peer.addresses)]
+        stalled = {connection.address for connection in self._router.connections.values() if is_stalled(connection)}
+        peers = self._direct_peers.values()
+        return [peer for peer in peers if failed.issuperset(peer.addresses) or stalled.intersection(peer.addresses)]
+
+    def list_alternatives(self, address: str) -> tuple[str, ...]:
+        """This address, and the others of the same name."""
+        return self._alternatives.get(address, (address,))
 
     def count_quorum_peers(self) -> int:
         """The number of direct peers that the default quorum counts: not ourselves, and none that is never retried."""
@@ -159,7 +146,7 @@ class ConnectionMaker:
 
     def lost_connection(self, address: str) -> LostConnection:
         """The last connection to the peer at this address; its uid is 0 if there was none."""
-        return self._lost.get(address, LostConnection())
+        return next(filter(None, map(self._lost.get, self.list_alternatives(address))), LostConnection())
 
     def was_neighbour(self, connection: Connection) -> bool:
         """Whether a connection to this peer's address has recently left the mesh."""
@@ -169,10 +156,8 @@ class ConnectionMaker:
         """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost."""
         if connection.punched:
             return
-        # Choosing a lower uid delays the handshake, which is needless if the peer closed the connection itself.
-        bound = 0 if connection.ended_by_peer or connection.uid < _MIN_UID_BOUND else connection.uid
         expires_at = self._scheduler.now() + self._timing.lost_connection_memory
-        self._lost[self._listening_address(connection)] = LostConnection(connection.uid, bound, expires_at)
+        self._lost[self._listening_address(connection)] = LostConnection.describe(connection, expires_at)
 
     def on_local_address_lost(self, connection: Connection) -> None:
         """Plan to redial the peer of this connection, which does not know this host's new address."""
@@ -244,7 +229,8 @@ class ConnectionMaker:
     def on_connected(self, connection: Connection) -> None:
         self._redials.pop(connection.address, None)
         self._cancel_redials(connection.name)
-        self._lost.pop(self._listening_address(connection), None)
+        for address in self.list_alternatives(self._listening_address(connection)):
+            self._lost.pop(address, None)
         if (target := self._target_of(connection)) is not None:
             target.state = TargetState.CONNECTED
             target.connected_at = self._scheduler.now()
@@ -298,7 +284,7 @@ class ConnectionMaker:
         return self._targets.get(connection.address) if connection.outbound and not connection.punched else None
 
     def _choose_log_level(self, target: Target) -> int:
-        return logging.DEBUG if target.quiet or target.address in self._unreported else logging.INFO
+        return logging.DEBUG if target.quiet or target.is_spare or target.address in self._unreported else logging.INFO
 
     def _retry_waiting(self, addresses: Iterable[str]) -> None:
         for target in filter(None, map(self._targets.get, addresses)):
@@ -317,6 +303,7 @@ class ConnectionMaker:
             self._grew_at = now
         self._peer_count = len(self._topology)
         self._search_addresses(now)
+        self._end_overdue_attempts(now)
         for address in self._targets.keys() - self._addresses.keys():
             if self._targets[address].state is not TargetState.ATTEMPTING:
                 del self._targets[address]
@@ -324,7 +311,7 @@ class ConnectionMaker:
             wait = self._addresses[address]
             self._targets[address] = Target(address, now + wait, awaits_inbound=wait > 0)
         idle = [target for target in self._targets.values() if target.state is not TargetState.ATTEMPTING]
-        due = list(self._update_states(idle, now))
+        due = self._stagger_alternatives(list(self._update_states(idle, now)), now)
         if self._config.mesh_degree is None:
             self._dial_due(due)
         else:
@@ -333,6 +320,15 @@ class ConnectionMaker:
             due = [target for target in due if target.address not in self._beyond_degree]
             self._dial_up_to_degree(due, now, len(attempting))
         self._set_timer(now)
+
+    def _end_overdue_attempts(self, now: float) -> None:
+        """Fail the dials that have not reported their outcome. A handshake has time limits of its own."""
+        for target in self._targets.values():
+            if target.state is TargetState.ATTEMPTING and now >= target.dialled_at + self._timing.attempt_timeout:
+                if any(self._target_of(connection) is target for connection in self._router.all_connections()):
+                    target.dialled_at = now
+                else:
+                    self.on_dial_failed(target.address, MeshError(f"dial tcp {target.address}: i/o timeout"))
 
     def _search_addresses(self, now: float) -> None:
         """Collect the addresses to dial, if they may have changed and the last search is long enough ago."""
@@ -349,6 +345,7 @@ class ConnectionMaker:
         self._with_explicit_port = {
             address for peer in direct_peers if peer.explicit_port for address in peer.addresses
         }
+        self._alternatives = find_alternatives(direct_peers)
         oldest = now - self._timing.lost_connection_memory
         self._redials = {address: row for address, row in self._redials.items() if row[1] > oldest}
         self._lost = {address: lost for address, lost in self._lost.items() if lost.expires_at > now}
@@ -380,23 +377,43 @@ class ConnectionMaker:
         connected = {connection.address for connection in self._router.all_connections() if not connection.punched}
         neighbours = {name: other for name, other in self._router.connections.items() if not other.punched}
         inbound_hosts = {connection.remote[0] for connection in neighbours.values() if not connection.outbound}
+        dialled = {connection.address for connection in neighbours.values()}
+
+        def is_served(address: str) -> bool:
+            target = self._targets.get(address)
+            is_inbound = address not in self._with_explicit_port and host_of(address) in inbound_hosts
+            return is_inbound or address in dialled or (target is not None and target.name in neighbours)
+
         for target in targets:
+            # A name may stand for several hosts, which meet at its first address. That one is therefore never given up.
+            first, *others = self.list_alternatives(target.address)
+            target.is_spare = bool(others) and any(map(is_served, (first, *others)))
             if target.address in connected:
                 target.state = TargetState.CONNECTED
-            elif target.name in neighbours or (
-                target.address not in self._with_explicit_port and host_of(target.address) in inbound_hosts
-            ):
+            elif is_served(target.address) or (target.is_spare and target.address != first):
                 target.state = TargetState.SUSPENDED
                 if target.try_after is not None:
                     # The peer is running, so the last failure would mislead when this connection ends.
                     target.last_error = None
             else:
                 target.state = TargetState.WAITING
-                if target.awaits_inbound and target.try_after is not None and target.try_after <= now:
+                if target.awaits_inbound and target.is_due(now):
                     # An overloaded peer dials late, and our connection would become a duplicate.
                     target.awaits_inbound, target.try_after = False, now + 2 * self._router.congestion_delay()
-                if target.try_after is not None and target.try_after <= now:
+                if target.is_due(now):
                     yield target
+
+    def _stagger_alternatives(self, due: list[Target], now: float) -> list[Target]:
+        """Postpone the later addresses of a name while an earlier one has its head start, and return the others."""
+        delay = self._timing.next_address_delay
+        # From the last address to the first, since postponing one ends its head start.
+        named = (target for target in due if target.address in self._alternatives)
+        for target in sorted(named, key=lambda target: -self._alternatives[target.address].index(target.address)):
+            addresses = self._alternatives[target.address]
+            earlier = filter(None, map(self._targets.get, addresses[: addresses.index(target.address)]))
+            if any(other.has_head_start(now, delay) for other in earlier):
+                target.try_after = now + delay
+        return [target for target in due if target.is_due(now)]
 
     def _dial_due(self, due: list[Target]) -> None:
         # Silent addresses have no connection, so they do not count against the limit.
@@ -434,7 +451,7 @@ class ConnectionMaker:
             target.last_error, target.quiet = f"Connection limit reached ({limit})", False
             target.back_off(now, self._timing, self._rng)
             return
-        target.state = TargetState.ATTEMPTING
+        target.state, target.dialled_at = TargetState.ATTEMPTING, now
         target.attempts += 1
         target.quiet = now < target.backoff_until
         self._log.log(self._choose_log_level(target), "->[%s] attempting connection", target.address)
@@ -450,6 +467,8 @@ class ConnectionMaker:
         self._cancel_timer()
         times = [target.try_after or 0.0 for target in self._targets.values() if target.retry_pending]
         self._waiting_targets = len(times)
+        attempts = (target for target in self._targets.values() if target.state is TargetState.ATTEMPTING)
+        times += (target.dialled_at + self._timing.attempt_timeout for target in attempts)
         if times:
             # Targets that are due but throttled are evaluated again after a pause.
             pause = self._timing.dial_window if self._config.mesh_degree is None else self._timing.discovery_wait
@@ -477,15 +496,5 @@ class ConnectionMaker:
 
     def status_rows(self, format_time: Callable[[float], str]) -> Iterator[ConnectionRow]:
         """The status rows of targets that are not connected."""
-        for address, target in sorted(self._targets.items()):
-            error = target.last_error
-            if address in self._unreported:
-                continue
-            if target.state is TargetState.ATTEMPTING:
-                yield ConnectionRow(address, True, "connecting" if error is None else "retrying", error or "", None)
-            elif target.state is TargetState.WAITING:
-                until = "never" if target.try_after is None else format_time(target.try_after)
-                if error is None:
-                    yield ConnectionRow(address, True, "waiting", f"until: {until}", None)
-                else:
-                    yield ConnectionRow(address, True, "failed", f"{error}, retry: {until}", None)
+        reported = (target for address, target in sorted(self._targets.items()) if address not in self._unreported)
+        return filter(None, (target.describe(format_time) for target in reported))

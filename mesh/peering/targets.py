@@ -4,12 +4,14 @@ Exponential backoff applies to peers that answer and refuse. A silent address is
 backoff only spaces the log lines about it.
 """
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum, auto
 from math import inf
 from random import Random
 
 from mesh.base.names import PeerName
+from mesh.base.status import ConnectionRow
 from mesh.base.timing import Timing
 
 
@@ -33,10 +35,13 @@ class Target:
     state: TargetState = TargetState.WAITING
     last_error: str | None = None
     attempts: int = 0
+    dialled_at: float = -inf
     # Attempts before `backoff_until` are quiet: they are not logged, and do not count as `failures`.
     failures: int = 0
     backoff_until: float = 0.0
     quiet: bool = False
+    # Whether another address of its name is connected. Its failures are then not reported.
+    is_spare: bool = False
     # The peer that last answered at this address.
     name: PeerName | None = None
     silent_since: float | None = None
@@ -45,6 +50,29 @@ class Target:
     @property
     def retry_pending(self) -> bool:
         return self.state is TargetState.WAITING and self.try_after is not None
+
+    def is_due(self, now: float) -> bool:
+        return self.state is TargetState.WAITING and self.try_after is not None and self.try_after <= now
+
+    def has_head_start(self, now: float, delay: float) -> bool:
+        """Whether it has just been dialled, or is about to be. An address that keeps failing holds up no other."""
+        if self.state is TargetState.ATTEMPTING:
+            return now < self.dialled_at + delay
+        return self.is_due(now) and not self.failures
+
+    def describe(self, format_time: Callable[[float], str]) -> ConnectionRow | None:
+        """Its status row, unless its peer is connected."""
+        error = self.last_error
+        if self.is_spare:
+            return None
+        if self.state is TargetState.ATTEMPTING:
+            return ConnectionRow(self.address, True, "connecting" if error is None else "retrying", error or "", None)
+        if self.state is not TargetState.WAITING:
+            return None
+        until = "never" if self.try_after is None else format_time(self.try_after)
+        if error is None:
+            return ConnectionRow(self.address, True, "waiting", f"until: {until}", None)
+        return ConnectionRow(self.address, True, "failed", f"{error}, retry: {until}", None)
 
     def retry_now(self, now: float) -> None:
         """Reset the backoff, and make the target due."""

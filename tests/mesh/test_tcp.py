@@ -5,6 +5,7 @@ import contextlib
 import logging
 import socket
 from random import Random
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import uvloop
@@ -76,6 +77,28 @@ async def test_pending_dial_is_repeated_only_if_its_source_address_is_lost(monke
         assert service.router.connection_maker.list_errors()["127.0.0.2:6783"].endswith(f"has the address {source}")
     finally:
         await service.stop()
+
+
+async def test_dial_fails_if_the_reset_arrives_before_the_stream_is_handed_over(monkeypatch):
+    config = MeshConfig(name=1, nickname="one", host="127.0.0.1", port=0)
+    service = MeshService(config, uid=1, rng=Random(1), log=logging.getLogger("test"))
+    failures = []
+
+    async def connect_and_lose_peer_name(create_stream, *arguments, **options):
+        create_stream().connection_made(Mock(get_extra_info={"socket": Mock(), "sockname": ("127.0.0.1", 9)}.get))
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "create_connection", connect_and_lose_peer_name)
+    monkeypatch.setattr(service.router.connection_maker, "on_dial_failed", lambda _, error: failures.append(str(error)))
+    await service._dial_address("127.0.0.2:6783", 1)
+    assert failures == ["dial tcp 127.0.0.1:0->127.0.0.2:6783: connect: connection reset by peer"]
+
+
+async def test_name_yields_the_addresses_of_both_families(monkeypatch):
+    config = MeshConfig(name=1, nickname="one")
+    service = MeshService(config, uid=1, rng=Random(1), log=logging.getLogger("test"))
+    answers = AsyncMock(return_value=[(0, 0, 0, "", (host, 0)) for host in ("::1", "127.0.0.2")])
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", answers)
+    assert (await service._resolve_peer("hub:99")).addresses == ("127.0.0.2:99", "[::1]:99")
 
 
 def test_ipv6_address_without_brackets_is_refused_with_its_correct_form():

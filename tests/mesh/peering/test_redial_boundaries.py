@@ -107,6 +107,7 @@ def test_redial_needs_a_lower_uid_only_if_the_peer_may_hold_the_connection(ended
     [
         pytest.param("5", None, None, True, id="names the old one"),
         pytest.param("", None, b"key", True, id="only the new one is encrypted"),
+        pytest.param("stalled", None, None, True, id="the old one does not answer"),
         pytest.param("4", None, None, False, id="names another one"),
         pytest.param("", b"key", b"key", False, id="both are encrypted"),
     ],
@@ -115,7 +116,7 @@ def test_connection_with_a_higher_uid_wins_only_as_a_replacement(replaces, old_k
     old = Mock(uid=5, punched=False, session_key=old_key)
     new = Mock(uid=6, punched=False, session_key=new_key, features=Mock(raw={REPLACES_FEATURE: replaces}))
     with nullcontext() if wins else pytest.raises(MeshError, match="Multiple connections"):
-        check_duplicate(new, old, Network().add(1).router.topology.ourself)
+        check_duplicate(new, old, Network().add(1).router.topology.ourself, stalled=replaces == "stalled")
     assert old.close.called == wins
 
 
