@@ -1,60 +1,131 @@
-"""Persists the addresses with which the pods of this node started, for the next weave-npc process.
+"""The pods of this node from CNI ADD until CNI DEL, whatever the API server says about them meanwhile.
 
-A pod's status shows its address only some time after the pod has started. Until then only weave-npc knows the owner of
-the address, so without this file a restart would remove the rules of a running pod. The file is next to the control
-socket, in a directory that a reboot clears.
+A pod's status shows its address late, and its object can be deleted or replaced while its sandbox runs. The addresses
+of a sandbox without a running Pod on this node are *orphaned*, and closed. They do not keep their last rules, since
+these would end with the pod's namespace.
+
+The records are stored for the next weave-npc process, next to the control socket, in a directory that a reboot clears.
+A DEL that weave-npc has missed shows in the absence of the pod's port.
 """
 
 import contextlib
 import json
 import os
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
-from weave_py.npc.model.objects import PodKey
+from weave_py.npc.kernel.ports import Port, is_port_id, list_port_ids
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import Pod, PodAddresses, PodKey
 
 
-@dataclass(slots=True)
-class PodInterfaces:
-    """A pod's addresses in network byte order, by interface."""
+@dataclass(slots=True, eq=False)
+class AdmittedPod:
+    """A pod's addresses in network byte order, by interface. After its last DEL it has none, whatever its status says.
 
+    `is_bound`: its Pod has been seen on this node. With `--startup=open` a pod may run before that, and is not closed.
+    """
+
+    key: PodKey
     uid: str
     addresses: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
+    is_bound: bool = False
 
     def all_addresses(self) -> tuple[bytes, ...]:
         return tuple(address for addresses in self.addresses.values() for address in addresses)
 
 
 class AdmittedPods:
-    """The admitted pods by namespace and name. Set `changed` after editing `pods`. Without a path nothing is stored."""
+    """The admitted pods, the oldest first. `changed` is set until they are saved. Without a path nothing is stored."""
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
-        self.pods: dict[PodKey, PodInterfaces] = {}
+        self._pods: list[AdmittedPod] = []
         self.changed = False
         # A missing or truncated file counts as empty.
         if path is not None:
             with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-                self.pods = {(row["namespace"], row["name"]): _parse_row(row) for row in json.loads(path.read_text())}
+                self._pods = list(map(_parse_row, json.loads(path.read_text())))
+
+    def add_interface(self, key: PodKey, uid: str, interface: str, addresses: Iterable[bytes]) -> AdmittedPod:
+        """Record an ADD. An interface that still has one of the addresses has ended unnoticed."""
+        packed = tuple(addresses)
+        taken = set(packed)
+        for pod in self._pods:
+            for stale in [name for name, held in pod.addresses.items() if not taken.isdisjoint(held)]:
+                del pod.addresses[stale]
+        # Without a UID, a later sandbox may belong to another pod of this name, so it gets its own record.
+        admitted = next((pod for pod in self._pods if uid and (pod.key, pod.uid) == (key, uid)), None)
+        if admitted is None:
+            self._pods.append(admitted := AdmittedPod(key, uid))
+        admitted.addresses[interface] = packed
+        self.changed = True
+        return admitted
+
+    def remove_interface(self, key: PodKey, uid: str, interface: str) -> bool:
+        """Record a DEL; False if the interface is unknown."""
+        names = list_port_ids(interface)
+        for pod in self._pods:
+            if pod.key == key and uid in ("", pod.uid) and (found := pod.addresses.keys() & names):
+                del pod.addresses[found.pop()]
+                self.changed = True
+                return True
+        return False
+
+    def list_interfaces(self) -> set[str]:
+        return {interface for pod in self._pods for interface in pod.addresses}
+
+    def reconcile_ports(self, ports: Mapping[str, Port], earlier: set[str], running: Iterable[Pod]) -> None:
+        """Remove the `earlier` interfaces that have no port, and adopt the `running` pods whose ADD is not recorded.
+
+        `earlier` must have been listed before the ports, since a port precedes its ADD.
+        """
+        gone = set(filter(is_port_id, earlier - ports.keys()))
+        for admitted in self._pods:
+            for interface in admitted.addresses.keys() & gone:
+                del admitted.addresses[interface]
+                self.changed = True
+        known, recorded = {admitted.key for admitted in self._pods}, self.list_interfaces()
+        for pod in running:
+            if pod.key not in known and pod.addresses:
+                for interface in (name for name, port in ports.items() if name not in recorded and port.serves(pod)):
+                    self.add_interface(pod.key, pod.uid, interface, pod.addresses).is_bound = True
+                    break
+
+    def apply_to(self, model: Model, node: str) -> dict[PodKey, PodAddresses]:
+        """Give the addresses to their pods in the model, or orphan them there. Returns those of the pods."""
+        owners: dict[PodKey, PodAddresses] = {}
+        orphaned: set[bytes] = set()
+        for admitted in list(self._pods):
+            pod = model.find_pod(admitted.key, admitted.uid)
+            # One record without addresses is enough to override a pod's status.
+            if pod is not None and pod.runs_on(node) and (admitted.addresses or pod.key not in owners):
+                if not (admitted.is_bound and admitted.uid == pod.uid):
+                    admitted.uid, admitted.is_bound, self.changed = pod.uid, True, True
+                earlier = owners[pod.key].addresses if pod.key in owners else ()
+                owners[pod.key] = PodAddresses(pod.uid, earlier + admitted.all_addresses())
+            elif not admitted.addresses:
+                self._pods.remove(admitted)
+                self.changed = True
+            elif admitted.is_bound:
+                orphaned.update(admitted.all_addresses())
+        for key, (uid, addresses) in owners.items():
+            model.admit(*key, uid, addresses)
+        model.orphaned = frozenset(orphaned)
+        return owners
 
     def save(self) -> None:
         """Replace the file atomically if `changed` is set. Raises OSError."""
         if self._path is None or not self.changed:
+            self.changed = False
             return
-        rows = [
-            {
-                "namespace": namespace,
-                "name": name,
-                "uid": pod.uid,
-                "addresses": {interface: list(map(bytes.hex, packed)) for interface, packed in pod.addresses.items()},
-            }
-            for (namespace, name), pod in self.pods.items()
-        ]
         temporary = self._path.with_suffix(".new")
         try:
             temporary.unlink(missing_ok=True)
             temporary.touch(0o600)
-            temporary.write_text(json.dumps(rows))
+            temporary.write_text(json.dumps(list(map(_format_row, self._pods))))
             # No fsync: the content has no meaning after a reboot.
             os.replace(temporary, self._path)
         except OSError:
@@ -63,9 +134,15 @@ class AdmittedPods:
         self.changed = False
 
 
-def _parse_row(row: dict[str, object]) -> PodInterfaces:
+def _format_row(pod: AdmittedPod) -> dict[str, object]:
+    addresses = {interface: list(map(bytes.hex, packed)) for interface, packed in pod.addresses.items()}
+    return {"namespace": pod.key[0], "name": pod.key[1], "uid": pod.uid, "addresses": addresses, "bound": pod.is_bound}
+
+
+def _parse_row(row: dict[str, Any]) -> AdmittedPod:
     addresses = row["addresses"]
     if not isinstance(addresses, dict):
         raise ValueError("addresses must be a map by interface")
     parsed = {str(interface): tuple(map(bytes.fromhex, texts)) for interface, texts in addresses.items()}
-    return PodInterfaces(str(row["uid"]), parsed)
+    # The rows of 0.2.0 lack `bound`.
+    return AdmittedPod((str(row["namespace"]), str(row["name"])), str(row["uid"]), parsed, bool(row.get("bound", True)))

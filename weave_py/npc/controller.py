@@ -21,11 +21,11 @@ from ipaddress import ip_address
 from typing import Any
 
 from linux.nft.wire import NftError
-from weave_py.npc.admitted import AdmittedPods, PodInterfaces
+from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.compiler.base_chains import TO_NODE, Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.kernel import bridge, flows
+from weave_py.npc.kernel import bridge, flows, ports
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, POD, Kind
 from weave_py.npc.model.cluster import DirtyKeys, Model
@@ -184,44 +184,48 @@ class Controller:
 
         A pod may have several interfaces in the overlay; the addresses of all of them count.
         """
+        key = namespace, name
+        admitted = self._admitted.add_interface(key, uid, interface, addresses)
         await self._all_listed.wait()
-        pod = self._admitted.pods.get((namespace, name))
-        if pod is None or pod.uid != uid:
-            pod = self._admitted.pods[namespace, name] = PodInterfaces(uid)
-        pod.addresses[interface] = tuple(addresses)
-        addresses = pod.all_addresses()
-        if not self.model.admit(namespace, name, uid, addresses):
-            document = None if self._fetch is None else await self._fetch(namespace, name)
-            if document is None:
-                return False
+        if self.model.find_pod(key, uid) is None and self._fetch and (document := await self._fetch(namespace, name)):
             POD.apply(self.model, document)
-            if not self.model.admit(namespace, name, uid, addresses):
-                return False
         self._schedule_commit()
-        self._admitted.changed = True
+        if (pod := self.model.find_pod(key, uid)) is None:
+            return False
+        # From now on the sandbox is closed if its Pod goes, even before the commit.
+        admitted.uid, admitted.is_bound = pod.uid, admitted.is_bound or pod.node == self.node
         while not await self.commit():
             await asyncio.sleep(TIMING.batch_window)
         return True
 
     async def release(self, namespace: str, name: str, uid: str, interface: str = "") -> None:
-        """Handle the removal of a local pod's interface.
-
-        The call is ignored if the pod is unknown here, or already has a new interface of that name, because a running
-        pod must keep its rules.
-        """
-        pod = self._admitted.pods.get((namespace, name))
-        if pod is None or pod.uid != uid or pod.addresses.pop(interface, None) is None:
-            return
-        for other, addresses in pod.addresses.items():
-            await self.admit(namespace, name, uid, addresses, other)
-            return
-        del self._admitted.pods[namespace, name]
-        self._admitted.changed = True
-        if self.model.release(namespace, name, uid):
+        """Handle the removal of a local pod's interface. An unknown one is ignored: a running pod keeps its rules."""
+        if self._admitted.remove_interface((namespace, name), uid, interface):
             self._schedule_commit()
             # A commit of an incomplete model would replace the previous process's table and stop filtering.
             if self._all_listed.is_set():
                 await self.commit()
+
+    async def _run_port_checks(self) -> None:
+        await self._all_listed.wait()
+        while True:
+            await asyncio.sleep(TIMING.port_check_interval)
+            await self._reconcile_ports()
+            if self._admitted.changed:
+                self._schedule_commit()
+
+    async def _reconcile_ports(self) -> None:
+        """Catch up with the ADDs and DELs that happened without weave-npc."""
+        earlier = self._admitted.list_interfaces()
+        try:
+            present = await asyncio.to_thread(ports.list_ports)
+        except OSError as error:
+            self._log.error("unable to list the ports of pods: %s", error)
+            return
+        # This spares most checks a pass over all pods of the cluster.
+        has_unknown_ports = not present.keys() <= earlier
+        running = [pod for pod in self.model.pods.values() if pod.runs_on(self.node)] if has_unknown_ports else []
+        self._admitted.reconcile_ports(present, earlier, running)
 
     # --- commits ---
 
@@ -231,7 +235,7 @@ class Controller:
         loop.add_reader(self.table.events.fileno(), self._on_table_event)
         try:
             async with self._tasks:
-                for job in (self._run_commits, self._run_audits, self._run_reviews):
+                for job in (self._run_commits, self._run_audits, self._run_reviews, self._run_port_checks):
                     self._tasks.create_task(job())
         finally:
             loop.remove_reader(self.table.events.fileno())
@@ -259,7 +263,8 @@ class Controller:
             if self.cleared:
                 return True
             if not self.synced:
-                self._restore_admitted()
+                await self._reconcile_ports()
+            self._admitted.apply_to(self.model, self.node)
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
             started = time.monotonic()
@@ -304,12 +309,6 @@ class Controller:
         else:
             if self.warnings.pop("admitted", ""):
                 self._log.info("the pods that have started can be stored again")
-
-    def _restore_admitted(self) -> None:
-        """Restore the pods that the previous process admitted, if they still exist."""
-        for (namespace, name), pod in list(self._admitted.pods.items()):
-            if not self.model.admit(namespace, name, pod.uid, pod.all_addresses()):
-                del self._admitted.pods[namespace, name]
 
     async def _write_change(self, change: Change) -> bool:
         """Commit a change; returns whether the kernel accepted it."""
@@ -478,6 +477,9 @@ class Controller:
             return True
         connection = Connection(flow.source, flow.destination, flow.protocol, flow.port)
         verdict = judge(self.model, connection, multicast=self._options.multicast, closed=self._options.closed)
+        if verdict.orphaned:
+            # Its packets are dropped anyway. The Pod may return, as the mirror of a static pod does.
+            return True
         source = verdict.egress.pod
         is_remote = source is not None and source.node != self.node
         if flow.destination in node_addresses:

@@ -213,7 +213,7 @@ class RequestHandlers:
             for pod in map(self._controller.model.owner, (connection.source, connection.destination))
             if pod is not None and pod.node == self._controller.node
         ]
-        if not local and not verdict.link_local:
+        if not (local or verdict.link_local or verdict.orphaned):
             return "neither end is on this node"
         differences = await self._controller.audit(repair=False)
         if not self._controller.synced or differences:

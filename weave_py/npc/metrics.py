@@ -7,6 +7,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from weave_py.npc.compiler.base_chains import LINK_LOCAL_DROPS, UNKNOWN
+from weave_py.npc.compiler.orphans import ORPHANED
 from weave_py.npc.compiler.plan import ElementSet
 from weave_py.npc.controller import Controller
 from weave_py.npc.flows.history import FlowHistory
@@ -150,7 +151,7 @@ class _PolicyCollector(Collector):
         )
         for name, (packets, _bytes) in self._controller.table.counters().items():
             policies = self._controller.planner.policies_of(name)
-            if name in (UNKNOWN, LINK_LOCAL_DROPS):
+            if name in (UNKNOWN, LINK_LOCAL_DROPS, ORPHANED):
                 family.add_metric([Direction.INGRESS.name.lower(), "", name], packets)
             elif policies:
                 direction = Direction(name[1]).name.lower()

@@ -23,6 +23,8 @@ class Timing(NamedTuple):
     pod_fetch_timeout: float = 3.0
     # Other programs can change the bridge's attributes and kube-proxy's mode, so both are polled.
     node_check_interval: float = 10.0
+    # A sandbox whose DEL weave-npc has missed keeps its address for at most this long, unless a new pod gets it.
+    port_check_interval: float = 10.0
     # A connection that keeps retrying is logged at most this often.
     drop_report_interval: float = 60.0
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from tests.weave_py.kube.members import until
-from weave_py.npc.admitted import AdmittedPods, PodInterfaces
+from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change, Plan
 from weave_py.npc.controller import Controller
@@ -81,7 +81,7 @@ async def test_crashed_commit_ends_the_controller_although_its_caller_was_cancel
 
 async def test_release_before_the_policies_are_listed_leaves_the_previous_table_in_force(table: MemoryTable) -> None:
     admitted = AdmittedPods(None)
-    admitted.pods["shop", "db"] = PodInterfaces("1", {"eth0": (ADDRESS,)})
+    admitted.add_interface(("shop", "db"), "1", "eth0", [ADDRESS])
     controller = make_controller(table, admitted=admitted)
     running = await start(controller)
     try:
@@ -91,7 +91,7 @@ async def test_release_before_the_policies_are_listed_leaves_the_previous_table_
         for kind in KINDS:
             controller.mark_listed(kind)
         assert await controller.commit()
-        assert (table.writes, controller.ready, admitted.pods) == (1, True, {})
+        assert (table.writes, controller.ready, admitted.list_interfaces()) == (1, True, set())
     finally:
         running.cancel()
 

@@ -46,7 +46,7 @@ def test_admission_overrides_age_and_status() -> None:
     apply_object(model, "Pod", a_pod("a", ""))
     assert model.admit("shop", "a", "a", [ADDRESS])
     assert owner(model) == "a"
-    assert model.release("shop", "a", "a")
+    assert model.admit("shop", "a", "a", [])
     assert owner(model) == "b"
     apply_object(model, "Pod", a_pod("a", "10.32.0.6"))
     assert owner(model, OTHER) is None

@@ -102,7 +102,7 @@ def test_a_pod_is_isolated_when_it_is_admitted_before_its_status_has_an_address(
     assert shop.passes("10.32.1.1", "10.32.1.9") and not shop.passes("10.32.2.1", "10.32.1.9")
     # The status later reports the same address, which changes nothing.
     assert not shop.pod("db-2", "10.32.1.9")
-    shop.model.release("shop", "db-2", "")
+    shop.model.admit("shop", "db-2", "", [])
     shop.change()
     assert shop.passes("10.32.2.1", "10.32.1.9")
 

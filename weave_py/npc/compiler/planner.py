@@ -28,6 +28,7 @@ from weave_py.npc.compiler import plan
 from weave_py.npc.compiler.known_addresses import KnownAddresses
 from weave_py.npc.compiler.name_sets import NameSets
 from weave_py.npc.compiler.naming import NameAllocator
+from weave_py.npc.compiler.orphans import update_orphans
 from weave_py.npc.compiler.plan import Change, ElementSet, Plan, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import PodSets, SetIdentity, SetUser
@@ -149,6 +150,7 @@ class Planner:
         self._name_sets.update(affected, self._locals)
         self._remove_unused()
         self._sets.remove_unused()
+        update_orphans(self._editor, self._options, self._model.orphaned)
         self._update_base_chains()
         change = self._editor.take_change()
         self._record_review(change)
@@ -160,10 +162,11 @@ class Planner:
         ingress_tiers, egress_tiers = (self._tiers.list_tiers(way) for way in (Direction.INGRESS, Direction.EGRESS))
         filters_ingress = bool(ingress_tiers) or self._isolates_any(Direction.INGRESS)
         filters_egress = bool(egress_tiers) or self._isolates_any(Direction.EGRESS)
+        has_orphans = bool(self._model.orphaned)
         link_local = self.link_local = LinkLocalFilter(
-            unicast=filters_ingress or filters_egress,
-            multicast=bool(egress_tiers) if self._options.multicast else filters_egress,
-            to_node=self._tiers.can_deny_node(),
+            unicast=has_orphans or filters_ingress or filters_egress,
+            multicast=has_orphans or (bool(egress_tiers) if self._options.multicast else filters_egress),
+            to_node=has_orphans or self._tiers.can_deny_node(),
         )
         layout = (ingress_tiers, egress_tiers, filters_egress, link_local)
         if layout == self._base_layout:

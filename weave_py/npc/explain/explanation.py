@@ -108,7 +108,7 @@ def explain_query(
 ) -> Explanation:
     """Explain the verdict of `judge` on one query. With `proposals`, add a change that would allow the connection."""
     verdict = judge(model, query.connection, multicast=multicast, closed=closed, link_local=link_local)
-    if verdict.link_local:
+    if verdict.link_local or verdict.orphaned:
         # No policy can change this verdict.
         proposals = False
     else:

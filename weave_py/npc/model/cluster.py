@@ -4,8 +4,8 @@ API objects may arrive in any order; the resulting state depends only on the obj
 collected for the planner (`weave_py.npc.compiler.planner`), which fetches them with `take_dirty`.
 
 An address has one owner. Several pods claim it if a new pod is reported before the deletion of the old one. It then
-belongs to the pod that this node admitted, or else to the newest pod. The node's own reports about its pods (`admit`,
-`release`) override the pod status, which arrives later.
+belongs to the pod that this node admitted, or else to the newest pod. The node's own reports about its pods (`admit`)
+override the pod status, which arrives later.
 """
 
 import copy
@@ -47,7 +47,8 @@ class Model:
 
     `nodes` has the addresses in each node's status. `learned` has the addresses of each DNS name pattern, as last read
     from this node's kernel. `policy_version` grows with each change of a policy, a namespace or a node. `aliases` only
-    serve to describe addresses: no rule depends on them.
+    serve to describe addresses: no rule depends on them. `orphaned` are the addresses of this node's sandboxes that
+    have no running Pod.
     """
 
     def __init__(self) -> None:
@@ -58,6 +59,7 @@ class Model:
         self.cluster_policies: dict[str, ClusterPolicy] = {}
         self.learned: Mapping[str, frozenset[bytes]] = {}
         self.aliases: tuple[Alias, ...] = ()
+        self.orphaned: frozenset[bytes] = frozenset()
         self.policy_version = 0
         self.pods_in: dict[str, set[PodKey]] = {}
         self.pods_with: dict[Label, set[PodKey]] = {}
@@ -239,8 +241,8 @@ class Model:
 
     def delete_pod(self, key: PodKey, uid: str = "") -> None:
         """Delete a pod. If `uid` is given, a pod with the same name but another UID stays."""
-        pod = self.pods.get(key)
-        if pod is None or uid not in ("", pod.uid):
+        pod = self.find_pod(key, uid)
+        if pod is None:
             return
         before = self._claimed_addresses(pod)
         del self.pods[pod.key]
@@ -248,6 +250,11 @@ class Model:
         self._unindex_pod(pod)
         self._dirty.pods.add(pod.key)
         self._update_claims(pod.key, before, ())
+
+    def find_pod(self, key: PodKey, uid: str) -> Pod | None:
+        """The pod with this name and UID. `uid` may be empty, since some container runtimes do not provide it."""
+        pod = self.pods.get(key)
+        return pod if pod is not None and uid in ("", pod.uid) else None
 
     def _index_pod(self, pod: Pod) -> None:
         self.pods_in.setdefault(pod.namespace, set()).add(pod.key)
@@ -266,25 +273,14 @@ class Model:
     # --- addresses ---
 
     def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes]) -> bool:
-        """Record the addresses with which a local pod is about to start. Returns False if the pod is not known yet.
-
-        `uid` may be empty, since some container runtimes do not provide it.
-        """
-        return self._override_addresses(namespace, name, uid, tuple(addresses))
-
-    def release(self, namespace: str, name: str, uid: str) -> bool:
-        """Record that a local pod's network was torn down: the pod has no address, regardless of its status."""
-        return self._override_addresses(namespace, name, uid, ())
-
-    def _override_addresses(self, namespace: str, name: str, uid: str, addresses: tuple[bytes, ...]) -> bool:
-        pod = self.pods.get((namespace, name))
-        if pod is None or uid not in ("", pod.uid):
-            return False
-        before = self._claimed_addresses(pod)
-        self._admitted[pod.key] = addresses
-        self._dirty.pods.add(pod.key)
-        self._update_claims(pod.key, before, self._claimed_addresses(pod))
-        return True
+        """Record the addresses of a local pod, regardless of its status. Returns False if the pod is not known."""
+        pod, addresses = self.find_pod((namespace, name), uid), tuple(addresses)
+        if pod is not None and self._admitted.get(pod.key) != addresses:
+            before = self._claimed_addresses(pod)
+            self._admitted[pod.key] = addresses
+            self._dirty.pods.add(pod.key)
+            self._update_claims(pod.key, before, self._claimed_addresses(pod))
+        return pod is not None
 
     def _claimed_addresses(self, pod: Pod | None) -> tuple[bytes, ...]:
         if pod is None or pod.host_network or pod.finished:

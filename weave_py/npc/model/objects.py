@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address
 from sys import intern
-from typing import Any
+from typing import Any, NamedTuple
 
 from weave_py.kube.resource import BRIDGE_ADDRESSES
 from weave_py.npc.model.policy import NamedPort
@@ -45,12 +45,23 @@ class Pod:
         """The pod's name within its namespace."""
         return self.key[1]
 
+    def runs_on(self, node: str) -> bool:
+        """Whether the pod may have a sandbox with addresses of its own on this node."""
+        return self.node == node and not (self.host_network or self.finished)
+
     def port_number(self, named: NamedPort) -> int | None:
         """The number of a named port. If several containers declare the name, the first one counts."""
         return next((number for port, number in self.ports if port == named), None)
 
     def __str__(self) -> str:
         return f"{self.namespace}/{self.name}"
+
+
+class PodAddresses(NamedTuple):
+    """The addresses that a pod has according to its node: none after CNI DEL."""
+
+    uid: str
+    addresses: tuple[bytes, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,6 +26,7 @@ ICMP, ICMP6 = 1, 58
 ICMP6_EXEMPT = ((130, 137), (143, 143))
 MULTICAST = ("224.0.0.0/4", "ff00::/8")
 LINK_LOCAL_REASON = "link-local and unspecified addresses would bypass the policies of this node's pods"
+_ORPHANED_REASON = "the address belongs to a sandbox whose Pod is deleted or finished, and is closed until CNI DEL"
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +145,7 @@ class Verdict:
     """The verdict on a connection. Both ends are evaluated, even if the first one denies or the connection is exempt.
 
     `closed` is set if the destination is an unknown address that pods may not reach, and `link_local` if the node's
-    `LinkLocalFilter` drops the connection.
+    `LinkLocalFilter` drops the connection. `orphaned` is set if one of its addresses is.
     """
 
     exemption: Exemption | None
@@ -152,10 +153,11 @@ class Verdict:
     ingress: Side
     closed: bool = False
     link_local: bool = False
+    orphaned: bool = False
 
     @property
     def allowed(self) -> bool:
-        if self.link_local or self.egress.denied_by_tier or self.ingress.denied_by_tier:
+        if self.link_local or self.orphaned or self.egress.denied_by_tier or self.ingress.denied_by_tier:
             return False
         return self.exemption is not None or (self.egress.allowed and self.ingress.allowed and not self.closed)
 
@@ -164,6 +166,8 @@ class Verdict:
         """For a denial, that of the first end that denies. Otherwise the ingress rule, or else the egress rule."""
         if self.link_local:
             return Reason(LINK_LOCAL_REASON)
+        if self.orphaned:
+            return Reason(_ORPHANED_REASON)
         if not self.allowed:
             sides = (self.egress, self.ingress)
             denying = (side for side in sides if side.denied_by_tier or not (side.allowed or self.exemption))
@@ -189,6 +193,7 @@ def judge(
     run a container with that address. With `audit`, audited policies count as enforced. `ends` replaces the present
     owners of the addresses, for a connection of the past. `link_local` is the filter of the node that sees the packet.
     """
+    orphaned = ends is None and _is_orphaned(model, connection)
     ends = ends or Ends(model.owner(connection.source), model.owner(connection.destination))
     exemption = _find_exemption(model, connection, ends.source, ends.destination, multicast)
     # A pod's node always reaches the pod, or the kubelet's probes would fail.
@@ -200,7 +205,12 @@ def judge(
         _evaluate_side(model, Direction.INGRESS, connection, ends, audit=audit, tiered=tiered),
         ends.destination is None and _is_closed_destination(model, connection, closed),
         exemption is not Exemption.DISCOVERY and link_local.drops(connection.source, connection.destination),
+        orphaned,
     )
+
+
+def _is_orphaned(model: Model, connection: Connection) -> bool:
+    return connection.source in model.orphaned or connection.destination in model.orphaned
 
 
 def _is_closed_destination(model: Model, connection: Connection, closed: tuple[Network, ...]) -> bool:
