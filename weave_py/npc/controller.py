@@ -186,6 +186,9 @@ class Controller:
         """
         key = namespace, name
         admitted = self._admitted.add_interface(key, uid, interface, addresses)
+        if not all(map(self.model.in_pod_networks, admitted.all_addresses())):
+            # The bridge gets its address with the node's first pod.
+            await self._read_pod_networks()
         await self._all_listed.wait()
         if self.model.find_pod(key, uid) is None and self._fetch and (document := await self._fetch(namespace, name)):
             POD.apply(self.model, document)
@@ -211,8 +214,20 @@ class Controller:
         while True:
             await asyncio.sleep(TIMING.port_check_interval)
             await self._reconcile_ports()
+            await self._read_pod_networks()
             if self._admitted.changed:
                 self._schedule_commit()
+
+    async def _read_pod_networks(self) -> None:
+        try:
+            networks = await asyncio.to_thread(ports.list_pod_networks, self._options.bridge)
+        except OSError as error:
+            self._log.error("unable to read the addresses of bridge %s: %s", self._options.bridge, error)
+            return
+        # A bridge that is being restored has no address for a moment.
+        if networks and networks != self.model.pod_networks:
+            self.model.set_pod_networks(networks)
+            self._schedule_commit()
 
     async def _reconcile_ports(self) -> None:
         """Catch up with the ADDs and DELs that happened without weave-npc."""
@@ -264,6 +279,7 @@ class Controller:
                 return True
             if not self.synced:
                 await self._reconcile_ports()
+                await self._read_pod_networks()
             self._admitted.apply_to(self.model, self.node)
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()

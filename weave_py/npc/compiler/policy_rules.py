@@ -4,14 +4,15 @@ Ingress rules compare the source address with the peers, and egress rules the de
 destination ports. A rule without peers and ports accepts both address families and all protocols.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from weave_py.npc.compiler.base_chains import make_accept
-from weave_py.npc.compiler.plan import Field, InSet, Match, PortsIn, Rule, ToNetwork
+from weave_py.npc.compiler.plan import Field, FromNetwork, InSet, Match, PortsIn, Rule, ToNetwork
 from weave_py.npc.compiler.pod_sets import IpBlocks, NamedPorts, SetIdentity
 from weave_py.npc.model.policy import IpBlockPeer, NamePeer, NodePeer, PodPeer, Policy, PolicyRule
-from weave_py.npc.model.ranges import merge_ip_blocks
+from weave_py.npc.model.ranges import Network, merge_ip_blocks
+from weave_py.npc.model.selector import EVERYTHING
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.names.patterns import make_set_name
 
@@ -22,6 +23,7 @@ _PEER = {
 _DESTINATION = {4: Field.DESTINATION4, 16: Field.DESTINATION6}
 _VERSIONS = {4: 4, 16: 6}
 _MAX_SEPARATE_PORTS = 2
+_KNOWN_PEERS = (PodPeer(None, EVERYTHING, EVERYTHING), NodePeer(EVERYTHING))
 
 # Returns the name of the set with this content, for addresses of this size in bytes.
 SetName = Callable[[SetIdentity, int], str]
@@ -62,6 +64,19 @@ def combine_cluster_conditions(rule: PolicyRule, direction: Direction, set_name:
         for port, port_size in ports:
             if peer_size is None or port_size is None or peer_size == port_size:
                 yield (*port, *peer), peer_size or port_size
+
+
+def combine_unknown_conditions(
+    traffic: PolicyRule, direction: Direction, networks: Sequence[Network], set_name: SetName
+) -> Iterator[tuple[Match, ...]]:
+    """Match the ports of `traffic`, and a peer in the pods' `networks` that is neither a known pod nor a node."""
+    for network in networks:
+        size = network.max_prefixlen // 8
+        in_network = (FromNetwork if direction is Direction.INGRESS else ToNetwork)(str(network))
+        unknown = [InSet((_PEER[direction][size],), set_name(known, size), negate=True) for known in _KNOWN_PEERS]
+        for port, port_size in _port_conditions(traffic, direction, set_name):
+            if port_size in (None, size):
+                yield (in_network, *unknown, *port)
 
 
 def _cluster_peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:

@@ -23,7 +23,7 @@ from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.plan import Chain, Change, ElementSet, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity, SetUser
-from weave_py.npc.compiler.policy_rules import combine_cluster_conditions
+from weave_py.npc.compiler.policy_rules import combine_cluster_conditions, combine_unknown_conditions
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
 from weave_py.npc.model.objects import PodKey
@@ -179,6 +179,9 @@ class Tiers:
                 if rule.action is Action.PASS:
                     assert size is not None, "a Pass rule has peers"
                     tier_rules.append(Rule((*matches, subjects[size]), verdicts[rule.action], f"{policy}#{number}"))
+            if (traffic := rule.select_unknown_traffic(direction)) is not None:
+                unknown = combine_unknown_conditions(traffic, direction, self._model.pod_networks, set_name)
+                rules += [Rule(matches, verdicts[rule.action], f"{policy}#{number}") for matches in unknown]
         self._sets.hold(_as_set_user((policy.name, direction)), held)
         self._editor.put_chain(Chain(active.chain, tuple(rules)))
         active.tier_rules = tuple(tier_rules)

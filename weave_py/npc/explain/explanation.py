@@ -179,6 +179,7 @@ def _describe_tier_match(match: TierMatch) -> dict[str, object]:
         "action": match.rule.action.value,
         "fault": match.rule.fault,
         **_describe_peer_and_port(match),
+        **({"peer": "an unknown address in the pods' network, which might be any pod"} if match.is_unknown else {}),
     }
 
 

@@ -1,12 +1,13 @@
-"""Reads which pods have a port on this node. The kernel keeps that for exactly as long as their interfaces exist.
+"""Reads the pods' ports on this node, and the networks of their bridge.
 
-A port's ID is `CONTAINER/INTERFACE`, as in the router's requests. A port of Weave Net has no such alias, so its
-name is its ID.
+A port exists for exactly as long as its pod's interface. Its ID is `CONTAINER/INTERFACE`, as in the router's requests.
+A port of Weave Net has no such alias, so its name is its ID.
 """
 
+from ipaddress import ip_interface
 from typing import NamedTuple
 
-from linux.netlink.links import list_links
+from linux.netlink.links import get_link, list_addresses, list_links
 from weave_py.host.containers.pod_port import (
     FIRST_INTERFACE,
     MAX_POD_NAME,
@@ -15,6 +16,7 @@ from weave_py.host.containers.pod_port import (
     parse_pod_name,
 )
 from weave_py.npc.model.objects import Pod, pack_address
+from weave_py.npc.model.ranges import Network
 
 _WEAVE_NET_PREFIX = derive_weave_net_port_name("")
 
@@ -42,6 +44,16 @@ def list_ports() -> dict[str, Port]:
         elif link.name.startswith(_WEAVE_NET_PREFIX):
             ports[link.name] = Port(b"", name)
     return ports
+
+
+def list_pod_networks(bridge: str) -> tuple[Network, ...]:
+    """Return the networks in which the node is its pods' gateway. Blocks. Raises OSError.
+
+    Unlike the flags of weave-npc, they include a range that only the router was given, or has derived.
+    """
+    link = get_link(bridge)
+    networks = {ip_interface(cidr).network for cidr in (list_addresses(link.index) if link else ())}
+    return tuple(sorted((network for network in networks if network.num_addresses > 1), key=str))
 
 
 def is_port_id(interface: str) -> bool:

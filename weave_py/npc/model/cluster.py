@@ -48,7 +48,7 @@ class Model:
     `nodes` has the addresses in each node's status. `learned` has the addresses of each DNS name pattern, as last read
     from this node's kernel. `policy_version` grows with each change of a policy, a namespace or a node. `aliases` only
     serve to describe addresses: no rule depends on them. `orphaned` are the addresses of this node's sandboxes that
-    have no running Pod.
+    have no running Pod. `pod_networks` are those in which pods have their addresses.
     """
 
     def __init__(self) -> None:
@@ -60,6 +60,7 @@ class Model:
         self.learned: Mapping[str, frozenset[bytes]] = {}
         self.aliases: tuple[Alias, ...] = ()
         self.orphaned: frozenset[bytes] = frozenset()
+        self.pod_networks: tuple[Network, ...] = ()
         self.policy_version = 0
         self.pods_in: dict[str, set[PodKey]] = {}
         self.pods_with: dict[Label, set[PodKey]] = {}
@@ -314,6 +315,21 @@ class Model:
         """The addresses that a pod owns. A deleted, finished or hostNetwork pod owns none."""
         claimed = self._claimed_addresses(self.pods.get(key))
         return tuple(address for address in claimed if self._claims[address][0] == key)
+
+    def set_pod_networks(self, networks: tuple[Network, ...]) -> None:
+        if networks != self.pod_networks:
+            self.pod_networks = networks
+            for name in self.cluster_policies:
+                self._mark_cluster_policy(name)
+
+    def in_pod_networks(self, address: bytes) -> bool:
+        ip = ip_address(address)
+        return any(ip in network for network in self.pod_networks)
+
+    def is_unknown(self, address: bytes, owner: Pod | None) -> bool:
+        """Whether an address in the pods' networks belongs to no node, and to no pod of a known namespace."""
+        is_known = address in self._nodes_at or (owner is not None and owner.namespace in self.namespaces)
+        return not is_known and self.in_pod_networks(address)
 
     def node_of(self, address: bytes) -> str:
         """The node with this address; empty if there is none."""

@@ -12,7 +12,7 @@ Each such case is recorded in `faults`. Source: Kubernetes SIG Network Policy AP
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any
 
@@ -67,6 +67,16 @@ class ClusterRule:
     action: Action
     traffic: PolicyRule | None
     fault: str = ""
+
+    def select_unknown_traffic(self, direction: Direction) -> PolicyRule | None:
+        """The ports on which the rule matches an unknown address, which might be any pod; None if it does not.
+
+        Only a Deny rule with pods as peers does. A named port of an unknown destination might be any port.
+        """
+        traffic = self.traffic
+        if self.action is not Action.DENY or not traffic or not any(isinstance(p, PodPeer) for p in traffic.peers):
+            return None
+        return _ALL_TRAFFIC if traffic.named and direction is Direction.EGRESS else replace(traffic, peers=())
 
 
 @dataclass(frozen=True, slots=True)

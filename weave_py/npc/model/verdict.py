@@ -5,6 +5,8 @@ Both the source's egress and the destination's ingress must allow it, even on di
 1. The first matching rule of the Admin tier accepts or denies. Pass, or no match, leads to the next step.
 2. If NetworkPolicies isolate the pod in this direction, one of their rules must match, or an exemption must apply.
 3. Otherwise the first matching rule of the Baseline tier decides likewise, and after it everything is allowed.
+
+An unknown address in the pods' networks matches every Deny rule that has pods as peers, and no other selector.
 """
 
 from collections.abc import Iterator
@@ -75,13 +77,17 @@ class RuleMatch:
 
 @dataclass(frozen=True, slots=True)
 class TierMatch:
-    """The first matching rule of a tier: its index in the policy, and its matching peer and port (None: any)."""
+    """The first matching rule of a tier: its index in the policy, and its matching peer and port (None: any).
+
+    `is_unknown`: it matches only because no pod is known to have the other end's address.
+    """
 
     policy: ClusterPolicy
     number: int
     rule: ClusterRule
     peer: Peer | None
     port: PortRange | NamedPort | None
+    is_unknown: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,10 +272,16 @@ def _find_matches(
 def _find_tier_match(
     model: Model, direction: Direction, policies: list[ClusterPolicy], connection: Connection, ends: Ends
 ) -> TierMatch | None:
+    is_ingress = direction is Direction.INGRESS
+    address, other = (connection.source, ends.source) if is_ingress else (connection.destination, ends.destination)
+    is_unknown = model.is_unknown(address, other)
     for policy in policies:
         for number, rule in enumerate(policy.rules.get(direction, ())):
             if rule.traffic is not None and (matched := _match_rule(model, rule.traffic, direction, connection, ends)):
                 return TierMatch(policy, number, rule, *matched)
+            traffic = rule.select_unknown_traffic(direction) if is_unknown else None
+            if traffic is not None and (matched := _match_rule(model, traffic, direction, connection, ends)):
+                return TierMatch(policy, number, rule, *matched, is_unknown=True)
     return None
 
 
