@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import Finding, error
+from weave_py.doctor.finding import Finding, abbreviate_names, error, warning
 from weave_py.doctor.timing import TIMING
 from weave_py.npc import client
 
@@ -27,6 +27,16 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
     if unread := status.get("warnings", {}).get("cluster-policies"):
         what, _, remedy = unread.partition(": ")
         yield error(what, remedy, key="cluster-policies")
+    if unpublished := status.get("warnings", {}).get("pod-addresses"):
+        what, _, remedy = unpublished.partition(": ")
+        yield warning(what, remedy, key="pod-addresses")
+    if nodes := status.get("unpublishedNodes"):
+        yield warning(
+            f"the pods' addresses on {abbreviate_names(nodes)} are not published, so policies do not hold from a pod's "
+            "start to its end: there, new and force-deleted pods can pass Deny rules",
+            "upgrade weave-net on these nodes, or read the log of their weave-npc",
+            key="unpublished-nodes",
+        )
     for reason, text in degraded.items():
         what, _, remedy = text.partition(": ")
         yield error(

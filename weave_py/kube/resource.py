@@ -9,6 +9,8 @@ from urllib.parse import quote
 Object = dict[str, Any]
 # This annotation of a Node lists its addresses on the pods' bridge, which its status lacks.
 BRIDGE_ADDRESSES = "weave.works/bridge-addresses"
+# This one lists the addresses of its pods, which their status shows only later.
+POD_ADDRESSES = "weave.works/pod-addresses"
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ import logging
 import time
 from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Collection, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import ip_address
 from typing import Any
@@ -29,7 +29,7 @@ from weave_py.npc.kernel import bridge, flows, ports
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, POD, Kind
 from weave_py.npc.model.cluster import DirtyKeys, Model
-from weave_py.npc.model.objects import Document
+from weave_py.npc.model.objects import Document, Node, PodAddresses, PodKey
 from weave_py.npc.model.verdict import Connection, judge
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.npc.timing import TIMING
@@ -88,6 +88,9 @@ class Controller:
         self.cluster_policy_version = ""
         # Whether every kind has been listed once, and the resulting rules are in the kernel.
         self.synced = False
+        # This node's object as the API server has it, and the addresses of its pods as of the last commit.
+        self.own_node: Node | None = None
+        self.pod_addresses: dict[PodKey, PodAddresses] = {}
         self.on_model_changed: Callable[[DirtyKeys], None] = lambda dirty: None
         self.before_table_replaced: Callable[[], None] = lambda: None
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
@@ -120,7 +123,11 @@ class Controller:
 
     def apply(self, kind: Kind[Any, Any], trimmed: object) -> None:
         """Handle an added or modified object."""
-        kind.put(self.model, kind.parse(trimmed))
+        parsed = kind.parse(trimmed)
+        if isinstance(parsed, Node) and parsed.name == self.node:
+            # What this node has published is never newer than what it knows.
+            self.own_node, parsed = parsed, replace(parsed, pod_addresses=None if parsed.pod_addresses is None else {})
+        kind.put(self.model, parsed)
         self._schedule_commit()
         self._check_own_node()
 
@@ -280,7 +287,7 @@ class Controller:
             if not self.synced:
                 await self._reconcile_ports()
                 await self._read_pod_networks()
-            self._admitted.apply_to(self.model, self.node)
+            self.pod_addresses = self._admitted.apply_to(self.model, self.node)
             first_event_at, self._first_event_at = self._first_event_at, None
             self._changed.clear()
             started = time.monotonic()

@@ -24,6 +24,7 @@ from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import Connection, Exemption, Verdict
 from weave_py.npc.names.service import EgressNames
 from weave_py.npc.node import NodeMonitor
+from weave_py.npc.publication import AddressPublisher
 from weave_py.npc.server import Answer, Request, RequestError
 from weave_py.npc.timing import TIMING
 
@@ -37,6 +38,7 @@ class RequestHandlers:
         node: NodeMonitor,
         names: EgressNames,
         flow_requests: FlowRequests,
+        publisher: AddressPublisher,
         log: logging.Logger,
         *,
         closed: bool,
@@ -45,6 +47,7 @@ class RequestHandlers:
         self._node = node
         self._names = names
         self._flows = flow_requests
+        self._publisher = publisher
         self._log = log
         self._fail_closed = closed
         self._started = time.time()
@@ -98,12 +101,15 @@ class RequestHandlers:
         if None in packed:
             raise RequestError(f"expected a list of IP addresses, got {texts!r}")
         namespace, name, uid, interface = _parse_pod_identity(request)
+        addresses, known = list(filter(None, packed)), False
         try:
             async with asyncio.timeout(TIMING.admit_timeout):
                 if not name:
                     # Kubernetes does not know this container, so no policy selects it.
                     return {"ok": True}
-                known = await self._controller.admit(namespace, name, uid, filter(None, packed), interface)
+                known = await self._controller.admit(namespace, name, uid, addresses, interface)
+                if known:
+                    await self._publisher.wait_until_replaced((namespace, name), addresses)
                 # Packets on a new bridge may still bypass the rules.
                 reason = (
                     await self._node.ensure_bridge_filtering() if known else f"there is no known pod {namespace}/{name}"
@@ -111,6 +117,8 @@ class RequestHandlers:
         except TimeoutError:
             missing = ", ".join(self._controller.unlisted_kinds())
             reason = f"still waiting for the list of: {missing}" if missing else "the rules are not in the kernel"
+            if known:
+                reason = "other nodes have not been told that its address has a new owner"
         except (KubeError, NftError, OSError) as error:
             self._log.error("unable to prepare the starting pod %s/%s: %s", namespace, name, error)
             reason = str(error)
@@ -138,6 +146,7 @@ class RequestHandlers:
             "degraded": dict(controller.degraded),
             "warnings": dict(controller.warnings),
             "awaited": controller.unlisted_kinds(),
+            "unpublishedNodes": controller.model.list_unpublished_nodes(),
             "hook": self._node.options.hook.value,
             "bridge": self._node.options.bridge,
             "objects": {

@@ -25,6 +25,9 @@ class Timing(NamedTuple):
     node_check_interval: float = 10.0
     # A sandbox whose DEL weave-npc has missed keeps its address for at most this long, unless a new pod gets it.
     port_check_interval: float = 10.0
+    # Changes of the pods' addresses within this time share a write to the Node, which follows the response to ADD.
+    publication_window: float = 0.05
+    publication_retry: Backoff = Backoff(0.5, 10.0)
     # A connection that keeps retrying is logged at most this often.
     drop_report_interval: float = 60.0
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.

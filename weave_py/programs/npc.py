@@ -60,6 +60,7 @@ from weave_py.npc.names.servers import TrustedServers
 from weave_py.npc.names.service import EgressNames, Enforcement
 from weave_py.npc.node import NodeMonitor, choose_hook
 from weave_py.npc.policy_events import PolicyEvents
+from weave_py.npc.publication import AddressPublisher
 from weave_py.npc.server import ControlServer
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.timing import TIMING
@@ -255,7 +256,10 @@ class NpcDaemon:
             if not settings.flow_history and not settings.api_server_url:
                 self.controller.warnings["flow volume"] = _NO_VOLUME
         flows = FlowRequests(self.controller, options, self._flows)
-        handlers = RequestHandlers(self.controller, self._node, self.names, flows, log, closed=settings.startup_closed)
+        self._publisher = AddressPublisher(client, self.controller, log)
+        handlers = RequestHandlers(
+            self.controller, self._node, self.names, flows, self._publisher, log, closed=settings.startup_closed
+        )
         self._server = ControlServer(settings.socket_path, handlers.answer, handlers.follow, log)
         self._http_server: HttpServer | None = None
         self._metrics.register(self.controller, self._node, self.names, self._watch_ages)
@@ -275,6 +279,7 @@ class NpcDaemon:
             self.names.run(),
             self.controller.run(),
             self._node.run(),
+            self._publisher.run(),
             self._monitor_api_server(),
             self._record_refusals(),
             self._freeze_heap(),

@@ -3,19 +3,19 @@
 API objects may arrive in any order; the resulting state depends only on the objects. The keys of changed objects are
 collected for the planner (`weave_py.npc.compiler.planner`), which fetches them with `take_dirty`.
 
-An address has one owner. Several pods claim it if a new pod is reported before the deletion of the old one. It then
-belongs to the pod that this node admitted, or else to the newest pod. The node's own reports about its pods (`admit`)
-override the pod status, which arrives later.
+An address has one owner. A pod's addresses are those that this node has admitted (`admit`), else those that its own
+node has published, else those in its status, which arrives last. Several pods claim an address if a new pod is reported
+before the end of the old one. The same order then decides, and after it the newest pod wins.
 """
 
 import copy
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import NamedTuple, TypeVar
 
 from weave_py.npc.model.cluster_policy import ClusterPolicy
-from weave_py.npc.model.objects import Node, Pod, PodKey
+from weave_py.npc.model.objects import Node, Pod, PodAddresses, PodKey
 from weave_py.npc.model.policy import NamedPort, PodPeer, Policy, PolicyKey
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.selector import Label, Labels, Selector, SelectorIndex
@@ -73,6 +73,8 @@ class Model:
         # The cluster policies in the order of their evaluation; None after a change.
         self._ranked: list[ClusterPolicy] | None = None
         self._admitted: dict[PodKey, tuple[bytes, ...]] = {}
+        # By node; only those that publish have an entry.
+        self._published: dict[str, Mapping[PodKey, PodAddresses]] = {}
         self._dirty = DirtyKeys()
 
     def take_dirty(self) -> DirtyKeys:
@@ -109,9 +111,11 @@ class Model:
         self.policy_version += 1
 
     def put_node(self, new: Node) -> None:
+        self._set_published(new.name, new.pod_addresses)
+        new = replace(new, pod_addresses=None)
         if self._node_objects.get(new.name) == new:
             return
-        self.delete_node(new.name)
+        self._remove_node(new.name)
         self._node_objects[new.name], self.nodes[new.name] = new, new.addresses
         for address in self.node_addresses(new.name):
             self._nodes_at.setdefault(address, set()).add(new.name)
@@ -120,6 +124,10 @@ class Model:
 
     def delete_node(self, name: str) -> None:
         """Delete a node, if it exists."""
+        self._set_published(name, None)
+        self._remove_node(name)
+
+    def _remove_node(self, name: str) -> None:
         if name not in self.nodes:
             return
         for address in self.node_addresses(name):
@@ -286,7 +294,37 @@ class Model:
     def _claimed_addresses(self, pod: Pod | None) -> tuple[bytes, ...]:
         if pod is None or pod.host_network or pod.finished:
             return ()
-        return self._admitted.get(pod.key, pod.addresses)
+        if (admitted := self._admitted.get(pod.key)) is not None:
+            return admitted
+        published = self._find_published(pod)
+        return pod.addresses if published is None else published
+
+    def _find_published(self, pod: Pod) -> tuple[bytes, ...] | None:
+        """The addresses that the pod's own node has published for it. No other node has a say."""
+        pods = self._published.get(pod.node)
+        entry = pods.get(pod.key) if pods else None
+        return entry.addresses if entry is not None and entry.uid == pod.uid else None
+
+    def _set_published(self, node: str, pods: Mapping[PodKey, PodAddresses] | None) -> None:
+        changed = {key for key, _ in self._published.get(node, {}).items() ^ (pods or {}).items() if key in self.pods}
+        before = {key: self._claimed_addresses(self.pods[key]) for key in changed}
+        if pods is None:
+            self._published.pop(node, None)
+        else:
+            self._published[node] = pods
+        self._dirty.pods |= changed
+        for key, addresses in before.items():
+            self._update_claims(key, addresses, self._claimed_addresses(self.pods[key]))
+
+    def list_unpublished_nodes(self) -> list[str]:
+        """The nodes that have pods, and do not publish their addresses."""
+        silent = self.nodes.keys() - self._published.keys()
+        pods = self.pods.values() if silent else ()
+        return sorted({pod.node for pod in pods if pod.node in silent and pod.runs_on(pod.node)})
+
+    def is_contested(self, address: bytes) -> bool:
+        """Whether several pods claim an address."""
+        return len(self._claims.get(address, ())) > 1
 
     def _update_claims(self, key: PodKey, before: tuple[bytes, ...], after: tuple[bytes, ...]) -> None:
         """Choose the owners again after a change of a pod's addresses, or of its rank among their claimants."""
@@ -303,9 +341,9 @@ class Model:
                 self._claims.pop(address, None)
             self._dirty.pods.update(claimants[:1], rivals[:1])
 
-    def _rank_claimant(self, key: PodKey) -> tuple[bool, str, str, PodKey]:
+    def _rank_claimant(self, key: PodKey) -> tuple[bool, bool, str, str, PodKey]:
         pod = self.pods[key]
-        return key in self._admitted, pod.created, pod.uid, key
+        return key in self._admitted, self._find_published(pod) is not None, pod.created, pod.uid, key
 
     def owner(self, address: bytes) -> Pod | None:
         claimants = self._claims.get(address)

@@ -1,12 +1,14 @@
 """Parses Pod, Namespace and Node objects into the parts that policies depend on."""
 
+import json
+import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address
 from sys import intern
 from typing import Any, NamedTuple
 
-from weave_py.kube.resource import BRIDGE_ADDRESSES
+from weave_py.kube.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.selector import Labels
 from weave_py.npc.model.traffic import Protocol
@@ -66,19 +68,50 @@ class PodAddresses(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A node, with the addresses in its status and those on the pods' bridge."""
+    """A node, with the addresses in its status and those on the pods' bridge.
+
+    `pod_addresses` are those that it has published since its last boot; None if it has not.
+    """
 
     name: str
     labels: Labels
     addresses: frozenset[bytes]
     bridge_addresses: frozenset[bytes]
+    boot_id: str = ""
+    pod_addresses: Mapping[PodKey, PodAddresses] | None = None
 
 
 def parse_node(document: Document) -> Node:
     metadata = document["metadata"]
-    texts = str((metadata.get("annotations") or {}).get(BRIDGE_ADDRESSES) or "").replace(",", " ").split()
+    annotations = metadata.get("annotations") or {}
+    texts = str(annotations.get(BRIDGE_ADDRESSES) or "").replace(",", " ").split()
     on_bridge = frozenset(filter(None, map(pack_address, texts)))
-    return Node(metadata["name"], parse_labels(document), parse_node_addresses(document), on_bridge)
+    boot_id = ((document.get("status") or {}).get("nodeInfo") or {}).get("bootID") or ""
+    published = _parse_pod_addresses_annotation(annotations.get(POD_ADDRESSES) or "", boot_id)
+    return Node(metadata["name"], parse_labels(document), parse_node_addresses(document), on_bridge, boot_id, published)
+
+
+def format_pod_addresses_annotation(pods: Mapping[PodKey, PodAddresses], boot_id: str) -> str:
+    """Encode a node's pods: `{"boot": ID, "pods": {"NAMESPACE/NAME": [UID, ADDRESS, ...]}}`."""
+    rows = {"/".join(key): [uid, *(str(ip_address(one)) for one in packed)] for key, (uid, packed) in pods.items()}
+    return json.dumps({"boot": boot_id, "pods": rows}, separators=(",", ":"), sort_keys=True)
+
+
+def _parse_pod_addresses_annotation(text: str, boot_id: str) -> dict[PodKey, PodAddresses] | None:
+    """None if it is missing, malformed, or of an earlier boot, whose sandboxes are gone."""
+    try:
+        document, pods = json.loads(text), {}
+        for pod, (uid, *texts) in document["pods"].items():
+            namespace, name = pod.split("/")
+            pods[intern(namespace), name] = PodAddresses(str(uid), tuple(dict.fromkeys(map(_pack_quickly, texts))))
+        return pods if document["boot"] == boot_id else None
+    except (ValueError, TypeError, KeyError, AttributeError, OSError, RecursionError):
+        return None
+
+
+def _pack_quickly(text: str) -> bytes:
+    """Every change of a Node repeats all its pods' addresses, and `ipaddress` is slow. Raises OSError."""
+    return socket.inet_pton(socket.AF_INET6 if ":" in text else socket.AF_INET, text)
 
 
 def parse_pod(document: Document) -> Pod:

@@ -1,0 +1,85 @@
+"""Publishes the addresses of this node's pods in an annotation of its Node, which every weave-npc watches.
+
+Other nodes then know a pod from CNI ADD until CNI DEL, without waiting for its status. The annotation outlasts restarts
+on both sides. A pod does not wait for the write, unless other nodes would take it for its address's previous owner.
+"""
+
+import asyncio
+import logging
+from collections.abc import Collection, Mapping
+
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import KubeError
+from weave_py.kube.resource import NODES, POD_ADDRESSES
+from weave_py.npc.controller import Controller
+from weave_py.npc.model.objects import Node, PodAddresses, PodKey, format_pod_addresses_annotation
+from weave_py.npc.timing import TIMING
+
+# The key of a failure among the controller's warnings.
+_WARNING = "pod-addresses"
+
+
+class AddressPublisher:
+    """Keeps the annotation equal to `Controller.pod_addresses`."""
+
+    def __init__(self, client: KubeClient, controller: Controller, log: logging.Logger) -> None:
+        self._client = client
+        self._controller = controller
+        self._log = log
+        # The content of the annotation according to our last write or the last event, whichever came later.
+        self._published: Mapping[PodKey, PodAddresses] | None = None
+        self._observed: Node | None = None
+        self._check_due, self._checked = asyncio.Event(), asyncio.Condition()
+        controller.after_commit.append(self._schedule_check)
+
+    async def _schedule_check(self) -> None:
+        self._check_due.set()
+
+    async def wait_until_replaced(self, key: PodKey, addresses: Collection[bytes]) -> None:
+        """Wait until a starting pod is published, if another pod is still known by one of its addresses."""
+        others = (entry.addresses for other, entry in (self._published or {}).items() if other != key)
+        is_listed = any(address in held for held in others for address in addresses)
+        if is_listed or any(map(self._controller.model.is_contested, addresses)):
+            async with self._checked:
+                await self._checked.wait_for(self._is_current)
+
+    async def run(self) -> None:
+        """Write the annotation after each change, until cancelled."""
+        failures = 0
+        while True:
+            await self._check_due.wait()
+            await asyncio.sleep(TIMING.publication_window)
+            self._check_due.clear()
+            try:
+                await self._write_annotation()
+            except KubeError as error:
+                text = f"other nodes learn late of this node's pods: check the right to patch nodes/status ({error})"
+                self._log.log(logging.DEBUG if failures else logging.WARNING, "%s", text)
+                self._controller.warnings[_WARNING], failures = text, failures + 1
+                self._check_due.set()
+                await asyncio.sleep(TIMING.publication_retry.delay(failures))
+                continue
+            failures = 0
+            self._controller.warnings.pop(_WARNING, None)
+            async with self._checked:
+                self._checked.notify_all()
+
+    def _is_current(self) -> bool:
+        """Whether no write is needed. The entry of a pod that has ended can wait for the next one."""
+        if self._controller.node not in self._controller.model.nodes:
+            return True
+        pods, published = self._controller.pod_addresses, self._published
+        if published is None or not pods.items() <= published.items():
+            return False
+        return not any(published[key].addresses for key in published.keys() - pods.keys())
+
+    async def _write_annotation(self) -> None:
+        node, pods = self._controller.own_node, self._controller.pod_addresses
+        if node is not self._observed:
+            self._observed, self._published = node, node.pod_addresses if node else None
+        if node is None or self._is_current():
+            return
+        patch = {"metadata": {"annotations": {POD_ADDRESSES: format_pod_addresses_annotation(pods, node.boot_id)}}}
+        # The status subresource accepts annotations, so the right to change a whole Node is not needed.
+        await self._client.patch(NODES, node.name, patch, subresource="status")
+        self._published = pods
