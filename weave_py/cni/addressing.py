@@ -45,7 +45,7 @@ async def obtain_address(
         if annotations.subnets:
             return Cidr((await _allocate_annotated(ipam, ident, placement.pool, annotations)).addr, subnet.prefix_len)
         avoid = (*placement.avoid, *_list_lower_ranges(ipam, subnet))
-        return await ipam.allocate(ident, subnet, avoid=avoid, timeout=TIMING.allocation_timeout)
+        return await ipam.allocate(ident, subnet, avoid=avoid, longest_free=True, timeout=TIMING.allocation_timeout)
     except Unavailable as error:
         raise CniError(f"unable to allocate IP address: {error}", TRY_AGAIN_LATER) from error
     except IpamError as error:
@@ -84,7 +84,7 @@ async def _allocate_annotated(ipam: Ipam, ident: str, pool: Subnet, annotations:
     if not ipam.may_split(pool.range):
         raise annotations.refuse(SUBNET, _RING_IS_FULL)
     try:
-        return await ipam.allocate(ident, pool, timeout=TIMING.annotation_timeout)
+        return await ipam.allocate(ident, pool, longest_free=True, timeout=TIMING.annotation_timeout)
     except Unavailable as error:
         reason = f"has no address available: {error}; choose a larger subnet, or end a pod in this one"
         raise annotations.refuse(SUBNET, reason, TRY_AGAIN_LATER) from error

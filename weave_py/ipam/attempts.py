@@ -58,7 +58,13 @@ class Attempts:
             return Done(error=IpamError(f"range {subnet} out of bounds: {self._universe}"))
         if not ledger.ring:
             return Missing.RING
-        allocated = ledger.allocate(ident, subnet, is_container=operation.is_container, avoid=operation.avoid)
+        allocated = ledger.allocate(
+            ident,
+            subnet,
+            is_container=operation.is_container,
+            avoid=operation.avoid,
+            longest_free=operation.longest_free,
+        )
         if allocated is None:
             return Missing.SPACE
         self._containers.mark_alive(ident)

@@ -12,6 +12,8 @@ from typing import NamedTuple, Protocol
 from mesh.base.names import PeerName
 
 Address = IPv4Address | IPv6Address
+# The order of this many releases is remembered. All other free addresses count as free for longer.
+REMEMBERED_RELEASES = 1024
 
 
 class IpamError(Exception):
@@ -57,10 +59,11 @@ class Lease(NamedTuple):
 
 
 class StoredState(NamedTuple):
-    """The content of a journal: the ring as a gob value, and the holders of addresses."""
+    """The content of a journal: the ring as a gob value, the holders of addresses, and the last releases in order."""
 
     ring: bytes | None
     owned: Mapping[str, Lease]
+    released: tuple[int, ...] = ()
 
 
 class JournalChange(NamedTuple):

@@ -17,7 +17,7 @@ from weave_py.ipam.leases import Leases
 from weave_py.ipam.merge import Dispute, MergeOutcome, merge
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Range, Subnet
 from weave_py.ipam.ring import Ring, RingCopy, RingError
-from weave_py.ipam.space import AddressSpace
+from weave_py.ipam.space import AddressSpace, RecentReleases
 
 ANONYMOUS = "_"
 _CLAIMS_PER_TICK = 16
@@ -44,6 +44,7 @@ class Ledger:
         self.ring = self.committed = Ring(universe)
         self.leases = Leases({})
         self.space = AddressSpace()
+        self._recent = RecentReleases(() if saved is None else saved.released)
         # Each dispute with the copy of the ring that caused it, by the token of our entry.
         self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}
         if saved is not None:
@@ -222,29 +223,32 @@ class Ledger:
 
     # --- addresses ---
 
-    def allocate(self, ident: str, subnet: Subnet, *, is_container: bool, avoid: Sequence[Range] = ()) -> Cidr | None:
-        """Lease the lowest free host address of a subnet to an identifier; None if there is none.
+    def allocate(
+        self, ident: str, subnet: Subnet, *, is_container: bool, avoid: Sequence[Range] = (), longest_free: bool = False
+    ) -> Cidr | None:
+        """Lease the lowest free host address of a subnet, or the `longest_free` one; None if there is none.
 
         The ranges `avoid` come last. So does an address that has a ring entry to itself: it was claimed from another
         peer, and its holder may claim it again after a restart or a move.
         """
-        number = self.space.allocate(self._skip_avoided(subnet.hosts, avoid))
+        candidates = self._list_candidates(subnet.hosts, avoid, longest_free)
+        number = next((number for number in candidates if not self.ring.is_single(number)), None)
+        if number is None:
+            number = next(self._list_candidates(subnet.hosts, (), longest_free), None)
         if number is None:
             return None
+        self.space.claim(number)
         cidr = Cidr(self.universe.address(number), subnet.prefix_len)
         self.add_lease(ident, cidr, is_container=is_container)
         return cidr
 
-    def _skip_avoided(self, hosts: Range, avoid: Sequence[Range]) -> Range:
-        """The part of `hosts` from the first free address that need not be avoided; all of it if there is none."""
-        start = hosts.start
-        while (number := self.space.free.lowest(Range(start, hosts.end))) is not None:
-            start = max((part.end for part in avoid if part.contains(number)), default=number)
-            if start == number:
-                if not self.ring.is_single(number):
-                    return Range(number, hosts.end)
-                start += 1
-        return hosts
+    def _list_candidates(self, hosts: Range, avoid: Sequence[Range], longest_free: bool) -> Iterator[int]:
+        """The free addresses among `hosts` and outside `avoid`, the best first."""
+        free = self.space.free.minus(avoid)
+        for run in free.minus(self._recent.numbers if longest_free else ()).within(hosts):
+            yield from range(run.start, run.end)
+        if longest_free:
+            yield from (number for number in self._recent if hosts.contains(number) and number in free)
 
     def add_lease(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
         """Record a lease. An anonymous one is stored with the address as its identifier."""
@@ -267,6 +271,7 @@ class Ledger:
     def _free_address(self, address: Address) -> None:
         if self.universe.contains(address):
             self.space.release(int(address), self.withheld())
+            self._recent.add(int(address))
 
     # --- synchronisation with the journal ---
 

@@ -44,12 +44,16 @@ class Claim:
 
 @dataclass(eq=False, slots=True)
 class Allocate:
-    """Lease any free address of a subnet; one in the ranges `avoid` only if this peer has no other."""
+    """Lease any free address of a subnet; one in the ranges `avoid` only if this peer has no other.
+
+    It is the lowest, as in Weave Net, or with `longest_free` the one that has been free for longest.
+    """
 
     ident: str
     subnet: Subnet
     is_container: bool = False
     avoid: tuple[Range, ...] = ()
+    longest_free: bool = False
 
     def cancel_message(self) -> str:
         return f"Allocate request for {self.ident} cancelled"

@@ -5,9 +5,32 @@ space".
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
+from weave_py.ipam.interfaces import REMEMBERED_RELEASES
 from weave_py.ipam.ranges import Range, RangeSet, find_largest_block
+
+
+class RecentReleases:
+    """The addresses that were freed last, as integers. `numbers` has them as runs; some may be in use again."""
+
+    def __init__(self, released: Iterable[int] = ()) -> None:
+        self.numbers = RangeSet()
+        self._order: dict[int, None] = {}
+        for number in released:
+            self.add(number)
+
+    def __iter__(self) -> Iterator[int]:
+        """The oldest comes first."""
+        return iter(self._order)
+
+    def add(self, number: int) -> None:
+        self._order.pop(number, None)
+        self._order[number] = None
+        self.numbers.add(Range(number, number + 1))
+        if len(self._order) > REMEMBERED_RELEASES:
+            del self._order[oldest := next(iter(self._order))]
+            self.numbers.discard(Range(oldest, oldest + 1))
 
 
 class AddressSpace:
@@ -21,20 +44,14 @@ class AddressSpace:
     def used_in(self, bounds: Range) -> Sequence[int]:
         return self.used[bisect_left(self.used, bounds.start) : bisect_left(self.used, bounds.end)]
 
-    def allocate(self, hosts: Range) -> int | None:
-        """Take the lowest free address in a range."""
-        number = self.free.lowest(hosts)
-        if number is not None:
-            self._mark_used(number)
-        return number
-
     def claim(self, number: int, *, withheld: bool = False) -> bool:
         """Take this address; False if it is not free. With `withheld`, withheld addresses may be taken, too."""
         if withheld:
             self.settle(number)
         if number not in self.free:
             return False
-        self._mark_used(number)
+        self.free.discard(Range(number, number + 1))
+        insort(self.used, number)
         return True
 
     def settle(self, number: int) -> None:
@@ -87,7 +104,3 @@ class AddressSpace:
         idle = owned.minus(Range(number, number + 1) for number in self.used)
         self.withheld = RangeSet(withheld).intersection(idle)
         self.free = idle.minus(self.withheld)
-
-    def _mark_used(self, number: int) -> None:
-        self.free.discard(Range(number, number + 1))
-        insort(self.used, number)

@@ -3,11 +3,23 @@
 Each change is one transaction, so the ring, the owners and the DNS names of their addresses always match.
 """
 
+import struct
 from collections.abc import Callable, Iterable
 
-from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalChange, JournalError, Lease, StoredState
+from weave_py.ipam.interfaces import (
+    REMEMBERED_RELEASES,
+    Address,
+    Cidr,
+    IpamError,
+    JournalChange,
+    JournalError,
+    Lease,
+    StoredState,
+)
 from weave_py.store.store import Store, StoreError
 from weave_py.store.weave_net import OwnedCidrs
+
+_IPV4 = struct.Struct(">I")
 
 
 class IpamJournal:
@@ -26,6 +38,7 @@ class IpamJournal:
         """The last committed state; None if there is none."""
         try:
             ring, allocations = self._store.ring(), self._store.owned()
+            releases = self._store.last_releases()
         except StoreError as error:
             raise JournalError(str(error)) from error
         if ring is None and not allocations:
@@ -37,7 +50,7 @@ class IpamJournal:
             }
         except IpamError as error:
             raise JournalError(f"unable to read {self._store.path}: {error}") from error
-        return StoredState(ring, owned)
+        return StoredState(ring, owned, tuple(number for (number,) in _IPV4.iter_unpack(releases)))
 
     def commit(self, change: JournalChange) -> None:
         """Store a change, all or nothing; it is durable on return."""
@@ -46,7 +59,11 @@ class IpamJournal:
             for ident, owned in change.owned.items()
         }
         released = self._with_derived(change.released)
+        packed = b"".join(sorted(address.packed for address in change.released if address.version == 4))
         try:
-            self._store.commit_addresses(change.ring, allocations, rejoins=change.rejoins, released=released)
+            releases = (self._store.last_releases() + packed)[-REMEMBERED_RELEASES * _IPV4.size :] if packed else None
+            self._store.commit_addresses(
+                change.ring, allocations, rejoins=change.rejoins, released=released, last_releases=releases
+            )
         except StoreError as error:
             raise JournalError(str(error)) from error

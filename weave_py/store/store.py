@@ -26,7 +26,7 @@ _FLAG = "flag:"
 _DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network "
 _PEER_NAME, _RUNNING, _LOST, _RING = "peer name", "running", "lost", "ring"
 _REJOINS = "the ring of this host was discarded to join that of others"
-_ADOPTED = "adopted addresses"
+_ADOPTED, _RELEASES = "adopted addresses", "last releases"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 
 
@@ -322,6 +322,11 @@ class Store:
             ident: weave_net.OwnedCidrs(bool(is_container), tuple(cidrs.split())) for ident, is_container, cidrs in rows
         }
 
+    def last_releases(self) -> bytes:
+        """The IPv4 addresses that were released last, packed, the oldest first."""
+        value = self._read_fact(_RELEASES)
+        return value if isinstance(value, bytes) else b""
+
     def commit_addresses(
         self,
         ring: bytes | None,
@@ -329,6 +334,7 @@ class Store:
         *,
         rejoins: bool = False,
         released: Iterable[str] = (),
+        last_releases: bytes | None = None,
     ) -> None:
         """Store a changed ring (None: unchanged) and changed owners (None: removed) in one durable transaction.
 
@@ -338,6 +344,8 @@ class Store:
         with self.file.transaction() as connection:
             if ring is not None:
                 _upsert_row(connection, "facts", _RING, ring)
+            if last_releases is not None:
+                _upsert_row(connection, "facts", _RELEASES, last_releases)
             for ident, allocation in owned.items():
                 if allocation is None:
                     connection.execute("DELETE FROM owned WHERE ident = ?", (ident,))

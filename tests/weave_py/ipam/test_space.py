@@ -22,7 +22,8 @@ def perform(space: AddressSpace, operation: str, args: list[str]) -> str | None:
     start, end = number(args[0]), number(args[-1])
     match operation:
         case "allocate":
-            found = space.allocate(Range(start, end))
+            found = space.free.lowest(Range(start, end))
+            assert found is None or space.claim(found)
             return "none" if found is None else text(Range(found, found)).split(",")[0][1:]
         case "claim":
             return "<nil>" if space.claim(start) else f"Address {args[0]} is not free to claim"
@@ -65,7 +66,7 @@ def test_withheld_addresses_are_not_allocated_until_released() -> None:
     assert space.claim(9)
     space.update([Range(0, 16)], withheld=[Range(8, 16)])
     assert list(space.withheld) == [Range(8, 9), Range(10, 16)]
-    assert space.allocate(Range(8, 16)) is None
+    assert space.free.lowest(Range(8, 16)) is None
     assert space.select_donation(Range(8, 16)) is None
     assert not space.claim(12)
     assert space.claim(12, withheld=True)
