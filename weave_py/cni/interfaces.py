@@ -5,6 +5,7 @@ from ipaddress import IPv4Address, IPv4Network
 from typing import Protocol
 
 from weave_py.cni.exemptions import Exemption
+from weave_py.ipam.interfaces import Address
 
 # (bridge, pod network) -> this host's gateway address in that network. Raises CniError.
 ChooseGateway = Callable[[str, IPv4Network], Awaitable[IPv4Address]]
@@ -21,6 +22,13 @@ class PodPolicy(Protocol):
 
     async def report_removal(self, pod: Mapping[str, str]) -> None:
         """Report that a pod's interface was removed, so the next user of its addresses is another pod."""
+
+
+class PreviousOwners(Protocol):
+    """What the previous owners of addresses have left on this host."""
+
+    async def clear_address(self, address: Address) -> None:
+        """Delete the conntrack entries of an address that has just got a new owner. Raises OSError."""
 
 
 class AntiSpoofing(Protocol):

@@ -25,8 +25,8 @@ from weave_py.cni.config import (
     read_pod_name,
     select_ipam_fields,
 )
-from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, UNSUPPORTED_FIELD, CniError
-from weave_py.cni.interfaces import AntiSpoofing, ChooseGateway, PodPolicy
+from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, TRY_AGAIN_LATER, UNSUPPORTED_FIELD, CniError
+from weave_py.cni.interfaces import AntiSpoofing, ChooseGateway, PodPolicy, PreviousOwners
 from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_options
 from weave_py.cni.release import Releaser, list_identifiers
@@ -72,6 +72,7 @@ class CniService:
         filters: AntiSpoofing,
         policy: PodPolicy | None = None,
         families: Callable[[], Families] = Families,
+        previous_owners: PreviousOwners | None = None,
     ) -> None:
         self._bridge = bridge
         self._addresses = addresses
@@ -81,6 +82,7 @@ class CniService:
         self._filters = filters
         self._policy = policy
         self._families = families
+        self._previous_owners = previous_owners
         self._workers = ThreadPoolExecutor(_THREADS, "cni")
         self._locks = ContainerLocks()
         self._macs = MacClaims(filters)
@@ -184,14 +186,25 @@ class CniService:
         ident = next((candidate for candidate in candidates if candidate in owned), candidates[0])
         existing = owned[ident].cidrs if ident in owned else ()
         cidr = await obtain_address(addresses, ident, network, options, self._families())
+        is_new = cidr.addr not in {lease.addr for lease in existing}
         try:
+            if is_new:
+                await self._clear_address(cidr)
             async with self._macs.hold(addresses, options, is_new=not existing):
                 return await self._attach_interface(request, network, options, cidr)
         except BaseException:
-            if cidr.addr not in {lease.addr for lease in existing}:
+            if is_new:
                 with contextlib.suppress(IpamError):
                     await addresses.free(ident, cidr.addr)
             raise
+
+    async def _clear_address(self, cidr: Cidr) -> None:
+        try:
+            if self._previous_owners is not None:
+                await self._previous_owners.clear_address(cidr.addr)
+        except OSError as error:
+            text = f"unable to delete the conntrack entries of the previous owner of {cidr.addr}: {error}"
+            raise CniError(text, TRY_AGAIN_LATER) from error
 
     async def _attach_interface(
         self, request: ShimRequest, network: NetworkConfig, options: InterfaceOptions, cidr: Cidr

@@ -39,6 +39,7 @@ from weave_py.daemon.components.mesh import MeshComponent, explain_bind_error
 from weave_py.daemon.components.monitor import MonitorComponent
 from weave_py.daemon.components.passwords import Passwords
 from weave_py.daemon.components.route_export import RouteExport, WithoutRouteExport
+from weave_py.daemon.components.vacancies import Vacancies
 from weave_py.daemon.daemon import Daemon, merge_reports
 from weave_py.daemon.datapaths.assembly import UdpBindError, build_datapaths
 from weave_py.daemon.datapaths.setup import HostDatapath
@@ -130,6 +131,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     allocator, names = None if ipam is None else ipam.service, None if dns is None else dns.service
     bindings = Bindings(bridge, router, log)
     datapaths.set_bindings(bindings.table)
+    vacancies = None if ipam is None else Vacancies(router.ourself, ipam.service, ipam.families, log)
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     prefix, root = store.path.removesuffix("data.sqlite"), Path(settings.host_root or "/")
     host = CheckedHost(bridge=bridge, port=settings.port, control=settings.http_address, prefix=prefix, files=root)
@@ -161,7 +163,16 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     if settings.socket_path:
         from weave_py.daemon.components.pods import Pods
 
-        pods = Pods(settings, store.path, allocator, exposure, bindings.find_mac_owner, api.create_control_server, log)
+        pods = Pods(
+            settings,
+            store.path,
+            allocator,
+            vacancies,
+            exposure,
+            bindings.find_mac_owner,
+            api.create_control_server,
+            log,
+        )
         restorers.append(pods.filters.restore)
 
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
@@ -175,6 +186,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         LocalContainers(bridge, settings.proc_path, store, ipam, names, log),
         route_export,
         bindings,
+        vacancies,
         *create_flow_cache(settings, prepared.host, bindings, log),
         GroupGossip(router),
         anti_entropy,

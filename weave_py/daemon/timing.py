@@ -65,6 +65,10 @@ class Timing(NamedTuple):
     pod_startup_missed: float = 600.0  # for a younger pod, the previous router may have missed that change
     bindings_converge: float = 4.0  # a starting router has received the mesh's bindings by then
 
+    # --- released addresses ---
+    vacancy: float = 600.0  # a router that returns within this time still deletes their conntrack entries
+    vacancy_check: float = 60.0  # between expiries, each of which makes every host dump its conntrack table
+
     # --- flow cache ---
     flow_cache_settle: float = 0.1  # a container's start causes dozens of notifications; also a rate limit
     br_netfilter_poll: float = 1.0  # while TCP is cached only because conntrack does not see the bridge

@@ -419,6 +419,10 @@ class Allocator:
         self._in_use_committing, self._in_use_unsaved = self._in_use_unsaved, []
         return self.ledger.take_transaction(), effects
 
+    def list_adopted_addresses(self) -> set[Address]:
+        """The addresses that the commit in progress leases to containers which were already using them."""
+        return {claim.cidr.addr for claim in self._in_use_committing}
+
     def roll_back(self, effects: list[operations.Effect], reason: str) -> list[operations.Effect]:
         """Undo all changes that are not durable after the journal failed, and fail their operations with `reason`."""
         undone, self.effects = [*effects, *self.effects], []

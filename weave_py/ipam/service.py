@@ -72,6 +72,8 @@ class Ipam:
         self.default_subnet = default_subnet or universe
         # The owners in the committed ring; empty without a ring.
         self.owners: frozenset[PeerName] = frozenset()
+        # Called after each commit, before its results, with the addresses whose users have ended.
+        self.on_commit: Callable[[Collection[Address]], None] = lambda vacated: None
         self._ourself = name
         self._peer_removed = peer_removed
         self._released = released
@@ -194,6 +196,10 @@ class Ipam:
     def find_range(self, address: Address) -> Range:
         """The range of the ring's entry that has a leased address of the universe."""
         return self._allocator.ledger.ring.find_range(int(address))
+
+    def is_free(self, number: int) -> bool:
+        """Whether an address, as an integer, is in our ranges and has no holder."""
+        return number in self._allocator.ledger.space.free
 
     def may_split(self, requested: Range) -> bool:
         """Whether the ring has room for the tokens that an untrusted client's request for this range can add."""
@@ -396,6 +402,7 @@ class Ipam:
                 self._update_owners()
             if transaction.change.released:
                 self._released(transaction.change.released)
+            self.on_commit(transaction.change.released - self._allocator.list_adopted_addresses())
             # After a failure this is left to the next operation or tick.
             self._schedule_commit()
         self._apply_effects(effects)

@@ -21,6 +21,7 @@ from weave_py.daemon.component import Component, Detail, Report, Tasks
 from weave_py.daemon.components.anti_spoofing import PodFilters
 from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.components.policy_client import PolicyClient
+from weave_py.daemon.components.vacancies import Vacancies
 from weave_py.daemon.errors import ExposeError, StartError
 from weave_py.daemon.timing import TIMING
 from weave_py.host.bridge.expose import list_bridge_addresses
@@ -39,6 +40,7 @@ class Pods(Component):
         settings: Settings,
         state_file: str,
         ipam: Ipam | None,
+        vacancies: Vacancies | None,
         exposure: Exposure,
         find_mac_owner: Callable[[bytes], str],
         create_http_server: Callable[[], HttpServer],
@@ -54,7 +56,7 @@ class Pods(Component):
         spool = Spool(Path(state_file).absolute().parent / DIRECTORY)
         policy = PolicyClient() if settings.expect_npc else None
         self._service = CniService(
-            exposure.bridge, ipam, self._choose_gateway, spool, log, self.filters, policy, exposure.families
+            exposure.bridge, ipam, self._choose_gateway, spool, log, self.filters, policy, exposure.families, vacancies
         )
         self._servers: tuple[CniServer, HttpServer] | None = None
 
