@@ -39,6 +39,11 @@ class Node:
         return self._pid_file.exists()
 
     @property
+    def netns(self) -> str:
+        """The path of the node's network namespace, while it is powered on."""
+        return f"/proc/{self._pid_file.read_text().strip()}/ns/net"
+
+    @property
     def enter(self) -> tuple[str, ...]:
         """The words that make a command run in the node, as after a login."""
         if not self.is_on:

@@ -27,7 +27,7 @@ PAGE = "policy-tutorial.md"
 REAL_CRD = os.environ.get("WEAVE_TEST_POLICY_CRD", "")
 _GROUP, _PLURAL = "policy.networking.k8s.io", "clusternetworkpolicies"
 _ADMISSION_POLICY = "deploy/cluster-policy-admission.yaml"
-_SCHEMALESS_CRD = {
+SCHEMALESS_CRD = {
     "apiVersion": "apiextensions.k8s.io/v1",
     "kind": "CustomResourceDefinition",
     "metadata": {
@@ -65,7 +65,7 @@ def _outside_site(cluster: Cluster, tmp_path: Path) -> Iterator[None]:
 def test_tutorial_works_as_written(cluster: Cluster, tmp_path: Path) -> None:
     if not REAL_CRD:
         warnings.warn("a schemaless CRD stands in for the real one: set WEAVE_TEST_POLICY_CRD", stacklevel=1)
-    crd = Path(REAL_CRD).read_text() if REAL_CRD else json.dumps(_SCHEMALESS_CRD)
+    crd = Path(REAL_CRD).read_text() if REAL_CRD else json.dumps(SCHEMALESS_CRD)
     (tmp_path / f"{_GROUP}_{_PLURAL}.yaml").write_text(crd)
     reader = TutorialReader(PAGE, cluster.run, tmp_path, _VARYING)
     *sections, last = reader.list_remaining_sections()

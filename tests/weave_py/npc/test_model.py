@@ -8,8 +8,9 @@ import yaml
 
 from tests.vectors import ROOT
 from tests.weave_py.npc.models import apply_object, delete_object
+from weave_py.kube.resource import POD_ADDRESSES
 from weave_py.npc.model.cluster import DirtyKeys, Model
-from weave_py.npc.model.objects import parse_pod
+from weave_py.npc.model.objects import PodAddresses, format_pod_addresses_annotation, parse_pod
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.traffic import Protocol
 
@@ -50,6 +51,46 @@ def test_admission_overrides_age_and_status() -> None:
     assert owner(model) == "b"
     apply_object(model, "Pod", a_pod("a", "10.32.0.6"))
     assert owner(model, OTHER) is None
+
+
+def publish(model: Model, text: str, node: str = "n1") -> None:
+    metadata = {"name": node, "annotations": {POD_ADDRESSES: text}}
+    apply_object(model, "Node", {"metadata": metadata, "status": {"nodeInfo": {"bootID": "now"}}})
+
+
+def test_published_addresses_override_age_and_status() -> None:
+    model = Model()
+    publish(model, '{"boot":"now","pods":{"shop/a":["a","10.32.0.5"]}}')
+    apply_object(model, "Pod", a_pod("b"))
+    apply_object(model, "Pod", a_pod("a", "10.32.0.6"))
+    assert (owner(model), owner(model, OTHER), model.list_unpublished_nodes()) == ("a", None, [])
+    version = model.policy_version
+    model.take_dirty()
+    publish(model, format_pod_addresses_annotation({("shop", "a"): PodAddresses("a", ())}, "now"))
+    assert (owner(model), owner(model, OTHER), model.policy_version) == ("b", None, version)
+    assert model.take_dirty() == DirtyKeys(pods={("shop", "a"), ("shop", "b")})
+    delete_object(model, "Node", "n1", "")
+    assert owner(model, OTHER) == "a"
+
+
+@pytest.mark.parametrize(
+    ("node", "text", "unpublished"),
+    [
+        ("n2", '{"boot":"now","pods":{"shop/a":["a","10.32.0.6"]}}', []),
+        ("n1", '{"boot":"now","pods":{"shop/a":["namesake","10.32.0.6"]}}', []),
+        ("n1", '{"boot":"earlier","pods":{"shop/a":["a","10.32.0.6"]}}', ["n1"]),
+        ("n1", '{"boot":"now","pods":{"shop/a":["a","10.32.0.6",7]}}', ["n1"]),
+        ("n1", '{"boot":"now","pods":{"a":[]}}', ["n1"]),
+        ("n1", '{"pods":[]}', ["n1"]),
+        ("n1", "[]", ["n1"]),
+        ("n1", "", ["n1"]),
+    ],
+)
+def test_foreign_outdated_or_malformed_publication_leaves_the_status_in_force(node, text, unpublished) -> None:
+    model = Model()
+    apply_object(model, "Pod", a_pod("a"))
+    publish(model, text, node)
+    assert (owner(model), owner(model, OTHER), model.list_unpublished_nodes()) == ("a", None, unpublished)
 
 
 def test_unknown_pod_is_not_admitted() -> None:

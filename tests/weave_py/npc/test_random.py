@@ -30,12 +30,17 @@ probes = st.lists(connections(), min_size=5, max_size=15).map(lambda drawn: [*PA
 
 @pytest.mark.timeout(600)
 @settings(max_examples=effort(60, 8), deadline=None)
-@given(histories | tiered_histories, probes, st.lists(st.integers(0, 99), max_size=10), options)
+@given(histories | tiered_histories, probes, st.lists(st.integers(0, 99), max_size=10), options, st.booleans())
 def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
-    history: list[list[tuple[Any, ...]]], probes: list[Connection], order: list[int], options: Options
+    history: list[list[tuple[Any, ...]]],
+    probes: list[Connection],
+    order: list[int],
+    options: Options,
+    has_networks: bool,
 ) -> None:
     world = World()
     world.populate()
+    world.model.set_pod_networks(RANGES if has_networks else ())
     nodes = Nodes(world.model, "n1", "n2", options=options)
     nodes.update()
     for batch in history:
@@ -44,6 +49,7 @@ def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
             world.change(change)
         made = nodes.update()
         model = world.rebuild_model(order)
+        model.set_pod_networks(world.model.pod_networks)
         dirty = model.take_dirty()
         for name, planner in nodes.planners.items():
             fresh = Planner(model, name, options)

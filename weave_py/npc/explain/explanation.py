@@ -18,7 +18,16 @@ from weave_py.npc.model.cluster_policy import Action
 from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import LINK_LOCAL_REASON, Connection, RuleMatch, Side, TierMatch, Verdict, judge
+from weave_py.npc.model.verdict import (
+    LINK_LOCAL_REASON,
+    ORPHANED_REASON,
+    Connection,
+    RuleMatch,
+    Side,
+    TierMatch,
+    Verdict,
+    judge,
+)
 
 _SIDE_LABELS = {Direction.EGRESS: "egress of", Direction.INGRESS: "ingress to"}
 _PARTICIPLES = {Action.ACCEPT.value: "accepted", Action.DENY.value: "denied", Action.PASS.value: "passed on"}
@@ -91,6 +100,7 @@ class Explanation:
             "exempt": None if exemption is None else exemption.value,
             "unknownDestination": self.verdict.closed,
             **({"linkLocal": True} if self.verdict.link_local else {}),
+            **({"orphaned": True} if self.verdict.orphaned else {}),
             "egress": self.egress.document(),
             "ingress": self.ingress.document(),
             "notes": list(self.query.notes),
@@ -207,6 +217,8 @@ def format_lines(document: Mapping[str, Any]) -> list[str]:
         lines.append("  closed: no pod and no node has the destination's address (--unknown=drop)")
     if document.get("linkLocal"):
         lines.append(f"  closed: {LINK_LOCAL_REASON}")
+    if document.get("orphaned"):
+        lines.append(f"  closed: {ORPHANED_REASON}")
     for direction in (Direction.EGRESS, Direction.INGRESS):
         lines += _format_side(document[direction.name.lower()], direction)
     lines += [f"  note: {note}" for note in document["notes"]]

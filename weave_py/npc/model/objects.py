@@ -1,7 +1,6 @@
 """Parses Pod, Namespace and Node objects into the parts that policies depend on."""
 
 import json
-import socket
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from ipaddress import ip_address
@@ -103,15 +102,11 @@ def _parse_pod_addresses_annotation(text: str, boot_id: str) -> dict[PodKey, Pod
         document, pods = json.loads(text), {}
         for pod, (uid, *texts) in document["pods"].items():
             namespace, name = pod.split("/")
-            pods[intern(namespace), name] = PodAddresses(str(uid), tuple(dict.fromkeys(map(_pack_quickly, texts))))
+            addresses = dict.fromkeys(ip_address(str(one)).packed for one in texts)
+            pods[intern(namespace), name] = PodAddresses(str(uid), tuple(addresses))
         return pods if document["boot"] == boot_id else None
-    except (ValueError, TypeError, KeyError, AttributeError, OSError, RecursionError):
+    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
-
-
-def _pack_quickly(text: str) -> bytes:
-    """Every change of a Node repeats all its pods' addresses, and `ipaddress` is slow. Raises OSError."""
-    return socket.inet_pton(socket.AF_INET6 if ":" in text else socket.AF_INET, text)
 
 
 def parse_pod(document: Document) -> Pod:

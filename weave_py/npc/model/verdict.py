@@ -28,7 +28,7 @@ ICMP, ICMP6 = 1, 58
 ICMP6_EXEMPT = ((130, 137), (143, 143))
 MULTICAST = ("224.0.0.0/4", "ff00::/8")
 LINK_LOCAL_REASON = "link-local and unspecified addresses would bypass the policies of this node's pods"
-_ORPHANED_REASON = "the address belongs to a sandbox whose Pod is deleted or finished, and is closed until CNI DEL"
+ORPHANED_REASON = "an address belongs to a sandbox whose Pod is deleted or finished, and is unusable until CNI DEL"
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +173,7 @@ class Verdict:
         if self.link_local:
             return Reason(LINK_LOCAL_REASON)
         if self.orphaned:
-            return Reason(_ORPHANED_REASON)
+            return Reason(ORPHANED_REASON)
         if not self.allowed:
             sides = (self.egress, self.ingress)
             denying = (side for side in sides if side.denied_by_tier or not (side.allowed or self.exemption))

@@ -1,0 +1,156 @@
+"""A pod inherits nothing from the previous owner of its address: not the address too soon, and no conntrack entry."""
+
+import contextlib
+import itertools
+import select
+import socket
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+
+import pytest
+
+from lab.net import run
+from lab.router import socket_in, wait_until
+from linux.netlink.conntrack import Conntrack
+from linux.netns import run_in_namespace
+from tests.clusters import Cluster, cluster, mesh_links
+from tests.namespaces import namespace
+from tests.weave_py.cni.plugin import Plugin
+
+TIMEOUT_S = 60
+SERVICE, PORT = "10.96.0.7", 5300
+
+
+@dataclass(slots=True)
+class Hosts:
+    made: Cluster
+    stack: contextlib.ExitStack
+    plugins: dict[int, Plugin] = field(default_factory=dict)
+    netns: dict[str, str] = field(default_factory=dict)
+    numbers: Iterator[int] = field(default_factory=itertools.count)
+
+    def start_router(self, host: int, *peers: int) -> None:
+        home = self.made.directory / f"h{host}"
+        self.made.start(host, peers, f"--socket={home}/weaver.sock", "--ipalloc-range6=fd00:7::/64")
+        self.plugins[host] = Plugin(home, home / "weaver.sock", home / "cni")
+
+    def add(self, host: int, pod: str, address: str = "") -> list[str]:
+        """Start a pod, and return its addresses."""
+        self.netns[pod] = self.stack.enter_context(namespace())
+        result = self.plugins[host].add(pod, self.netns[pod], arguments=f"IP={address}" if address else "")
+        return [ip["address"].partition("/")[0] for ip in result["ips"]]
+
+    def delete(self, host: int, pod: str) -> None:
+        self.plugins[host].delete(pod, self.netns[pod])
+        wait_until("the address is free", lambda: pod not in self.made.routers[host].list_allocations(), TIMEOUT_S)
+
+    def route_service(self, host: int, endpoint: str) -> None:
+        """Let the host's own packets for the Service go to an endpoint, as kube-proxy does; nowhere without one."""
+        rules = "add table inet proxy; flush table inet proxy; "
+        rules += (
+            "add chain inet proxy out { type nat hook output priority -100; }; add rule inet proxy out ct state new"
+        )
+        rules += f"; add rule inet proxy out ip daddr {SERVICE} dnat ip to {endpoint}" if endpoint else ""
+        name = self.made.underlay.host(host).namespace
+        run("ip", "netns", "exec", name, "nft", rules)
+        # The entries then outlast every wait of a test.
+        run("ip", "netns", "exec", name, "sysctl", "-q", "net.netfilter.nf_conntrack_udp_timeout=3600")
+        run("ip", "-n", name, "route", "replace", SERVICE, "dev", "weave")
+
+    def open_flow(self, host: int, address: str) -> socket.socket:
+        """Send a datagram from the host itself. Its source port shows which host that is."""
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        sock = self.stack.enter_context(socket_in(self.made.underlay.host(host).namespace, socket.SOCK_DGRAM, family))
+        sock.bind(("", 1000 * host + next(self.numbers)))
+        sock.sendto(b"first", (address, PORT))
+        return sock
+
+    def count_entries(self, host: int, *addresses: str) -> int:
+        """The host's conntrack entries for its own flows to these addresses."""
+        servers = {(ip_address(address).packed, PORT) for address in addresses}
+
+        def count() -> int:
+            with Conntrack() as conntrack:
+                own = (one.reply for one in conntrack.list_entries() if one.original.source_port // 1000 == host)
+                return sum((reply.source, reply.source_port) in servers for reply in own)
+
+        return run_in_namespace(f"/run/netns/{self.made.underlay.host(host).namespace}", count)
+
+
+@contextlib.contextmanager
+def start_hosts(count: int, ipam: str) -> Iterator[Hosts]:
+    with cluster(ipam=ipam) as made, contextlib.ExitStack() as stack:
+        hosts = Hosts(made, stack)
+        for host in range(1, count + 1):
+            hosts.start_router(host, *(other for other in range(1, count + 1) if other != host))
+        made.await_links(mesh_links(count))
+        made.await_routes()
+        yield hosts
+
+
+def test_pod_gets_the_address_that_has_been_free_for_longest() -> None:
+    with start_hosts(1, "10.32.0.0/29") as hosts:
+        first = {pod: hosts.add(1, pod)[0] for pod in "abcd"}
+        for pod in "cab":
+            hosts.delete(1, pod)
+        hosts.made.routers[1].stop(kill=True)
+        hosts.start_router(1)
+        assert [hosts.add(1, pod)[0] for pod in "efgh"] == ["10.32.0.6", first["c"], first["a"], first["b"]]
+
+
+@pytest.mark.slow
+def test_conntrack_entries_of_an_address_end_on_every_host_when_its_owner_changes() -> None:
+    with start_hosts(2, "10.32.0.0/12") as hosts:
+        old, staying = hosts.add(1, "old"), hosts.add(1, "staying")
+        hosts.add(2, "gives-the-host-an-address")
+        for host in (1, 2):
+            hosts.route_service(host, old[0])
+            for address in (SERVICE, *old, *staying):
+                hosts.open_flow(host, address)
+            assert (hosts.count_entries(host, *old), hosts.count_entries(host, *staying)) == (3, 2)
+        hosts.delete(1, "old")
+        wait_until("the entries are gone", lambda: not any(hosts.count_entries(n, *old) for n in (1, 2)), TIMEOUT_S)
+
+        # The Service's rules outlive their endpoint for a moment.
+        clients = [hosts.open_flow(host, SERVICE) for host in (1, 2)]
+        for host in (1, 2):
+            hosts.route_service(host, "")
+        assert hosts.count_entries(2, *old) == 1
+        assert hosts.add(1, "heir", old[0]) == old
+        assert hosts.count_entries(1, *old) == 0
+        wait_until("the other host's entry is gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
+        heir = hosts.stack.enter_context(socket_in(hosts.netns["heir"], socket.SOCK_DGRAM))
+        heir.bind(("", PORT))
+        received = set()
+
+        def has_heard_both() -> bool:
+            for host, client in enumerate(clients, 1):
+                client.sendto(b"for the Service", (SERVICE, PORT))
+                client.sendto(b"from %d" % host, (old[0], PORT))
+            while select.select([heir], [], [], 0.05)[0]:
+                received.add(heir.recv(100))
+            return {b"from 1", b"from 2"} <= received
+
+        wait_until("the heir hears both hosts", has_heard_both, TIMEOUT_S)
+        assert b"for the Service" not in received
+        assert [hosts.count_entries(host, *staying) for host in (1, 2)] == [2, 2]
+
+
+@pytest.mark.slow
+def test_restart_of_a_router_deletes_only_the_entries_of_pods_that_have_ended() -> None:
+    with start_hosts(2, "10.32.0.0/12") as hosts:
+        old, staying = hosts.add(1, "old"), hosts.add(1, "staying")
+        hosts.add(2, "gives-the-host-an-address")
+        hosts.route_service(2, staying[0])
+        for address in (SERVICE, *old, *staying):
+            hosts.open_flow(2, address)
+        hosts.made.routers[1].stop(kill=True)
+        hosts.start_router(1, 2)
+        hosts.made.await_links(mesh_links(2))
+        hosts.made.routers[2].stop(kill=True)
+        hosts.delete(1, "old")
+        assert hosts.count_entries(2, *old) == 2
+        hosts.start_router(2, 1)
+        wait_until("the entries are gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
+        assert hosts.count_entries(2, *staying) == 3

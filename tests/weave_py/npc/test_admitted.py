@@ -1,0 +1,147 @@
+"""The owners of this node's addresses from ADD to DEL, and the rules for orphaned and unknown addresses."""
+
+import json
+from ipaddress import ip_address, ip_network
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.weave_py.npc.cluster_policies import cluster_policy, egress, ingress, namespace, tcp
+from tests.weave_py.npc.models import apply_object, delete_object
+from tests.weave_py.npc.nodes import Nodes
+from tests.weave_py.npc.test_model import ADDRESS, OTHER, a_pod, owner
+from weave_py.npc.admitted import AdmittedPods
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.plan import Hook
+from weave_py.npc.compiler.planner import Planner
+from weave_py.npc.kernel.ports import Port
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.verdict import Connection, judge
+
+KEY = ("shop", "a")
+
+
+def admit_pod(uid: str = "a") -> tuple[Model, AdmittedPods]:
+    model, admitted = Model(), AdmittedPods(None)
+    apply_object(model, "Pod", a_pod("a", ""))
+    admitted.add_interface(KEY, uid, "c1/eth0", [ADDRESS])
+    admitted.apply_to(model, "n1")
+    assert (owner(model), model.orphaned) == ("a", set())
+    return model, admitted
+
+
+def forge_uid() -> dict[str, Any]:
+    """A namesake on another node, whose author gives it the annotation of a static pod."""
+    pod = a_pod("a", "", uid="new", created="z", nodeName="n2")
+    pod["metadata"]["annotations"] = {"kubernetes.io/config.hash": "a"}
+    return pod
+
+
+@pytest.mark.parametrize("uid", ["a", ""])
+@pytest.mark.parametrize(
+    "successor", [None, a_pod("a", "", uid="new", created="z"), a_pod("a", phase="Failed"), forge_uid()]
+)
+def test_sandbox_without_its_pod_is_orphaned_until_del(uid: str, successor: dict[str, Any] | None) -> None:
+    model, admitted = admit_pod(uid)
+    delete_object(model, "Pod", "a", "shop")
+    if successor:
+        apply_object(model, "Pod", successor)
+    assert admitted.apply_to(model, "n1") == {}
+    assert (owner(model), model.orphaned) == (None, {ADDRESS})
+    assert admitted.remove_interface(KEY, uid, "c1/eth0")
+    admitted.apply_to(model, "n1")
+    assert not model.orphaned
+
+
+def test_namesake_starts_beside_the_orphaned_sandbox() -> None:
+    model, admitted = admit_pod()
+    apply_object(model, "Pod", a_pod("a", "", uid="new", created="z"))
+    admitted.add_interface(KEY, "new", "c2/eth0", [OTHER])
+    assert admitted.apply_to(model, "n1") == {KEY: ("new", (OTHER,))}
+    assert model.orphaned == {ADDRESS}
+
+
+def test_pod_that_started_unknown_is_not_closed_and_gets_its_rules_later() -> None:
+    model, admitted = Model(), AdmittedPods(None)
+    admitted.add_interface(KEY, "a", "c1/eth0", [ADDRESS])
+    admitted.apply_to(model, "n1")
+    assert not model.orphaned
+    apply_object(model, "Pod", a_pod("a", ""))
+    admitted.apply_to(model, "n1")
+    assert owner(model) == "a"
+
+
+def test_missed_del_shows_in_a_missing_port_or_in_the_next_owner() -> None:
+    model, admitted = admit_pod()
+    admitted.reconcile_ports({}, set(), [])
+    assert admitted.list_interfaces() == {"c1/eth0"}, "its ADD came after the ports were listed"
+    admitted.add_interface(("shop", "b"), "b", "c2/eth0", [ADDRESS])
+    assert admitted.list_interfaces() == {"c2/eth0"}
+    admitted.reconcile_ports({}, {"c2/eth0"}, [])
+    assert (admitted.list_interfaces(), admitted.apply_to(model, "n1")) == (set(), {KEY: ("a", ())})
+
+
+def test_pod_of_weave_net_is_adopted_by_the_name_of_its_port() -> None:
+    model, admitted = Model(), AdmittedPods(None)
+    apply_object(model, "Pod", a_pod("a"))
+    ports = {"vethweplfffffff": Port(b"", ""), "c2/eth0": Port(OTHER, ""), "vethwepl0123456": Port(b"", "shop/a")}
+    admitted.reconcile_ports(ports, set(), model.pods.values())
+    assert admitted.list_interfaces() == {"vethwepl0123456"}
+    assert admitted.remove_interface(KEY, "a", "0123456789abcdef/eth0")
+
+
+def test_file_of_the_previous_release_closes_a_deleted_pod(tmp_path: Path) -> None:
+    row = {"namespace": "shop", "name": "a", "uid": "a", "addresses": {"c1/eth0": [ADDRESS.hex()]}}
+    (tmp_path / "admitted.json").write_text(json.dumps([row]))
+    model = Model()
+    AdmittedPods(tmp_path / "admitted.json").apply_to(model, "n1")
+    assert model.orphaned == {ADDRESS}
+
+
+@pytest.mark.parametrize("hook", [Hook.FORWARD, Hook.POSTROUTING])
+def test_plan_closes_an_orphaned_address_only_while_there_is_one(hook: Hook) -> None:
+    model = Model()
+    nodes = Nodes(model, "n1", options=Options(hook))
+    link_local = ip_address("fe80::1").packed, ip_address("fe80::2").packed
+    connections = [Connection(*ends, 17, 53) for ends in ((ADDRESS, OTHER), (OTHER, ADDRESS), link_local)]
+    for orphaned in (frozenset([ADDRESS]), frozenset()):
+        model.orphaned = orphaned
+        nodes.update()
+        assert [nodes.passes(connection) for connection in connections] == [not orphaned] * 3
+    fresh = Planner(model, "n1", Options(hook))
+    fresh.update(model.all_keys())
+    assert nodes.kernels["n1"] == fresh.plan
+
+
+@pytest.mark.parametrize(
+    ("rules", "peer", "allowed"),
+    [
+        ([ingress("Deny", namespace("yard"))], "10.32.9.9", False),
+        ([ingress("Deny", namespace("yard"), protocols=[tcp(81)])], "10.32.9.9", True),
+        ([ingress("Accept", {"namespaces": {}}), ingress("Deny", namespace("yard"))], "10.32.9.9", False),
+        ([ingress("Deny", namespace("yard"))], "10.32.0.1", True),
+        ([ingress("Deny", namespace("yard"))], "10.32.0.6", True),
+        ([ingress("Deny", namespace("yard"))], "192.0.2.7", True),
+        ([egress("Deny", namespace("yard"))], "10.32.9.9", False),
+        ([egress("Deny", namespace("yard"), protocols=[{"destinationNamedPort": "web"}])], "10.32.9.9", False),
+        ([egress("Deny", {"nodes": {}})], "10.32.9.9", True),
+        ([egress("Accept", {"networks": ["10.32.9.0/24"]}), egress("Deny", namespace("yard"))], "10.32.9.9", True),
+    ],
+)
+def test_unknown_address_matches_deny_rules_with_pods_as_peers(rules: list[Any], peer: str, allowed: bool) -> None:
+    """10.32.0.1 is a node's, and 10.32.0.6 a pod's that no rule denies."""
+    model = Model()
+    apply_object(model, "Namespace", {"metadata": {"name": "shop", "labels": {"kubernetes.io/metadata.name": "shop"}}})
+    apply_object(model, "Node", {"metadata": {"name": "n2"}, "status": {"addresses": [{"address": "10.32.0.1"}]}})
+    apply_object(model, "Pod", a_pod("a"))
+    apply_object(model, "Pod", a_pod("b", "10.32.0.6", nodeName="n2"))
+    apply_object(model, "ClusterNetworkPolicy", cluster_policy("p", *rules))
+    assert not model.list_faults()
+    nodes = Nodes(model, "n1")
+    nodes.update()
+    model.set_pod_networks((ip_network("10.32.0.0/12"),))
+    nodes.update()
+    ends = (ADDRESS, ip_address(peer).packed)
+    connection = Connection(*(ends if "to" in rules[0] else ends[::-1]), 6, 80)
+    assert (nodes.passes(connection), judge(model, connection).allowed) == (allowed, allowed)

@@ -1,0 +1,237 @@
+"""An address from CNI ADD until CNI DEL, on two nodes with routers and weave-npc. Pods have no status by default."""
+
+import contextlib
+import json
+import os
+import signal
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from lab.net import run
+from lab.router import wait_until
+from linux.netns import run_in_namespace
+from tests.clusters import Cluster, cluster, mesh_links
+from tests.namespaces import namespace as network_namespace
+from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.kube.api_server import ApiServer, serving
+from tests.weave_py.kube.resources import CLUSTER_POLICIES
+from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, ingress, namespace
+from tests.weave_py.npc.daemons import Daemon
+from tests.weave_py.npc.site import Probe, Site
+from weave_py.doctor.policy import find_unenforced_policy
+
+Document = dict[str, Any]
+TIMEOUT_S = 60
+
+
+@dataclass(slots=True)
+class Sandbox:
+    """The network of a pod, or of a plain container, with its IPv4 and IPv6 address."""
+
+    node: int
+    container: str
+    netns: str
+    arguments: str
+    addresses: list[str] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class Place:
+    made: Cluster
+    server: ApiServer
+    site: Site
+    stack: contextlib.ExitStack
+    daemons: dict[int, Daemon] = field(default_factory=dict)
+    plugins: dict[int, Plugin] = field(default_factory=dict)
+
+    def put_pod(self, pod: str, node: int, uid: str = "1", **status: Any) -> None:
+        space, name = pod.split("/")
+        metadata = {"namespace": space, "name": name, "uid": uid, "creationTimestamp": f"2026-01-0{uid}T00:00:00Z"}
+        self.server.objects.put("pods", {"metadata": metadata, "spec": {"nodeName": f"n{node}"}, "status": status})
+
+    def make_sandbox(self, pod: str, node: int, uid: str = "1", address: str = "") -> Sandbox:
+        """`pod` is NAMESPACE/NAME, or empty for a plain container."""
+        space, _, name = pod.partition("/")
+        arguments = f"IgnoreUnknown=1;K8S_POD_NAMESPACE={space};K8S_POD_NAME={name};K8S_POD_UID={uid}"
+        netns = self.stack.enter_context(network_namespace())
+        return Sandbox(node, os.urandom(8).hex(), netns, arguments + (f";IP={address}" if address else ""))
+
+    def start_pod(self, pod: str, node: int, uid: str = "1", address: str = "") -> Sandbox:
+        if pod:
+            self.put_pod(pod, node, uid)
+        box = self.make_sandbox(pod, node, uid, address)
+        result = self.plugins[node].add(box.container, box.netns, arguments=box.arguments)
+        box.addresses = [ip["address"].partition("/")[0] for ip in result["ips"]]
+        return box
+
+    def delete_sandbox(self, box: Sandbox) -> None:
+        self.plugins[box.node].delete(box.container, box.netns, arguments=box.arguments)
+        router = self.made.routers[box.node]
+        wait_until("the address is free", lambda: box.container not in router.list_allocations(), TIMEOUT_S)
+
+    def probe(self, source: Sandbox, destinations: list[str], expected: bool) -> bool:
+        """Whether a connection in each family has the expected result."""
+        probes = [Probe(source.netns, *ends, "TCP", 80) for ends in zip(source.addresses, destinations, strict=True)]
+        return self.site.reached(probes, [expected] * 2) == [expected] * 2
+
+    def await_result(self, source: Sandbox, destination: Sandbox, expected: bool) -> None:
+        what = f"{source.addresses[0]} {'reaches' if expected else 'does not reach'} {destination.addresses[0]}"
+        wait_until(what, lambda: self.probe(source, destination.addresses, expected), TIMEOUT_S)
+
+    def await_pods(self, count: int) -> None:
+        def has_count() -> bool:
+            return all(daemon.status()["objects"]["pods"] == count for daemon in self.daemons.values())
+
+        wait_until(f"weave-npc knows {count} pods", has_count, TIMEOUT_S)
+
+    def restart_daemons(self) -> None:
+        for daemon in self.daemons.values():
+            daemon.stop(signal.SIGKILL)
+            daemon.start(wait=False)
+        for daemon in self.daemons.values():
+            daemon.await_ready()
+
+    def list_bridge_addresses(self, node: int) -> list[str]:
+        (link,) = json.loads(run("ip", "-n", self.site.hosts[f"n{node}"], "-j", "address", "show", "weave"))
+        return [entry["local"] for entry in link["addr_info"] if entry["scope"] == "global"]
+
+    def count_rules(self, node: int, text: str) -> int:
+        return run("ip", "netns", "exec", self.site.hosts[f"n{node}"], "nft", "list ruleset").count(text)
+
+
+@pytest.fixture
+def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Place]:
+    """Only the routers are told the range, which is not the default one."""
+    monkeypatch.setenv("WEAVE_NPC_PATIENCE", "3")
+    with cluster(ipam="10.48.0.0/14") as made, contextlib.ExitStack() as stack:
+        outside = made.underlay.host(9)
+        enter = lambda: stack.enter_context(serving(bind=(outside.address, 0)))  # noqa: E731
+        server = run_in_namespace(f"/run/netns/{outside.namespace}", enter)
+        server.objects.install(CLUSTER_POLICIES)
+        for name in ("shop", "town", "yard"):
+            labels = {"kubernetes.io/metadata.name": name}
+            server.objects.put("namespaces", {"metadata": {"name": name, "labels": labels}})
+        hosts = {f"n{node}": made.underlay.host(node).namespace for node in (1, 2)}
+        place = Place(made, server, Site(made.underlay, {name: [] for name in hosts}, hosts=hosts), stack)
+        for node in (1, 2):
+            server.objects.put("nodes", {"metadata": {"name": f"n{node}"}})
+            monkeypatch.setenv("WEAVE_NPC_SOCKET", str(tmp_path / f"n{node}.sock"))
+            home = made.directory / f"h{node}"
+            made.start(node, [3 - node], f"--socket={home}/weaver.sock", "--expect-npc", "--ipalloc-range6=auto")
+            place.plugins[node] = Plugin(home, home / "weaver.sock", home / "cni")
+            place.daemons[node] = Daemon(place.site, f"n{node}", server.url, tmp_path)
+            stack.callback(place.daemons[node].stop)
+            place.daemons[node].start(wait=False)
+        made.await_links(mesh_links(2))
+        made.await_routes()
+        for daemon in place.daemons.values():
+            daemon.await_ready()
+        yield place
+
+
+def put_policy(place: Place, *rules: Document, subject: str = "shop") -> None:
+    place.server.objects.put(CLUSTER_POLICIES.plural, cluster_policy(subject, *rules, subject=namespace(subject)))
+
+
+@pytest.mark.slow
+def test_sandbox_of_a_deleted_pod_stays_confined_until_del(place: Place) -> None:
+    near, far = place.start_pod("town/near", 1), place.start_pod("town/far", 2)
+    forced = place.start_pod("yard/forced", 1)
+    gateway = place.list_bridge_addresses(1)
+
+    def is_confined() -> bool:
+        return all(place.probe(forced, target, False) for target in (near.addresses, far.addresses, gateway))
+
+    assert all(place.probe(forced, target, True) for target in (near.addresses, far.addresses, gateway))
+    put_policy(place, egress("Deny", EVERYWHERE), ingress("Deny", namespace("town")), subject="yard")
+    wait_until("the policy is in force", is_confined, TIMEOUT_S)
+    place.server.objects.remove("pods", "forced", "yard")
+    place.await_pods(2)
+    wait_until("its rules are gone", lambda: not place.count_rules(1, "Admin/yard"), TIMEOUT_S)
+    assert is_confined() and place.probe(near, forced.addresses, False)
+    # Neither a namesake on another node nor a restart opens it.
+    place.start_pod("yard/forced", 2, uid="2")
+    place.restart_daemons()
+    assert is_confined() and place.probe(near, forced.addresses, False)
+    assert place.probe(near, far.addresses, True)
+    request = {"ask": "explain", "source": forced.addresses[0], "destination": "town/near", "port": "80"}
+    (explained,) = place.daemons[1].ask(request)["answer"]
+    assert explained["programmed"] == "the loaded rules agree: drop"
+    assert "until CNI DEL" in "\n".join(explained["text"])
+    assert place.daemons[1].ask({"ask": "check"}) == {"answer": []}
+    # A DEL that weave-npc misses ends it too.
+    place.daemons[1].stop()
+    place.delete_sandbox(forced)
+    place.daemons[1].start()
+    assert place.probe(place.start_pod("", 1, address=forced.addresses[0]), near.addresses, True)
+
+
+@pytest.mark.slow
+def test_pod_that_started_before_weave_npc_is_closed_when_it_is_deleted(place: Place) -> None:
+    near, early = place.start_pod("town/near", 1), place.start_pod("yard/early", 1)
+    place.put_pod("yard/early", 1, podIPs=[{"ip": address} for address in early.addresses])
+    place.daemons[1].stop()
+    Path(place.daemons[1].socket).with_suffix(".admitted.json").unlink()
+    place.daemons[1].start()
+    assert place.probe(early, near.addresses, True)
+    place.server.objects.remove("pods", "early", "yard")
+    place.await_result(early, near, False)
+
+
+@pytest.mark.slow
+def test_other_nodes_know_a_pod_without_its_status(place: Place) -> None:
+    put_policy(place, ingress("Deny", namespace("yard")))
+    rule = {"from": [{"namespaceSelector": {}}]}
+    metadata = {"namespace": "shop", "name": "all-pods"}
+    place.server.objects.put("networkpolicies", {"metadata": metadata, "spec": {"podSelector": {}, "ingress": [rule]}})
+    db = place.start_pod("shop/db", 2)
+    allowed, denied = place.start_pod("town/allowed", 1), place.start_pod("yard/denied", 1)
+    place.await_result(allowed, db, True)
+    assert place.probe(denied, db.addresses, False)
+    place.restart_daemons()
+    assert place.probe(allowed, db.addresses, True) and place.probe(denied, db.addresses, False)
+
+    # The address passes on while the status of its previous owner still shows it.
+    place.put_pod("town/allowed", 1, uid="1", podIPs=[{"ip": address} for address in allowed.addresses])
+    place.delete_sandbox(allowed)
+    heir = place.start_pod("", 1, address=allowed.addresses[0])
+    place.await_result(heir, db, False)
+    assert place.probe(heir, denied.addresses, True)
+
+
+@pytest.mark.slow
+def test_unpublished_pod_is_denied_and_cannot_take_a_published_address(place: Place) -> None:
+    put_policy(place, ingress("Deny", namespace("yard")), egress("Deny", namespace("yard")))
+    db, previous = place.start_pod("shop/db", 2), place.start_pod("town/previous", 1)
+    wait_until("the policy is in force", lambda: place.count_rules(2, "Admin/shop") > 0, TIMEOUT_S)
+    place.await_result(previous, db, True)
+    place.server.fail(403, method="PATCH", times=1000)
+    hook = place.start_pod("yard/hook", 1)
+    assert place.probe(hook, previous.addresses, True)
+    assert place.probe(hook, db.addresses, False) and place.probe(db, hook.addresses, False)
+    assert place.probe(db, previous.addresses, True)
+    (finding,) = find_unenforced_policy(None, place.daemons[1].socket)
+    assert "patch nodes/status" in finding.remedy
+
+    place.delete_sandbox(previous)
+    place.put_pod("yard/heir", 1)
+    heir = place.make_sandbox("yard/heir", 1, address=previous.addresses[0])
+    refused = place.plugins[1].call("ADD", heir.container, heir.netns, arguments=heir.arguments)
+    assert refused.status and "its address has a new owner" in refused.document["msg"]
+
+
+@pytest.mark.slow
+def test_doctor_names_the_nodes_that_publish_no_addresses(place: Place) -> None:
+    def list_findings() -> list[str]:
+        return [finding.what for finding in find_unenforced_policy(None, place.daemons[1].socket)]
+
+    place.start_pod("town/new", 2)
+    place.server.objects.put("nodes", {"metadata": {"name": "n3"}})
+    place.put_pod("town/old", 3)
+    wait_until("n3 is named", lambda: any("addresses on n3 are not" in what for what in list_findings()), TIMEOUT_S)
+    place.server.objects.remove("nodes", "n3")
+    wait_until("there is no finding", lambda: not list_findings(), TIMEOUT_S)
