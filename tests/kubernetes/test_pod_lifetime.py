@@ -10,7 +10,7 @@ import pytest
 
 from lab.kubernetes.cluster import TIMEOUT_S, Cluster
 from lab.kubernetes.node import Node
-from lab.kubernetes.pods import HTTP_PORT, Pod, define_pod, format_url, start_pods
+from lab.kubernetes.pods import HTTP_PORT, define_pod, format_url, start_pods
 from lab.kubernetes.product import run_weave
 from lab.router import wait_until
 from linux.netlink.conntrack import Conntrack
@@ -50,9 +50,12 @@ def test_address_has_one_owner_from_add_to_del(cluster: Cluster, namespace: str)
 
     # The kubelet publishes no address while a hook runs. `api` admits both of these pods, and `db` denies one.
     curl_db, curl_api = (f"curl -sm 1 {format_url(pod.addresses[0], HTTP_PORT)}" for pod in (db, api))
-    hook = f"{curl_db} > /tmp/db; until {curl_api}; do sleep 0.2; done; {curl_db} >> /tmp/db; true"
-    allowed, denied = start_pods(cluster, define("allowed", near, hook), define("denied", near, hook))
-    assert allowed.run("cat", "/tmp/db").startswith("db ")
+    await_api, await_db = (f"until {curl}; do sleep 0.2; done" for curl in (curl_api, curl_db))
+    allowed, denied = start_pods(
+        cluster,
+        define("allowed", near, f"{await_api}; {await_db}"),
+        define("denied", near, f"{curl_db} > /tmp/db; {await_api}; {curl_db} >> /tmp/db; true"),
+    )
     assert denied.run("cat", "/tmp/db") == ""
 
     address = forced.addresses[0]
