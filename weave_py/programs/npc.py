@@ -202,8 +202,13 @@ class _TimedReflector(Reflector):
 def _create_egress_names(
     settings: NpcSettings, client: KubeClient, controller: Controller, log: logging.Logger
 ) -> EgressNames:
-    def select_used(addresses: Collection[bytes]) -> set[bytes]:
-        return {tracked.flow.destination for tracked in list_tracked_flows(addresses)}.intersection(addresses)
+    def list_connections(addresses: Collection[bytes]) -> set[tuple[bytes, bytes]]:
+        flows = (tracked.flow for tracked in list_tracked_flows(addresses))
+        return {(flow.source, flow.destination) for flow in flows if flow.destination in addresses}
+
+    def list_patterns(address: bytes) -> Collection[str]:
+        pod = controller.model.owner(address)
+        return () if pod is None or pod.node != controller.node else controller.model.name_patterns_of(pod)
 
     async def update_names() -> None:
         planner = controller.planner
@@ -212,7 +217,7 @@ def _create_egress_names(
     # Only in a pod has the kubelet written this file.
     resolv_conf = None if settings.api_server_url else _RESOLV_CONF
     servers = TrustedServers(client, settings.dns_servers, resolv_conf)
-    enforcement = Enforcement(controller.warnings, lambda: controller.cleared, select_used)
+    enforcement = Enforcement(controller.warnings, lambda: controller.cleared, list_connections, list_patterns)
     names = EgressNames(servers, settings.dns_min_ttl, enforcement, log)
     controller.after_commit.append(update_names)
     controller.table.pause_learning = names.pause_learning

@@ -5,11 +5,11 @@ the lifetime from its own start, since a response with a known address changes n
 """
 
 from collections import OrderedDict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from weave_py.npc.names.patterns import list_set_names
-from weave_py.npc.names.responses import Resolution, format_name
+from weave_py.npc.names.responses import CLUSTER_DOMAIN, Resolution, format_name, list_asked_names
 
 MAX_SET_ADDRESSES, MAX_NODE_ADDRESSES = 1000, 50_000
 # The limit that RFC 8767 §4 recommends for caches.
@@ -74,11 +74,12 @@ class LearnedAddresses:
 
     # --- learning ---
 
-    def learn(self, resolution: Resolution, now: float) -> None:
-        """Add the addresses to the sets of all patterns that cover a name of the chain."""
+    def learn(self, resolution: Resolution, now: float, cluster_domain: bytes = CLUSTER_DOMAIN) -> None:
+        """Add the addresses to the sets of all patterns that cover the name that was asked."""
+        names = list_asked_names(resolution, cluster_domain)
         for size in set(map(len, resolution.addresses)):
             records = [record for record in resolution.addresses.items() if len(record[0]) == size]
-            for set_name, name in self._find_sets(resolution.names, size).items():
+            for set_name, name in self._find_sets(names, size).items():
                 text = format_name(name)
                 if len(text) > _MAX_NAME_CHARACTERS:
                     text = "..." + text[3 - _MAX_NAME_CHARACTERS :]
@@ -126,11 +127,11 @@ class LearnedAddresses:
             is_crowded = 2 * len(entries) > MAX_SET_ADDRESSES or 2 * self._count > MAX_NODE_ADDRESSES
             yield from (address for address, entry in entries.items() if is_crowded or entry.expires <= now)
 
-    def expire(self, now: float, used: Collection[bytes]) -> None:
-        """Renew the addresses that connections use, and remove the other ones that have expired."""
+    def expire(self, now: float, used: Mapping[str, Collection[bytes]]) -> None:
+        """Renew the addresses of each set that its pods' connections use; remove the other ones that have expired."""
         for set_name, entries in self._sets.items():
             for address, entry in list(entries.items()):
-                if address in used:
+                if address in used.get(set_name, ()):
                     entries[address] = entry._replace(expires=max(entry.expires, now + self._min_ttl))
                     entries.move_to_end(address)
                 elif entry.expires <= now:

@@ -3,11 +3,12 @@
 It inherits the queue and a control socket from weave-npc, and ends with that socket. Each request is a line of JSON,
 and gets one in response:
 
-    sync        learn for `sets` from now on (null: also for those in the kernel); with `repair`, check all elements
+    sync        learn for `sets` from now on (null: also for those in the kernel); with `repair`, check all elements.
+                `domain` is that of the cluster
     pause       serve the waiting responses, and let further ones pass unseen until the next `sync`
     candidates  list the addresses whose use by connections matters
     count       only report the counts since the last response, as every response does
-    expire      remove the candidates that have expired and are not `used`
+    expire      remove the candidates that have expired and are not among the `used` ones of their set
 
 Any error of the kernel ends the process. weave-npc then lets the waiting responses pass, and starts another.
 """
@@ -26,7 +27,7 @@ from linux.nft.nfqueue import PacketQueue
 from linux.nft.wire import NftError
 from weave_py.npc.names.addresses import LearnedAddresses
 from weave_py.npc.names.lease import LeaseRenewer
-from weave_py.npc.names.responses import parse_response
+from weave_py.npc.names.responses import CLUSTER_DOMAIN, parse_response
 from weave_py.npc.names.sets import SetWriter
 from weave_py.npc.names.streams import MessageExtractor
 
@@ -47,6 +48,7 @@ class Learner:
         self._lease = LeaseRenewer()
         self._counts: Counter[str] = Counter()
         self._candidates_listed_at = 0.0
+        self._cluster_domain = CLUSTER_DOMAIN
 
     def run(self) -> None:
         """Serve until weave-npc closes the control socket or dies. Raises NftError, OSError."""
@@ -100,7 +102,7 @@ class Learner:
             self._counts["malformed"] += 1
             return
         if resolution is not None:
-            self._learned.learn(resolution, now)
+            self._learned.learn(resolution, now, self._cluster_domain)
 
     # --- requests ---
 
@@ -121,6 +123,7 @@ class Learner:
         candidates: set[bytes] = set()
         match request["ask"]:
             case "sync":
+                self._cluster_domain = bytes.fromhex(request["domain"])
                 self._sync_sets(request["sets"], repair=request["repair"])
             case "pause":
                 self._drain_queue()
@@ -128,7 +131,8 @@ class Learner:
                 self._candidates_listed_at = time.monotonic()
                 candidates.update(self._learned.list_candidates(self._candidates_listed_at))
             case "expire":
-                self._learned.expire(self._candidates_listed_at, set(map(bytes.fromhex, request["used"])))
+                used = {name: set(map(bytes.fromhex, addresses)) for name, addresses in request["used"].items()}
+                self._learned.expire(self._candidates_listed_at, used)
                 self._writer.write_changes()
         counts, self._counts = self._counts, Counter()
         counts["evictions"], self._learned.evictions = self._learned.evictions, 0

@@ -24,6 +24,9 @@ from dns.message import (
 
 # The question and its aliases. A longer chain gives no address.
 MAX_CHAIN_NAMES = 16
+# The default domain of a cluster, in wire format.
+CLUSTER_DOMAIN = b"\x07cluster\x05local\0"
+_SERVICES_LABEL = b"\x03svc"
 _CNAME = 5
 _ADDRESS_SIZES = {A: 4, AAAA: 16}
 _POINTER, _MAX_LABEL_BYTES = 0xC0, 63
@@ -60,6 +63,20 @@ def parse_response(message: bytes) -> Resolution | None:
         chain.append(reader.aliases[chain[-1]])
     addresses = reader.addresses.get(chain[-1])
     return Resolution(tuple(chain), addresses) if addresses else None
+
+
+def list_asked_names(resolution: Resolution, cluster_domain: bytes) -> tuple[bytes, ...]:
+    """Return the names that the addresses count for: the question, with and without a pod's first search domain.
+
+    The server of the question's zone may have written the whole chain, so it says nothing about the later names. The
+    exception is the cluster's own zone: CoreDNS's `autopath` answers NAME.NAMESPACE.svc.DOMAIN with an alias for NAME.
+    """
+    question, *aliases = resolution.names
+    if aliases and question.startswith(stem := aliases[0][:-1]):
+        search_domain = question[len(stem) :]
+        if search_domain[1 + search_domain[0] :] == _SERVICES_LABEL + cluster_domain:
+            return question, aliases[0]
+    return (question,)
 
 
 def format_name(wire: bytes) -> str:

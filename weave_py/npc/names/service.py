@@ -8,8 +8,8 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections import Counter
-from collections.abc import Callable, Collection, Iterator, MutableMapping
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -33,12 +33,14 @@ _WARNING, _SERVERS_WARNING = "names", "dns-servers"
 class Enforcement(NamedTuple):
     """What this module needs from the controller.
 
-    `select_used` blocks, and returns those of the addresses that tracked connections lead to.
+    `list_connections` blocks, and returns the source and destination of the tracked connections to these addresses.
+    `list_patterns` returns the patterns in the rules of the local pod with an address.
     """
 
     warnings: MutableMapping[str, str]
     is_cleared: Callable[[], bool]
-    select_used: Callable[[Collection[bytes]], set[bytes]]
+    list_connections: Callable[[Collection[bytes]], set[tuple[bytes, bytes]]]
+    list_patterns: Callable[[bytes], Collection[str]]
 
 
 class EgressNames:
@@ -197,7 +199,7 @@ class EgressNames:
         repair, self._needs_repair = self._needs_repair, False
         if repair or patterns != self._synced_patterns:
             sets = patterns and [make_set_name(pattern, size) for pattern in patterns for size in SET_PREFIXES]
-            await self._learner.ask("sync", sets=sets, repair=repair)
+            await self._learner.ask("sync", sets=sets, repair=repair, domain=self._servers.cluster_domain.hex())
             self._synced_patterns = patterns
         if self._learner is not None and not self._is_paused:
             self.is_learning = True
@@ -301,5 +303,17 @@ class EgressNames:
 
     async def _expire_addresses(self, learner: LearnerProcess) -> None:
         if candidates := (await learner.ask("candidates"))["candidates"]:
-            used = await asyncio.to_thread(self._enforcement.select_used, set(map(bytes.fromhex, candidates)))
-            await learner.ask("expire", used=[address.hex() for address in used])
+            addresses = set(map(bytes.fromhex, candidates))
+            connections = await asyncio.to_thread(self._enforcement.list_connections, addresses)
+            await learner.ask("expire", used=self._group_by_set(connections))
+
+    def _group_by_set(self, connections: Iterable[tuple[bytes, bytes]]) -> dict[str, list[str]]:
+        """A connection keeps its destination only in the sets of its own pod's patterns."""
+        destinations: defaultdict[bytes, set[str]] = defaultdict(set)
+        for source, destination in connections:
+            destinations[source].add(destination.hex())
+        used: defaultdict[str, set[str]] = defaultdict(set)
+        for source, addresses in destinations.items():
+            for pattern in self._enforcement.list_patterns(source):
+                used[make_set_name(pattern, len(source))] |= addresses
+        return {set_name: list(addresses) for set_name, addresses in used.items()}

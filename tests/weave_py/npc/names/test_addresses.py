@@ -29,11 +29,27 @@ def learned() -> LearnedAddresses:
     return made
 
 
-def test_addresses_count_for_each_name_of_the_chain(learned: LearnedAddresses) -> None:
+def test_addresses_count_only_for_the_name_that_was_asked(learned: LearnedAddresses) -> None:
     learned.learn(resolve("www.example.com edge.cdn.net", 1), 0)
-    learned.learn(resolve("example.org", 2), 0)
-    assert learned.take_changes() == {WILDCARD: {pack(1): False}, EDGE: {pack(1): False}}
+    learned.learn(resolve("example.org api.example.com", 2), 0)
+    assert learned.take_changes() == {WILDCARD: {pack(1): False}}
     assert learned.format_comment(WILDCARD, pack(1)) == "300s www.example.com"
+
+
+@pytest.mark.parametrize(
+    ("chain", "is_learned"),
+    [
+        ("edge.cdn.net.shop.svc.cluster.local edge.cdn.net api.example.com", True),
+        ("edge.cdn.net.shop.svc.cluster.local other.net edge.cdn.net", False),
+        ("edge.cdn.net.shop.svc.example.org edge.cdn.net", False),
+        ("edge.cdn.net.shop.svc.cluster.local.example.org edge.cdn.net", False),
+        ("edge.cdn.net.example.org edge.cdn.net", False),
+        ("alias.shop.svc.cluster.local edge.cdn.net", False),
+    ],
+)
+def test_only_the_clusters_search_domain_is_removed(learned: LearnedAddresses, chain: str, is_learned: bool) -> None:
+    learned.learn(resolve(chain, 1), 0)
+    assert learned.take_changes() == ({EDGE: {pack(1): False}} if is_learned else {})
 
 
 @pytest.mark.parametrize(("ttl", "lifetime"), [(0, MIN_TTL), (3600, 3600), (2**32 - 1, MAX_LIFETIME_S)])
@@ -42,16 +58,16 @@ def test_address_lasts_from_its_last_response(learned: LearnedAddresses, ttl: in
     learned.take_changes()
     learned.learn(resolve("edge.cdn.net", 1, ttl=ttl), 100)
     learned.learn(resolve("edge.cdn.net", 1, ttl=0), 100)
-    learned.expire(99 + lifetime, ())
+    learned.expire(99 + lifetime, {})
     assert learned.take_changes() == {} and not list(learned.list_candidates(99 + lifetime))
     assert list(learned.list_candidates(100 + lifetime)) == [pack(1)]
-    learned.expire(100 + lifetime, ())
+    learned.expire(100 + lifetime, {})
     assert learned.take_changes() == {EDGE: {pack(1): True}} and len(learned) == 0
 
 
 def test_address_in_use_does_not_expire(learned: LearnedAddresses) -> None:
     learned.learn(resolve("edge.cdn.net", 1, 2), 0)
-    learned.expire(1000, {pack(1)})
+    learned.expire(1000, {EDGE: {pack(1)}, API: {pack(2)}})
     assert list(learned.list_addresses(EDGE)) == [pack(1)]
 
 
@@ -68,7 +84,7 @@ def test_next_process_keeps_an_address_for_its_longest_ttl(learned: LearnedAddre
 def test_full_set_gives_up_its_oldest_unused_address(learned: LearnedAddresses) -> None:
     learned.learn(resolve("edge.cdn.net", *range(MAX_SET_ADDRESSES)), 0)
     assert pack(0) in learned.list_candidates(1)
-    learned.expire(1, {pack(0)})
+    learned.expire(1, {EDGE: {pack(0)}})
     learned.take_changes()
     learned.learn(resolve("edge.cdn.net", 1, 5000), 2)
     assert learned.take_changes() == {EDGE: {pack(5000): False, pack(2): True}}

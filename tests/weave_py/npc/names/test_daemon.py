@@ -7,6 +7,7 @@ import os
 import signal
 import socket
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -104,6 +105,18 @@ def test_other_names_servers_and_pods_teach_nothing(node: Node) -> None:
     untrusted = [node.learn_address(server=server) for server in (*OTHER_SERVICE, *BACKEND)]
     assert not any(map(node.is_learned, [get_outside(2), get_outside(3), *untrusted]))
     assert node.is_learned(node.learn_address())
+
+
+def test_alias_of_another_zone_allows_nothing_for_a_listed_name(node: Node) -> None:
+    addresses = {
+        question: get_outside(next(NUMBERS))
+        for question in ("own.example.net", "to.example.com.example.net", "to.example.com.shop.svc.cluster.local")
+    }
+    for question, address in addresses.items():
+        records = [make_record(question, "to.example.com"), make_record("to.example.com", address)]
+        node.resolver.records[question] = records
+        assert node.in_client(partial(look_up, question))
+    assert [node.reaches(address) for address in addresses.values()] == [False, False, True]
 
 
 @pytest.mark.parametrize("server", SERVICE)
@@ -288,7 +301,7 @@ def test_node_without_names_has_no_learner_and_no_table(node: Node, reason: str)
 
 
 @pytest.mark.slow
-def test_address_expires_unless_a_connection_uses_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_address_expires_unless_a_pod_that_lists_its_name_uses_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Daemon, "program", ("-c", _HASTY))
     flags = ("--dns-min-ttl=2", f"--dns-servers={OTHER_SERVICE[0]}")
     with make_site() as made, run_node(*made, *flags) as node:
@@ -298,12 +311,17 @@ def test_address_expires_unless_a_connection_uses_it(monkeypatch: pytest.MonkeyP
                 return socket.create_connection((node.learn_address(server=OTHER_SERVICE[0]), PORT), 1)
             return None
 
+        def is_allowed(address: str) -> bool:
+            """The counters of flows have the addresses of connections too."""
+            return f"{address} " in nft(node.place, f"list set inet weave_npc {make_set_name(PATTERNS[0], 4)}")
+
         with within(node.place.outside, lambda: socket.create_server(("", PORT))):
             connection = next(filter(None, (node.in_client(connect) for _ in range(_TIMEOUT_S))))
             with connection:
                 unused = node.learn_address(server=OTHER_SERVICE[0])
-                wait_until("the unused address expires", lambda: not node.is_learned(unused), _TIMEOUT_S)
-                assert node.is_learned(connection.getpeername()[0])
+                with within(node.place.pods[NEIGHBOUR[0]], lambda: socket.create_connection((unused, PORT), 30)):
+                    wait_until("the other pod's address expires", lambda: not is_allowed(unused), _TIMEOUT_S)
+                assert is_allowed(connection.getpeername()[0])
         assert not node.is_learned(node.learn_address(server=SERVICE[0]))
 
 

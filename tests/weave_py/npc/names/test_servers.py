@@ -46,3 +46,16 @@ async def test_service_stays_trusted_while_it_cannot_be_read_and_until_it_is_del
         api.objects.remove("services", "kube-dns", "kube-system")
         await servers.refresh()
     assert not list_trusted(servers) and "set --dns-servers" in servers.problem
+
+
+@pytest.mark.parametrize(
+    ("search", "domain"),
+    [
+        ("kube-system.svc.k8s.example svc.k8s.example", b"\x03k8s\x07example\0"),
+        ("example.org a.svc.example.org", b"\x07cluster\x05local\0"),
+    ],
+)
+async def test_cluster_domain_comes_from_the_kubelets_search_list(search: str, domain: bytes, tmp_path: Path) -> None:
+    (tmp_path / "resolv.conf").write_text(f"nameserver 10.43.0.10\nsearch {search}\n")
+    async with ApiServer() as api, KubeClient(ApiConfig(api.url, token="t")) as client:
+        assert TrustedServers(client, frozenset(), tmp_path / "resolv.conf").cluster_domain == domain
