@@ -1,5 +1,8 @@
 """The table `inet weave_esp`: it drops unencrypted VXLAN to and from encrypted peers, and steers ESP in UDP.
 
+The IPsec policies select by addresses and port, which every process of the host shares, and so does whatever the host
+masquerades. The table therefore drops all that they select but the packets of our devices and sockets.
+
 ESP in UDP shares the VXLAN port, and is recognised by its first byte. It is redirected to its socket only after the
 host's own firewall, which therefore sees the port that is open anyway. Source: docs/protocol/vxlan.md, "ESP".
 """
@@ -7,10 +10,12 @@ host's own firewall, which therefore sees the port that is open anyway. Source: 
 from collections.abc import Collection, Mapping
 from ipaddress import ip_address
 
+from fastdp.udp import ROUTER_PRIORITY
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key
 from linux.nft.expressions import PacketField, TransportProtocol
+from linux.nft.features import has_input_at_postrouting
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import NftError
 
@@ -25,6 +30,10 @@ _IS_CLEARTEXT = {Hook.INPUT: nf.arrived_unencrypted(), Hook.OUTPUT: nf.leaves_un
 # The first byte of every SPI in `fastdp.esp.UDP_SPIS`.
 _IS_ESP = nf.udp_payload_starts_with(b"\0")
 _REDIRECT_CHAIN, _AFTER_FIREWALLS = "esp_in_udp", 10000
+_SOCKET_CHAIN, _BEFORE_MANGLE = "from_sockets", -300
+_NAT_CHAIN, _SENDER_CHAIN, _AFTER_NAT = "after_nat", "senders", 200
+# The names of our VXLAN devices: in external mode, and the prefixes of per-peer and transmit devices.
+_EXTERNAL_DEVICE, _DEVICE_PREFIXES = "vxlan-{}", ("vethwe-w", "vxlan-p")
 
 
 def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mapping[int, int]) -> None:
@@ -44,8 +53,29 @@ def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mappi
             for version in _PEERS:
                 cleartext = (_match_port(hook), _match_peer(hook, version))
                 change.add_rule(chain, *cleartext, nf.counter(), nf.drop(), comment=f"in clear, IPv{version}")
+        if has_input_at_postrouting():
+            _add_sender_checks(change, ports)
         if receivers:
             _add_redirection(change, receivers)
+
+
+def _add_sender_checks(change: Transaction, ports: Collection[int]) -> None:
+    """Sockets are checked before other programs' rules can set a priority, and forwarded packets after source NAT."""
+    from_socket = nf.has_socket() + nf.has_no_input()
+    devices = [nf.in_interface_prefix(prefix) for prefix in _DEVICE_PREFIXES]
+    devices += [nf.in_interface(_EXTERNAL_DEVICE.format(port)) for port in sorted(ports)]
+    change.add_chain(_SENDER_CHAIN)
+    for sender in (*devices, from_socket):
+        change.add_rule(_SENDER_CHAIN, sender, nf.accept())
+    change.add_rule(_SENDER_CHAIN, nf.counter(), nf.drop(), comment="forwarded")
+    change.add_chain(_SOCKET_CHAIN, Hook.POSTROUTING, _BEFORE_MANGLE)
+    change.add_chain(_NAT_CHAIN, Hook.POSTROUTING, _AFTER_NAT)
+    to_port = nf.protocol(TransportProtocol.UDP) + nf.in_set((PacketField.DESTINATION_PORT,), _PORTS)
+    for version in _PEERS:
+        selected = nf.leaves_unencrypted(negate=True) + to_port + _match_peer(Hook.OUTPUT, version)
+        is_foreign = (from_socket, nf.priority(ROUTER_PRIORITY, negate=True), selected)
+        change.add_rule(_SOCKET_CHAIN, *is_foreign, nf.counter(), nf.drop(), comment=f"other sockets, IPv{version}")
+        change.add_rule(_NAT_CHAIN, selected, nf.jump(_SENDER_CHAIN), comment=f"to be encrypted, IPv{version}")
 
 
 def _add_redirection(change: Transaction, receivers: Mapping[int, int]) -> None:

@@ -15,6 +15,9 @@ from linux.netlink.xfrm import XfrmPolicy, enable_decapsulation, set_socket_poli
 _MTU_DISCOVER, _MTU = {False: 10, True: 23}, {False: 14, True: 24}
 _PMTUDISC_PROBE = 3
 _SO_NO_CHECK = 11
+# The priority by which packet rules know the router's datagrams. An unprivileged process can set none above 6. Unlike a
+# mark it affects no route, and its lowest bits select the same band of a qdisc as those of other packets.
+ROUTER_PRIORITY = 0x7E300000
 # The outer TTL that marks flooded unicast, as in fastdp.bpf.c, and the ancillary data that sets it.
 _FLOOD_TTL = struct.pack("i", 128)
 FLOOD_MARK = {
@@ -39,6 +42,7 @@ def connect_socket(local: str, remote: str, port: int, policy: XfrmPolicy | None
         level = socket.IPPROTO_IPV6 if v6 else socket.IPPROTO_IP
         sock.setsockopt(level, _MTU_DISCOVER[v6], _PMTUDISC_PROBE)
         sock.setsockopt(socket.SOL_SOCKET, _SO_NO_CHECK, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, ROUTER_PRIORITY)
         if policy is not None:
             set_socket_policy(sock, policy)
         sock.bind((local, 0))

@@ -18,7 +18,8 @@ Expression = bytes
 
 _IFNAMSIZ = 16
 _REGISTER = 1
-_META_PRIORITY, _META_MARK, _META_IIFNAME, _META_OIFNAME = 2, 3, 6, 7
+_META_PROTOCOL, _META_PRIORITY, _META_MARK, _META_IIF, _META_IIFNAME, _META_OIFNAME = 1, 2, 3, 4, 6, 7
+_META_SKUID, _NO_UID = 10, 0xFFFFFFFF
 _META_NFPROTO, _META_L4PROTO, _META_SECPATH = 15, 16, 25
 _META_IIFKIND, _META_OIFKIND = 26, 27
 _RT_XFRM = 4
@@ -43,7 +44,7 @@ _VERDICT_REGISTER = 0
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 COUNTER_OBJECT, CT_HELPER_OBJECT = 1, 3
 _CT_STATE, _CT_DIRECTION, _CT_STATUS = 0, 1, 2
-_IPS_CONFIRMED = 1 << 3
+_IPS_CONFIRMED, _IPS_DST_NAT = 1 << 3, 1 << 5
 _CT_REPLY = 1
 _QUEUE_BYPASS = 1
 # struct xt_NFQ_info_v3: the first queue, the number of queues, and flags.
@@ -55,7 +56,8 @@ _UPDATE_TRANSPORT_CHECKSUM = 1
 _INTERNET_CHECKSUM = 1
 _ICMP_PROTOCOL = {4: 1, 6: _ICMPV6}
 _ICMP_HEADER_BYTES, _ICMP_CHECKSUM, _IPV4_CHECKSUM = 8, 2, 10
-_MAC_SOURCE = (6, 6)
+_MAC_SOURCE, _ETHERTYPE = (6, 6), (12, 2)
+_HOP_LIMIT = 7
 _IPV4_WITHOUT_OPTIONS = b"\x45"
 _TCP_OPTION, _TCP_OPTION_MSS = 1, 2
 
@@ -156,6 +158,26 @@ def out_interface(name: str, *, negate: bool = False) -> Expression:
     return _load_meta(_META_OIFNAME) + _compare_register(encode_ifname(name), negate)
 
 
+def in_interface_prefix(prefix: str) -> Expression:
+    """Packets that arrived on an interface whose name begins like this."""
+    return _load_meta(_META_IIFNAME) + _compare_register(prefix.encode())
+
+
+def out_interface_prefix(prefix: str) -> Expression:
+    """Packets that leave by an interface whose name begins like this."""
+    return _load_meta(_META_OIFNAME) + _compare_register(prefix.encode())
+
+
+def has_socket() -> Expression:
+    """Packets that a process of this namespace has sent. A tunnel's packet keeps the socket of the inner one."""
+    return _load_meta(_META_SKUID) + _compare_register(_pack_native(_NO_UID), negate=True)
+
+
+def has_no_input() -> Expression:
+    """Packets without an input interface. At POSTROUTING, that of a tunnel's packet is its device (since Linux 5.5)."""
+    return _load_meta(_META_IIF) + _compare_register(_pack_native(0))
+
+
 def in_interface_kind(kind: str) -> Expression:
     """Packets that arrived on an interface of this kind, such as `bridge` (since Linux 5.2)."""
     return _load_meta(_META_IIFKIND) + _compare_register(encode_ifname(kind), negate=False)
@@ -172,10 +194,10 @@ def mark(value: int, mask: int = 0xFFFFFFFF, *, negate: bool = False) -> Express
     return _load_meta(_META_MARK) + masked + _compare_register(_pack_native(value), negate)
 
 
-def priority(value: int, mask: int = 0xFFFFFFFF) -> Expression:
+def priority(value: int, mask: int = 0xFFFFFFFF, *, negate: bool = False) -> Expression:
     """Packets whose tc priority, under the mask, equals `value`."""
     masked = b"" if mask == 0xFFFFFFFF else _mask_register(_pack_native(mask))
-    return _load_meta(_META_PRIORITY) + masked + _compare_register(_pack_native(value))
+    return _load_meta(_META_PRIORITY) + masked + _compare_register(_pack_native(value), negate)
 
 
 def ip_source(network: str, *, negate: bool = False) -> Expression:
@@ -197,6 +219,35 @@ def address_in(field: AddressField, network: IPv4Network | IPv6Network) -> Expre
 def mac_source(mac: bytes) -> Expression:
     """Packets that arrived in a frame from this MAC address."""
     return _load_payload(_LINK_HEADER, *_MAC_SOURCE) + _compare_register(mac)
+
+
+def ethertype(number: int) -> Expression:
+    """Frames with this EtherType after the MAC addresses. For a tagged frame, it is that of the outermost tag."""
+    return _load_payload(_LINK_HEADER, *_ETHERTYPE) + _compare_register(number.to_bytes(2, "big"))
+
+
+def network_protocol(number: int) -> Expression:
+    """Frames with this EtherType once their outermost VLAN tag, if any, is removed."""
+    return _load_meta(_META_PROTOCOL) + _compare_register(number.to_bytes(2, "big"))
+
+
+def network_bytes(offset: int, value: bytes, mask: bytes = b"") -> Expression:
+    """Packets that have `value`, under a mask, at this offset of the network header.
+
+    In a frame with several VLAN tags, that header begins with the second tag's priority and VLAN ID.
+    """
+    masked = _mask_register(mask) if mask.strip(b"\xff") else b""
+    return _load_payload(_NETWORK_HEADER, offset, len(value)) + masked + _compare_register(value)
+
+
+def network_bytes_in(offset: int, size: int, name: str) -> Expression:
+    """Packets whose bytes at this offset of the network header are in a set. The IP version is not checked."""
+    return _load_payload(_NETWORK_HEADER, offset, size) + _match_set(name, negate=False)
+
+
+def hop_limit(hops: int) -> Expression:
+    """IPv6 packets with this hop limit."""
+    return _match_family(6) + network_bytes(_HOP_LIMIT, bytes((hops,)))
 
 
 def has_ipv4_options() -> Expression:
@@ -260,6 +311,11 @@ def ct_is_unconfirmed() -> Expression:
     return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_CONFIRMED)) + _compare_register(_pack_native(0))
 
 
+def ct_has_dnat() -> Expression:
+    """Packets of a connection whose destination is translated."""
+    return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_DST_NAT)) + _compare_register(bytes(4), negate=True)
+
+
 def ct_has_helper() -> Expression:
     """Packets whose connection was given a conntrack helper by a rule."""
     return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_HELPER)) + _compare_register(bytes(4), negate=True)
@@ -321,9 +377,9 @@ def arrived_unencrypted() -> Expression:
     return _load_meta(_META_SECPATH) + _compare_register(bytes(1))
 
 
-def leaves_unencrypted() -> Expression:
+def leaves_unencrypted(*, negate: bool = False) -> Expression:
     """Outgoing packets that IPsec will not encrypt."""
-    return _encode_expression("rt", be32(1, _REGISTER), be32(2, _RT_XFRM)) + _compare_register(bytes(1))
+    return _encode_expression("rt", be32(1, _REGISTER), be32(2, _RT_XFRM)) + _compare_register(bytes(1), negate)
 
 
 def in_set(fields: Sequence[PacketField], members: str | AnonymousSet, *, negate: bool = False) -> Expression:

@@ -17,7 +17,6 @@ from linux.nft.wire import NftError, NftSession, dump
 
 GETTABLE, GETCHAIN, GETRULE, GETSET, GETELEMENT, GETOBJ = 1, 4, 7, 10, 13, 19
 _USERDATA_COMMENT = 0
-_BRIDGE_FAMILY = 7
 _VERDICTS = {0: "drop", 1: "accept", -5: "return"}
 # The `payload` expression that loads the destination port: base (transport header), offset and size.
 _DESTINATION_PORT = [2, 2, 2]
@@ -86,7 +85,7 @@ def list_tables(family: Family = Family.INET, channel: NftSession | None = None)
 
 def has_bridge_tables() -> bool:
     """Return whether a table of the family `bridge` exists."""
-    return bool(dump(GETTABLE, _BRIDGE_FAMILY, b"", "the tables"))
+    return bool(dump(GETTABLE, Family.BRIDGE, b"", "the tables"))
 
 
 def has_ct_helpers() -> bool:
@@ -103,7 +102,7 @@ def list_base_chains(hook: Hook) -> tuple[BaseChain, ...]:
     """Return the chains at a hook, from all tables that IP packets pass."""
     return tuple(
         BaseChain(family, decode_string(chain[1]), decode_string(chain[3]), hook, ChainPolicy(decode_be(chain[5])))
-        for family in Family
+        for family in (Family.INET, Family.IP, Family.IP6)
         for chain in dump(GETCHAIN, family, b"", f"the chains of family {family.name.lower()}")
         if 4 in chain and decode_be(parse_attributes(chain[4])[1]) == hook
     )

@@ -50,6 +50,7 @@ _SET_COMMENT = 7
 class Family(IntEnum):
     INET = 1
     IP = 2
+    BRIDGE = 7
     IP6 = 10
 
 

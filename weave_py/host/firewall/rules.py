@@ -9,7 +9,7 @@ overrule a drop in another table; `weave_py.host.firewall.forward_chain` handles
 The mesh's ports are closed to containers, both on this host and, as their packets leave it, on other hosts. Peers trust
 a frame because of the host that it comes from, and with source NAT a container could spoof its host. The rule matches
 the kind of the input interface, so it covers bridges that do not exist yet; `weave_py.host.firewall.underlay_bridges`
-finds the exceptions.
+finds the exceptions. The VXLAN port is also closed to this host's processes, except to the router.
 
 Packets between pods and the aliases of joined clusters keep their addresses, so that policies see the real source.
 """
@@ -21,11 +21,13 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, co
 from itertools import product
 from typing import NamedTuple
 
+from fastdp.udp import ROUTER_PRIORITY
 from linux.errors import HostError
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key, Member, encode_key
-from linux.nft.ruleset import ChainType, Hook, Transaction
+from linux.nft.features import has_input_at_postrouting
+from linux.nft.ruleset import ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall import forward_chain
 from weave_py.host.firewall.forward_chain import AcceptRule
@@ -40,7 +42,7 @@ INPUT, FORWARD, NAT = "input", "forward", "postrouting"
 PREROUTING, OUTPUT, UNROUTABLE = "prerouting", "output", "nowhere"
 # The regular chain for packets from a bridge to the mesh's ports.
 FROM_BRIDGES = "from_bridges"
-FROM_CLUSTERS = "from_clusters"
+FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
 _RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
 _HOOKS = {
     PREROUTING: (Hook.PREROUTING, _RAW_PRIORITY, ChainType.FILTER),
@@ -52,10 +54,16 @@ _HOOKS = {
     INPUT: (Hook.INPUT, 0, ChainType.FILTER),
     FORWARD: (Hook.FORWARD, 0, ChainType.FILTER),
     NAT: (Hook.POSTROUTING, 100, ChainType.NAT),
+    # Before other programs' rules that set a priority.
+    FROM_SOCKETS: (Hook.POSTROUTING, _RAW_PRIORITY, ChainType.FILTER),
 }
 _LOCAL, _LOCAL6 = "local", "local6"
 _MESH_PORTS = "mesh_ports"
 _MESH_PORTS_KEY = (Key.PROTOCOL, Key.PORT)
+# The prefix of a VXLAN device in external mode, and that of the TAP and transmit devices.
+_VXLAN_PREFIX, _DEVICE_PREFIX = "vxlan-", "vethwe-"
+# The tag of a packet to the VXLAN port that belongs to another socket than the router's.
+_FOREIGN_PRIORITY = 0x7E200000
 _DROP_COUNTER = "to_mesh_ports"
 _MULTICAST_RANGES = {4: "224.0.0.0/4", 6: "ff00::/8"}
 _LOOPBACK = "127.0.0.1"
@@ -134,6 +142,7 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
         PREROUTING: tuple(_build_notrack(plan, nf.in_interface(plan.bridge, negate=True))),
         OUTPUT: tuple(_build_output(plan)),
+        FROM_SOCKETS: tuple(_filter_sockets(plan)),
         FROM_CLUSTERS: tuple(_filter_clusters(plan)),
         UNROUTABLE: tuple(_build_unroutable(plan)),
         INPUT: tuple(_build_input(plan)),
@@ -168,9 +177,35 @@ def _build_output(plan: FirewallPlan) -> Iterator[PlannedRule]:
     alone. IPv6 sends no redirect to a global address (RFC 4861, section 8).
     """
     yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
+    if plan.vxlan_port is not None:
+        tag = (_match_other_sockets(plan.bridge, plan.vxlan_port), nf.set_priority(_FOREIGN_PRIORITY))
+        yield PlannedRule(f"tag other sockets, port {plan.vxlan_port}", tag)
     if plan.aliases:
         redirects = (nf.icmp(4, _ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
+
+
+def _match_other_sockets(bridge: str, port: int) -> nf.Expression:
+    """Datagrams to a host's VXLAN port from other sockets than the router's, or with such a socket's packet inside."""
+    is_foreign = nf.has_socket() + nf.priority(ROUTER_PRIORITY, negate=True)
+    return nf.destination_port(nf.TransportProtocol.UDP, port) + is_foreign + nf.out_interface(bridge, negate=True)
+
+
+def _filter_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Drop what other processes send to the VXLAN port of any host, or straight into a device of the tunnel.
+
+    Only this hook can tell their datagrams from a VXLAN device's. The output chain selects them, because an earlier
+    release rewrites that chain after a rollback. It leaves this one, and its own sockets lack the router's priority.
+    """
+    if plan.vxlan_port is None or not has_input_at_postrouting():
+        return
+    device, refuse = f"{_VXLAN_PREFIX}{plan.vxlan_port}", (nf.counter(), nf.drop())
+    yield PlannedRule("VXLAN of other sockets", (nf.priority(_FOREIGN_PRIORITY), nf.has_no_input(), *refuse))
+    if plan.tracking:
+        translated = (_match_other_sockets(plan.bridge, plan.vxlan_port), nf.ct_has_dnat(), nf.has_no_input())
+        yield PlannedRule(f"DNAT of other sockets to port {plan.vxlan_port}", (*translated, *refuse))
+    yield PlannedRule(f"into {device}", (nf.out_interface(device), *refuse))
+    yield PlannedRule(f"into {_DEVICE_PREFIX}*", (nf.out_interface_prefix(_DEVICE_PREFIX), *refuse))
 
 
 def _filter_clusters(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -432,11 +467,11 @@ def remove_rules() -> list[str]:
     """Delete all our rules, also from other programs' chains, and return their names. Raises HostError."""
     removed = []
     try:
-        for name in (TABLE, *POLICY_TABLES):
-            if name in readback.list_tables():
-                with Transaction(name) as change:
+        for family, name in (*((Family.INET, name) for name in (TABLE, *POLICY_TABLES)), (Family.BRIDGE, POLICY_TABLE)):
+            if name in readback.list_tables(family):
+                with Transaction(name, family) as change:
                     change.delete_table()
-                removed.append(f"table inet {name}")
+                removed.append(f"table {family.name.lower()} {name}")
         if forward_chain.ensure_accepts(()):
             removed.append(f"rules of {forward_chain.TABLE} {forward_chain.CHAIN}")
     except (NftError, OSError) as error:
