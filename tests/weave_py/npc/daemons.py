@@ -141,8 +141,8 @@ def daemons(site: Site, url: str, *flags: str, nodes: Sequence[str] = ("n1", "n2
         finally:
             for daemon in made:
                 daemon.stop()
-                for table in ("weave_npc", "weave_npc_ended", "weave_npc_names"):
-                    command = ["ip", "netns", "exec", site.hosts[daemon.node], "nft", "delete", "table", "inet", table]
+                for table in ("inet weave_npc", "inet weave_npc_ended", "inet weave_npc_names", "bridge weave_npc"):
+                    command = ["ip", "netns", "exec", site.hosts[daemon.node], "nft", f"delete table {table}"]
                     subprocess.run(command, capture_output=True, check=False)
 
 

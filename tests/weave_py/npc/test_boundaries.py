@@ -27,7 +27,7 @@ def pod(uid: str = "1", created: str = "1") -> Document:
     return {"metadata": metadata, "spec": {"nodeName": "n1"}, "status": {"podIPs": [{"ip": DB4}, {"ip": DB6}]}}
 
 
-def is_allowed(rules: list[Document], source: str, protocol: int, port: int = 0, icmp_type: int = 128) -> bool:
+def is_allowed(rules: list[Document], source: str, protocol: int, port: int = 0, **icmp: int) -> bool:
     """The verdict on a connection to a pod with these ingress rules. The model and the plan must agree on it."""
     model = Model()
     POD.apply(model, pod())
@@ -35,7 +35,7 @@ def is_allowed(rules: list[Document], source: str, protocol: int, port: int = 0,
     nodes = Nodes(model, "n1")
     nodes.update()
     destination = ip_address(DB6 if ":" in source else DB4)
-    connection = Connection(ip_address(source).packed, destination.packed, protocol, port, icmp_type)
+    connection = Connection(ip_address(source).packed, destination.packed, protocol, port, **icmp)
     allowed = judge(model, connection).allowed
     assert nodes.passes(connection) == allowed
     return allowed
@@ -86,9 +86,10 @@ def test_ip_block_includes_its_first_and_last_address_but_not_those_of_its_excep
     assert allowed == [8, 9, 12, 13, 14, 15]
 
 
-def test_only_mld_and_neighbour_discovery_reach_an_isolated_pod() -> None:
-    exempt = [kind for kind in range(128, 146) if is_allowed([], "2001:db8::1", ICMP6, icmp_type=kind)]
-    assert exempt == [*range(130, 138), 143]
+@pytest.mark.parametrize(("hops", "expected"), [(255, [*range(133, 138)]), (254, []), (1, [])])
+def test_only_neighbour_discovery_from_the_link_reaches_an_isolated_pod(hops: int, expected: list[int]) -> None:
+    exempt = [kind for kind in range(128, 146) if is_allowed([], "2001:db8::1", ICMP6, icmp_type=kind, hop_limit=hops)]
+    assert exempt == expected
 
 
 def test_pod_recreated_within_the_same_second_replaces_its_predecessor() -> None:

@@ -8,7 +8,7 @@ from weave_py.npc.model.cluster_policy import Tier
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL, NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import ICMP6_EXEMPT, MULTICAST
+from weave_py.npc.model.verdict import MLD_HOP_LIMIT, MLD_TYPES, MULTICAST, ND_HOP_LIMIT, ND_TYPES
 
 # The names of the verdict maps of isolated addresses, by direction and address size in bytes.
 ISOLATED = {
@@ -125,7 +125,8 @@ def _make_first_rules(
     yield plan.Rule((plan.Established(),), accept)
     if hook is plan.Hook.POSTROUTING:
         yield plan.Rule((plan.FromOwnNode(),), accept, "own node")
-    yield plan.Rule((plan.Icmp6Types(ICMP6_EXEMPT),), accept, "neighbour discovery")
+    yield plan.Rule((plan.Icmp6Types(ND_TYPES, ND_HOP_LIMIT),), accept, "neighbour discovery")
+    yield plan.Rule((plan.Icmp6Types(MLD_TYPES, MLD_HOP_LIMIT), plan.ToNetwork(MULTICAST[1])), accept, "MLD")
     for matches in link_local:
         yield plan.Rule(matches, (plan.Jump(LINK_LOCAL_DROPS),))
     for tier in tiers:

@@ -179,7 +179,8 @@ def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expressi
     if isinstance(match, plan.Icmp6Types):
         types = [Member(bytes((first,)), bytes((last,))) for first, last in match.ranges]
         anonymous_set = transaction.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
-        return nf.protocol(ICMP6) + nf.in_set((nf.PacketField.ICMPV6_TYPE,), anonymous_set)
+        has_type = nf.protocol(ICMP6) + nf.in_set((nf.PacketField.ICMPV6_TYPE,), anonymous_set)
+        return nf.hop_limit(match.hop_limit) + has_type
     if isinstance(match, plan.PortsIn) and len(match.ranges) > 1:
         return _translate_port_set(transaction, match.ranges)
     return _translate_plain_match(match)

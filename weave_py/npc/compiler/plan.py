@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
 
+from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import PortRange
 
 TABLE = "weave_npc"
@@ -87,9 +88,10 @@ class OutInterface:
 
 @dataclass(frozen=True, slots=True)
 class Icmp6Types:
-    """ICMPv6 with a type in one of these ranges (first, last), both included."""
+    """ICMPv6 with a type in one of these ranges (first, last), both included, and with this hop limit."""
 
     ranges: tuple[tuple[int, int], ...]
+    hop_limit: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,13 +268,19 @@ class VerdictMap:
 
 @dataclass(slots=True)
 class Plan:
-    """The whole table, each object by its name."""
+    """The whole table, each object by its name.
+
+    `filtered` are the addresses of the local pods that a policy applies to or that are orphaned, and `closed` the
+    networks in which unknown addresses are dropped. The table for the frames that pass no IP hook follows from these.
+    """
 
     chains: dict[str, Chain] = field(default_factory=dict)
     sets: dict[str, Set] = field(default_factory=dict)
     maps: dict[str, VerdictMap] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
     counts_flows: bool = True
+    filtered: frozenset[bytes] = field(default=frozenset(), compare=False)
+    closed: tuple[Network, ...] = field(default=(), compare=False)
 
 
 @dataclass(slots=True)

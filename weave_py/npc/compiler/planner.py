@@ -84,6 +84,7 @@ class Planner:
         self._node = node
         self._editor = PlanEditor()
         self._editor.plan.counts_flows = options.counts_flows
+        self._editor.plan.closed = options.closed
         self._names = NameAllocator()
         self._sets = PodSets(model, node, self._editor)
         self._known_addresses = KnownAddresses(model, self._editor) if options.closed else None
@@ -152,6 +153,7 @@ class Planner:
         self._sets.remove_unused()
         update_orphans(self._editor, self._options, self._model.orphaned)
         self._update_base_chains()
+        self.plan.filtered = self._model.orphaned.union(self.list_filtered_addresses())
         change = self._editor.take_change()
         self._record_review(change)
         self._tiers.record_review(change)

@@ -64,8 +64,9 @@ def _evaluate_match(plan: Plan, match: Match, connection: Connection, learned: L
         case nft.PortsIn(ranges):
             candidates = (ports for ports in ranges if ports.protocol == connection.protocol)
             return any(ports.first <= connection.port <= ports.last for ports in candidates)
-        case nft.Icmp6Types(types):
-            return connection.protocol == ICMP6 and any(first <= connection.icmp_type <= last for first, last in types)
+        case nft.Icmp6Types(types, hop_limit):
+            has_type = any(first <= connection.icmp_type <= last for first, last in types)
+            return connection.protocol == ICMP6 and connection.hop_limit == hop_limit and has_type
         case nft.ToNetwork(network, negate):
             destination, parsed = ip_address(connection.destination), ip_network(network)
             return destination.version == parsed.version and (destination in parsed) != negate

@@ -19,6 +19,7 @@ from linux.nft.wire import NftError, NftSession
 from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Accept, Change, ElementSet, InSet, Plan
 from weave_py.npc.kernel import flows
+from weave_py.npc.kernel.frames import FRAME_TABLE, FrameTable
 from weave_py.npc.names.patterns import is_name_set
 
 # If the kernel refuses more objects than this, the whole table is refused.
@@ -26,7 +27,7 @@ _MAX_REFUSED = 20
 
 
 class PolicyTable:
-    """The table `inet weave_npc`.
+    """The table `inet weave_npc`, and with it that for the frames which it cannot judge.
 
     `refused` maps the objects of the current plan that the kernel refused to its error messages. The context
     `pause_learning` encloses each replacement of the table, during which newly learned addresses may be lost.
@@ -40,6 +41,7 @@ class PolicyTable:
         # Counters have their own socket, since they may be read while another thread writes the table.
         self._counter_channel = NftSession()
         self.events = RulesetMonitor(self._channel.port)
+        self._frames = FrameTable(self._channel)
         self.refused: dict[str, str] = {}
         self.pause_learning: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
 
@@ -60,6 +62,10 @@ class PolicyTable:
         """
         with self.pause_learning():
             self._replace_table(plan)
+            try:
+                self._frames.replace(plan)
+            except NftError as error:
+                self.refused[FRAME_TABLE] = f"{error}: VLAN tags pass the policies (is CONFIG_NF_TABLES_BRIDGE set?)"
 
     def _replace_table(self, plan: Plan) -> None:
         present = self._list_tables()
@@ -121,6 +127,8 @@ class PolicyTable:
 
     def apply(self, change: Change, after: Plan) -> None:
         """Apply a change to the plan that is in the kernel. After an NftError the whole table must be written."""
+        if FRAME_TABLE not in self.refused:
+            self._frames.update(after)
         for step in rules.translate_change(change, after):
             self._channel.commit(step.messages)
 
@@ -131,8 +139,11 @@ class PolicyTable:
             return ["the table is gone"]
         intended = audit.replay_messages(rules.full_table(plan, None, self.refused).messages)
         leftovers = [f"table {STAND_IN}: left over"] if STAND_IN in present else []
-        return leftovers + audit.list_differences(
-            intended, audit.read_table(self._channel, TABLE, as_empty=is_name_set)
+        frames = [] if FRAME_TABLE in self.refused else self._frames.audit(plan)
+        return (
+            leftovers
+            + frames
+            + audit.list_differences(intended, audit.read_table(self._channel, TABLE, as_empty=is_name_set))
         )
 
     def counters(self) -> dict[str, tuple[int, int]]:
@@ -144,6 +155,7 @@ class PolicyTable:
         present = self.exists()
         for name in (STAND_IN, TABLE, flows.TABLE):
             self._delete_table(name)
+        self._frames.remove()
         self.refused = {}
         return present
 

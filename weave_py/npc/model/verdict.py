@@ -24,9 +24,11 @@ from weave_py.npc.model.traffic import Direction, PortRange
 from weave_py.npc.names.patterns import matches_pattern
 
 ICMP, ICMP6 = 1, 58
-# The ICMPv6 types of MLD, router discovery and neighbour discovery. Without them a pod cannot resolve any neighbour.
-ICMP6_EXEMPT = ((130, 137), (143, 143))
 MULTICAST = ("224.0.0.0/4", "ff00::/8")
+# Without neighbour discovery and MLD, a pod cannot resolve any neighbour. They are exempt only in the form that stays
+# on the link: a routed packet never has the hop limit 255 (RFC 4861), and MLD goes to a group with the hop limit 1.
+ND_TYPES, ND_HOP_LIMIT = ((133, 137),), 255
+MLD_TYPES, MLD_HOP_LIMIT = ((130, 132), (143, 143)), 1
 LINK_LOCAL_REASON = "link-local and unspecified addresses would bypass the policies of this node's pods"
 ORPHANED_REASON = "an address belongs to a sandbox whose Pod is deleted or finished, and is unusable until CNI DEL"
 
@@ -35,8 +37,8 @@ ORPHANED_REASON = "an address belongs to a sandbox whose Pod is deleted or finis
 class Connection:
     """The first packet of a connection. Addresses are in network byte order, after the DNAT of Services.
 
-    `port` is the destination port, or 0 for a protocol without ports. `icmp_type` applies to ICMPv6. A pod reaches
-    itself either through a Service, or by `loopback`, where the packet never leaves the pod.
+    `port` is the destination port, or 0 for a protocol without ports. `icmp_type` and `hop_limit` apply to ICMPv6.
+    A pod reaches itself either through a Service, or by `loopback`, where the packet never leaves the pod.
     """
 
     source: bytes
@@ -45,6 +47,7 @@ class Connection:
     port: int = 0
     icmp_type: int = 128
     loopback: bool = False
+    hop_limit: int = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,10 +229,18 @@ def _is_closed_destination(model: Model, connection: Connection, closed: tuple[N
     return not model.node_of(connection.destination) and not model.node_of(connection.source)
 
 
+def _is_discovery(connection: Connection) -> bool:
+    if connection.protocol != ICMP6:
+        return False
+    is_to_group = ip_address(connection.destination).is_multicast
+    types = {ND_HOP_LIMIT: ND_TYPES, MLD_HOP_LIMIT: MLD_TYPES if is_to_group else ()}.get(connection.hop_limit, ())
+    return any(first <= connection.icmp_type <= last for first, last in types)
+
+
 def _find_exemption(
     model: Model, connection: Connection, source: Pod | None, destination: Pod | None, multicast: bool
 ) -> Exemption | None:
-    if connection.protocol == ICMP6 and any(first <= connection.icmp_type <= last for first, last in ICMP6_EXEMPT):
+    if _is_discovery(connection):
         return Exemption.DISCOVERY
     if multicast and ip_address(connection.destination).is_multicast:
         return Exemption.MULTICAST

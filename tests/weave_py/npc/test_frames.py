@@ -1,0 +1,260 @@
+"""No frame that a pod would accept as IP passes a Deny rule: neither behind a VLAN tag, nor by an exemption.
+
+The pods have no anti-spoofing filter, like plain containers and those of Weave Net 2.8.
+"""
+
+import contextlib
+import select
+import socket
+import struct
+from collections.abc import Iterator
+from ipaddress import ip_address, ip_network
+from typing import Any
+
+import pytest
+
+from lab.net import inside, run
+from lab.router import socket_in, wait_until
+from tests.clusters import cluster, mesh_links
+from tests.e2e.fast_links import all_direct, all_fast
+from tests.namespaces import within
+from tests.weave_py.npc import daemons
+from tests.weave_py.npc.cases import FIXTURES, Cluster, policy
+from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, ingress, namespace
+from tests.weave_py.npc.frames import (
+    DEEP_TAGS,
+    ICMP6,
+    PORT,
+    PRIORITY_TAGS,
+    VLAN_TAGS,
+    find_arrivals,
+    get_mac,
+    make_datagram,
+    make_label,
+    make_packet,
+    tag_datagrams,
+)
+from tests.weave_py.npc.nodes_kernel import Node
+from tests.weave_py.npc.site import BRIDGE, Probe, Site
+from weave_py.host.firewall.rules import remove_rules
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.plan import Hook
+from weave_py.npc.model.cluster import Model
+
+Document = dict[str, Any]
+
+# shop/db, shop/front and ops/front run on n1, and blog/front on n2.
+DB, FRONT = ("10.32.1.3", "fd00:32:1::3"), ("10.32.1.1", "fd00:32:1::1")
+NEAR, FAR = ("10.32.3.1", "fd00:32:3::1"), ("10.32.2.1", "fd00:32:2::1")
+OUTSIDE = "2001:db8:9::9"
+TAGS = PRIORITY_TAGS | VLAN_TAGS
+UNTAGGED = {"untagged": b""}
+_ONLY_DB = {
+    "pods": {"podSelector": {"matchLabels": {"app": "db"}}, "namespaceSelector": namespace("shop")["namespaces"]}
+}
+_ISOLATE = policy("front", {"matchLabels": {"app": "nobody"}})
+_DENY_INGRESS = cluster_policy("in", ingress("Deny", {"namespaces": {}}), subject=_ONLY_DB)
+_DENY_EGRESS = cluster_policy("out", egress("Deny", EVERYWHERE), subject=_ONLY_DB)
+_PATHS = {
+    "fast paths off": ("--flow-cache=off", "--direct-routing=off"),
+    "fast paths on": ("--flow-cache=on", "--direct-routing=auto"),
+}
+
+
+@pytest.fixture(scope="module", params=_PATHS)
+def place(request: pytest.FixtureRequest) -> Iterator[Site]:
+    with cluster(fastdp=True) as testbed:
+        testbed.start_all(2, *_PATHS[request.param])
+        testbed.await_links(mesh_links(2))
+        testbed.await_routes()
+        wait_until("the link uses fastdp", lambda: all_fast(testbed), 60)
+        made = Site(testbed.underlay, {name: node["ips"] for name, node in FIXTURES["base"]["nodes"].items()}, mtu=1376)
+        made.make([OUTSIDE])
+        made.give_addresses()
+        for node, addresses in (("n1", DB), ("n1", FRONT), ("n1", NEAR), ("n2", FAR)):
+            made.add_pod(node, addresses)
+
+        def is_accelerated() -> bool:
+            ports = {
+                port for router in testbed.routers.values() for port in router.report()["FlowCache"]["Ports"] or ()
+            }
+            return ports == set(made.ports.values()) and all_direct(testbed)
+
+        if request.param == "fast paths on":
+            wait_until("the fast paths serve all pods", is_accelerated, 60)
+        yield made
+
+
+@contextlib.contextmanager
+def enforce(place: Site, *documents: Document, **options: Any) -> Iterator[tuple[Node, Cluster, Model]]:
+    """Enforce policies on n1 alone, so that n2 stands for a host with an earlier release."""
+    model = Model()
+    objects = Cluster({"fixture": "base", "policies": []}, model)
+    with contextlib.closing(Node(place, "n1", model, Options(**options))) as node:
+        node.start(model.take_dirty())
+        for document in documents:
+            objects.apply(document.get("kind", "NetworkPolicy"), document)
+            node.follow(model.take_dirty())
+        node.check()
+        yield node, objects, model
+
+
+def find_tagged(place: Site, source: str, target: str, tags: dict[str, bytes]) -> set[str]:
+    return find_arrivals(place, source, target, tag_datagrams(source, target, tags))
+
+
+def list_accepted(place: Site, source: str, target: str, frames: dict[str, bytes]) -> set[str]:
+    """The frames whose datagram a socket of the target receives."""
+    family = socket.AF_INET6 if ":" in target else socket.AF_INET
+    with socket_in(place.pods[target], socket.SOCK_DGRAM, family) as sock:
+        sock.bind((target, PORT))
+        find_arrivals(place, source, target, frames)
+        received = set()
+        while select.select([sock], [], [], 0)[0]:
+            received.add(sock.recv(100))
+    return {name for name in frames if make_label(name) in received}
+
+
+@pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
+@pytest.mark.parametrize(
+    ("document", "is_egress"),
+    [(_ISOLATE, False), (_DENY_INGRESS, False), (_DENY_EGRESS, True)],
+    ids=["isolated", "in", "out"],
+)
+def test_tagged_frames_pass_no_policy(place: Site, document: Document, is_egress: bool, family: int) -> None:
+    pairs = [(DB[family], other[family]) if is_egress else (other[family], DB[family]) for other in (NEAR, FAR)]
+    every = UNTAGGED | TAGS | DEEP_TAGS
+    for pair in pairs:
+        assert find_tagged(place, *pair, every) == set(every)
+    with enforce(place, document):
+        for pair in pairs:
+            assert find_tagged(place, *pair, TAGS | DEEP_TAGS) == set()
+        for pair in ((NEAR, FRONT), (NEAR, FAR), (FAR, NEAR)):
+            assert find_tagged(place, pair[0][family], pair[1][family], TAGS) == set(TAGS)
+
+
+@pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
+def test_pod_accepts_no_other_encapsulation_as_ip(place: Site, family: int) -> None:
+    """The bridge forwards these frames too without the IP hooks."""
+    source, target = NEAR[family], DB[family]
+
+    def wrap(name: str, header: str, *, keeps_type: bool = False) -> bytes:
+        return bytes.fromhex(header) + make_datagram(source, target, make_label(name))[0 if keeps_type else 2 :]
+
+    others = {
+        "0x9100": wrap("0x9100", "91000000", keeps_type=True),
+        "SNAP": wrap("SNAP", "0050aaaa03000000", keeps_type=True),
+        "802.1H": wrap("802.1H", "0050aaaa030000f8", keeps_type=True),
+        "PPPoE": wrap("PPPoE", "8864110000010040" + ("0021", "0057")[family]),
+        "MPLS": wrap("MPLS", "8847" + ("00000140", "00002140")[family]),
+        "ARP": wrap("ARP", "0806"),
+        "other family": wrap("other family", ("86dd", "0800")[family]),
+    }
+    frames = others | tag_datagrams(source, target, PRIORITY_TAGS)
+    assert list_accepted(place, source, target, frames) == set(PRIORITY_TAGS)
+    with enforce(place, _DENY_INGRESS):
+        assert list_accepted(place, source, target, frames) == set()
+
+
+def test_tags_do_not_open_an_orphaned_address(place: Site) -> None:
+    with enforce(place) as (node, _, model):
+        model.orphaned = frozenset((ip_address(DB[0]).packed,))
+        node.follow(model.take_dirty())
+        assert find_tagged(place, DB[0], FAR[0], TAGS) == find_tagged(place, NEAR[0], DB[0], TAGS) == set()
+
+
+def test_tags_hide_no_link_local_or_unknown_address(place: Site) -> None:
+    for source, destination in (("fe80::a", FRONT[1]), ("::", FRONT[1]), (NEAR[1], "febf::db")):
+        frames = tag_datagrams(source, destination, TAGS)
+        solicitation = make_packet(source, destination, ICMP6, bytes((135, 0, 0, 0)) + make_label("ND"), 255)
+        frames["ND"] = TAGS["VLAN 5"] + solicitation
+        assert find_arrivals(place, NEAR[0], FRONT[0], frames) == set(frames)
+        with enforce(place, _ISOLATE):
+            assert find_arrivals(place, NEAR[0], FRONT[0], frames) == {"ND"}
+    with enforce(place, closed=(ip_network("10.32.0.0/12"),)):
+        assert find_arrivals(place, NEAR[0], FRONT[0], tag_datagrams(NEAR[0], "10.32.9.9", TAGS)) == set()
+
+
+def test_only_dhcp_is_sent_from_the_unspecified_address(place: Site) -> None:
+    frames = {
+        name: tag + make_datagram("0.0.0.0", "255.255.255.255", make_label(name), port)
+        for name, tag, port in (("DHCP", b"", 67), ("other", b"", PORT), ("tagged", TAGS["802.1Q"], PORT))
+    }
+    with enforce(place, _DENY_EGRESS), socket_in(place.hosts["n1"], socket.SOCK_DGRAM) as on_node:
+        on_node.bind(("", PORT))
+        for target in (NEAR, FAR):
+            assert find_arrivals(place, DB[0], target[0], frames, b"\xff" * 6) == {"DHCP"}
+        assert not select.select([on_node], [], [], 0)[0]
+
+
+def make_icmp6(destination: str, kind: int, hops: int) -> bytes:
+    body = struct.pack(">B23x", kind) + make_label(f"{kind} {hops}")
+    return make_packet(DB[1], destination, ICMP6, body, hops)
+
+
+@pytest.mark.parametrize("hook", [Hook.FORWARD, Hook.POSTROUTING])
+def test_discovery_is_exempt_only_on_the_link(place: Site, hook: Hook) -> None:
+    listening, neighbours = (130, 131, 132, 143), range(133, 138)
+    cases = [(kind, hops) for kind in (*listening, *neighbours) for hops in (1, 2, 64, 255)]
+    to_pod, to_group, to_outside = (
+        {f"{kind} {hops}": make_icmp6(destination, kind, hops) for kind, hops in cases}
+        for destination in (NEAR[1], "ff02::1", OUTSIDE)
+    )
+    on_link = {f"{kind} 255" for kind in neighbours}
+    # With its next hop known, the node queues none of the packets.
+    assert place.reached([Probe(place.pods[DB[1]], DB[1], OUTSIDE, "ICMP")], [True]) == [True]
+    with (
+        enforce(place, _DENY_EGRESS, hook=hook),
+        socket_in(place.pods[DB[1]], socket.SOCK_RAW, socket.AF_PACKET) as sender,
+        within(place.outside, lambda: socket.socket(socket.AF_INET6, socket.SOCK_RAW, ICMP6)) as outside,
+    ):
+        assert find_arrivals(place, DB[1], NEAR[1], to_pod) == on_link
+        group_mac = bytes.fromhex("333300000001")
+        assert find_arrivals(place, DB[1], NEAR[1], to_group, group_mac) == on_link | {
+            f"{kind} 1" for kind in listening
+        }
+        outside.bind((OUTSIDE, 0))
+        sender.bind(("eth0", 0))
+        for frame in to_outside.values():
+            sender.send(get_mac(place.hosts["n1"], BRIDGE) + get_mac(place.pods[DB[1]]) + frame)
+        assert place.reached([Probe(place.pods[NEAR[1]], NEAR[1], OUTSIDE, "TCP", PORT)], [True]) == [True]
+        while select.select([outside], [], [], 0)[0]:
+            assert outside.recvfrom(2048)[1][0] != DB[1]
+
+
+def test_table_follows_the_pods_and_is_audited_reloaded_and_removed(place: Site) -> None:
+    def nft(*words: str, stdin: str | None = None) -> str:
+        return run(*inside(place.hosts["n1"], "nft", *words), stdin=stdin)
+
+    everybody = cluster_policy("all", ingress("Deny", namespace("blog")))
+    with enforce(place, _ISOLATE, everybody, closed=(ip_network("fd00:99::/36"),)) as (node, objects, model):
+        assert find_tagged(place, NEAR[0], FRONT[0], TAGS) == set()
+        objects.delete("ClusterNetworkPolicy", "", "all")
+        node.follow(model.take_dirty())
+        node.check()
+        saved = nft("list", "table", "bridge", "weave_npc")
+        nft("delete", "table", "bridge", "weave_npc")
+        assert node.table.audit(node.plan) == ["table bridge weave_npc: the table is gone"]
+        nft("-f", "-", stdin=saved)
+        assert find_tagged(place, NEAR[0], FRONT[0], TAGS) == set(TAGS)
+        assert find_tagged(place, NEAR[0], DB[0], TAGS) == set()
+    assert not nft("list", "tables", "bridge")
+    with enforce(place, _ISOLATE) as (node, objects, model):
+        objects.delete("NetworkPolicy", "shop", "front")
+        node.follow(model.take_dirty())
+        assert not nft("list", "tables", "bridge")
+
+
+def test_daemon_reports_tagged_frames_and_restores_the_table(place: Site) -> None:
+    def is_logged() -> bool:
+        assert find_tagged(place, NEAR[0], DB[0], TAGS) == set()
+        return "policies: vlan-tag)" in daemon.log
+
+    with daemons.cluster(place) as (server, url):
+        server.objects.put("networkpolicies", _ISOLATE)
+        with daemons.daemons(place, url, nodes=("n1",)) as (daemon,):
+            wait_until("the drop is logged", is_logged, 30)
+            run(*inside(place.hosts["n1"], "nft", "delete", "table", "bridge", "weave_npc"))
+            wait_until("the table is restored", lambda: not find_tagged(place, NEAR[0], DB[0], TAGS), 30)
+            daemon.stop()
+            assert "table bridge weave_npc" in place.on_host("n1", remove_rules)

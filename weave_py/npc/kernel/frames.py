@@ -1,0 +1,194 @@
+"""The table `bridge weave_npc`: drops the frames that a pod would accept as IP, but that no policy can judge.
+
+br_netfilter passes no frame with a VLAN tag to the IP hooks, while a receiver ignores any number of tags with VLAN ID
+0. The sysctl that changes the former applies to all bridges of the host, and to one tag only. Tagged packets are
+therefore dropped if the policies could forbid them without the tag; those between other containers pass.
+
+Packets from 0.0.0.0 belong to no pod, though every pod may send them. Only DHCP and IGMP need that address.
+
+The table exists only while it has something to protect. It cannot be limited to our bridge without a further kernel
+module, so rules that name no address apply to the ports of containers. Source: IEEE 802.1Q, RFC 2131, RFC 3376.
+"""
+
+import socket
+from collections.abc import Collection, Iterator
+from ipaddress import ip_network
+
+from linux.nft import audit
+from linux.nft import expressions as nf
+from linux.nft.elements import Key, Member
+from linux.nft.readback import list_tables
+from linux.nft.ruleset import Family, Hook, Transaction
+from linux.nft.wire import NftSession
+from weave_py.npc.compiler.plan import TABLE, Log, Plan
+from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL
+from weave_py.npc.model.ranges import Network
+from weave_py.npc.model.traffic import Direction
+from weave_py.npc.model.verdict import ICMP6, ND_HOP_LIMIT, ND_TYPES
+
+FRAME_TABLE = f"table bridge {TABLE}"
+# The chain that counts, logs and drops tagged frames.
+TAG_DROPS = "vlan-tag"
+_COMMENT = "frames that network policy cannot judge; rewritten by weave-npc"
+_TAGGED, _TWO_TAGS, _TWO_TAGS_PODS = "tagged", "two-tags", "two-tags-pods"
+_CONTAINERS, _TWO_TAGS_CONTAINERS, _ANONYMOUS = "containers", "two-tags-containers", "anonymous"
+_PRIORITY = -200
+_PORT_PREFIX = "vethwepl"
+_TAG_TYPES, _TAG_BYTES = (0x8100, 0x88A8), 4
+_DHCP_PORT = 67
+# By address size in bytes.
+_ETHERTYPES = {4: 0x0800, 16: 0x86DD}
+_SETS = {4: ("pods4", Key.IPV4), 16: ("pods6", Key.IPV6)}
+_SOURCE, _DESTINATION = {4: 12, 16: 8}, {4: 16, 16: 24}
+_NEXT_HEADER, _IPV6_HEADER = 6, 40
+
+
+class FrameTable:
+    """The methods block for about a millisecond, and raise NftError."""
+
+    def __init__(self, channel: NftSession) -> None:
+        self._channel = channel
+        # The addresses in the kernel; None until the table has been written or found correct.
+        self._filtered: frozenset[bytes] | None = None
+
+    def replace(self, plan: Plan) -> None:
+        """Write the whole table, or remove it if the plan needs none."""
+        self._filtered = None
+        if plan.filtered or plan.closed:
+            self._channel.commit(_build_table(plan).messages)
+        else:
+            self.remove()
+        self._filtered = plan.filtered
+
+    def update(self, plan: Plan) -> None:
+        """Follow a change of the filtered addresses. A pod that starts costs only its own elements and rules."""
+        before, after = self._filtered, plan.filtered
+        if before == after:
+            return
+        if not before or not after:
+            self.replace(plan)
+            return
+        change = Transaction(TABLE, Family.BRIDGE)
+        if before <= after:
+            _add_pods(change, after - before)
+        else:
+            change.flush_chain(_TWO_TAGS_PODS)
+            for name, _ in _SETS.values():
+                change.flush_set(name)
+            _add_pods(change, after)
+        self._channel.commit(change.messages)
+        self._filtered = after
+
+    def audit(self, plan: Plan) -> list[str]:
+        """The objects that differ from the plan; empty if none."""
+        if plan.filtered or plan.closed:
+            intended = audit.replay_messages(_build_table(plan).messages)
+            present = audit.read_table(self._channel, TABLE, Family.BRIDGE)
+            for contents in (intended, present):
+                contents.rules.get(_TWO_TAGS_PODS, []).sort(key=repr)
+            differences = audit.list_differences(intended, present)
+        else:
+            differences = ["left over"] if self._exists() else []
+        self._filtered = None if differences else plan.filtered
+        return [f"{FRAME_TABLE}: {difference}" for difference in differences]
+
+    def remove(self) -> None:
+        self._filtered = None
+        if self._exists():
+            change = Transaction(TABLE, Family.BRIDGE)
+            change.delete_table()
+            self._channel.commit(change.messages)
+
+    def _exists(self) -> bool:
+        return TABLE in list_tables(Family.BRIDGE, self._channel)
+
+
+def _build_table(plan: Plan) -> Transaction:
+    change = Transaction(TABLE, Family.BRIDGE)
+    change.replace_table(_COMMENT)
+    for name, key in _SETS.values():
+        change.add_set(name, key)
+    for hook in (Hook.FORWARD, Hook.INPUT):
+        change.add_chain(hook.name.lower(), hook, _PRIORITY)
+    for chain in (_TAGGED, _TWO_TAGS, _TWO_TAGS_PODS, _CONTAINERS, _TWO_TAGS_CONTAINERS, _ANONYMOUS, TAG_DROPS):
+        change.add_chain(chain)
+    for chain, expressions in (*_list_tag_rules(plan.closed), *(_list_container_rules() if plan.filtered else ())):
+        change.add_rule(chain, expressions)
+    _add_pods(change, plan.filtered)
+    return change
+
+
+def _add_pods(change: Transaction, addresses: Collection[bytes]) -> None:
+    """Behind a second tag, each address has its own rules: nft could not load a saved ruleset with a set look-up."""
+    for size, (name, key) in _SETS.items():
+        change.add_members(name, key, (Member(address) for address in addresses if len(address) == size))
+    for address in addresses:
+        size = len(address)
+        for offset in (_SOURCE[size], _DESTINATION[size]):
+            has_address = nf.network_bytes(_TAG_BYTES + offset, address)
+            change.add_rule(_TWO_TAGS_PODS, _match_type(_ETHERTYPES[size], 2), has_address, nf.jump(TAG_DROPS))
+
+
+def _match_type(ethertype: int, tags: int) -> nf.Expression:
+    """Frames with this EtherType after one or two tags.
+
+    For two, another rule must have matched the second tag: nft 1.0 aborts when it lists both matches in one rule.
+    """
+    return nf.network_protocol(ethertype) if tags == 1 else nf.network_bytes(2, ethertype.to_bytes(2, "big"))
+
+
+def _match_network(network: Network, offsets: dict[int, int], tags: int) -> nf.Expression:
+    size = network.max_prefixlen // 8
+    offset = offsets[size] + (tags - 1) * _TAG_BYTES
+    in_network = nf.network_bytes(offset, network.network_address.packed, network.netmask.packed)
+    return _match_type(_ETHERTYPES[size], tags) + in_network
+
+
+def _list_tag_rules(closed: Collection[Network]) -> Iterator[tuple[str, nf.Expression]]:
+    """The chain and the expressions of each rule that drops tagged frames by their addresses."""
+    refuse = nf.jump(TAG_DROPS)
+    for tag_type in _TAG_TYPES:
+        yield "forward", nf.ethertype(tag_type) + nf.jump(_TAGGED)
+        yield _TAGGED, _match_type(tag_type, 1) + nf.jump(_TWO_TAGS)
+    yield _TWO_TAGS, nf.jump(_TWO_TAGS_PODS)
+    for size, (name, _) in _SETS.items():
+        for offset in (_SOURCE[size], _DESTINATION[size]):
+            yield _TAGGED, _match_type(_ETHERTYPES[size], 1) + nf.network_bytes_in(offset, size, name) + refuse
+    for network in closed:
+        yield _TAGGED, _match_network(network, _DESTINATION, 1) + refuse
+        yield _TWO_TAGS, _match_network(network, _DESTINATION, 2) + refuse
+    log = Log(f"wnpc:{Direction.INGRESS.value}:{TAG_DROPS}")
+    for ethertype in _ETHERTYPES.values():
+        logged = nf.limit(log.rate, log.burst) + nf.log(log.prefix, log.group, log.snaplen)
+        yield TAG_DROPS, _match_type(ethertype, 1) + logged
+    yield TAG_DROPS, nf.counter() + nf.drop()
+
+
+def _list_container_rules() -> Iterator[tuple[str, nf.Expression]]:
+    """The rules for packets whose addresses are unreadable, or belong to no pod."""
+    from_container, to_container = nf.in_interface_prefix(_PORT_PREFIX), nf.out_interface_prefix(_PORT_PREFIX)
+    for port in (from_container, to_container):
+        yield _TAGGED, port + nf.jump(_CONTAINERS)
+        yield _TWO_TAGS, port + nf.jump(_TWO_TAGS_CONTAINERS)
+    for tag_type in _TAG_TYPES:
+        yield _TWO_TAGS_CONTAINERS, _match_type(tag_type, 2) + nf.jump(TAG_DROPS)
+    for tags, chain in enumerate((_CONTAINERS, _TWO_TAGS_CONTAINERS), 1):
+        yield from ((chain, rule) for rule in _list_link_local_rules(tags))
+    is_anonymous = _match_network(ip_network("0.0.0.0/32"), _SOURCE, 1)
+    yield "forward", is_anonymous + to_container + nf.jump(_ANONYMOUS)
+    for chain in ("forward", "input"):
+        yield chain, is_anonymous + from_container + nf.jump(_ANONYMOUS)
+    yield _ANONYMOUS, nf.destination_port(nf.TransportProtocol.UDP, _DHCP_PORT) + nf.return_to_caller()
+    yield _ANONYMOUS, nf.protocol(socket.IPPROTO_IGMP) + nf.return_to_caller()
+    yield _ANONYMOUS, nf.counter() + nf.drop()
+
+
+def _list_link_local_rules(tags: int) -> Iterator[nf.Expression]:
+    start = (tags - 1) * _TAG_BYTES
+    is_on_link = _match_type(_ETHERTYPES[16], tags) + nf.network_bytes(
+        start + _NEXT_HEADER, bytes((ICMP6, ND_HOP_LIMIT))
+    )
+    for kind in (kind for first, last in ND_TYPES for kind in range(first, last + 1)):
+        yield is_on_link + nf.network_bytes(start + _IPV6_HEADER, bytes((kind,))) + nf.return_to_caller()
+    for offsets, network in ((_DESTINATION, LINK_LOCAL), *((_SOURCE, source) for source in ANONYMOUS_SOURCES)):
+        yield _match_network(ip_network(network), offsets, tags) + nf.jump(TAG_DROPS)
