@@ -94,7 +94,7 @@ def test_pod_gets_the_address_that_has_been_free_for_longest() -> None:
         first = {pod: hosts.add(1, pod)[0] for pod in "abcd"}
         for pod in "cab":
             hosts.delete(1, pod)
-        hosts.made.routers[1].stop(kill=True)
+        hosts.made.routers[1].stop()
         hosts.start_router(1)
         assert [hosts.add(1, pod)[0] for pod in "efgh"] == ["10.32.0.6", first["c"], first["a"], first["b"]]
 

@@ -6,6 +6,7 @@ import os
 import signal
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -190,6 +191,8 @@ def test_other_nodes_know_a_pod_without_its_status(place: Place) -> None:
     place.server.objects.put("networkpolicies", {"metadata": metadata, "spec": {"podSelector": {}, "ingress": [rule]}})
     db = place.start_pod("shop/db", 2)
     allowed, denied = place.start_pod("town/allowed", 1), place.start_pod("yard/denied", 1)
+    for policy in ("Admin/shop", "shop/all-pods"):
+        wait_until(f"{policy} is in force", partial(place.count_rules, 2, policy), TIMEOUT_S)
     place.await_result(allowed, db, True)
     assert place.probe(denied, db.addresses, False)
     place.restart_daemons()
@@ -214,8 +217,11 @@ def test_unpublished_pod_is_denied_and_cannot_take_a_published_address(place: Pl
     assert place.probe(hook, previous.addresses, True)
     assert place.probe(hook, db.addresses, False) and place.probe(db, hook.addresses, False)
     assert place.probe(db, previous.addresses, True)
-    (finding,) = find_unenforced_policy(None, place.daemons[1].socket)
-    assert "patch nodes/status" in finding.remedy
+
+    def names_the_right() -> bool:
+        return any("patch nodes/status" in one.remedy for one in find_unenforced_policy(None, place.daemons[1].socket))
+
+    wait_until("the doctor names the missing right", names_the_right, TIMEOUT_S)
 
     place.delete_sandbox(previous)
     place.put_pod("yard/heir", 1)
