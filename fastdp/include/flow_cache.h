@@ -12,6 +12,9 @@
 
 #define LEASE SECOND
 #define ANSWER_TIME (LEASE / 4)
+// Conntrack gives a UDP entry its long timeout at the first packet after 2 s. The margin covers the jiffies of both clocks.
+#define STREAM_AGE (2 * SECOND + SECOND / 40)
+#define COARSE_SHIFT 20                 // `stream_at` counts about milliseconds
 
 // A packet's flow, whatever its lease, or 0. `reverse` is the other direction if the flow is in `connections`.
 struct match { struct flow *flow, *reverse; __u64 hash; };
@@ -61,6 +64,12 @@ INLINE int fits_bridge(const struct __sk_buff *skb, const struct context *contex
     return READ_CONTEXT(skb, gso_size) || LIKELY(get_ip_length(packet) <= context->settings->bridge_mtu);
 }
 
+// A rule may rewrite the TTL or DSCP of one packet, although it has left another one of the flow as it was.
+INLINE __u16 summarize_header(const struct packet *packet)
+{
+    return packet->ttl | (packet->tos & ~ECN_MASK) << 8;
+}
+
 // Returns whether the answer to a request would still be cached. Renewals fail once the conntrack entry has been deleted. A
 // request must then take the full path first, since an answer would create the entry the wrong way round.
 INLINE int covers_answer(const struct context *context, const struct flow *flow, const struct flow *reverse)
@@ -80,7 +89,7 @@ INLINE int is_hit(const struct __sk_buff *skb, const struct context *context, co
 {
     const struct flow *flow = match->flow, *reverse = match->reverse;
     if (!flow || !has_lease(context, flow) || !is_cacheable(context, packet) || !fits_bridge(skb, context, packet) ||
-        !covers_answer(context, flow, reverse))
+        RARELY(flow->header != summarize_header(packet)) || !covers_answer(context, flow, reverse))
         return 0;
     if (!reverse)
         return LIKELY(packet->key.protocol != TCP || is_ordinary(packet));
@@ -161,6 +170,7 @@ INLINE struct flow *describe_flow(const struct context *context, const struct pa
     // Rules often treat a SYN differently, so its verdict earns no lease.
     if ((packet->tcp_flags & (SYN | ACK)) != SYN)
         fresh->expires = context->cpu->now + LEASE;
+    fresh->header = summarize_header(&trace->packet), fresh->stream_at = (context->cpu->now + STREAM_AGE) >> COARSE_SHIFT;
     struct action *action = &fresh->action;
     action->macs_before = trace->packet.macs, action->macs_after = packet->macs;
     action->port = port, action->from_peer = trace->from_peer, action->to_peer = to_peer;
@@ -172,6 +182,18 @@ INLINE struct flow *describe_flow(const struct context *context, const struct pa
     struct flow_key reverse = reverse_key(key, &action->addresses, action->ports, port);
     fresh->reverse = hash_key(&reverse);
     return fresh;
+}
+
+// Shortens the lease in `fresh`, so that a packet renews it once conntrack would take the UDP flow for a stream.
+INLINE void shorten_for_stream(const struct context *context, struct flow *flow, struct flow *fresh)
+{
+    __u64 now = context->cpu->now, left = (__u32)(flow->stream_at - (now >> COARSE_SHIFT));
+    left <<= COARSE_SHIFT;
+    if (left < LEASE / 2)
+        fresh->expires = now + left + LEASE / 2;
+    // After a pause, the entry may be a new one.
+    else if (left > STREAM_AGE + LEASE / 2 && now >= flow->expires)
+        flow->stream_at = fresh->stream_at;
 }
 
 // Gives the traced packet's flow a new lease, and returns its hash. The arguments are those of `describe_flow`.
@@ -186,6 +208,8 @@ INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, co
         begin_connection(skb, context, packet, fresh, hash);
         return hash;
     }
+    if (flow && fresh->key.protocol == UDP)
+        shorten_for_stream(context, flow, fresh);
     if (!flow || differ(&flow->action, &fresh->action, sizeof(fresh->action))) {
         // An LRU map reuses a replaced entry at once, while another CPU may still read it. Renewals are made in place.
         if (!flow || !followed) {
@@ -206,6 +230,7 @@ INLINE __u64 learn_flow(struct __sk_buff *skb, const struct context *context, co
     }
     context->cpu->counts[LEARNED]++;
     flow->generation = fresh->generation, flow->expires = fresh->expires, flow->used = fresh->used, flow->renewing = 0;
+    flow->header = fresh->header;
     return hash;
 }
 

@@ -84,12 +84,15 @@ struct tcp_side {
     __u32 stray;                        // the sequence number of the last segment outside the window
 };
 // `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and
-// `used` the time of the last packet on the full path. Only TCP under conntrack has `tcp`.
+// `used` the time of the last packet on the full path, whose TTL and DSCP are in `header`. Only UDP has `stream_at`, and only
+// TCP under conntrack has `tcp`.
 struct flow {
     __u64 expires;
     __u32 generation, sum_difference;
     struct flow_key key;
-    __u8 renewing, is_reply, spare[6];
+    __u8 renewing, is_reply;
+    __u16 header;
+    __u32 stream_at;
     struct action action;
     struct tunnel tunnel;
     __u64 reverse, used;

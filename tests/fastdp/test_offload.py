@@ -505,6 +505,38 @@ def test_detached_port_is_not_cached_and_a_new_router_replaces_the_programs(lab)
     assert not counts["learned"] and counts["misses"] == 3, "only the other port traces its packets"
 
 
+@pytest.mark.parametrize(("option", "value", "offset"), [(socket.IP_TOS, 0xB8, 15), (socket.IP_TTL, 9, 22)])
+def test_rule_rewrites_the_dscp_or_ttl_of_a_packet_whose_flow_had_the_wanted_values(lab, option, value, offset):
+    lab.nodes[1].set_rules(FORWARD.format("meta l4proto udp ip dscp set 0 ip ttl set 64"))
+    client, _ = lab.connect(UDP)
+    capture = lab.capture(lab.containers[2])
+    client.send(b"usual")
+    usual = read_until(capture, b"usual")[-1]
+    client.setsockopt(socket.IPPROTO_IP, option, value)
+    client.send(b"other")
+    assert read_until(capture, b"other")[-1][offset] == usual[offset]
+
+
+def test_udp_entry_gets_its_long_timeout_from_the_first_packet_after_two_seconds(lab):
+    lab.nodes[1].set_rules(FORWARD.format("ct state invalid drop"))
+    client, server = (lab.open_socket(lab.containers[end], UDP) for end in (1, 2))
+    lab.connect(UDP)
+    server.bind((address_of(2), 0))
+    client.connect(server.getsockname())
+    client.send(b"hello")
+    server.connect(server.recvfrom(100)[1])
+    started = time.monotonic()
+    for age in (0, 1.8, 2.15):
+        time.sleep(max(0, started + age - time.monotonic()))
+        exchange(client, server)
+
+    def is_assured():
+        entries = run(*inside(lab.nodes[1].namespace, "cat", "/proc/net/nf_conntrack")).splitlines()
+        return any(f"sport={client.getsockname()[1]} " in entry and "ASSURED" in entry for entry in entries)
+
+    repeat_until(lambda: None, is_assured)
+
+
 def test_lease_is_not_renewed_if_a_rule_drops_the_copy(lab):
     client, _ = lab.connect(UDP, 3)
     lab.nodes[1].set_rules(DROP_UDP)
