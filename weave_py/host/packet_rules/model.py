@@ -23,7 +23,10 @@ _SAMPLERS = ("limit", "hashlimit")
 
 
 class Traffic(NamedTuple):
-    """A kind of cached packets. `port` is the destination's, and `interface` the one in and out; None is any."""
+    """A kind of cached packets. `port` is the destination's, and `interface` the one in and out; None is any.
+
+    With `has_checkpoints`, the hook comes before conntrack, and so sees checkpoints, which have another port and MAC.
+    """
 
     version: int
     protocol: int | None = None
@@ -31,6 +34,7 @@ class Traffic(NamedTuple):
     port: int | None = None
     interface: str | None = None
     interface_index: int | None = None
+    has_checkpoints: bool = False
 
 
 # Returns whether traffic matches, or None if some of its flows may.
@@ -117,7 +121,9 @@ def examine_chains(
 
     findings = Findings()
     for chain, policy in policies.items():
-        outcome = _walk_rules((Rule("", jump=chain), Rule("", verdict=policy)), walk_chain, traffic)
+        outcome = _walk_rules(
+            (Rule("", jump=chain), Rule(f"the policy of chain {chain}", verdict=policy)), walk_chain, traffic
+        )
         findings = findings.merge(Findings(frozenset(outcome.judging), frozenset(outcome.counting)))
     return findings
 
@@ -129,6 +135,8 @@ def _walk_rules(rules: Iterable[Rule], walk_chain: Callable[[str], _Outcome], tr
         results = {condition(traffic) for condition in rule.conditions}
         if False in results:
             continue
+        if traffic.has_checkpoints and rule.verdict is Verdict.DROP and not rule.per_packet:
+            outcome.judging.add(f"{rule.name} (may drop checkpoints)")
         inner = walk_chain(rule.jump) if rule.jump else _EMPTY_CHAIN
         has_effect = rule.alters or rule.verdict in (Verdict.ACCEPT, Verdict.DROP) or inner.has_effect
         outcome.has_effect |= has_effect or rule.remembers

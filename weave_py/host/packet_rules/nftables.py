@@ -19,7 +19,7 @@ _META_FIELDS = {
     16: "protocol",
 }  # fmt: skip
 _PER_PACKET_META = {0: "length", 24: "random"}
-_CT_STATE = 0
+_CT_STATE, _CT_ZONE = 0, 17
 _PER_PACKET_CT = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
 _LINK_LAYER, _NETWORK, _TRANSPORT = 0, 1, 2
 # By base, offset and size.
@@ -173,6 +173,7 @@ class _RuleParser:
             self._load("state" if key == _CT_STATE else "", _PER_PACKET_CT.get(key, ""))
         else:
             self.rule.alters = True
+            self.rule.per_packet = self.rule.per_packet or (xtables.ZONE if key == _CT_ZONE else "")
 
     def _add_payload(self, options: Attributes) -> None:
         base, offset, size = (decode_be(options[kind]) for kind in (2, 3, 4))
@@ -248,4 +249,4 @@ class _RuleParser:
         xtables.add_stored_match(self.rule, decode_string(options[1]), options.get(3, b""))
 
     def _add_target(self, options: Attributes) -> None:
-        xtables.add_target(self.rule, decode_string(options[1]))
+        xtables.add_stored_target(self.rule, decode_string(options[1]), options.get(3, b""))

@@ -114,14 +114,16 @@ def _list_traffic(
     """Yield the kinds of packets that pass a hook, each with the cached protocols that it carries."""
     at_device = family == _NETDEV or (family, hook) == (Family.INET, _INET_INGRESS)
     at_ip_hook = not at_device and family != _BRIDGE
+    is_before_conntrack = cached.is_filtered and (family, hook) == (_BRIDGE, Hook.PREROUTING)
     if at_device or (hook in _BRIDGED_HOOKS and (cached.is_filtered or not at_ip_hook)):
         interface, index = (cached.bridge, bridge_index) if at_ip_hook else (None, None)
         for version, (protocol, state) in product(_VERSIONS.get(family, (4, 6)), _FLOW_KINDS):
-            yield Traffic(version, protocol, state, None, interface, index), (_PROTOCOLS[protocol],)
-    # VXLAN in eBPF serves IPv4 only. No VXLAN packet answers another, so conntrack takes each for new.
+            has_checkpoints = is_before_conntrack and protocol == socket.IPPROTO_TCP
+            yield Traffic(version, protocol, state, None, interface, index, has_checkpoints), (_PROTOCOLS[protocol],)
+    # VXLAN in eBPF serves IPv4 only. No VXLAN packet answers another, so each is new unless our rules untrack it.
     if family != Family.IP6 and (at_device or (at_ip_hook and hook in _HOST_HOOKS)):
-        for port in cached.vxlan_ports:
-            yield Traffic(4, socket.IPPROTO_UDP, NEW, port), _PROTOCOLS.values()
+        for port, state in product(cached.vxlan_ports, (NEW, UNTRACKED)):
+            yield Traffic(4, socket.IPPROTO_UDP, state, port), _PROTOCOLS.values()
 
 
 def _list_nft_tables(session: NftSession) -> Iterator[_Table]:

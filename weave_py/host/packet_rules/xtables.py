@@ -11,6 +11,8 @@ from functools import partial
 
 from weave_py.host.packet_rules.model import ESTABLISHED, NEW, UNTRACKED, Rule, Verdict
 
+# Checkpoints enter by another bridge port than their connection, and so may miss its zone.
+ZONE = "a conntrack zone"
 # These matches test nothing that differs between the cached packets of a flow.
 _FLOW_MATCHES = frozenset((
     "addrtype", "ah", "cgroup", "connlabel", "connlimit", "connmark", "conntrack", "devgroup", "esp", "frag", "hbh",
@@ -41,6 +43,8 @@ _INVERTS_PORT, _INVERTS_FLAGS = 2, 4
 _MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
 # struct xt_set_info_match_v4: the operators that compare an element's packets and bytes.
 _SET_COUNTERS = struct.Struct("=16xB15xB")
+# struct xt_ct_target_info: its flags, of which one takes the zone from the mark, and the zone.
+_CT_TARGET, _ZONE_FROM_MARK = struct.Struct("=2H"), 16
 _ALL_PORTS = (0, 0xFFFF)
 _FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
 _STATES = {"ESTABLISHED": ESTABLISHED, "NEW": NEW, "UNTRACKED": UNTRACKED}
@@ -49,7 +53,7 @@ _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"(?=\s)|\S+|\n', re.DOTALL)
 
 
-def add_target(rule: Rule, name: str) -> None:
+def _add_target(rule: Rule, name: str) -> None:
     if name in _COUNTING_TARGETS:
         rule.counts = True
     elif name in _VERDICTS:
@@ -112,6 +116,14 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
     return None if name == "comment" else rule.require_unknown()
 
 
+def add_stored_target(rule: Rule, name: str, options: bytes) -> None:
+    _add_target(rule, name)
+    if name == "CT" and len(options) >= _CT_TARGET.size:
+        flags, zone = _CT_TARGET.unpack_from(options)
+        if zone or flags & _ZONE_FROM_MARK:
+            rule.per_packet = ZONE
+
+
 # --- iptables-legacy ---
 
 
@@ -130,6 +142,8 @@ def parse_table(listing: str, description: str) -> tuple[dict[str, Verdict], dic
                 for option, values, inverted in _group_options(options):
                     if option in ("-j", "-g") and values:
                         _add_jump(rule, values[0], is_chain=values[0] in chains, is_goto=option == "-g")
+                        if values[0] == "CT" and any(word.startswith("--zone") for word in options):
+                            rule.per_packet = ZONE
                         break
                     _add_option(rule, option, values, inverted)
     return policies, chains
@@ -164,7 +178,7 @@ def _add_jump(rule: Rule, target: str, *, is_chain: bool, is_goto: bool) -> None
     if is_goto or target == "RETURN":
         rule.verdict = Verdict.RETURN
     elif not is_chain:
-        add_target(rule, target)
+        _add_target(rule, target)
 
 
 def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) -> None:

@@ -225,6 +225,28 @@ def test_set_match_judges_packets_if_it_compares_counters(host: str, program: st
     assert summarize(host) == expected
 
 
+def test_rule_that_only_untracked_vxlan_reaches_is_found(host: str) -> None:
+    load_chain(host, "inet", "input", "ct state new,established accept; udp dport 6784 meta length > 999 drop")
+    assert summarize(host) == BOTH
+
+
+@pytest.mark.parametrize("body", ["ether saddr != 02:00:00:00:00:01 drop", "policy drop; iifname port1 accept"])
+def test_bridge_rule_that_may_drop_checkpoints_stands_against_tcp(host: str, body: str) -> None:
+    load_chain(host, "bridge", "prerouting", body)
+    assert (summarize(host), summarize(host, is_filtered=False)) == (TCP, NOTHING)
+
+
+def test_conntrack_zone_of_nftables_is_found(host: str) -> None:
+    load_chain(host, "inet", "prerouting", "meta l4proto tcp meta mark 1 ct zone set 1")
+    assert summarize(host) == TCP
+
+
+@pytest.mark.parametrize(("option", "expected"), [("--zone 1", TCP), ("--zone mark", TCP), ("--notrack", NOTHING)])
+def test_conntrack_zone_of_iptables_is_found(host: str, program: str, option: str, expected: str) -> None:
+    restore(host, program, f"*raw\n-A PREROUTING -p tcp -j CT {option}\nCOMMIT\n")
+    assert summarize(host) == expected
+
+
 def test_limit_for_untracked_packets_is_found_once_nftables_may_untrack_some(host: str) -> None:
     load_chain(host, "inet", "forward", f"ct state untracked {LIMIT}")
     assert summarize(host) == NOTHING
