@@ -343,6 +343,12 @@ class Offload:
             for key in self._maps["connections"].list_keys() if self._maps else ():
                 self._maps["connections"].delete(key)
 
+    def list_unfollowed_flows(self) -> set[ConnectionEnds]:
+        """Return the flows that were cached without checkpoints. Blocks."""
+        with self._attach_lock, translate_errors():
+            flows = self._maps["flows"].items() if self._maps else ()
+            return {KernelConnection.unpack(value).ends for _, value in flows}
+
     def expire_connections(self, idle_since: float, list_tracked: Callable[[], Collection[ConnectionEnds]]) -> None:
         """Forget the idle connections that conntrack no longer has, whose end the programs have not seen. Blocks."""
         with self._attach_lock, translate_errors():

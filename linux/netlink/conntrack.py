@@ -20,6 +20,7 @@ _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_TCP_FLAGS = 4, 1, (4, 5)
 # IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED and IP_CT_TCP_FLAG_MAXACK_SET.
 _ACKNOWLEDGEMENT_FLAGS = 0x10 | 0x20
+_BE_LIBERAL = 0x08
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 # The attributes that hold the source and the destination address, by family.
 _CTA_IP: dict[int, tuple[int, int]] = {socket.AF_INET: (1, 2), socket.AF_INET6: (3, 4)}
@@ -70,7 +71,14 @@ class Conntrack(Session):
 
     def forget_acknowledgements(self, entry: ConntrackEntry) -> None:
         """Make a TCP entry accept any reset, until it sees an acknowledgement in its window."""
-        flags = (codec.attribute(kind, bytes((0, _ACKNOWLEDGEMENT_FLAGS))) for kind in _CTA_TCP_FLAGS)
+        self._set_tcp_flags(entry, 0, _ACKNOWLEDGEMENT_FLAGS)
+
+    def make_liberal(self, entry: ConntrackEntry) -> None:
+        """Make a TCP entry accept segments outside its windows, as one that was picked up in mid-stream does."""
+        self._set_tcp_flags(entry, _BE_LIBERAL, _BE_LIBERAL)
+
+    def _set_tcp_flags(self, entry: ConntrackEntry, values: int, mask: int) -> None:
+        flags = (codec.attribute(kind, bytes((values, mask))) for kind in _CTA_TCP_FLAGS)
         with contextlib.suppress(FileNotFoundError):
             self.execute(
                 _CT_NEW, entry.selector + codec.nested(_CTA_PROTOINFO, codec.nested(_CTA_PROTOINFO_TCP, *flags))

@@ -2,9 +2,11 @@
 
 import contextlib
 import select
+import signal
 import socket
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from socket import SOCK_DGRAM
 
 import pytest
@@ -160,3 +162,28 @@ def test_foreign_filter_of_the_vxlan_device_is_named_and_leaves_the_router_ready
         assert router.request("GET", "/ready").status == 200
         mesh.execute(1, *f"tc filter del {place}".split())
         mesh.await_cached(flow)
+
+
+def test_connection_goes_on_that_was_opened_just_after_br_netfilter_was_turned_on() -> None:
+    with cached_mesh("auto") as mesh:
+        client, server = mesh.add_container(1), mesh.add_container(1)
+        mesh.execute(1, "sysctl", "-qw", *(f"net.bridge.bridge-nf-call-{name}=0" for name in ("iptables", "ip6tables")))
+        mesh.execute(1, "ip", "link", "set", "weave", "txqueuelen", "999")  # makes the router look
+        wait_until("TCP is cached", lambda: "tcp" in mesh.report(1)["Protocols"], TIMEOUT_S)
+        warm_up, hits = mesh.connect(client, server, socket.SOCK_STREAM), mesh.report(1)["Counts"]["hits"]
+        wait_until("it is", lambda: warm_up.echo(5) or mesh.report(1)["Counts"]["hits"] > hits, TIMEOUT_S)
+        process = mesh.testbed.routers[1].process
+        process.send_signal(signal.SIGSTOP)
+        try:
+            mesh.execute(1, "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=1")
+            flow = mesh.connect(client, server, socket.SOCK_STREAM)
+            # The lease may end at any time, and then only the router can help.
+            with ThreadPoolExecutor(1) as thread:
+                done = thread.submit(flow.echo, 300)
+                wait([done], 1)
+                process.send_signal(signal.SIGCONT)
+                done.result()
+        finally:
+            process.send_signal(signal.SIGCONT)
+        wait_until("TCP takes the full path", lambda: "tcp" not in mesh.report(1)["Protocols"], TIMEOUT_S)
+        flow.echo(10)

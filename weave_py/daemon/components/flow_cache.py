@@ -117,9 +117,12 @@ class FlowCache(Component):
             while True:
                 self._check_due.clear()
                 try:
+                    was_tracked = self._conntrack.is_tracked
                     self._set_tcp_obstacle(await asyncio.to_thread(self._reconcile, self._programs))
                     self._is_prepared.set()
                     self._choose_protocols()
+                    if self._conntrack.is_tracked and not was_tracked:
+                        await asyncio.to_thread(self._release_strict_entries)
                 except (KernelError, OSError) as error:
                     # The router works without the cache, so this is no failure of the task.
                     self._set_problem(str(error))
@@ -154,6 +157,17 @@ class FlowCache(Component):
             self._next_review = time.monotonic() + TIMING.rules_check / 2
         programs.reconcile(review=review)
         return obstacle
+
+    def _release_strict_entries(self) -> None:
+        """Conntrack may have seen the handshakes of cached connections before we noticed that it sees the bridge.
+
+        It has missed their data, and would find the rest invalid. Blocks.
+        """
+        if cached := self._offload.list_unfollowed_flows():
+            with Conntrack() as conntrack:
+                for entry in list(conntrack.list_entries()):
+                    if entry.original.protocol == socket.IPPROTO_TCP and entry.original[:4] in cached:
+                        conntrack.make_liberal(entry)
 
     def _set_tcp_obstacle(self, obstacle: Obstacle | None) -> None:
         if obstacle is not None and obstacle != self._tcp_obstacle:
