@@ -12,6 +12,7 @@ module, so rules that name no address apply to the ports of containers. Source: 
 
 import socket
 from collections.abc import Collection, Iterator
+from functools import lru_cache
 from ipaddress import ip_network
 
 from linux.nft import audit
@@ -36,6 +37,8 @@ _PRIORITY = -200
 _PORT_PREFIX = "vethwepl"
 _TAG_TYPES, _TAG_BYTES = (0x8100, 0x88A8), 4
 _DHCP_PORT = 67
+# The rules of all pods are written again when one ends.
+_CACHED_ADDRESSES = 1024
 # By address size in bytes.
 _ETHERTYPES = {4: 0x0800, 16: 0x86DD}
 _SETS = {4: ("pods4", Key.IPV4), 16: ("pods6", Key.IPV6)}
@@ -123,10 +126,17 @@ def _add_pods(change: Transaction, addresses: Collection[bytes]) -> None:
     for size, (name, key) in _SETS.items():
         change.add_members(name, key, (Member(address) for address in addresses if len(address) == size))
     for address in addresses:
-        size = len(address)
-        for offset in (_SOURCE[size], _DESTINATION[size]):
-            has_address = nf.network_bytes(_TAG_BYTES + offset, address)
-            change.add_rule(_TWO_TAGS_PODS, _match_type(_ETHERTYPES[size], 2), has_address, nf.jump(TAG_DROPS))
+        for rule in _encode_pod_rules(address):
+            change.add_rule(_TWO_TAGS_PODS, rule)
+
+
+@lru_cache(_CACHED_ADDRESSES)
+def _encode_pod_rules(address: bytes) -> tuple[nf.Expression, ...]:
+    size = len(address)
+    has_type, refuse = _match_type(_ETHERTYPES[size], 2), nf.jump(TAG_DROPS)
+    return tuple(
+        has_type + nf.network_bytes(_TAG_BYTES + end[size], address) + refuse for end in (_SOURCE, _DESTINATION)
+    )
 
 
 def _match_type(ethertype: int, tags: int) -> nf.Expression:
