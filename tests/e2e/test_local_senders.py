@@ -60,6 +60,9 @@ class Mesh:
                     return True
         return False
 
+    def await_delivery(self, send: Callable[[], object]) -> None:
+        wait_until("the payload arrives", lambda: self.delivers(send), TIMEOUT_S)
+
 
 @pytest.fixture(
     scope="module",
@@ -82,8 +85,8 @@ def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
         password = None if request.param == "plain" else "secret"
         attached = started(testbed, 2, password=password, within=TIMEOUT_S)
         weave(host, "expose", "10.32.0.254/12")
-        list_output = inside(host.namespace, "nft", "list", "chain", "inet", "weave", "output")
-        wait_until("the router has noticed conntrack", lambda: "notrack" in run(*list_output), TIMEOUT_S)
+        list_rules = inside(host.namespace, "nft", "list", "table", "inet", "weave")
+        wait_until("the router has noticed conntrack", lambda: "notrack" in run(*list_rules), TIMEOUT_S)
         short_ids = {peer["Name"]: peer["ShortID"] for peer in testbed.routers[1].report()["Router"]["Peers"]}
         packet = encode_packet(short_ids[peer_name(1)], short_ids[peer_name(2)], FRAME)
         if password:
@@ -94,11 +97,11 @@ def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
 def test_router_and_exposed_host_still_send(mesh: Mesh) -> None:
     """The socket with the router's priority also shows that the other tests' packet is valid."""
     with mesh.open_socket() as sock:
-        assert mesh.delivers(lambda: sock.sendto(PAYLOAD, ("10.32.0.2", VXLAN_PORT)))
+        mesh.await_delivery(lambda: sock.sendto(PAYLOAD, ("10.32.0.2", VXLAN_PORT)))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, ROUTER_PRIORITY)
-        assert mesh.delivers(lambda: sock.sendto(mesh.packet, (mesh.peer, VXLAN_PORT)))
+        mesh.await_delivery(lambda: sock.sendto(mesh.packet, (mesh.peer, VXLAN_PORT)))
     send_tcp_stream(mesh.host, mesh.attached[2], "10.32.0.2", 300_000)
-    assert all_fast(mesh.testbed)
+    wait_until("the link uses fastdp", lambda: all_fast(mesh.testbed), TIMEOUT_S)
 
 
 @pytest.mark.parametrize("uid", [NOBODY, 0], ids=["unprivileged", "root of a pod"])

@@ -180,9 +180,17 @@ def _build_output(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.vxlan_port is not None:
         tag = (_match_other_sockets(plan.bridge, plan.vxlan_port), nf.set_priority(_FOREIGN_PRIORITY))
         yield PlannedRule(f"tag other sockets, port {plan.vxlan_port}", tag)
+    yield from _refuse_container_sources(plan)
     if plan.aliases:
         redirects = (nf.icmp(4, _ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
+
+
+def _refuse_container_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """With IP_FREEBIND, an unprivileged socket can send from any IPv6 address. IPv4 demands a capability."""
+    for net in map(str, plan.list_networks6()):
+        is_forged = (nf.ip_source(net), nf.has_socket(), nf.from_this_host(negate=True))
+        yield PlannedRule(f"sockets with another's address in {net}", (*is_forged, nf.drop()))
 
 
 def _match_other_sockets(bridge: str, port: int) -> nf.Expression:

@@ -5,7 +5,7 @@ import socket
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Interface, IPv6Interface
 
 import pytest
 
@@ -19,6 +19,7 @@ from weave_py.host.firewall.underlay_bridges import BridgedPeer, OpenBridge, Ope
 
 ONE = IPv4Interface("10.32.0.2/12")
 OPEN = 7000
+_IP_FREEBIND = 15
 HERE, THERE = ("192.0.2.1", "fd99::1"), ("192.0.2.9", "fd99::9")
 
 
@@ -117,6 +118,22 @@ def test_dnat_to_a_mesh_port_is_dropped(site: Site) -> None:
             listeners[6784].recv(99)
     finally:
         run("ip", "netns", "exec", site.host, "nft", "delete", "table", "ip", "svc")
+
+
+def test_process_cannot_send_from_a_containers_ipv6_address(site: Site) -> None:
+    def send_from(source: str) -> int:
+        with socket_in(site.host, socket.SOCK_DGRAM, socket.AF_INET6) as sock:
+            sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
+            sock.bind((source, 0))
+            return sock.sendto(b"x", ("fd32::9", OPEN))
+
+    within(site.host, lambda: site.rules.update_plan(exposed6={IPv6Interface("fd32::2/64"): False}))
+    try:
+        assert send_from("fd32::2") == 1
+        with pytest.raises(PermissionError):
+            send_from("fd32::77")
+    finally:
+        within(site.host, lambda: site.rules.update_plan(exposed6=None))
 
 
 def test_mesh_port_numbers_stay_open_between_containers(site: Site) -> None:
