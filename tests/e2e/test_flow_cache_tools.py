@@ -187,3 +187,11 @@ def test_connection_goes_on_that_was_opened_just_after_br_netfilter_was_turned_o
             process.send_signal(signal.SIGCONT)
         wait_until("TCP takes the full path", lambda: "tcp" not in mesh.report(1)["Protocols"], TIMEOUT_S)
         flow.echo(10)
+
+
+def test_tcp_is_not_cached_beside_a_rule_that_would_drop_its_checkpoints() -> None:
+    with cached_mesh("on") as mesh:
+        chain = "chain c { type filter hook prerouting priority raw; ether saddr 02:77:65:63:68:6b drop; }"
+        mesh.execute(1, "nft", f"table inet early {{ {chain}; }}")
+        wait_until("only UDP is cached", lambda: mesh.report(1)["Protocols"] == ["udp"], TIMEOUT_S)
+        assert "chain inet early c (port or MAC address)" in mesh.testbed.routers[1].weave("doctor", check=False)

@@ -177,6 +177,14 @@ class FlowCache(Component):
             self._log.info("flow cache: TCP is cached from now on")
         self._tcp_obstacle = obstacle
 
+    def _find_tcp_obstacle(self) -> Obstacle | None:
+        if self._tcp_obstacle is None and (diverting := self._observers.rules["tcp"].diverting):
+            reason = f"{min(diverting)} may keep the cache's checkpoints from conntrack"
+            return Obstacle(
+                reason, "move that rule to a hook after conntrack, or start the router with --flow-cache off"
+            )
+        return self._tcp_obstacle
+
     def _explain_suspension(self, protocol: str) -> str:
         """Return what must see every packet of a protocol, or ""."""
         observers = self._observers
@@ -192,7 +200,7 @@ class FlowCache(Component):
         reasons = {protocol: self._explain_suspension(protocol) for protocol in ("udp", "tcp")}
         # Checkpoints need the programs of the VXLAN device.
         works = not self._offload.tunnel_problems
-        tcp, udp = works and self._tcp_obstacle is None and not reasons["tcp"], works and not reasons["udp"]
+        tcp, udp = works and self._find_tcp_obstacle() is None and not reasons["tcp"], works and not reasons["udp"]
         self._offload.configure_cache(tcp=tcp, udp=udp, follow_tcp=self._conntrack.is_tracked)
         self._offload.renew_cache(time.monotonic())
         suspension = reasons["udp"] or reasons["tcp"]
@@ -235,7 +243,7 @@ class FlowCache(Component):
 
     def _describe_cache(self) -> "FlowCacheReport":
         ports = sorted(self._programs.ports.values()) if self._programs else []
-        reason, remedy = self._tcp_obstacle or ("", "")
+        reason, remedy = self._find_tcp_obstacle() or ("", "")
         counts, rules = self._offload.read_counts(), self._observers.list_rules(self._protocols)
         return {
             "Mode": self._mode,

@@ -8,7 +8,7 @@ of cached traffic. A condition that cannot be decided may hold, and a test that 
 
 import socket
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 from itertools import product
 from typing import NamedTuple
@@ -23,10 +23,7 @@ _SAMPLERS = ("limit", "hashlimit")
 
 
 class Traffic(NamedTuple):
-    """A kind of cached packets. `port` is the destination's, and `interface` the one in and out; None is any.
-
-    With `has_checkpoints`, the hook comes before conntrack, and so sees checkpoints, which have another port and MAC.
-    """
+    """A kind of cached packets. `port` is the destination's, and `interface` the one in and out; None is any."""
 
     version: int
     protocol: int | None = None
@@ -34,7 +31,6 @@ class Traffic(NamedTuple):
     port: int | None = None
     interface: str | None = None
     interface_index: int | None = None
-    has_checkpoints: bool = False
 
 
 # Returns whether traffic matches, or None if some of its flows may.
@@ -52,7 +48,8 @@ class Verdict(Enum):
 class Rule:
     """`per_packet` names what it tests or does for each packet. `alters` packets or marks; `counts` or logs them.
 
-    It `remembers` if it writes what other rules can read, such as a set of banned addresses.
+    It `remembers` if it writes what other rules can read, such as a set of banned addresses. With `tests_link`, it
+    depends on a MAC address or a bridge port.
     """
 
     name: str
@@ -64,6 +61,7 @@ class Rule:
     remembers: bool = False
     counts: bool = False
     may_untrack: bool = False
+    tests_link: bool = False
 
     def require(self, attribute: str, test: Callable[..., bool]) -> None:
         """Add a condition on a field of `Traffic`."""
@@ -82,13 +80,17 @@ class Rule:
 
 
 class Findings(NamedTuple):
-    """The names of the rules that judge single packets, and of those that only count or log them."""
+    """The names of the rules that judge single packets, and of those that only count or log them.
+
+    The `diverting` ones may keep the checkpoints of a TCP connection from its conntrack entry.
+    """
 
     judging: frozenset[str] = frozenset()
     counting: frozenset[str] = frozenset()
+    diverting: frozenset[str] = frozenset()
 
     def merge(self, other: "Findings") -> "Findings":
-        return Findings(self.judging | other.judging, self.counting | other.counting)
+        return Findings(*map(frozenset.union, self, other))
 
 
 @dataclass(slots=True)
@@ -121,11 +123,25 @@ def examine_chains(
 
     findings = Findings()
     for chain, policy in policies.items():
-        outcome = _walk_rules(
-            (Rule("", jump=chain), Rule(f"the policy of chain {chain}", verdict=policy)), walk_chain, traffic
-        )
+        outcome = _walk_rules((Rule("", jump=chain), Rule("", verdict=policy)), walk_chain, traffic)
         findings = findings.merge(Findings(frozenset(outcome.judging), frozenset(outcome.counting)))
     return findings
+
+
+def find_diverting_rules(
+    policies: Mapping[str, Verdict], read_chain: Callable[[str], Sequence[Rule]], traffic: Traffic, *, at_port: bool
+) -> frozenset[str]:
+    """Return the rules of chains before conntrack that may treat a checkpoint differently from the flow's packets.
+
+    A checkpoint has other MAC addresses, and enters by the VXLAN device. In a chain `at_port`, any test may see that.
+    """
+
+    def describe(rule: Rule) -> Rule:
+        differs = rule.tests_link or (at_port and bool(rule.conditions))
+        conditions = [*rule.conditions, lambda _: None] if rule.per_packet else rule.conditions
+        return replace(rule, conditions=conditions, per_packet="port or MAC address" if differs else "")
+
+    return examine_chains(policies, lambda chain: list(map(describe, read_chain(chain))), traffic).judging
 
 
 def _walk_rules(rules: Iterable[Rule], walk_chain: Callable[[str], _Outcome], traffic: Traffic) -> _Outcome:
@@ -135,8 +151,6 @@ def _walk_rules(rules: Iterable[Rule], walk_chain: Callable[[str], _Outcome], tr
         results = {condition(traffic) for condition in rule.conditions}
         if False in results:
             continue
-        if traffic.has_checkpoints and rule.verdict is Verdict.DROP and not rule.per_packet:
-            outcome.judging.add(f"{rule.name} (may drop checkpoints)")
         inner = walk_chain(rule.jump) if rule.jump else _EMPTY_CHAIN
         has_effect = rule.alters or rule.verdict in (Verdict.ACCEPT, Verdict.DROP) or inner.has_effect
         outcome.has_effect |= has_effect or rule.remembers

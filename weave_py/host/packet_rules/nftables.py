@@ -19,7 +19,9 @@ _META_FIELDS = {
     16: "protocol",
 }  # fmt: skip
 _PER_PACKET_META = {0: "length", 24: "random"}
-_CT_STATE, _CT_ZONE = 0, 17
+# A checkpoint also has another priority and packet type.
+_LINK_META = (2, 19)
+_CT_STATE = 0
 _PER_PACKET_CT = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
 _LINK_LAYER, _NETWORK, _TRANSPORT = 0, 1, 2
 # By base, offset and size.
@@ -163,6 +165,7 @@ class _RuleParser:
     def _add_meta(self, options: Attributes) -> None:
         key = decode_be(options[2])
         if 1 in options:
+            self.rule.tests_link |= key in _LINK_META
             self._load(_META_FIELDS.get(key, ""), _PER_PACKET_META.get(key, ""))
         else:
             self.rule.alters = True
@@ -173,7 +176,6 @@ class _RuleParser:
             self._load("state" if key == _CT_STATE else "", _PER_PACKET_CT.get(key, ""))
         else:
             self.rule.alters = True
-            self.rule.per_packet = self.rule.per_packet or (xtables.ZONE if key == _CT_ZONE else "")
 
     def _add_payload(self, options: Attributes) -> None:
         base, offset, size = (decode_be(options[kind]) for kind in (2, 3, 4))
@@ -183,6 +185,7 @@ class _RuleParser:
             self.rule.per_packet = self.rule.per_packet or ("" if base == _NETWORK else "a change of the payload")
             return
         field = _PAYLOAD_FIELDS.get((base, offset, size), "")
+        self.rule.tests_link |= base == _LINK_LAYER and not field
         if base == _NETWORK:
             # The table's family or an earlier test has selected the IP version.
             version = 6 if any(condition(Traffic(4)) is False for condition in self.rule.conditions) else 4
@@ -249,4 +252,4 @@ class _RuleParser:
         xtables.add_stored_match(self.rule, decode_string(options[1]), options.get(3, b""))
 
     def _add_target(self, options: Attributes) -> None:
-        xtables.add_stored_target(self.rule, decode_string(options[1]), options.get(3, b""))
+        xtables.add_target(self.rule, decode_string(options[1]))

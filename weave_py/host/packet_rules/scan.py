@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from linux import ebtables
 from linux.errors import HostError, as_host_error
-from linux.netlink.codec import decode_be, decode_string, parse_attributes, string
+from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, string
 from linux.netlink.links import get_link
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook
@@ -26,6 +26,7 @@ from weave_py.host.packet_rules.model import (
     Traffic,
     Verdict,
     examine_chains,
+    find_diverting_rules,
 )
 
 # The rules of these tables are written for the flow cache.
@@ -34,6 +35,7 @@ OWN_TABLES = frozenset((
     "weave_gateway",
 ))  # fmt: skip
 _NETDEV, _BRIDGE, _INET_INGRESS = 5, 7, 5
+_NETDEV_INGRESS, _CONNTRACK_PRIORITY = 0, -200
 _FAMILY_NAMES = {Family.INET: "inet", Family.IP: "ip", Family.IP6: "ip6", _NETDEV: "netdev", _BRIDGE: "bridge"}
 _VERSIONS: dict[int, tuple[int, ...]] = {Family.IP: (4,), Family.IP6: (6,)}
 _BRIDGED_HOOKS = (Hook.PREROUTING, Hook.FORWARD, Hook.POSTROUTING)
@@ -61,6 +63,7 @@ class _Table(NamedTuple):
     family: int
     entries: Mapping[int, Mapping[str, Verdict]]  # the base chains with their policies, by hook
     read_chain: Callable[[str], Sequence[Rule]]
+    early: Mapping[str, Verdict]  # those that a checkpoint passes before conntrack
 
 
 def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
@@ -70,6 +73,7 @@ def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
         unread = (name for name in ebtables.list_tables() if ebtables.count_rules(name))
         judging = frozenset(f"the rules of ebtables-legacy -t {name} (unknown)" for name in unread)
         found = dict.fromkeys(_PROTOCOLS.values(), Findings(judging))
+        diverting = set(judging)
         bridge = get_link(cached.bridge)
         tables = (*_list_nft_tables(session), *_list_legacy_tables())
         may_untrack = any(map(_may_untrack, tables))
@@ -79,7 +83,18 @@ def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
                     for state in (traffic.state, UNTRACKED) if may_untrack else (traffic.state,):
                         findings = examine_chains(chains, table.read_chain, traffic._replace(state=state))
                         found |= {protocol: found[protocol].merge(findings) for protocol in protocols}
+            diverting.update(_list_diverting_rules(table, cached.bridge, bridge.index if bridge else None))
+    if cached.is_filtered:
+        found["tcp"] = found["tcp"]._replace(diverting=frozenset(diverting))
     return {protocol: Findings(*map(_escape_names, findings)) for protocol, findings in found.items()}
+
+
+def _list_diverting_rules(table: _Table, bridge: str, bridge_index: int | None) -> Iterator[str]:
+    at_port = table.family in (_NETDEV, _BRIDGE)
+    interface = (None, None) if at_port else (bridge, bridge_index)
+    for version in _VERSIONS.get(table.family, (4, 6)):
+        traffic = Traffic(version, socket.IPPROTO_TCP, None, None, *interface)
+        yield from find_diverting_rules(table.early, table.read_chain, traffic, at_port=at_port)
 
 
 def _may_untrack(table: _Table) -> bool:
@@ -114,12 +129,10 @@ def _list_traffic(
     """Yield the kinds of packets that pass a hook, each with the cached protocols that it carries."""
     at_device = family == _NETDEV or (family, hook) == (Family.INET, _INET_INGRESS)
     at_ip_hook = not at_device and family != _BRIDGE
-    is_before_conntrack = cached.is_filtered and (family, hook) == (_BRIDGE, Hook.PREROUTING)
     if at_device or (hook in _BRIDGED_HOOKS and (cached.is_filtered or not at_ip_hook)):
         interface, index = (cached.bridge, bridge_index) if at_ip_hook else (None, None)
         for version, (protocol, state) in product(_VERSIONS.get(family, (4, 6)), _FLOW_KINDS):
-            has_checkpoints = is_before_conntrack and protocol == socket.IPPROTO_TCP
-            yield Traffic(version, protocol, state, None, interface, index, has_checkpoints), (_PROTOCOLS[protocol],)
+            yield Traffic(version, protocol, state, None, interface, index), (_PROTOCOLS[protocol],)
     # VXLAN in eBPF serves IPv4 only. No VXLAN packet answers another, so each is new unless our rules untrack it.
     if family != Family.IP6 and (at_device or (at_ip_hook and hook in _HOST_HOOKS)):
         for port, state in product(cached.vxlan_ports, (NEW, UNTRACKED)):
@@ -128,15 +141,27 @@ def _list_traffic(
 
 def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
     entries: dict[tuple[int, str], dict[int, dict[str, Verdict]]] = defaultdict(lambda: defaultdict(dict))
+    early: dict[tuple[int, str], dict[str, Verdict]] = defaultdict(dict)
     for family in _FAMILY_NAMES:
         for chain in session.dump(readback.GETCHAIN, family, b"", "the chains"):
             table = decode_string(chain[1])
             # A chain of the type nat sees only the first packet of a flow.
             if 4 in chain and decode_string(chain.get(7, b"")) != "nat" and table not in OWN_TABLES:
                 policy = Verdict.ACCEPT if decode_be(chain.get(5)) else Verdict.DROP
-                entries[family, table][decode_be(parse_attributes(chain[4])[1])][decode_string(chain[3])] = policy
+                hook = parse_attributes(chain[4])
+                entries[family, table][decode_be(hook[1])][decode_string(chain[3])] = policy
+                if _precedes_conntrack(family, hook):
+                    early[family, table][decode_string(chain[3])] = policy
     for (family, table), hooks in entries.items():
-        yield _Table(family, hooks, cache(_NftTable(session, family, table).read_chain))
+        yield _Table(family, hooks, cache(_NftTable(session, family, table).read_chain), early[family, table])
+
+
+def _precedes_conntrack(family: int, hook: Attributes) -> bool:
+    """Return whether a checkpoint passes a chain with these hook attributes before conntrack sees it."""
+    if (family, decode_be(hook[1])) in ((_NETDEV, _NETDEV_INGRESS), (Family.INET, _INET_INGRESS)):
+        return b"vxlan-" in hook.get(3, b"") + hook.get(4, b"")
+    is_early = family == _BRIDGE or int.from_bytes(hook[2], "big", signed=True) <= _CONNTRACK_PRIORITY
+    return family != _NETDEV and decode_be(hook[1]) == Hook.PREROUTING and is_early
 
 
 class _NftTable:
@@ -179,4 +204,4 @@ def _list_legacy_tables() -> Iterator[_Table]:
             listing = run_iptables(program, *WAIT_FOR_LOCK, "-t", name, "-S")
             policies, chains = xtables.parse_table(listing, f"the rule {Path(program).name} -t {name}")
             hooks: dict[int, Mapping[str, Verdict]] = {Hook[chain]: {chain: policies[chain]} for chain in policies}
-            yield _Table(family, hooks, chains.__getitem__)
+            yield _Table(family, hooks, chains.__getitem__, hooks[Hook.PREROUTING] if name == "raw" else {})

@@ -11,8 +11,6 @@ from functools import partial
 
 from weave_py.host.packet_rules.model import ESTABLISHED, NEW, UNTRACKED, Rule, Verdict
 
-# Checkpoints enter by another bridge port than their connection, and so may miss its zone.
-ZONE = "a conntrack zone"
 # These matches test nothing that differs between the cached packets of a flow.
 _FLOW_MATCHES = frozenset((
     "addrtype", "ah", "cgroup", "connlabel", "connlimit", "connmark", "conntrack", "devgroup", "esp", "frag", "hbh",
@@ -24,6 +22,8 @@ _PER_PACKET_TESTS = frozenset((
     "bpf", "connbytes", "dscp", "ecn", "hashlimit", "hl", "length", "limit", "quota", "statistic", "string", "tos",
     "ttl", "u32",
 ))  # fmt: skip
+# A set can hold MAC addresses and ports, but sets of IP addresses are too common to count.
+_LINK_MATCHES = frozenset(("mac", "physdev", "pkttype"))
 _COUNTING_TARGETS = frozenset(("LOG", "NFLOG", "TRACE", "AUDIT"))
 _VERDICTS = {"ACCEPT": Verdict.ACCEPT, "DROP": Verdict.DROP, "REJECT": Verdict.DROP}
 # A cached flow keeps their result, or is not learned because of it.
@@ -43,8 +43,6 @@ _INVERTS_PORT, _INVERTS_FLAGS = 2, 4
 _MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
 # struct xt_set_info_match_v4: the operators that compare an element's packets and bytes.
 _SET_COUNTERS = struct.Struct("=16xB15xB")
-# struct xt_ct_target_info: its flags, of which one takes the zone from the mark, and the zone.
-_CT_TARGET, _ZONE_FROM_MARK = struct.Struct("=2H"), 16
 _ALL_PORTS = (0, 0xFFFF)
 _FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
 _STATES = {"ESTABLISHED": ESTABLISHED, "NEW": NEW, "UNTRACKED": UNTRACKED}
@@ -53,7 +51,7 @@ _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"(?=\s)|\S+|\n', re.DOTALL)
 
 
-def _add_target(rule: Rule, name: str) -> None:
+def add_target(rule: Rule, name: str) -> None:
     if name in _COUNTING_TARGETS:
         rule.counts = True
     elif name in _VERDICTS:
@@ -71,6 +69,7 @@ def _add_match(rule: Rule, name: str) -> None:
         rule.per_packet = rule.per_packet or name
         rule.remembers |= name not in _PER_PACKET_TESTS
     rule.remembers |= name == "connlabel"
+    rule.tests_link |= name in _LINK_MATCHES
 
 
 def _require_ports(rule: Rule, ranges: Sequence[Sequence[int]], inverted: bool) -> None:
@@ -116,14 +115,6 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
     return None if name == "comment" else rule.require_unknown()
 
 
-def add_stored_target(rule: Rule, name: str, options: bytes) -> None:
-    _add_target(rule, name)
-    if name == "CT" and len(options) >= _CT_TARGET.size:
-        flags, zone = _CT_TARGET.unpack_from(options)
-        if zone or flags & _ZONE_FROM_MARK:
-            rule.per_packet = ZONE
-
-
 # --- iptables-legacy ---
 
 
@@ -142,8 +133,6 @@ def parse_table(listing: str, description: str) -> tuple[dict[str, Verdict], dic
                 for option, values, inverted in _group_options(options):
                     if option in ("-j", "-g") and values:
                         _add_jump(rule, values[0], is_chain=values[0] in chains, is_goto=option == "-g")
-                        if values[0] == "CT" and any(word.startswith("--zone") for word in options):
-                            rule.per_packet = ZONE
                         break
                     _add_option(rule, option, values, inverted)
     return policies, chains
@@ -178,7 +167,7 @@ def _add_jump(rule: Rule, target: str, *, is_chain: bool, is_goto: bool) -> None
     if is_goto or target == "RETURN":
         rule.verdict = Verdict.RETURN
     elif not is_chain:
-        _add_target(rule, target)
+        add_target(rule, target)
 
 
 def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) -> None:

@@ -59,7 +59,7 @@ def scan(host, is_filtered=True):
 
 def summarize(host, is_filtered=True) -> str:
     found = scan(host, is_filtered)
-    judged = [protocol for protocol in found if found[protocol].judging]
+    judged = [protocol for protocol in found if found[protocol].judging or found[protocol].diverting]
     return " ".join(judged + [f"counts-{protocol}" for protocol in found if found[protocol].counting])
 
 
@@ -230,21 +230,42 @@ def test_rule_that_only_untracked_vxlan_reaches_is_found(host: str) -> None:
     assert summarize(host) == BOTH
 
 
-@pytest.mark.parametrize("body", ["ether saddr != 02:00:00:00:00:01 drop", "policy drop; iifname port1 accept"])
-def test_bridge_rule_that_may_drop_checkpoints_stands_against_tcp(host: str, body: str) -> None:
-    load_chain(host, "bridge", "prerouting", body)
-    assert (summarize(host), summarize(host, is_filtered=False)) == (TCP, NOTHING)
+@pytest.mark.parametrize(
+    ("family", "hook", "body", "diverts"),
+    [
+        ("bridge", "prerouting priority -200", "ether saddr != 02:00:00:00:00:01 drop", True),
+        ("bridge", "prerouting priority -200", "policy drop; iifname port1 accept", True),
+        ("bridge", "prerouting priority -200", "udp dport 67 drop", False),
+        ("bridge", "forward priority -200", "iifname port1 drop", False),
+        ("inet", "prerouting priority raw", "ip saddr 10.32.0.1 ether saddr != 02:00:00:00:00:01 drop", True),
+        ("inet", "prerouting priority raw", "ether saddr 02:00:00:00:00:01 accept; ip saddr 10.32.0.1 drop", True),
+        ("inet", "prerouting priority raw", "limit rate 1/second accept; meta pkttype host ct zone set 1", True),
+        ("inet", "prerouting priority raw", "iifname eth0 ether saddr != 02:00:00:00:00:01 drop", False),
+        ("inet", "prerouting priority raw", "ip saddr 10.32.0.1 drop; fib saddr . iif oif missing drop", False),
+        ("inet", "prerouting priority mangle", "ether saddr != 02:00:00:00:00:01 drop", False),
+        ("netdev", 'ingress device "vxlan-6784" priority 0', "ip saddr 10.32.0.1 drop", True),
+        ("netdev", "ingress device lo priority 0", "ip saddr 10.32.0.1 drop", False),
+    ],
+)
+def test_rule_of_nftables_that_may_divert_checkpoints(host, family, hook, body, diverts) -> None:
+    run("ip", "-n", host, "link", "add", "vxlan-6784", "type", "bridge")
+    load(host, f"table {family} t {{ chain c {{ type filter hook {hook}; {body}; }}; }}")
+    assert bool(scan(host)["tcp"].diverting) == diverts
+    assert not scan(host)["udp"].diverting and not scan(host, is_filtered=False)["tcp"].diverting
 
 
-def test_conntrack_zone_of_nftables_is_found(host: str) -> None:
-    load_chain(host, "inet", "prerouting", "meta l4proto tcp meta mark 1 ct zone set 1")
-    assert summarize(host) == TCP
-
-
-@pytest.mark.parametrize(("option", "expected"), [("--zone 1", TCP), ("--zone mark", TCP), ("--notrack", NOTHING)])
-def test_conntrack_zone_of_iptables_is_found(host: str, program: str, option: str, expected: str) -> None:
-    restore(host, program, f"*raw\n-A PREROUTING -p tcp -j CT {option}\nCOMMIT\n")
-    assert summarize(host) == expected
+@pytest.mark.parametrize(
+    ("table", "rule", "diverts"),
+    [
+        ("raw", "-s 10.32.0.1 -m mac ! --mac-source 02:00:00:00:00:01 -j DROP", True),
+        ("raw", "-m physdev --physdev-in port1 -j CT --zone 1", True),
+        ("raw", "-s 10.32.0.1 -j DROP", False),
+        ("mangle", "-m physdev --physdev-in port1 -j DROP", False),
+    ],
+)
+def test_rule_of_iptables_that_may_divert_checkpoints(host, program, table, rule, diverts) -> None:
+    restore(host, program, f"*{table}\n-A PREROUTING {rule}\nCOMMIT\n")
+    assert bool(scan(host)["tcp"].diverting) == diverts
 
 
 def test_limit_for_untracked_packets_is_found_once_nftables_may_untrack_some(host: str) -> None:
