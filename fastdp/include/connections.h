@@ -339,7 +339,8 @@ INLINE enum miss follow_segment(struct __sk_buff *skb, const struct context *con
     __u8 flags = packet->tcp_flags;
     if (flags & SYN)
         return follow_syn(flow, reverse, hash, context->cpu->now);
-    if (sender->ending || !(flags & (ACK | RST)))
+    // Conntrack finds any other combination of flags invalid.
+    if (sender->ending || (flags & RST ? flags & (FIN | URG) : !(flags & ACK)))
         return PASS;
     if (!is_in_window(packet, sender, receiver)) {
         if (sender->strays < MAX_STRAYS || (sender->behind && !sender->reopened))

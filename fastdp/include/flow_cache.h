@@ -64,10 +64,10 @@ INLINE int fits_bridge(const struct __sk_buff *skb, const struct context *contex
     return READ_CONTEXT(skb, gso_size) || LIKELY(get_ip_length(packet) <= context->settings->bridge_mtu);
 }
 
-// A rule may rewrite the TTL or DSCP of one packet, although it has left another one of the flow as it was.
+// Rules may treat a packet differently if its TTL, DSCP or DF bit is not that of the packet that was learned.
 INLINE __u16 summarize_header(const struct packet *packet)
 {
-    return packet->ttl | (packet->tos & ~ECN_MASK) << 8;
+    return packet->ttl | ((packet->tos & ~ECN_MASK) | packet->fingerprint >> 62) << 8;
 }
 
 // Returns whether the answer to a request would still be cached. Renewals fail once the conntrack entry has been deleted. A

@@ -84,7 +84,7 @@ struct tcp_side {
     __u32 stray;                        // the sequence number of the last segment outside the window
 };
 // `renewing` is set once the copy has been sent. `is_reply`: the other direction came first. `reverse` is its hash, and
-// `used` the time of the last packet on the full path, whose TTL and DSCP are in `header`. Only UDP has `stream_at`, and only
+// `used` the time of the last packet on the full path, which `header` summarizes. Only UDP has `stream_at`, and only
 // TCP under conntrack has `tcp`.
 struct flow {
     __u64 expires;

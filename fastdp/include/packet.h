@@ -27,7 +27,7 @@
 #define FRAME_END(skb) ((__u8 *)READ_CONTEXT(skb, data_end))
 
 enum protocol { ICMP = 1, TCP = 6, UDP = 17, ICMPV6 = 58 };
-enum tcp_flag { FIN = 1, SYN = 2, RST = 4, ACK = 16 };
+enum tcp_flag { FIN = 1, SYN = 2, RST = 4, ACK = 16, URG = 32 };
 
 // An IPv6 address, or an IPv4-mapped one (RFC 4291, section 2.5.5.2).
 struct ip { union { __u32 word[4]; __u64 half[2]; }; };
@@ -36,7 +36,8 @@ struct ip_pair { struct ip source, destination; };
 struct macs { __u32 word[3]; };
 // `port` is the ifindex of the bridge port on which the flow enters, or 0 if it comes from another host.
 struct flow_key { struct ip_pair addresses; __u32 ports, port; __u8 protocol, is_ipv6, spare[6]; };
-// `fingerprint` has the fields of the IP header that NAT leaves alone, among them TOS, length and TTL.
+// `fingerprint` has the fields of the IP header that NAT leaves alone, among them TOS, length, TTL and, in its top
+// bits, the flags of IPv4.
 // `header_size` is that of the IP and transport headers. The last three fields are TCP's, in network byte order.
 struct packet {
     struct flow_key key;
@@ -118,7 +119,8 @@ INLINE int parse_packet(struct __sk_buff *skb, const int offset, __u32 port, str
             return 0;
         map_ipv4(&packet->key.addresses.source, *(const __u32 *)(ip + 12));
         map_ipv4(&packet->key.addresses.destination, *(const __u32 *)(ip + 16));
-        packet->fingerprint = *(const __u32 *)ip | (__u64)*(const __u16 *)(ip + 4) << 32 | (__u64)ip[8] << 48;
+        packet->fingerprint = *(const __u32 *)ip | (__u64)*(const __u16 *)(ip + 4) << 32 | (__u64)ip[8] << 48 |
+                              (__u64)ip[6] << 56;
         packet->ttl = ip[8], packet->tos = ip[1];
         return parse_transport(ip + IPV4_HEADER, end, ip[9], 0, port, packet);
     }

@@ -309,8 +309,9 @@ def test_unacknowledged_data_shortens_the_timeout_once_the_lease_has_ended(lab):
         (FIN | ACK, 2**30, b""),
         (ACK, 7_000_000, b"stray"),
         (SYN, 2**30, b""),
+        (RST | FIN, 0, b""),
     ],
-    ids=["RST ahead", "old RST", "inexact RST", "FIN ahead", "data ahead", "SYN"],
+    ids=["RST ahead", "old RST", "inexact RST", "FIN ahead", "data ahead", "SYN", "RST with FIN"],
 )
 def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset, payload):
     lab.nodes[1].set_rules("chain marks { type filter hook forward priority 5; ct state new ct mark set 7; }")
@@ -320,7 +321,7 @@ def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset
     with lab.count(1) as counts:
         lab.capture(lab.containers[1]).send(lab.nodes[1].bridge_mac + mac_of(1) + stray)
         exchange(server, client)
-    assert counts["out-of-window"] == (flags != SYN and offset != 100)
+    assert counts["out-of-window"] == (flags != SYN and offset not in (0, 100))
     if offset == 100:
         # Conntrack waits for the acknowledgement of that sequence number, also without the cache.
         for _ in range(2 * MIN_BURST):

@@ -72,6 +72,7 @@ from weave_py.host.repair import BridgeSpec
 from weave_py.host.vxlan.external import remove_vxlans
 
 UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
+IP_MTU_DISCOVER, PMTU_DONT, PMTU_DO = 10, 0, 2
 PATHS = ("tunnel key", "transmit device", "encapsulation", "direct")
 FORWARD = "chain forward {{ type filter hook forward priority 0; {}; }}"
 DROP_UDP = FORWARD.format("meta l4proto udp drop")
@@ -515,6 +516,15 @@ def test_rule_rewrites_the_dscp_or_ttl_of_a_packet_whose_flow_had_the_wanted_val
     client.setsockopt(socket.IPPROTO_IP, option, value)
     client.send(b"other")
     assert read_until(capture, b"other")[-1][offset] == usual[offset]
+
+
+def test_rule_judges_a_packet_whose_df_bit_differs_from_that_of_its_flow(lab):
+    client, server = lab.connect(UDP)
+    lab.nodes[1].set_rules(FORWARD.format("ip frag-off & 0x4000 == 0 drop"))
+    for discovery, message in ((PMTU_DONT, b"dropped"), (PMTU_DO, b"passed")):
+        client.setsockopt(socket.IPPROTO_IP, IP_MTU_DISCOVER, discovery)
+        client.send(message)
+    assert server.recv(100) == b"passed"
 
 
 def test_udp_entry_gets_its_long_timeout_from_the_first_packet_after_two_seconds(lab):

@@ -2,6 +2,7 @@
 
 import dataclasses
 import operator
+import socket
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -18,7 +19,7 @@ _META_FIELDS = {
     1: "ethertype", 4: "interface_index", 5: "interface_index", 6: "interface", 7: "interface", 15: "version",
     16: "protocol",
 }  # fmt: skip
-_PER_PACKET_META = {0: "length", 24: "random"}
+_PER_PACKET_META = {0: "length", 20: "cpu", 24: "random"}
 # A checkpoint also has another priority and packet type.
 _LINK_META = (2, 19)
 _CT_STATE = 0
@@ -29,7 +30,7 @@ _PAYLOAD_FIELDS = {(_LINK_LAYER, 12, 2): "ethertype", (_TRANSPORT, 2, 2): "port"
 # By IP version: the protocol's offset, and the bytes that a flow shares (also the fragment field and the addresses).
 _PROTOCOL_OFFSETS = {4: 9, 6: 6}
 _SHARED_IP_BYTES = {4: frozenset((6, 7, 9, *range(12, 20))), 6: frozenset((6, *range(8, 40)))}
-_ETHERNET_HEADER, _PORTS = 18, 4
+_ETHERNET_HEADER, _PORTS = 14, 4
 _ENCODERS: dict[str, Callable[..., bytes]] = {
     "ethertype": {4: b"\x08\x00", 6: b"\x86\xdd"}.__getitem__,
     "version": {4: b"\x02", 6: b"\x0a"}.__getitem__,
@@ -141,6 +142,10 @@ class _RuleParser:
         else:
             rule.require("version" if field == "ethertype" else field, test_value)
 
+    def _excludes(self, *kinds: Traffic) -> bool:
+        """Return whether the tests so far rule out all these kinds of traffic."""
+        return all(any(condition(traffic) is False for condition in self.rule.conditions) for traffic in kinds)
+
     def _finish_test(self, test: Callable[[bytes], bool] | None) -> None:
         self._require(self.rule, test)
         self._loads = 0
@@ -185,10 +190,12 @@ class _RuleParser:
             self.rule.per_packet = self.rule.per_packet or ("" if base == _NETWORK else "a change of the payload")
             return
         field = _PAYLOAD_FIELDS.get((base, offset, size), "")
+        if field == _FLAGS and not self._excludes(Traffic(4, socket.IPPROTO_UDP), Traffic(6, socket.IPPROTO_UDP)):
+            field = ""
         self.rule.tests_link |= base == _LINK_LAYER and not field
         if base == _NETWORK:
             # The table's family or an earlier test has selected the IP version.
-            version = 6 if any(condition(Traffic(4)) is False for condition in self.rule.conditions) else 4
+            version = 6 if self._excludes(Traffic(4)) else 4
             field = "protocol" if (offset, size) == (_PROTOCOL_OFFSETS[version], 1) else ""
             is_shared = _SHARED_IP_BYTES[version].issuperset(range(offset, offset + size))
         else:

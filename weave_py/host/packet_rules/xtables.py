@@ -28,7 +28,7 @@ _COUNTING_TARGETS = frozenset(("LOG", "NFLOG", "TRACE", "AUDIT"))
 _VERDICTS = {"ACCEPT": Verdict.ACCEPT, "DROP": Verdict.DROP, "REJECT": Verdict.DROP}
 # A cached flow keeps their result, or is not learned because of it.
 _FLOW_TARGETS = frozenset((
-    "CHECKSUM", "CLASSIFY", "CONNMARK", "CONNSECMARK", "CT", "DSCP", "HL", "MARK", "NOTRACK", "SECMARK", "SET",
+    "CLASSIFY", "CONNMARK", "CONNSECMARK", "CT", "DSCP", "HL", "MARK", "NOTRACK", "SECMARK", "SET",
     "TCPMSS", "TOS", "TPROXY", "TTL",
 ))  # fmt: skip
 # Where struct xt_conntrack_mtinfo has `match_flags`, `invert_flags` and `state_mask`.

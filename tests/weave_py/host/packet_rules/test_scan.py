@@ -80,6 +80,9 @@ def load_chain(host: str, family: str, hook: str, body: str) -> None:
         ("ip length 1000-1100 reject", BOTH),
         ("udp length 100 drop", UDP),
         ("meta l4proto udp @th,64,32 0x12345678 drop", UDP),
+        ("meta l4proto udp @th,104,8 0x41 drop", UDP),
+        ("@ll,128,16 99 drop", BOTH),
+        ("meta cpu 1 drop", BOTH),
         ("ip dscp cs1 drop", BOTH),
         ("ip6 dscp cs1 drop", BOTH),
         ("ip ttl < 5 drop", BOTH),
@@ -222,6 +225,12 @@ def test_set_match_judges_packets_if_it_compares_counters(host: str, program: st
     needs("ipset")
     run(*inside(host, "ipset", "create", "clients", "hash:ip", "counters"))
     restore(host, program, f"*filter\n-A FORWARD -m set --match-set clients src {option} -j DROP\nCOMMIT\n")
+    assert summarize(host) == expected
+
+
+@pytest.mark.parametrize(("interface", "expected"), [("weave", UDP), ("virbr0", NOTHING)])
+def test_rule_that_completes_checksums_needs_every_packet(host: str, program: str, interface, expected) -> None:
+    restore(host, program, f"*mangle\n-A FORWARD -o {interface} -p udp -j CHECKSUM --checksum-fill\nCOMMIT\n")
     assert summarize(host) == expected
 
 
