@@ -156,6 +156,8 @@ class EbpfDataPath(VxlanDataPath):
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
         describe_programs(section, self, self.kernel, self.table, self.tx_devices, encrypted=self._ipsec is not None)
         section["DirectRouting"] = self.underlay.describe_links() or None
+        if section["DirectRouting"] and (forged := self.kernel.offload.read_counts()["forged"]):
+            section["Drops"] = {**section["Drops"], "routed-by-host": forged}
         section["Limits"] = list(self.underlay.programs.limits) or None
         return {"Fastdp": section}
 

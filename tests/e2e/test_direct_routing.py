@@ -386,3 +386,19 @@ def test_password_added_at_run_time_ends_direct_routing(tmp_path: Path) -> None:
             await_event(kube, node(1), "EncryptionEnabled")
             flow.await_arrival("confidential")
         assert not wire.marked
+
+
+@pytest.mark.slow
+def test_doctor_reports_container_packets_that_the_host_routes_to_a_peer() -> None:
+    with cluster(fastdp=True) as testbed:
+        attached = started(testbed, 2, *AUTO)
+        await_unencapsulated(testbed, attached[1], "10.32.0.2")
+        router, host = testbed.routers[1], testbed.underlay.host(1).namespace
+        assert "direct routing has dropped" not in router.weave("doctor", check=False)
+        run("ip", "-n", host, "route", "add", "10.32.0.2/32", "via", testbed.underlay.host(2).address)
+        run(*inside(host, "sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv4.conf.all.rp_filter=0"))
+        run(*inside(host, "sysctl", "-qw", "net.ipv4.conf.weave.rp_filter=0"))
+        run("ip", "-n", host, "addr", "add", "10.32.0.100/12", "dev", "weave")
+        run("ip", "-n", attached[1], "route", "add", "10.32.0.2/32", "via", "10.32.0.100")
+        run(*inside(attached[1], "ping", "-c", "3", "-i", "0.2", "-W", "1", "10.32.0.2"), check=False)
+        assert "direct routing has dropped" in router.weave("doctor", check=False)

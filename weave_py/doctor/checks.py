@@ -44,6 +44,7 @@ CHECKS: tuple[Check, ...] = (
     Check("kernel", kernel.find_disabled_fastdp, router=True),
     Check("kernel", flow_cache.find_uncached_flows, router=True),
     Check("kernel", flow_cache.find_bypassed_rules, router=True),
+    Check("kernel", flow_cache.find_dropped_routed_packets, router=True),
     Check("kernel", kernel.find_read_only_sysctls, root=True, router=True),
     Check("ports", ports.find_used_ports, root=True, watched=False),
     Check("forwarding", firewall.find_dropping_forward_chains, root=True, kernel=True),

@@ -1,4 +1,4 @@
-"""Checks of the flow cache: the kernel refuses it, TCP takes the full path, or foreign rules miss packets."""
+"""Checks of the fast paths: the kernel refuses the cache, TCP takes the full path, or the host's setup is bypassed."""
 
 from collections.abc import Iterator
 
@@ -23,7 +23,10 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
             "fix this and restart the router; or start it with --flow-cache off",
         )
     if is_required and cache.get("Suspended"):
-        yield warning(f"the flow cache is suspended, which costs CPU time: {cache['Suspended']}", "end that capture")
+        yield warning(
+            f"the flow cache is suspended, which costs CPU time: {cache['Suspended']}",
+            "end that, or start the router with --flow-cache off",
+        )
     if count := cache.get("Counts", {}).get("table-full"):
         yield warning(
             f"the flow cache's table was full {count} times, which costs CPU time for new TCP connections",
@@ -50,4 +53,15 @@ def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
         yield warning(
             f"the flow cache bypasses {rule}, which therefore counts or logs too few packets",
             "if it must see every packet, start the router with --flow-cache off",
+        )
+
+
+def find_dropped_routed_packets(host: CheckedHost) -> Iterator[Finding]:
+    """Direct routing drops what the host itself routes from its containers to those of a peer."""
+    fastdp = host.sections.get("Router", {}).get("Fastdp")
+    if fastdp and (count := fastdp["Drops"].get("routed-by-host")):
+        yield warning(
+            f"direct routing has dropped {count} packets that this host routed from its containers to those of a peer",
+            "let the overlay carry them; if the host's routes are wanted, start the router with --direct-routing off",
+            key="direct routing has dropped packets",
         )
