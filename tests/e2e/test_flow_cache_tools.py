@@ -195,3 +195,24 @@ def test_tcp_is_not_cached_beside_a_rule_that_would_drop_its_checkpoints() -> No
         mesh.execute(1, "nft", f"table inet early {{ {chain}; }}")
         wait_until("only UDP is cached", lambda: mesh.report(1)["Protocols"] == ["udp"], TIMEOUT_S)
         assert "chain inet early c (port or MAC address)" in mesh.testbed.routers[1].weave("doctor", check=False)
+
+
+@pytest.mark.parametrize("device", ["vxlan-6784", "vethwe-w0", "port"])
+@pytest.mark.parametrize(
+    ("change", "undo", "reason"),
+    [
+        ("tc qdisc add dev {} root pfifo", "tc qdisc del dev {} root", "has the qdisc pfifo"),
+        ("ethtool -K {} tx off", "ethtool -K {} tx on", "has no checksum offload"),
+    ],
+    ids=["qdisc", "checksums"],
+)
+def test_interface_that_works_on_each_packet_gets_all_of_them(mesh: Mesh, device, change, undo, reason) -> None:
+    flow, port, _ = open_cached_flow(mesh, 2)
+    name = port if device == "port" else device
+    mesh.execute(1, *change.format(name).split())
+    try:
+        wait_until("the reason is reported", lambda: reason in str(mesh.report(1)), TIMEOUT_S)
+        wait_until("all packets take the full path", lambda: mesh.count_full_path(flow, 1) >= 100, TIMEOUT_S)
+    finally:
+        mesh.execute(1, *undo.format(name).split())
+    mesh.await_cached(flow)

@@ -9,15 +9,12 @@ captured frames unchanged, so transmit checksum offload must be turned off in th
 """
 
 import contextlib
-import ctypes
-import fcntl
-import socket
-import struct
 from dataclasses import dataclass
 from functools import partial
 
 from linux import netns
 from linux.errors import HostError, as_host_error
+from linux.ethtool import disable_checksum_offload
 from linux.netlink.links import list_bridge_ports
 from weave_py.host import alias_routes, exported_routes
 from weave_py.host.bridge.cached_ports import remove_flow_cache
@@ -26,10 +23,6 @@ from weave_py.host.bridge.expose import remove_derived_addresses
 from weave_py.host.containers.discovery import is_container_port, list_containers, list_undiscovered_ports
 from weave_py.host.firewall import rules
 from weave_py.host.vxlan import external, per_peer
-
-_SIOCETHTOOL = 0x8946
-_ETHTOOL_STXCSUM = 0x17
-_IFREQ = struct.Struct("16sP16x")
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,12 +80,3 @@ def disable_container_offloads(bridge: str, proc: str = "/proc") -> OffloadResul
 
 def _list_container_ports(bridge: str) -> frozenset[str]:
     return frozenset(port.name for port in list_bridge_ports(bridge) if is_container_port(port))
-
-
-def disable_checksum_offload(interface: str) -> None:
-    """Do what `ethtool -K interface tx off` does. Raises OSError."""
-    value = struct.pack("II", _ETHTOOL_STXCSUM, 0)
-    buffer = ctypes.create_string_buffer(value, len(value))
-    request = _IFREQ.pack(interface.encode(errors="surrogateescape"), ctypes.addressof(buffer))
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        fcntl.ioctl(sock, _SIOCETHTOOL, request)

@@ -190,6 +190,8 @@ class FlowCache(Component):
         observers = self._observers
         if observers.captured:
             return f"a program captures the packets of {observers.captured}"
+        if self._programs and (obstacles := self._programs.tunnel_obstacles):
+            return min(obstacles.values())
         if self._mode == "on":
             return ""
         judging = observers.rules[protocol].judging

@@ -2,6 +2,7 @@
 
 import contextlib
 import socket
+from collections.abc import Mapping, Set
 
 from fastdp.errors import KernelError
 from fastdp.offload import Offload
@@ -12,8 +13,9 @@ from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.rtnetlink.events import RTNLGRP_TC, parse_ifindex, watch_interfaces
 from linux.netlink.traffic_control import TrafficControl
 from weave_py.host.bridge import bypass
-from weave_py.host.bridge.cached_ports import find_obstacle, leads_to_container
+from weave_py.host.bridge.cached_ports import find_obstacle, find_transmit_setting, leads_to_container
 from weave_py.host.bridge.tap import TAP_NAME
+from weave_py.host.bridge.tunnels import is_tunnel
 
 _SHARED_BLOCK = 0xFFFFFFFF
 
@@ -29,6 +31,8 @@ class PortPrograms:
         self._index: int | None = None
         # By index, the name of each container's port and why it keeps the full path. Replaced, since others read it.
         self.ports: dict[int, tuple[str, str]] = {}
+        # By index, the VXLAN devices that must see every packet, and why.
+        self.tunnel_obstacles: dict[int, str] = {}
         # By index, why the kernel refused the programs.
         self.failures: dict[int, str] = {}
 
@@ -51,7 +55,8 @@ class PortPrograms:
             bridge = host.get_link(self._bridge)
             master = -1 if bridge is None else bridge.index
             if review or master != previous or any(event.kind == NLMSG_OVERRUN for event in events):
-                stale = dict.fromkeys(self.ports) | {link.index: link for link in host.list_links()}
+                stale = dict.fromkeys((*self.ports, *self.tunnel_obstacles))
+                stale |= {link.index: link for link in host.list_links()}
             else:
                 # The filters of a shared block have no interface index.
                 indices = {parse_ifindex(event) for event in events} - {0, _SHARED_BLOCK}
@@ -60,6 +65,7 @@ class PortPrograms:
                 stale = {index: host.get_link_by_index(index) for index in indices}
             ports, qdiscs = dict(self.ports), filters.list_qdiscs()
             self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
+            self._examine_tunnels(stale, master, qdiscs)
             for index, link in stale.items():
                 if link is not None and leads_to_container(link, master):
                     obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()))
@@ -70,6 +76,13 @@ class PortPrograms:
             if ports:
                 self._attach_sinks(master)
         self.ports, self._index = ports, master
+
+    def _examine_tunnels(self, stale: Mapping[int, Link | None], bridge: int, qdiscs: Mapping[int, Set[str]]) -> None:
+        obstacles = {index: reason for index, reason in self.tunnel_obstacles.items() if index not in stale}
+        for index, link in stale.items():
+            if link and is_tunnel(link, bridge) and (setting := find_transmit_setting(link, qdiscs.get(index, set()))):
+                obstacles[index] = f"{link.name} has {setting}"
+        self.tunnel_obstacles = obstacles
 
     def _update_port(self, port: Link, obstacle: str) -> str:
         """Attach or detach the programs. Return why the port keeps the full path, or ""."""

@@ -13,6 +13,7 @@ from fastdp.inherited import stop_caching
 from fastdp.offload_filters import FILTER_NAME, detach_offload, list_foreign_programs, list_underlays
 from linux.bpf.syscall import BpfError
 from linux.errors import as_host_error
+from linux.ethtool import has_checksum_offload
 from linux.netlink.links import list_links
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.traffic_control import EGRESS, INGRESS, TrafficControl
@@ -30,14 +31,25 @@ def leads_to_container(link: Link, bridge: int) -> bool:
     return link.master == bridge and link.peer is not None and link.peer_nsid is not None
 
 
+def find_transmit_setting(link: Link, qdiscs: Set[str]) -> str:
+    """Return what an interface with these kinds of qdiscs does to each packet that it sends, or ""."""
+    if foreign := sorted(qdiscs - _OWN_QDISCS):
+        return f"the qdisc {foreign[0]}"
+    # This fails if the interface has just gone.
+    with contextlib.suppress(OSError):
+        if not has_checksum_offload(link.name):
+            return "no checksum offload"
+    return ""
+
+
 def find_obstacle(host: Rtnetlink, filters: TrafficControl, port: Link, qdiscs: Set[str]) -> str:
     """Return why a container's port with these kinds of qdiscs keeps the full path, or "". Raises OSError."""
     if port.alias == bypass.MARK:
         return "it bypasses the bridge"
     if not port.up:
         return "it is down"
-    if foreign := sorted(qdiscs - _OWN_QDISCS):
-        return f"it has the qdisc {foreign[0]}"
+    if setting := find_transmit_setting(port, qdiscs):
+        return f"it has {setting}"
     for entry in (*filters.list_filters(port.index, INGRESS), *filters.list_filters(port.index, EGRESS)):
         if entry.name not in (FILTER_NAME, ANTI_SPOOFING) and not is_port_filter(entry):
             return f"it has the tc filter {entry.name or entry.kind}"

@@ -13,10 +13,11 @@ from typing import NamedTuple
 from linux.errors import as_host_error
 from linux.netlink.links import list_links
 from linux.netlink.rtnetlink import Link
+from weave_py.host.bridge.tunnels import TRANSMIT_PREFIX
 from weave_py.host.vxlan import plain
 
 # Weave Net's own reset also deletes the devices with this prefix.
-PREFIX = "vethwe-w"
+PREFIX = TRANSMIT_PREFIX
 _ALIAS_PREFIX = "weave"
 
 
