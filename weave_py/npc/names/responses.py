@@ -69,12 +69,14 @@ def list_asked_names(resolution: Resolution, cluster_domain: bytes) -> tuple[byt
     """Return the names that the addresses count for: the question, with and without a pod's first search domain.
 
     The server of the question's zone may have written the whole chain, so it says nothing about the later names. The
-    exception is the cluster's own zone: CoreDNS's `autopath` answers NAME.NAMESPACE.svc.DOMAIN with an alias for NAME.
+    exception is the cluster's own zone: CoreDNS's `autopath` answers NAME.NAMESPACE.svc.DOMAIN with an alias for NAME,
+    alone or in one of the node's search domains.
     """
     question, *aliases = resolution.names
-    if aliases and question.startswith(stem := aliases[0][:-1]):
-        search_domain = question[len(stem) :]
-        if search_domain[1 + search_domain[0] :] == _SERVICES_LABEL + cluster_domain:
+    start = 0
+    while aliases and question[start]:
+        stem, start = question[:start], start + 1 + question[start]
+        if stem and question[start:] == _SERVICES_LABEL + cluster_domain and aliases[0].startswith(stem):
             return question, aliases[0]
     return (question,)
 

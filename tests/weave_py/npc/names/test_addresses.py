@@ -44,6 +44,8 @@ def test_addresses_count_only_for_the_name_that_was_asked(learned: LearnedAddres
         ("edge.cdn.net.shop.svc.example.org edge.cdn.net", False),
         ("edge.cdn.net.shop.svc.cluster.local.example.org edge.cdn.net", False),
         ("edge.cdn.net.example.org edge.cdn.net", False),
+        ("edge.shop.svc.cluster.local edge.cdn.net", True),
+        ("edg.shop.svc.cluster.local edge.cdn.net", False),
         ("alias.shop.svc.cluster.local edge.cdn.net", False),
     ],
 )
