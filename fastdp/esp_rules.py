@@ -10,7 +10,6 @@ host's own firewall, which therefore sees the port that is open anyway. Source: 
 from collections.abc import Collection, Mapping
 from ipaddress import ip_address
 
-from fastdp.udp import ROUTER_PRIORITY
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key
@@ -18,6 +17,7 @@ from linux.nft.expressions import PacketField, TransportProtocol
 from linux.nft.features import has_input_at_postrouting
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import NftError
+from mesh.base.config import ROUTER_PRIORITY
 
 TABLE = "weave_esp"
 _PORTS, _PEERS = "ports", {4: "peers", 6: "peers6"}

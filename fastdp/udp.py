@@ -10,14 +10,12 @@ import struct
 from pathlib import Path
 
 from linux.netlink.xfrm import XfrmPolicy, enable_decapsulation, set_socket_policy
+from mesh.base.config import ROUTER_PRIORITY
 
 # IP_MTU_DISCOVER and IP_MTU. Like the other dictionaries here, they are indexed by "is IPv6".
 _MTU_DISCOVER, _MTU = {False: 10, True: 23}, {False: 14, True: 24}
 _PMTUDISC_PROBE = 3
 _SO_NO_CHECK = 11
-# The priority by which packet rules know the router's datagrams. An unprivileged process can set none above 6. Unlike a
-# mark it affects no route, and its lowest bits select the same band of a qdisc as those of other packets.
-ROUTER_PRIORITY = 0x7E300000
 # The outer TTL that marks flooded unicast, as in fastdp.bpf.c, and the ancillary data that sets it.
 _FLOOD_TTL = struct.pack("i", 128)
 FLOOD_MARK = {

@@ -16,6 +16,7 @@ from collections.abc import Callable, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
+from mesh.base.config import ROUTER_PRIORITY
 from sleeve.link import Address
 
 # Not in the socket module: <linux/in.h>, <linux/in6.h>, <linux/udp.h>, <asm-generic/socket.h>.
@@ -287,7 +288,7 @@ def bind_second_socket(sock: socket.socket) -> socket.socket:
             shared.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
         if sock.family == socket.AF_INET6:
             twin.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        _enlarge_buffers(twin)
+        _configure_socket(twin)
         twin.bind(sock.getsockname())
     except OSError:
         twin.close()
@@ -315,7 +316,7 @@ def bind_sockets(host: str, port: int) -> list[socket.socket]:
             sockets.append(sock)
             if family == socket.AF_INET6:
                 sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-            _enlarge_buffers(sock)
+            _configure_socket(sock)
             sock.bind((host, port))
     except OSError:
         for sock in sockets:
@@ -324,7 +325,10 @@ def bind_sockets(host: str, port: int) -> list[socket.socket]:
     return sockets
 
 
-def _enlarge_buffers(sock: socket.socket) -> None:
+def _configure_socket(sock: socket.socket) -> None:
+    # A gateway may forward the VXLAN port's number to a peer's sleeve. A router without this right has no rules.
+    with contextlib.suppress(PermissionError):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, ROUTER_PRIORITY)
     for force, plain in ((_SO_SNDBUFFORCE, socket.SO_SNDBUF), (_SO_RCVBUFFORCE, socket.SO_RCVBUF)):
         try:
             sock.setsockopt(socket.SOL_SOCKET, force, _BUFFER_BYTES)

@@ -19,6 +19,7 @@ Expression = bytes
 _IFNAMSIZ = 16
 _REGISTER = 1
 _META_PROTOCOL, _META_PRIORITY, _META_MARK, _META_IIF, _META_IIFNAME, _META_OIFNAME = 1, 2, 3, 4, 6, 7
+_META_IIFTYPE, _ARPHRD_ETHER = 8, (1).to_bytes(2, sys.byteorder)
 _META_SKUID, _NO_UID = 10, 0xFFFFFFFF
 _META_NFPROTO, _META_L4PROTO, _META_SECPATH = 15, 16, 25
 _META_IIFKIND, _META_OIFKIND = 26, 27
@@ -219,6 +220,13 @@ def address_in(field: AddressField, network: IPv4Network | IPv6Network) -> Expre
 def mac_source(mac: bytes) -> Expression:
     """Packets that arrived in a frame from this MAC address."""
     return _load_payload(_LINK_HEADER, *_MAC_SOURCE) + _compare_register(mac)
+
+
+def to_bridge_group() -> Expression:
+    """Packets in a frame to one of the addresses that IEEE 802.1D reserves, 01:80:c2:00:00:00 to 0f."""
+    is_ethernet = _load_meta(_META_IIFTYPE) + _compare_register(_ARPHRD_ETHER)
+    reserved = _mask_register(bytes.fromhex("fffffffffff0")) + _compare_register(bytes.fromhex("0180c2000000"))
+    return is_ethernet + _load_payload(_LINK_HEADER, 0, 6) + reserved
 
 
 def ethertype(number: int) -> Expression:

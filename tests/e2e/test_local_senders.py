@@ -12,13 +12,14 @@ import pytest
 
 from fastdp.codec import encode_packet
 from fastdp.ipsec import find_esp_problem
-from fastdp.udp import ROUTER_PRIORITY
 from lab.net import inside, run
 from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping, send_tcp_stream
+from mesh.base.config import ROUTER_PRIORITY
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import all_fast, fastdp, started
 from tests.namespaces import namespace, within
+from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 
 NO_ESP = find_esp_problem()
 PAYLOAD = b"of a local user" * 4
@@ -150,3 +151,28 @@ def test_password_keeps_out_a_container_that_is_routed_without_a_bridge(mesh: Me
         wait_until("the container reaches the peer", lambda: ping(container, mesh.peer), TIMEOUT_S)
         with socket_in(container, socket.SOCK_DGRAM) as sock:
             assert mesh.delivers(lambda: sock.sendto(mesh.packet, SERVICE)) != mesh.is_encrypted
+
+
+@pytest.mark.parametrize("mac", ["0180c200000e", "0180c2000003"])
+def test_frame_that_a_bridge_leaves_to_its_port_reaches_no_socket_of_the_host(mesh: Mesh, mac: str) -> None:
+    container = mesh.attached[1]
+    with socket_in(container, socket.SOCK_RAW, socket.AF_PACKET) as sender, mesh.open_socket() as receiver:
+        sender.bind(("ethwe", 0))
+        receiver.bind(("", PORT))
+        receiver.settimeout(TIMEOUT_S)
+        for destination, payload in ((bytes.fromhex(mac), b"past the bridge"), (get_mac(mesh.host, "weave"), b"last")):
+            sender.send(destination + get_mac(container, "ethwe") + make_datagram("10.32.0.1", "10.32.0.254", payload))
+        assert receiver.recv(99) == b"last"
+
+
+def test_sleeve_reaches_a_peer_that_is_forwarded_at_the_number_of_the_vxlan_port() -> None:
+    with cluster(fastdp=True) as testbed:
+        peer = testbed.underlay.host(2)
+        redirect = f"iif eth0 meta l4proto {{ tcp, udp }} th dport {VXLAN_PORT} redirect to :6783"
+        rules = f"table ip nat {{ chain pre {{ type nat hook prerouting priority -100; {redirect}; }}; }}"
+        run(*inside(peer.namespace, "nft", rules))
+        testbed.start(2, [], "--no-fastdp")
+        router = testbed.start(1, [f"{peer.address}:{VXLAN_PORT}"])
+        wait_until("the link uses sleeve", lambda: " sleeve " in router.get("/status/connections"), TIMEOUT_S)
+        rules = run(*inside(testbed.underlay.host(1).namespace, "nft", "list chain inet weave from_sockets"))
+        assert 'counter packets 0 bytes 0 drop comment "VXLAN of other sockets"' in rules

@@ -21,7 +21,6 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, co
 from itertools import product
 from typing import NamedTuple
 
-from fastdp.udp import ROUTER_PRIORITY
 from linux.errors import HostError
 from linux.nft import expressions as nf
 from linux.nft import readback
@@ -29,6 +28,7 @@ from linux.nft.elements import Key, Member, encode_key
 from linux.nft.features import has_input_at_postrouting
 from linux.nft.ruleset import ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
+from mesh.base.config import ROUTER_PRIORITY
 from weave_py.host.firewall import forward_chain
 from weave_py.host.firewall.forward_chain import AcceptRule
 from weave_py.host.firewall.underlay_bridges import Underlay
@@ -188,7 +188,7 @@ def _build_output(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 def _refuse_container_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
     """With IP_FREEBIND, an unprivileged socket can send from any IPv6 address. IPv4 demands a capability."""
-    for net in map(str, plan.list_networks6()):
+    for net in map(str, (*plan.list_networks6(), *(alias for alias in plan.aliases if alias.version == 6))):
         is_forged = (nf.ip_source(net), nf.has_socket(), nf.from_this_host(negate=True))
         yield PlannedRule(f"sockets with another's address in {net}", (*is_forged, nf.drop()))
 
@@ -271,6 +271,9 @@ def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 
 def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    if plan.mesh_port is not None:
+        # A bridge leaves such a frame to its port, where no rule that names the bridge sees it. No IP packet needs one.
+        yield PlannedRule("past the bridge", (nf.to_bridge_group(), nf.drop()))
     yield from _match_mesh_ports(plan)
     if plan.control_port is not None:
         control_port = (

@@ -127,13 +127,15 @@ def test_process_cannot_send_from_a_containers_ipv6_address(site: Site) -> None:
             sock.bind((source, 0))
             return sock.sendto(b"x", ("fd32::9", OPEN))
 
-    within(site.host, lambda: site.rules.update_plan(exposed6={IPv6Interface("fd32::2/64"): False}))
+    exposed, joined = {IPv6Interface("fd32::2/64"): False}, IPv6Interface("fd48::77/64")
+    within(site.host, lambda: site.rules.update_plan(exposed6=exposed, aliases=(joined.network,)))
     try:
         assert send_from("fd32::2") == 1
-        with pytest.raises(PermissionError):
-            send_from("fd32::77")
+        for source in ("fd32::77", str(joined.ip)):
+            with pytest.raises(PermissionError):
+                send_from(source)
     finally:
-        within(site.host, lambda: site.rules.update_plan(exposed6=None))
+        within(site.host, lambda: site.rules.update_plan(exposed6=None, aliases=()))
 
 
 def test_mesh_port_numbers_stay_open_between_containers(site: Site) -> None:

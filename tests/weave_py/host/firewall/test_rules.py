@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from fastdp.udp import ROUTER_PRIORITY
 from linux.netlink import conntrack
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.nfqueue import PacketQueue
 from linux.nft.ruleset import Family, Hook, Transaction
+from mesh.base.config import ROUTER_PRIORITY
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, needs, restore, works
