@@ -212,7 +212,7 @@ SECTION("tunnel_in") int packet_from_tunnel(struct __sk_buff *skb)
             route = 0;
         }
         if (route)
-            record_admission(&context, peer);
+            record_admission(skb, &context, peer);
         record_received(&packet, map_lookup(&links, &peer), 0);
     }
     find_match(&context, &packet, &match);
@@ -262,7 +262,8 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
     __u32 peer = NO_SHORT;
     const struct peer *route = find_unicast_route(skb, &context, &packet, &peer);
     const struct link *link = route ? find_link(peer, route) : 0;
-    int routable = link && link->accept && is_routable(&context, &packet, link);
+    // A mark may select the route of the VXLAN packet.
+    int routable = link && link->accept && !READ_CONTEXT(skb, mark) && is_routable(&context, &packet, link);
     __u64 hash = 0;
     if (route && tag && context.cpu->trace.packet.key.port && matches_trace(skb, &context.cpu->trace, &packet, tag))
         hash = learn_flow(skb, &context, &packet, 0, peer, routable);

@@ -151,12 +151,14 @@ INLINE int can_decapsulate(struct __sk_buff *skb, const struct context *context,
            (!READ_CONTEXT(skb, gso_size) && (inner->key.protocol != TCP || READ_CONTEXT(skb, len) == headers));
 }
 
-// Notes that the host's input path has passed a packet of a link to the VXLAN device.
-INLINE void record_admission(const struct context *context, __u32 peer)
+// Notes that the host's input path has passed a packet of a link to the VXLAN device. A packet that it has marked counts
+// against the link, since the bridge's rules see that mark.
+INLINE void record_admission(struct __sk_buff *skb, const struct context *context, __u32 peer)
 {
     struct sighting *sighting = map_lookup(&sightings, &peer);
-    if (sighting && sighting->admitted != context->cpu->now)
-        sighting->admitted = context->cpu->now;
+    __u64 admitted = READ_CONTEXT(skb, mark) ? 0 : context->cpu->now;
+    if (sighting && sighting->admitted != admitted)
+        sighting->admitted = admitted;
 }
 
 // Returns whether a packet belongs to a handshake that the VXLAN device would pass to the bridge, and do nothing else with.

@@ -778,6 +778,29 @@ def test_handshake_is_decapsulated_only_while_the_input_path_admits_its_link(lab
     assert not count_decapsulated_syns()
 
 
+def test_syn_has_the_mark_that_the_host_gives_to_its_vxlan_packet(lab):
+    lab.choose_path("encapsulation")
+    node = lab.nodes[2]
+    node.set_rules("chain marks { type filter hook prerouting priority mangle; iifname eth0 meta mark set 1; }")
+    node.set_rules(FORWARD.format("tcp flags == syn meta mark != 1 drop"))
+    datagrams, listener = lab.connect(UDP), lab.open_socket(lab.containers[2], TCP)
+    listener.bind((address_of(2), 0))
+    listener.listen()
+    for _ in range(5):
+        force_renewal(lab, 2, lambda: exchange(*datagrams))
+        with lab.count(2) as counts:
+            lab.open_socket(lab.containers[1], TCP).connect(listener.getsockname())
+        assert not counts["decapsulated"]
+
+
+def test_marked_packet_is_not_routed_directly(lab):
+    lab.choose_path("direct")
+    lab.nodes[1].set_rules(FORWARD.format("meta mark set 7"))
+    with lab.count(1) as counts:
+        lab.connect(UDP)
+    assert not counts["direct-out"]
+
+
 @pytest.mark.skipif(KERNEL < (6, 6), reason="the kernel has no tcx: use Linux 6.6")
 def test_underlay_with_our_programs_can_get_an_ingress_qdisc(lab):
     qdisc = "tc", "-n", lab.nodes[1].namespace, "qdisc"
