@@ -14,9 +14,10 @@ from itertools import product
 from typing import NamedTuple
 
 # Conntrack's states, as nftables encodes them.
-ESTABLISHED, NEW, UNTRACKED = 2, 8, 64
+INVALID, ESTABLISHED, NEW, UNTRACKED = 1, 2, 8, 64
 # The flags of a cached TCP segment: ACK, with any of FIN, PSH, URG, ECE and CWR.
 _CACHED_FLAGS = tuple(sum(flags, 0x10) for flags in product((0, 0x01), (0, 0x08), (0, 0x20), (0, 0x40), (0, 0x80)))
+_SYN_ACK = 0x12
 
 # A rule that logs at such a rate wants only samples.
 _SAMPLERS = ("limit", "hashlimit")
@@ -74,7 +75,8 @@ class Rule:
     def require_flags(self, test: Callable[[int], bool]) -> None:
         """Add a condition on the flags of TCP."""
         results = set(map(test, _CACHED_FLAGS))
-        if len(results) > 1:
+        # The verdict on a SYN-ACK gives the server's direction its first lease.
+        if len(results) > 1 or (any(results) and not test(_SYN_ACK)):
             self.per_packet = self.per_packet or "TCP flags"
         self.require("protocol", lambda protocol: protocol == socket.IPPROTO_TCP and any(results))
 

@@ -19,6 +19,7 @@ from weave_py.host.firewall.forward_chain import WAIT_FOR_LOCK, find_legacy_ipta
 from weave_py.host.packet_rules import nftables, xtables
 from weave_py.host.packet_rules.model import (
     ESTABLISHED,
+    INVALID,
     NEW,
     UNTRACKED,
     Findings,
@@ -64,6 +65,7 @@ class _Table(NamedTuple):
     entries: Mapping[int, Mapping[str, Verdict]]  # the base chains with their policies, by hook
     read_chain: Callable[[str], Sequence[Rule]]
     early: Mapping[str, Verdict]  # those that a checkpoint passes before conntrack
+    stateless: Collection[str]  # those in which conntrack may not have seen a packet yet
 
 
 def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
@@ -80,13 +82,22 @@ def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
         for table in tables:
             for hook, chains in table.entries.items():
                 for traffic, protocols in _list_traffic(cached, bridge.index if bridge else None, table.family, hook):
-                    for state in (traffic.state, UNTRACKED) if may_untrack else (traffic.state,):
-                        findings = examine_chains(chains, table.read_chain, traffic._replace(state=state))
+                    for findings in _examine_states(table, chains, traffic, may_untrack=may_untrack):
                         found |= {protocol: found[protocol].merge(findings) for protocol in protocols}
             diverting.update(_list_diverting_rules(table, cached.bridge, bridge.index if bridge else None))
     if cached.is_filtered:
         found["tcp"] = found["tcp"]._replace(diverting=frozenset(diverting))
     return {protocol: Findings(*map(_escape_names, findings)) for protocol, findings in found.items()}
+
+
+def _examine_states(
+    table: _Table, chains: Mapping[str, Verdict], traffic: Traffic, *, may_untrack: bool
+) -> Iterator[Findings]:
+    """Examine the chains of one hook with each state that conntrack may give to the traffic."""
+    for state in (traffic.state, UNTRACKED) if may_untrack else (traffic.state,):
+        yield examine_chains(chains, table.read_chain, traffic._replace(state=state))
+    stateless = {chain: policy for chain, policy in chains.items() if chain in table.stateless}
+    yield examine_chains(stateless, table.read_chain, traffic._replace(state=INVALID))
 
 
 def _list_diverting_rules(table: _Table, bridge: str, bridge_index: int | None) -> Iterator[str]:
@@ -142,6 +153,7 @@ def _list_traffic(
 def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
     entries: dict[tuple[int, str], dict[int, dict[str, Verdict]]] = defaultdict(lambda: defaultdict(dict))
     early: dict[tuple[int, str], dict[str, Verdict]] = defaultdict(dict)
+    stateless: dict[tuple[int, str], set[str]] = defaultdict(set)
     for family in _FAMILY_NAMES:
         for chain in session.dump(readback.GETCHAIN, family, b"", "the chains"):
             table = decode_string(chain[1])
@@ -150,17 +162,25 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
                 policy = Verdict.ACCEPT if decode_be(chain.get(5)) else Verdict.DROP
                 hook = parse_attributes(chain[4])
                 entries[family, table][decode_be(hook[1])][decode_string(chain[3])] = policy
+                is_at_device = family in (_NETDEV, _BRIDGE) or decode_be(hook[1]) == _INET_INGRESS
+                if is_at_device or _read_priority(hook) <= _CONNTRACK_PRIORITY:
+                    stateless[family, table].add(decode_string(chain[3]))
                 if _precedes_conntrack(family, hook):
                     early[family, table][decode_string(chain[3])] = policy
     for (family, table), hooks in entries.items():
-        yield _Table(family, hooks, cache(_NftTable(session, family, table).read_chain), early[family, table])
+        read_chain = cache(_NftTable(session, family, table).read_chain)
+        yield _Table(family, hooks, read_chain, early[family, table], stateless[family, table])
+
+
+def _read_priority(hook: Attributes) -> int:
+    return int.from_bytes(hook[2], "big", signed=True)
 
 
 def _precedes_conntrack(family: int, hook: Attributes) -> bool:
     """Return whether a checkpoint passes a chain with these hook attributes before conntrack sees it."""
     if (family, decode_be(hook[1])) in ((_NETDEV, _NETDEV_INGRESS), (Family.INET, _INET_INGRESS)):
         return b"vxlan-" in hook.get(3, b"") + hook.get(4, b"")
-    is_early = family == _BRIDGE or int.from_bytes(hook[2], "big", signed=True) <= _CONNTRACK_PRIORITY
+    is_early = family == _BRIDGE or _read_priority(hook) <= _CONNTRACK_PRIORITY
     return family != _NETDEV and decode_be(hook[1]) == Hook.PREROUTING and is_early
 
 
@@ -204,4 +224,5 @@ def _list_legacy_tables() -> Iterator[_Table]:
             listing = run_iptables(program, *WAIT_FOR_LOCK, "-t", name, "-S")
             policies, chains = xtables.parse_table(listing, f"the rule {Path(program).name} -t {name}")
             hooks: dict[int, Mapping[str, Verdict]] = {Hook[chain]: {chain: policies[chain]} for chain in policies}
-            yield _Table(family, hooks, chains.__getitem__, hooks[Hook.PREROUTING] if name == "raw" else {})
+            early, stateless = (hooks[Hook.PREROUTING], policies) if name == "raw" else ({}, {})
+            yield _Table(family, hooks, chains.__getitem__, early, stateless)

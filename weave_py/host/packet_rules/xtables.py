@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterator, Sequence
 from functools import partial
 
-from weave_py.host.packet_rules.model import ESTABLISHED, NEW, UNTRACKED, Rule, Verdict
+from weave_py.host.packet_rules.model import ESTABLISHED, INVALID, NEW, UNTRACKED, Rule, Verdict
 
 # These matches test nothing that differs between the cached packets of a flow.
 _FLOW_MATCHES = frozenset((
@@ -45,7 +45,7 @@ _MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
 _SET_COUNTERS = struct.Struct("=16xB15xB")
 _ALL_PORTS = (0, 0xFFFF)
 _FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
-_STATES = {"ESTABLISHED": ESTABLISHED, "NEW": NEW, "UNTRACKED": UNTRACKED}
+_STATES = {"INVALID": INVALID, "ESTABLISHED": ESTABLISHED, "NEW": NEW, "UNTRACKED": UNTRACKED}
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
 # A quoted string can contain line breaks.
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"(?=\s)|\S+|\n', re.DOTALL)

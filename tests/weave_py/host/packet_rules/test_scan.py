@@ -90,6 +90,7 @@ def load_chain(host: str, family: str, hook: str, body: str) -> None:
         ("tcp flags psh drop", TCP),
         ("tcp flags { ack, psh | ack } accept", TCP),
         ("tcp window 0 drop", TCP),
+        ("tcp sport 7000 tcp flags & syn == 0 drop", TCP),
         ("numgen inc mod 2 0 drop", BOTH),
         ("numgen random mod 2 vmap { 0 : accept, 1 : drop }", BOTH),
         ("ct bytes > 1000000 meta mark set 1", BOTH),
@@ -231,6 +232,13 @@ def test_set_match_judges_packets_if_it_compares_counters(host: str, program: st
 @pytest.mark.parametrize(("interface", "expected"), [("weave", UDP), ("virbr0", NOTHING)])
 def test_rule_that_completes_checksums_needs_every_packet(host: str, program: str, interface, expected) -> None:
     restore(host, program, f"*mangle\n-A FORWARD -o {interface} -p udp -j CHECKSUM --checksum-fill\nCOMMIT\n")
+    assert summarize(host) == expected
+
+
+@pytest.mark.parametrize(("priority", "expected"), [("raw", BOTH), ("mangle", NOTHING)])
+def test_state_protects_no_packet_from_a_rule_before_conntrack(host: str, priority: str, expected: str) -> None:
+    body = "ct state established,new,untracked accept; meta length 678 drop"
+    load(host, f"table inet t {{ chain c {{ type filter hook prerouting priority {priority}; {body}; }}; }}")
     assert summarize(host) == expected
 
 
