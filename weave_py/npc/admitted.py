@@ -87,7 +87,7 @@ class AdmittedPods:
             for interface in admitted.addresses.keys() & gone:
                 del admitted.addresses[interface]
                 self.changed = True
-        known, recorded = {admitted.key for admitted in self._pods}, self.list_interfaces()
+        known, recorded = {admitted.key for admitted in self._pods if admitted.addresses}, self.list_interfaces()
         for pod in running:
             if pod.key not in known and pod.addresses:
                 for interface in (name for name, port in ports.items() if name not in recorded and port.serves(pod)):
@@ -105,13 +105,15 @@ class AdmittedPods:
                 if not (admitted.is_bound and admitted.uid == pod.uid):
                     admitted.uid, admitted.is_bound, self.changed = pod.uid, True, True
                 earlier = owners[pod.key].addresses if pod.key in owners else ()
-                owners[pod.key] = PodAddresses(pod.uid, earlier + admitted.all_addresses())
+                addresses = earlier + admitted.all_addresses()
+                outdated = () if set(pod.addresses).issubset(addresses) else pod.addresses
+                owners[pod.key] = PodAddresses(pod.uid, addresses, outdated)
             elif not admitted.addresses:
                 self._pods.remove(admitted)
                 self.changed = True
             elif admitted.is_bound:
                 orphaned.update(admitted.all_addresses())
-        for key, (uid, addresses) in owners.items():
+        for key, (uid, addresses, _) in owners.items():
             model.admit(*key, uid, addresses)
         model.orphaned = frozenset(orphaned)
         return owners

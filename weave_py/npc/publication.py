@@ -37,8 +37,11 @@ class AddressPublisher:
 
     async def wait_until_replaced(self, key: PodKey, addresses: Collection[bytes]) -> None:
         """Wait until a starting pod is published, if another pod is still known by one of its addresses."""
-        others = (entry.addresses for other, entry in (self._published or {}).items() if other != key)
-        is_listed = any(address in held for held in others for address in addresses)
+        node = self._controller.own_node
+        # What other nodes may know: our last write, the last that we have seen, and the statuses of this node's pods.
+        sources = (self._published, node.pod_addresses if node else None, self._controller.pod_addresses)
+        others = (entry for pods in sources if pods for other, entry in pods.items() if other != key)
+        is_listed = any(address in entry.addresses + entry.outdated for entry in others for address in addresses)
         if is_listed or any(map(self._controller.model.is_contested, addresses)):
             async with self._checked:
                 await self._checked.wait_for(self._is_current)

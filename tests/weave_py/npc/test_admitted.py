@@ -58,7 +58,7 @@ def test_namesake_starts_beside_the_orphaned_sandbox() -> None:
     model, admitted = admit_pod()
     apply_object(model, "Pod", a_pod("a", "", uid="new", created="z"))
     admitted.add_interface(KEY, "new", "c2/eth0", [OTHER])
-    assert admitted.apply_to(model, "n1") == {KEY: ("new", (OTHER,))}
+    assert admitted.apply_to(model, "n1") == {KEY: ("new", (OTHER,), ())}
     assert model.orphaned == {ADDRESS}
 
 
@@ -79,7 +79,7 @@ def test_missed_del_shows_in_a_missing_port_or_in_the_next_owner() -> None:
     admitted.add_interface(("shop", "b"), "b", "c2/eth0", [ADDRESS])
     assert admitted.list_interfaces() == {"c2/eth0"}
     admitted.reconcile_ports({}, {"c2/eth0"}, [])
-    assert (admitted.list_interfaces(), admitted.apply_to(model, "n1")) == (set(), {KEY: ("a", ())})
+    assert (admitted.list_interfaces(), admitted.apply_to(model, "n1")) == (set(), {KEY: ("a", (), ())})
 
 
 def test_pod_of_weave_net_is_adopted_by_the_name_of_its_port() -> None:

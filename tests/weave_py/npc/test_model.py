@@ -60,13 +60,13 @@ def publish(model: Model, text: str, node: str = "n1") -> None:
 
 def test_published_addresses_override_age_and_status() -> None:
     model = Model()
-    publish(model, '{"boot":"now","pods":{"shop/a":["a","10.32.0.5"]}}')
+    publish(model, '{"boot":"now","pods":{"shop/a":["a","10.32.0.5"]},"outdated":{"shop/a":["10.32.0.6"]}}')
     apply_object(model, "Pod", a_pod("b"))
     apply_object(model, "Pod", a_pod("a", "10.32.0.6"))
     assert (owner(model), owner(model, OTHER), model.list_unpublished_nodes()) == ("a", None, [])
     version = model.policy_version
     model.take_dirty()
-    publish(model, format_pod_addresses_annotation({("shop", "a"): PodAddresses("a", ())}, "now"))
+    publish(model, format_pod_addresses_annotation({("shop", "a"): PodAddresses("a", (), (OTHER,))}, "now"))
     assert (owner(model), owner(model, OTHER), model.policy_version) == ("b", None, version)
     assert model.take_dirty() == DirtyKeys(pods={("shop", "a"), ("shop", "b")})
     delete_object(model, "Node", "n1", "")

@@ -241,3 +241,56 @@ def test_doctor_names_the_nodes_that_publish_no_addresses(place: Place) -> None:
     wait_until("n3 is named", lambda: any("addresses on n3 are not" in what for what in list_findings()), TIMEOUT_S)
     place.server.objects.remove("nodes", "n3")
     wait_until("there is no finding", lambda: not list_findings(), TIMEOUT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("known_by", ["annotation", "status"])
+def test_heir_of_an_address_waits_for_its_publication_after_a_restart_too(place: Place, known_by: str) -> None:
+    place.start_pod("town/first", 1)
+    if known_by == "status":
+        place.server.fail(503, method="PATCH", times=1000)
+    previous = place.start_pod("town/previous", 1)
+    if known_by == "status":
+        place.put_pod("town/previous", 1, podIPs=[{"ip": address} for address in previous.addresses])
+    else:
+        node = partial(place.server.objects.get, "nodes", "n1")
+        wait_until("it is published", lambda: "town/previous" in str(node()), TIMEOUT_S)
+        place.server.fail(503, method="PATCH", times=1000)
+    place.delete_sandbox(previous)
+    place.put_pod("yard/heir", 1)
+    place.daemons[1].stop()
+    place.daemons[1].start()
+    heir = place.make_sandbox("yard/heir", 1, address=previous.addresses[0])
+    refused = place.plugins[1].call("ADD", heir.container, heir.netns, arguments=heir.arguments)
+    assert refused.status and "its address has a new owner" in refused.document["msg"]
+
+
+@pytest.mark.slow
+def test_status_overtakes_the_annotation_of_a_node_that_no_longer_publishes(place: Place) -> None:
+    put_policy(place, ingress("Deny", namespace("yard")))
+    db, first = place.start_pod("shop/db", 2), place.start_pod("town/a", 1)
+    wait_until("the policy is in force", lambda: place.count_rules(2, "Admin/shop") > 0, TIMEOUT_S)
+    place.await_result(first, db, True)
+    place.server.fail(403, method="PATCH", times=1000)
+    place.delete_sandbox(first)
+    second = place.start_pod("town/a", 1)
+    place.put_pod("town/a", 1, podIPs=[{"ip": address} for address in second.addresses])
+    place.await_result(second, db, True)
+    assert any("addresses on n1 are not" in one.what for one in find_unenforced_policy(None, place.daemons[2].socket))
+
+
+@pytest.mark.slow
+def test_sandbox_whose_add_was_missed_is_adopted_although_an_earlier_one_is_recorded(place: Place) -> None:
+    put_policy(place, egress("Deny", EVERYWHERE), subject="yard")
+    near, first = place.start_pod("town/near", 1), place.start_pod("yard/a", 1)
+    records = Path(place.daemons[1].socket).with_suffix(".admitted.json")
+    place.delete_sandbox(first)
+    place.daemons[1].stop()
+    before = records.read_bytes()
+    place.daemons[1].start()
+    second = place.start_pod("yard/a", 1)
+    place.put_pod("yard/a", 1, podIPs=[{"ip": address} for address in second.addresses])
+    place.daemons[1].stop()
+    records.write_bytes(before)
+    place.daemons[1].start()
+    assert place.probe(second, near.addresses, False)

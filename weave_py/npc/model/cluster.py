@@ -4,8 +4,9 @@ API objects may arrive in any order; the resulting state depends only on the obj
 collected for the planner (`weave_py.npc.compiler.planner`), which fetches them with `take_dirty`.
 
 An address has one owner. A pod's addresses are those that this node has admitted (`admit`), else those that its own
-node has published, else those in its status, which arrives last. Several pods claim an address if a new pod is reported
-before the end of the old one. The same order then decides, and after it the newest pod wins.
+node has published, else those in its status, which arrives last. A status that the node has not seen comes first.
+Several pods claim an address if a new pod is reported before the end of the old one. The same order then decides, and
+after it the newest pod wins.
 """
 
 import copy
@@ -301,9 +302,13 @@ class Model:
 
     def _find_published(self, pod: Pod) -> tuple[bytes, ...] | None:
         """The addresses that the pod's own node has published for it. No other node has a say."""
+        entry = self._find_entry(pod)
+        return entry.addresses if entry is not None and entry.accounts_for(pod.addresses) else None
+
+    def _find_entry(self, pod: Pod) -> PodAddresses | None:
         pods = self._published.get(pod.node)
         entry = pods.get(pod.key) if pods else None
-        return entry.addresses if entry is not None and entry.uid == pod.uid else None
+        return entry if entry is not None and entry.uid == pod.uid else None
 
     def _set_published(self, node: str, pods: Mapping[PodKey, PodAddresses] | None) -> None:
         changed = {key for key, _ in self._published.get(node, {}).items() ^ (pods or {}).items() if key in self.pods}
@@ -317,10 +322,14 @@ class Model:
             self._update_claims(key, addresses, self._claimed_addresses(self.pods[key]))
 
     def list_unpublished_nodes(self) -> list[str]:
-        """The nodes that have pods, and do not publish their addresses."""
-        silent = self.nodes.keys() - self._published.keys()
-        pods = self.pods.values() if silent else ()
-        return sorted({pod.node for pod in pods if pod.node in silent and pod.runs_on(pod.node)})
+        """The nodes that have pods, and do not publish their addresses, or no longer do."""
+        return sorted({pod.node for pod in self.pods.values() if self._is_unpublished(pod)})
+
+    def _is_unpublished(self, pod: Pod) -> bool:
+        if pod.node not in self.nodes or not pod.runs_on(pod.node):
+            return False
+        entry = self._find_entry(pod)
+        return pod.node not in self._published or (entry is not None and not entry.accounts_for(pod.addresses))
 
     def is_contested(self, address: bytes) -> bool:
         """Whether several pods claim an address."""

@@ -59,10 +59,18 @@ class Pod:
 
 
 class PodAddresses(NamedTuple):
-    """The addresses that a pod has according to its node: none after CNI DEL."""
+    """The addresses that a pod has according to its node: none after CNI DEL.
+
+    `outdated` are those of its status, if the node has seen other ones there.
+    """
 
     uid: str
     addresses: tuple[bytes, ...]
+    outdated: tuple[bytes, ...] = ()
+
+    def accounts_for(self, status: tuple[bytes, ...]) -> bool:
+        """Whether the node knew of these addresses in the status. If not, it has stopped publishing."""
+        return set(status).issubset(self.addresses + self.outdated)
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,9 +99,18 @@ def parse_node(document: Document) -> Node:
 
 
 def format_pod_addresses_annotation(pods: Mapping[PodKey, PodAddresses], boot_id: str) -> str:
-    """Encode a node's pods: `{"boot": ID, "pods": {"NAMESPACE/NAME": [UID, ADDRESS, ...]}}`."""
-    rows = {"/".join(key): [uid, *(str(ip_address(one)) for one in packed)] for key, (uid, packed) in pods.items()}
-    return json.dumps({"boot": boot_id, "pods": rows}, separators=(",", ":"), sort_keys=True)
+    """Encode a node's pods: `{"boot": ID, "pods": {"NAMESPACE/NAME": [UID, ADDRESS, ...]}, "outdated": {...}}`."""
+    rows = {"/".join(key): [pod.uid, *_format_addresses(pod.addresses)] for key, pod in pods.items()}
+    outdated = {"/".join(key): _format_addresses(pod.outdated) for key, pod in pods.items() if pod.outdated}
+    return json.dumps({"boot": boot_id, "pods": rows, "outdated": outdated}, separators=(",", ":"), sort_keys=True)
+
+
+def _format_addresses(addresses: tuple[bytes, ...]) -> list[str]:
+    return [str(ip_address(address)) for address in addresses]
+
+
+def _parse_addresses(texts: list[object]) -> tuple[bytes, ...]:
+    return tuple(dict.fromkeys(ip_address(str(text)).packed for text in texts))
 
 
 def _parse_pod_addresses_annotation(text: str, boot_id: str) -> dict[PodKey, PodAddresses] | None:
@@ -102,8 +119,8 @@ def _parse_pod_addresses_annotation(text: str, boot_id: str) -> dict[PodKey, Pod
         document, pods = json.loads(text), {}
         for pod, (uid, *texts) in document["pods"].items():
             namespace, name = pod.split("/")
-            addresses = dict.fromkeys(ip_address(str(one)).packed for one in texts)
-            pods[intern(namespace), name] = PodAddresses(str(uid), tuple(addresses))
+            outdated = _parse_addresses(document.get("outdated", {}).get(pod, []))
+            pods[intern(namespace), name] = PodAddresses(str(uid), _parse_addresses(texts), outdated)
         return pods if document["boot"] == boot_id else None
     except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
         return None
