@@ -44,7 +44,7 @@ class Ledger:
         self.ring = self.committed = Ring(universe)
         self.leases = Leases({})
         self.space = AddressSpace()
-        self._recent = RecentReleases(() if saved is None else saved.released)
+        self.recent = RecentReleases(() if saved is None else saved.released)
         # Each dispute with the copy of the ring that caused it, by the token of our entry.
         self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}
         if saved is not None:
@@ -245,10 +245,10 @@ class Ledger:
     def _list_candidates(self, hosts: Range, avoid: Sequence[Range], longest_free: bool) -> Iterator[int]:
         """The free addresses among `hosts` and outside `avoid`, the best first."""
         free = self.space.free.minus(avoid)
-        for run in free.minus(self._recent.numbers if longest_free else ()).within(hosts):
+        for run in free.minus(self.recent.numbers if longest_free else ()).within(hosts):
             yield from range(run.start, run.end)
         if longest_free:
-            yield from (number for number in self._recent if hosts.contains(number) and number in free)
+            yield from (number for number in self.recent if hosts.contains(number) and number in free)
 
     def add_lease(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
         """Record a lease. An anonymous one is stored with the address as its identifier."""
@@ -271,7 +271,7 @@ class Ledger:
     def _free_address(self, address: Address) -> None:
         if self.universe.contains(address):
             self.space.release(int(address), self.withheld())
-            self._recent.add(int(address))
+            self.recent.add(int(address))
 
     # --- synchronisation with the journal ---
 

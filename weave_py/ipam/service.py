@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from ipaddress import IPv4Address
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -200,6 +201,10 @@ class Ipam:
     def is_free(self, number: int) -> bool:
         """Whether an address, as an integer, is in our ranges and has no holder."""
         return number in self._allocator.ledger.space.free
+
+    def list_released(self) -> list[Address]:
+        """The addresses that this host has released last, also before a restart, the oldest first."""
+        return [IPv4Address(number) for number in self._allocator.ledger.recent]
 
     def may_split(self, requested: Range) -> bool:
         """Whether the ring has room for the tokens that an untrusted client's request for this range can add."""

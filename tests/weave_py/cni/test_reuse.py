@@ -138,6 +138,21 @@ def test_conntrack_entries_of_an_address_end_on_every_host_when_its_owner_change
 
 
 @pytest.mark.slow
+def test_address_that_was_released_before_a_restart_is_cleared_for_its_next_owner() -> None:
+    with start_hosts(1, "10.32.0.0/12") as hosts:
+        old = hosts.add(1, "old")
+        hosts.delete(1, "old")
+        hosts.made.routers[1].stop()
+        hosts.route_service(1, old[0])
+        hosts.open_flow(1, SERVICE)
+        hosts.route_service(1, "")
+        assert hosts.count_entries(1, *old) == 1
+        hosts.start_router(1)
+        assert hosts.add(1, "heir", old[0]) == old
+        assert hosts.count_entries(1, *old) == 0
+
+
+@pytest.mark.slow
 def test_restart_of_a_router_deletes_only_the_entries_of_pods_that_have_ended() -> None:
     with start_hosts(2, "10.32.0.0/12") as hosts:
         old, staying = hosts.add(1, "old"), hosts.add(1, "staying")

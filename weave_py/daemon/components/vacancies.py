@@ -67,6 +67,11 @@ class Vacancies(Component):
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table)
 
+    async def start(self) -> None:
+        """Begin the vacancies again that the previous router may have had."""
+        released = [address for address in self._ipam.list_released() if self._ipam.is_free(int(address))]
+        self._update_own(released[-MAX_VACANCIES:])
+
     def list_tasks(self) -> Tasks:
         return {"vacancies": self._expire_own, "conntrack-deletion": self._run_deletions}
 
