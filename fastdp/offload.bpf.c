@@ -299,7 +299,7 @@ SECTION("weave_link_in") int packet_from_underlay(struct __sk_buff *skb)
     const struct outer *outer = find_outer(skb);
     __u32 peer = outer ? NET32(outer->vni) >> 8 & SHORT_MASK : 0;
     if (outer && NET32(outer->vni) >> 20 == context.config->ourself && (sender.route = find_route(peer)) &&
-        (sender.link = find_link(peer, sender.route)) && is_from_link(outer, sender.link)) {
+        (sender.link = find_link(peer, sender.route)) && is_from_link(skb, &context, outer, sender.link, peer)) {
         if (marks_flood(outer->ttl) || !parse_packet(skb, VXLAN_OVERHEAD, 0, &packet) || !is_plain(skb, outer, &packet) ||
             !can_decapsulate(skb, &context, &packet))
             return NEXT;
@@ -340,13 +340,14 @@ SECTION("weave_link_out") int packet_to_underlay(struct __sk_buff *skb)
     const struct outer *outer = context.cpu->sample ? find_outer(skb) : 0;
     if (outer)
         learn_tunnel(skb, &context, outer);
-    if (LIKELY(!context.settings->routes_directly))
+    int is_direct = context.settings->routes_directly;
+    if (LIKELY(!is_direct && READ_CONTEXT(skb, priority) != ROUTER_PRIORITY))
         return NEXT;
     pull_headers(skb);
     if (!parse_packet(skb, 0, 0, &packet))
         return NEXT;
     record_heartbeat(skb, &context, &packet);
-    if (!imitates_overlay(skb, &packet))
+    if (!is_direct || !imitates_overlay(skb, &packet))
         return NEXT;
     context.cpu->counts[FORGED]++;
     return TC_ACT_SHOT;

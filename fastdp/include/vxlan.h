@@ -11,6 +11,8 @@
 #pragma once
 #include "flow_cache.h"
 
+#define HEARTBEAT_LEASE (12 * SECOND)    // longer than the interval towards Weave Net 2.8
+#define ROUTER_PRIORITY 0x7e300000      // of heartbeats; mesh/base/config.py has the same
 #define TUNNEL_LEASE (SECOND / 2)
 #define VXLAN_OVERHEAD 50
 #define HAS_VNI NET32(0x08000000)
@@ -128,10 +130,19 @@ INLINE void learn_tunnel(struct __sk_buff *skb, const struct context *context, c
         *shared = (struct tunnel){ tunnel->expires, tunnel->exit, tunnel->remote, 0, 0 };
 }
 
-INLINE int is_from_link(const struct outer *outer, const struct link *link)
+// Returns whether a packet has the link's addresses, and has come the way by which its heartbeats leave in the clear. The
+// host's rules, reverse path filter and IPsec policies may refuse any other one, while they pass those that renew leases.
+INLINE int is_from_link(struct __sk_buff *skb, const struct context *context, const struct outer *outer,
+                        const struct link *link, __u32 peer)
 {
-    return link->encapsulate && outer->source == NET32(link->remote.word[0]) &&
-           outer->destination == NET32(link->local.word[0]) && outer->destination_port == link->udp_port;
+    if (!link->encapsulate || outer->source != NET32(link->remote.word[0]) ||
+        outer->destination != NET32(link->local.word[0]) || outer->destination_port != link->udp_port)
+        return 0;
+    const struct sighting *sighting = map_lookup(&sightings, &peer);
+    const __u8 *frame = FRAME(skb);
+    return LIKELY(sighting && frame + ETHERNET <= (const __u8 *)FRAME_END(skb) &&
+                  context->cpu->now < sighting->sent + HEARTBEAT_LEASE && sighting->exit.ifindex == READ_CONTEXT(skb, ifindex) &&
+                  get_destination_mac(&sighting->exit.macs) == get_source_mac((const struct macs *)frame));
 }
 
 // Returns whether the outer headers are valid, and hold nothing that the device would check or pass on.

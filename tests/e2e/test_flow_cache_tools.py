@@ -216,3 +216,14 @@ def test_interface_that_works_on_each_packet_gets_all_of_them(mesh: Mesh, device
     finally:
         mesh.execute(1, *undo.format(name).split())
     mesh.await_cached(flow)
+
+
+def test_filter_of_a_transmit_device_sees_every_packet(mesh: Mesh) -> None:
+    flow, *_ = open_cached_flow(mesh, 2)
+    place = "dev vethwe-w0 egress prio 9"
+    mesh.execute(1, *f"tc filter add {place} protocol all u32 match u32 0 0xffffffff at 12".split())
+    try:
+        wait_until("the cache stands back", lambda: "tc filter u32" in mesh.report(1)["Suspended"], TIMEOUT_S)
+    finally:
+        mesh.execute(1, *f"tc filter del {place}".split())
+    mesh.await_cached(flow)

@@ -174,7 +174,7 @@ class Node:
 
     def set_last_probe(self, time_s: float) -> None:
         way = self.indexes["eth0"], underlay_mac(self.other), underlay_mac(self.number)
-        sighting = struct.pack("=24xQI6s6s40x", int(time_s * 1e9), *way)
+        sighting = struct.pack("=I6s6sQQI6s6s40x", *way, int(FOREVER * 1e9), int(time_s * 1e9), *way)
         self.offload._maps["sightings"].set(KEY.pack(short_id_of(self.other)), sighting)
 
     def reset_maps(self) -> None:

@@ -793,6 +793,22 @@ def test_syn_has_the_mark_that_the_host_gives_to_its_vxlan_packet(lab):
         assert not counts["decapsulated"]
 
 
+def test_vxlan_from_another_neighbour_is_left_to_the_hosts_rules(lab):
+    lab.choose_path("encapsulation")
+    client, server = lab.connect(UDP)
+    capture = lab.capture(lab.underlay.switch, "p2")
+    client.send(b"genuine")
+    genuine = read_until(capture, b"genuine")[-1]
+    assert server.recv(100) == b"genuine"
+    rule = f"udp dport {PORT} ether saddr != {underlay_mac(1).hex(':')} drop"
+    lab.nodes[2].set_rules(f"chain in {{ type filter hook input priority 0; {rule}; }}")
+    with lab.count(2) as counts:
+        lab.inject(genuine[:6] + underlay_mac(9) + genuine[12:])
+        client.send(b"last")
+        assert server.recv(100) == b"last"
+    assert counts["decapsulated"] == 1
+
+
 def test_marked_packet_is_not_routed_directly(lab):
     lab.choose_path("direct")
     lab.nodes[1].set_rules(FORWARD.format("meta mark set 7"))

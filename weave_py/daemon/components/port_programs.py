@@ -11,7 +11,7 @@ from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.netlink.rtnetlink.events import RTNLGRP_TC, parse_ifindex, watch_interfaces
-from linux.netlink.traffic_control import TrafficControl
+from linux.netlink.traffic_control import EGRESS, TrafficControl
 from weave_py.host.bridge import bypass
 from weave_py.host.bridge.cached_ports import find_obstacle, find_transmit_setting, leads_to_container
 from weave_py.host.bridge.tap import TAP_NAME
@@ -65,7 +65,7 @@ class PortPrograms:
                 stale = {index: host.get_link_by_index(index) for index in indices}
             ports, qdiscs = dict(self.ports), filters.list_qdiscs()
             self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
-            self._examine_tunnels(stale, master, qdiscs)
+            self._examine_tunnels(filters, stale, master, qdiscs)
             for index, link in stale.items():
                 if link is not None and leads_to_container(link, master):
                     obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()))
@@ -77,10 +77,20 @@ class PortPrograms:
                 self._attach_sinks(master)
         self.ports, self._index = ports, master
 
-    def _examine_tunnels(self, stale: Mapping[int, Link | None], bridge: int, qdiscs: Mapping[int, Set[str]]) -> None:
+    def _examine_tunnels(
+        self, filters: TrafficControl, stale: Mapping[int, Link | None], bridge: int, qdiscs: Mapping[int, Set[str]]
+    ) -> None:
         obstacles = {index: reason for index, reason in self.tunnel_obstacles.items() if index not in stale}
         for index, link in stale.items():
-            if link and is_tunnel(link, bridge) and (setting := find_transmit_setting(link, qdiscs.get(index, set()))):
+            if link is None or not is_tunnel(link, bridge):
+                continue
+            # The device on the bridge has our own filters.
+            foreign = () if link.master == bridge else filters.list_filters(index, EGRESS)
+            settings = (
+                find_transmit_setting(link, qdiscs.get(index, set())),
+                *(f"the tc filter {entry.name or entry.kind}" for entry in foreign),
+            )
+            if setting := next(filter(None, settings), ""):
                 obstacles[index] = f"{link.name} has {setting}"
         self.tunnel_obstacles = obstacles
 

@@ -76,9 +76,15 @@ class Rule:
         """Add a condition on the flags of TCP."""
         results = set(map(test, _CACHED_FLAGS))
         # The verdict on a SYN-ACK gives the server's direction its first lease.
-        if len(results) > 1 or (any(results) and not test(_SYN_ACK)):
+        if len(results | {matches_syn_ack := test(_SYN_ACK)}) > 1:
             self.per_packet = self.per_packet or "TCP flags"
-        self.require("protocol", lambda protocol: protocol == socket.IPPROTO_TCP and any(results))
+
+        def may_match(protocol: int) -> bool:
+            # By now the rule is complete. One that drops or alters only a SYN-ACK leases nothing.
+            spares = self.verdict in (Verdict.ACCEPT, Verdict.RETURN)
+            return protocol == socket.IPPROTO_TCP and (any(results) or (matches_syn_ack and spares))
+
+        self.require("protocol", may_match)
 
 
 class Findings(NamedTuple):

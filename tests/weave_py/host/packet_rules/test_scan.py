@@ -90,6 +90,7 @@ def load_chain(host: str, family: str, hook: str, body: str) -> None:
         ("tcp flags psh drop", TCP),
         ("tcp flags { ack, psh | ack } accept", TCP),
         ("tcp window 0 drop", TCP),
+        ("tcp flags syn accept; ip saddr 10.32.0.2 drop", TCP),
         ("tcp sport 7000 tcp flags & syn == 0 drop", TCP),
         ("numgen inc mod 2 0 drop", BOTH),
         ("numgen random mod 2 vmap { 0 : accept, 1 : drop }", BOTH),
