@@ -82,6 +82,23 @@ def _open_connection(address: str, timeout: float | None) -> socket.socket:
     return socket.create_connection((name, int(port)), timeout)  # type: ignore[arg-type]
 
 
+def _check_listener(connection: socket.socket) -> None:
+    """Raise CliError if another user has accepted the connection. Anybody can listen while the router is stopped."""
+    import time
+
+    from linux.netlink.sock_diag import find_tcp_peer_uid
+
+    deadline = time.monotonic() + TIMING.request_timeout
+    while (uid := find_tcp_peer_uid(connection)) is None and time.monotonic() < deadline:
+        time.sleep(0.02)
+    if uid not in (0, os.geteuid()):
+        owner = "an unknown user" if uid is None else f"user {uid}"
+        raise CliError(
+            f"{owner} listens at {DEFAULT_ADDRESS}, so the password was not sent: "
+            "if that is the router, set WEAVE_HTTP_ADDR to its unix socket or to localhost:6784"
+        )
+
+
 def call_router(
     method: str,
     path: str,
@@ -106,6 +123,8 @@ def call_router(
     response = ResponseParser()
     try:
         with _open_connection(address, timeout) as connection:
+            if address == DEFAULT_ADDRESS and any(name == "password" for name, _ in form):
+                _check_listener(connection)
             connection.sendall(encode_request(method, path, headers, body))
             while not response.complete:
                 response.feed(connection.recv(1 << 16))

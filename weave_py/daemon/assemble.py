@@ -103,6 +103,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     policy: RequestPolicy[HttpConnection] = RequestPolicy(
         list_host_names(settings.http_names),
         root_only=settings.http_users == "root",
+        distrusts_uid=prepared.create_cluster is not None and bool(settings.socket_path),
         descriptors=raise_descriptor_limit(),
     )
     try:

@@ -116,14 +116,21 @@ class RequestPolicy(Generic[T]):
     """The limits and permissions that all listeners of a process share.
 
     `names`: the host names that requests may use, in addition to IP addresses. `root_only`: only root may change
-    anything. `descriptors`: the number of files that the process may open.
+    anything. `distrusts_uid`: the routes for root only need the unix socket, since pods share the network namespace.
+    `descriptors`: the number of files that the process may open.
     """
 
     def __init__(
-        self, names: Iterable[str] = (), *, root_only: bool = False, descriptors: int = _DEFAULT_DESCRIPTORS
+        self,
+        names: Iterable[str] = (),
+        *,
+        root_only: bool = False,
+        distrusts_uid: bool = False,
+        descriptors: int = _DEFAULT_DESCRIPTORS,
     ) -> None:
         self._names = {"localhost", *(name.lower().rstrip(".") for name in names)}
         self.root_only = root_only
+        self.distrusts_uid = distrusts_uid
         self.counts: Counter[str] = Counter(dict.fromkeys(_REASONS, 0))
         self.foreign_host = ""
         # The buckets that are not full. Their tokens are seconds.

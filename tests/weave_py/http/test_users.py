@@ -2,12 +2,15 @@
 
 import asyncio
 import contextlib
+import ctypes
 import os
+import queue
 import socket
 import struct
 import threading
 import time
 from collections.abc import AsyncIterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
@@ -108,6 +111,36 @@ class Rotation:
 async def test_only_root_changes_the_password_even_if_all_users_may_change_the_router(path: str) -> None:
     async with serve_routes(Rotation().routes, RequestPolicy()) as port:
         assert [await request_as(user, port, f"POST {path}") for user in (NOBODY, 0)] == [403, 200]
+
+
+@pytest.mark.parametrize("path", ["/password", "/password/give", "/password/finish"])
+async def test_in_a_cluster_only_the_unix_socket_changes_the_password(path: str, tmp_path: Any) -> None:
+    routes, policy = Rotation().routes, RequestPolicy[Any](distrusts_uid=True)
+    unix = await server.listen(routes, str(tmp_path / "s"), LOG, policy)
+    async with serve_routes(routes, policy) as port:
+        assert await request_as(0, port, f"POST {path}") == 403
+        assert await asyncio.to_thread(cli.call_router, "POST", path, address=str(tmp_path / "s"))
+    await unix.cleanup()
+
+
+@pytest.mark.parametrize("user", [NOBODY, 0])
+def test_cli_sends_a_password_only_to_a_listener_of_root(user: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_request() -> bytes:
+        # Only this thread's file system user changes.
+        ctypes.CDLL(None).setfsuid(user)
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            listener.settimeout(60)
+            ports.put(listener.getsockname()[1])
+            with listener.accept()[0] as connection:
+                return connection.recv(999)
+
+    ports = queue.Queue()
+    with ThreadPoolExecutor(1) as thread:
+        request = thread.submit(read_request)
+        monkeypatch.setattr(cli, "DEFAULT_ADDRESS", address := f"127.0.0.1:{ports.get(timeout=60)}")
+        with pytest.raises(cli.CliError, match=f"user {NOBODY} listens" if user else "does not answer"):
+            cli.call_router("POST", "/password", [("password", "secret")], address=address)
+        assert (b"secret" in request.result()) == (user == 0)
 
 
 async def test_users_do_not_restart_the_query_for_passwords(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from typing import Protocol
 
 from weave_py.daemon.component import Report
 from weave_py.http import listeners
-from weave_py.http.messages import JSON, HttpError, HttpRoute, Request, Response, Routes, error_response
+from weave_py.http.messages import JSON, ClientClass, HttpError, HttpRoute, Request, Response, Routes, error_response
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.status import text as status_text
@@ -138,6 +138,9 @@ def create_server(routes: Routes, policy: RequestPolicy[HttpConnection], log: lo
             route = routes.find(request)
             if not request.client.source.is_root:
                 _check_user(route, policy)
+            elif route.root_only and policy.distrusts_uid and request.client.source.origin is ClientClass.ROOT:
+                text = "a pod with hostNetwork can have uid 0 too: use the router's unix socket, as 'weave' does"
+                raise HttpError(403, text, "not-root")
             connection.endless = route.endless
             return await route.handler(request)
         except HttpError as error:
