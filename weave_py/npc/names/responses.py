@@ -66,18 +66,16 @@ def parse_response(message: bytes) -> Resolution | None:
 
 
 def list_asked_names(resolution: Resolution, cluster_domain: bytes) -> tuple[bytes, ...]:
-    """Return the names that the addresses count for: the question, with and without a pod's first search domain.
+    """Return the names that the addresses count for: the question, and its alias if the cluster's own zone wrote that.
 
     The server of the question's zone may have written the whole chain, so it says nothing about the later names. The
-    exception is the cluster's own zone: CoreDNS's `autopath` answers NAME.NAMESPACE.svc.DOMAIN with an alias for NAME,
-    alone or in one of the node's search domains.
+    cluster's DNS server resolves the target of an ExternalName Service itself, and that of its `autopath`.
     """
-    question, *aliases = resolution.names
-    start = 0
-    while aliases and question[start]:
-        stem, start = question[:start], start + 1 + question[start]
-        if stem and question[start:] == _SERVICES_LABEL + cluster_domain and aliases[0].startswith(stem):
-            return question, aliases[0]
+    question, start = resolution.names[0], 0
+    while question[start]:
+        start += 1 + question[start]
+        if question[start:] == _SERVICES_LABEL + cluster_domain:
+            return resolution.names[:2]
     return (question,)
 
 
