@@ -66,16 +66,16 @@ def parse_response(message: bytes) -> Resolution | None:
 
 
 def list_asked_names(resolution: Resolution, cluster_domain: bytes) -> tuple[bytes, ...]:
-    """Return the names that the addresses count for: the question, and its alias if the cluster's own zone wrote that.
+    """Return the names that the addresses count for: the question, with and without a pod's first search domain.
 
     The server of the question's zone may have written the whole chain, so it says nothing about the later names. The
-    cluster's DNS server resolves the target of an ExternalName Service itself, and that of its `autopath`.
+    exception is the cluster's own zone: CoreDNS's `autopath` answers NAME.NAMESPACE.svc.DOMAIN with an alias for NAME.
     """
-    question, start = resolution.names[0], 0
-    while question[start]:
-        start += 1 + question[start]
-        if question[start:] == _SERVICES_LABEL + cluster_domain:
-            return resolution.names[:2]
+    question, *aliases = resolution.names
+    if aliases and question.startswith(stem := aliases[0][:-1]):
+        search_domain = question[len(stem) :]
+        if search_domain[1 + search_domain[0] :] == _SERVICES_LABEL + cluster_domain:
+            return question, aliases[0]
     return (question,)
 
 
