@@ -123,7 +123,9 @@ INLINE void begin_connection(struct __sk_buff *skb, const struct context *contex
     struct flow_key key = reverse_key(&fresh->key, &fresh->action.addresses, fresh->action.ports, fresh->action.port);
     __u64 reverse = fresh->reverse;
     struct flow *request = reply->opening ? 0 : map_lookup(&flows, &reverse);
-    if (!request || differ(&request->key, &key, sizeof(key)) || !answers_request(context, packet, request, reply)) {
+    // Each direction must mirror the other, or conntrack would see one of them on a second way, as through a gateway.
+    if (!request || request->reverse != hash || differ(&request->key, &key, sizeof(key)) ||
+        !answers_request(context, packet, request, reply)) {
         if (reply->opening || !is_handshake)
             map_update(&flows, &hash, fresh, BPF_ANY);
         return;
@@ -138,7 +140,7 @@ INLINE void begin_connection(struct __sk_buff *skb, const struct context *contex
     // The window of a SYN is not scaled.
     other->max_window = (__u32)other->window << (is_handshake ? 0 : MAX_SCALE), other->limit = other->ack + other->max_window;
     reply->max_window = (__u32)reply->window << (is_handshake ? 0 : MAX_SCALE), reply->limit = reply->ack + reply->max_window;
-    request->reverse = hash, fresh->is_reply = 1;
+    fresh->is_reply = 1;
     if (map_update(&connections, &reverse, request, BPF_ANY) || map_update(&connections, &hash, fresh, BPF_ANY))
         context->cpu->counts[TABLE_FULL]++;
     map_delete(&flows, &reverse);

@@ -385,6 +385,28 @@ def test_connection_through_a_service_survives_the_deletion_of_its_entry_between
     assert client.recv(100) == b"answer"
 
 
+def test_connection_is_not_followed_if_only_one_direction_passes_a_gateway_container(lab):
+    gateway, server = inside(lab.containers[3]), lab.containers[1]
+    settings = (
+        "ip_forward=1",
+        *(f"conf.{name}.{key}=0" for name in ("all", "eth0") for key in ("send_redirects", "rp_filter")),
+    )
+    run(*gateway, "sysctl", "-qw", *(f"net.ipv4.{setting}" for setting in settings))
+    lab.sockets.callback(run, *gateway, "sysctl", "-qw", "net.ipv4.ip_forward=0")
+    route = "ip", "-n", lab.containers[2], "route"
+    run(*route, "add", address_of(1), "via", address_of(3))
+    lab.sockets.callback(run, *route, "del", address_of(1))
+    listener, client = lab.open_socket(server, TCP), lab.open_socket(lab.containers[2], TCP)
+    listener.bind((address_of(1), 0))
+    listener.listen()
+    client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("2i", 1, 0))
+    client.connect(listener.getsockname())
+    accepted = lab.sockets.enter_context(listener.accept()[0])
+    for _ in range(2 * MIN_BURST):
+        exchange(client, accepted)
+    assert not lab.nodes[1].connections.list_keys()
+
+
 def test_checkpoints_reach_no_rule_and_no_container(lab):
     client, server = connect(lab)
     lab.nodes[1].set_rules("chain late { type filter hook prerouting priority -150; tcp window 65535 counter; }")
