@@ -93,4 +93,5 @@ class FilterWatch:
     def has_changed(self, ifindexes: Set[int]) -> bool:
         """Return whether those of these interfaces may have changed since the last call. Does not block."""
         changes = list(self._session.read_notifications())
-        return any(event.kind == NLMSG_OVERRUN or events.parse_ifindex(event) in ifindexes for event in changes)
+        watched = {*ifindexes, events.SHARED_BLOCK}
+        return any(event.kind == NLMSG_OVERRUN or events.parse_ifindex(event) in watched for event in changes)

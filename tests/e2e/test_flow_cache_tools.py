@@ -218,9 +218,10 @@ def test_interface_that_works_on_each_packet_gets_all_of_them(mesh: Mesh, device
     mesh.await_cached(flow)
 
 
-def test_filter_of_a_transmit_device_sees_every_packet(mesh: Mesh) -> None:
+@pytest.mark.parametrize("place", ["dev vethwe-w0 egress prio 9", "dev weave ingress prio 9"])
+def test_filter_of_a_transmit_device_or_the_bridge_sees_every_packet(mesh: Mesh, place: str) -> None:
     flow, *_ = open_cached_flow(mesh, 2)
-    place = "dev vethwe-w0 egress prio 9"
+    mesh.execute(1, "sh", "-c", f"tc qdisc add dev {place.split()[1]} clsact || true")
     mesh.execute(1, *f"tc filter add {place} protocol all u32 match u32 0 0xffffffff at 12".split())
     try:
         wait_until("the cache stands back", lambda: "tc filter u32" in mesh.report(1)["Suspended"], TIMEOUT_S)

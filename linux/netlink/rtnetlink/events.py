@@ -10,6 +10,8 @@ from linux.netlink.rtnetlink.link import IFF_UP, IFINFOMSG, IFLA_IFNAME, IFLA_MT
 from linux.netlink.session import Notification, Session
 
 RTNLGRP_LINK, RTNLGRP_NEIGH, RTNLGRP_TC, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR = 1, 3, 4, 5, 9
+# The index in a notification about a filter of a shared block, which can belong to any interface.
+SHARED_BLOCK = -1
 # The groups for the routes and policy routing rules of both families.
 ROUTE_GROUPS = (7, 8, 11, 19)
 RTM_DELQDISC, RTM_DELTFILTER = 37, 45

@@ -190,7 +190,7 @@ class FlowCache(Component):
         observers = self._observers
         if observers.captured:
             return f"a program captures the packets of {observers.captured}"
-        if self._programs and (obstacles := self._programs.tunnel_obstacles):
+        if self._programs and (obstacles := self._programs.shared_obstacles):
             return min(obstacles.values())
         if self._mode == "on":
             return ""

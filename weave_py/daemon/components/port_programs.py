@@ -10,14 +10,11 @@ from fastdp.offload_filters import detach_offload
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from linux.netlink.rtnetlink.events import RTNLGRP_TC, parse_ifindex, watch_interfaces
-from linux.netlink.traffic_control import EGRESS, TrafficControl
+from linux.netlink.rtnetlink.events import RTNLGRP_TC, SHARED_BLOCK, parse_ifindex, watch_interfaces
+from linux.netlink.traffic_control import TrafficControl
 from weave_py.host.bridge import bypass
-from weave_py.host.bridge.cached_ports import find_obstacle, find_transmit_setting, leads_to_container
+from weave_py.host.bridge.cached_ports import find_obstacle, find_shared_setting, leads_to_container
 from weave_py.host.bridge.tap import TAP_NAME
-from weave_py.host.bridge.tunnels import is_tunnel
-
-_SHARED_BLOCK = 0xFFFFFFFF
 
 
 class PortPrograms:
@@ -31,8 +28,8 @@ class PortPrograms:
         self._index: int | None = None
         # By index, the name of each container's port and why it keeps the full path. Replaced, since others read it.
         self.ports: dict[int, tuple[str, str]] = {}
-        # By index, the VXLAN devices that must see every packet, and why.
-        self.tunnel_obstacles: dict[int, str] = {}
+        # By index, the bridge and the VXLAN devices if they must see every packet, and why.
+        self.shared_obstacles: dict[int, str] = {}
         # By index, why the kernel refused the programs.
         self.failures: dict[int, str] = {}
 
@@ -54,18 +51,18 @@ class PortPrograms:
         with Rtnetlink() as host, TrafficControl() as filters:
             bridge = host.get_link(self._bridge)
             master = -1 if bridge is None else bridge.index
-            if review or master != previous or any(event.kind == NLMSG_OVERRUN for event in events):
-                stale = dict.fromkeys((*self.ports, *self.tunnel_obstacles))
+            is_vague = any(event.kind == NLMSG_OVERRUN or parse_ifindex(event) == SHARED_BLOCK for event in events)
+            if review or master != previous or is_vague:
+                stale = dict.fromkeys((*self.ports, *self.shared_obstacles))
                 stale |= {link.index: link for link in host.list_links()}
             else:
-                # The filters of a shared block have no interface index.
-                indices = {parse_ifindex(event) for event in events} - {0, _SHARED_BLOCK}
+                indices = {parse_ifindex(event) for event in events} - {0}
                 # One attempt at a time, since each may run the verifier.
                 indices.update(list(self.failures)[:1])
                 stale = {index: host.get_link_by_index(index) for index in indices}
             ports, qdiscs = dict(self.ports), filters.list_qdiscs()
             self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
-            self._examine_tunnels(filters, stale, master, qdiscs)
+            self._examine_shared(filters, stale, master, qdiscs)
             for index, link in stale.items():
                 if link is not None and leads_to_container(link, master):
                     obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()))
@@ -77,22 +74,14 @@ class PortPrograms:
                 self._attach_sinks(master)
         self.ports, self._index = ports, master
 
-    def _examine_tunnels(
+    def _examine_shared(
         self, filters: TrafficControl, stale: Mapping[int, Link | None], bridge: int, qdiscs: Mapping[int, Set[str]]
     ) -> None:
-        obstacles = {index: reason for index, reason in self.tunnel_obstacles.items() if index not in stale}
+        obstacles = {index: reason for index, reason in self.shared_obstacles.items() if index not in stale}
         for index, link in stale.items():
-            if link is None or not is_tunnel(link, bridge):
-                continue
-            # The device on the bridge has our own filters.
-            foreign = () if link.master == bridge else filters.list_filters(index, EGRESS)
-            settings = (
-                find_transmit_setting(link, qdiscs.get(index, set())),
-                *(f"the tc filter {entry.name or entry.kind}" for entry in foreign),
-            )
-            if setting := next(filter(None, settings), ""):
+            if link and (setting := find_shared_setting(filters, link, bridge, qdiscs.get(index, set()))):
                 obstacles[index] = f"{link.name} has {setting}"
-        self.tunnel_obstacles = obstacles
+        self.shared_obstacles = obstacles
 
     def _update_port(self, port: Link, obstacle: str) -> str:
         """Attach or detach the programs. Return why the port keeps the full path, or ""."""

@@ -20,6 +20,7 @@ from linux.netlink.traffic_control import EGRESS, INGRESS, TrafficControl
 from linux.nft.wire import NftError
 from weave_py.host import conntrack_rules
 from weave_py.host.bridge import bypass
+from weave_py.host.bridge.tunnels import is_tunnel
 from weave_py.host.containers.multicast_filter import is_port_filter
 
 # The root qdisc of a veth, the same while it is down, and the qdisc of our filters.
@@ -40,6 +41,21 @@ def find_transmit_setting(link: Link, qdiscs: Set[str]) -> str:
         if not has_checksum_offload(link.name):
             return "no checksum offload"
     return ""
+
+
+def find_shared_setting(filters: TrafficControl, link: Link, bridge: int, qdiscs: Set[str]) -> str:
+    """Return what the bridge or one of its VXLAN devices does to the packets of all ports, or "". Raises OSError."""
+    if link.index == bridge:
+        # A mirror on a promiscuous bridge gets all of its frames.
+        foreign = [entry for entry in filters.list_filters(bridge, INGRESS) if entry.name != FILTER_NAME]
+    elif not is_tunnel(link, bridge):
+        return ""
+    elif setting := find_transmit_setting(link, qdiscs):
+        return setting
+    else:
+        # The device on the bridge has filters of our own.
+        foreign = [] if link.master == bridge else list(filters.list_filters(link.index, EGRESS))
+    return f"the tc filter {foreign[0].name or foreign[0].kind}" if foreign else ""
 
 
 def find_obstacle(host: Rtnetlink, filters: TrafficControl, port: Link, qdiscs: Set[str]) -> str:

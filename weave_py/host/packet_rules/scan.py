@@ -158,7 +158,7 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
         for chain in session.dump(readback.GETCHAIN, family, b"", "the chains"):
             table = decode_string(chain[1])
             # A chain of the type nat sees only the first packet of a flow.
-            if 4 in chain and decode_string(chain.get(7, b"")) != "nat" and table not in OWN_TABLES:
+            if 4 in chain and decode_string(chain.get(7, b"")) != "nat" and not _is_own_table(family, table):
                 policy = Verdict.ACCEPT if decode_be(chain.get(5)) else Verdict.DROP
                 hook = parse_attributes(chain[4])
                 entries[family, table][decode_be(hook[1])][decode_string(chain[3])] = policy
@@ -170,6 +170,10 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
     for (family, table), hooks in entries.items():
         read_chain = cache(_NftTable(session, family, table).read_chain)
         yield _Table(family, hooks, read_chain, early[family, table], stateless[family, table])
+
+
+def _is_own_table(family: int, name: str) -> bool:
+    return name in OWN_TABLES if family == Family.INET else (family, name) == (_BRIDGE, "weave_npc")
 
 
 def _read_priority(hook: Attributes) -> int:

@@ -333,6 +333,8 @@ def test_own_tables_are_those_that_the_product_creates_on_a_host(host: str) -> N
     for table in (*OWN_TABLES, "weave_custom"):
         load(host, f"table inet {table} {{ chain c {{ type filter hook forward priority 0; {LIMIT}; }}; }}")
     assert scan(host)["tcp"].judging == {"the rule with handle 2 in chain inet weave_custom c (limit)"}
+    load(host, f"table ip weave {{ chain c {{ type filter hook forward priority 0; {LIMIT}; }}; }}")
+    assert "the rule with handle 2 in chain ip weave c (limit)" in scan(host)["tcp"].judging
 
 
 @pytest.mark.parametrize("text", ['a\n-P\n-A "b', "it's \\", "\udcff\x1b", "--comment", "!"], ids=ascii)
