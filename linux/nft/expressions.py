@@ -222,11 +222,11 @@ def mac_source(mac: bytes) -> Expression:
     return _load_payload(_LINK_HEADER, *_MAC_SOURCE) + _compare_register(mac)
 
 
-def to_bridge_group() -> Expression:
-    """Packets in a frame to one of the addresses that IEEE 802.1D reserves, 01:80:c2:00:00:00 to 0f."""
+def to_macs(prefix: str, mask: str) -> Expression:
+    """Packets in an Ethernet frame whose destination has these bits under a mask. Both are hexadecimal."""
     is_ethernet = _load_meta(_META_IIFTYPE) + _compare_register(_ARPHRD_ETHER)
-    reserved = _mask_register(bytes.fromhex("fffffffffff0")) + _compare_register(bytes.fromhex("0180c2000000"))
-    return is_ethernet + _load_payload(_LINK_HEADER, 0, 6) + reserved
+    has_bits = _mask_register(bytes.fromhex(mask)) + _compare_register(bytes.fromhex(prefix))
+    return is_ethernet + _load_payload(_LINK_HEADER, 0, 6) + has_bits
 
 
 def ethertype(number: int) -> Expression:
@@ -266,6 +266,11 @@ def has_ipv4_options() -> Expression:
 def from_this_host(*, negate: bool = False) -> Expression:
     """Packets whose source is an address of this host."""
     return _load_address_type(_FIB_OF_SOURCE) + _compare_register(_pack_native(_LOCAL_ADDRESS), negate)
+
+
+def to_this_host() -> Expression:
+    """Packets whose destination is an address of this host."""
+    return _load_address_type(_FIB_OF_DESTINATION) + _compare_register(_pack_native(_LOCAL_ADDRESS))
 
 
 def no_route() -> Expression:

@@ -69,6 +69,8 @@ _MULTICAST_RANGES = {4: "224.0.0.0/4", 6: "ff00::/8"}
 _LOOPBACK = "127.0.0.1"
 _DNS_PORT = 53
 _ICMP_REDIRECT = 5
+# MAC addresses and masks: those that IEEE 802.1D reserves, and all group addresses.
+_BRIDGE_GROUPS, _GROUPS = ("0180c2000000", "fffffffffff0"), ("010000000000", "010000000000")
 _UNEXPOSED = "{} is not exposed"
 
 
@@ -140,7 +142,7 @@ class FirewallPlan(NamedTuple):
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
     return {
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
-        PREROUTING: tuple(_build_notrack(plan, nf.in_interface(plan.bridge, negate=True))),
+        PREROUTING: (*_build_notrack(plan, nf.in_interface(plan.bridge, negate=True)), *_refuse_flooded_unicast(plan)),
         OUTPUT: tuple(_build_output(plan)),
         FROM_SOCKETS: tuple(_filter_sockets(plan)),
         FROM_CLUSTERS: tuple(_filter_clusters(plan)),
@@ -168,6 +170,14 @@ def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator
     if plan.vxlan_port is not None and plan.tracking:
         vxlan = nf.destination_port(nf.TransportProtocol.UDP, plan.vxlan_port)
         yield PlannedRule(f"untracked VXLAN, port {plan.vxlan_port}", (vxlan, between_hosts, nf.notrack()))
+
+
+def _refuse_flooded_unicast(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """The host's copy of a frame to a group confirms its conntrack entry, even if a policy drops all other copies."""
+    if plan.expect_npc:
+        flooded = (nf.to_macs(*_GROUPS), nf.in_interface(plan.bridge))
+        yield PlannedRule("unicast in a flood", (*flooded, nf.to_other_host(), nf.drop()))
+        yield PlannedRule("unicast to this host in a flood", (*flooded, nf.to_this_host(), nf.drop()))
 
 
 def _build_output(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -273,7 +283,7 @@ def _filter_bridges(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.mesh_port is not None:
         # A bridge leaves such a frame to its port, where no rule that names the bridge sees it. No IP packet needs one.
-        yield PlannedRule("past the bridge", (nf.to_bridge_group(), nf.drop()))
+        yield PlannedRule("past the bridge", (nf.to_macs(*_BRIDGE_GROUPS), nf.drop()))
     yield from _match_mesh_ports(plan)
     if plan.control_port is not None:
         control_port = (
