@@ -32,6 +32,8 @@ class AdmittedPod:
     uid: str
     addresses: dict[str, tuple[bytes, ...]] = field(default_factory=dict)
     is_bound: bool = False
+    # What its status has shown of an earlier sandbox. Other nodes may see that for longer than this one does.
+    outdated: tuple[bytes, ...] = ()
 
     def all_addresses(self) -> tuple[bytes, ...]:
         return tuple(address for addresses in self.addresses.values() for address in addresses)
@@ -101,13 +103,17 @@ class AdmittedPods:
         for admitted in list(self._pods):
             pod = model.find_pod(admitted.key, admitted.uid)
             # One record without addresses is enough to override a pod's status.
+            # Without its namespace, no selector of a cluster policy would match the pod.
+            if pod is not None and pod.namespace not in model.namespaces:
+                pod = None
             if pod is not None and pod.runs_on(node) and (admitted.addresses or pod.key not in owners):
                 if not (admitted.is_bound and admitted.uid == pod.uid):
                     admitted.uid, admitted.is_bound, self.changed = pod.uid, True, True
                 earlier = owners[pod.key].addresses if pod.key in owners else ()
                 addresses = earlier + admitted.all_addresses()
-                outdated = () if set(pod.addresses).issubset(addresses) else pod.addresses
-                owners[pod.key] = PodAddresses(pod.uid, addresses, outdated)
+                if not set(pod.addresses).issubset(addresses):
+                    admitted.outdated = pod.addresses
+                owners[pod.key] = PodAddresses(pod.uid, addresses, admitted.outdated)
             elif not admitted.addresses:
                 self._pods.remove(admitted)
                 self.changed = True

@@ -199,6 +199,8 @@ class Controller:
         await self._all_listed.wait()
         if self.model.find_pod(key, uid) is None and self._fetch and (document := await self._fetch(namespace, name)):
             POD.apply(self.model, document)
+        while self.model.find_pod(key, uid) is not None and namespace not in self.model.namespaces:
+            await asyncio.sleep(TIMING.batch_window)
         self._schedule_commit()
         if (pod := self.model.find_pod(key, uid)) is None:
             return False

@@ -24,6 +24,7 @@ KEY = ("shop", "a")
 
 def admit_pod(uid: str = "a") -> tuple[Model, AdmittedPods]:
     model, admitted = Model(), AdmittedPods(None)
+    model.set_namespace("shop", {})
     apply_object(model, "Pod", a_pod("a", ""))
     admitted.add_interface(KEY, uid, "c1/eth0", [ADDRESS])
     admitted.apply_to(model, "n1")
@@ -64,6 +65,7 @@ def test_namesake_starts_beside_the_orphaned_sandbox() -> None:
 
 def test_pod_that_started_unknown_is_not_closed_and_gets_its_rules_later() -> None:
     model, admitted = Model(), AdmittedPods(None)
+    model.set_namespace("shop", {})
     admitted.add_interface(KEY, "a", "c1/eth0", [ADDRESS])
     admitted.apply_to(model, "n1")
     assert not model.orphaned
@@ -84,6 +86,7 @@ def test_missed_del_shows_in_a_missing_port_or_in_the_next_owner() -> None:
 
 def test_pod_of_weave_net_is_adopted_by_the_name_of_its_port() -> None:
     model, admitted = Model(), AdmittedPods(None)
+    model.set_namespace("shop", {})
     apply_object(model, "Pod", a_pod("a"))
     ports = {"vethweplfffffff": Port(b"", ""), "c2/eth0": Port(OTHER, ""), "vethwepl0123456": Port(b"", "shop/a")}
     admitted.reconcile_ports(ports, set(), model.pods.values())

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -70,6 +71,7 @@ async def test_crashed_commit_ends_the_controller_although_its_caller_was_cancel
     running = await start(controller)
     for kind in KINDS:
         controller.mark_listed(kind)
+    controller.model.set_namespace("shop", {})
     assert await controller.commit()
     admitting = asyncio.create_task(controller.admit("shop", "db", "1", [ADDRESS]))
     await asyncio.sleep(0)
@@ -77,6 +79,18 @@ async def test_crashed_commit_ends_the_controller_although_its_caller_was_cancel
     with pytest.raises(ExceptionGroup) as raised:
         await asyncio.wait_for(running, 60)
     assert [str(error) for error in raised.value.exceptions] == ["injected fault"]
+
+
+async def test_pod_does_not_start_before_its_namespace_is_known(table: MemoryTable) -> None:
+    controller = make_controller(table)
+    for kind in KINDS:
+        controller.mark_listed(kind)
+    controller.commit = AsyncMock(return_value=True)
+    admitting = asyncio.create_task(controller.admit("shop", "db", "1", [ADDRESS]))
+    await asyncio.wait([admitting], timeout=0.3)
+    assert not admitting.done()
+    controller.model.set_namespace("shop", {})
+    assert await asyncio.wait_for(admitting, 60)
 
 
 async def test_release_before_the_policies_are_listed_leaves_the_previous_table_in_force(table: MemoryTable) -> None:

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import signal
+import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 
 from lab.net import run
-from lab.router import wait_until
+from lab.router import socket_in, wait_until
 from linux.netns import run_in_namespace
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.namespaces import namespace as network_namespace
@@ -22,6 +23,7 @@ from tests.weave_py.kube.api_server import ApiServer, serving
 from tests.weave_py.kube.resources import CLUSTER_POLICIES
 from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, ingress, namespace
 from tests.weave_py.npc.daemons import Daemon
+from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 from tests.weave_py.npc.site import Probe, Site
 from weave_py.doctor.policy import find_unenforced_policy
 
@@ -294,3 +296,25 @@ def test_sandbox_whose_add_was_missed_is_adopted_although_an_earlier_one_is_reco
     records.write_bytes(before)
     place.daemons[1].start()
     assert place.probe(second, near.addresses, False)
+
+
+@pytest.mark.slow
+def test_pod_is_closed_while_its_namespace_is_unknown(place: Place) -> None:
+    near, running = place.start_pod("town/near", 1), place.start_pod("yard/running", 1)
+    assert place.probe(running, near.addresses, True)
+    place.server.objects.remove("namespaces", "yard")
+    place.await_result(running, near, False)
+
+
+@pytest.mark.slow
+def test_denied_packet_in_a_flood_leaves_no_conntrack_entry(place: Place) -> None:
+    put_policy(place, egress("Deny", EVERYWHERE), subject="yard")
+    near, denied = place.start_pod("town/near", 1), place.start_pod("yard/denied", 1)
+    place.await_result(denied, near, False)
+    with socket_in(denied.netns, socket.SOCK_RAW, socket.AF_PACKET) as sock:
+        sock.bind(("eth0", 0))
+        for destination in (near.addresses[0], place.list_bridge_addresses(1)[0]):
+            sock.send(b"\xff" * 6 + get_mac(denied.netns) + make_datagram(denied.addresses[0], destination, b"x"))
+    assert place.probe(denied, near.addresses, False)
+    entries = run("ip", "netns", "exec", place.site.hosts["n1"], "cat", "/proc/net/nf_conntrack")
+    assert f"dport={PORT} " not in entries

@@ -328,8 +328,11 @@ class Model:
     def _is_unpublished(self, pod: Pod) -> bool:
         if pod.node not in self.nodes or not pod.runs_on(pod.node):
             return False
-        entry = self._find_entry(pod)
-        return pod.node not in self._published or (entry is not None and not entry.accounts_for(pod.addresses))
+        if pod.node not in self._published:
+            return True
+        if (entry := self._find_entry(pod)) is None:
+            return any(map(self.in_pod_networks, pod.addresses))
+        return not entry.accounts_for(pod.addresses)
 
     def is_contested(self, address: bytes) -> bool:
         """Whether several pods claim an address."""
