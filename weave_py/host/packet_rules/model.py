@@ -24,14 +24,16 @@ _SAMPLERS = ("limit", "hashlimit")
 
 
 class Traffic(NamedTuple):
-    """A kind of cached packets. `port` is the destination's, and `interface` the one in and out; None is any."""
+    """A kind of cached packets. `port` is the destination's. None is any value; a missing interface is "" and 0."""
 
     version: int
     protocol: int | None = None
     state: int | None = None
     port: int | None = None
-    interface: str | None = None
-    interface_index: int | None = None
+    input: str | None = None
+    input_index: int | None = None
+    output: str | None = None
+    output_index: int | None = None
 
 
 # Returns whether traffic matches, or None if some of its flows may.

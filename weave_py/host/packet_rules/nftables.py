@@ -16,7 +16,7 @@ from weave_py.host.packet_rules.model import Rule, Traffic, Verdict
 # What a register holds: a key of `_ENCODERS`, or "" for anything else.
 _FLAGS = "flags"
 _META_FIELDS = {
-    1: "ethertype", 4: "interface_index", 5: "interface_index", 6: "interface", 7: "interface", 15: "version",
+    1: "ethertype", 4: "input_index", 5: "output_index", 6: "input", 7: "output", 15: "version",
     16: "protocol",
 }  # fmt: skip
 _PER_PACKET_META = {0: "length", 20: "cpu", 24: "random"}
@@ -34,11 +34,11 @@ _ETHERNET_HEADER, _PORTS = 14, 4
 _ENCODERS: dict[str, Callable[..., bytes]] = {
     "ethertype": {4: b"\x08\x00", 6: b"\x86\xdd"}.__getitem__,
     "version": {4: b"\x02", 6: b"\x0a"}.__getitem__,
-    "interface_index": lambda index: index.to_bytes(4, sys.byteorder),
+    **dict.fromkeys(("input_index", "output_index"), lambda index: index.to_bytes(4, sys.byteorder)),
     "protocol": lambda number: bytes((number,)),
     "state": lambda state: state.to_bytes(4, sys.byteorder),
     "port": lambda port: port.to_bytes(2, "big"),
-    "interface": lambda name: name.encode().ljust(16, b"\0"),
+    **dict.fromkeys(("input", "output"), lambda name: name.encode().ljust(16, b"\0")),
     _FLAGS: lambda flags: bytes((flags,)),
 }
 _COMPARISONS = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge)

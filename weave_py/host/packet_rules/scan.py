@@ -102,9 +102,9 @@ def _examine_states(
 
 def _list_diverting_rules(table: _Table, bridge: str, bridge_index: int | None) -> Iterator[str]:
     at_port = table.family in (_NETDEV, _BRIDGE)
-    interface = (None, None) if at_port else (bridge, bridge_index)
+    interfaces = () if at_port else _name_interfaces(bridge, bridge_index, Hook.PREROUTING)
     for version in _VERSIONS.get(table.family, (4, 6)):
-        traffic = Traffic(version, socket.IPPROTO_TCP, None, None, *interface)
+        traffic = Traffic(version, socket.IPPROTO_TCP, None, None, *interfaces)
         yield from find_diverting_rules(table.early, table.read_chain, traffic, at_port=at_port)
 
 
@@ -141,13 +141,20 @@ def _list_traffic(
     at_device = family == _NETDEV or (family, hook) == (Family.INET, _INET_INGRESS)
     at_ip_hook = not at_device and family != _BRIDGE
     if at_device or (hook in _BRIDGED_HOOKS and (cached.is_filtered or not at_ip_hook)):
-        interface, index = (cached.bridge, bridge_index) if at_ip_hook else (None, None)
+        interfaces = _name_interfaces(cached.bridge, bridge_index, hook) if at_ip_hook else ()
         for version, (protocol, state) in product(_VERSIONS.get(family, (4, 6)), _FLOW_KINDS):
-            yield Traffic(version, protocol, state, None, interface, index), (_PROTOCOLS[protocol],)
+            yield Traffic(version, protocol, state, None, *interfaces), (_PROTOCOLS[protocol],)
     # VXLAN in eBPF serves IPv4 only. No VXLAN packet answers another, so each is new unless our rules untrack it.
     if family != Family.IP6 and (at_device or (at_ip_hook and hook in _HOST_HOOKS)):
         for port, state in product(cached.vxlan_ports, (NEW, UNTRACKED)):
             yield Traffic(4, socket.IPPROTO_UDP, state, port), _PROTOCOLS.values()
+
+
+def _name_interfaces(bridge: str, index: int | None, hook: int) -> tuple[str, int | None, str, int | None]:
+    """Return the names and indexes of the input and output interfaces that a bridged packet has at an IP hook."""
+    before = ("", 0) if hook == Hook.POSTROUTING else (bridge, index)
+    after = ("", 0) if hook == Hook.PREROUTING else (bridge, index)
+    return *before, *after
 
 
 def _list_nft_tables(session: NftSession) -> Iterator[_Table]:

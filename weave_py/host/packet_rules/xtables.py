@@ -19,8 +19,8 @@ _FLOW_MATCHES = frozenset((
 ))  # fmt: skip
 # These do, but leave nothing for other rules. Any other match may, as `recent` does.
 _PER_PACKET_TESTS = frozenset((
-    "bpf", "connbytes", "dscp", "ecn", "hashlimit", "hl", "length", "limit", "quota", "statistic", "string", "tos",
-    "ttl", "u32",
+    "bpf", "connbytes", "dscp", "ecn", "hashlimit", "hl", "length", "limit", "nfacct", "quota", "statistic",
+    "string", "tos", "ttl", "u32",
 ))  # fmt: skip
 # A set can hold MAC addresses and ports, but sets of IP addresses are too common to count.
 _LINK_MATCHES = frozenset(("mac", "physdev", "pkttype"))
@@ -63,9 +63,9 @@ def add_target(rule: Rule, name: str) -> None:
 
 
 def _add_match(rule: Rule, name: str) -> None:
-    if name == "nfacct":
-        rule.counts = True
-    elif name not in _FLOW_MATCHES and name != "comment":
+    # With a quota on its object, nfacct also matches only some packets.
+    rule.counts |= name == "nfacct"
+    if name not in _FLOW_MATCHES and name != "comment":
         rule.per_packet = rule.per_packet or name
         rule.remembers |= name not in _PER_PACKET_TESTS
     rule.remembers |= name == "connlabel"
@@ -179,7 +179,7 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             rule.require("protocol", lambda protocol: (protocol == number) != inverted)
         case "-i" | "-o", [pattern]:
             is_named = partial(_is_named, pattern)
-            rule.require("interface", lambda name: is_named(name) != inverted)
+            rule.require("input" if option == "-i" else "output", lambda name: is_named(name) != inverted)
         case "--ctstate" | "--state", [names] if "NAT" not in names:
             _require_states(rule, sum(_STATES.get(name, 0) for name in names.split(",")), inverted)
         case "--dport" | "--dports", [ports] if ports.replace(",", "").replace(":", "").isdecimal():

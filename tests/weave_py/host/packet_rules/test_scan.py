@@ -15,6 +15,8 @@ from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, needs, restor
 from tests.weave_py.host.packet_rules import rulesets
 from weave_py.host import conntrack_rules
 from weave_py.host.firewall import rules
+from weave_py.host.packet_rules import xtables
+from weave_py.host.packet_rules.model import Traffic, examine_chains
 from weave_py.host.packet_rules.scan import OWN_TABLES, CachedTraffic, find_packet_rules, read_revision
 from weave_py.programs.kube.gateway import rules as gateway_rules
 
@@ -241,6 +243,19 @@ def test_state_protects_no_packet_from_a_rule_before_conntrack(host: str, priori
     body = "ct state established,new,untracked accept; meta length 678 drop"
     load(host, f"table inet t {{ chain c {{ type filter hook prerouting priority {priority}; {body}; }}; }}")
     assert summarize(host) == expected
+
+
+@pytest.mark.parametrize(("match", "expected"), [("iifname", BOTH), ("oifname", NOTHING)])
+def test_bridged_packet_has_no_input_interface_in_postrouting(host: str, match: str, expected: str) -> None:
+    load_chain(host, "inet", "postrouting", f"{match} weave accept; udp dport 6784 accept; meta length 678 drop")
+    assert summarize(host) == expected
+
+
+@pytest.mark.parametrize(("target", "judges"), [("-j DROP", True), ("", False)])
+def test_nfacct_may_have_a_quota(target: str, judges: bool) -> None:
+    policies, chains = xtables.parse_table(f"-P FORWARD ACCEPT\n-A FORWARD -m nfacct --nfacct-name q {target}\n", "")
+    findings = examine_chains(policies, chains.__getitem__, Traffic(4))
+    assert (bool(findings.judging), bool(findings.counting)) == (judges, not judges)
 
 
 def test_rule_that_only_untracked_vxlan_reaches_is_found(host: str) -> None:
