@@ -237,7 +237,9 @@ def test_doctor_names_the_nodes_that_publish_no_addresses(place: Place) -> None:
     def list_findings() -> list[str]:
         return [finding.what for finding in find_unenforced_policy(None, place.daemons[1].socket)]
 
-    place.start_pod("town/new", 2)
+    for node in (1, 2):
+        box = place.start_pod(f"town/new{node}", node)
+        place.put_pod(f"town/new{node}", node, podIPs=[{"ip": address} for address in box.addresses])
     place.server.objects.put("nodes", {"metadata": {"name": "n3"}})
     place.put_pod("town/old", 3)
     wait_until("n3 is named", lambda: any("addresses on n3 are not" in what for what in list_findings()), TIMEOUT_S)

@@ -331,7 +331,8 @@ class Model:
         if pod.node not in self._published:
             return True
         if (entry := self._find_entry(pod)) is None:
-            return any(map(self.in_pod_networks, pod.addresses))
+            # This node's own entries are not in the model.
+            return pod.key not in self._admitted and any(map(self.in_pod_networks, pod.addresses))
         return not entry.accounts_for(pod.addresses)
 
     def is_contested(self, address: bytes) -> bool:
