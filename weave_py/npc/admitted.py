@@ -102,10 +102,10 @@ class AdmittedPods:
         orphaned: set[bytes] = set()
         for admitted in list(self._pods):
             pod = model.find_pod(admitted.key, admitted.uid)
-            # One record without addresses is enough to override a pod's status.
             # Without its namespace, no selector of a cluster policy would match the pod.
             if pod is not None and pod.namespace not in model.namespaces:
                 pod = None
+            # One record without addresses is enough to override a pod's status.
             if pod is not None and pod.runs_on(node) and (admitted.addresses or pod.key not in owners):
                 if not (admitted.is_bound and admitted.uid == pod.uid):
                     admitted.uid, admitted.is_bound, self.changed = pod.uid, True, True
