@@ -83,18 +83,26 @@ def ensure_bridge(name: str, mac: str, mtu: int) -> None:
             link = host.get_link(name)
         if link is None:
             raise HostError(f"bridge {name} was removed meanwhile")
-        # The address is set even if it is correct, because it would otherwise change with the ports.
-        host.set_mac(link.index, mac)
+        # Setting the address flushes the host's neighbour entries, which interrupts traffic through Services.
+        if link.mac != mac or _may_follow_ports(host, link):
+            host.set_mac(link.index, mac)
         host.disable_stp_and_snooping(link.index)
         _pin_mtu(host, link, mtu)
         tune_neighbours(name)
         host.set_up(link.index)
 
 
+def _may_follow_ports(host: Rtnetlink, bridge: Link) -> bool:
+    """Return whether a bridge's MAC address may never have been set. It is then that of a port, if there is one."""
+    macs = {link.mac for link in host.list_links() if link.master == bridge.index}
+    return not macs or bridge.mac in macs
+
+
 def _pin_mtu(host: Rtnetlink, link: Link, mtu: int) -> None:
     """Set the MTU with an actual change, because only then does the kernel stop deriving it from the ports."""
     if link.mtu == mtu:
-        host.set_mtu(link.index, mtu - 1)
+        # Not less: below 1280 bytes, the bridge would lose its IPv6 addresses.
+        host.set_mtu(link.index, mtu + 1)
     host.set_mtu(link.index, mtu)
 
 

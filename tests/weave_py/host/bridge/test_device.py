@@ -106,6 +106,26 @@ def test_a_port_with_a_small_mtu_does_not_shrink_the_bridge(mtu: int) -> None:
         assert links(host)["weave"]["mtu"] == mtu
 
 
+def test_restart_keeps_the_neighbours_and_ipv6_addresses_of_the_bridge() -> None:
+    with namespace() as host:
+        within(host, lambda: ensure_bridge("weave", MAC, 1280))
+        run("ip", "-n", host, "link", "add", "port", "master", "weave", "type", "veth", "peer", "name", "other")
+        run("ip", "-n", host, "address", "add", "fd00::1/64", "dev", "weave", "nodad")
+        run("ip", "-n", host, "neigh", "add", "10.32.0.2", "lladdr", "02:00:00:00:00:02", "dev", "weave")
+        within(host, lambda: ensure_bridge("weave", MAC, 1280))
+        assert "10.32.0.2" in run("ip", "-n", host, "neigh", "show", "dev", "weave")
+        assert "fd00::1" in run("ip", "-n", host, "address", "show", "dev", "weave")
+
+
+def test_mac_address_that_the_bridge_has_from_a_port_is_pinned() -> None:
+    with namespace() as host:
+        run("ip", "-n", host, "link", "add", "weave", "type", "bridge")
+        run("ip", "-n", host, "link", "add", "port", "address", MAC, "master", "weave", "type", "veth")
+        within(host, lambda: ensure_bridge("weave", MAC, 1400))
+        run("ip", "-n", host, "link", "add", "lower", "address", "02:00:00:00:00:01", "master", "weave", "type", "veth")
+        assert links(host)["weave"]["address"] == MAC
+
+
 def test_weave_net_capture_pair_is_deleted() -> None:
     with namespace() as host:
         run("ip", "-n", host, "link", "add", "weave", "mtu", "65535", "type", "bridge")
