@@ -333,11 +333,10 @@ def test_w17_router_without_leases_rejoins_another_ring() -> None:
         for number in (1, 2):
             testbed.start(number, [], "--ipalloc-init", f"seed=a::{number}")
             testbed.routers[number].await_ring()
-        two = testbed.routers[2]
-        held = two.allocate("c")
-        one = testbed.routers[1]
+        one, two = testbed.routers[1], testbed.routers[2]
         wait_until("names are served", lambda: bool(_names_address(one) and _names_address(two)), 30)
         assert _names_address(one) == _names_address(two)
+        held = two.allocate("c")
         with pytest.raises(LabError, match=f"in use: {held.partition('/')[0]} \\(c\\)"):
             two.weave("rejoin")
         two.request("DELETE", "/ip/c")
