@@ -169,10 +169,14 @@ class Round:
                     time.sleep(max(0, stream_time - time.monotonic()))
             self._observe_bursts()
             for flow, outcome in self._outcomes.items():
-                outcome.exempt += (*self._exempt_rules(flow), *self._exempt_strays(flow))
+                outcome.exempt += tuple(self._exempt_rules(flow))
             # A TCP connection that has begun on the full path may stay there.
             self._prove_cache(flow for flow in self._flows if not (flow.scenario.tcp or self._outcomes[flow].cached))
             self._run_phase("steps", self._take_steps)
+            # A router may have changed the sysctl since its doctor was asked, because of a new rule.
+            self._doctors.clear()
+            for flow, outcome in self._outcomes.items():
+                outcome.exempt += tuple(self._exempt_strays(flow))
         for flow, outcome in self._outcomes.items():
             outcome.problems += [site.failure for site in self._list_sites(flow) if site.failure]
         return list(self._outcomes.values())
@@ -396,16 +400,18 @@ class Round:
     def _exempt_strays(self, flow: Flow) -> Iterator[str]:
         """Yield the subjects from a FIN or RST outside the window on, if `tcp_be_liberal` lets conntrack believe it.
 
-        The cache drops such segments, so this applies only to a connection that it does not carry.
+        The cache drops such segments, so this applies only to a connection that it does not carry, and only on a host
+        whose doctor names the setting.
         """
         is_carried = self._outcomes[flow].cached and not any(site.forbids_cache(flow) for site in self._sites)
         steps = (step for step in flow.scenario.steps if step.action is not Action.REUSE)
         later = list(itertools.dropwhile(lambda step: step.action not in (Action.FIN, Action.RESET_OUTSIDE), steps))
         if not later or is_carried or self._testbed.variant.flow_cache != "on":
             return
-        if all(self._is_named_by_doctor(host, "tcp_be_liberal") for host in {1, flow.server.host}):
-            for step in later:
-                yield from (f"{step}: conntrack", f"{step}, ")
+        for host in {1, flow.server.host}:
+            if self._is_named_by_doctor(host, "tcp_be_liberal"):
+                for step in later:
+                    yield from (f"{step}: conntrack of host {host}", f"{step}, ")
 
     # --- the steps ---
 
