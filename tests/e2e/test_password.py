@@ -3,15 +3,18 @@
 import json
 import os
 import signal
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
-from lab.net import LabError
+from lab.net import LabError, inside, run
 from lab.router import RANGE, peer_name, wait_until
 from lab.traffic import ping, run_echo_session, send_tcp_stream
 from tests.clusters import Cluster, cluster, mesh_links
+from tests.kube_nodes import kubernetes
 from tests.rings import await_one_ring
 
 
@@ -146,3 +149,19 @@ def test_optional_password_is_rotated_through_a_relay_but_not_sent_to_a_peer_wit
         assert answer["Given"] == [peer_name(2), peer_name(3)]
         assert [row["Name"] for row in answer["Lacking"]] == [peer_name(4)]
         assert testbed.routers[3].weave("password", "show") == testbed.routers[1].weave("password", "show")
+
+
+def test_commands_in_a_pod_use_the_unix_socket_in_spite_of_a_tcp_address(tmp_path: Path) -> None:
+    with cluster(ipam=RANGE) as testbed, kubernetes(testbed, tmp_path) as kube:
+        path = str(tmp_path / "s")
+        kube.add(1)
+        router = kube.start(1, WEAVE_SOCKET=path, WEAVE_PASSWORD="first")
+
+        def run_password(*arguments: str) -> str:
+            variables = ("WEAVE_HTTP_ADDR=127.0.0.1:6784", f"WEAVE_SOCKET={path}")
+            command = (sys.executable, "-m", "weave_py.cli", "password", *arguments)
+            return run(*inside(router.host.namespace, "env", *variables, *command))
+
+        assert router.request("POST", "/password/finish").status == 403
+        assert "Accepted passwords: 2." in run_password("rotate")
+        assert "Accepted passwords: 1." in run_password("finish")

@@ -46,9 +46,24 @@ def find_api_address() -> str:
     return os.environ.get("WEAVE_HTTP_ADDR") or _find_local_socket() or DEFAULT_ADDRESS
 
 
-def _find_local_socket() -> str:
+def find_password_address() -> str:
+    """Like `find_api_address`, but prefer the same router's unix socket: in a pod, TCP cannot change a password."""
+    address = find_api_address()
+    local = "" if address.startswith("/") else _find_local_socket(os.environ.get("WEAVE_SOCKET", ""))
+    if not local:
+        return address
+    # The address may lead to another router, through a port forward.
+    names = {call_router("GET", build_path("report", format="{{.Router.Name}}"), address=at) for at in (address, local)}
+    return local if len(names) == 1 else address
+
+
+def _get_run_directory() -> str:
+    return os.environ.get("WEAVE_RUN_DIR", "/run/weave")
+
+
+def _find_local_socket(path: str = "") -> str:
     """The unix socket of the router in this network namespace, or "". It is preferred because it identifies root."""
-    path = os.path.join(os.environ.get("WEAVE_RUN_DIR", "/run/weave"), "weaver.sock")
+    path = path or os.path.join(_get_run_directory(), "weaver.sock")
     try:
         with socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(TIMING.probe_timeout)
@@ -82,21 +97,37 @@ def _open_connection(address: str, timeout: float | None) -> socket.socket:
     return socket.create_connection((name, int(port)), timeout)  # type: ignore[arg-type]
 
 
-def _check_listener(connection: socket.socket) -> None:
-    """Raise CliError if another user has accepted the connection. Anybody can listen while the router is stopped."""
+def _check_listener(connection: socket.socket, address: str) -> None:
+    """Raise CliError if another local user has accepted the connection. Anybody can listen while the router is stopped.
+
+    The owner of the router's directory is its user, if that is not root.
+    """
+    uid = _find_listener_uid(connection)
+    directory = _get_run_directory()
+    if uid not in (0, os.geteuid(), os.stat(directory).st_uid if os.path.isdir(directory) else 0):
+        owner = "an unknown user" if uid is None else f"user {uid}"
+        raise CliError(
+            f"{owner} listens at {address}, so nothing was sent: "
+            "if that is the router, set WEAVE_RUN_DIR to a directory of that user"
+        )
+
+
+def _find_listener_uid(connection: socket.socket) -> int | None:
+    """The user at the other end, or None if it is unknown. Another host, which the caller has named, counts as root."""
     import time
 
-    from linux.netlink.sock_diag import find_tcp_peer_uid
+    from linux.netlink.sock_diag import find_tcp_peer_uid, get_unix_peer_uid
+    from weave_py.http.request_policy import identify_remote_source
 
+    if connection.family == socket.AF_UNIX:
+        return get_unix_peer_uid(connection)
+    host = connection.getpeername()[0]
+    if host != connection.getsockname()[0] and identify_remote_source(host) is not None:
+        return 0
     deadline = time.monotonic() + TIMING.request_timeout
     while (uid := find_tcp_peer_uid(connection)) is None and time.monotonic() < deadline:
         time.sleep(0.02)
-    if uid not in (0, os.geteuid()):
-        owner = "an unknown user" if uid is None else f"user {uid}"
-        raise CliError(
-            f"{owner} listens at {DEFAULT_ADDRESS}, so the password was not sent: "
-            "if that is the router, set WEAVE_HTTP_ADDR to its unix socket or to localhost:6784"
-        )
+    return uid
 
 
 def call_router(
@@ -107,9 +138,11 @@ def call_router(
     accept: str = "*/*",
     timeout: float | None = TIMING.request_timeout,
     address: str = "",
+    checks_listener: bool = False,
 ) -> str:
     """Send a request to the router and return the body. `timeout` is in seconds; None waits without limit.
 
+    A password is always sent with `checks_listener`, which refuses a listener of another local user.
     Raises CliError with the router's error text, NotServedError, or NoRouterError.
     """
     address = address or find_api_address()
@@ -123,8 +156,8 @@ def call_router(
     response = ResponseParser()
     try:
         with _open_connection(address, timeout) as connection:
-            if address == DEFAULT_ADDRESS and any(name == "password" for name, _ in form):
-                _check_listener(connection)
+            if checks_listener or any(name == "password" for name, _ in form):
+                _check_listener(connection, address)
             connection.sendall(encode_request(method, path, headers, body))
             while not response.complete:
                 response.feed(connection.recv(1 << 16))

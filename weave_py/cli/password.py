@@ -5,7 +5,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-from weave_py.cli.client import CliError, SynopsisError, build_path, call_router
+from weave_py.cli.client import CliError, SynopsisError, build_path, call_router, find_password_address
 from weave_py.config.passwords import PasswordError, read_password_file
 from weave_py.store.passwords import read_newest_password
 
@@ -22,14 +22,18 @@ def run_subcommand(
         case ["rotate"]:
             response = _rotate_password(file, finish)
         case ["give", *peers] if peers:
-            response = call_router("POST", "/password/give", [("peer", name) for name in _resolve_lacking_peers(peers)])
+            response = _post_change("/password/give", [("peer", name) for name in _resolve_lacking_peers(peers)])
         case ["finish"]:
-            response = call_router("POST", "/password/finish", [("force", "true")] if force else [])
+            response = _post_change("/password/finish", [("force", "true")] if force else [])
         case _:
             raise SynopsisError(f"invalid subcommand or arguments: {' '.join(operands)}")
     status = _parse_status(response)
     print(response if as_json else _format_status(status))
     return 1 if status["Lacking"] or status["Away"] or status["Unfinished"] else 0
+
+
+def _post_change(path: str, form: Sequence[tuple[str, str]] = ()) -> str:
+    return call_router("POST", path, form, address=find_password_address(), checks_listener=True)
 
 
 def _parse_status(response: str) -> dict[str, Any]:
@@ -45,12 +49,13 @@ def _rotate_password(path: str, finish: bool) -> str:
         except PasswordError as error:
             raise CliError(str(error)) from error
         form = [("password", password.decode("utf-8", "surrogateescape"))]
-    response = call_router("POST", "/password", form)
-    return call_router("POST", "/password/finish") if finish and json.loads(response)["CanFinish"] else response
+    response = _post_change("/password", form)
+    return _post_change("/password/finish") if finish and json.loads(response)["CanFinish"] else response
 
 
 def _show_password() -> int:
-    path = call_router("GET", build_path("report", format="{{.State.Path}}"))
+    # The listener chooses the file, and so the password that the caller gives to other routers.
+    path = call_router("GET", build_path("report", format="{{.State.Path}}"), checks_listener=True)
     try:
         password = read_newest_password(path)
     except PasswordError as error:

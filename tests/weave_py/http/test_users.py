@@ -21,6 +21,7 @@ from linux.netlink import sock_diag as socket_owner
 from tests.weave_py.daemon.api.control import LOG, free_port, raw
 from tests.weave_py.http.site import Site, list_statuses, wait_for
 from weave_py.cli import client as cli
+from weave_py.cli.password import run_subcommand
 from weave_py.daemon.api import password, server
 from weave_py.http.clients import CpuAccount, MeteredCoroutine
 from weave_py.http.messages import ClientClass, ClientSource, Request, Response, Routes
@@ -124,7 +125,10 @@ async def test_in_a_cluster_only_the_unix_socket_changes_the_password(path: str,
 
 
 @pytest.mark.parametrize("user", [NOBODY, 0])
-def test_cli_sends_a_password_only_to_a_listener_of_root(user: int, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("host", "subcommand"), [("127.0.0.1", "rotate"), ("localhost", "rotate"), ("", "show")])
+def test_password_commands_talk_only_to_a_listener_of_root(
+    user: int, host: str, subcommand: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Any
+) -> None:
     def read_request() -> bytes:
         # Only this thread's file system user changes.
         ctypes.CDLL(None).setfsuid(user)
@@ -137,10 +141,19 @@ def test_cli_sends_a_password_only_to_a_listener_of_root(user: int, monkeypatch:
     ports = queue.Queue()
     with ThreadPoolExecutor(1) as thread:
         request = thread.submit(read_request)
-        monkeypatch.setattr(cli, "DEFAULT_ADDRESS", address := f"127.0.0.1:{ports.get(timeout=60)}")
+        monkeypatch.setenv("WEAVE_HTTP_ADDR", f"{host}:{ports.get(timeout=60)}")
+        monkeypatch.setenv("WEAVE_RUN_DIR", str(tmp_path))
         with pytest.raises(cli.CliError, match=f"user {NOBODY} listens" if user else "does not answer"):
-            cli.call_router("POST", "/password", [("password", "secret")], address=address)
-        assert (b"secret" in request.result()) == (user == 0)
+            run_subcommand(subcommand)
+        assert bool(request.result()) == (user == 0)
+
+
+@pytest.mark.parametrize(("name", "expected"), [("ours", "/run/s"), ("another", "localhost:7000")])
+def test_password_commands_keep_the_address_of_another_router(name, expected, monkeypatch) -> None:
+    monkeypatch.setenv("WEAVE_HTTP_ADDR", "localhost:7000")
+    monkeypatch.setattr(cli, "_find_local_socket", lambda path: "/run/s")
+    monkeypatch.setattr(cli, "call_router", lambda *request, address: "ours" if address == "/run/s" else name)
+    assert cli.find_password_address() == expected
 
 
 async def test_users_do_not_restart_the_query_for_passwords(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -139,7 +139,9 @@ def create_server(routes: Routes, policy: RequestPolicy[HttpConnection], log: lo
             if not request.client.source.is_root:
                 _check_user(route, policy)
             elif route.root_only and policy.distrusts_uid and request.client.source.origin is ClientClass.ROOT:
-                text = "a pod with hostNetwork can have uid 0 too: use the router's unix socket, as 'weave' does"
+                text = (
+                    "a pod with hostNetwork can have uid 0 too: use the router's unix socket, as 'weave password' does"
+                )
                 raise HttpError(403, text, "not-root")
             connection.endless = route.endless
             return await route.handler(request)
