@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.weave_py.programs.kube import test_cluster_commands
+from weave_py.kube.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
 
 PLUGIN = Path(__file__).parents[1] / "deploy/kubectl-weave"
 # The pods are sorted by age. Only n1 and n2 have a running router, and n2 is in an update that overlaps.
@@ -276,6 +277,7 @@ def test_uninstall_names_nodes_that_are_not_clean_and_deletes_only_with_force(pl
     assert [call for call in plugin.calls if call[0] == "delete"] == []
     assert plugin.run("uninstall", "--yes", "--force")[0] == 1
     assert plugin.calls[-1][:3] == ["delete", "--namespace=kube-system", "daemonset/weave-net"]
+    assert ["annotate", "nodes", "--all", f"{BRIDGE_ADDRESSES}-", f"{POD_ADDRESSES}-"] in plugin.calls
     for kind in ("validatingadmissionpolicies.x", "validatingadmissionpolicybindings.x"):
         assert ["delete", kind, "--selector=name=weave-net", "--ignore-not-found"] in plugin.calls
 

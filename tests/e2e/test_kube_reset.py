@@ -15,6 +15,7 @@ from tests.clusters import cluster
 from tests.kube_nodes import PORT, Kube, kubernetes, node
 from weave_py.cni.directories import find_cni_directories
 from weave_py.cni.install import install_all
+from weave_py.kube.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
 
 
 def describe_node(namespace: str, root: Path) -> list[str]:
@@ -70,8 +71,12 @@ def test_reset_refuses_while_weave_runs_and_then_restores_the_node(tmp_path: Pat
             assert result.stderr.startswith("weave still runs on this node, so nothing was removed"), result.stderr
         assert {"weave", str(root / "usr/lib/cni/weave-net")} <= set(describe_node(namespace, root))
 
+        document = kube.api.objects.get("nodes", node(1))
+        annotations = {BRIDGE_ADDRESSES: "10.32.0.1", POD_ADDRESSES: "{}", "example.org/other": "stays"}
+        kube.api.objects.put("nodes", {**document, "metadata": {**document["metadata"], "annotations": annotations}})
         first, second = reset_node(kube, root), reset_node(kube, root)
         assert (first.returncode, second.returncode) == (0, 0), first.stderr + second.stderr
         assert "removed" not in second.stderr
         assert describe_node(namespace, root) == before
         assert kube.condition(1) == ""
+        assert kube.api.objects.get("nodes", node(1))["metadata"]["annotations"] == {"example.org/other": "stays"}

@@ -24,8 +24,10 @@ find /etc/cni /opt/cni /var/lib/weave /run/weave /var/lib/cni/results/weave*
 
 
 def describe_node(cluster: Cluster, node: Node) -> set[str]:
-    conditions = cluster.get_object("node", node.name)["status"]["conditions"]
-    return {*node.run("sh", "-c", DESCRIBE_NODE, check=False).splitlines(), *(entry["type"] for entry in conditions)}
+    document = cluster.get_object("node", node.name)
+    conditions = (entry["type"] for entry in document["status"]["conditions"])
+    annotations = (name for name in document["metadata"].get("annotations", {}) if "weave" in name)
+    return {*node.run("sh", "-c", DESCRIBE_NODE, check=False).splitlines(), *conditions, *annotations}
 
 
 def assert_bundle_is_complete_and_has_no_password(cluster: Cluster, path: Path) -> None:

@@ -23,6 +23,7 @@ Document = dict[str, Any]
 # The server of the table, a pod that its policy lets in, and one that it does not.
 SERVER, ALLOWED_CLIENT, DENIED_CLIENT = "10.32.1.3", "10.32.1.1", "10.32.3.1"
 _START = 30.0
+_AS_IN_THE_POD = ("setpriv", "--bounding-set", "-net_raw")
 
 
 class Daemon:
@@ -42,7 +43,7 @@ class Daemon:
 
     def start(self, *, wait: bool = True) -> "Daemon":
         with self._log.open("ab") as log:
-            command = ["ip", "netns", "exec", self._host, sys.executable, *self.program, *self._flags]
+            command = ["ip", "netns", "exec", self._host, *_AS_IN_THE_POD, sys.executable, *self.program, *self._flags]
             self._process = subprocess.Popen(command, stdout=log, stderr=log)
         if wait:
             self.await_ready()

@@ -1,6 +1,6 @@
 """`weave-kube reset`: removes everything that the DaemonSet left on a node. It runs in a privileged pod.
 
-The CNI configuration goes first, so that the runtime stops calling the plugin, and the Node's condition last, since
+The CNI configuration goes first, so that the runtime stops calling the plugin, and the Node object last, since
 only that needs the API server. Each step can be repeated. Kernel modules stay, and so do all sysctls but those of the
 flow cache: others may rely on them.
 """
@@ -28,7 +28,7 @@ from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
 from weave_py.host.reset import reset_host
 from weave_py.kube.client import KubeClient
 from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
-from weave_py.kube.resource import NODES
+from weave_py.kube.resource import BRIDGE_ADDRESSES, NODES, POD_ADDRESSES
 from weave_py.log import configure_logging
 from weave_py.programs.kube.environment import KubeEnvironment, parse_environment
 from weave_py.programs.kube.init import plugin_directory
@@ -55,7 +55,7 @@ def run_reset(arguments: Sequence[str]) -> int:
         raise HostError(str(error)) from error
     except OSError as error:
         raise HostError(f"unable to remove {error.filename}: {error.strerror}; mount it writable") from error
-    asyncio.run(run_with_retries(partial(remove_condition, node=environment.node, log=log), log))
+    asyncio.run(run_with_retries(partial(clean_node_object, node=environment.node, log=log), log))
     log.info("The node %s is clean", environment.node)
     return 0
 
@@ -121,8 +121,8 @@ def _is_listening(path: Path) -> bool:
         return client.connect_ex(str(path)) in (0, errno.EAGAIN)
 
 
-async def remove_condition(client: KubeClient, node: str, log: logging.Logger) -> None:
-    """Remove the Node's condition NetworkUnavailable, unless another network set it. Raises KubeError, HostError."""
+async def clean_node_object(client: KubeClient, node: str, log: logging.Logger) -> None:
+    """Remove our annotations, and NetworkUnavailable unless another network set it. Raises KubeError, HostError."""
     document = await find_object(client, NODES, node)
     if document is None:
         raise HostError(f"the cluster has no node {node!r}, so its condition stays: set HOSTNAME from spec.nodeName")
@@ -133,3 +133,7 @@ async def remove_condition(client: KubeClient, node: str, log: logging.Logger) -
         }
         await client.patch(NODES, node, patch, subresource="status")
         log.info("removed the condition %s", NETWORK_UNAVAILABLE)
+    annotations = document["metadata"].get("annotations") or {}
+    if ours := [name for name in (BRIDGE_ADDRESSES, POD_ADDRESSES) if name in annotations]:
+        await client.patch(NODES, node, {"metadata": {"annotations": dict.fromkeys(ours)}}, subresource="status")
+        log.info("removed the annotations %s", ", ".join(ours))

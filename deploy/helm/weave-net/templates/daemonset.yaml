@@ -195,7 +195,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              add: [NET_ADMIN, NET_RAW]
+              add: [NET_ADMIN]
           volumeMounts:
             - {name: npc-state, mountPath: /var/lib/weave/npc}
             - {name: weave-run, mountPath: /run/weave}
