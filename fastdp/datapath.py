@@ -183,6 +183,12 @@ class EbpfDataPath(VxlanDataPath):
         self.tx_devices.close()
         self.kernel.close()
 
+    def list_hosts(self) -> list[str]:
+        return list(map(format_host, self.table.list_admitted()))
+
+    def list_ports(self) -> list[int]:
+        return self.kernel.ports
+
     # --- calls from forwarders ---
 
     def short_id(self, name: PeerName) -> int | None:

@@ -10,7 +10,7 @@ import errno
 import logging
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 from fastdp import udp
 from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
@@ -33,6 +33,8 @@ from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic
 HEALTH_FEATURE = "FastdpHealth"
 # The feature of a peer with per-peer VXLAN: from a neighbour it accepts only frames that the neighbour captured for it.
 PER_PEER_FEATURE = "FastdpDirect"
+# The feature with a router's own VXLAN port, to which it sends on the connections that it has accepted.
+PORT_FEATURE = "FastdpPort"
 # The most frames to read in one turn of the event loop, and the buffer for one of them.
 BATCH_FRAMES, MAX_FRAME_BYTES = 64, 65536 + 64
 
@@ -59,7 +61,7 @@ class VxlanDataPath(ABC):
         return [(link.reason, link.direct, link.direct_reason) for link in self._links.values()]
 
     def features(self) -> Mapping[str, str]:
-        return {HEALTH_FEATURE: "1", UDP_FEATURE: "1"}
+        return {HEALTH_FEATURE: "1", UDP_FEATURE: "1", PORT_FEATURE: str(self._mesh_port + 1)}
 
     def links(self) -> Sequence["FastForwarder"]:
         return list(self._links.values())
@@ -67,6 +69,14 @@ class VxlanDataPath(ABC):
     def choose_port(self, params: ConnectionParams) -> int:
         """Return the UDP port of a connection: one above the mesh port of the end that accepted it."""
         return (params.remote_address[1] if params.outbound else self._mesh_port) + 1
+
+    @abstractmethod
+    def list_hosts(self) -> Collection[str]:
+        """Return the addresses that the kernel exchanges VXLAN with, also without a connection."""
+
+    @abstractmethod
+    def list_ports(self) -> Collection[int]:
+        """Return the UDP ports at which the kernel accepts VXLAN."""
 
     @abstractmethod
     def short_id(self, name: PeerName) -> int | None:

@@ -158,6 +158,12 @@ class PerPeerDataPath(VxlanDataPath):
         except (OSError, ValueError) as error:
             raise OverlayError(str(error)) from error
 
+    def list_hosts(self) -> set[str]:
+        return {device.ends.remote for device in self._devices.values()}
+
+    def list_ports(self) -> set[int]:
+        return {self._mesh_port + 1, *(device.ends.port for device in self._devices.values())}
+
     def report(self) -> Mapping[str, object]:
         ports = sorted({device.ends.port for device in self._devices.values()})
         return {"Fastdp": describe_path(self, "a device per peer", self._problem, ports, self._adopted)}

@@ -170,6 +170,9 @@ class KernelTable:
         """Return whether the kernel exchanges packets with a host."""
         return address in self._link_counts
 
+    def list_admitted(self) -> list[bytes]:
+        return list(self._link_counts)
+
     def _hold_source(self, address: bytes) -> None:
         self._held_until[address] = self._clock() + TIMING.grace
         self._later(TIMING.grace + 0.01, self._expire_sources)

@@ -105,6 +105,8 @@ class Router:
         self.termination_count = 0
         # Called with the peer and the reason when an established link ends.
         self.on_link_ended: Callable[[PeerName, Exception], None] = lambda name, error: None
+        # Called before a peer can accept unencrypted frames from our address, and again when any peer is admitted.
+        self.on_peer_may_accept: Callable[[Connection], None] = lambda connection: None
         self._topology_gossip = TopologyGossip(self, context)
         self.connection_maker = ConnectionMaker(self, dial, context)
         self.nat = NatTraversal(self, entropy, context)
@@ -262,6 +264,10 @@ class Router:
     def _accepts_unencrypted(self) -> bool:
         return self.config.password_optional or NO_PASSWORD in self.passwords
 
+    def allows_cleartext(self, connection: Connection) -> bool:
+        """Whether a handshake with this address may lead to unencrypted frames."""
+        return not self.passwords or self._accepts_unencrypted() or self.config.trusts(connection.remote[0])
+
     def on_addresses_changed(self, lost: set[str]) -> None:
         """Close the connections from addresses that this host has lost, and redial their peers."""
         for connection in list(self.all_connections()):
@@ -283,6 +289,10 @@ class Router:
         return self._handshakes.create(remote[0], attempt, passwords, features, replaced, optional=optional)
 
     # --- calls from connections (ConnectionOwner) ---
+
+    def on_header_received(self, connection: Connection) -> None:
+        if self.allows_cleartext(connection):
+            self.on_peer_may_accept(connection)
 
     def on_handshake_complete(self, connection: Connection) -> None:
         """Admit the peer to the mesh, or raise the reason for refusing it."""
@@ -311,6 +321,7 @@ class Router:
         try:
             connection.log(f"connection ready; using protocol version {connection.version}")
             admission.prepare_overlay(connection, self.overlay, _OverlayEvents(self, connection), self.config)
+            self.on_peer_may_accept(connection)
             self._check_room(connection, restarted=restarted)
         except MeshError:
             self.topology.release(name)

@@ -287,6 +287,7 @@ class SleeveForwarder:
     def set_remote(self, remote: Address) -> None:
         self.channel.set_remote(remote)
         self.foreign_before_move = self.counts.get("foreign-address", 0)
+        self._path.on_address_learned(self.peer)
         self._path.on_link_moved(self.peer, remote)
 
     def on_established(self) -> None:
@@ -411,6 +412,7 @@ class SleeveDataPath:
         # Increases whenever `attrs` or `reason` of a link changes.
         self.revision = 0
         self.on_link_moved: Callable[[PeerName, Address], None] = lambda peer, address: None
+        self.on_address_learned: Callable[[PeerName], None] = lambda peer: None
         self._round_timer: asyncio.TimerHandle | None = None
 
     def attach(self, sink: FrameSink) -> None:

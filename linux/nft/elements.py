@@ -138,12 +138,12 @@ def chunk_elements(elements: Iterable[bytes]) -> Iterator[Sequence[bytes]]:
         yield chunk
 
 
-def encode_comment(kind: int, comment: str, tag: int = _COMMENT) -> bytes:
-    """Encode a comment as nft's user data, truncated to the length that nft permits."""
+def encode_comment(kind: int, comment: str, tag: int = _COMMENT, others: bytes = b"") -> bytes:
+    """Encode a comment as nft's user data, truncated to the length that nft permits, after any `others` entries."""
     if not comment:
-        return b""
+        return attribute(kind, others) if others else b""
     encoded_text = comment.encode()[:_MAX_COMMENT_BYTES].decode(errors="ignore").encode() + b"\0"
-    return attribute(kind, bytes((tag, len(encoded_text))) + encoded_text)
+    return attribute(kind, others + bytes((tag, len(encoded_text))) + encoded_text)
 
 
 def _encode_part(key: Key, value: str) -> bytes:

@@ -169,6 +169,11 @@ def out_interface_prefix(prefix: str) -> Expression:
     return _load_meta(_META_OIFNAME) + _compare_register(prefix.encode())
 
 
+def out_interface_in(name: str) -> Expression:
+    """Packets that leave by an interface whose name is in the table's set `name`."""
+    return _load_meta(_META_OIFNAME) + _match_set(name, negate=False)
+
+
 def has_socket() -> Expression:
     """Packets that a process of this namespace has sent. A tunnel's packet keeps the socket of the inner one."""
     return _load_meta(_META_SKUID) + _compare_register(_pack_native(_NO_UID), negate=True)
@@ -268,9 +273,9 @@ def from_this_host(*, negate: bool = False) -> Expression:
     return _load_address_type(_FIB_OF_SOURCE) + _compare_register(_pack_native(_LOCAL_ADDRESS), negate)
 
 
-def to_this_host() -> Expression:
+def to_this_host(*, negate: bool = False) -> Expression:
     """Packets whose destination is an address of this host."""
-    return _load_address_type(_FIB_OF_DESTINATION) + _compare_register(_pack_native(_LOCAL_ADDRESS))
+    return _load_address_type(_FIB_OF_DESTINATION) + _compare_register(_pack_native(_LOCAL_ADDRESS), negate)
 
 
 def no_route() -> Expression:
@@ -348,9 +353,9 @@ def tcp_flags(flags: TcpFlag, mask: TcpFlag, *, negate: bool = False) -> Express
     return word + _compare_register(bytes((0, flags, 0, 0)), negate) + protocol(TransportProtocol.TCP)
 
 
-def port(number: int) -> Expression:
+def port(number: int, *, negate: bool = False) -> Expression:
     """Packets to this port. The rule must already have matched a protocol with ports."""
-    return _load_payload(_TRANSPORT_HEADER, 2, 2) + _compare_register(number.to_bytes(2, "big"))
+    return _load_payload(_TRANSPORT_HEADER, 2, 2) + _compare_register(number.to_bytes(2, "big"), negate)
 
 
 def port_range(first: int, last: int) -> Expression:

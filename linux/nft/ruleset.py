@@ -10,6 +10,7 @@ ends with an exception. Source: linux/netfilter/nf_tables.h.
 """
 
 import itertools
+import sys
 from collections.abc import Iterable, Sequence
 from enum import Enum, IntEnum
 
@@ -45,6 +46,8 @@ SET_DYNAMIC = 0x20
 _GARBAGE_COLLECTION_MS = 10_000
 _VERDICT_TYPE = 0xFFFFFF00
 _SET_COMMENT = 7
+# User data of a set, without which nft lists the names of interfaces as empty.
+_KEYS_IN_HOST_ORDER = bytes((0, 4)) + (1).to_bytes(4, sys.byteorder)
 
 
 class Family(IntEnum):
@@ -224,7 +227,8 @@ class Transaction:
             body += nested(9, nested(2, *(nested(1, be32(1, size)) for size in get_part_sizes(key))))
         if timeout:
             body += be64(11, round(1000 * timeout))
-        body += limits + be32(10, set_id) + encode_comment(13, comment, _SET_COMMENT)
+        byte_order = _KEYS_IN_HOST_ORDER if key is Key.INTERFACE else b""
+        body += limits + be32(10, set_id) + encode_comment(13, comment, _SET_COMMENT, byte_order)
         self._add_message(NEWSET, NLM_F_CREATE, body, self._describe_object("set", name))
         return set_id
 

@@ -64,6 +64,9 @@ class ConnectionState(Enum):
 class ConnectionOwner(Protocol):
     """The connection's calls to the router."""
 
+    def on_header_received(self, connection: "Connection") -> None:
+        """The other end speaks our protocol. Nothing but our own header has been sent yet."""
+
     def on_handshake_complete(self, connection: "Connection") -> None:
         """The peer is identified and authenticated. Raises MeshError to refuse it."""
 
@@ -318,9 +321,14 @@ class Connection:
         handshake = self._handshake
         assert handshake is not None
         header_seen = handshake.header_received
-        self._write_bytes(handshake.receive(data, self._scheduler.now()))
-        if handshake.header_received and not header_seen:
-            self._arm_timeout(self._timing.handshake_timeout, self.on_timeout)
+        try:
+            output = handshake.receive(data, self._scheduler.now())
+        finally:
+            # After an error, closing the connection still sends the pending bytes.
+            if handshake.header_received and not header_seen:
+                self._owner.on_header_received(self)
+                self._arm_timeout(self._timing.handshake_timeout, self.on_timeout)
+        self._write_bytes(output)
         self._arm_dialer_wait(handshake)
         result = handshake.result
         if result is None:

@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import select
 import socket
 import struct
@@ -11,7 +12,7 @@ from dataclasses import dataclass
 import pytest
 
 from fastdp.codec import encode_packet
-from fastdp.ipsec import find_esp_problem
+from fastdp.ipsec import WEAVE_NET_MARK, find_esp_problem
 from lab.net import inside, run
 from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping, send_tcp_stream
@@ -22,14 +23,25 @@ from tests.namespaces import namespace, within
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 
 NO_ESP = find_esp_problem()
+REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 PAYLOAD = b"of a local user" * 4
 FRAME = b"\xff" * 6 + bytes.fromhex("02aabbccddee") + b"\x88\xb5" + PAYLOAD
-VXLAN_PORT, NOBODY = 6784, 65534
+MESH_PORT, VXLAN_PORT, NOBODY = 6783, 6784, 65534
 SERVICE = ("198.51.100.1", 80)
 # Emulated machines are slow.
 TIMEOUT_S = 120.0
 _ETH_P_ALL, _UDP_SEGMENT = 3, 103
 _NEEDS_ESP = pytest.mark.skipif(bool(NO_ESP), reason=f"no ESP: {NO_ESP}")
+
+
+def is_refused(host: str, address: str, port: int) -> bool:
+    """Whether the host's rules drop an ordinary socket's datagram."""
+    with socket_in(host, socket.SOCK_DGRAM) as sock:
+        try:
+            sock.sendto(PAYLOAD, (address, port))
+        except PermissionError:
+            return True
+    return False
 
 
 @dataclass(frozen=True)
@@ -112,6 +124,49 @@ def test_datagram_of_another_process_is_dropped(mesh: Mesh, uid: int, to_service
         assert not mesh.delivers(lambda: sock.sendto(mesh.packet, SERVICE if to_service else (mesh.peer, VXLAN_PORT)))
 
 
+@pytest.mark.parametrize("mark", [WEAVE_NET_MARK[0], ROUTER_PRIORITY])
+def test_datagram_with_a_mark_is_dropped(mesh: Mesh, mark: int) -> None:
+    with mesh.open_socket(0) as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, mark)
+        assert not mesh.delivers(lambda: sock.sendto(mesh.packet, (mesh.peer, VXLAN_PORT)))
+
+
+def test_port_of_the_same_number_is_open_at_other_machines(mesh: Mesh) -> None:
+    machine = mesh.testbed.underlay.host(3)
+    with mesh.open_socket() as sender, socket_in(machine.namespace, socket.SOCK_DGRAM) as receiver:
+        receiver.bind(("", VXLAN_PORT))
+
+        def arrives() -> bool:
+            sender.sendto(mesh.packet, (machine.address, VXLAN_PORT))
+            return bool(select.select([receiver], [], [], 0.1)[0])
+
+        wait_until("the datagram arrives", arrives, TIMEOUT_S)
+
+
+def test_peer_refuses_vxlan_at_its_other_addresses(mesh: Mesh) -> None:
+    other = "198.51.100.2"
+    run("ip", "-n", mesh.testbed.underlay.host(2).namespace, "address", "add", other, "dev", "lo")
+    run("ip", "-n", mesh.host, "route", "add", other, "via", mesh.peer)
+    with mesh.open_socket() as sock:
+        assert not mesh.delivers(lambda: sock.sendto(mesh.packet, (other, VXLAN_PORT)))
+
+
+@pytest.mark.parametrize("port", [MESH_PORT, VXLAN_PORT])
+@pytest.mark.parametrize("group", ["255.255.255.255", "224.0.0.1"])
+def test_datagram_to_a_group_of_peers_is_dropped(mesh: Mesh, group: str, port: int) -> None:
+    with mesh.open_socket() as sock:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"eth0")
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        with pytest.raises(PermissionError):
+            sock.sendto(mesh.packet, (group, port))
+
+
+def test_other_socket_cannot_send_from_the_port_of_sleeve(mesh: Mesh) -> None:
+    raw = within(mesh.host, lambda: socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_UDP))
+    with raw, pytest.raises(PermissionError):
+        raw.sendto(struct.pack(">4H", MESH_PORT, MESH_PORT, 8, 0), (mesh.peer, 0))
+
+
 def test_segment_behind_one_that_looks_like_esp_is_dropped(mesh: Mesh) -> None:
     with mesh.open_socket() as sock:
         sock.setsockopt(socket.IPPROTO_UDP, _UDP_SEGMENT, len(mesh.packet))
@@ -176,3 +231,85 @@ def test_sleeve_reaches_a_peer_that_is_forwarded_at_the_number_of_the_vxlan_port
         wait_until("the link uses sleeve", lambda: " sleeve " in router.get("/status/connections"), TIMEOUT_S)
         rules = run(*inside(testbed.underlay.host(1).namespace, "nft", "list chain inet weave from_sockets"))
         assert 'counter packets 0 bytes 0 drop comment "VXLAN of other sockets"' in rules
+
+
+def test_peer_with_another_port_is_guarded_also_while_the_router_is_stopped() -> None:
+    with cluster(fastdp=True) as testbed:
+        one, two = testbed.underlay.host(1), testbed.underlay.host(2)
+        testbed.start(2, [], "--port", "7000")
+        router = testbed.start(1, [f"{two.address}:7000"])
+        wait_until("the link uses fastdp", lambda: " fastdp " in router.get("/status/connections"), TIMEOUT_S)
+        ports = (MESH_PORT, VXLAN_PORT, 7000, 7001)
+        for host, peer in ((one, two), (two, one)):
+            assert [port for port in ports if is_refused(host.namespace, peer.address, port)] == [7001]
+        with socket_in(one.namespace, socket.SOCK_DGRAM) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"vxlan-7001")
+            with pytest.raises(PermissionError):
+                sock.sendto(PAYLOAD, ("192.0.2.1", 9))
+        # Host 2 does not guard the port that host 1 has for its own `--port`, so host 1 refuses it there.
+        assert not is_refused(two.namespace, one.address, VXLAN_PORT)
+        off_link = inside(one.namespace, "nft", "list chain inet weave input")
+        wait_until("it is dropped", lambda: re.search(r"packets [1-9].*off its link", run(*off_link)), TIMEOUT_S)
+
+        container = testbed.container(1)
+        run(*inside(one.namespace, "sysctl", "-qw", "net.ipv4.ip_forward=1"))
+        weave(one, "expose", "10.32.0.254/12")
+        run("ip", "-n", container, "route", "replace", "default", "via", "10.32.0.254")
+        with socket_in(container, socket.SOCK_DGRAM) as sock:
+            for address in (two.address, "10.32.0.254"):
+                before = router.report()["Exposure"]["Drops"]["to-mesh-ports"]
+                wait_until("the host answers", lambda: ping(container, "10.32.0.254"), TIMEOUT_S)
+                sock.sendto(PAYLOAD, (address, 7001))
+                wait_until(
+                    f"the datagram to {address} is dropped",
+                    lambda before=before: router.report()["Exposure"]["Drops"]["to-mesh-ports"] > before,
+                    TIMEOUT_S,
+                )
+        router.stop()
+        assert is_refused(one.namespace, two.address, 7001)
+
+
+def test_fastdp_works_with_a_peer_whose_ports_are_forwarded_from_other_numbers() -> None:
+    with cluster(fastdp=True) as testbed:
+        peer = testbed.underlay.host(2)
+        redirects = (
+            "tcp dport 7000 redirect to :6783; udp dport 7000 redirect to :6783; udp dport 7001 redirect to :6784"
+        )
+        rules = f"table ip nat {{ chain pre {{ type nat hook prerouting priority -100; {redirects}; }}; }}"
+        run(*inside(peer.namespace, "nft", rules))
+        testbed.start(2, [], "--no-discovery")
+        testbed.start(1, [f"{peer.address}:7000"], "--no-discovery")
+        testbed.await_links({1: {2}, 2: {1}})
+        wait_until("the link uses fastdp", lambda: all_fast(testbed), TIMEOUT_S)
+
+
+def test_peer_is_guarded_before_it_has_our_features_and_after_a_flush() -> None:
+    with cluster(fastdp=True) as testbed:
+        host, peer = testbed.underlay.host(1), testbed.underlay.host(2)
+        with socket_in(peer.namespace, socket.SOCK_STREAM) as listener:
+            listener.bind(("", 7000))
+            listener.listen()
+            listener.settimeout(TIMEOUT_S)
+            testbed.start(1, [f"{peer.address}:7000"])
+            with listener.accept()[0] as connection:
+                connection.settimeout(TIMEOUT_S)
+                header = connection.recv(7, socket.MSG_WAITALL)
+                # Whatever else listens at an address that the router dials stays reachable.
+                assert not is_refused(host.namespace, peer.address, 7000)
+                connection.sendall(header)
+                assert connection.recv(1)
+                assert is_refused(host.namespace, peer.address, 7000) and is_refused(host.namespace, peer.address, 7001)
+        run(*inside(host.namespace, "nft", "flush ruleset"))
+        wait_until("the guard is back", lambda: is_refused(host.namespace, peer.address, 7001), TIMEOUT_S)
+
+
+@pytest.mark.skipif(not REAL, reason="no Weave Net 2.8 router: WEAVE_NET_ROUTER=/path/to/weaver")
+@pytest.mark.parametrize("dialler", [1, 2])
+def test_sleeve_port_of_weave_net_is_guarded(dialler: int) -> None:
+    with cluster([2], REAL) as testbed:
+        host, peer = testbed.underlay.host(1), testbed.underlay.host(2)
+        testbed.start(2, [f"{host.address}:{MESH_PORT}"] if dialler == 2 else [], "--port", "7000")
+        router = testbed.start(1, [f"{peer.address}:7000"] if dialler == 1 else [])
+        wait_until("the link is established", lambda: "established" in router.get("/status/connections"), TIMEOUT_S)
+        wait_until("its port is known", lambda: is_refused(host.namespace, peer.address, 7000), TIMEOUT_S)
+        assert not is_refused(host.namespace, peer.address, 7001)

@@ -39,6 +39,7 @@ from weave_py.daemon.components.mesh import MeshComponent, explain_bind_error
 from weave_py.daemon.components.monitor import MonitorComponent
 from weave_py.daemon.components.passwords import Passwords
 from weave_py.daemon.components.route_export import RouteExport, WithoutRouteExport
+from weave_py.daemon.components.tunnel_guard import TunnelGuard
 from weave_py.daemon.components.vacancies import Vacancies
 from weave_py.daemon.daemon import Daemon, merge_reports
 from weave_py.daemon.datapaths.assembly import UdpBindError, build_datapaths
@@ -180,6 +181,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     daemon.add(
         Forwarding(datapaths, settings, prepared.host, log),
         exposure,
+        TunnelGuard(router, datapaths, peers.list_ips, log),
         peers,
         mesh,
         ipam or WithoutIpam(datapaths.drop_peer),

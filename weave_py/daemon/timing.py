@@ -40,6 +40,7 @@ class Timing(NamedTuple):
     bridge_settle: float = 0.3  # other programs often make several changes in a row
     rules_check: float = 10.0
     rules_check_pause: float = 0.5  # rate limit, for programs that add many addresses
+    tunnel_guard_linger: float = 120.0  # a former peer notices within 60 s, and then accepts our frames for 30 s more
 
     # --- containers ---
     container_scan: float = 10.0

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from fastdp.forwarder import VxlanDataPath
 from fastdp.inherited import stop_flooding
 from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import Pacer, until_aligned_tick
@@ -23,6 +24,7 @@ from mesh.overlay.handover import DrainHold
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic
 from mesh.overlay.table import TableChain, TableWriter
 from mesh.tcp import MeshService
+from sleeve.datapath import SleeveDataPath
 from sleeve.path import SleevePort
 from sleeve.select_path import open_packet_path
 from weave_py.config.settings import Settings, SettingsError
@@ -54,6 +56,14 @@ class DataPaths:
         self.restorers = context.restorers
         # Called when a peer has left the topology.
         self.on_peer_gone: Callable[[PeerName], None] = lambda name: None
+        # Called when sleeve has learned a neighbour's address.
+        self.on_sleeve_moved: Callable[[PeerName], None] = lambda name: None
+        self._vxlan = [path for path in paths if isinstance(path, VxlanDataPath)]
+        self.has_fastdp = bool(self._vxlan)
+        self.has_per_peer_devices = context.host.devices is not None
+        self._sleeve = next(path for path in paths if isinstance(path, SleeveDataPath))
+        self._sleeve.on_address_learned = lambda name: self.on_sleeve_moved(name)
+        self.find_sleeve_address = self._sleeve.find_link_address
         self._selection = DataPathSelection(
             paths,
             log=context.log,
@@ -112,6 +122,12 @@ class DataPaths:
     def bridge_shape(self) -> BridgeSpec:
         """The configuration of the bridge that these data paths need."""
         return _describe_bridge(self._context)
+
+    def list_vxlan_hosts(self) -> set[str]:
+        return {host for path in self._vxlan for host in path.list_hosts()}
+
+    def list_vxlan_ports(self) -> set[int]:
+        return {port for path in self._vxlan for port in path.list_ports()}
 
     def set_bindings(self, bindings: BindingTable) -> None:
         """Let the data paths read the mesh's IP-to-MAC bindings."""

@@ -9,7 +9,7 @@ overrule a drop in another table; `weave_py.host.firewall.forward_chain` handles
 The mesh's ports are closed to containers, both on this host and, as their packets leave it, on other hosts. Peers trust
 a frame because of the host that it comes from, and with source NAT a container could spoof its host. The rule matches
 the kind of the input interface, so it covers bridges that do not exist yet; `weave_py.host.firewall.underlay_bridges`
-finds the exceptions. The VXLAN port is also closed to this host's processes, except to the router.
+finds the exceptions. `weave_py.host.firewall.tunnel_guard` closes the peers' ports to this host's processes.
 
 Packets between pods and the aliases of joined clusters keep their addresses, so that policies see the real source.
 """
@@ -28,8 +28,7 @@ from linux.nft.elements import Key, Member, encode_key
 from linux.nft.features import has_input_at_postrouting
 from linux.nft.ruleset import ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
-from mesh.base.config import ROUTER_PRIORITY
-from weave_py.host.firewall import forward_chain
+from weave_py.host.firewall import forward_chain, tunnel_guard
 from weave_py.host.firewall.forward_chain import AcceptRule
 from weave_py.host.firewall.underlay_bridges import Underlay
 
@@ -43,6 +42,8 @@ PREROUTING, OUTPUT, UNROUTABLE = "prerouting", "output", "nowhere"
 # The regular chain for packets from a bridge to the mesh's ports.
 FROM_BRIDGES = "from_bridges"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
+# The regular chain for UDP of other sockets than the router's.
+OTHER_SOCKETS = "other_sockets"
 _RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
 _HOOKS = {
     PREROUTING: (Hook.PREROUTING, _RAW_PRIORITY, ChainType.FILTER),
@@ -60,9 +61,9 @@ _HOOKS = {
 _LOCAL, _LOCAL6 = "local", "local6"
 _MESH_PORTS = "mesh_ports"
 _MESH_PORTS_KEY = (Key.PROTOCOL, Key.PORT)
-# The prefix of a VXLAN device in external mode, and that of the TAP and transmit devices.
-_VXLAN_PREFIX, _DEVICE_PREFIX = "vxlan-", "vethwe-"
-# The tag of a packet to the VXLAN port that belongs to another socket than the router's.
+# The prefix of the TAP and transmit devices.
+_DEVICE_PREFIX = "vethwe-"
+# The tag of a packet to a peer that belongs to another socket than the router's.
 _FOREIGN_PRIORITY = 0x7E200000
 _DROP_COUNTER = "to_mesh_ports"
 _MULTICAST_RANGES = {4: "224.0.0.0/4", 6: "ff00::/8"}
@@ -142,6 +143,7 @@ class FirewallPlan(NamedTuple):
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
     return {
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
+        OTHER_SOCKETS: tuple(_tag_other_sockets(plan)),
         PREROUTING: (*_build_notrack(plan, nf.in_interface(plan.bridge, negate=True)), *_refuse_flooded_unicast(plan)),
         OUTPUT: tuple(_build_output(plan)),
         FROM_SOCKETS: tuple(_filter_sockets(plan)),
@@ -187,13 +189,17 @@ def _build_output(plan: FirewallPlan) -> Iterator[PlannedRule]:
     alone. IPv6 sends no redirect to a global address (RFC 4861, section 8).
     """
     yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
-    if plan.vxlan_port is not None:
-        tag = (_match_other_sockets(plan.bridge, plan.vxlan_port), nf.set_priority(_FOREIGN_PRIORITY))
-        yield PlannedRule(f"tag other sockets, port {plan.vxlan_port}", tag)
     yield from _refuse_container_sources(plan)
     if plan.aliases:
         redirects = (nf.icmp(4, _ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
+    if plan.mesh_port is not None:
+        yield PlannedRule("of other sockets", (tunnel_guard.OF_OTHER_SOCKET, nf.jump(OTHER_SOCKETS)))
+
+
+def _tag_other_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    for packets, match in tunnel_guard.match_tunnel(plan.bridge, plan.mesh_port) if plan.mesh_port is not None else ():
+        yield PlannedRule(packets, (match, nf.set_priority(_FOREIGN_PRIORITY), nf.return_to_caller()))
 
 
 def _refuse_container_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -203,26 +209,20 @@ def _refuse_container_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"sockets with another's address in {net}", (*is_forged, nf.drop()))
 
 
-def _match_other_sockets(bridge: str, port: int) -> nf.Expression:
-    """Datagrams to a host's VXLAN port from other sockets than the router's, or with such a socket's packet inside."""
-    is_foreign = nf.has_socket() + nf.priority(ROUTER_PRIORITY, negate=True)
-    return nf.destination_port(nf.TransportProtocol.UDP, port) + is_foreign + nf.out_interface(bridge, negate=True)
-
-
 def _filter_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """Drop what other processes send to the VXLAN port of any host, or straight into a device of the tunnel.
+    """Drop what other processes send to a peer's port, or straight into a device of the tunnel.
 
     Only this hook can tell their datagrams from a VXLAN device's. The output chain selects them, because an earlier
     release rewrites that chain after a rollback. It leaves this one, and its own sockets lack the router's priority.
     """
-    if plan.vxlan_port is None or not has_input_at_postrouting():
+    if plan.mesh_port is None or not has_input_at_postrouting():
         return
-    device, refuse = f"{_VXLAN_PREFIX}{plan.vxlan_port}", (nf.counter(), nf.drop())
-    yield PlannedRule("VXLAN of other sockets", (nf.priority(_FOREIGN_PRIORITY), nf.has_no_input(), *refuse))
+    refuse = (nf.counter(), nf.drop())
     if plan.tracking:
-        translated = (_match_other_sockets(plan.bridge, plan.vxlan_port), nf.ct_has_dnat(), nf.has_no_input())
-        yield PlannedRule(f"DNAT of other sockets to port {plan.vxlan_port}", (*translated, *refuse))
-    yield PlannedRule(f"into {device}", (nf.out_interface(device), *refuse))
+        translated = (nf.has_no_input(), tunnel_guard.OF_OTHER_SOCKET, nf.ct_has_dnat())
+        yield PlannedRule("DNAT of other sockets", (*translated, nf.jump(OTHER_SOCKETS)))
+    yield PlannedRule("VXLAN of other sockets", (nf.priority(_FOREIGN_PRIORITY), nf.has_no_input(), *refuse))
+    yield PlannedRule("into our VXLAN devices", (tunnel_guard.INTO_VXLAN_DEVICE, *refuse))
     yield PlannedRule(f"into {_DEVICE_PREFIX}*", (nf.out_interface_prefix(_DEVICE_PREFIX), *refuse))
 
 
@@ -284,6 +284,10 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.mesh_port is not None:
         # A bridge leaves such a frame to its port, where no rule that names the bridge sees it. No IP packet needs one.
         yield PlannedRule("past the bridge", (nf.to_macs(*_BRIDGE_GROUPS), nf.drop()))
+        for packets, match in tunnel_guard.match_arrivals_off_link(plan.mesh_port):
+            yield PlannedRule(packets, (match, nf.counter(), nf.drop()))
+        packets, match = tunnel_guard.match_containers_to_other_ports(plan.mesh_port)
+        yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
     yield from _match_mesh_ports(plan)
     if plan.control_port is not None:
         control_port = (
@@ -309,6 +313,8 @@ def _build_input(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     to_bridge, from_bridge = nf.out_interface(plan.bridge), nf.in_interface(plan.bridge)
     yield from _match_mesh_ports(plan)
+    for packets, match in tunnel_guard.match_containers_to_peers(plan.bridge) if plan.mesh_port is not None else ():
+        yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
     if plan.docker is not None and plan.docker.name != plan.bridge:
         from_docker = nf.in_interface(plan.docker.name)
         yield PlannedRule(f"Docker's {plan.docker.name!a} to the overlay", (from_docker, to_bridge, nf.drop()))
@@ -379,6 +385,7 @@ def _write_table(plan: FirewallPlan) -> None:
             change.flush_set(_LOCAL6)
             change.add_elements(_LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
         if plan.mesh_port is not None:
+            tunnel_guard.add_sets(change)
             change.add_counter(_DROP_COUNTER)
             change.add_set(_MESH_PORTS, _MESH_PORTS_KEY)
             change.flush_set(_MESH_PORTS)
