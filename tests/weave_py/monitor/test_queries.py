@@ -86,6 +86,13 @@ async def test_readers_cause_few_queries_and_root_does_not_queue_behind_them(mon
     assert sum(later - earlier for earlier, later in pairwise(sent.values())) > 5 * 0.05
 
 
+def test_queries_under_invented_names_are_bound_by_the_limit_of_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    view, _ = make_view()
+    admitted = sum(view._admit_query(PeerName(name), wire.Query(1, "events", {})) for name in range(2, 1000))
+    assert admitted == 2 * service.QUERIES_OF_ALL_PER_S
+
+
 async def test_peer_over_its_rate_limit_blocks_neither_other_peers_nor_probes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "time", SimpleNamespace(monotonic=float))
     view, channel = make_view()
