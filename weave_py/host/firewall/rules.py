@@ -218,7 +218,8 @@ def _filter_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.mesh_port is None or not has_input_at_postrouting():
         return
     refuse = (nf.counter(), nf.drop())
-    if plan.tracking:
+    # Our own NAT starts conntrack before the plan says so.
+    if plan.tracking or plan.list_masqueraded():
         translated = (nf.has_no_input(), tunnel_guard.OF_OTHER_SOCKET, nf.ct_has_dnat())
         yield PlannedRule("DNAT of other sockets", (*translated, nf.jump(OTHER_SOCKETS)))
     yield PlannedRule("VXLAN of other sockets", (nf.priority(_FOREIGN_PRIORITY), nf.has_no_input(), *refuse))
