@@ -377,6 +377,8 @@ def _build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def _write_table(plan: FirewallPlan) -> None:
     with Transaction(TABLE) as change:
         change.ensure_table()
+        if plan.mesh_port is not None:
+            tunnel_guard.add_sets(change)
         if plan.no_masq_local:
             change.add_set(_LOCAL, Key.IPV4, interval=True)
             change.flush_set(_LOCAL)
@@ -386,7 +388,6 @@ def _write_table(plan: FirewallPlan) -> None:
             change.flush_set(_LOCAL6)
             change.add_elements(_LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
         if plan.mesh_port is not None:
-            tunnel_guard.add_sets(change)
             change.add_counter(_DROP_COUNTER)
             change.add_set(_MESH_PORTS, _MESH_PORTS_KEY)
             change.flush_set(_MESH_PORTS)

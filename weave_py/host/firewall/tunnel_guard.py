@@ -140,7 +140,7 @@ def _encode_element(name: str, *values: str) -> SetElement:
 
 
 def add_sets(change: Transaction) -> None:
-    """Create the sets; existing ones keep their elements."""
+    """Create the sets; existing ones keep their elements. As the table's first, they are always listed in one order."""
     for name, key in _KEYS.items():
         change.add_set(name, key)
 
@@ -160,8 +160,8 @@ def change_elements(
     """Add and remove elements in one transaction, whichever of them exist. Raises NftError, OSError."""
     change = Transaction(table)
     change.ensure_table()
+    add_sets(change)
     for name in sorted({element.name for element in (*added, *removed)}):
-        change.add_set(name, _KEYS[name])
         old = [Member(element.key) for element in removed if element.name == name]
         # The kernel refuses to delete an element that is missing.
         change.add_members(name, _KEYS[name], [*old, *(Member(new.key) for new in added if new.name == name)])
