@@ -11,9 +11,9 @@ from lab.net import run
 _CHECKOUT = Path(__file__).resolve().parents[1]
 # The commits of the two builds of 0.1.0.
 EARLY_BUILD, FINAL_BUILD = "b939ac1", "a41a6b5"
-# The first build with the flow cache. It routes directly by default.
+# 0.2.0, the first build with the flow cache. It routes directly by default.
 FAST_PATH_BUILD = "f112ab78"
-RELEASES = (EARLY_BUILD, FINAL_BUILD)
+RELEASES = (EARLY_BUILD, FINAL_BUILD, FAST_PATH_BUILD)
 _GIT = ("git", "-c", f"safe.directory={_CHECKOUT}", "-C", str(_CHECKOUT))
 _BUILD_TIMEOUT_S = 300
 

@@ -4,6 +4,7 @@ WEAVE_TEST_PREVIOUS selects the release that is installed first.
 """
 
 import json
+import re
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
@@ -24,7 +25,7 @@ from lab.kubernetes.product import (
     read_manifest,
     run_weave,
 )
-from lab.releases import find_missing_source
+from lab.releases import FAST_PATH_BUILD, find_missing_source
 from tests.kubernetes.traffic import (
     await_refusal_without_endpoints,
     create_echo_service,
@@ -68,7 +69,7 @@ def apply_current_manifest(cluster: Cluster) -> None:
 def apply_previous_manifest(cluster: Cluster) -> None:
     """Apply the manifest of the previous release with its image, and wait for the network."""
     manifest = (cluster.artifacts.previous / MANIFEST).read_text()
-    cluster.kubectl("apply", "-f", "-", stdin=manifest.replace("weave-py:0.1.0", PREVIOUS_IMAGE))
+    cluster.kubectl("apply", "-f", "-", stdin=re.sub(r"weave-py:[\d.]+", PREVIOUS_IMAGE, manifest))
     await_network(cluster)
 
 
@@ -77,7 +78,8 @@ def upgrade_only_the_image(cluster: Cluster) -> None:
     cluster.kubectl("set", "image", "--namespace", SYSTEM, DAEMONSET, f"*={IMAGE}")
     await_network(cluster)
     status = run_weave(cluster, cluster.nodes[0], "npc", "status")
-    assert status.startswith("ready") and "/var/lib/weave/npc" in status, status
+    assert status.startswith("ready"), status
+    assert PREVIOUS_COMMIT == FAST_PATH_BUILD or "/var/lib/weave/npc" in status, status
 
 
 @pytest.fixture(scope="module")
