@@ -35,8 +35,6 @@ if TYPE_CHECKING:
 
 # The handshake feature that names a cipher other than secretbox. The cipher is used if both ends announce it.
 CIPHER_FEATURE = "SleeveCipher"
-# Each round checks the path MTU of all links in use, and of this many idle ones, which take turns.
-_IDLE_CHECKS = 4
 # At most this many oversize frames wait for a check of a reduced path MTU.
 _OVERSIZE_FRAMES = 64
 # The default MTUs of a bridge with fastdp and with sleeve alone, in all releases and in Weave Net (or above).
@@ -470,17 +468,12 @@ class SleeveDataPath:
         self.packets.flush()
 
     def _run_round(self) -> None:
-        """Send the heartbeats of all links and check their path MTUs, in one wake-up."""
+        """Send the heartbeats of all links and check the path MTUs of those in use, in one wake-up."""
         self._schedule_round()
         now = self.loop.time()
-        idle = []
         for link in self.links():
             if link.send_round_heartbeat(now):
                 link.check_mtu(now)
-            elif not link.reason:
-                idle.append(link)
-        for link in sorted(idle, key=lambda link: link.link.checked_at)[:_IDLE_CHECKS]:
-            link.check_mtu(now)
 
     def _schedule_round(self) -> None:
         self._round_timer = self.loop.call_later(until_aligned_tick(TIMING.heartbeat, time.time()), self._run_round)

@@ -88,8 +88,6 @@ class SleeveLink:
         self.established = False
         self.fragments_pass = False
         self.on_hold = False
-        # When the last check of the path MTU began.
-        self.checked_at = -inf
         self._acknowledged = self._acknowledged_by_peer = False
         self._received_at = -inf
         self._confirmed_at = inf  # until the mesh has added the connection
@@ -151,7 +149,6 @@ class SleeveLink:
     def check_mtu(self, now: float) -> None:
         """Confirm the path MTU, and probe for a larger one."""
         if self.established and not self.on_hold:
-            self.checked_at = now
             self.read_kernel_mtus(now)
             self.path.check(now)
 

@@ -258,15 +258,12 @@ def test_link_below_the_minimum_of_ipv6_fragments_and_reports_that_minimum(packe
 
 
 @pytest.mark.parametrize("in_use", [False, True])
-def test_round_checks_links_in_use_and_only_its_share_of_idle_ones(in_use: bool, monkeypatch) -> None:
-    monkeypatch.setattr(datapath, "_IDLE_CHECKS", 0)
-
+def test_round_checks_the_path_mtu_only_of_links_in_use(in_use: bool) -> None:
     async def scenario(one: Node, two: Node) -> None:
-        before = one.forwarder.link.checked_at
         send(one, frame(1000 if in_use else 60))
-        await until(lambda: two.frames)
+        await until(lambda: two.frames and not one.forwarder.mtu.probing)
         one.path._run_round()
-        assert (one.forwarder.link.checked_at > before) == in_use
+        assert one.forwarder.mtu.probing == in_use
 
     play(scenario, ("python", "python"))
 
