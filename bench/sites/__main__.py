@@ -63,7 +63,7 @@ def measure_table(
     """Measure all cells, by row name and column. Other overlays run only in the rows that apply to Nebula."""
     cells = [(row, column) for row in rows for column in columns if column == _OURS or row.nebula]
     # Rows of several minutes begin early.
-    cells.sort(key=lambda cell: (not cell[0].is_heavy, not re.search("loss|long", cell[0].name)))
+    cells.sort(key=lambda cell: (not cell[0].is_heavy, not re.search("loss|long|idle", cell[0].name)))
     futures: dict[tuple[str, str], Future[Cell]] = {}
     with ThreadPoolExecutor(jobs) as pool:
         for row, column in cells:

@@ -19,6 +19,8 @@ _LIMIT_S, _WATCH_S = 100.0, 70.0
 _START_LIMIT_S = 25.0
 # Connections time out within it, and dialling backs off.
 _LONG_FAULT_S = 150
+# An idle host is watched once its links are dormant and its dials have backed off, for six rounds of gossip.
+_IDLE_SETTLE_S, _IDLE_WATCH_S = 180.0, 180.0
 
 
 class Cell(NamedTuple):
@@ -92,6 +94,12 @@ def _measure_relay(wan: Wan) -> Cell:
     return Cell(values, trace.way == "via near")
 
 
+def _measure_idle_host(wan: Wan, hosts: int, limit_mb: float) -> Cell:
+    rate = scenarios.measure_idle_traffic(wan, hosts, settle=_IDLE_SETTLE_S, watch=_IDLE_WATCH_S)
+    megabytes = rate * 86400 / 1e6
+    return Cell({"MB a day": megabytes}, megabytes <= limit_mb)
+
+
 def _count_false_failovers(wan: Wan, condition: Callable[[Wan, Triangle], int], nat: Nat | None = None) -> Cell:
     if condition is stress.block_event_loop:
         stress.install_blocking_hook(wan)
@@ -142,6 +150,7 @@ def list_rows(older: Mapping[str, Program], loss_s: float) -> list[Row]:
     pairs = "30 pairs of gateways"
     only_tcp = "a gateway passes only TCP"
     relays = "two relays, 10 ms and 150 ms away"
+    idle = "an idle host behind NAT, in a mesh of"
     lan = "two hosts behind one gateway"
     return [
         *_list_failover_rows(older),
@@ -151,5 +160,7 @@ def list_rows(older: Mapping[str, Program], loss_s: float) -> list[Row]:
         Row("hub-dies", "the hub of two hosts behind NAT dies", "none", _measure_dead_hub, direct_only),
         Row("only-tcp", only_tcp, "5 s; any", _measure_blocked_udp, NebulaWan),
         Row("relays", relays, "via near", _measure_relay, NebulaWan),
+        Row("idle-3", f"{idle} three", "20 MB", partial(_measure_idle_host, hosts=3, limit_mb=20), direct_only),
+        Row("idle-7", f"{idle} seven", "50 MB", partial(_measure_idle_host, hosts=7, limit_mb=50), direct_only),
         *_list_stress_rows(loss_s),
     ]

@@ -52,6 +52,8 @@ class Gateway:
             "add chain ip gateway input { type filter hook input priority filter; }",
             "add chain ip gateway forward { type filter hook forward priority filter; }",
             "add chain ip gateway firewall",
+            "add counter ip gateway forwarded",
+            "add rule ip gateway forward counter name forwarded",
             # Such packets would leave untranslated.
             "add rule ip gateway forward ct state invalid drop",
             "add rule ip gateway forward jump firewall",
@@ -68,6 +70,15 @@ class Gateway:
         """Return the next free address of the LAN."""
         self._next_host += 1
         return f"{self.lan_prefix}.{self._next_host - 1}"
+
+    def forward_tcp(self) -> None:
+        """Forward the mesh's TCP port to the first host, which with a full cone makes a 1:1 NAT."""
+        self._run_nft(f"add rule ip gateway inbound iifname wan tcp dport 6783 dnat to {self.lan_prefix}.10")
+
+    def count_bytes(self) -> int:
+        """Return the bytes of all IP packets that have reached the gateway to be forwarded, in both directions."""
+        listed = run(*inside(self.namespace, "nft", "list", "counter", "ip", "gateway", "forwarded")).split()
+        return int(listed[listed.index("bytes") + 1])
 
     def reboot(self) -> None:
         """Forget all mappings. The gateway then resets TCP connections from outside, and drops those from inside."""

@@ -178,6 +178,19 @@ def block_udp(wan: Wan, *, limit: float, hold: float) -> tuple[float, float]:
         return first_frames, wan.await_way(host, other, "via hub", protocol="udp", timeout=limit)
 
 
+def measure_idle_traffic(wan: Wan, hosts: int, *, settle: float, watch: float) -> float:
+    """Return the IP bytes a second that an idle host sends and receives. Only one of the hosts, the hub, is public."""
+    hub = wan.add_host("hub")
+    host, *others = (wan.add_host(f"host{number}", Nat.PORT_PRESERVING) for number in range(1, hosts))
+    wan.start_star([hub])
+    for other in others:
+        wan.await_way(host, other, "direct", timeout=_START_LIMIT_S)
+    time.sleep(settle)
+    before = host.gateway.count_bytes()
+    time.sleep(watch)
+    return (host.gateway.count_bytes() - before) / watch
+
+
 def choose_relay(wan: Wan, *, limit: float) -> Trace:
     """Offer two hosts relays that are 150 ms and 10 ms away; the far one has the lower name. Returns the last trace."""
     far, near = wan.add_host("far"), wan.add_host("near")
