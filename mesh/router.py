@@ -21,6 +21,7 @@ from mesh.base.passwords import NO_PASSWORD
 from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing
+from mesh.base.underlay import Underlay
 from mesh.failover.links import Failover
 from mesh.gossip.channels import Channels, GossipChannel
 from mesh.handshakes import HandshakeFactory
@@ -83,6 +84,7 @@ class Router:
         self.passwords = config.passwords
         # Returns the passwords to try in this attempt at an address.
         self.choose_passwords: Callable[[str, int], tuple[bytes, ...]] = lambda address, attempt: self.passwords
+        self.underlay = Underlay()
         self._context = context = Context(scheduler, rng, timing, limits, log)
         self._scheduler, self._rng, self._timing, self._limits, self._log = context
         self.now = scheduler.now
@@ -110,6 +112,7 @@ class Router:
         self._topology_gossip = TopologyGossip(self, context)
         self.connection_maker = ConnectionMaker(self, dial, context)
         self.nat = NatTraversal(self, entropy, context)
+        self.connection_maker.on_unreached = self.nat.request_review
         self.failover = Failover(self, self._topology_gossip, self.connection_maker, self.nat.is_translated, context)
         self._channels = Channels(self, self._topology_gossip, self.failover, context)
         self._channels.open(NAT_CHANNEL, self.nat)
@@ -345,9 +348,9 @@ class Router:
 
     def _check_room(self, connection: Connection, *, restarted: bool) -> None:
         existing = self.connections.get(connection.name)
-        replaced = self.connection_maker.lost_connection(connection.address).uid if connection.outbound else None
-        if existing is not None and existing.uid == replaced:
-            existing.close(MeshError("replaced, since it did not answer"))
+        replaced = self.connection_maker.lost_connection(connection.address)
+        if existing is not None and connection.outbound and existing.uid == replaced.uid:
+            existing.close(MeshError(replaced.reason))
         elif existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
             stalled = self.failover.is_stalled(existing)
             admission.check_duplicate(connection, existing, self.topology.ourself, stalled=stalled)

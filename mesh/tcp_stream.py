@@ -96,7 +96,7 @@ class TcpStream(asyncio.Protocol):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _LINGER_RESET)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        idle_s = timing.keepalive_idle_outbound if self._attempt else timing.keepalive_idle_inbound
+        idle_s = timing.keepalive_idle_outbound if self._attempt else timing.keepalive_idle_relaxed
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, idle_s)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, timing.keepalive_interval)
         timeout_s = timing.setup_timeout if self._attempt else timing.keepalive_timeout
@@ -166,6 +166,12 @@ class TcpStream(asyncio.Protocol):
 
     def extend_timeout(self) -> None:
         self.set_option(socket.TCP_USER_TIMEOUT, round(1000 * self._service.timing.keepalive_timeout))
+
+    def relax_keepalive(self, relaxed: bool) -> None:
+        timing = self._service.timing
+        self.set_option(
+            socket.TCP_KEEPIDLE, timing.keepalive_idle_relaxed if relaxed else timing.keepalive_idle_outbound
+        )
 
     def tcp_info(self) -> bytes:
         """The kernel's struct tcp_info; empty once the stream is closed."""

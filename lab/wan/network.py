@@ -90,6 +90,12 @@ class Network:
         address = _connect_to_lan(beside.gateway, namespace, "eth0")
         return self._register_host(SiteHost(number, namespace, address, "", name, beside.public, beside.gateways))
 
+    def join_privately(self, one: SiteHost, other: SiteHost) -> None:
+        """Connect two hosts by a second interface, on which they have 10.0.0.1 and 10.0.0.2."""
+        run_ip(one.namespace, f"link add eth1 type veth peer name eth1 netns {other.namespace}")
+        for number, host in enumerate((one, other), start=1):
+            run_ip(host.namespace, f"addr add 10.0.0.{number}/24 dev eth1", "link set eth1 up")
+
     def _register_host(self, host: SiteHost) -> SiteHost:
         # Without offloads, packets are as on a wire, so that loss hits single ones.
         offloads = ("tx", "off", "gso", "off", "tx-udp-segmentation", "off")

@@ -23,7 +23,8 @@ class Timing(NamedTuple):
     accept_log_interval: float = 60.0
     # The idle time before a keep-alive probe. The dialer must notice soon that a rebooted peer has lost the stream.
     keepalive_idle_outbound: int = 3
-    keepalive_idle_inbound: int = 15
+    # The same for the acceptor, and for a dormant link through NAT, whose probes reveal a reboot.
+    keepalive_idle_relaxed: int = 15
     keepalive_interval: int = 1
     # The kernel ends a stream after this time without an acknowledgement.
     keepalive_timeout: float = 90.0
@@ -131,8 +132,10 @@ class Timing(NamedTuple):
     withdrawal_pauses: tuple[float, ...] = (0.15, 0.35, 1.0)
     # A relay waits this long after a withdrawal before it sends its state to the peers that lost gossip on that link.
     repair_delay: float = 0.3
-    # The interval of probes on idle links that lead out through NAT.
+    # The interval of probes on idle links that lead out through NAT. A dormant link gets every second one.
     nat_probe: float = 2.0
+    # A link is dormant after this time without frames.
+    dormancy: float = 60.0
     # A link is probed if TCP has not acknowledged gossip after this time.
     gossip_check: float = 0.5
 

@@ -100,6 +100,8 @@ class LinkDetector:
         self._failures = 0
         # How often a data path was put on hold in favour of a later one.
         self.bypasses = 0
+        # The last tick that found frames.
+        self.used_at = -inf
 
     @property
     def is_silent(self) -> bool:
@@ -133,6 +135,8 @@ class LinkDetector:
         replied, self._replied = self._replied, set()
         sent = any(frames.sent for frames in activity.values())
         received = any(frames.received for frames in activity.values())
+        if sent or received:
+            self.used_at = now
         self._quiet_ticks = 0 if received or replied else self._quiet_ticks + 1
         self._routed_since = min(self._routed_since, now) if routed else inf
         self._send_receipts(activity)

@@ -61,6 +61,7 @@ class MonitoredLink:
         self.detector = LinkDetector(probers, self, self._timing, peer_detects=self.peer_detects)
         self.state = LinkState.UP
         self.has_tcp_carrier = False
+        self._was_dormant = self._skips_probe = False
         # The connection's `bytes_out` after the last direct echo, and when that returned.
         self._echo_end = 0
         self._echo_returned_at = -inf
@@ -75,6 +76,12 @@ class MonitoredLink:
     def is_stalled(self) -> bool:
         """Whether the control connection is as silent as the data paths."""
         return self.state is not LinkState.UP and self._echo_returned_at == inf
+
+    @property
+    def is_dormant(self) -> bool:
+        """Whether the link works, and has long carried no frames."""
+        idle_s = self._scheduler.now() - max(self.detector.used_at, self.connection.opened_at)
+        return self.state is LinkState.UP and idle_s >= self._timing.dormancy
 
     def read_status(self) -> LinkStatus:
         history = self.detector.history
@@ -107,6 +114,17 @@ class MonitoredLink:
             return EchoState.RETURNED
         acknowledged = self._echo_returned_at < inf or self.connection.is_acknowledged(self._echo_end)
         return EchoState.ACKNOWLEDGED if acknowledged else EchoState.UNACKNOWLEDGED
+
+    # --- keeping a NAT's mappings ---
+
+    def refresh_mapping(self) -> None:
+        """Probe a link that leads out through NAT. The host may pay for each byte, so a dormant link sends less."""
+        if self.is_dormant != self._was_dormant:
+            self._was_dormant = self.is_dormant
+            self.connection.wire.relax_keepalive(self._was_dormant)
+        self._skips_probe = self._was_dormant and not self._skips_probe
+        if not self._skips_probe:
+            self._owner.check_link(self.connection.name)
 
     # --- echoes ---
 

@@ -87,6 +87,10 @@ class Failover:
         link = self._links.get(connection.name)
         return link is not None and link.connection is connection and link.is_stalled
 
+    def is_dormant(self, name: PeerName) -> bool:
+        """Whether the link to a neighbour works, and has long carried no frames."""
+        return name in self._links and self._links[name].is_dormant
+
     def find_relays(self, name: PeerName) -> Relays:
         """The neighbours with working links from which the fewest usable links lead to a peer, without our own."""
         seen, level, adjacent = {self.ourself, name}, {name}, True
@@ -236,7 +240,7 @@ class Failover:
         names = list(filter(self._is_translated, dialled))
         for _ in names[:_NAT_PROBES]:
             self._nat_turn = (self._nat_turn + 1) % len(names)
-            self.check_link(names[self._nat_turn])
+            self._links[names[self._nat_turn]].refresh_mapping()
         if names:
             self._nat_round.request()
 

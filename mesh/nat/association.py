@@ -47,9 +47,11 @@ class Endpoint(NamedTuple):
 
     name: PeerName
     port: DatagramPort
+    port_number: int
     destinations: UnverifiedDestinations
     scheduler: Scheduler
     entropy: Callable[[int], bytes]
+    is_dormant: Callable[[PeerName], bool]
 
 
 class Association:
@@ -87,6 +89,11 @@ class Association:
         except ProtocolError as error:
             self.close(error)
         return True
+
+    def is_untranslated(self, address: Address, mapped: Address) -> bool:
+        """Whether no NAT is on a verified path. The peer sees our datagrams come from `mapped`."""
+        source = self._endpoint.port.find_source(address), self._endpoint.port_number
+        return address in self.host_candidates and mapped == source
 
     def close(self, error: MeshError) -> None:
         """End the association and its connection."""
@@ -157,6 +164,9 @@ class Association:
     def extend_timeout(self) -> None:
         """Nothing to change: connectivity checks watch an association from its start."""
 
+    def relax_keepalive(self, relaxed: bool) -> None:
+        """Nothing to change: the stream has no keep-alives."""
+
     # --- `CheckEffects` ---
 
     def send_datagram(self, kind: DatagramKind, body: bytes, destination: Address, ttl: int | None = None) -> None:
@@ -165,6 +175,9 @@ class Association:
 
     def on_verified(self, address: Address, mapped: Address) -> None:
         self._owner.on_verified(self, address, mapped)
+
+    def is_dormant(self) -> bool:
+        return self._endpoint.is_dormant(self.peer)
 
     def on_unanswered(self) -> None:
         if self.checks.unanswered >= _MAX_UNANSWERED:

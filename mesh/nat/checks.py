@@ -32,6 +32,9 @@ class CheckEffects(Protocol):
     def on_verified(self, address: Address, mapped: Address) -> None:
         """The peer receives at `address`, and sees our datagrams come from `mapped`."""
 
+    def is_dormant(self) -> bool:
+        """Whether the link has long carried no frames."""
+
     def on_unanswered(self) -> None:
         """Another consent check has got no response in time."""
 
@@ -66,6 +69,7 @@ class ConnectivityChecks:
         self._triggered: set[Address] = set()
         self._alternative: Address | None = None
         self._rounds = 0
+        self._consent_due_at = 0.0
         self._timer = CoalescedCall(scheduler, 0.0, self._on_timer)
 
     def open_mappings(self, ttl: int) -> None:
@@ -94,6 +98,8 @@ class ConnectivityChecks:
                 return
             # Our check goes first, so that both ends have verified the path before the stream begins.
             self._check_new_source(source)
+        elif source not in self._nonces:
+            self._take_turn()
         self._send_within_budget(DatagramKind.RESPONSE, nonce + wire.encode_address(source), source)
 
     def on_response(self, body: bytes, source: Address) -> None:
@@ -156,9 +162,22 @@ class ConnectivityChecks:
         self._rounds += 1
 
     def _schedule_consent_check(self) -> None:
+        if self._effects.is_dormant():
+            # The peer's turn comes first. The jitter separates ends that have checked at the same moment.
+            self._plan_consent_check(TIMING.dormant_interval * (2 - self._entropy(1)[0] / 2048))
+        else:
+            # The checks of all links share one wake-up.
+            self._plan_consent_check(until_aligned_tick(TIMING.consent_interval, self._scheduler.now()))
+
+    def _take_turn(self) -> None:
+        """The peer has just checked, so the next check is ours."""
+        if self._consent_due_at > self._scheduler.now() + TIMING.dormant_interval:
+            self._plan_consent_check(TIMING.dormant_interval)
+
+    def _plan_consent_check(self, delay: float) -> None:
+        self._consent_due_at = self._scheduler.now() + delay
         self._timer.cancel()
-        # The checks of all links share one wake-up.
-        self._timer.request(until_aligned_tick(TIMING.consent_interval, self._scheduler.now()))
+        self._timer.request(delay)
 
     def _send_consent_check(self) -> None:
         assert self.selected is not None

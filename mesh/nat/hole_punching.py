@@ -8,12 +8,12 @@
 No datagram thus reaches a NAT before the host behind it has sent one the other way. A NAT without an inbound filter
 would take such a datagram for its own, and map the host to another port.
 
-Only a router behind NAT makes offers, and a hole is punched only through a NAT: a path without translation is left to
-TCP, so that a link stays down if a firewall blocks it. A peer has at most one attempt and one link. A silent link is
-closed only when an attempt has found a new path. Source: docs/protocol/nat.md, "Offer and answer".
+Holes are punched through NAT, and through the firewalls between public IPv6 addresses, which take its place. Any other
+path is left to TCP, so that a link stays down if a firewall blocks it. A peer has at most one attempt and one link. A
+silent link is closed only when an attempt has found a new path. Source: docs/protocol/nat.md, "Offer and answer".
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from math import inf
@@ -22,10 +22,10 @@ from mesh.base.context import Context
 from mesh.base.errors import MeshError, PeerTimeoutError
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import CoalescedCall
+from mesh.base.underlay import is_public
 from mesh.nat import wire
 from mesh.nat.association import Association, Endpoint
-from mesh.nat.destinations import UnverifiedDestinations
-from mesh.nat.interfaces import Address, DatagramPort, TraversingRouter
+from mesh.nat.interfaces import Address, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import choose_rendezvous, send_on_connection
 from mesh.nat.status import SAME_NAT_REASON
@@ -89,10 +89,9 @@ class HolePunching:
         self,
         router: TraversingRouter,
         own: OwnAddresses,
-        port: DatagramPort,
+        endpoint: Endpoint,
         token: bytes,
         request_review: Callable[[], None],
-        entropy: Callable[[int], bytes],
         context: Context,
     ) -> None:
         self._router, self._config, self._topology = router, router.config, router.topology
@@ -100,8 +99,7 @@ class HolePunching:
         self._own = own
         self._token = token
         self.request_review = request_review
-        destinations = UnverifiedDestinations(router.config, context.limits)
-        self._endpoint = Endpoint(router.config.name, port, destinations, context.scheduler, entropy)
+        self._endpoint = endpoint
         self._peers: dict[PeerName, _PeerState] = {}
         self._attempts: dict[PeerName, _Attempt] = {}
         self._links: dict[PeerName, Association] = {}
@@ -157,11 +155,15 @@ class HolePunching:
         """Forget outdated state, send the offers that are due, and set the timer for the next."""
         self._forget_outdated_peers()
         self._next_review.cancel()
-        if not (self._own.status.behind_nat and self._config.nat_traversal and self._config.discovery):
+        if not (self._config.nat_traversal and self._config.discovery):
             return
+        peers: Iterable[PeerName] = self._router.routes.unicast_all
+        if not self._own.status.behind_nat:
+            firewalled = self._router.connection_maker.list_firewalled_peers()
+            peers = [name for name in peers if name in firewalled or name in self._links]
         now, next_at, due = self._scheduler.now(), inf, []
         paused_until = self._find_end_of_pause()
-        for name in filter(self._needs_link, self._router.routes.unicast_all):
+        for name in filter(self._needs_link, peers):
             state = self._state_of(name)
             at = state.retry_at if name in self._links else max(state.retry_at, state.first_offer_at, paused_until)
             if at <= now:
@@ -316,15 +318,12 @@ class HolePunching:
         return KeyPair(self._endpoint.entropy(KEY_SIZE))
 
     def _associate(self, name: PeerName, keys: KeyPair, theirs: Description) -> Association:
-        # Sites use the same private addresses, so one of the peer's may be ours.
-        ours = {address for address, is_host in self._own.candidates if is_host}
-        theirs = theirs._replace(candidates=tuple(each for each in theirs.candidates if each.address not in ours))
         # The new checks verify the peer's address in our LAN again, if it is still there.
         self._router.connection_maker.forget_earlier_addresses(name)
-        return Association(self, self._endpoint, name, theirs, wire.derive_key(keys, theirs))
+        return Association(self, self._endpoint, name, self._own.remove_ours(theirs), wire.derive_key(keys, theirs))
 
     def _send_description(self, name: PeerName, kind: MessageKind, attempt: _Attempt, encrypted_only: bool) -> None:
-        ours = Description(attempt.id, self._token, attempt.keys.public, self._own.candidates, encrypted_only)
+        ours = Description(attempt.id, self._token, attempt.keys.public, self._own.list_offered(), encrypted_only)
         self._send_message(name, kind, wire.encode_description(ours))
 
     def _send_message(self, name: PeerName, kind: MessageKind, body: bytes) -> None:
@@ -400,7 +399,7 @@ class HolePunching:
             association.checks.mapped = mapped
         if not selects:
             return
-        if at_host and mapped == (self._endpoint.port.find_source(address), self._config.port):
+        if association.is_untranslated(address, mapped) and not (":" in address[0] and is_public(address[0])):
             self._end_attempt(name, f"no NAT is in between, but TCP does not connect to {address_text(address)}")
         elif name in self._links and not self._should_replace_link(name):
             self._end_attempt(name, "")

@@ -14,7 +14,7 @@ from typing import TypeVar
 from mesh.base.names import PeerName, address_text, host_of
 from mesh.nat.interfaces import Address
 from mesh.nat.status import NatMapping, NatStatus
-from mesh.nat.wire import MAX_CANDIDATES, Candidate
+from mesh.nat.wire import MAX_CANDIDATES, Candidate, Description
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
 
@@ -39,6 +39,18 @@ class OwnAddresses:
 
     def is_translated(self, connection: Connection) -> bool:
         return self._hosts.get(connection, connection.local[0]) != connection.local[0]
+
+    def list_offered(self) -> tuple[Candidate, ...]:
+        """Return the candidates, with the addresses of interfaces that have no connection (RFC 8445, 5.1.1.1)."""
+        hosts = self._router.underlay.select_addresses(self.status.local_addresses)[:_MAX_OF_EACH_TYPE]
+        reflexive = (candidate for candidate in self.candidates if not candidate.is_host)
+        return *(Candidate((host, self._config.port), is_host=True) for host in hosts), *reflexive
+
+    def remove_ours(self, theirs: Description) -> Description:
+        """Sites use the same private addresses, so one of a peer's candidates may be ours."""
+        in_use = self.status.local_addresses
+        ours = {(host, self._config.port) for host in (*in_use, *self._router.underlay.select_addresses(in_use))}
+        return theirs._replace(candidates=tuple(each for each in theirs.candidates if each.address not in ours))
 
     def has_lost_connections(self, since: float) -> bool:
         """Whether no TCP connection through the NAT is older than this time, as after the gateway's reboot."""

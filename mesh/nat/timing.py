@@ -26,8 +26,11 @@ class Timing(NamedTuple):
     # The pause of all attempts after a link has timed out in our gateway's reboot. A NAT without an inbound filter may
     # have moved the host to a port that nobody knows. Linux gives that port to new flows until 30 s after the last.
     pause_after_reboot: float = 36.0
-    # Consent checks keep the mappings alive, and restore them after a gateway's reboot.
+    # Consent checks keep the mappings alive, and restore them after a gateway's reboot. RFC 7675 asks for at least 4 s,
+    # which would double the outage.
     consent_interval: float = 2.0
+    # On a dormant link the ends take turns, so that either gateway sees a check this often. Some forget after 5 s.
+    dormant_interval: float = 4.0
     # The interval while a consent check is unanswered.
     consent_retry: float = 0.5
     # RFC 7675, section 5.1.

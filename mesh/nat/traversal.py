@@ -9,7 +9,9 @@ Theory of operation. The procedure follows ICE (RFC 8445), with the mesh in the 
 4. On the path that works, the ordinary handshake runs over a reliable stream (`association.py`, `stream.py`). The
    result is a connection like any other, which no longer needs the rendezvous.
 
-In a mesh without NAT nothing is sent, and the modules of steps 2 to 4 are not even imported.
+A translated TCP connection gives way to one without NAT, if the same checks find such a path (`shortcuts.py`).
+
+In a mesh without NAT or IPv6 firewalls nothing is sent, and the modules of steps 2 to 4 are not even imported.
 Source: docs/protocol/nat.md.
 """
 
@@ -34,6 +36,7 @@ from mesh.session.features import has_extension
 
 if TYPE_CHECKING:
     from mesh.nat.hole_punching import HolePunching
+    from mesh.nat.shortcuts import Shortcuts
 
 
 class NatTraversal:
@@ -47,6 +50,7 @@ class NatTraversal:
         self._port: DatagramPort | None = None
         self._token = b""
         self._punching: HolePunching | None = None
+        self._shortcuts: Shortcuts | None = None
         self._review = CoalescedCall(context.scheduler, TIMING.review_delay.base, self._run_review)
         # The connections on which we have asked for our address, and those on which the neighbour has asked for its.
         self._queried: set[Connection] = set()
@@ -68,6 +72,8 @@ class NatTraversal:
         self._review.cancel()
         if self._punching is not None:
             self._punching.stop()
+        if self._shortcuts is not None:
+            self._shortcuts.stop()
 
     def request_review(self) -> None:
         """Review addresses and peers soon, because the topology or the connections have changed."""
@@ -99,6 +105,13 @@ class NatTraversal:
         connection = self._router.connections.get(neighbour)
         return connection is not None and self._own.is_translated(connection)
 
+    def crosses_nat(self, neighbour: PeerName) -> bool:
+        """Whether the link to this neighbour passes a NAT at either end. Only a translated neighbour sends a query."""
+        connection = self._router.connections.get(neighbour)
+        if connection is None:
+            return False
+        return connection.punched or connection in self._subscribers or self._own.is_translated(connection)
+
     def explain_missing_link(self, name: PeerName) -> str:
         """Return why there is no direct link to a peer; empty if there is one, or if no NAT is known to be involved."""
         config = self._router.config
@@ -118,10 +131,12 @@ class NatTraversal:
         own.refresh({} if punching is None else punching.list_mapped_addresses())
         self._status_changes += own.status != status
         self._query_neighbours()
-        if punching is None and own.status.behind_nat:
+        if punching is None and (own.status.behind_nat or self._router.connection_maker.list_firewalled_peers()):
             punching = self._load_punching()
         if punching is None:
             return
+        if self._shortcuts is not None and self._router.config.nat_traversal and self._router.config.discovery:
+            self._shortcuts.review_connections(lambda each: each in self._subscribers and own.is_translated(each))
         # An endpoint-dependent NAT has a new address for every neighbour, none of which helps another peer.
         varies = own.status.mapping is NatMapping.ENDPOINT_DEPENDENT and own.status.public_hosts == status.public_hosts
         if not varies and not set(own.candidates) <= set(candidates):
@@ -146,6 +161,8 @@ class NatTraversal:
         if connection is None or connection in self._subscribers or self._port is None:
             return
         self._subscribers.add(connection)
+        self._status_changes += 1
+        self.request_review()
         if (address := self._port.find_link_address(sender)) is not None:
             self._on_link_moved(sender, address)
 
@@ -166,16 +183,30 @@ class NatTraversal:
 
     def _load_punching(self) -> "HolePunching | None":
         if self._punching is None and self._port is not None and not self._stopped:
+            from mesh.nat.association import Endpoint
+            from mesh.nat.destinations import UnverifiedDestinations
             from mesh.nat.hole_punching import HolePunching
+            from mesh.nat.shortcuts import Shortcuts
 
-            self._punching = HolePunching(
-                self._router, self._own, self._port, self._token, self.request_review, self._entropy, self._context
+            router, context = self._router, self._context
+            endpoint = Endpoint(
+                router.config.name,
+                self._port,
+                router.config.port,
+                UnverifiedDestinations(router.config, router.underlay, context.limits),
+                context.scheduler,
+                self._entropy,
+                router.failover.is_dormant,
             )
+            self._punching = HolePunching(router, self._own, endpoint, self._token, self.request_review, context)
+            self._shortcuts = Shortcuts(router, self._own, endpoint, self._token, context)
         return self._punching
 
     def _on_datagram(self, datagram: bytes, source: Address) -> None:
         if self._punching is not None:
             self._punching.on_datagram(datagram, source)
+        if self._shortcuts is not None:
+            self._shortcuts.on_datagram(datagram, source)
 
     # --- the channel ---
 
@@ -191,6 +222,9 @@ class NatTraversal:
                 self._on_report(sender, wire.decode_address(body))
             elif kind == MessageKind.OFFER:
                 self._on_offer(sender, wire.decode_description(body))
+            elif kind == MessageKind.ANSWER and (answer := wire.decode_description(body)).shortcut:
+                if self._shortcuts is not None:
+                    self._shortcuts.on_answer(sender, answer)
             elif self._punching is not None:
                 self._punching.on_message(sender, kind, body)
         except ProtocolError:
@@ -201,7 +235,10 @@ class NatTraversal:
             self._router.refusals[RefusalReason.TRAVERSAL_REFUSED] += 1
         elif (punching := self._load_punching()) is not None:
             self._review.run_now()
-            punching.on_offer(sender, offer)
+            if not offer.shortcut:
+                punching.on_offer(sender, offer)
+            elif self._shortcuts is not None and self._router.config.nat_traversal:
+                self._shortcuts.on_offer(sender, offer)
 
     def on_broadcast(self, source: PeerName, message: bytes) -> None:
         """This channel has no broadcasts."""

@@ -35,7 +35,7 @@ _CANDIDATE_SIZE = 1 + _ADDRESS.size
 _DESCRIPTION = struct.Struct(f">QB{TOKEN_SIZE}s32s")
 _NOTICE = struct.Struct(">QB")
 _SEGMENT = struct.Struct(f">Q{WINDOW_SEGMENTS // 8}sQ")
-_ENCRYPTED_ONLY = 1
+_ENCRYPTED_ONLY, _SHORTCUT = 1, 2
 MAX_SEGMENT_BYTES = MAX_DATAGRAM_BYTES - _HEADER_SIZE - _SEGMENT.size - _MAC_SIZE
 
 
@@ -75,13 +75,14 @@ class Candidate(NamedTuple):
 
 
 class Description(NamedTuple):
-    """An offer or an answer. `encrypted_only`: the offer is to replace an unencrypted link."""
+    """An offer or an answer. `encrypted_only`: to replace an unencrypted link. `shortcut`: see `shortcuts.py`."""
 
     attempt_id: int
     token: bytes
     public_key: bytes
     candidates: tuple[Candidate, ...]
     encrypted_only: bool = False
+    shortcut: bool = False
 
 
 class Segment(NamedTuple):
@@ -114,8 +115,8 @@ def decode_address(raw: bytes) -> Address:
 
 
 def encode_description(description: Description) -> bytes:
-    attempt_id, token, public_key, candidates, encrypted_only = description
-    head = _DESCRIPTION.pack(attempt_id, _ENCRYPTED_ONLY if encrypted_only else 0, token, public_key)
+    attempt_id, token, public_key, candidates, encrypted_only, shortcut = description
+    head = _DESCRIPTION.pack(attempt_id, encrypted_only * _ENCRYPTED_ONLY | shortcut * _SHORTCUT, token, public_key)
     return head + b"".join(bytes((is_host,)) + encode_address(address) for address, is_host in candidates)
 
 
@@ -129,7 +130,9 @@ def decode_description(body: bytes) -> Description:
         Candidate(decode_address(body[at + 1 : at + _CANDIDATE_SIZE]), body[at] == 1)
         for at in range(_DESCRIPTION.size, len(body), _CANDIDATE_SIZE)
     )
-    return Description(attempt_id, token, public_key, candidates, bool(flags & _ENCRYPTED_ONLY))
+    return Description(
+        attempt_id, token, public_key, candidates, bool(flags & _ENCRYPTED_ONLY), bool(flags & _SHORTCUT)
+    )
 
 
 def encode_notice(attempt_id: int, code: int = 0) -> bytes:

@@ -3,10 +3,11 @@
 The name of the peer that answered at an address is remembered, so a router does not dial a peer to which it already has
 a connection in either direction. A silent address is retried at once when another router reaches it. With
 `--mesh-degree` a router dials until it has that many neighbours, and then only peers that no relay reaches. A punched
-link (`mesh.nat`) does not count as a connection to its peer's addresses: they are still dialled, but quietly.
+link (`mesh.nat`) does not count as a connection to its peer's addresses: they are dialled quietly, and seldom.
 Source: docs/protocol/handshake.md, "Connection maker".
 """
 
+import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
@@ -16,12 +17,19 @@ from mesh.base.errors import AddressGoneError, MeshError, PeerTimeoutError
 from mesh.base.names import PeerName, host_of
 from mesh.base.status import ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
+from mesh.base.underlay import is_public
 from mesh.peering.direct_peers import DirectPeer, find_alternatives
 from mesh.peering.discovery import Discovery, with_port
 from mesh.peering.lost_connections import LostConnection
 from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
+
+
+def _is_public_ipv6(address: str) -> bool:
+    with contextlib.suppress(ValueError):
+        return address.startswith("[") and is_public(host_of(address))
+    return False
 
 
 class ConnectionMaker:
@@ -67,6 +75,8 @@ class ConnectionMaker:
         # The number of peers at the last evaluation, and when it last grew.
         self._peer_count = 1
         self._grew_at = scheduler.now()
+        # Called when `list_firewalled_peers` may have grown.
+        self.on_unreached: Callable[[], None] = lambda: None
 
     # --- direct peers ---
 
@@ -135,6 +145,17 @@ class ConnectionMaker:
         self._verified[name] = address, self._timing.inbound_wait.base if await_inbound else 0.0
         self._next_search = 0.0
         self.request_search()
+
+    def replace_connection(self, connection: Connection, address: str) -> None:
+        """Dial an address at which a neighbour has answered without NAT. Its connection stays if that fails."""
+        lost = LostConnection(connection.uid, 0, self._scheduler.now() + self._timing.attempt_timeout)
+        self._lost[address] = lost._replace(reason="replaced by a connection without NAT")
+        self._dial(address, 1)
+
+    def list_firewalled_peers(self) -> set[PeerName]:
+        """The peers whose public IPv6 address has not answered. Home gateways drop such dials (RFC 6092)."""
+        silent = (target.address for target in self._targets.values() if target.silent_since is not None)
+        return set(filter(None, map(self._discovery.get_peer, filter(_is_public_ipv6, silent))))
 
     def forget_earlier_addresses(self, name: PeerName) -> None:
         """Stop dialling the peer where it was verified or lost, since either host may have moved to another network."""
@@ -245,11 +266,16 @@ class ConnectionMaker:
             return
         self._cancel_failed_redial(address)
         target = self._targets.get(address)
+        if target is not None and target.silent_since is None and _is_public_ipv6(address):
+            self.on_unreached()
         level = logging.INFO if target is None else self._choose_log_level(target)
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)
         if target is not None:
             target.last_error = str(error)
-            target.retry_silent(self._scheduler.now(), self._timing, self._rng, self._waiting_targets)
+            if address in self._unreported:
+                target.back_off(self._scheduler.now(), self._timing, self._rng)
+            else:
+                target.retry_silent(self._scheduler.now(), self._timing, self._rng, self._waiting_targets)
             if isinstance(error, AddressGoneError):
                 self._retry_waiting([address])
         if target is None or target.try_after is None or self._config.mesh_degree is not None:
@@ -366,7 +392,11 @@ class ConnectionMaker:
         verified = dict(entry for name, entry in self._verified.items() if not self._has_tcp_connection(name))
         punched = self._discovery.discover_punched()
         self._beyond_degree.update(verified, punched)
-        self._unreported = punched.keys() - self._addresses.keys() - verified.keys()
+        replacing = {address for name, (address, _) in self._verified.items() if name in self._router.connections}
+        unreported = {*punched, *(replacing & verified.keys())} - self._addresses.keys()
+        # A peer that has lost its punched link must not wait for the end of a long backoff.
+        self._retry_waiting(self._unreported - unreported)
+        self._unreported = unreported
         # A host of another site may have had the same private address.
         self._retry_waiting(address for address in verified.keys() - self._verified_before if not verified[address])
         self._verified_before = set(verified)
@@ -451,11 +481,21 @@ class ConnectionMaker:
             target.last_error, target.quiet = f"Connection limit reached ({limit})", False
             target.back_off(now, self._timing, self._rng)
             return
+        if objection := self._find_objection(target.address):
+            target.last_error, target.quiet = f"not dialled: {objection}", False
+            target.back_off(now, self._timing, self._rng)
+            return
         target.state, target.dialled_at = TargetState.ATTEMPTING, now
         target.attempts += 1
         target.quiet = now < target.backoff_until
         self._log.log(self._choose_log_level(target), "->[%s] attempting connection", target.address)
         self._dial(target.address, target.attempts)
+
+    def _find_objection(self, address: str) -> str:
+        """The operator's own peers are dialled wherever they are. Other peers may have listed any text."""
+        with contextlib.suppress(ValueError):
+            return "" if self.is_direct(address) else self._router.underlay.find_objection(host_of(address))
+        return ""
 
     # --- timers ---
 

@@ -25,10 +25,16 @@ class Discovery:
         _, self._rng, self._timing, self._limits, _ = context
         # With `--mesh-degree`: the peer for which each discovered address was chosen.
         self.chosen: dict[str, PeerName] = {}
+        self._found: dict[str, PeerName] = {}
+
+    def get_peer(self, address: str) -> PeerName | None:
+        """The peer for which the last search has found an address."""
+        return self._found.get(address) or self.chosen.get(address)
 
     def discover(self, targets: Mapping[str, Target]) -> dict[str, float]:
         """The addresses to dial, each with the seconds for which to wait for an inbound connection first."""
         unconnected = self._topology.names() - self._connections.keys() - {self._config.name}
+        self._found = {}
         if not unconnected:
             return {}
         if self._config.mesh_degree is not None:
@@ -36,7 +42,7 @@ class Discovery:
         addresses: dict[str, float] = {}
         waits = {name: self._inbound_wait(name) for name in unconnected}
         for name, address in self._find_addresses(unconnected):
-            addresses[address] = waits[name]
+            addresses[address], self._found[address] = waits[name], name
             if len(addresses) >= self._limits.targets:
                 break
         return addresses

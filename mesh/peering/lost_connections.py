@@ -17,6 +17,8 @@ class LostConnection(NamedTuple):
     uid: int = 0
     uid_bound: int = 0
     expires_at: float = 0.0
+    # Why we close it, if it is still open when the new one is ready.
+    reason: str = "replaced, since it did not answer"
 
     @classmethod
     def describe(cls, connection: Connection, expires_at: float) -> "LostConnection":

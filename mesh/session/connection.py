@@ -51,6 +51,9 @@ class Wire(Protocol):
     def extend_timeout(self) -> None:
         """Outlast long outages from now on, since failure detection has taken over."""
 
+    def relax_keepalive(self, relaxed: bool) -> None:
+        """Send the keep-alives of a dialled stream less often, or as usual again."""
+
 
 class ConnectionState(Enum):
     """The stages of a connection, in order."""

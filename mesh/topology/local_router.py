@@ -7,6 +7,7 @@ from typing import Protocol
 from mesh.base.config import MeshConfig
 from mesh.base.counters import RefusalReason
 from mesh.base.names import PeerName
+from mesh.base.underlay import Underlay
 from mesh.session.connection import Connection
 from mesh.topology.peers import Topology, TopologyMerge
 from mesh.topology.routes import Routes
@@ -18,6 +19,7 @@ class LocalRouter(Protocol):
     config: MeshConfig
     topology: Topology
     routes: Routes
+    underlay: Underlay
     refusals: Counter[RefusalReason]
 
     @property

@@ -1,5 +1,6 @@
 """Routers across sites: dead links, NAT gateways and relays. `script/bench sites` measures the times."""
 
+import re
 import time
 from functools import partial
 
@@ -79,6 +80,39 @@ def test_hosts_behind_one_gateway_talk_directly_in_the_kernel() -> None:
     with create_wan(password=None) as wan:
         pair = scenarios.share_gateway(wan, limit=LIMIT_S)
         wait_until("the kernel forwards", partial(scenarios.is_forwarded_by_kernel, wan, pair), LIMIT_S, 1.0)
+
+
+def test_public_host_that_joined_over_a_private_network_is_found_at_its_public_address() -> None:
+    with create_wan() as wan:
+        hub, server, far = (wan.add_host(name) for name in ("hub", "server", "far"))
+        laptop = wan.add_host("laptop", Nat.PORT_PRESERVING)
+        wan.join_privately(hub, server)
+        for host in wan.hosts:
+            wan.start(host, [hub] if host in (far, laptop) else [], wait=False)
+        for host in wan.hosts:
+            wan.attach(host)
+        # Only the laptop may tell the server's public address.
+        wan.drop(server, far)
+        wan.routers[server].request_ok("POST", "/connect?peer=10.0.0.1")
+        wan.await_way(laptop, server, "direct")
+        refusal = "not dialled: it is private, and only a public default route leads there"
+        wait_until(refusal, lambda: refusal in wan.routers[far].get("/status/connections"), 30)
+        assert "[10.0.0.2:6783] attempting connection" not in wan.routers[far].log
+
+
+def test_hosts_in_one_vpc_move_from_their_public_addresses_into_the_kernel() -> None:
+    with create_wan(password=None) as wan:
+        one, other = wan.add_host("one", Nat.FULL_CONE), wan.add_host("other", Nat.FULL_CONE)
+        wan.join_privately(one, other)
+        one.gateway.forward_tcp()
+        wan.start_star([one])
+
+        def uses_private_network() -> bool:
+            return bool(
+                re.search(r"10\.0\.0\.1:6783 +established fastdp", wan.routers[other].get("/status/connections"))
+            )
+
+        wait_until("fastdp connects the private addresses", uses_private_network, 60)
 
 
 def test_hosts_behind_nat_go_on_without_their_hub() -> None:

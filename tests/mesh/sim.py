@@ -222,6 +222,9 @@ class SimWire:
     def extend_timeout(self) -> None:
         """The simulated kernel ends no stream by itself."""
 
+    def relax_keepalive(self, relaxed: bool) -> None:
+        self.has_relaxed_keepalive = relaxed
+
     def ended(self) -> None:
         """The other end reset the stream."""
         if self.open:

@@ -40,6 +40,9 @@ class MeshFlags(FlagSet):
     discovery = Flag("--no-discovery", parse_negated_switch, "connect only to the given peers")
     nat_traversal = Flag("--no-nat-traversal", parse_negated_switch,
         "make no direct links through NAT gateways; other peers relay instead")
+    excluded_underlay = Flag("--exclude-underlay", values.parse_networks_and_interfaces,
+        "offer no addresses of these networks and interfaces, and seek no peers there; comma-separated", "list",
+        example="10.8.0.0/16,tailscale0")
     conn_limit = Flag("--conn-limit", parse_count, "maximum number of connections; 0: no limit", "number",
         default=DEFAULT_CONNECTION_LIMIT, example="400")
     mesh_degree = Flag("--mesh-degree", lambda text: parse_count(text) or None,

@@ -19,6 +19,7 @@ _MAX_INTERFACE_NAME_BYTES = 15
 # RT_TABLE_UNSPEC, _COMPAT, _DEFAULT, _MAIN and _LOCAL.
 _RESERVED_ROUTE_TABLES = (0, 252, 253, 254, 255)
 _SECONDS_PER_UNIT = {"ns": 1e-9, "us": 1e-6, "µs": 1e-6, "μs": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_INTERFACE_NAME = r"(?![\d.]+$)[^\s/:*]{1,15}"
 _DURATION_TERM = rf"([0-9]*\.?[0-9]+)({'|'.join(_SECONDS_PER_UNIT)})"
 
 
@@ -107,6 +108,15 @@ def parse_networks(text: str) -> tuple[IPv4Network | IPv6Network, ...]:
         return tuple(dict.fromkeys(ip_network(cidr.strip(), strict=False) for cidr in parse_list(text)))
     except ValueError:
         raise ExpectedError("networks such as 10.1.0.0/16, comma-separated") from None
+
+
+def parse_networks_and_interfaces(text: str) -> tuple[IPv4Network | IPv6Network | str, ...]:
+    """Networks, and names of interfaces, which need not exist yet. A word that looks like an address must be one."""
+    words = [word.strip() for word in parse_list(text)]
+    try:
+        return tuple(word if re.fullmatch(_INTERFACE_NAME, word) else ip_network(word, strict=False) for word in words)
+    except ValueError:
+        raise ExpectedError("networks and interfaces such as 10.8.0.0/16,tailscale0, comma-separated") from None
 
 
 def parse_route_table(text: str) -> int | None:

@@ -56,6 +56,7 @@ from weave_py.daemon.takeover import OldRulesCleanup
 from weave_py.doctor.check import CheckedHost
 from weave_py.host.firewall.rules import FirewallPlan
 from weave_py.host.firewall.underlay_bridges import find_underlay
+from weave_py.host.underlay import HostUnderlay
 from weave_py.http.listeners import find_port_to_block
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection
@@ -245,7 +246,9 @@ def _create_mesh(
     short_id = (
         default_short_id(prepared.name) if prepared.host.previous_short_id is None else prepared.host.previous_short_id
     )
-    return MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
+    service = MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
+    service.router.underlay = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay)
+    return service
 
 
 def _create_docker(

@@ -22,6 +22,8 @@ class Timing(NamedTuple):
     statistics: ScaledWait = ScaledWait(5.0, 1.0)
     # Between two echoes to a neighbour, and between two updates that change only round-trip times, which always vary.
     echo: ScaledWait = ScaledWait(5.0, 4.0)
+    # Between two echoes on a dormant link through NAT, where a host may pay for each byte.
+    dormant_echo: float = 600.0
     # From a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
     echo_delay: float = 0.4
     # Packet loss is averaged over at least this time.

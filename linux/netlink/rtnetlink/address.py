@@ -4,7 +4,7 @@ import errno
 import socket
 import struct
 from collections.abc import Collection, Iterable, Iterator
-from ipaddress import IPv4Interface, IPv6Interface, ip_interface
+from ipaddress import IPv4Address, IPv4Interface, IPv6Address, IPv6Interface, ip_interface
 from typing import NamedTuple
 
 from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_u32, parse_attributes, u32
@@ -15,7 +15,7 @@ RTM_NEWADDR, RTM_DELADDR, _RTM_GETADDR = 20, 21, 22
 # Family, prefix length, flags, scope, index.
 IFADDRMSG = struct.Struct("=BBBBi")
 _IFA_ADDRESS, _IFA_LOCAL, IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 8, 10
-_IFA_F_NODAD, _IFA_F_TENTATIVE, _IFA_F_STABLE_PRIVACY = 0x02, 0x40, 0x800
+_IFA_F_NODAD, _IFA_F_DEPRECATED, _IFA_F_TENTATIVE, _IFA_F_STABLE_PRIVACY = 0x02, 0x20, 0x40, 0x800
 RT_SCOPE_LINK = 253
 FAMILY_BY_VERSION = {4: socket.AF_INET, 6: socket.AF_INET6}
 
@@ -51,6 +51,12 @@ class AddressRequests(Session):
         return tuple(
             entry.packed for entry in entries if entry.scope < RT_SCOPE_LINK and ~entry.flags & _IFA_F_TENTATIVE
         )
+
+    def list_global_addresses(self) -> list[tuple[int, IPv4Address | IPv6Address]]:
+        """Return interface and address of all those that other hosts can use, and that are not about to expire."""
+        unusable = _IFA_F_TENTATIVE | _IFA_F_DEPRECATED
+        entries = (entry for entry in self.dump_addresses(0, None) if entry.scope < RT_SCOPE_LINK)
+        return [(entry.ifindex, entry.cidr.ip) for entry in entries if not entry.flags & unusable]
 
     def list_stable_privacy_addresses(self, index: int, nsid: int | None) -> list[bytes]:
         """Return the link-local addresses with the stable-privacy flag (RFC 7217), which only the kernel can set."""

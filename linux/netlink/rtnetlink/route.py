@@ -27,7 +27,9 @@ _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE, _RTM_GETRULE = 24, 25, 26, 34
 # Family, prefix lengths of destination and source, TOS, table, protocol, scope, type, flags.
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_METRICS, _RTA_MULTIPATH, _RTA_TABLE = 1, 4, 5, 6, 8, 9, 15
-_RTA_SRC, _RTA_VIA, _RTA_ENCAP, _RTA_IP_PROTO, _RTA_DPORT = 2, 18, 22, 27, 29
+_RTA_SRC, _RTA_PREFSRC, _RTA_VIA, _RTA_ENCAP, _RTA_IP_PROTO, _RTA_DPORT = 2, 7, 18, 22, 27, 29
+# Asks for the table's entry, instead of the route of one packet.
+_RTM_F_FIB_MATCH = 0x2000
 _RTAX_MTU, _RTAX_ADVMSS = 2, 8
 _RTPROT_ANY, _RTPROT_BOOT, _RTPROT_STATIC, _RTN_UNICAST = 0, 3, 4, 1
 _FRA_PRIORITY, _FRA_TABLE = 6, 15
@@ -61,7 +63,7 @@ class RouteEntry(NamedTuple):
 
 
 class ResolvedRoute(NamedTuple):
-    """Where the kernel sends a packet: its interface, and its packed gateway address, which is empty on-link.
+    """Where the kernel sends a packet: its interface, and the packed addresses of gateway (empty on-link) and source.
 
     `is_plain` is False for local delivery and for a route that adds a header (`encap` in ip-route(8)).
     """
@@ -69,6 +71,7 @@ class ResolvedRoute(NamedTuple):
     ifindex: int
     gateway: bytes
     is_plain: bool
+    source: bytes = b""
 
 
 class RouteRequests(Session):
@@ -126,7 +129,14 @@ class RouteRequests(Session):
         # RTA_VIA has a gateway of the other family, after two bytes that name the family.
         gateway = attributes.get(_RTA_GATEWAY) or attributes.get(_RTA_VIA, b"")[2:]
         is_plain = kind == _RTN_UNICAST and _RTA_ENCAP not in attributes
-        return ResolvedRoute(decode_u32(attributes[_RTA_OIF]), gateway, is_plain)
+        return ResolvedRoute(decode_u32(attributes[_RTA_OIF]), gateway, is_plain, attributes.get(_RTA_PREFSRC, b""))
+
+    def has_only_default_route(self, address: IPv4Address | IPv6Address) -> bool:
+        """Return whether this host's packets to an address take a default route. Raises OSError without any route."""
+        family, bits = FAMILY_BY_VERSION[address.version], address.max_prefixlen
+        request = _RTMSG.pack(family, bits, 0, 0, 0, 0, 0, 0, _RTM_F_FIB_MATCH)
+        prefixlen: int = _RTMSG.unpack_from(self.query(_RTM_GETROUTE, request + attribute(_RTA_DST, address.packed)))[1]
+        return prefixlen == 0
 
     def add_route(self, index: int, route: Route, *, append: bool = False, static: bool = False) -> bool:
         """Add a route through an interface, with `proto static` or `proto boot`; return whether it is new.

@@ -219,6 +219,25 @@ def test_idle_link_is_probed_only_from_behind_nat(monkeypatch):
     assert (mesh.read_status(1, 2).state, mesh.read_status(2, 1).state) == (LinkState.UP, LinkState.SILENT)
 
 
+def test_dormant_link_through_nat_gets_half_of_the_probes_until_frames_return(monkeypatch):
+    mesh = ProbedMesh(Shape.CHAIN, 2)
+    router, probed = mesh.nodes[2].router, []
+    monkeypatch.setattr(router.failover, "_is_translated", lambda name: True)
+    monkeypatch.setattr(router.failover, "check_link", probed.append)
+    router.failover.on_routes_changed()
+
+    def count_probes():
+        probed.clear()
+        mesh.clock.run(20)
+        return len(probed), router.connections[1].wire.has_relaxed_keepalive
+
+    mesh.clock.run(61)
+    assert count_probes() == (5, True)
+    mesh.stream(2, 1)
+    mesh.clock.run(3)
+    assert count_probes() == (10, False)
+
+
 # --- gossip ---
 
 

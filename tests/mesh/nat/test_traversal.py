@@ -11,7 +11,10 @@ import pytest
 from mesh.base.config import Limits
 from mesh.base.names import PeerName
 from mesh.base.passwords import NO_PASSWORD
+from mesh.failover.links import Failover
 from mesh.nat.status import NatMapping, NatStatus
+from mesh.nat.wire import DatagramKind
+from mesh.peering.direct_peers import DirectPeer
 from mesh.session.connection import Connection
 from tests.mesh.nat.sites import PORT, Gateway, Nat, SiteNode, Sites
 
@@ -87,6 +90,70 @@ def test_holes_are_punched_through_ipv6_nat() -> None:
     _, one, other = sites.start_star(KEEP, Nat.PORT_CHANGING)
     assert sites.await_link(one, other, "punched", 8)
     assert find_connection(one, other).address == "[2001:db8::3]:40000"
+
+
+def test_hole_is_punched_between_public_ipv6_addresses_whose_firewalls_drop_tcp() -> None:
+    sites = Sites(public="2001:db8::")
+    hub, one, other = (sites.add_host() for _ in range(3))
+    sites.tcp_drops = {(one.number, other.number), (other.number, one.number)}
+    one.join(hub)
+    other.join(hub)
+    assert sites.await_link(one, other, "punched", 15)
+    sites.clock.run(30)
+    assert [row.state for row in one.router.status(str).connections] == ["established"] * 2
+    assert hub.router.nat._punching is None
+    sites.tcp_drops = set()
+    assert sites.await_link(one, other, "tcp", 60)
+
+
+def start_vpc(*, shares_network: bool, **settings: object) -> tuple[Sites, SiteNode, SiteNode]:
+    """Two hosts behind 1:1 NAT, of which one is given the other's public address."""
+    sites = Sites()
+    one, other = sites.add_host(Nat.FULL_CONE), sites.add_host(Nat.FULL_CONE, **settings)
+    other.host = "192.168.1.11"
+    other.gateway.members = {other.host: other}
+    for node, neighbour in ((one, other), (other, one)):
+        node.gateway.forwards_tcp = True
+        if shares_network:
+            node.gateway.members[neighbour.host] = neighbour
+    address = f"{other.gateway.host}:{PORT}"
+    one.router.connection_maker.add_direct_peers([DirectPeer(address, (address,), False)])
+    return sites, one, other
+
+
+def test_translated_connection_gives_way_to_one_without_nat_and_returns_if_that_fails() -> None:
+    sites, one, other = start_vpc(shares_network=True)
+    assert sites.await_link(one, other, "tcp", 2)
+    translated = find_connection(one, other)
+    sites.clock.run(60)
+    assert str(translated.error) == "replaced by a connection without NAT"
+    assert find_connection(one, other).address == "192.168.1.11:6783"
+    assert find_connection(other, one).remote[0] == "192.168.1.10"
+    assert one.dialled == ["198.51.100.2:6783", "192.168.1.11:6783"]
+    del one.gateway.members[other.host], other.gateway.members[one.host]
+    find_connection(one, other).close(OSError("reset"))
+    assert sites.await_link(one, other, "tcp", 10)
+    assert find_connection(one, other).address == "198.51.100.2:6783"
+
+
+@pytest.mark.parametrize(("shares_network", "nat_traversal"), [(False, True), (True, False)])
+def test_translated_connection_stays_without_a_shortcut_and_the_search_ends(shares_network, nat_traversal) -> None:
+    sites, one, other = start_vpc(shares_network=shares_network, nat_traversal=nat_traversal)
+    sites.clock.run(10)
+    sites.datagrams.clear()
+    sites.clock.run(600)
+    assert (one.describe_link(other), one.dialled, sites.datagrams) == ("tcp", ["198.51.100.2:6783"], [])
+
+
+def test_address_to_which_the_host_objects_is_dialled_only_if_the_operator_gave_it(monkeypatch) -> None:
+    sites = Sites()
+    hub, one, other = (sites.add_host() for _ in range(3))
+    for node in (one, other):
+        monkeypatch.setattr(node.router.underlay, "find_objection", lambda host: "it is excluded")
+        node.join(hub)
+    sites.clock.run(60)
+    assert one.dialled == other.dialled == [f"{hub.host}:{PORT}"]
+    assert one.router.connection_maker.list_errors() == {f"{other.host}:{PORT}": "not dialled: it is excluded"}
 
 
 def test_hosts_behind_one_gateway_connect_by_tcp_and_again_after_a_reset() -> None:
@@ -305,6 +372,25 @@ def test_hosts_go_on_without_the_hub_through_gateways_with_short_timeouts() -> N
     sites.clock.run(0.1)
     assert (inbox.messages, find_connection(one, other)) == ([b"still here"], connection)
     assert one.router.nat.status().behind_nat
+
+
+@pytest.mark.parametrize("dormant", [(1,), (2,), (1, 2)])
+def test_dormant_link_is_checked_seldom_and_keeps_mappings_of_5_s(dormant, monkeypatch) -> None:
+    numbers = set[int]()
+    monkeypatch.setattr(Failover, "is_dormant", lambda self, name: self.ourself in numbers)
+    sites, *nodes = punch_pair()
+    numbers.update(nodes[index].number for index in dormant)
+    _, one, other = nodes
+    sites.clock.run(600)
+    sites.datagrams.clear()
+    one.dialled.clear()
+    for node in (one, other):
+        node.gateway.udp_timeout = 5
+    sites.clock.run(600)
+    kinds = Counter(datagram.payload[12] for datagram in sites.datagrams)
+    assert abs(kinds[DatagramKind.CHECK] - kinds[DatagramKind.RESPONSE]) <= 2
+    assert 140 < kinds[DatagramKind.CHECK] < (160 if len(dormant) == 2 else 455)
+    assert len(one.dialled) <= 4
 
 
 @pytest.mark.parametrize("delay", [0.0, 0.015, 0.025, 0.035, 0.05, 0.08])

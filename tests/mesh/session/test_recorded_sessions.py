@@ -37,6 +37,9 @@ class Listening:
     def extend_timeout(self) -> None:
         """It never times out."""
 
+    def relax_keepalive(self, relaxed: bool) -> None:
+        """It has no keep-alives."""
+
 
 @pytest.mark.parametrize("ours", ["dialer", "acceptor"])
 @vectors("mesh", "session-plain.json")

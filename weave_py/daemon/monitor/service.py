@@ -98,6 +98,7 @@ class MeshMonitor:
         self._link_errors: dict[str, str] = {}
         self._gone_entries: dict[PeerName, PeerEntry] = {}
         self._echoes: dict[int, tuple[PeerName, float]] = {}
+        self._echoed_at: dict[PeerName, float] = {}
         self._rtts: dict[PeerName, list[float]] = {}
         # Neighbours with an older release, whose echoes do not carry the round-trip time.
         self._older_neighbours: set[PeerName] = set()
@@ -307,15 +308,20 @@ class MeshMonitor:
 
     def _send_echoes(self) -> None:
         """Send all echoes at once. Of two neighbours, the one with the lower name measures, and reports the result."""
-        neighbours = self._list_neighbours()
+        router, neighbours = self._service.router, self._list_neighbours()
         self._echoes.clear()
+        self._echoed_at = {name: at for name, at in self._echoed_at.items() if name in router.connections}
         self._rtts = {name: rtts for name, rtts in self._rtts.items() if name in neighbours}
         self._older_neighbours &= set(neighbours)
         for name in neighbours:
             if name < self.ourself and name not in self._older_neighbours:
                 continue
+            is_costly = router.failover.is_dormant(name) and router.nat.crosses_nat(name)
+            if is_costly and 0 <= self._clock() - self._echoed_at.get(name, 0.0) < TIMING.dormant_echo:
+                continue
             number = secrets.randbits(32)
             self._echoes[number] = name, self._clock()
+            self._echoed_at[name] = self._clock()
             self._send_message(name, wire.Echo(number, self.collector.round_trips.get(name, 0.0)))
 
     def _on_echo_reply(self, sender: PeerName, reply: wire.EchoReply) -> None:

@@ -1,0 +1,121 @@
+"""Looks for a path without NAT to a neighbour whose TCP connection is translated at both ends, as in one VPC.
+
+The dialer sends an offer with the flag `shortcut` on that connection. Both ends then check the other's host candidates.
+If a check arrives untranslated, the dialer dials that address, and the new connection replaces the translated one.
+Source: docs/protocol/nat.md, "Shortcuts".
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+from mesh.base.context import Context
+from mesh.base.names import PeerName, address_text
+from mesh.base.timers import CoalescedCall
+from mesh.nat import wire
+from mesh.nat.association import Association, Endpoint
+from mesh.nat.interfaces import Address, TraversingRouter
+from mesh.nat.own_addresses import OwnAddresses
+from mesh.nat.rendezvous import send_on_connection
+from mesh.nat.timing import TIMING
+from mesh.nat.wire import Description, MessageKind
+from mesh.session.connection import Connection
+from mesh.session.crypto import KEY_SIZE, KeyPair
+
+
+@dataclass(slots=True)
+class _Search:
+    """One exchange of candidates and its checks. The offerer has no association before the answer."""
+
+    id: int
+    connection: Connection
+    keys: KeyPair
+    timeout: CoalescedCall
+    association: Association | None = None
+
+
+class Shortcuts:
+    """The searches of a router (`mesh.nat.association.AssociationOwner`). Each connection gets one."""
+
+    def __init__(
+        self, router: TraversingRouter, own: OwnAddresses, endpoint: Endpoint, token: bytes, context: Context
+    ) -> None:
+        self._router, self._own, self._endpoint, self._token = router, own, endpoint, token
+        self._scheduler, self._rng, _, self._limits, _ = context
+        self._searches: dict[PeerName, _Search] = {}
+        self._searched: set[Connection] = set()
+
+    def stop(self) -> None:
+        for name in list(self._searches):
+            self._end_search(name)
+
+    def review_connections(self, is_translated_twice: Callable[[Connection], bool]) -> None:
+        """Begin a search on each connection that we have dialled through both ends' NATs."""
+        connections = self._router.connections.values()
+        self._searched.intersection_update(connections)
+        for connection in [each for each in connections if each.outbound and each not in self._searched]:
+            if connection.established and is_translated_twice(connection):
+                self._searched.add(connection)
+                self._send_description(self._begin_search(connection, self._rng.getrandbits(64)), MessageKind.OFFER)
+
+    def on_offer(self, name: PeerName, offer: Description) -> None:
+        """Answer the neighbour that has dialled us. Raises ProtocolError."""
+        connection = self._router.connections.get(name)
+        if connection is not None and not connection.outbound and len(self._searches) < self._limits.attempts:
+            search = self._begin_search(connection, offer.attempt_id)
+            self._send_description(search, MessageKind.ANSWER)
+            self._check_candidates(search, offer)
+
+    def on_answer(self, name: PeerName, answer: Description) -> None:
+        """Raises ProtocolError."""
+        search = self._searches.get(name)
+        if search is not None and search.id == answer.attempt_id and search.association is None:
+            self._check_candidates(search, answer)
+
+    def on_datagram(self, datagram: bytes, source: Address) -> None:
+        search = self._searches.get(wire.read_sender(datagram))
+        if search is not None and search.association is not None:
+            search.association.on_datagram(datagram, source)
+
+    def _begin_search(self, connection: Connection, search_id: int) -> _Search:
+        name = connection.name
+        self._end_search(name)
+        timeout = CoalescedCall(self._scheduler, TIMING.attempt_timeout, partial(self._end_search, name))
+        timeout.request()
+        self._searches[name] = _Search(search_id, connection, KeyPair(self._endpoint.entropy(KEY_SIZE)), timeout)
+        return self._searches[name]
+
+    def _send_description(self, search: _Search, kind: MessageKind) -> None:
+        candidates = tuple(each for each in self._own.list_offered() if each.is_host)
+        ours = Description(search.id, self._token, search.keys.public, candidates, shortcut=True)
+        send_on_connection(self._router, search.connection, search.connection.name, kind, wire.encode_description(ours))
+
+    def _check_candidates(self, search: _Search, theirs: Description) -> None:
+        key, theirs = wire.derive_key(search.keys, theirs), self._own.remove_ours(theirs)
+        search.association = Association(self, self._endpoint, search.connection.name, theirs, key)
+        search.association.checks.start()
+
+    def _end_search(self, name: PeerName) -> None:
+        if (search := self._searches.pop(name, None)) is not None:
+            search.timeout.cancel()
+            if search.association is not None:
+                search.association.abort()
+
+    # --- events of associations ---
+
+    def on_verified(self, association: Association, address: Address, mapped: Address) -> None:
+        connection = self._searches[association.peer].connection
+        if connection.outbound and association.is_untranslated(address, mapped):
+            self._end_search(association.peer)
+            self._router.connection_maker.replace_connection(connection, address_text(address))
+
+    def on_stream_requested(self, association: Association, address: Address) -> None:
+        """Ignore it: a search opens no link."""
+
+    def on_closed(self, association: Association) -> None:
+        search = self._searches.get(association.peer)
+        if search is not None and search.association is association:
+            self._end_search(association.peer)
+
+    def request_review(self) -> None:
+        """Nothing to review: a search has no link."""

@@ -1,0 +1,64 @@
+"""Chooses the host's addresses that peers are offered, and the discovered addresses that the router may send to."""
+
+import contextlib
+from collections.abc import Sequence
+from ipaddress import IPv4Network, IPv6Network, ip_address
+
+from linux.netlink.links import interface_name
+from linux.netlink.rtnetlink import Rtnetlink
+from mesh.base.underlay import Underlay, is_private, is_public
+
+_EXCLUDED = "--exclude-underlay excludes it"
+
+
+class HostUnderlay(Underlay):
+    """The networks of this host. `bound` is the address of `--host`, and `excluded` has networks and interfaces.
+
+    The methods block for a few netlink requests, and are called once for each dial, offer or candidate.
+    """
+
+    def __init__(self, bridge: str, bound: str, excluded: Sequence[IPv4Network | IPv6Network | str]) -> None:
+        self._bridge = bridge
+        self._bound = "" if bound and ip_address(bound).is_unspecified else bound
+        self._networks = [each for each in excluded if not isinstance(each, str)]
+        self._interfaces = {each for each in excluded if isinstance(each, str)}
+
+    def _is_in_excluded_network(self, host: str) -> bool:
+        return any(ip_address(host) in network for network in self._networks)
+
+    def select_addresses(self, in_use: Sequence[str]) -> Sequence[str]:
+        try:
+            usable = [host for host in self._list_addresses() if not self._is_in_excluded_network(host)]
+        except OSError:
+            return ()
+        # Few are offered, and IPv6 interfaces have several. Each family's best one comes before any other.
+        ranked = sorted(usable, key=lambda host: (host not in in_use, not is_public(host)))
+        firsts = {ip_address(host).version: host for host in reversed(ranked)}.values()
+        return sorted(ranked, key=lambda host: host not in in_use and host not in firsts)
+
+    def _list_addresses(self) -> list[str]:
+        with Rtnetlink() as kernel:
+            addresses = kernel.list_global_addresses()
+            links = filter(None, map(kernel.get_link_by_index, {index for index, _ in addresses}))
+            allowed = {link.index for link in links if link.up and link.name not in (self._bridge, *self._interfaces)}
+        return [str(host) for index, host in addresses if index in allowed and self._bound in ("", str(host))]
+
+    def find_objection(self, host: str) -> str:
+        if self._is_in_excluded_network(host):
+            return _EXCLUDED
+        # Without a route, the attempt itself fails with the kernel's reason.
+        with contextlib.suppress(OSError), Rtnetlink() as kernel:
+            address = ip_address(host)
+            route = kernel.resolve_route(address)
+            if route is None:
+                return ""
+            interface = interface_name(route.ifindex)
+            if interface == self._bridge:
+                return "its route leads through the overlay"
+            if interface in self._interfaces:
+                return _EXCLUDED
+            # Providers take such packets for a scan of their own networks.
+            source = self._bound or (str(ip_address(route.source)) if route.source else "")
+            if is_private(host) and source and is_public(source) and kernel.has_only_default_route(address):
+                return "it is private, and only a public default route leads there"
+        return ""
