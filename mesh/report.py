@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 
 from mesh.base.status import ConnectionRow, PeerLinkRow, PeerRow
+from mesh.nat.status import TRANSLATED_REASON
 from mesh.session.connection import Connection
 from mesh.topology.peers import Topology
 
@@ -17,8 +18,11 @@ def peer_rows(topology: Topology) -> Iterator[PeerRow]:
         yield PeerRow(entry.name, entry.nickname, entry.uid, entry.short_id, entry.version, links)
 
 
-def connection_row(connection: Connection, *, show_encryption: bool) -> ConnectionRow:
+def connection_row(connection: Connection, *, show_encryption: bool, crosses_nat: bool) -> ConnectionRow:
     attrs = connection.overlay.attrs() if connection.overlay is not None else {"name": "none"}
+    if crosses_nat and not connection.punched and attrs.get("name") == "sleeve" and "reason" in attrs:
+        # fastdp only knows that it gets no answer, and would blame a firewall.
+        attrs = {**attrs, "reason": TRANSLATED_REASON}
     info = f"{attrs.get('name', 'none')!s:<6} {connection.label}"
     if show_encryption:
         info = f"{'encrypted' if connection.encrypted_overlay else 'unencrypted':<11} {info}"

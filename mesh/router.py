@@ -509,7 +509,10 @@ class Router:
         """The status with the numbers of peers and links in place of their long lists, for frequent requests."""
         config, connections = self.config, map(self.connections.__getitem__, sorted(self.connections))
         encrypted = bool(self.passwords)
-        rows = (report.connection_row(connection, show_encryption=encrypted) for connection in connections)
+        rows = (
+            report.connection_row(each, show_encryption=encrypted, crosses_nat=self.nat.crosses_nat(each.name))
+            for each in connections
+        )
         return MeshStatus(
             protocol_min_version=config.min_protocol_version,
             protocol_max_version=MAX_PROTOCOL_VERSION,

@@ -3,6 +3,9 @@
 from enum import StrEnum
 from typing import NamedTuple
 
+# The share of lost probes from which a link is reported as lossy. A probe crosses the link twice.
+LOSSY = 0.04
+
 
 class LinkState(StrEnum):
     UP = "up"

@@ -142,6 +142,8 @@ def _rank(counts: Counter[_Key]) -> list[_Key]:
 @lru_cache(maxsize=256)
 def _parse_host(address: str) -> str | None:
     try:
-        return str(ip_address(host_of(address).partition("%")[0]))
+        host = ip_address(host_of(address).partition("%")[0])
     except ValueError:
         return None
+    # A neighbour behind a local proxy sees all its callers there.
+    return None if host.is_loopback else str(host)

@@ -1,5 +1,6 @@
 """Routers across sites: dead links, NAT gateways and relays. `script/bench sites` measures the times."""
 
+import json
 import re
 import time
 from functools import partial
@@ -11,6 +12,7 @@ from lab.wan import scenarios, stress
 from lab.wan.gateway import Nat
 from lab.wan.scenarios import build_triangle
 from lab.wan.testbed import PASSWORD, create_wan
+from mesh.nat.status import TRANSLATED_REASON
 
 # Far below the 60 s after which a silent connection times out.
 LIMIT_S = 20.0
@@ -113,6 +115,23 @@ def test_hosts_in_one_vpc_move_from_their_public_addresses_into_the_kernel() -> 
             )
 
         wait_until("fastdp connects the private addresses", uses_private_network, 60)
+
+
+def test_link_through_nat_is_well_at_both_ends_and_poor_when_it_loses_udp() -> None:
+    with create_wan(password=None) as wan:
+        hub, host = wan.add_host("hub"), wan.add_host("host", Nat.SYMMETRIC)
+        wan.start_star([hub])
+
+        def is_shown(state: str, text: str) -> bool:
+            pages = (wan.routers[end].weave("status", "mesh", "--json") for end in (hub, host))
+            links = [link for page in pages for link in json.loads(page)["Links"]]
+            return [(link["State"], link["Reason"]) for link in links] == [(state, text)] * 2
+
+        wait_until("the link is well", partial(is_shown, "well", TRANSLATED_REASON), 60, interval=1)
+        assert TRANSLATED_REASON in wan.routers[hub].weave("status", "connections", "--json")
+        wan.drop(host, hub, protocol="udp", percent=20, one_way=True)
+        with wan.ping(host, hub):
+            wait_until("the link is poor", partial(is_shown, "poor", TRANSLATED_REASON), 180, interval=1)
 
 
 def test_hosts_behind_nat_go_on_without_their_hub() -> None:

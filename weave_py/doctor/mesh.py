@@ -38,6 +38,8 @@ _REMEDIES = (
     ("Incompatible IP allocation ranges", "launch all hosts with the same --ipalloc-range"),
     (_TWO_RINGS, "two separate clusters are connected: 'weave reset' and relaunch the hosts of one"),
     ("Found unknown remote name", "a host changed its name: 'weave forget' the address, and 'weave connect' it again"),
+    ("[72 84 84 80 47]", "a web server has answered, such as a captive portal: sign in there, or correct the port"),
+    ("not dialled", "name an address of that peer with 'weave connect'; addresses that you give are always dialled"),
     ("clock skew", "correct the clocks: run chrony or systemd-timesyncd on all hosts"),
 )
 _TWO_CLUSTERS_REMEDY = (

@@ -1,10 +1,11 @@
 """The checks of how peers are reached: lossy links, frames over TCP, relays, and the NAT in front of this host."""
 
 from collections.abc import Iterator
-from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
 from mesh.base.names import host_of
+from mesh.base.underlay import is_public
+from mesh.failover.status import LOSSY
 from mesh.nat.status import SAME_NAT_REASON
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, abbreviate_names, warning
@@ -12,10 +13,6 @@ from weave_py.doctor.finding import Finding, abbreviate_names, warning
 if TYPE_CHECKING:
     from weave_py.status.report_types import NatReport, PathReport
 
-# The share of lost probes from which a link is reported. A probe crosses the link twice.
-_LOSSY = 0.04
-# RFC 1918, RFC 6598, RFC 4193 and loopback. `is_private` would include the ranges for documentation.
-_PRIVATE = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7", "127.0.0.0/8", "::1/128")
 _MAPPINGS = {
     "endpoint-independent": "cone NAT (endpoint-independent mapping)",
     "endpoint-dependent": "symmetric NAT (endpoint-dependent mapping)",
@@ -38,7 +35,7 @@ def _format_label(path: "PathReport") -> str:
 def find_lossy_links(host: CheckedHost) -> Iterator[Finding]:
     """Links in use that lose probes."""
     for path in _list_paths(host):
-        if path["Kind"] in ("direct", "punched") and (loss := path["Loss"] or 0.0) >= _LOSSY:
+        if path["Kind"] in ("direct", "punched") and (loss := path["Loss"] or 0.0) >= LOSSY:
             address = host_of(path["Address"])
             yield warning(
                 f"the link to {_format_label(path)} loses {loss:.0%} of its probes, there and back",
@@ -82,7 +79,7 @@ def describe_nat(host: CheckedHost) -> list[str]:
         kind = _MAPPINGS.get(nat["Mapping"], _UNKNOWN_MAPPING)
         kind += {True: ", port preserved", False: ", port changed", None: ""}[nat["PreservesPort"]]
         return [f"public address {public}, behind {kind}", _advise_behind_nat(nat, port, local)]
-    if all(map(_is_private, nat["PublicAddresses"])):
+    if not any(map(is_public, nat["PublicAddresses"])):
         return []
     ports = f"TCP {port}, and UDP {port}-{port + 1}"
     return [f"public address {public}, no NAT", f"open {ports} to the peers' public addresses"]
@@ -97,7 +94,3 @@ def _advise_behind_nat(nat: "NatReport", port: int, local: str) -> str:
     if nat["Mapping"] == "endpoint-dependent":
         return f"most peers behind NAT are relayed; for direct links, {forward}"
     return f"allow outgoing TCP and UDP; for direct links to peers behind symmetric NAT, {forward}"
-
-
-def _is_private(address: str) -> bool:
-    return any(ip_address(address) in ip_network(network) for network in _PRIVATE)

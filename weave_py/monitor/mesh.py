@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
+from mesh.nat.status import TRANSLATED_REASON
 from mesh.topology.peers import PeerEntry
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
@@ -67,7 +68,7 @@ class LinkState(NamedTuple):
 
 
 class LinkStatistics(NamedTuple):
-    """The round-trip time in seconds, lost segments per thousand, and bytes a second. 0 means negligible or unknown."""
+    """The round-trip time in seconds, lost packets per thousand, and bytes a second. 0 means negligible or unknown."""
 
     round_trip: float = 0.0
     loss: int = 0
@@ -187,6 +188,8 @@ def _parse_link_state(reported: FieldValue) -> LinkState:
         # The reason explains only why fastdp is not used, as on a kernel without ESP, and not why sleeve fails too.
         return UNESTABLISHED
     health = Health.POOR if reason else Health.WELL
+    if not reason and path == "sleeve" and texts[-1] == "nat":
+        reason = TRANSLATED_REASON
     return LinkState(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), *map(str, texts))
 
 

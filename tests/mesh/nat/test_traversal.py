@@ -593,6 +593,17 @@ def test_unencrypted_link_is_replaced_only_when_both_ends_have_a_password() -> N
 # --- status ---
 
 
+def test_neighbour_behind_a_local_proxy_is_no_observer(monkeypatch) -> None:
+    sites = Sites()
+    hub, host = sites.add_host(), sites.add_host(KEEP)
+    add_stream = hub._add_stream
+    monkeypatch.setattr(hub, "_add_stream", lambda wire, local, _, n: add_stream(wire, local, ("127.0.0.1", 40000), n))
+    host.join(hub)
+    sites.clock.run(5)
+    assert host.describe_link(hub) == "tcp"
+    assert "127.0.0.1" not in host.router.nat.status().public_hosts
+
+
 @pytest.mark.parametrize(
     ("nat", "mapping", "preserves_port"),
     [

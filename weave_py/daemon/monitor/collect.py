@@ -8,7 +8,7 @@ link:PEER       state, data path, the reason why no better one is used, MTU, enc
 via:PEER        the relay of frames to this peer, its nickname, why there is no direct link, whether NAT is the cause
 nat             whether this host is behind NAT, its public address, the kind of mapping
 relay           1: this node marks flooded unicast, so others may choose it as their relay
-rate:PEER       round-trip time in seconds, lost segments per thousand, bytes a second received and sent
+rate:PEER       round-trip time in seconds, lost probes or segments per thousand, bytes a second received and sent
 call:ADDRESS    state, and the reason why this target is not connected
 pod:IDENT       the pod's addresses; `exposed` has those of the host
 called:ADDRESS  the pod's NAMESPACE/NAME
@@ -28,6 +28,7 @@ from ipaddress import ip_interface
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
+from mesh.failover.status import LOSSY
 from mesh.overlay.interfaces import LinkTraffic
 from mesh.overlay.peer_paths import list_peer_paths
 from mesh.session.connection import Connection
@@ -152,7 +153,7 @@ class StateCollector:
         if measure or inputs != self._inputs:
             self._inputs = inputs
             links = {
-                peer: _describe_link(link, datapaths.find_cipher(peer), translated=router.nat.is_translated(peer))
+                peer: _describe_link(link, datapaths.find_cipher(peer), translated=router.nat.crosses_nat(peer))
                 for peer, link in router.connections.items()
             }
             self._select_links(links, limit)
@@ -216,16 +217,21 @@ class StateCollector:
         elapsed = now - before.at
         transferred = sample.bytes_in - before.bytes_in, sample.bytes_out - before.bytes_out
         rates = [max(0, number) / elapsed if elapsed > 0 else 0.0 for number in transferred]
-        info = self._sources.service.tcp_info(connection)
+        info, lost_probes = self._sources.service.tcp_info(connection), self._read_probe_loss(peer)
         if len(info) < _TCP_INFO.size:
-            return (_round_statistic(self.round_trips.get(peer, 0.0)), 0, *map(_round_statistic, rates))
+            return (_round_statistic(self.round_trips.get(peer, 0.0)), lost_probes, *map(_round_statistic, rates))
         smoothed_rtt, retransmitted, min_rtt, segments = _TCP_INFO.unpack_from(info)
         # A busy router delays echoes, and delayed ACKs inflate TCP's estimate, so the shorter time is right. For a peer
         # that answers no echoes, use TCP's minimum.
         tcp_rtt = smoothed_rtt if peer in self.round_trips else min_rtt
         round_trip = min(self.round_trips.get(peer, math.inf), tcp_rtt / 1e6)
-        loss = self._measure_loss(peer, _Sample(now, 0, 0, retransmitted, segments))
+        loss = max(lost_probes, self._measure_loss(peer, _Sample(now, 0, 0, retransmitted, segments)))
         return (_round_statistic(round_trip), loss, *map(_round_statistic, rates))
+
+    def _read_probe_loss(self, peer: PeerName) -> int:
+        """The lost probes per thousand, if the doctor reports them. They take the frames' way, unlike TCP."""
+        status = self._sources.service.router.failover.read_status(peer)
+        return round(1000 * status.loss) if status is not None and status.loss and status.loss >= LOSSY else 0
 
     def _measure_loss(self, peer: PeerName, sample: _Sample) -> int:
         """The retransmitted segments of the control connection, per thousand."""
@@ -300,9 +306,9 @@ def _describe_link(connection: Connection, cipher: str, *, translated: bool) -> 
     path = str(attrs.get("name", "none"))
     encryption = cipher or "encrypted" if connection.encrypted_overlay else ""
     state = "established" if connection.established else "pending"
-    # Why fastdp is not used does not explain a link on which no data path works.
-    # A punched link has no better data path.
-    reason = _strip_spi(str(attrs.get("reason", ""))) if connection.established and not connection.punched else ""
+    # A reason makes the link poor. None explains one on which no data path works, and through NAT sleeve is best.
+    has_reason = connection.established and not (connection.punched or (translated and path == "sleeve"))
+    reason = _strip_spi(str(attrs.get("reason", ""))) if has_reason else ""
     link = state, path, reason, attrs.get("mtu", 0), encryption, connection.address
     direct = int(attrs.get("direct", 0)), truncate_text(str(attrs.get("direct-reason", "")))
     if connection.punched or translated:
