@@ -13,14 +13,9 @@
 // Receivers cannot be trusted to ignore ND in fragments (RFC 6980): connection tracking on the bridge reassembles a packet
 // and passes it on without its fragment header. An IPv6 packet therefore passes only if the filter sees its whole header
 // chain (RFC 7112, RFC 7113), and a first fragment only if that chain does not end in ND.
-#include <linux/bpf.h>
-#include <linux/pkt_cls.h>
-
-#define SECTION(name) __attribute__((section(name), used))
-#define INLINE static inline __attribute__((always_inline))
-
-static void *(*map_lookup)(void *, const void *) = (void *)BPF_FUNC_map_lookup_elem;
-static long (*load_bytes)(const void *, __u32, void *, __u32) = (void *)BPF_FUNC_skb_load_bytes;
+//
+// What the filter and the policies have read must not change afterwards, so the filter fills in untrusted checksums.
+#include "include/checksum_offload.h"
 
 #define MAX_ADDRESSES 8
 #define ETHERNET 14
@@ -44,9 +39,8 @@ enum next {
 enum icmpv6 { ROUTER_SOLICITATION = 133, ROUTER_ADVERTISEMENT, SOLICITATION, ADVERTISEMENT, REDIRECT };
 enum option { SOURCE_LINK = 1, TARGET_LINK = 2, NONCE = 14 };
 // fastdp/anti_spoofing.py has the names of these counters, in the same order.
-enum kind { MAC, IPV4_SOURCE, ARP_SENDER, IPV6_SOURCE, NEIGHBOUR, KINDS };
+enum kind { MAC, IPV4_SOURCE, ARP_SENDER, IPV6_SOURCE, NEIGHBOUR, CHECKSUM, KINDS };
 
-struct map { __u32 type, key_size, value_size, max_entries, flags; };
 struct address6 { __u32 word[4]; };
 // The pod's MAC and first addresses (network order, 0 if unused), whether any source may pass, the drop counters, and a
 // time that only the router reads. Routers of other releases read this layout.
@@ -60,8 +54,6 @@ struct prefix { __u32 bits, family; struct address6 address; };
 
 struct map SECTION("maps") guard = { BPF_MAP_TYPE_ARRAY, 4, sizeof(struct guard), 1, 0 };
 struct map SECTION("maps") prefixes = { BPF_MAP_TYPE_LPM_TRIE, sizeof(struct prefix), 1, MAX_PREFIXES, BPF_F_NO_PREALLOC };
-
-char licence[] SECTION("license") = "Dual MIT/GPL";
 
 INLINE int drop(struct guard *filter, enum kind counter)
 {
@@ -222,12 +214,30 @@ INLINE int wraps_ethertype(const struct __sk_buff *skb)
            (snap[5] == 0 || snap[5] == 0xf8);
 }
 
+// Returns 0 if the frame is an IP packet whose checksum is now harmless. Fragments and extension headers are refused.
+INLINE int complete_frame(struct __sk_buff *skb)
+{
+    struct { __u16 type; __u8 ip[10]; } header;
+    __u32 protocol, size;
+    if (load_bytes(skb, ETHERNET - sizeof(header.type), &header, sizeof(header)))
+        return -1;
+    if (header.type == IPV6)
+        protocol = header.ip[6], size = IPV6_HEADER;
+    else if (header.type == IPV4 && !(header.ip[6] & 0x3f) && !header.ip[7])
+        protocol = header.ip[9], size = (header.ip[0] & 15) * 4;
+    else
+        return -1;
+    return size < 20 ? -1 : complete_checksum(skb, protocol, ETHERNET + size);
+}
+
 SECTION("source") int frame_of_pod(struct __sk_buff *skb)
 {
     __u32 zero = 0;
     struct guard *filter = map_lookup(&guard, &zero);
     if (!filter || filter->any_source)
         return TC_ACT_UNSPEC;
+    if (has_untrusted_checksum(skb) && complete_frame(skb))
+        return drop(filter, CHECKSUM);
     const __u8 *frame = (void *)(long)skb->data, *end = (void *)(long)skb->data_end;
     if (frame + ETHERNET > end || !permits_mac(filter, frame + 6))
         return drop(filter, MAC);

@@ -20,8 +20,9 @@ from linux.bpf.loader import LoadedObject, load_object, open_program_maps
 from linux.bpf.syscall import BpfMap, ProgramInfo, get_program_info, open_program
 
 PROGRAM, _MAP, _PREFIXES = "source", "guard", "prefixes"
-# The kinds of dropped frames, in the order of `enum kind`: a foreign MAC, then a foreign address in each protocol.
-KINDS = ("mac", "ipv4", "arp", "ipv6", "neighbour-discovery")
+# The kinds of dropped frames, in the order of `enum kind`: a foreign MAC, a foreign address in each protocol, and a
+# checksum that its sender has placed, and that the filter cannot compute.
+KINDS = ("mac", "ipv4", "arp", "ipv6", "neighbour-discovery", "checksum")
 _MAX_ADDRESSES, _COUNTERS = 8, 7
 # How many addresses of `struct guard` the program compares, by IP version. It looks up the others as prefixes.
 _COMPARED = {4: 1, 6: 2}

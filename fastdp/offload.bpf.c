@@ -16,6 +16,7 @@
 //
 // Only a link that the daemon has written to `links` is used without a VXLAN device. It writes none for encrypted links,
 // so their packets always meet IPsec. Without the daemon, all packets return to the full path within seconds.
+#include "include/checksum_offload.h"
 #include "include/direct_routing.h"
 #include "include/vxlan.h"
 
@@ -94,7 +95,7 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
     struct flow *flow = match.flow;
     const struct peer *route = 0;
     if (!flow || !is_hit(skb, &context, &packet, &match) || !same_macs(&flow->action.macs_before, &packet.macs) ||
-        (!flow->action.port && !(route = find_route(flow->action.to_peer)))) {
+        (!flow->action.port && !(route = find_route(flow->action.to_peer))) || has_untrusted_checksum(skb)) {
         enum miss miss = follow_miss(skb, &context, &packet, &match);
         if (miss == TRACE)
             trace_packet(skb, &context, &packet, NO_SHORT, 0);

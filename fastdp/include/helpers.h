@@ -28,6 +28,7 @@ static long (*skb_set_tunnel_key)(void *, struct bpf_tunnel_key *, __u32, __u64)
 static long (*redirect)(__u32, __u64) = (void *)BPF_FUNC_redirect;
 static long (*clone_redirect)(void *, __u32, __u64) = (void *)BPF_FUNC_clone_redirect;
 static long (*change_head)(void *, __u32, __u64) = (void *)BPF_FUNC_skb_change_head;
+static long (*change_tail)(void *, __u32, __u64) = (void *)BPF_FUNC_skb_change_tail;
 static long (*load_bytes)(const void *, __u32, void *, __u32) = (void *)BPF_FUNC_skb_load_bytes;
 static long (*store_bytes)(void *, __u32, const void *, __u32, __u64) = (void *)BPF_FUNC_skb_store_bytes;
 static long (*redirect_peer)(__u32, __u64) = (void *)BPF_FUNC_redirect_peer;

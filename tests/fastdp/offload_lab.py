@@ -65,6 +65,14 @@ def sum_words(content: bytes) -> int:
     return (int.from_bytes(content + bytes(len(content) % 2), "big") - 1) % 0xFFFF + 1
 
 
+SOL_PACKET, PACKET_VNET_HDR = 263, 15
+
+
+def request_checksum(start, offset):
+    """The `virtio_net_hdr` that leaves a frame's checksum to the device."""
+    return struct.pack("=BBHHHH", 1, 0, 0, 0, start, offset)
+
+
 def build_udp(source: str, destination: str, payload: bytes, *, ttl: int = 64, ports=(4000, 4000)) -> bytes:
     """The EtherType and an IP packet with valid checksums."""
     ends = ip_address(source).packed + ip_address(destination).packed

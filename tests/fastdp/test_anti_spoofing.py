@@ -21,6 +21,7 @@ from linux.bpf.loader import load_object
 from linux.bpf.syscall import get_program_info, open_program
 from linux.netlink.links import get_link, list_bridge_ports
 from linux.netlink.rtnetlink import Rtnetlink
+from tests.fastdp.offload_lab import PACKET_VNET_HDR, SOL_PACKET, request_checksum
 from tests.namespaces import namespace, run, within
 from weave_py.cli import anti_spoofing as guards
 from weave_py.daemon.components.anti_spoofing import PodFilters
@@ -381,10 +382,52 @@ def test_command_exempts_a_pod_and_reports_its_drops(site: Site) -> None:
         assert not within(site.host, lambda: guards.allow_any_source(f"/run/netns/{nobody}"))
 
 
+@pytest.mark.parametrize("version", [4, 6])
+def test_checksum_of_a_packet_socket_is_written_only_to_its_field(site: Site, version: int) -> None:
+    source = OWN if version == 4 else guard.derive_link_local(site.mac)
+    destination, start = (OTHER, 34) if version == 4 else (IPv6Address("ff02::1"), 54)
+
+    def make_frame(protocol: int, body: bytes) -> bytes:
+        if isinstance(source, IPv6Address):
+            return ipv6(site.mac, source, protocol, body)
+        header = struct.pack(">BBHIBB2x", 0x45, 0, 20 + len(body), 0, 64, protocol) + source.packed + destination.packed
+        return ALL + site.mac + b"\x08\x00" + fill_checksum(header, 0, 10) + body
+
+    def fill_checksum(frame: bytes, first: int, field: int) -> bytes:
+        total = int.from_bytes(frame[first:] + bytes(len(frame) % 2), "big") % 0xFFFF
+        return frame[:field] + (0xFFFF - total).to_bytes(2, "big") + frame[field + 2 :]
+
+    def forward(frame: bytes, first: int, offset: int) -> list[bytes]:
+        last = ipv4(site.mac, OWN, b"last")
+        sender.send(request_checksum(first, offset) + frame)
+        sender.send(bytes(10) + last)
+        return [one for one in iter(lambda: site.listener.recv(2048), last) if one[:start] == frame[:start]]
+
+    cover(site)
+    # The kernel then fills in what is still pending, as before a NIC without offload.
+    for port in within(site.host, lambda: list_bridge_ports("weave")):
+        run("ip", "netns", "exec", site.host, "ethtool", "-K", port.name, "tx", "off")
+    with socket_in(site.pod, socket.SOCK_RAW, socket.AF_PACKET) as sender:
+        sender.bind(("ethwe", 0))
+        sender.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
+        for protocol, field, smallest in ((socket.IPPROTO_UDP, 6, 8), (socket.IPPROTO_TCP, 16, 20)):
+            for size in (smallest, 61, 256, 257, 512, 1301):
+                frame = make_frame(protocol, os.urandom(size))
+                for offset in (0, 2, field):
+                    assert forward(frame, start, offset) == [fill_checksum(frame, start, start + field)]
+        for protocol in (socket.IPPROTO_UDP, socket.IPPROTO_GRE):
+            tunnel = make_frame(protocol, os.urandom(90))
+            assert forward(tunnel, start + 50, 6) == [fill_checksum(tunnel, start + 50, start + 56)]
+        assert forward(tunnel, start, 2) == []
+        assert forward(make_frame(socket.IPPROTO_SCTP, os.urandom(40)), start, 2) == []
+        assert forward(arp(site.mac, site.mac, OWN), 34, 0) == []
+    assert site.dropped() == {"checksum": 3}
+
+
 def test_filter_state_survives_encoding() -> None:
     one = FilterState(
         FOREIGN_MAC, (OWN, OTHER, IPv6Address("fd00::1")), True, {"mac": 1, "ipv4": 2, "arp": 0, "ipv6": 0}
     )
     read = FilterState.unpack(one.pack())
     assert (read.mac, read.addresses, read.any_source) == (one.mac, one.addresses, True)
-    assert read.dropped == {**one.dropped, "neighbour-discovery": 0}
+    assert read.dropped == {**one.dropped, "neighbour-discovery": 0, "checksum": 0}

@@ -49,9 +49,11 @@ from tests.fastdp.offload_lab import (
     FOREVER,
     KERNEL,
     MTU,
+    PACKET_VNET_HDR,
     PATIENCE_S,
     PORT,
     SERVICES,
+    SOL_PACKET,
     TOKEN,
     address_of,
     build_udp,
@@ -61,6 +63,7 @@ from tests.fastdp.offload_lab import (
     open_offload_lab,
     read_until,
     repeat_until,
+    request_checksum,
     short_id_of,
     sum_words,
     underlay_mac,
@@ -359,6 +362,19 @@ def test_frames_with_other_macs_or_a_vlan_tag_do_not_match_a_flow(lab):
             raw.send(header + packet)
         exchange(server, client, b"raw")
     assert counts["hits"] == 3
+
+
+def test_packet_whose_sender_places_the_checksum_is_left_to_the_anti_spoofing_filter(lab):
+    client, server = lab.connect(UDP, 3)
+    ports = client.getsockname()[1], server.getsockname()[1]
+    raw = lab.capture(lab.containers[1])
+    raw.setsockopt(SOL_PACKET, PACKET_VNET_HDR, 1)
+    frame = mac_of(3) + mac_of(1) + build_udp(address_of(1), address_of(3), b"raw", ports=ports)
+    with lab.count(1) as counts:
+        for header in (request_checksum(34, 2), bytes(10)):
+            raw.send(header + frame)
+        read_until(server, b"raw")
+    assert counts["hits"] == 1
 
 
 def close_both_ends(client, server):
