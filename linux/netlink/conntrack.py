@@ -14,7 +14,7 @@ from linux.netlink.session import Session
 
 _COUNT_SYSCTL = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 _CT_NEW, _CT_GET, _CT_DELETE = 0x100, 0x101, 0x102
-_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID = 1, 2, 12
+_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_ZONE = 1, 2, 12, 18
 _CTA_MARK, _CTA_MARK_MASK = 8, 21
 _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_TCP_FLAGS = 4, 1, (4, 5)
@@ -57,7 +57,8 @@ class Conntrack(Session):
             if family in _CTA_IP and _CTA_TUPLE_REPLY in attributes:
                 original, reply = attributes[_CTA_TUPLE_ORIG], attributes[_CTA_TUPLE_REPLY]
                 selector = codec.encode_nfgenmsg(family) + codec.nested(_CTA_TUPLE_ORIG, original)
-                selector += codec.attribute(_CTA_ID, attributes[_CTA_ID]) if _CTA_ID in attributes else b""
+                for kind in attributes.keys() & (_CTA_ID, _CTA_ZONE):
+                    selector += codec.attribute(kind, attributes[kind])
                 tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
                 yield ConntrackEntry(*tuples, selector)
 

@@ -4,7 +4,7 @@ import socket
 from ipaddress import IPv4Interface
 
 from linux.netlink.conntrack import delete_udp_entries
-from tests.namespaces import namespace, within
+from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.firewall.rules import Firewall, FirewallPlan
 
@@ -24,3 +24,16 @@ def test_udp_conntrack_entries_of_one_port_are_deleted() -> None:
         assert within(host, lambda: delete_udp_entries(6783)) == 2
         assert within(host, lambda: delete_udp_entries(6783)) == 0
         assert within(host, lambda: delete_udp_entries(9)) == 1
+
+
+def test_entry_in_another_zone_is_deleted() -> None:
+    def talk() -> None:
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            sock.sendto(b"x", ("127.0.0.1", 9))
+
+    with namespace() as host:
+        run("ip", "-n", host, "link", "set", "lo", "up")
+        rules = "table inet t { chain c { type filter hook output priority -300; ct zone set 7; ct state new; }; }"
+        run("ip", "netns", "exec", host, "nft", rules)
+        within(host, talk)
+        assert [within(host, lambda: delete_udp_entries(9)) for _ in range(2)] == [1, 0]
