@@ -66,17 +66,25 @@ def parse_response(message: bytes) -> Resolution | None:
 
 
 def list_asked_names(resolution: Resolution, cluster_domain: bytes) -> tuple[bytes, ...]:
-    """Return the names that the addresses count for: the question, with and without a pod's first search domain.
+    """Return the names that the addresses count for: the question, and an alias that the cluster's DNS server chose.
 
     The server of the question's zone may have written the whole chain, so it says nothing about the later names. The
-    exception is the cluster's own zone: CoreDNS's `autopath` answers NAME.NAMESPACE.svc.DOMAIN with an alias for NAME.
+    cluster's server resolves the target of an ExternalName Service, SERVICE.NAMESPACE.svc.DOMAIN, itself. CoreDNS's
+    `autopath` answers NAME.NAMESPACE.svc.DOMAIN with an alias for the owner of the first record that NAME's zone
+    returns, so for a NAME of several labels only NAME itself is believed.
     """
     question, *aliases = resolution.names
-    if aliases and question.startswith(stem := aliases[0][:-1]):
-        search_domain = question[len(stem) :]
-        if search_domain[1 + search_domain[0] :] == _SERVICES_LABEL + cluster_domain:
-            return question, aliases[0]
-    return (question,)
+    if not aliases:
+        return (question,)
+    stem = aliases[0][:-1]
+    services = _SERVICES_LABEL + cluster_domain
+    is_service = _remove_label(_remove_label(question)) == services
+    is_searched = question.startswith(stem) and _remove_label(question[len(stem) :]) == services
+    return (question, aliases[0]) if is_service or is_searched else (question,)
+
+
+def _remove_label(name: bytes) -> bytes:
+    return name[1 + name[0] :] or name
 
 
 def format_name(wire: bytes) -> str:

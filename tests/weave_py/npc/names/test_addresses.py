@@ -44,10 +44,14 @@ def test_addresses_count_only_for_the_name_that_was_asked(learned: LearnedAddres
         ("edge.cdn.net.shop.svc.example.org edge.cdn.net", False),
         ("edge.cdn.net.shop.svc.cluster.local.example.org edge.cdn.net", False),
         ("edge.cdn.net.example.org edge.cdn.net", False),
-        ("alias.shop.svc.cluster.local edge.cdn.net", False),
+        ("alias.shop.svc.cluster.local edge.cdn.net", True),
+        ("alias.shop.svc.cluster.local other.net edge.cdn.net", False),
+        ("other.net.shop.svc.cluster.local edge.cdn.net", False),
+        ("shop.svc.cluster.local edge.cdn.net", False),
+        ("local edge.cdn.net", False),
     ],
 )
-def test_only_the_clusters_search_domain_is_removed(learned: LearnedAddresses, chain: str, is_learned: bool) -> None:
+def test_only_the_clusters_own_alias_is_believed(learned: LearnedAddresses, chain: str, is_learned: bool) -> None:
     learned.learn(resolve(chain, 1), 0)
     assert learned.take_changes() == ({EDGE: {pack(1): False}} if is_learned else {})
 
