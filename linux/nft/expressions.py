@@ -45,6 +45,7 @@ _VERDICT_REGISTER = 0
 _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 COUNTER_OBJECT, CT_HELPER_OBJECT = 1, 3
 _CT_STATE, _CT_DIRECTION, _CT_STATUS = 0, 1, 2
+_CT_SOURCE = {4: 19, 6: 21}
 _IPS_CONFIRMED, _IPS_DST_NAT = 1 << 3, 1 << 5
 _CT_REPLY = 1
 _QUEUE_BYPASS = 1
@@ -169,8 +170,13 @@ def out_interface_prefix(prefix: str) -> Expression:
     return _load_meta(_META_OIFNAME) + _compare_register(prefix.encode())
 
 
+def in_interface_in(name: str) -> Expression:
+    """Packets that arrived on an interface whose name is in a set."""
+    return _load_meta(_META_IIFNAME) + _match_set(name, negate=False)
+
+
 def out_interface_in(name: str) -> Expression:
-    """Packets that leave by an interface whose name is in the table's set `name`."""
+    """Packets that leave by an interface whose name is in a set."""
     return _load_meta(_META_OIFNAME) + _match_set(name, negate=False)
 
 
@@ -332,6 +338,13 @@ def ct_is_unconfirmed() -> Expression:
 def ct_has_dnat() -> Expression:
     """Packets of a connection whose destination is translated."""
     return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_DST_NAT)) + _compare_register(bytes(4), negate=True)
+
+
+def ct_destination(network: str, *, negate: bool = False) -> Expression:
+    """Packets of a connection to this network, after DNAT. Negated: those of the same IP version to elsewhere."""
+    net = ip_network(network)
+    masked = b"" if net.prefixlen == net.max_prefixlen else _mask_register(net.netmask.packed)
+    return _load_ct_destination(net.version) + masked + _compare_register(net.network_address.packed, negate)
 
 
 def ct_has_helper() -> Expression:
@@ -512,6 +525,17 @@ def set_prefix(field: AddressField, network: IPv4Network | IPv6Network) -> Expre
     return load + _encode_expression("payload", be32(5, _REGISTER), *location, *checksum)
 
 
+def set_destination(address: bytes) -> Expression:
+    """Overwrite the destination, but no checksum. Packets of the other IP version do not match."""
+    version = 4 if len(address) == 4 else 6
+    return _match_family(version) + _load_value(address) + _store_destination(version)
+
+
+def restore_destination(version: int) -> Expression:
+    """Undo `set_destination` for a tracked packet of this IP version in its connection's original direction."""
+    return _load_ct_destination(version) + _store_destination(version)
+
+
 def clamp_mss(size: int) -> Expression:
     """Lower a TCP segment's option "maximum segment size" to this; a smaller one stays."""
     option = (attribute(2, bytes((_TCP_OPTION_MSS,))), be32(3, 2), be32(4, 2), be32(6, _TCP_OPTION))
@@ -546,6 +570,16 @@ def _load_value(value: bytes) -> Expression:
 
 def _load_ct(key: int) -> Expression:
     return _encode_expression("ct", be32(1, _REGISTER), be32(2, key))
+
+
+def _load_ct_destination(version: int) -> Expression:
+    reply_source = (be32(2, _CT_SOURCE[version]), attribute(3, bytes((_CT_REPLY,))))
+    return _match_family(version) + _encode_expression("ct", be32(1, _REGISTER), *reply_source)
+
+
+def _store_destination(version: int) -> Expression:
+    offset, size = _DESTINATION[version]
+    return _encode_expression("payload", be32(5, _REGISTER), be32(2, _NETWORK_HEADER), be32(3, offset), be32(4, size))
 
 
 def _load_meta(key: int, register: int = _REGISTER) -> Expression:

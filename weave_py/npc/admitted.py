@@ -34,6 +34,8 @@ class AdmittedPod:
     is_bound: bool = False
     # What its status has shown of an earlier sandbox. Other nodes may see that for longer than this one does.
     outdated: tuple[bytes, ...] = ()
+    # The name of each interface's port. It is not stored, since the kernel has it.
+    port_names: dict[str, str] = field(default_factory=dict)
 
     def all_addresses(self) -> tuple[bytes, ...]:
         return tuple(address for addresses in self.addresses.values() for address in addresses)
@@ -95,6 +97,10 @@ class AdmittedPods:
                 for interface in (name for name, port in ports.items() if name not in recorded and port.serves(pod)):
                     self.add_interface(pod.key, pod.uid, interface, pod.addresses).is_bound = True
                     break
+        for admitted in self._pods:
+            for interface in admitted.addresses.keys() & ports.keys():
+                if admitted.port_names.get(interface) != ports[interface].name:
+                    admitted.port_names[interface], self.changed = ports[interface].name, True
 
     def apply_to(self, model: Model, node: str) -> dict[PodKey, PodAddresses]:
         """Give the addresses to their pods in the model, or orphan them there. Returns those of the pods."""
@@ -122,6 +128,12 @@ class AdmittedPods:
         for key, (uid, addresses, _) in owners.items():
             model.admit(*key, uid, addresses)
         model.orphaned = frozenset(orphaned)
+        model.ports = {
+            name: addresses
+            for admitted in self._pods
+            for interface, addresses in admitted.addresses.items()
+            if (name := admitted.port_names.get(interface))
+        }
         return owners
 
     def save(self) -> None:

@@ -20,6 +20,7 @@ from functools import partial
 from ipaddress import ip_address
 from typing import Any
 
+from linux.netlink.conntrack import FiveTuple
 from linux.nft.wire import NftError
 from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.compiler.base_chains import TO_NODE, Options
@@ -108,6 +109,8 @@ class Controller:
         self._audit_due = asyncio.Event()
         self._review_due = asyncio.Event()
         self._to_review: set[bytes] = set()
+        # The UIDs of the client and the server of each ended connection; None until the kernel's list has been read.
+        self._ended: dict[FiveTuple, tuple[str, str]] | None = None
         self._table_lock = asyncio.Lock()
         self._first_event_at: float | None = None
         self._needs_rebuild = True
@@ -193,6 +196,11 @@ class Controller:
         """
         key = namespace, name
         admitted = self._admitted.add_interface(key, uid, interface, addresses)
+        if ports.is_port_id(interface):
+            try:
+                admitted.port_names[interface] = ports.find_port_name(interface)
+            except OSError as error:
+                self._log.error("unable to find the port of %s/%s: %s", namespace, name, error)
         if not all(map(self.model.in_pod_networks, admitted.all_addresses())):
             # The bridge gets its address with the node's first pod.
             await self._read_pod_networks()
@@ -315,6 +323,8 @@ class Controller:
                 if first_event_at is not None and not full:
                     self.statistics.latency.append(finished - first_event_at)
             self._schedule_review(change.review)
+            if self._ended != {}:
+                self._review_due.set()
             if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
                 self._schedule_review((flows.ANY_LINK_LOCAL,))
             self._failed_commits = 0
@@ -452,7 +462,7 @@ class Controller:
             self._review_due.clear()
             addresses, self._to_review = self._to_review, set()
             try:
-                await self._end_denied_flows(addresses)
+                await self._review_flows(addresses)
             except (NftError, OSError) as error:
                 self._count_failure(error)
                 self._log.error("%s; connections that policy no longer allows may continue", error)
@@ -460,27 +470,43 @@ class Controller:
                 self._review_due.set()
             await asyncio.sleep(TIMING.review_interval)
 
-    async def _end_denied_flows(self, addresses: set[bytes]) -> None:
-        """Evaluate the conntrack entries of these addresses again, and end the connections that are now denied."""
-        node_addresses, bridge_addresses, known = await asyncio.to_thread(
+    async def _review_flows(self, addresses: set[bytes]) -> None:
+        """End the connections of these addresses that are now denied, and unblock ended ones that no longer are."""
+        node_addresses, bridge_addresses, known, blocked = await asyncio.to_thread(
             lambda: (
                 bridge.list_node_addresses(),
                 bridge.list_bridge_addresses(self._options.bridge),
-                flows.list_tracked_flows(addresses),
+                flows.list_tracked_flows(addresses) if addresses else [],
+                flows.list_blocked_replies(),
             )
         )
         # In this order, every address that a listed connection was allowed by name is known.
         await self.refresh_learned()
+        earlier = self._ended or {}
+        # From now on every commit is followed by a review, so none is missed while this one runs.
+        self._ended = None if known or blocked else {}
         denied = {
-            flow
-            async for flow in iterate_in_slices({entry.flow for entry in known}, _REVIEW_SLICE_S)
+            flow: self._identify_owners(flow)
+            async for flow in iterate_in_slices({entry.flow for entry in known} | {*blocked.values()}, _REVIEW_SLICE_S)
             if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
             or not self._is_allowed(flow, node_addresses)
         }
+        ended = {
+            reply: denied[flow]
+            for reply, flow in blocked.items()
+            if flow in denied and earlier.get(reply, denied[flow]) == denied[flow]
+        }
+        if obsolete := blocked.keys() - ended.keys():
+            await asyncio.to_thread(flows.unblock_replies, obsolete)
         if stale := [entry for entry in known if entry.flow in denied]:
             cut = await asyncio.to_thread(flows.terminate_flows, stale, node_addresses)
             self.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
+        self._ended = ended | {entry.reply_tuple: denied[entry.flow] for entry in stale}
+
+    def _identify_owners(self, flow: flows.Flow) -> tuple[str, str]:
+        client, server = map(self.model.owner, (flow.source, flow.destination))
+        return client.uid if client else "", server.uid if server else ""
 
     def _is_link_local_bypass(
         self, flow: flows.Flow, node_addresses: Collection[bytes], bridge_addresses: Collection[bytes]

@@ -6,7 +6,7 @@ import socket
 from collections.abc import Iterator
 from ipaddress import ip_address
 from typing import Any, cast
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -46,7 +46,8 @@ class MemoryTable:
 
 
 @pytest.fixture
-def table() -> Iterator[MemoryTable]:
+def table(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryTable]:
+    monkeypatch.setattr(flows, "list_blocked_replies", dict)
     events, other_end = socket.socketpair()
     with events, other_end:
         yield MemoryTable(events)
@@ -134,7 +135,7 @@ async def test_review_keeps_connections_that_a_dns_name_may_have_allowed(
     """The addresses are in this node's kernel for its own pods, and unknown here for those of other nodes."""
     ends = [("10.32.0.5", "203.0.113.1"), ("10.32.0.5", "203.0.113.2"), ("10.32.0.6", "10.32.0.5")]
     tracked = [
-        flows.TrackedFlow(flows.Flow(ip_address(source).packed, ip_address(target).packed, 6, 443), cast(Any, None))
+        flows.TrackedFlow(flows.Flow(ip_address(source).packed, ip_address(target).packed, 6, 443), Mock())
         for source, target in ends
     ]
     ended: list[flows.TrackedFlow] = []

@@ -40,6 +40,7 @@ from weave_py.host.firewall.rules import remove_rules
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.link_local import NO_FILTER
 
 Document = dict[str, Any]
 
@@ -55,6 +56,8 @@ _ONLY_DB = {
 _ISOLATE = policy("front", {"matchLabels": {"app": "nobody"}})
 _DENY_INGRESS = cluster_policy("in", ingress("Deny", {"namespaces": {}}), subject=_ONLY_DB)
 _DENY_EGRESS = cluster_policy("out", egress("Deny", EVERYWHERE), subject=_ONLY_DB)
+_CHOSEN, _SOLICITED_DB = ("239.1.2.3", "ff02::fb"), "ff02::1:ff00:3"
+_GROUPS = {*_CHOSEN, _SOLICITED_DB, "ff02::1", "224.0.0.1", "255.255.255.255", "10.32.255.255"}
 _PATHS = {
     "fast paths off": ("--flow-cache=off", "--direct-routing=off"),
     "fast paths on": ("--flow-cache=on", "--direct-routing=auto"),
@@ -86,10 +89,15 @@ def place(request: pytest.FixtureRequest) -> Iterator[Site]:
 
 
 @contextlib.contextmanager
-def enforce(place: Site, *documents: Document, **options: Any) -> Iterator[tuple[Node, Cluster, Model]]:
+def enforce(
+    place: Site, *documents: Document, knows_ports: bool = True, **options: Any
+) -> Iterator[tuple[Node, Cluster, Model]]:
     """Enforce policies on n1 alone, so that n2 stands for a host with an earlier release."""
     model = Model()
     objects = Cluster({"fixture": "base", "policies": []}, model)
+    model.set_pod_networks((ip_network("10.32.0.0/16"),))
+    if knows_ports:
+        model.ports = {place.ports[pod[0]]: tuple(ip_address(one).packed for one in pod) for pod in (DB, FRONT, NEAR)}
     with contextlib.closing(Node(place, "n1", model, Options(**options))) as node:
         node.start(model.take_dirty())
         for document in documents:
@@ -170,6 +178,10 @@ def test_tags_hide_no_link_local_or_unknown_address(place: Site) -> None:
         frames["ND"] = TAGS["VLAN 5"] + solicitation
         assert find_arrivals(place, NEAR[0], FRONT[0], frames) == set(frames)
         with enforce(place, _ISOLATE):
+            assert find_arrivals(place, NEAR[0], FRONT[0], frames) == set(frames)
+            assert find_arrivals(place, NEAR[0], DB[0], frames) == {"ND"}
+            assert find_arrivals(place, DB[0], NEAR[0], frames) == {"ND"}
+        with enforce(place, _ISOLATE, knows_ports=False):
             assert find_arrivals(place, NEAR[0], FRONT[0], frames) == {"ND"}
     with enforce(place, closed=(ip_network("10.32.0.0/12"),)):
         assert find_arrivals(place, NEAR[0], FRONT[0], tag_datagrams(NEAR[0], "10.32.9.9", TAGS)) == set()
@@ -178,13 +190,119 @@ def test_tags_hide_no_link_local_or_unknown_address(place: Site) -> None:
 def test_only_dhcp_is_sent_from_the_unspecified_address(place: Site) -> None:
     frames = {
         name: tag + make_datagram("0.0.0.0", "255.255.255.255", make_label(name), port)
-        for name, tag, port in (("DHCP", b"", 67), ("other", b"", PORT), ("tagged", TAGS["802.1Q"], PORT))
+        for name, tag, port in (("DHCP", b"", 67), ("other", b"", PORT), *((name, TAGS[name], PORT) for name in TAGS))
     }
     with enforce(place, _DENY_EGRESS), socket_in(place.hosts["n1"], socket.SOCK_DGRAM) as on_node:
         on_node.bind(("", PORT))
         for target in (NEAR, FAR):
             assert find_arrivals(place, DB[0], target[0], frames, b"\xff" * 6) == {"DHCP"}
         assert not select.select([on_node], [], [], 0)[0]
+
+
+def list_received_groups(
+    place: Site, sender: tuple[str, str], target: tuple[str, str], tag: bytes = b"", port: int = PORT, source6: str = ""
+) -> set[str]:
+    """The groups whose datagram a wildcard socket receives, in a frame to all or in one to its own MAC address."""
+    received = set()
+    with contextlib.ExitStack() as stack:
+        sock4, sock6 = (
+            stack.enter_context(socket_in(place.pods[target[0]], socket.SOCK_DGRAM, family))
+            for family in (socket.AF_INET, socket.AF_INET6)
+        )
+        sock6.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        index = within(place.pods[target[0]], lambda: socket.if_nametoindex("eth0"))
+        sock4.setsockopt(
+            socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, b"".join(map(socket.inet_aton, (_CHOSEN[0], target[0])))
+        )
+        sock6.setsockopt(
+            socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, struct.pack("16sI", ip_address(_CHOSEN[1]).packed, index)
+        )
+        for sock in (sock4, sock6):
+            sock.bind(("", port))
+        frames = {
+            group: tag
+            + make_datagram((source6 or sender[1]) if ":" in group else sender[0], group, group.encode(), port)
+            for group in _GROUPS
+        }
+        for mac in (b"\xff" * 6, b""):
+            find_arrivals(place, sender[0], target[0], frames, mac)
+        while ready := select.select([sock4, sock6], [], [], 0)[0]:
+            received.add(ready[0].recv(100).decode())
+    return received
+
+
+@pytest.mark.parametrize("hook", [Hook.FORWARD, Hook.POSTROUTING])
+def test_deny_rule_applies_to_each_pods_copy_of_group_traffic(place: Site, hook: Hook) -> None:
+    def deny(*peers: str, **fields: Any) -> Document:
+        return cluster_policy("in", ingress("Deny", *map(namespace, peers), **fields), subject=_ONLY_DB)
+
+    with enforce(place, deny("ops", "blog"), hook=hook):
+        for sender in (NEAR, FAR):
+            assert list_received_groups(place, sender, DB) == set()
+            assert list_received_groups(place, sender, FRONT) == _GROUPS - {_SOLICITED_DB}
+        assert list_received_groups(place, FRONT, DB) == _GROUPS
+        assert list_received_groups(place, FRONT, DB, source6="fe80::5") == {one for one in _GROUPS if "." in one}
+        for tag in ("802.1Q", "two tags"):
+            assert list_received_groups(place, NEAR, DB, TAGS[tag]) == set()
+            assert list_received_groups(place, NEAR, FRONT, TAGS[tag], source6="fe80::5") == _GROUPS - {_SOLICITED_DB}
+        exempt = {
+            "IGMP": make_packet(
+                NEAR[0], "224.0.0.1", socket.IPPROTO_IGMP, b"\x11\x64" + bytes(6) + make_label("IGMP"), 1
+            ),
+            "MLD": make_packet("fe80::5", "ff02::1", ICMP6, b"\x82" + bytes(23) + make_label("MLD"), 1),
+            "ND": make_packet(NEAR[1], _SOLICITED_DB, ICMP6, b"\x87" + bytes(23) + make_label("ND"), 255),
+        }
+        others = {
+            "DHCP": make_datagram("0.0.0.0", "255.255.255.255", make_label("DHCP"), 67),
+            "invalid": make_packet(NEAR[0], "224.0.0.1", socket.IPPROTO_ICMP, bytes(8) + make_label("invalid")),
+        }
+        assert find_arrivals(place, NEAR[0], DB[0], exempt | others) == set(exempt)
+    with enforce(place, deny("ops", protocols=[{"udp": {"destinationPort": {"number": PORT}}}]), hook=hook):
+        assert list_received_groups(place, NEAR, DB) == set()
+        assert list_received_groups(place, NEAR, DB, port=PORT + 1) == _GROUPS
+
+
+def test_isolated_pod_receives_only_the_groups_that_it_joins_or_that_a_rule_allows(place: Site) -> None:
+    unrelated = cluster_policy("in", ingress("Deny", namespace("blog")), subject=_ONLY_DB)
+    for documents in ((_ISOLATE,), (_ISOLATE, unrelated)):
+        with enforce(place, *documents):
+            assert list_received_groups(place, NEAR, DB) == set(_CHOSEN)
+    with enforce(place, _ISOLATE):
+        assert list_received_groups(place, NEAR, DB, source6="fe80::5") == set(_CHOSEN)
+    with enforce(place, _ISOLATE, multicast=False):
+        assert list_received_groups(place, NEAR, DB) == set()
+    allow = policy("front", {"matchLabels": {"app": "front"}})
+    allow["spec"]["ingress"][0]["ports"] = [{"protocol": "UDP", "port": PORT}]
+    with enforce(place, allow):
+        assert list_received_groups(place, FRONT, DB) == _GROUPS
+
+
+def test_orphan_closes_only_its_own_port(place: Site) -> None:
+    frames = {
+        name: make_datagram(source, destination, make_label(name))
+        for name, source, destination in (("unicast", "fe80::a", "fe80::b"), ("group", "fe80::a", "ff02::fb"))
+    }
+    with enforce(place) as (node, _, model):
+        model.orphaned = frozenset(ip_address(address).packed for address in DB)
+        node.follow(model.take_dirty())
+        node.check()
+        assert node.planner.link_local == NO_FILTER
+        assert find_arrivals(place, NEAR[0], FRONT[0], frames) == set(frames)
+        assert find_arrivals(place, NEAR[0], DB[0], frames) == find_arrivals(place, DB[0], NEAR[0], frames) == set()
+        assert list_received_groups(place, NEAR, DB) == set()
+        for family in ("bridge", "inet"):
+            saved = run(*inside(place.hosts["n1"], "nft", "list", "table", family, "weave_npc"))
+            run(*inside(place.hosts["n1"], "nft", "--check", "-f", "-"), stdin=saved)
+
+
+def test_saved_ruleset_judges_group_traffic_alike(place: Site) -> None:
+    deny = cluster_policy("in", ingress("Deny", namespace("ops")), subject=_ONLY_DB)
+    with enforce(place, _ISOLATE, deny):
+        for family in ("bridge", "inet"):
+            saved = run(*inside(place.hosts["n1"], "nft", "list", "table", family, "weave_npc"))
+            run(*inside(place.hosts["n1"], "nft", "-f", "-"), stdin=f"delete table {family} weave_npc\n{saved}")
+        assert list_received_groups(place, NEAR, DB) == set()
+        assert list_received_groups(place, FRONT, DB) == set(_CHOSEN)
 
 
 def make_icmp6(destination: str, kind: int, hops: int) -> bytes:

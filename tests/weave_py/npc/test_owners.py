@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import select
 import signal
 import socket
 from collections.abc import Iterator
@@ -320,3 +321,48 @@ def test_denied_packet_in_a_flood_leaves_no_conntrack_entry(place: Place) -> Non
     assert place.probe(denied, near.addresses, False)
     entries = run("ip", "netns", "exec", place.site.hosts["n1"], "cat", "/proc/net/nf_conntrack")
     assert f"dport={PORT} " not in entries
+
+
+def exchange(client: socket.socket, server: socket.socket, to: tuple[str, int]) -> bool:
+    """Whether a datagram arrives."""
+    text = os.urandom(8)
+    client.sendto(text, to)
+    while select.select([server], [], [], 0.2)[0]:
+        if server.recv(100) == text:
+            return True
+    return False
+
+
+@pytest.mark.slow
+def test_policies_reach_the_port_of_a_pod_and_ended_connections_are_forgotten(place: Place) -> None:
+    near, db, other = (place.start_pod(name, 1) for name in ("town/near", "shop/db", "yard/other"))
+    client, server, bystander = (
+        place.stack.enter_context(socket_in(box.netns, socket.SOCK_DGRAM)) for box in (near, db, other)
+    )
+    for sock in (client, server, bystander):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"eth0")
+        sock.bind(("", PORT))
+    group, to_client, to_server = ("224.0.0.1", PORT), (near.addresses[0], PORT), (db.addresses[0], PORT)
+
+    def end_connection() -> None:
+        wait_until("the connection works", lambda: exchange(client, server, to_server), TIMEOUT_S)
+        put_policy(place, ingress("Deny", namespace("town")))
+        wait_until("the connection is ended", lambda: place.count_rules(1, f"udp . {PORT} . {PORT}"), TIMEOUT_S)
+        wait_until("its entry is gone", lambda: not exchange(client, server, to_server), TIMEOUT_S)
+
+    def await_no_block() -> None:
+        wait_until("replies are not blocked", lambda: not place.count_rules(1, f"udp . {PORT} . {PORT}"), TIMEOUT_S)
+
+    wait_until("multicast arrives", lambda: exchange(client, server, group), TIMEOUT_S)
+    end_connection()
+    for is_restarted in (False, True):
+        if is_restarted:
+            place.restart_daemons()
+        wait_until("others receive multicast", lambda: exchange(client, bystander, group), TIMEOUT_S)
+        assert not exchange(client, server, group) and not exchange(server, client, to_client)
+    place.server.objects.remove(CLUSTER_POLICIES.plural, "shop")
+    await_no_block()
+    end_connection()
+    # The unknown address is still denied, but its next owner must not inherit the block.
+    place.delete_sandbox(near)
+    await_no_block()

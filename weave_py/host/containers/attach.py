@@ -53,6 +53,12 @@ def derive_veth_names(identity: str) -> tuple[str, str]:
     return f"vethwepl{suffix}", f"vethwepg{suffix}"
 
 
+def propose_veth_names(identity: str, interface: str, attempt: int = 0) -> tuple[str, str]:
+    """Return the names for a container's interface. A further attempt follows only if they are taken."""
+    is_default = interface == INTERFACE and attempt == 0
+    return derive_veth_names(identity if is_default else f"{identity} {interface} {attempt}")
+
+
 def attach(
     target: str | int,
     addresses: Sequence[Address],
@@ -213,10 +219,7 @@ class _VethSetup(NamedTuple):
     def _choose_port_name(self, guest: Rtnetlink) -> str:
         """Derive a free name from the identity. An unfinished port with that name is deleted."""
         for attempt in range(_NAME_ATTEMPTS):
-            is_default = self.interface == INTERFACE and attempt == 0
-            name, peer_name = derive_veth_names(
-                self.identity if is_default else f"{self.identity} {self.interface} {attempt}"
-            )
+            name, peer_name = propose_veth_names(self.identity, self.interface, attempt)
             existing = self.host.get_link(name)
             if existing is None:
                 return name

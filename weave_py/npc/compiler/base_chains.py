@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from weave_py.npc.compiler import plan
+from weave_py.npc.compiler import groups, plan
 from weave_py.npc.model.cluster_policy import Tier
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL, NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.ranges import Network
@@ -83,22 +83,31 @@ def make_chains(options: Options) -> Iterator[plan.Chain]:
 
 
 def make_policy_chain(
-    direction: Direction, options: Options, tiers: Sequence[Tier] = (), link_local: LinkLocalFilter = NO_FILTER
+    direction: Direction,
+    options: Options,
+    tiers: Sequence[Tier] = (),
+    link_local: LinkLocalFilter = NO_FILTER,
+    *,
+    has_receivers: bool = False,
 ) -> plan.Chain:
     """Create a direction's base chain. That of egress runs first; what it accepts still traverses that of ingress.
 
-    `tiers` are those that have a chain for this direction.
+    `tiers` are those that have a chain for this direction. With `has_receivers`, it judges group traffic (`groups`).
     """
-    base = plan.Base(options.hook, _PRIORITIES[options.hook][direction])
-    return plan.Chain(_CHAINS[direction], tuple(_make_base_rules(direction, options, tiers, link_local)), base)
+    rules = _make_base_rules(direction, options, tiers, link_local, has_receivers)
+    return plan.Chain(_CHAINS[direction], tuple(rules), make_base(direction, options))
+
+
+def make_base(direction: Direction, options: Options) -> plan.Base:
+    return plan.Base(options.hook, _PRIORITIES[options.hook][direction])
 
 
 def make_node_chain(options: Options, tiers: Sequence[Tier]) -> plan.Chain:
     """Create the base chain for packets to this node, to which only the egress rules of cluster policies apply."""
     ends: list[plan.Match] = [plan.ToNetwork(LINK_LOCAL), *map(plan.FromNetwork, ANONYMOUS_SOURCES)]
     link_local = ((end, plan.InInterface(options.bridge)) for end in ends)
-    rules = _make_first_rules(Direction.EGRESS, plan.Hook.INPUT, tiers, link_local)
-    return plan.Chain(TO_NODE, tuple(rules), plan.Base(plan.Hook.INPUT, _AFTER_IPVS))
+    rules = (*_make_first_rules(plan.Hook.INPUT, link_local), *_jump_to_tiers(Direction.EGRESS, tiers))
+    return plan.Chain(TO_NODE, rules, plan.Base(plan.Hook.INPUT, _AFTER_IPVS))
 
 
 def make_link_local_chain() -> plan.Chain:
@@ -117,10 +126,8 @@ def name_tier_chain(tier: Tier, direction: Direction) -> str:
     return f"{tier.value.lower()}-{_CHAINS[direction]}"
 
 
-def _make_first_rules(
-    direction: Direction, hook: plan.Hook, tiers: Sequence[Tier], link_local: Iterable[tuple[plan.Match, ...]]
-) -> Iterator[plan.Rule]:
-    """What no policy can deny, the `link_local` packets that none can allow, and then the cluster policies."""
+def _make_first_rules(hook: plan.Hook, link_local: Iterable[tuple[plan.Match, ...]]) -> Iterator[plan.Rule]:
+    """What no policy can deny, and the `link_local` packets that none can allow."""
     accept = (plan.Accept(),)
     yield plan.Rule((plan.Established(),), accept)
     if hook is plan.Hook.POSTROUTING:
@@ -129,6 +136,9 @@ def _make_first_rules(
     yield plan.Rule((plan.Icmp6Types(MLD_TYPES, MLD_HOP_LIMIT), plan.ToNetwork(MULTICAST[1])), accept, "MLD")
     for matches in link_local:
         yield plan.Rule(matches, (plan.Jump(LINK_LOCAL_DROPS),))
+
+
+def _jump_to_tiers(direction: Direction, tiers: Sequence[Tier]) -> Iterator[plan.Rule]:
     for tier in tiers:
         yield plan.Rule((), (plan.Jump(name_tier_chain(tier, direction)),))
 
@@ -148,13 +158,18 @@ def _match_link_local(options: Options, link_local: LinkLocalFilter) -> Iterator
 
 
 def _make_base_rules(
-    direction: Direction, options: Options, tiers: Sequence[Tier], link_local: LinkLocalFilter
+    direction: Direction, options: Options, tiers: Sequence[Tier], link_local: LinkLocalFilter, has_receivers: bool
 ) -> Iterator[plan.Rule]:
     accept = (plan.Accept(),)
-    yield from _make_first_rules(direction, options.hook, tiers, _match_link_local(options, link_local))
+    yield from _make_first_rules(options.hook, _match_link_local(options, link_local))
+    if has_receivers:
+        yield plan.Rule((groups.IS_TAGGED,), (plan.Jump(groups.RECEIVERS),), "broadcast and multicast")
+    yield from _jump_to_tiers(direction, tiers)
     if options.multicast:
         for group in MULTICAST:
             yield plan.Rule((plan.ToNetwork(group),), accept, "multicast")
+        for matches in groups.match_chosen_groups(tracked=True) if has_receivers and tiers else ():
+            yield plan.Rule((groups.IS_TAGGED, *matches), accept, "multicast")
     for size, name in SELF.items():
         yield plan.Rule((plan.InSet(_BOTH_ADDRESSES[size], name),), (make_accept(direction),), "pods reach themselves")
     for size, name in ISOLATED[direction].items():

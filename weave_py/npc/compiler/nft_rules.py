@@ -202,6 +202,14 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.ip_destination(network, negate=negate)
         case plan.FromNetwork(network):
             return nf.ip_source(network)
+        case plan.TrackedToNetwork(network, negate):
+            return nf.ct_destination(network, negate=negate)
+        case plan.Untracked():
+            return nf.ct_state(nf.ConntrackState.INVALID | nf.ConntrackState.UNTRACKED)
+        case plan.HasPriority(value, mask):
+            return nf.priority(value, mask)
+        case plan.IpProtocol(number):
+            return nf.protocol(number)
         case plan.InSet(fields, name, negate):
             return nf.in_set([_FIELDS[field] for field in fields], name, negate=negate)
         case plan.PortsIn((ports,)):
@@ -236,6 +244,10 @@ def _translate_action(action: plan.Action) -> nf.Expression:
             return nf.jump(chain)
         case plan.Vmap(field, name):
             return nf.verdict_map((_FIELDS[field],), name)
+        case plan.SetDestination(address):
+            return nf.set_destination(address)
+        case plan.RestoreDestination(version):
+            return nf.restore_destination(version)
         case plan.Count(counter):
             return nf.named_counter(counter)
         case plan.Log(prefix, group, snaplen, rate, burst):

@@ -128,7 +128,37 @@ class PortsIn:
     ranges: tuple[PortRange, ...]
 
 
-Match = Established | FromOwnNode | InInterface | OutInterface | Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn
+@dataclass(frozen=True, slots=True)
+class IpProtocol:
+    """`meta l4proto NUMBER`."""
+
+    number: int
+
+
+@dataclass(frozen=True, slots=True)
+class HasPriority:
+    """The tc priority has this value under the mask."""
+
+    value: int
+    mask: int = 0xFFFFFFFF
+
+
+@dataclass(frozen=True, slots=True)
+class Untracked:
+    """`ct state invalid,untracked`."""
+
+
+@dataclass(frozen=True, slots=True)
+class TrackedToNetwork:
+    """`ToNetwork` for the destination that conntrack has recorded, which `SetDestination` does not change."""
+
+    network: str
+    negate: bool = False
+
+
+_GroupMatch = HasPriority | Untracked | TrackedToNetwork
+_HeaderMatch = Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol
+Match = Established | FromOwnNode | InInterface | OutInterface | _HeaderMatch | _GroupMatch
 
 
 # --- actions ---
@@ -189,7 +219,21 @@ class Log:
     burst: int = 100
 
 
-Action = Accept | Drop | Return | Jump | Vmap | Count | Log
+@dataclass(frozen=True, slots=True)
+class SetDestination:
+    """Replace the destination until `RestoreDestination`. The rule ends here for a packet of the other family."""
+
+    address: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreDestination:
+    """Give a packet of this IP version the destination that conntrack has recorded."""
+
+    version: int
+
+
+Action = Accept | Drop | Return | Jump | Vmap | Count | Log | SetDestination | RestoreDestination
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,21 +310,43 @@ class VerdictMap:
     chains: dict[bytes, str] = field(default_factory=dict)
 
 
+@dataclass(frozen=True, slots=True)
+class PodPort:
+    """A filtered pod's port on the bridge. `tag` is the tc priority of its copies of group traffic, or 0 (`groups`)."""
+
+    name: str
+    addresses: tuple[bytes, ...]
+    tag: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class FramePlan:
+    """What the table `bridge weave_npc` follows from.
+
+    `filtered` are the addresses of the local pods that a policy applies to or that are `orphaned`, and `ports` their
+    ports, as far as known. In the `closed` networks, unknown addresses are dropped.
+    """
+
+    filtered: frozenset[bytes] = frozenset()
+    orphaned: frozenset[bytes] = frozenset()
+    ports: frozenset[PodPort] = frozenset()
+    pod_networks: tuple[Network, ...] = ()
+    closed: tuple[Network, ...] = ()
+
+    def has_ports_of(self, addresses: frozenset[bytes]) -> bool:
+        return addresses <= {address for port in self.ports for address in port.addresses}
+
+
 @dataclass(slots=True)
 class Plan:
-    """The whole table, each object by its name.
-
-    `filtered` are the addresses of the local pods that a policy applies to or that are orphaned, and `closed` the
-    networks in which unknown addresses are dropped. The table for the frames that pass no IP hook follows from these.
-    """
+    """The whole table, each object by its name."""
 
     chains: dict[str, Chain] = field(default_factory=dict)
     sets: dict[str, Set] = field(default_factory=dict)
     maps: dict[str, VerdictMap] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
     counts_flows: bool = True
-    filtered: frozenset[bytes] = field(default=frozenset(), compare=False)
-    closed: tuple[Network, ...] = field(default=(), compare=False)
+    frames: FramePlan = field(default=FramePlan(), compare=False)
 
 
 @dataclass(slots=True)
@@ -291,6 +357,7 @@ class Change:
     the elements of new sets and maps, and `rules` the rules of new chains. An existing chain in `rules` is flushed
     first. A key that moves to another chain is in both `unmapped` and `mapped`. `review` does not affect the table: it
     holds the addresses whose connections may have lost a permission, and must be evaluated again.
+    `has_new_frames`: the plan's `frames` have changed.
     """
 
     new_counters: set[str] = field(default_factory=set)
@@ -306,6 +373,7 @@ class Change:
     gone_sets: set[str] = field(default_factory=set)
     gone_counters: set[str] = field(default_factory=set)
     review: set[bytes] = field(default_factory=set)
+    has_new_frames: bool = False
 
     def __bool__(self) -> bool:
         """Whether the table changes."""

@@ -24,12 +24,12 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from weave_py.npc.compiler import base_chains as base
-from weave_py.npc.compiler import plan
+from weave_py.npc.compiler import groups, plan
 from weave_py.npc.compiler.known_addresses import KnownAddresses
 from weave_py.npc.compiler.name_sets import NameSets
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.orphans import update_orphans
-from weave_py.npc.compiler.plan import Change, ElementSet, Plan, Rule
+from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan, PodPort, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import compile_rules
@@ -84,7 +84,6 @@ class Planner:
         self._node = node
         self._editor = PlanEditor()
         self._editor.plan.counts_flows = options.counts_flows
-        self._editor.plan.closed = options.closed
         self._names = NameAllocator()
         self._sets = PodSets(model, node, self._editor)
         self._known_addresses = KnownAddresses(model, self._editor) if options.closed else None
@@ -97,6 +96,7 @@ class Planner:
         self._tiers = Tiers(model, self._editor, self._sets)
         self._name_sets = NameSets(model, self._editor)
         self._base_layout: object = None
+        self._receivers: list[PodPort] = []
         self.link_local = NO_FILTER
         for verdict_map in base.make_maps():
             self._editor.add_map(verdict_map)
@@ -152,30 +152,55 @@ class Planner:
         self._remove_unused()
         self._sets.remove_unused()
         update_orphans(self._editor, self._options, self._model.orphaned)
+        earlier_frames = self.plan.frames
+        self._update_ports()
         self._update_base_chains()
-        self.plan.filtered = self._model.orphaned.union(self.list_filtered_addresses())
         change = self._editor.take_change()
+        change.has_new_frames = self.plan.frames != earlier_frames
         self._record_review(change)
         self._tiers.record_review(change)
         return change
+
+    def _update_ports(self) -> None:
+        """Plan what depends on the ports of filtered pods: the bridge's table, and the chain for group traffic."""
+        model, options = self._model, self._options
+        filtered = model.orphaned.union(self.list_filtered_addresses())
+        isolated = {key for name in base.ISOLATED[Direction.INGRESS].values() for key in self.plan.maps[name].chains}
+        ports = list(groups.plan_ports(model.ports, filtered, isolated, self._tiers.list_deniable_receivers()))
+        networks = model.pod_networks if ports else ()
+        self.plan.frames = FramePlan(filtered, model.orphaned, frozenset(ports), networks, options.closed)
+        receivers = [port for port in ports if port.tag]
+        if receivers == self._receivers:
+            return
+        self._receivers = receivers
+        for chain in (
+            groups.make_receivers_chain(receivers, base.LINK_LOCAL_DROPS, multicast=options.multicast),
+            groups.make_restore_chain(base.make_base(Direction.INGRESS, options)),
+        ):
+            self._editor.put_chain(chain) if receivers else self._editor.drop_chain(chain.name)
 
     def _update_base_chains(self) -> None:
         """Keep base chains and jumps to tiers only while they can drop a packet, since each slows all traffic."""
         ingress_tiers, egress_tiers = (self._tiers.list_tiers(way) for way in (Direction.INGRESS, Direction.EGRESS))
         filters_ingress = bool(ingress_tiers) or self._isolates_any(Direction.INGRESS)
         filters_egress = bool(egress_tiers) or self._isolates_any(Direction.EGRESS)
-        has_orphans = bool(self._model.orphaned)
+        # The bridge's table closes the link-local addresses of an orphan whose port is known.
+        has_orphans = bool(self._model.orphaned) and not self.plan.frames.has_ports_of(self._model.orphaned)
+        has_receivers = bool(self._receivers)
         link_local = self.link_local = LinkLocalFilter(
             unicast=has_orphans or filters_ingress or filters_egress,
             multicast=has_orphans or (bool(egress_tiers) if self._options.multicast else filters_egress),
             to_node=has_orphans or self._tiers.can_deny_node(),
         )
-        layout = (ingress_tiers, egress_tiers, filters_egress, link_local)
+        layout = (ingress_tiers, egress_tiers, filters_egress, link_local, has_receivers)
         if layout == self._base_layout:
             return
         self._base_layout = layout
+        ingress = base.make_policy_chain(
+            Direction.INGRESS, self._options, ingress_tiers, link_local, has_receivers=has_receivers
+        )
         for chain, is_needed in (
-            (base.make_policy_chain(Direction.INGRESS, self._options, ingress_tiers, link_local), True),
+            (ingress, True),
             (base.make_policy_chain(Direction.EGRESS, self._options, egress_tiers), filters_egress),
             (base.make_node_chain(self._options, egress_tiers), link_local.to_node),
             (base.make_link_local_chain(), link_local.unicast),

@@ -48,6 +48,7 @@ class _ActiveSection:
     subject_sets: dict[int, ElementSet]
     pods: dict[PodKey, tuple[bytes, ...]] = field(default_factory=dict)
     tier_rules: tuple[Rule, ...] = ()
+    can_deny: bool = False
     can_deny_node: bool = False
 
     @property
@@ -186,6 +187,7 @@ class Tiers:
         self._editor.put_chain(Chain(active.chain, tuple(rules)))
         active.tier_rules = tuple(tier_rules)
         denying = [rule for rule in policy.rules[direction] if rule.action is Action.DENY]
+        active.can_deny = bool(denying)
         active.can_deny_node = direction is Direction.EGRESS and any(map(_can_match_node, denying))
         if denying:
             self._put_denied_chain(policy, active)
@@ -243,6 +245,11 @@ class Tiers:
 
     def list_subject_addresses(self) -> set[bytes]:
         return {address for active in self._active.values() for address in active.list_addresses()}
+
+    def list_deniable_receivers(self) -> set[bytes]:
+        """The addresses of the subjects of ingress Deny rules."""
+        denying = (one for one in self._active.values() if one.can_deny and one.direction is Direction.INGRESS)
+        return {address for active in denying for address in active.list_addresses()}
 
     def policy_of(self, counter: str) -> str:
         return next((name for (name, _), active in self._active.items() if active.denied == counter), "")

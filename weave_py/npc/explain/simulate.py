@@ -75,8 +75,10 @@ def _evaluate_match(plan: Plan, match: Match, connection: Connection, learned: L
         case nft.InInterface() | nft.OutInterface():
             # The rules name only the pods' bridge.
             return True
-        case nft.Established() | nft.FromOwnNode():
-            # The packet is new, and does not have an address of this node as its source.
+        case nft.IpProtocol(number):
+            return connection.protocol == number
+        case nft.Established() | nft.Untracked() | nft.FromOwnNode() | nft.HasPriority() | nft.TrackedToNetwork():
+            # The packet is new, has no address of this node as its source, and is not one port's copy of group traffic.
             return False
 
 

@@ -4,7 +4,8 @@ Packets of established connections are accepted before any policy rule. So when 
 connections of the affected pods are evaluated again, and the conntrack entries of denied ones are deleted. The client's
 next packet then counts as new and meets the rules. A packet from the server would look like a new connection in the
 other direction, so such packets are dropped for a while, by a set in a second table. A connection is evaluated in the
-direction in which it was opened, with its destination after NAT.
+direction in which it was opened, with its destination after NAT. It leaves the set early once it is allowed again, or
+one of its addresses has another owner.
 """
 
 import struct
@@ -14,7 +15,7 @@ from dataclasses import dataclass
 from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
 from linux.nft.elements import Key, Member
 from linux.nft.expressions import ConntrackState, PacketField, counter, ct_state, drop, in_set
-from linux.nft.readback import list_chains
+from linux.nft.readback import list_chains, list_elements
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import as_nft_error
 from weave_py.npc.model.link_local import is_link_local
@@ -27,6 +28,8 @@ _NODE_CHAIN = "ended-from-node"
 _PRIORITY = -6
 # Longer than TCP retransmits to a silent peer.
 _BLOCK_REPLIES_S = 1200.0
+# Each part of a concatenated key is padded to four bytes.
+_TRANSPORT = struct.Struct(">B3xH2xH2x")
 _TRANSPORT_KEYS = (Key.PROTOCOL, Key.PORT, Key.PORT)
 _TRANSPORT_FIELDS = (PacketField.PROTOCOL, PacketField.SOURCE_PORT, PacketField.DESTINATION_PORT)
 _SETS: Mapping[str, tuple[tuple[Key, ...], tuple[PacketField, ...]]] = {
@@ -100,6 +103,27 @@ def terminate_flows(denied: Collection[TrackedFlow], node_addresses: Collection[
     return deleted
 
 
+def list_blocked_replies() -> dict[FiveTuple, Flow]:
+    """Return the tuples of the servers' packets that are dropped, each with its connection. Raises NftError."""
+    blocked = {}
+    for name in _SETS:
+        for member in list_elements(TABLE, name):
+            size = (len(member.key) - _TRANSPORT.size) // 2
+            server, client = member.key[:size], member.key[size : 2 * size]
+            protocol, port, client_port = _TRANSPORT.unpack_from(member.key, 2 * size)
+            blocked[FiveTuple(server, client, port, client_port, protocol)] = Flow(client, server, protocol, port)
+    return blocked
+
+
+def unblock_replies(replies: Iterable[FiveTuple]) -> None:
+    """Let these packets meet the policies again. Raises NftError."""
+    with Transaction(TABLE) as change:
+        for element in map(_encode_reply, replies):
+            # The element may have expired, and deleting a missing one would fail.
+            change.add_members(*element)
+            change.delete_members(*element)
+
+
 def unblock_node_replies() -> None:
     """Remove the base chain that all packets of this node pass, once no rule can deny the node. Raises NftError."""
     if _NODE_CHAIN in list_chains(TABLE):
@@ -119,7 +143,11 @@ def _block_replies(replies: Iterable[FiveTuple], *, from_node: bool = False) -> 
             for chain in chains:
                 change.add_rule(chain, ct_state(ConntrackState.NEW), in_set(fields, name), counter(), drop())
         for reply in replies:
-            # Each part of a concatenated key is padded to four bytes.
-            transport = struct.pack(">B3xH2xH2x", reply.protocol, reply.source_port, reply.destination_port)
-            name = "ended4" if len(reply.source) == 4 else "ended6"
-            change.add_members(name, _SETS[name][0], [Member(reply.source + reply.destination + transport)])
+            change.add_members(*_encode_reply(reply))
+
+
+def _encode_reply(reply: FiveTuple) -> tuple[str, tuple[Key, ...], list[Member]]:
+    """Return the name of the set, its key type, and the element."""
+    transport = _TRANSPORT.pack(reply.protocol, reply.source_port, reply.destination_port)
+    name = "ended4" if len(reply.source) == 4 else "ended6"
+    return name, _SETS[name][0], [Member(reply.source + reply.destination + transport)]

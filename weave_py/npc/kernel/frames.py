@@ -6,8 +6,11 @@ therefore dropped if the policies could forbid them without the tag; those betwe
 
 Packets from 0.0.0.0 belong to no pod, though every pod may send them. Only DHCP and IGMP need that address.
 
-The table exists only while it has something to protect. It cannot be limited to our bridge without a further kernel
-module, so rules that name no address apply to the ports of containers. Source: IEEE 802.1Q, RFC 2131, RFC 3376.
+Only this table sees ports. It therefore also marks each pod's copy of broadcast and multicast for the ingress rules
+(`weave_py.npc.compiler.groups`), and closes the link-local addresses of orphans.
+
+The table exists only while it has something to protect. Rules that name no address apply to the ports of filtered pods,
+or to those of all containers while one of these is unknown. Source: IEEE 802.1Q, RFC 2131, RFC 3376.
 """
 
 import socket
@@ -21,11 +24,13 @@ from linux.nft.elements import Key, Member
 from linux.nft.readback import list_tables
 from linux.nft.ruleset import Family, Hook, Transaction
 from linux.nft.wire import NftSession
-from weave_py.npc.compiler.plan import TABLE, Log, Plan
+from weave_py.npc.compiler.groups import RECEIVERS
+from weave_py.npc.compiler.orphans import ORPHANED
+from weave_py.npc.compiler.plan import TABLE, FramePlan, Log, PodPort
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import ICMP6, ND_HOP_LIMIT, ND_TYPES
+from weave_py.npc.model.verdict import ICMP6, MLD_HOP_LIMIT, MLD_TYPES, MULTICAST, ND_HOP_LIMIT, ND_TYPES
 
 FRAME_TABLE = f"table bridge {TABLE}"
 # The chain that counts, logs and drops tagged frames.
@@ -33,6 +38,12 @@ TAG_DROPS = "vlan-tag"
 _COMMENT = "frames that network policy cannot judge; rewritten by weave-npc"
 _TAGGED, _TWO_TAGS, _TWO_TAGS_PODS = "tagged", "two-tags", "two-tags-pods"
 _CONTAINERS, _TWO_TAGS_CONTAINERS, _ANONYMOUS = "containers", "two-tags-containers", "anonymous"
+_GROUPS, _TWO_TAGS_GROUPS, _TO_GROUP, _ORPHAN = "tagged-groups", "two-tags-groups", "to-group", "orphan-port"
+_BASE_CHAINS = {"forward": Hook.FORWARD, "input": Hook.INPUT}
+_CHAINS = (
+    _TAGGED, _TWO_TAGS, _TWO_TAGS_PODS, _CONTAINERS, _TWO_TAGS_CONTAINERS, _GROUPS, _TWO_TAGS_GROUPS, TAG_DROPS,
+    _ANONYMOUS, _TO_GROUP, RECEIVERS, _ORPHAN, ORPHANED,
+)  # fmt: skip
 _PRIORITY = -200
 _PORT_PREFIX = "vethwepl"
 _TAG_TYPES, _TAG_BYTES = (0x8100, 0x88A8), 4
@@ -41,9 +52,12 @@ _DHCP_PORT = 67
 _CACHED_ADDRESSES = 1024
 # By address size in bytes.
 _ETHERTYPES = {4: 0x0800, 16: 0x86DD}
-_SETS = {4: ("pods4", Key.IPV4), 16: ("pods6", Key.IPV6)}
+_SETS = {4: "pods4", 16: "pods6"}
+_PORTS, _ORPHANS = "ports", "orphans"
+_KEYS = {_SETS[4]: Key.IPV4, _SETS[16]: Key.IPV6, _PORTS: Key.INTERFACE, _ORPHANS: Key.INTERFACE}
+_UNSPECIFIED, _BROADCAST = ip_network("0.0.0.0/32"), ip_network("255.255.255.255/32")
 _SOURCE, _DESTINATION = {4: 12, 16: 8}, {4: 16, 16: 24}
-_NEXT_HEADER, _IPV6_HEADER = 6, 40
+_NEXT_HEADER, _HOP_LIMIT, _IPV6_HEADER = 6, 7, 40
 
 
 class FrameTable:
@@ -51,52 +65,55 @@ class FrameTable:
 
     def __init__(self, channel: NftSession) -> None:
         self._channel = channel
-        # The addresses in the kernel; None until the table has been written or found correct.
-        self._filtered: frozenset[bytes] | None = None
+        # The plan in the kernel; None until the table has been written or found correct.
+        self._written: FramePlan | None = None
 
-    def replace(self, plan: Plan) -> None:
+    def replace(self, plan: FramePlan) -> None:
         """Write the whole table, or remove it if the plan needs none."""
-        self._filtered = None
+        self._written = None
         if plan.filtered or plan.closed:
             self._channel.commit(_build_table(plan).messages)
         else:
             self.remove()
-        self._filtered = plan.filtered
+        self._written = plan
 
-    def update(self, plan: Plan) -> None:
-        """Follow a change of the filtered addresses. A pod that starts costs only its own elements and rules."""
-        before, after = self._filtered, plan.filtered
+    def update(self, after: FramePlan) -> None:
+        """Follow a change of the plan. A pod that starts costs only its own elements and rules."""
+        before = self._written
         if before == after:
             return
-        if not before or not after:
-            self.replace(plan)
+        if before is None or not before.filtered or not after.filtered:
+            self.replace(after)
             return
         change = Transaction(TABLE, Family.BRIDGE)
-        if before <= after:
-            _add_pods(change, after - before)
+        if _has_only_new_pods(before, after):
+            _add_pods(change, after.filtered - before.filtered, after.ports - before.ports)
         else:
-            change.flush_chain(_TWO_TAGS_PODS)
-            for name, _ in _SETS.values():
+            # The chains stay, since the kernel drops queued DNS responses when a base chain is deleted.
+            for chain in (*_BASE_CHAINS, *_CHAINS):
+                change.flush_chain(chain)
+            for name in _KEYS:
                 change.flush_set(name)
-            _add_pods(change, after)
+            _fill_table(change, after)
         self._channel.commit(change.messages)
-        self._filtered = after
+        self._written = after
 
-    def audit(self, plan: Plan) -> list[str]:
+    def audit(self, plan: FramePlan) -> list[str]:
         """The objects that differ from the plan; empty if none."""
         if plan.filtered or plan.closed:
             intended = audit.replay_messages(_build_table(plan).messages)
             present = audit.read_table(self._channel, TABLE, Family.BRIDGE)
             for contents in (intended, present):
-                contents.rules.get(_TWO_TAGS_PODS, []).sort(key=repr)
+                for chain in (_TWO_TAGS_PODS, RECEIVERS):
+                    contents.rules.get(chain, []).sort(key=repr)
             differences = audit.list_differences(intended, present)
         else:
             differences = ["left over"] if self._exists() else []
-        self._filtered = None if differences else plan.filtered
+        self._written = None if differences else plan
         return [f"{FRAME_TABLE}: {difference}" for difference in differences]
 
     def remove(self) -> None:
-        self._filtered = None
+        self._written = None
         if self._exists():
             change = Transaction(TABLE, Family.BRIDGE)
             change.delete_table()
@@ -106,28 +123,53 @@ class FrameTable:
         return TABLE in list_tables(Family.BRIDGE, self._channel)
 
 
-def _build_table(plan: Plan) -> Transaction:
+def _has_only_new_pods(before: FramePlan, after: FramePlan) -> bool:
+    return (
+        before.filtered <= after.filtered
+        and before.ports <= after.ports
+        and (before.orphaned, before.pod_networks, before.closed) == (after.orphaned, after.pod_networks, after.closed)
+        and before.has_ports_of(before.filtered) == after.has_ports_of(after.filtered)
+        and all(after.orphaned.isdisjoint(port.addresses) for port in after.ports - before.ports)
+    )
+
+
+def _build_table(plan: FramePlan) -> Transaction:
     change = Transaction(TABLE, Family.BRIDGE)
     change.replace_table(_COMMENT)
-    for name, key in _SETS.values():
+    for name, key in _KEYS.items():
         change.add_set(name, key)
-    for hook in (Hook.FORWARD, Hook.INPUT):
-        change.add_chain(hook.name.lower(), hook, _PRIORITY)
-    for chain in (_TAGGED, _TWO_TAGS, _TWO_TAGS_PODS, _CONTAINERS, _TWO_TAGS_CONTAINERS, _ANONYMOUS, TAG_DROPS):
+    for chain, hook in _BASE_CHAINS.items():
+        change.add_chain(chain, hook, _PRIORITY)
+    for chain in _CHAINS:
         change.add_chain(chain)
-    for chain, expressions in (*_list_tag_rules(plan.closed), *(_list_container_rules() if plan.filtered else ())):
-        change.add_rule(chain, expressions)
-    _add_pods(change, plan.filtered)
+    _fill_table(change, plan)
     return change
 
 
-def _add_pods(change: Transaction, addresses: Collection[bytes]) -> None:
+def _fill_table(change: Transaction, plan: FramePlan) -> None:
+    rules = list(_list_tag_rules(plan.closed))
+    if plan.filtered:
+        rules += _list_container_rules(knows_ports=plan.has_ports_of(plan.filtered))
+        rules += _list_group_rules(plan.pod_networks)
+    if orphans := [port for port in plan.ports if not plan.orphaned.isdisjoint(port.addresses)]:
+        change.add_members(_ORPHANS, Key.INTERFACE, (Member(nf.encode_ifname(port.name)) for port in orphans))
+        rules += _list_orphan_rules()
+    for chain, expressions in rules:
+        change.add_rule(chain, expressions)
+    _add_pods(change, plan.filtered, plan.ports)
+
+
+def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collection[PodPort]) -> None:
     """Behind a second tag, each address has its own rules: nft could not load a saved ruleset with a set look-up."""
-    for size, (name, key) in _SETS.items():
-        change.add_members(name, key, (Member(address) for address in addresses if len(address) == size))
+    for size, name in _SETS.items():
+        change.add_members(name, _KEYS[name], (Member(address) for address in addresses if len(address) == size))
     for address in addresses:
         for rule in _encode_pod_rules(address):
             change.add_rule(_TWO_TAGS_PODS, rule)
+    change.add_members(_PORTS, Key.INTERFACE, (Member(nf.encode_ifname(port.name)) for port in ports))
+    for port in ports:
+        if port.tag:
+            change.add_rule(RECEIVERS, nf.out_interface(port.name), nf.set_priority(port.tag), nf.return_to_caller())
 
 
 @lru_cache(_CACHED_ADDRESSES)
@@ -161,7 +203,7 @@ def _list_tag_rules(closed: Collection[Network]) -> Iterator[tuple[str, nf.Expre
         yield "forward", nf.ethertype(tag_type) + nf.jump(_TAGGED)
         yield _TAGGED, _match_type(tag_type, 1) + nf.jump(_TWO_TAGS)
     yield _TWO_TAGS, nf.jump(_TWO_TAGS_PODS)
-    for size, (name, _) in _SETS.items():
+    for size, name in _SETS.items():
         for offset in (_SOURCE[size], _DESTINATION[size]):
             yield _TAGGED, _match_type(_ETHERTYPES[size], 1) + nf.network_bytes_in(offset, size, name) + refuse
     for network in closed:
@@ -174,31 +216,69 @@ def _list_tag_rules(closed: Collection[Network]) -> Iterator[tuple[str, nf.Expre
     yield TAG_DROPS, nf.counter() + nf.drop()
 
 
-def _list_container_rules() -> Iterator[tuple[str, nf.Expression]]:
+def _list_container_rules(*, knows_ports: bool) -> Iterator[tuple[str, nf.Expression]]:
     """The rules for packets whose addresses are unreadable, or belong to no pod."""
-    from_container, to_container = nf.in_interface_prefix(_PORT_PREFIX), nf.out_interface_prefix(_PORT_PREFIX)
+    if knows_ports:
+        from_container, to_container = nf.in_interface_in(_PORTS), nf.out_interface_in(_PORTS)
+    else:
+        from_container, to_container = nf.in_interface_prefix(_PORT_PREFIX), nf.out_interface_prefix(_PORT_PREFIX)
     for port in (from_container, to_container):
         yield _TAGGED, port + nf.jump(_CONTAINERS)
         yield _TWO_TAGS, port + nf.jump(_TWO_TAGS_CONTAINERS)
     for tag_type in _TAG_TYPES:
+        yield "input", _match_type(tag_type, 1) + from_container + nf.jump(_TWO_TAGS_CONTAINERS)
         yield _TWO_TAGS_CONTAINERS, _match_type(tag_type, 2) + nf.jump(TAG_DROPS)
+    yield _TWO_TAGS_CONTAINERS, _match_network(_UNSPECIFIED, _SOURCE, 2) + nf.jump(TAG_DROPS)
     for tags, chain in enumerate((_CONTAINERS, _TWO_TAGS_CONTAINERS), 1):
-        yield from ((chain, rule) for rule in _list_link_local_rules(tags))
-    is_anonymous = _match_network(ip_network("0.0.0.0/32"), _SOURCE, 1)
+        yield from ((chain, rule) for rule in (*_exempt_discovery(tags), *_refuse_link_local(tags, TAG_DROPS)))
+    is_anonymous = _match_network(_UNSPECIFIED, _SOURCE, 1)
     yield "forward", is_anonymous + to_container + nf.jump(_ANONYMOUS)
-    for chain in ("forward", "input"):
+    for chain in _BASE_CHAINS:
         yield chain, is_anonymous + from_container + nf.jump(_ANONYMOUS)
     yield _ANONYMOUS, nf.destination_port(nf.TransportProtocol.UDP, _DHCP_PORT) + nf.return_to_caller()
     yield _ANONYMOUS, nf.protocol(socket.IPPROTO_IGMP) + nf.return_to_caller()
     yield _ANONYMOUS, nf.counter() + nf.drop()
 
 
-def _list_link_local_rules(tags: int) -> Iterator[nf.Expression]:
+def _list_group_rules(pod_networks: Collection[Network]) -> Iterator[tuple[str, nf.Expression]]:
+    """The rules for broadcast and multicast to a filtered pod. Linux accepts these in a frame to any MAC address."""
+    # Before Linux 5.14, the lowest address of a network is a broadcast address too.
+    ends = [ip_network(net[end]) for net in pod_networks if net.version == 4 and net.prefixlen < 31 for end in (0, -1)]
+    groups = [*map(ip_network, MULTICAST), _BROADCAST, _UNSPECIFIED, *ends]
+    for tags, (caller, chain) in enumerate(((_TAGGED, _GROUPS), (_TWO_TAGS, _TWO_TAGS_GROUPS)), 1):
+        yield caller, nf.out_interface_in(_PORTS) + nf.jump(chain)
+        yield from ((chain, rule) for rule in _exempt_discovery(tags))
+        yield from ((chain, _match_network(group, _DESTINATION, tags) + nf.jump(TAG_DROPS)) for group in groups)
+    for group in groups:
+        yield "forward", _match_network(group, _DESTINATION, 1) + nf.jump(_TO_GROUP)
+    yield _TO_GROUP, nf.out_interface_in(_ORPHANS) + nf.counter() + nf.drop()
+    yield _TO_GROUP, nf.out_interface_in(_PORTS) + nf.jump(RECEIVERS)
+
+
+def _list_orphan_rules() -> Iterator[tuple[str, nf.Expression]]:
+    """The rules that close the link-local addresses of orphans. The IP hooks could only close those of all pods."""
+    yield "forward", nf.out_interface_in(_ORPHANS) + nf.jump(_ORPHAN)
+    for chain in _BASE_CHAINS:
+        yield chain, nf.in_interface_in(_ORPHANS) + nf.jump(_ORPHAN)
+    to_group = _match_network(ip_network(MULTICAST[1]), _DESTINATION, 1)
+    on_link = to_group + nf.network_bytes(_HOP_LIMIT, bytes((MLD_HOP_LIMIT,)))
+    for kind in (kind for first, last in MLD_TYPES for kind in range(first, last + 1)):
+        yield _ORPHAN, on_link + nf.icmpv6(kind) + nf.return_to_caller()
+    yield from ((_ORPHAN, rule) for rule in (*_exempt_discovery(1), *_refuse_link_local(1, ORPHANED)))
+    log = Log(f"wnpc:{Direction.EGRESS.value}:{ORPHANED}")
+    yield ORPHANED, nf.limit(log.rate, log.burst) + nf.log(log.prefix, log.group, log.snaplen)
+    yield ORPHANED, nf.counter() + nf.drop()
+
+
+def _exempt_discovery(tags: int) -> Iterator[nf.Expression]:
     start = (tags - 1) * _TAG_BYTES
     is_on_link = _match_type(_ETHERTYPES[16], tags) + nf.network_bytes(
         start + _NEXT_HEADER, bytes((ICMP6, ND_HOP_LIMIT))
     )
     for kind in (kind for first, last in ND_TYPES for kind in range(first, last + 1)):
         yield is_on_link + nf.network_bytes(start + _IPV6_HEADER, bytes((kind,))) + nf.return_to_caller()
+
+
+def _refuse_link_local(tags: int, drops: str) -> Iterator[nf.Expression]:
     for offsets, network in ((_DESTINATION, LINK_LOCAL), *((_SOURCE, source) for source in ANONYMOUS_SOURCES)):
-        yield _match_network(ip_network(network), offsets, tags) + nf.jump(TAG_DROPS)
+        yield _match_network(ip_network(network), offsets, tags) + nf.jump(drops)

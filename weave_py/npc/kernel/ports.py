@@ -8,6 +8,7 @@ from ipaddress import ip_interface
 from typing import NamedTuple
 
 from linux.netlink.links import get_link, list_addresses, list_links
+from weave_py.host.containers.attach import propose_veth_names
 from weave_py.host.containers.pod_port import (
     FIRST_INTERFACE,
     MAX_POD_NAME,
@@ -26,6 +27,7 @@ class Port(NamedTuple):
 
     address: bytes
     pod: str
+    name: str = ""
 
     def serves(self, pod: Pod) -> bool:
         """Whether all that is known of the port fits the pod's status. An IPv6 address ends with that in the ring."""
@@ -40,10 +42,20 @@ def list_ports() -> dict[str, Port]:
         name = parse_pod_name(link.altnames)
         if (alias := parse_pod_alias(link.alias)) is not None:
             address = pack_address(alias.cidr.partition("/")[0])
-            ports[f"{alias.container}/{alias.interface}"] = Port(address or b"", name)
+            ports[f"{alias.container}/{alias.interface}"] = Port(address or b"", name, link.name)
         elif link.name.startswith(_WEAVE_NET_PREFIX):
-            ports[link.name] = Port(b"", name)
+            ports[link.name] = Port(b"", name, link.name)
     return ports
+
+
+def find_port_name(interface: str) -> str:
+    """Return the name of the port with this ID; empty if there is none. Usually one look-up. Raises OSError."""
+    container, _, name = interface.partition("/")
+    link = get_link(propose_veth_names(container, name)[0])
+    if link and (alias := parse_pod_alias(link.alias)) and (alias.container, alias.interface) == (container, name):
+        return link.name
+    port = list_ports().get(interface)
+    return port.name if port else ""
 
 
 def list_pod_networks(bridge: str) -> tuple[Network, ...]:

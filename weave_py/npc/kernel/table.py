@@ -63,7 +63,7 @@ class PolicyTable:
         with self.pause_learning():
             self._replace_table(plan)
             try:
-                self._frames.replace(plan)
+                self._frames.replace(plan.frames)
             except NftError as error:
                 self.refused[FRAME_TABLE] = f"{error}: VLAN tags pass the policies (is CONFIG_NF_TABLES_BRIDGE set?)"
 
@@ -128,7 +128,7 @@ class PolicyTable:
     def apply(self, change: Change, after: Plan) -> None:
         """Apply a change to the plan that is in the kernel. After an NftError the whole table must be written."""
         if FRAME_TABLE not in self.refused:
-            self._frames.update(after)
+            self._frames.update(after.frames)
         for step in rules.translate_change(change, after):
             self._channel.commit(step.messages)
 
@@ -139,7 +139,7 @@ class PolicyTable:
             return ["the table is gone"]
         intended = audit.replay_messages(rules.full_table(plan, None, self.refused).messages)
         leftovers = [f"table {STAND_IN}: left over"] if STAND_IN in present else []
-        frames = [] if FRAME_TABLE in self.refused else self._frames.audit(plan)
+        frames = [] if FRAME_TABLE in self.refused else self._frames.audit(plan.frames)
         return (
             leftovers
             + frames

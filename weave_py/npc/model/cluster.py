@@ -49,7 +49,8 @@ class Model:
     `nodes` has the addresses in each node's status. `learned` has the addresses of each DNS name pattern, as last read
     from this node's kernel. `policy_version` grows with each change of a policy, a namespace or a node. `aliases` only
     serve to describe addresses: no rule depends on them. `orphaned` are the addresses of this node's sandboxes that
-    have no running Pod. `pod_networks` are those in which pods have their addresses.
+    have no running Pod. `pod_networks` are those in which pods have their addresses. `ports` has the addresses behind
+    each port of this node's pods, by its name.
     """
 
     def __init__(self) -> None:
@@ -62,6 +63,7 @@ class Model:
         self.aliases: tuple[Alias, ...] = ()
         self.orphaned: frozenset[bytes] = frozenset()
         self.pod_networks: tuple[Network, ...] = ()
+        self.ports: Mapping[str, tuple[bytes, ...]] = {}
         self.policy_version = 0
         self.pods_in: dict[str, set[PodKey]] = {}
         self.pods_with: dict[Label, set[PodKey]] = {}

@@ -1,0 +1,77 @@
+"""Plans how ingress policies apply to broadcast and multicast, whose destination is no pod's address.
+
+The bridge makes a copy for each port, but the IP hooks do not see the port. So each copy for a pod that ingress rules
+can deny, a *receiver*, takes these steps:
+
+1. The table `bridge weave_npc` writes the port's tag into the tc priority. A veth clears that, so no pod can set it.
+2. After the egress rules, the chain `receivers` replaces the destination by the pod's address.
+3. The ingress rules judge the copy like a unicast packet.
+4. The chain `restore-group` takes the destination back from conntrack. Checksums are never touched.
+
+NetworkPolicy exempts the groups that a pod has chosen to join. Those that its kernel joins count as broadcast.
+"""
+
+import zlib
+from collections.abc import Collection, Iterator, Mapping, Set
+
+from weave_py.npc.compiler import plan
+from weave_py.npc.compiler.plan import Chain, PodPort, Rule
+from weave_py.npc.model.link_local import ANONYMOUS_SOURCES
+from weave_py.npc.model.verdict import MULTICAST
+
+RECEIVERS, _RESTORE = "receivers", "restore-group"
+# No qdisc has these handles, and pfifo_fast reads only the lowest four bits.
+_TAG, _TAG_MASK, _HAS_DENY_RULE = 0x7E600000, 0xFFE00000, 0x00100000
+_IGMP = 2
+_SLOTS, _SLOT_SHIFT = 1 << 16, 4
+IS_TAGGED = plan.HasPriority(_TAG, _TAG_MASK)
+# For each range of groups: all hosts, and the solicited-node groups (RFC 1112, RFC 4291).
+_JOINED_BY_KERNEL = dict(zip(MULTICAST, (("224.0.0.1/32",), ("ff02::1/128", "ff02::1:ff00:0/104")), strict=True))
+
+
+def plan_ports(
+    ports: Mapping[str, tuple[bytes, ...]], filtered: Set[bytes], isolated: Set[bytes], with_deny_rule: Set[bytes]
+) -> Iterator[PodPort]:
+    """Yield the ports that have a `filtered` address. A tag follows from the name, so it outlasts other ports."""
+    slots: set[int] = set()
+    for name, addresses in sorted(ports.items()):
+        if filtered.isdisjoint(addresses):
+            continue
+        tag, has_deny_rule = 0, not with_deny_rule.isdisjoint(addresses)
+        if has_deny_rule or not isolated.isdisjoint(addresses):
+            slot = zlib.crc32(name.encode()) % _SLOTS
+            while slot in slots:
+                slot = (slot + 1) % _SLOTS
+            slots.add(slot)
+            tag = _TAG | (_HAS_DENY_RULE if has_deny_rule else 0) | slot << _SLOT_SHIFT
+        yield PodPort(name, tuple(address for address in addresses if address in filtered), tag)
+
+
+def match_chosen_groups(*, tracked: bool) -> Iterator[tuple[plan.Match, ...]]:
+    """Match the groups that reach a pod only if it joins them; with `tracked`, after the destination was replaced."""
+    match = plan.TrackedToNetwork if tracked else plan.ToNetwork
+    for groups, exceptions in _JOINED_BY_KERNEL.items():
+        yield match(groups), *(match(group, negate=True) for group in exceptions)
+
+
+def make_receivers_chain(receivers: Collection[PodPort], link_local_drops: str, *, multicast: bool) -> Chain:
+    """Create the chain that gives a tagged copy its pod's address, or else a verdict."""
+    accept, drop = (plan.Accept(),), (plan.Drop(),)
+    only_isolated, has_deny_rule = (plan.HasPriority(bit, _HAS_DENY_RULE) for bit in (0, _HAS_DENY_RULE))
+    rules = [Rule((plan.ToNetwork(MULTICAST[0]), plan.IpProtocol(_IGMP)), accept, "IGMP")]
+    if multicast:
+        rules += [Rule((only_isolated, *group), accept, "multicast") for group in match_chosen_groups(tracked=False)]
+    rules += [Rule((plan.FromNetwork(source),), (plan.Jump(link_local_drops),)) for source in ANONYMOUS_SOURCES]
+    rules.append(Rule((has_deny_rule, plan.FromNetwork("0.0.0.0/32")), drop, "might be any pod"))
+    rules.append(Rule((plan.Untracked(),), drop, "could not be restored"))
+    rules += [
+        Rule((plan.HasPriority(port.tag),), (plan.SetDestination(address), plan.Return()), port.name)
+        for port in receivers
+        for address in port.addresses
+    ]
+    return Chain(RECEIVERS, (*rules, Rule((), drop, "the pod has no address in this family")))
+
+
+def make_restore_chain(ingress: plan.Base) -> Chain:
+    rules = tuple(Rule((IS_TAGGED,), (plan.RestoreDestination(version),)) for version in (4, 6))
+    return Chain(_RESTORE, rules, plan.Base(ingress.hook, ingress.priority + 1))
