@@ -4,6 +4,8 @@ import logging
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from mesh.base.names import PeerName
 from tests.weave_py.monitor.synthetic import RecordingChannel
 from weave_py.daemon.monitor.journal import Journal
@@ -12,26 +14,45 @@ from weave_py.daemon.monitor.service import MeshMonitor
 from weave_py.monitor import wire
 from weave_py.monitor.node_state import NodeState
 
+NAMES = [PeerName(number) for number in (1, 2, 3)]
 
-def test_only_the_neighbour_with_the_lower_name_sends_echoes() -> None:
-    """It reports the result to the other. Older releases do not, so their neighbours measure as well."""
-    names = [PeerName(number) for number in (1, 2, 3)]
-    router = SimpleNamespace(ourself=names[1], connections=dict.fromkeys((names[0], names[2])))
+
+def make_monitor(clock=lambda: 1000.0, *, dormant=False, crosses_nat=False):
+    """Return the monitor of the second of three routers, and its channel."""
+    router = SimpleNamespace(ourself=NAMES[1], connections=dict.fromkeys((NAMES[0], NAMES[2])))
+    router.failover = SimpleNamespace(is_dormant=lambda name: dormant)
+    router.nat = SimpleNamespace(crosses_nat=lambda name: crosses_nat)
     topology = SimpleNamespace(ourself=SimpleNamespace(uid=1), knows=lambda name: True)
     service = SimpleNamespace(router=router, topology=topology)
     source: Any = SimpleNamespace(service=service, bridge="none", policy=PolicyPoller(expected=False))
-    view = MeshMonitor(source, Journal(None, logging.getLogger("test")), logging.getLogger("test"), lambda: 1000.0)
+    view = MeshMonitor(source, Journal(None, logging.getLogger("test")), logging.getLogger("test"), clock)
     channel: Any = RecordingChannel()
     replica: Any = SimpleNamespace(channel=channel)
     view.replica = replica
     for name in router.connections:
         view.store.others[name] = NodeState(1, 1, 0.0)
-    view.on_unicast(names[0], wire.encode(wire.Echo(5, 0.003)))
-    assert view.collector.round_trips == {names[0]: 0.003}
+    return view, channel
+
+
+@pytest.mark.parametrize(("dormant", "crosses_nat", "echoes"), [(True, True, 2), (True, False, 7), (False, True, 7)])
+def test_dormant_link_through_nat_gets_an_echo_only_every_ten_minutes(dormant, crosses_nat, echoes):
+    now = 1000.0
+    view, channel = make_monitor(lambda: now, dormant=dormant, crosses_nat=crosses_nat)
+    for _ in range(7):
+        view._send_echoes()
+        now += 100
+    assert len(channel.sent) == echoes
+
+
+def test_only_the_neighbour_with_the_lower_name_sends_echoes() -> None:
+    """It reports the result to the other. Older releases do not, so their neighbours measure as well."""
+    view, channel = make_monitor()
+    view.on_unicast(NAMES[0], wire.encode(wire.Echo(5, 0.003)))
+    assert view.collector.round_trips == {NAMES[0]: 0.003}
     view._send_echoes()
-    assert [name for name, _ in channel.sent] == [names[0], names[2]], "a reply and an echo"
+    assert [name for name, _ in channel.sent] == [NAMES[0], NAMES[2]], "a reply and an echo"
     assert isinstance(channel.sent[0][1], wire.EchoReply) and isinstance(channel.sent[1][1], wire.Echo)
     channel.sent.clear()
-    view.on_unicast(names[0], wire.encode(wire.Echo(6)))
+    view.on_unicast(NAMES[0], wire.encode(wire.Echo(6)))
     view._send_echoes()
-    assert [name for name, message in channel.sent if isinstance(message, wire.Echo)] == [names[0], names[2]]
+    assert [name for name, message in channel.sent if isinstance(message, wire.Echo)] == [NAMES[0], NAMES[2]]
