@@ -14,6 +14,8 @@ _REMOVED = re.compile(
 _PRESERVED = re.compile(r"WEAVE_((TEST|NET|INTEROP)_.*|(MATRIX|GUEST).*|SANITIZE|SLEEVE)")
 # The lab's addresses are unreachable for a proxy. apt does not interpret "*", so it still downloads through one.
 _FIXED = {"LANG": "C.UTF-8", "no_proxy": "*", "NO_PROXY": "*"}
+# The machine's own /etc/default/weave is not meant for the lab's routers.
+_FIXED |= {"WEAVE_CONFIG": os.devnull}
 _OFFLOAD_SETTINGS = {
     "": {},
     "on": {"WEAVE_FLOW_CACHE": "on"},

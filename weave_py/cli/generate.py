@@ -18,7 +18,7 @@ _CONFIGURATION = """# Configuration
 Flags of the router, `weaver`. Give them to
 
 - `weave launch`, which passes them on: `weave launch --mtu 8950 192.168.1.11`;
-- the systemd unit, in `WEAVE_FLAGS` of `/etc/default/weave`;
+- every start on a host, by `weave launch` or systemd, in [`/etc/default/weave`](operating.md#the-hosts-configuration);
 - Kubernetes, in `EXTRA_ARGS` of the DaemonSet. Its other variables: [reference](kubernetes-reference.md#variables).
 
 `--flag value` and `--flag=value` are the same. Durations have a unit: `90s`, `1h30m`. The flags of `weave-npc` are in

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
 from linux.files import open_private
-from weave_py.cli.client import DEFAULT_ADDRESS, CliError, build_path, call_router, find_api_address, is_router_running
+from weave_py.cli.client import CliError, build_path, call_router, find_api_address, is_router_running
 from weave_py.cli.terminal import print_hint
 from weave_py.cli.timing import TIMING
 from weave_py.config.hide_argv import hide_argument
@@ -22,7 +22,9 @@ from weave_py.host.router_process import is_router_process
 from weave_py.log import FILE_VARIABLE
 
 if TYPE_CHECKING:
+    from weave_py.cli.launch_flags import RouterCommand
     from weave_py.config.flags import Flags
+    from weave_py.store.last_start import StartRecord
 
 SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
 DEFAULT_PORT = 6783
@@ -54,23 +56,24 @@ def launch(
     no_restart: bool = False,
 ) -> int:
     """`weave launch`: check the router's flags, start it, and wait for its first response. Raises CliError."""
+    from weave_py.cli.launch_flags import RouterCommand
+
     environment = dict(os.environ)
     if password is not None:
         # The router gets the password in its environment, because `ps` shows arguments.
         environment["WEAVE_PASSWORD"] = password
     if password:
         hide_argument(password)
-    address = http_address or os.environ.get("WEAVE_HTTP_ADDR") or DEFAULT_ADDRESS
-    # `--iprange` is the name of `--ipalloc-range` before Weave Net 1.1.
-    given = [re.sub(r"^--iprange(?==|\Z)", "--ipalloc-range", argument) for argument in arguments]
-    flags = _check_flags([*_build_default_flags(address), *given], environment)
+    given = [f"--http-addr={http_address}", *arguments] if http_address else arguments
+    command = RouterCommand(given, environment, get_run_dir() / SOCKET_NAME)
+    flags = command.flags
     with _lock_run_dir():
         is_running = is_router_running(flags.http_address) or _read_router_pid() is not None
         if is_running and not replace:
             raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
-        _check_route_overlap(flags, given)
+        _check_route_overlap(command)
         _check_export_table(flags)
-        return _start_router(flags, environment, Path(log_file or find_default_log()), replacing=is_running)
+        return _start_router(flags, command.environment, Path(log_file or find_default_log()), replacing=is_running)
 
 
 def _lock_run_dir() -> IO[bytes]:
@@ -94,7 +97,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
 
     address, previous_pid = flags.http_address, _read_router_pid()
     db_prefix = flags.db_prefix or default_prefix()
-    previous_settings = _query_settings(address) if replacing else {}
+    previous_start = _load_previous_start(db_prefix, address, log_path)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
     else:
@@ -115,10 +118,8 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
             if replacing and _read_router_pid() is None and not is_router_running(address):
                 raise CliError(f"{error}\nThe previous router has stopped: launch again, with --resume.") from None
         raise
-    for name, value in (_query_settings(address) if previous_settings else {}).items():
-        if value != previous_settings[name]:
-            change = f"{name} was {previous_settings[name]} and is now {value}"
-            print(f"WARNING: {change}. --replace keeps neither flags nor variables: give them again.", file=sys.stderr)
+    finally:
+        _print_differences(previous_start, db_prefix)
     for feature in flags.missing:
         print(f"not available in this version, going on without: {feature}", file=sys.stderr)
     print(process.pid, flush=True)
@@ -126,58 +127,30 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     return 0
 
 
-def _query_settings(address: str) -> dict[str, str]:
-    """Return the running router's settings that a user would not want to change by mistake; none if it is silent."""
-    template = "{{if .Router.Encryption}}on{{else}}off{{end}} {{if .IPAM}}{{.IPAM.Range}}{{else}}none{{end}}"
-    try:
-        text = call_router("GET", build_path("report", format=template), address=address, timeout=TIMING.probe_timeout)
-    except CliError:
-        return {}
-    return dict(zip(("encryption", "the address range"), text.strip().partition(" ")[::2], strict=True))
+def _load_previous_start(db_prefix: str, address: str, log_path: Path) -> "StartRecord | None":
+    """Return the record of the previous start. That of an earlier release is written now, for the router to read."""
+    from weave_py.cli.earlier_start import find_earlier_start
+    from weave_py.store.last_start import read_record, write_record
+
+    record = read_record(db_prefix)
+    if record is None and (record := find_earlier_start(db_prefix, address, log_path)) is not None:
+        try:
+            write_record(db_prefix, record)
+        except OSError as error:
+            print(f"WARNING: {_explain_write_error(error)}. The previous settings are not checked.", file=sys.stderr)
+    return record
 
 
-def _build_default_flags(http_address: str) -> list[str]:
-    """The flags that `launch` adds. The user's flags follow them and so take precedence."""
-    from weave_py.config.flags import FLAGS, Flags
+def _print_differences(previous: "StartRecord | None", db_prefix: str) -> None:
+    from weave_py.store.last_start import list_differences, read_record
 
-    defaults = [Flags.http_address.name, http_address, Flags.socket_path.name, str(get_run_dir() / SOCKET_NAME)]
-    for flag in (Flags.status_address, Flags.resolv_conf, Flags.ipalloc_range):
-        defaults += [flag.name, os.environ.get(flag.variable, flag.launch_default)]
-    # The router itself reads the variables of the password and of Docker's bridge.
-    for option in FLAGS:
-        handled = option.name in defaults or option in (Flags.password, Flags.docker_bridge)
-        if not handled and (value := os.environ.get(option.variable)):
-            defaults += [option.name, value] if option.value else [option.name]
-            if option is Flags.fastdp and value.lower() in ("0", "false", "no", "off"):
-                print(f"WARNING: {option.variable}={value} turns fastdp off like any value: unset it.", file=sys.stderr)
-    return [*defaults, Flags.detect_docker.name]
+    current = read_record(db_prefix)
+    if previous is not None and current is not None and (lines := list(list_differences(previous, current))):
+        print(*(f"WARNING: {line}." for line in lines), sep="\n", file=sys.stderr)
+        print_hint("Flags and variables count for one launch. Settings in /etc/default/weave count for all.")
 
 
-def _check_flags(arguments: Sequence[str], environment: Mapping[str, str]) -> "Flags":
-    """Validate the flags as the router will, so that a mistake starts no process. Raises CliError."""
-    from weave_py.config.flags import FLAGS, FlagError, Flags
-    from weave_py.config.settings import Settings, SettingsError
-
-    try:
-        flags = Flags(arguments)
-        # The password file may be relative to the router's directory, or a pipe or device that only it may read.
-        password_file = Path("/", flags.password_file)
-        is_readable_twice = not os.path.exists(password_file) or os.path.isfile(password_file)
-        Settings(arguments, environment, password_file=str(password_file) if is_readable_twice else "")
-    except FlagError as error:
-        message = error.describe("weave launch", plain=True)
-    except SettingsError as error:
-        message = f"weave launch: {error}\n{error.advice}".removesuffix("\n")
-    else:
-        return flags
-    for flag in FLAGS:
-        # A value that came from a variable is reported under that name.
-        if flag.variable in environment and f", got {environment[flag.variable]!r}" in message:
-            message = message.replace(f" {flag.name}: ", f" {flag.variable}: ", 1)
-    raise CliError(message)
-
-
-def _check_route_overlap(flags: "Flags", given: Sequence[str]) -> None:
+def _check_route_overlap(command: "RouterCommand") -> None:
     """Raise CliError if a route of this host overlaps the IPv6 prefix or the default range; warn for a given range."""
     from linux.netlink.routes import find_route_overlap
     from linux.netlink.routes6 import describe_route_overlap6
@@ -185,11 +158,12 @@ def _check_route_overlap(flags: "Flags", given: Sequence[str]) -> None:
     from weave_py.ipam.inet6 import parse_prefix
     from weave_py.ipam.interfaces import IpamError
 
+    flags = command.flags
     # The prefix may also be empty or `auto`.
     with contextlib.suppress(IpamError):
         if conflict6 := describe_route_overlap6(parse_prefix(flags.ipalloc_range6), flags.bridge):
             raise CliError(conflict6)
-    range_is_given = Flags.ipalloc_range in Flags(given).texts
+    range_is_given = Flags.ipalloc_range in command.chosen
     for subnet in (flags.ipalloc_range, flags.ipalloc_default_subnet if range_is_given else None):
         if subnet is not None and (conflict := find_route_overlap(IPv4Interface(str(subnet)), flags.bridge)):
             if not range_is_given:

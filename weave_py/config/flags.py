@@ -33,7 +33,7 @@ class MeshFlags(FlagSet):
     password = Flag("--password", str, "password of the mesh; a file or the variable keeps it out of the shell history",
         "text", example="s3cret", variable="WEAVE_PASSWORD")
     password_optional = Flag("--password-optional", parse_switch,
-        "accept peers without a password, to migrate to or from encryption")
+        "accept peers without a password, to migrate to or from encryption; also permits a start without one")
     trusted_subnets = Flag("--trusted-subnets", values.parse_trusted_subnets,
         "do not encrypt frames to peers in these networks, comma-separated; set it on both sides", "networks",
         example="10.1.0.0/16,10.2.0.0/16")
@@ -163,6 +163,8 @@ class DockerFlags(FlagSet):
 
 
 class HostFlags(FlagSet):
+    host_config = Flag("--host-config", parse_switch,
+        "add the flags, peers and variables of /etc/default/weave, as 'weave launch' always does")
     db_prefix = Flag("--db-prefix", str, "the state file is PREFIXdata.sqlite", "prefix",
         example="/srv/weave/", default_text="/var/lib/weave/weave; /weavedb/weave if /weavedb exists")
     events = Flag("--no-events", parse_negated_switch, "store no events for 'weave events'")

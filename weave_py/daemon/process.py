@@ -35,7 +35,7 @@ from weave_py.host.bridge.tap import lock_host
 from weave_py.host.firewall.rules import Firewall
 from weave_py.log import format_options_line
 from weave_py.store.passwords import PasswordFile
-from weave_py.store.startup import choose_peer_name, choose_peers, discard_previous_range, open_store
+from weave_py.store.startup import choose_peer_name, choose_peers, discard_previous_range, open_store, record_start
 from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
@@ -84,6 +84,9 @@ def run_router(
             log.warning("%s", remark)
         peers = choose_peers(settings, store, log)
         await_port(settings.host, settings.port)
+        # On Kubernetes, the DaemonSet and the Secret decide about encryption.
+        if create_cluster is None:
+            record_start(settings, store, log)
         passwords = passwords or PasswordFile(store.path, settings.passwords)
         prepared = Prepared(name, store, passwords, peers, host, docker_listeners, create_cluster)
         uvloop.run(_run_daemon(settings, prepared, log))

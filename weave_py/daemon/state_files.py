@@ -10,7 +10,7 @@ from weave_py.cni.spool import DIRECTORY, Spool
 # Only the names that a router writes, because operators keep their backups beside them.
 _STATE_FILE = re.compile(
     r"""data\.sqlite (\.new | \.damaged-\d{8}T\d{6}Z (\.\d+)?)? (-wal | -shm | -journal)?
-    | data\.sqlite\.passwords (\.new)?
+    | data\.sqlite\. (passwords | settings) (\.new)?
     | data\.sqlite\. ((\d+\.){3}\d+-\d+ | removed) (\.\d+)?  # the copies of `Store.forget_addresses`
     | data\.sqlite\. (?!\d{12}) [0-9a-f]{12} (\.\d+)?  # a previous peer name, unless it could be a timestamp
     | data\.lock

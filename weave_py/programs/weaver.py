@@ -12,15 +12,34 @@ def main() -> None:
     sys.exit(_run_command(sys.argv[1:]))
 
 
+def _apply_host_config() -> list[str]:
+    """Set the configuration's variables, unless they are set, and return its flags and peers. Raises ConfigError."""
+    from weave_py.config.host_config import read_host_config
+    from weave_py.log import configure_logging
+
+    config = read_host_config(os.environ)
+    for remark in config.remarks:
+        configure_logging("info").warning("%s", remark)
+    os.environ.update(config.select_unset(os.environ))
+    return config.list_arguments(os.environ)
+
+
 def _run_command(arguments: list[str]) -> int:
     from weave_py import __version__
     from weave_py.config.flags import FlagError, Flags
     from weave_py.config.hide_argv import hide_argument
+    from weave_py.config.host_config import ConfigError
     from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
     from weave_py.log import configure_logging
 
     try:
         flags = Flags(arguments)
+        if flags.host_config:
+            arguments = [*arguments, *_apply_host_config()]
+            flags = Flags(arguments)
+    except ConfigError as error:
+        configure_logging("info").critical("%s", error)
+        return 1
     except FlagError as error:
         print(error.describe("weaver", plain=sys.stderr.isatty()), file=sys.stderr)
         return EXIT_USAGE
@@ -51,7 +70,8 @@ def _run_command(arguments: list[str]) -> int:
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
     from weave_py.daemon import process
-    from weave_py.store import startup
+    from weave_py.store import last_start, startup
+    from weave_py.store.store import default_prefix
 
     gc.freeze()
     gc.enable()
@@ -62,13 +82,18 @@ def _run_command(arguments: list[str]) -> int:
             log.critical("%s", error)
             return 1
         return 0
+    prefix = settings.db_prefix or default_prefix()
+    try:
+        # This comes before a running router is stopped.
+        last_start.check_encryption(settings, prefix)
+    except SettingsError as error:
+        log.critical("%s", error)
+        return 1
     if os.environ.pop("WEAVE_REPLACE", ""):
         # Load everything first: once the previous router stops, other hosts are unreachable until peers reconnect.
         from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
-        from weave_py.store.store import default_prefix
 
         preloaded = process.preload(settings)
-        prefix = settings.db_prefix or default_prefix()
         try:
             await_previous_router(prefix, log, terminate=True)
             with lock_weave_net_state(f"{prefix}data.db", log):

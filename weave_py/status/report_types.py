@@ -376,6 +376,11 @@ class ClusterSetReport(TypedDict):
     Problems: list[ClusterProblem]  # of this node
 
 
+class ListenerReport(TypedDict):
+    Host: str  # empty: all addresses
+    RequiresPassword: bool
+
+
 class Report(TypedDict, total=False):
     """The whole report, or the sections that one component contributes to it."""
 
@@ -396,6 +401,7 @@ class Report(TypedDict, total=False):
     Findings: list[FindingReport]
     Bridge: BridgeReport
     Remarks: list[str]  # settings that are valid but probably a mistake
+    Listener: ListenerReport
     CNI: CniReport
     Plugin: PluginReport
     Cluster: ClusterReport

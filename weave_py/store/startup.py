@@ -16,6 +16,7 @@ from weave_py.host.bridge.device import get_bridge_mac
 from weave_py.host.bridge.expose import list_bridge_addresses, remove_address
 from weave_py.host.identity import derive_peer_name
 from weave_py.ipam import wire
+from weave_py.store import last_start
 from weave_py.store.store import Store, StoreError, default_prefix
 
 
@@ -102,6 +103,20 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
         for address in list_bridge_addresses(settings.bridge):
             if bounds.contains(int(address.ip)) and remove_address(settings.bridge, address):
                 log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
+
+
+def record_start(settings: Settings, store: Store, log: logging.Logger) -> None:
+    """Log the settings that differ from the previous start, and record them for the next."""
+    prefix = store.path.removesuffix("data.sqlite")
+    previous = last_start.read_record(prefix)
+    current = last_start.describe_start(settings, previous)
+    for line in last_start.list_differences(previous or current, current):
+        log.info("Changed since the previous start: %s", line)
+    if current != previous:
+        try:
+            last_start.write_record(prefix, current)
+        except OSError as error:
+            log.error("unable to record the settings beside %s: %s", store.path, error.strerror)
 
 
 def choose_peers(settings: Settings, store: Store, log: logging.Logger) -> Sequence[str]:

@@ -51,7 +51,7 @@ def test_launch_stop_and_reset(site: Site) -> None:
     assert site.weave("stop") == (0, "", "Weave is not running (ignore on Kubernetes).\n")
     assert "weave" in links(site.host)
     assert site.weave("reset")[0] == 1
-    assert site.launch("--resume")[0] == 0
+    assert site.launch("--resume", WEAVE_PASSWORD="hunter2x")[0] == 0
     assert site.weave("status", "targets") == (0, "192.0.2.9\n", "")
     assert site.weave("reset") == (0, "", "")
     assert set(links(site.host)) == {"lo"}
@@ -100,7 +100,9 @@ def test_launch_serves_dns_on_dockers_bridge(site: Site) -> None:
         ("--port=x", "--port: expected a whole number, got 'x'\nSee 'weave launch --help'.\n"),
         ("--iprnage=x", "unknown flag --iprnage\nDid you mean '--ipalloc-range'?\nSee 'weave launch --help'.\n"),
         ("--iprange=10.32.0.1/12", "invalid subnet - bits after network prefix are not all zero: 10.32.0.1/12\n"),
-        ("--password-file=nonexistent", "unable to read --password-file /nonexistent: No such file or directory\n"),
+        ("--password-file=/nonexistent", "unable to read --password-file /nonexistent: No such file or directory\n"),
+        ("192.168.1.0/24", "'192.168.1.0/24' is a network or a URL, not a peer: give HOST or HOST:PORT\n"),
+        ("http://hub:6783", "'http://hub:6783' is a network or a URL, not a peer: give HOST or HOST:PORT\n"),
     ],
 )
 def test_invalid_flag_is_refused_before_a_router_starts(site: Site, flag: str, message: str) -> None:
@@ -178,7 +180,7 @@ def test_simultaneous_launches_leave_one_stoppable_router(site: Site) -> None:
 
 def test_replacement_reports_lost_settings_and_a_stopped_router(site: Site) -> None:
     assert site.launch("--ipalloc-range", "10.50.0.0/16", WEAVE_PASSWORD="a long enough password")[0] == 0
-    code, _, errors = site.launch("--replace")
+    code, _, errors = site.launch("--replace", "--password-optional")
     assert code == 0 and "encryption was on and is now off" in errors and "range was 10.50.0.0" in errors
     code, _, errors = site.launch("--replace", "--status-addr", "192.0.2.77:6782")
     assert code == 1 and "The previous router has stopped" in errors and "***" not in errors

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.namespaces import namespace, within
+from weave_py.config.host_config import read_host_config
 from weave_py.config.settings import Settings
 from weave_py.host.containers.attach import attach
 from weave_py.systemd import notify, watchdog_interval
@@ -28,28 +29,13 @@ def values(key: str) -> list[str]:
     return re.findall(rf"(?m)^{key}=(.*)$", UNIT.read_text())
 
 
-def environment() -> dict[str, str]:
-    """What the unit gives the router, with the example of peers from the environment file."""
-    (line,) = values("Environment")
-    name, _, value = line.strip('"').partition("=")
-    found = {name: value}
-    for line in (UNIT.parent / "weave.env").read_text().splitlines():
-        if line.startswith("#PEERS="):
-            name, _, value = line[1:].partition("=")
-            found[name] = value.strip('"')
-    return found
-
-
-def command(given: dict[str, str]) -> list[str]:
-    """The words of ExecStart: a variable without braces is several words."""
-    (line,) = values("ExecStart")
-    return [
-        part for word in shlex.split(line) for part in (given[word[1:]].split() if word.startswith("$") else [word])
-    ]
-
-
-def test_unit_has_flags_that_the_router_accepts() -> None:
-    program, *words = command(environment())
+def test_unit_has_flags_that_the_router_accepts(tmp_path: Path) -> None:
+    """With the example of peers from the environment file."""
+    (line,), (default,) = values("ExecStart"), values("Environment")
+    (tmp_path / "weave").write_text((UNIT.parent / "weave.env").read_text().replace("#PEERS=", "PEERS="))
+    config = read_host_config({"WEAVE_CONFIG": str(tmp_path / "weave")})
+    program, *words = *shlex.split(line), *config.list_arguments(dict([default.strip('"').split("=", 1)]))
+    assert "--host-config" in words and not config.remarks
     assert Path(program).name == "weaver"
     settings = Settings(words, {})
     assert settings.peers == ("192.168.1.11", "192.168.1.12")

@@ -18,9 +18,9 @@ SOON = 30.0
 
 
 def read_unit_flags() -> list[str]:
-    """The flags in ExecStart, without the variables."""
+    """The flags in ExecStart."""
     line = next(line for line in UNIT.read_text().splitlines() if line.startswith("ExecStart="))
-    return [word for word in shlex.split(line)[1:] if not word.startswith("$")]
+    return shlex.split(line)[1:]
 
 
 @pytest.fixture(params=["unit", "launch"])

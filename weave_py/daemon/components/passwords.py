@@ -36,6 +36,7 @@ class Passwords(Component):
         self.stored = stored
         # Lines about a password that is valid but probably a mistake.
         self.remarks = settings.remarks
+        self._host = settings.host
         self.rotation = PasswordRotation(router, change_passwords, os.urandom, list_members)
         rekey(router.passwords)
 
@@ -46,4 +47,5 @@ class Passwords(Component):
         password.add_routes(routes, self.router, self.rotation)
 
     def report(self, detail: Detail) -> Report:
-        return {"Remarks": list(self.remarks)}
+        is_required = bool(self.router.passwords) and not self.router.config.password_optional
+        return {"Remarks": list(self.remarks), "Listener": {"Host": self._host, "RequiresPassword": is_required}}

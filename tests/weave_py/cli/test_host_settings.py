@@ -1,0 +1,106 @@
+"""A host keeps its settings: the configuration file, the differences between starts, and encryption."""
+
+import json
+import os
+import subprocess
+import sys
+
+import pytest
+
+from lab.releases import EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD, list_build_variables
+from lab.router import wait_until
+from tests.namespaces import run
+from tests.releases import require_release
+from weave_py.cli.launch_flags import RouterCommand
+
+OPEN = "open to unencrypted peers on a public address"
+
+
+def read_status(site):
+    router = json.loads(site.weave("report")[1])["Router"]
+    return router["Encryption"], router["NickName"], site.weave("status", "targets")[1].split()
+
+
+def test_launch_replace_and_the_unit_share_the_configuration(site):
+    config = site.directory / "config"
+    lines = ("WEAVE_PASSWORD='s3cret'", 'PEERS="192.0.2.9" # hub', "WEAVE_FLAGS=--ipalloc-range 10.50.0.0/16 \\")
+    config.write_bytes("\r\n".join((*lines, "--nickname 'rack 3'")).encode("utf-8-sig"))
+    for flags in ((), ("--replace",)):
+        assert site.launch(*flags, WEAVE_CONFIG=str(config))[::2] == (0, "")
+        assert read_status(site) == (True, "rack 3", ["192.0.2.9"])
+    site.weave("stop")
+    weaver = [sys.executable, "-m", "weave_py.programs.weaver", "--host-config", "--http-addr=127.0.0.1:6784"]
+    weaver += ["--name=::1", "--no-dns", f"--db-prefix={site.directory}/weave"]
+    environment = {**os.environ, "WEAVE_CONFIG": str(config)}
+    with subprocess.Popen(["ip", "netns", "exec", site.host, *weaver], env=environment) as router:
+        try:
+            wait_until("the router answers", lambda: site.weave("status")[0] == 0, 120)
+            assert read_status(site) == (True, "rack 3", ["192.0.2.9"])
+        finally:
+            router.terminate()
+
+
+def test_command_line_and_variables_override_the_configuration(tmp_path, monkeypatch):
+    def compose(*arguments, **variables):
+        return RouterCommand(arguments, {"WEAVE_CONFIG": str(tmp_path / "config"), **variables}, tmp_path).flags
+
+    (tmp_path / "pw").write_text("s3cret\n")
+    (tmp_path / "config").write_text(f"PEERS=a\nWEAVE_FLAGS=--mtu 1300 --password-file {tmp_path}/pw\n")
+    assert [flags.mtu for flags in (compose(), compose(WEAVE_MTU="1310"))] == [1300, 1310]
+    assert compose("--mtu=1320", WEAVE_MTU="1310").mtu == 1320
+    assert [flags.operands for flags in (compose(), compose("b"), compose("--resume"))] == [["a"], ["b"], []]
+    assert compose(WEAVE_PASSWORD="").password_file and not compose(WEAVE_PASSWORD="other").password_file
+    monkeypatch.chdir(tmp_path)
+    assert compose("--password-file", "pw").password_file == f"{tmp_path}/pw"
+    assert os.path.samefile(f"/{compose('--password-file', f'{tmp_path}/pw'[1:]).password_file}", tmp_path / "pw")
+
+
+def test_encrypted_host_starts_unencrypted_only_with_a_flag(site):
+    pid = int(site.launch(WEAVE_PASSWORD="s3cret")[1])
+    code, _, errors = site.launch("--replace")
+    assert code == 1 and "belongs to an encrypted mesh" in errors and "--password-optional" in errors
+    assert int((site.directory / "run/weaver.pid").read_text()) == pid and read_status(site)[0]
+    site.weave("stop")
+    assert "belongs to an encrypted mesh" in site.launch("--resume")[2]
+    assert "s3cret" not in (site.directory / "weavedata.sqlite.settings").read_text()
+    code, _, errors = site.launch("--resume", "--password-optional")
+    assert code == 0 and "encryption was on and is now off" in errors
+    assert site.launch("--replace")[0] == 0
+
+
+def test_launch_prints_every_setting_that_differs(site):
+    assert site.launch("--export-routes", "200", "--port=6783", "192.0.2.9", WEAVE_PASSWORD="one")[::2] == (0, "")
+    assert site.launch("--replace", "--no-discovery", "192.0.2.8", WEAVE_PASSWORD="two")[2].splitlines() == [
+        "WARNING: the password differs from that of the previous start.",
+        "WARNING: --no-discovery was false and is now true.",
+        "WARNING: --export-routes was 200 and is now not set.",
+        "WARNING: the list of peers was 192.0.2.9 and is now 192.0.2.8.",
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flag", ["--replace", "--resume"])
+@pytest.mark.parametrize("commit", [EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD])
+def test_upgrade_knows_the_settings_of_an_earlier_release(site, commit, flag):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(commit)))
+    assert site.launch("--conn-limit=7", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+    if flag == "--resume":
+        site.weave("stop")
+    assert "belongs to an encrypted mesh" in site.launch(flag)[2]
+    code, _, errors = site.launch(flag, WEAVE_PASSWORD="s3cret")
+    assert code == 0 and "WARNING: --conn-limit was 7 and is now 200.\n" in errors
+    site.weave("stop")
+    assert site.launch("--resume", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+
+
+def test_doctor_warns_of_an_unencrypted_router_on_a_public_address(site):
+    def is_reported():
+        return OPEN in site.weave("doctor")[1]
+
+    run("ip", "-n", site.host, "addr", "add", "192.168.1.2/32", "dev", "lo")
+    assert site.launch()[0] == 0 and not is_reported()
+    run("ip", "-n", site.host, "addr", "add", "198.51.100.2/32", "dev", "lo")
+    assert is_reported()
+    assert site.launch("--replace", "--host=192.168.1.2")[0] == 0 and not is_reported()
+    assert site.launch("--replace", "--password-optional", WEAVE_PASSWORD="s3cret")[0] == 0 and is_reported()
+    assert site.launch("--replace", WEAVE_PASSWORD="s3cret")[0] == 0 and not is_reported()

@@ -1,0 +1,136 @@
+"""Composes and checks the command line and the environment that `weave launch` gives the router.
+
+A later source overrides an earlier one: the defaults, the host's configuration, variables, the command line.
+"""
+
+import os
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from weave_py.cli.client import CliError
+from weave_py.config.flags import FLAGS, FlagError, Flags
+from weave_py.config.host_config import FLAGS_VARIABLE, ConfigError, HostConfig, read_host_config
+from weave_py.config.settings import Settings, SettingsError
+
+_PROGRAM = "weave launch"
+# The flags whose relative paths begin at the user's directory, each with the end of a name that shows that it exists.
+_PATH_FLAGS = {Flags.password_file: "", Flags.resolv_conf: "", Flags.db_prefix: "data.sqlite"}
+# The router itself reads the variables of the password and of Docker's bridge.
+_TRANSLATED = [flag for flag in FLAGS if flag.variable and flag not in (Flags.password, Flags.docker_bridge)]
+
+
+class RouterCommand:
+    """The `flags` and the `environment` of a router, validated as it will do. Raises CliError.
+
+    `chosen` has the flags that the user gave, on the command line or in the configuration.
+    """
+
+    def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], socket_path: Path) -> None:
+        config = _read_config(environment)
+        configured = _parse_flags(config.list_arguments({}), f"{_PROGRAM}: {config.path}")
+        # `--iprange` is the name of `--ipalloc-range` before Weave Net 1.1.
+        given = _parse_flags([re.sub(r"^--iprange(?==|\Z)", "--ipalloc-range", word) for word in arguments], _PROGRAM)
+        _print_remarks(config, configured)
+        _drop_overridden(configured, given, environment)
+        for flag, suffix in _PATH_FLAGS.items():
+            if path := given.texts.get(flag):
+                given.texts[flag] = _resolve_path(path, suffix)
+        given.texts.pop(Flags.host_config, None)
+        self.chosen = configured.texts.keys() | given.texts.keys()
+        self.environment = {**environment, **config.select_unset(environment)}
+        words = [*_build_defaults(socket_path), *_format_flags(configured), *_translate_variables(environment)]
+        words += [*_format_flags(given), *configured.operands, *given.operands]
+        self.flags = _check_settings(words, self.environment)
+
+
+def _read_config(environment: Mapping[str, str]) -> HostConfig:
+    try:
+        return read_host_config(environment)
+    except ConfigError as error:
+        raise CliError(f"{_PROGRAM}: {error}") from None
+
+
+def _parse_flags(arguments: Sequence[str], source: str) -> Flags:
+    try:
+        flags = Flags(arguments)
+    except FlagError as error:
+        raise CliError(error.describe(_PROGRAM, plain=True).replace(_PROGRAM, source, 1)) from None
+    for peer in flags.operands:
+        if "/" in peer:
+            raise CliError(f"{source}: {peer!r} is a network or a URL, not a peer: give HOST or HOST:PORT")
+    return flags
+
+
+def _print_remarks(config: HostConfig, configured: Flags) -> None:
+    remarks = config.remarks + [
+        f"{flag.variable} has no effect in {config.path}: add {flag.name} to {FLAGS_VARIABLE}"
+        for flag in _TRANSLATED
+        if flag.variable in config.variables
+    ]
+    if FLAGS_VARIABLE in config.variables and Flags.ipalloc_range not in configured.texts:
+        remarks.append(
+            f"{FLAGS_VARIABLE} in {config.path} lacks --ipalloc-range, without which the service has no range"
+        )
+    for remark in remarks:
+        print(f"WARNING: {remark}.", file=sys.stderr)
+
+
+def _drop_overridden(configured: Flags, given: Flags, environment: Mapping[str, str]) -> None:
+    """Remove the configured settings that a later source replaces by another means than the same flag."""
+    if given.operands or given.resume:
+        configured.operands.clear()
+        configured.texts.pop(Flags.resume, None)
+    if environment.get(Flags.password.variable):
+        configured.texts.pop(Flags.password, None)
+        configured.texts.pop(Flags.password_file, None)
+
+
+def _resolve_path(path: str, suffix: str) -> str:
+    """The router runs in `/`, where earlier releases began relative paths. One that exists there is kept."""
+    return path if os.path.exists(os.path.join("/", path + suffix)) else os.path.join(os.getcwd(), path)
+
+
+def _build_defaults(socket_path: Path) -> list[str]:
+    defaults = [Flags.socket_path.name, str(socket_path), Flags.detect_docker.name]
+    for flag in (Flags.http_address, Flags.status_address, Flags.resolv_conf, Flags.ipalloc_range):
+        defaults += [flag.name, flag.launch_default]
+    return defaults
+
+
+def _translate_variables(environment: Mapping[str, str]) -> list[str]:
+    """Return the flags that variables stand for. An empty one counts as unset, but turns the status listener off."""
+    words = []
+    for flag in _TRANSLATED:
+        value = environment.get(flag.variable)
+        if value or (value is not None and flag is Flags.status_address):
+            words += [flag.name, value] if flag.value else [flag.name]
+            if flag is Flags.fastdp and value.lower() in ("0", "false", "no", "off"):
+                print(f"WARNING: {flag.variable}={value} turns fastdp off like any value: unset it.", file=sys.stderr)
+    return words
+
+
+def _format_flags(flags: Flags) -> list[str]:
+    return [f"{flag.name}={text}" for flag, text in flags.texts.items()]
+
+
+def _check_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> Flags:
+    """Validate the flags as the router will, so that a mistake starts no process."""
+    try:
+        flags = Flags(arguments)
+        # The password file may be a pipe or a device that only the router may read.
+        password_file = Path("/", flags.password_file)
+        is_readable_twice = not os.path.exists(password_file) or os.path.isfile(password_file)
+        Settings(arguments, environment, password_file=str(password_file) if is_readable_twice else "")
+    except FlagError as error:
+        message = error.describe(_PROGRAM, plain=True)
+    except SettingsError as error:
+        message = f"{_PROGRAM}: {error}\n{error.advice}".removesuffix("\n")
+    else:
+        return flags
+    for flag in FLAGS:
+        # A value that came from a variable is reported under that name.
+        if flag.variable in environment and f", got {environment[flag.variable]!r}" in message:
+            message = message.replace(f" {flag.name}: ", f" {flag.variable}: ", 1)
+    raise CliError(message)

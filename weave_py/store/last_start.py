@@ -1,0 +1,104 @@
+"""Records the settings of a router's start, so that the next start can name what differs, and stays encrypted.
+
+The record is a file beside the state, because it must be read while the router that is being replaced locks the state.
+"""
+
+import hashlib
+import json
+import os
+from collections.abc import Iterator, Mapping
+from enum import StrEnum
+from pathlib import Path
+from typing import NamedTuple
+
+from linux.files import rename_durably, write_new
+from weave_py.config.flags import FLAGS, Flags
+from weave_py.config.settings import Settings, SettingsError
+
+# These say how one start goes, not how the router runs. The password is recorded as a digest.
+_UNRECORDED = (Flags.resume, Flags.host_config, Flags.password, Flags.print_peer_name, Flags.version, Flags.help)
+
+
+class Encryption(StrEnum):
+    OFF = "off"
+    OPTIONAL = "optional"
+    ON = "on"
+
+
+class StartRecord(NamedTuple):
+    """`flags` has the given values by the flag's name. `password` is a digest. None stands for an unknown value."""
+
+    flags: Mapping[str, str]
+    encryption: Encryption
+    peers: str | None = None
+    password: str | None = None
+
+
+def describe_flags(flags: Flags, *, has_password: bool) -> StartRecord:
+    """Return the record of a start of which only the flags are known."""
+    texts = {flag.name: flags.texts[flag] for flag in FLAGS if flag in flags.texts and flag not in _UNRECORDED}
+    encryption = Encryption.OPTIONAL if flags.password_optional else Encryption.ON
+    return StartRecord(texts, encryption if has_password else Encryption.OFF)
+
+
+def describe_start(settings: Settings, previous: StartRecord | None) -> StartRecord:
+    """Return the record of a start with these settings."""
+    peers = (previous and previous.peers) if settings.resume else " ".join(sorted(settings.peers))
+    password = hashlib.sha256(b"\n".join(settings.passwords)).hexdigest() if settings.passwords else None
+    return describe_flags(settings, has_password=bool(settings.passwords))._replace(peers=peers, password=password)
+
+
+def list_differences(previous: StartRecord, current: StartRecord) -> Iterator[str]:
+    """Yield a line for each setting that differs. A flag that is given with its default equals one that is not."""
+    if previous.encryption != current.encryption:
+        yield f"encryption was {previous.encryption} and is now {current.encryption}"
+    if previous.password and current.password and previous.password != current.password:
+        yield "the password differs from that of the previous start"
+    for flag in FLAGS:
+        old, new = (record.flags.get(flag.name, str(flag.default)) for record in (previous, current))
+        if old != new:
+            yield f"{flag.name} was {old or 'not set'} and is now {new or 'not set'}"
+    if previous.peers is not None and current.peers is not None and previous.peers != current.peers:
+        yield f"the list of peers was {previous.peers or 'empty'} and is now {current.peers or 'empty'}"
+
+
+def check_encryption(settings: Settings, prefix: str) -> None:
+    """Raise SettingsError if the router would open an encrypted mesh's state to peers without the password."""
+    if settings.passwords or settings.password_optional:
+        return
+    previous = read_record(prefix)
+    if previous is not None and previous.encryption is Encryption.ON:
+        source = previous.flags.get(Flags.password_file.name)
+        remedy = f"give {Flags.password_file.name} {source}" if source else f"set {Flags.password.variable}"
+        raise SettingsError(
+            f"{prefix}data.sqlite belongs to an encrypted mesh, but no password is given: {remedy}, "
+            f"or {Flags.password_optional.name} once to turn encryption off"
+        )
+
+
+def read_record(prefix: str) -> StartRecord | None:
+    """Return the last start of the state at this prefix; None if either is missing.
+
+    A record that cannot be read counts as that of an encrypted mesh, so that damage opens none.
+    """
+    if not os.path.exists(f"{prefix}data.sqlite"):
+        return None
+    try:
+        fields = json.loads(_get_path(prefix).read_bytes())
+        return StartRecord(dict(fields["flags"]), Encryption(fields["encryption"]), fields["peers"], fields["password"])
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, KeyError, TypeError):
+        return StartRecord({}, Encryption.ON)
+
+
+def write_record(prefix: str, record: StartRecord) -> None:
+    """Write the record durably, readable only by root. Raises OSError."""
+    # A fixed name that begins with the state file's, so that a leftover is removed with the state.
+    temporary = f"{_get_path(prefix)}.new"
+    write_new(temporary, json.dumps(record._asdict()).encode())
+    rename_durably(temporary, _get_path(prefix))
+
+
+def _get_path(prefix: str) -> Path:
+    return Path(f"{prefix}data.sqlite.settings")
