@@ -49,6 +49,7 @@ class RuleSummary(NamedTuple):
     port: int
     source: bool = False
     sets: tuple[tuple[str, str], ...] = ()
+    rejects: bool = False
 
 
 class BaseChain(NamedTuple):
@@ -224,6 +225,10 @@ def _parse_rule(rule: Attributes) -> RuleSummary:
         port=_find_port(expressions),
         source=any(name == "payload" and _parse_load(options)[:2] == _SOURCE_ADDRESS for name, options in expressions),
         sets=tuple(_find_lookups(expressions)),
+        rejects=any(
+            name == "reject" or (name == "target" and decode_string(options[1]) == "REJECT")
+            for name, options in expressions
+        ),
     )
 
 

@@ -80,6 +80,9 @@ class FrameFlags(FlagSet):
     no_masq_to = Flag("--no-masq-to", values.parse_networks,
         "keep containers' source addresses in traffic to these networks, comma-separated", "networks",
         example="10.1.0.0/16,fd00:1::/48")
+    route_from = Flag("--route-from", values.parse_networks,
+        "once exposed, route into the mesh for machines in these networks, comma-separated", "networks",
+        example="192.168.1.0/24", default_text="all; with a password none, except with Kubernetes or --export-routes")
     export_routes = Flag("--export-routes", values.parse_route_table,
         "list this host's container addresses in this routing table, for a BGP daemon", "table",
         example="200", default_text="no export")

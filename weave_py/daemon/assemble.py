@@ -114,7 +114,8 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         datapaths = build_datapaths(settings, prepared.host, service, log)
         peers = DirectPeers(prepared.peers, service, store, log)
         underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
-        exposure = Exposure(plan_rules(settings), store, log, settings.docker_bridge, peers.list_ips, underlay)
+        plan = plan_rules(settings, is_node=prepared.create_cluster is not None)
+        exposure = Exposure(plan, store, log, settings.docker_bridge, peers.list_ips, underlay)
         ipam = None
         if settings.ipalloc_range is not None:
             ipam = IpamComponent(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)
@@ -211,8 +212,10 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     return daemon
 
 
-def plan_rules(settings: Settings) -> FirewallPlan:
-    """Return the packet rules that follow from the flags alone."""
+def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
+    """Return the packet rules that follow from the flags alone. `is_node` means Kubernetes."""
+    is_node = is_node or settings.expect_npc
+    routes_for_all = not settings.route_from and (is_node or settings.export_routes or not settings.passwords)
     return FirewallPlan(
         settings.bridge,
         control_port=find_port_to_block(settings.http_address),
@@ -221,6 +224,8 @@ def plan_rules(settings: Settings) -> FirewallPlan:
         no_masq_local=settings.no_masq_local,
         no_masq_to=settings.no_masq_to,
         vxlan_port=settings.port + 1 if settings.fastdp else None,
+        route_from=None if routes_for_all else tuple(dict.fromkeys((*settings.route_from, *settings.no_masq_to))),
+        is_node=is_node,
     )
 
 

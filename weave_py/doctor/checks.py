@@ -56,6 +56,7 @@ CHECKS: tuple[Check, ...] = (
     Check("firewall", firewall.find_shared_bridges, router=True),
     Check("routes", routing.find_policy_routes, kernel=True),
     Check("routes", routing.find_disabled_forwarding, router=True),
+    Check("routes", exposure.find_unrouted_packets, router=True),
     Check("routes", leftovers.find_overlapping_routes, kernel=True),
     Check("routes", inet6.find_missing_egress, router=True),
     Check("routes", route_export.find_export_problems, router=True),

@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_network
 
 from linux.netlink.links import get_link, list_addresses, list_host_addresses
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import Finding, abbreviate_names, warning
+from weave_py.doctor.finding import Finding, abbreviate_names, pluralize, warning
 
 # Not `is_global`, which also excludes the ranges that stand for the Internet in documentation and tests.
 _NOT_PUBLIC = (
@@ -31,6 +31,19 @@ def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
             remedy = "turn encryption on: see docs/kubernetes-encryption.md"
         what = f"anybody who reaches port {router['Port']} of {abbreviate_names(public)} can join without a password"
         yield warning(f"the mesh is open to unencrypted peers on a public address: {what}", remedy, key="open mesh")
+
+
+def find_unrouted_packets(host: CheckedHost) -> Iterator[Finding]:
+    """Machines outside `--route-from` use this host as their gateway to the mesh."""
+    exposure = host.sections.get("Exposure")
+    if exposure is not None and (count := exposure.get("NotRouted")):
+        networks = ",".join([*(exposure.get("RouteFrom") or ()), "NETWORK"])
+        yield warning(
+            f"refused to route {pluralize(count, 'packet')} of other machines into the mesh",
+            f"if they may enter it without the password, start the router with --route-from {networks}; "
+            "otherwise remove their route through this host",
+            key="not routed",
+        )
 
 
 def _list_underlay_addresses(bridge: str) -> set[str]:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from functools import partial
 
+from linux.netlink.links import list_bridge_ports
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error
 from weave_py.host import policy_routes
@@ -28,10 +29,14 @@ def _add_bypass_rule(detour: DivertedNetwork) -> str:
 
 
 def find_disabled_forwarding(host: CheckedHost) -> Iterator[Finding]:
-    """IP forwarding is off although containers need to reach other networks."""
-    exposed = host.sections.get("Exposure", {}).get("Addresses")
+    """IP forwarding is off although containers need to reach other networks, or other machines the mesh."""
+    exposure = host.sections.get("Exposure")
+    is_gateway = False
+    if exposure is not None and exposure["Addresses"]:
+        has_containers = any(port.kind == "veth" for port in list_bridge_ports(host.bridge))
+        is_gateway = has_containers or bool(exposure.get("RouteFrom")) or "RouteExport" in host.sections
     pods = host.sections.get("CNI", {}).get("Calls", {}).get("ADD")
-    setting = policy_routes.find_disabled_forwarding(host.bridge) if exposed or pods else ""
+    setting = policy_routes.find_disabled_forwarding(host.bridge) if is_gateway or pods else ""
     if setting:
         yield error(
             f"{setting} is 0: containers reach each other, but neither services nor other networks",

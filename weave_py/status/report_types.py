@@ -227,6 +227,8 @@ class ExposureReport(TypedDict):
     Obstacles: list[str]
     OpenBridges: list[OpenBridge]
     BridgedPeers: list[BridgedPeer]
+    RouteFrom: NotRequired[list[str] | None]  # None: all networks
+    NotRouted: NotRequired[int]  # packets from other networks since the router's start
     Drops: dict[str, int]
 
 

@@ -84,7 +84,11 @@ def test_added_rule_follows_the_rule_for_the_local_table(host: str) -> None:
 def test_disabled_forwarding_is_reported(host: str, setting: str) -> None:
     run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv4.ip_forward=1", f"{setting}=0")
     assert found(host, {"Exposure": {"Addresses": []}, "CNI": {"Calls": {}}}) == []
-    for report in ({"Exposure": {"Addresses": [{"Address": "10.32.0.1/12"}]}}, PODS):
+    exposed = {"Addresses": [{"Address": "10.32.0.1/12"}]}
+    assert found(host, {"Exposure": exposed}) == [], "a host without containers forwards nothing"
+    assert found(host, {"Exposure": {**exposed, "RouteFrom": ["192.168.1.0/24"]}})
+    run("ip", "-n", host, "link", "add", "vethwepl1", "master", "weave", "type", "veth", "peer", "name", "inside")
+    for report in ({"Exposure": exposed}, PODS):
         (finding,) = found(host, report)
         assert finding.what.startswith(f"{setting} is 0")
     assert finding.fix is not None

@@ -12,12 +12,14 @@ import logging
 import socket
 import time
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_network
 
 from linux.errors import HostError
 from linux.netlink import conntrack
 from linux.netlink.rtnetlink.events import RTNLGRP_IPV4_IFADDR
 from linux.netlink.session import Session
+from linux.nft.events import watch_tables
 from mesh.base.text import sanitise_text
 from mesh.base.timers import until_aligned_tick
 from weave_py.daemon.api.addresses import read_cidr
@@ -29,6 +31,7 @@ from weave_py.daemon.waiting import wait_for_event, watch_readable
 from weave_py.host.bridge import expose as host_expose
 from weave_py.host.bridge.device import pin_mac
 from weave_py.host.changes import HostChanges
+from weave_py.host.firewall import forward_chain
 from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan, is_unexposed
 from weave_py.host.firewall.underlay_bridges import Underlay
 from weave_py.http.messages import Request, Response, Routes
@@ -130,6 +133,8 @@ class Exposure(Component):
                 ],
                 "BridgedPeers": [{"Bridge": sanitise_text(name), "Address": ip} for name, ip in plan.underlay.peers],
                 "Drops": {"to-mesh-ports": self._rules.count_dropped()},
+                "RouteFrom": None if plan.route_from is None else list(map(str, plan.route_from)),
+                "NotRouted": self._rules.count_unrouted(),
             }
         }
 
@@ -146,19 +151,23 @@ class Exposure(Component):
     async def run(self) -> None:
         """Check the rules at intervals, if the host or the peers have changed.
 
-        A change of Docker's address is applied at once, since the engine then starts its containers.
+        A change of Docker's address is applied at once, since the engine then starts its containers. So is one of
+        iptables-nft, since an appended rule has no effect until ours have moved behind it.
         """
         wake, addresses = asyncio.Event(), Session(socket.NETLINK_ROUTE)
 
-        def on_address_changed() -> None:
-            addresses.drain()
+        def on_notification(session: Session) -> None:
+            session.drain()
             wake.set()
 
-        with (
-            addresses,
-            watch_readable(addresses.fileno(), on_address_changed),
-            contextlib.closing(HostChanges()) as changes,
-        ):
+        with contextlib.ExitStack() as stack:
+            sessions = [stack.enter_context(addresses)]
+            # A kernel without nftables is reported when the rules are written.
+            with contextlib.suppress(OSError):
+                sessions.append(stack.enter_context(watch_tables(forward_chain.TABLE)))
+            for session in sessions:
+                stack.enter_context(watch_readable(session.fileno(), partial(on_notification, session)))
+            changes = stack.enter_context(contextlib.closing(HostChanges()))
             if self.docker_bridge:
                 addresses.subscribe(RTNLGRP_IPV4_IFADDR)
             if self._find_docker_bridge() != self._rules.plan.docker:

@@ -4,14 +4,14 @@ An accept in our own table does not overrule that chain. So our rules go into `f
 iptables-nft over netlink, in a form that iptables can still list and change, and for legacy iptables with its programs.
 A comment marks each of them. No other rule is touched, and no chain is created.
 
-They go to the top, or behind the last jump to a chain of kube-proxy, which must see a packet before we accept it: it
-rejects calls to a Service without endpoints. kube-proxy inserts at the top, so it also comes first if it starts later.
+They are the last rules of the chain, so they replace its policy and no rule of anybody else. On Kubernetes they precede
+a *closing rule*, one that drops every packet: images of nodes have it in place of a policy.
 """
 
 import errno
 import shlex
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -30,7 +30,6 @@ COMMENT_PREFIX = "weave: "
 LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _LEGACY_TABLES6 = Path("/proc/thread-self/net/ip6_tables_names")
 _PROGRAMS = {Family.IP: "iptables", Family.IP6: "ip6tables"}
-_KUBE_PROXY_PREFIX = "KUBE-"
 _ATTEMPTS = 3
 WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
 
@@ -84,41 +83,42 @@ class AcceptRule(NamedTuple):
 
 
 class _InstalledRule(NamedTuple):
-    """A rule of the chain, ours or another program's. `target` is the chain that it jumps to, if any."""
+    """A rule of the chain, ours or another program's. `drops_all`: it drops or rejects without a condition."""
 
     comment: str
-    target: str
+    drops_all: bool
 
     @property
     def is_ours(self) -> bool:
         return self.comment.startswith(COMMENT_PREFIX)
 
 
-def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False) -> bool:
+def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node: bool = False) -> bool:
     """Put the rules, in this order, into each foreign FORWARD chain; return whether any was missing or misplaced.
 
-    They are not moved as long as all exist in this order behind kube-proxy's jumps. A chain is changed atomically.
-    `ipv6` includes the chains of ip6tables. Raises HostError.
+    A chain is changed atomically. `ipv6` includes the chains of ip6tables, and `is_node` means Kubernetes. Raises
+    HostError.
     """
     written = False
     for family, version in ((Family.IP, 4), (Family.IP6, 6)):
         of_family = [rule for rule in accepts if rule.version in (0, version)] if version == 4 or ipv6 else []
         if _has_nft_chain(family):
-            written |= _ensure_nft_rules(of_family, family)
+            written |= _ensure_nft_rules(of_family, family, is_node)
         if (program := _find_active_legacy_program(family)) is not None:
-            written |= _ensure_legacy_rules(of_family, program)
+            written |= _ensure_legacy_rules(of_family, program, is_node)
     return written
 
 
-def _count_preceding(rules: Sequence[_InstalledRule]) -> int:
-    """Return the number of rules up to and including the last jump to a chain of kube-proxy."""
-    jumps = (number for number, rule in enumerate(rules, 1) if rule.target.startswith(_KUBE_PROXY_PREFIX))
-    return max(jumps, default=0)
+def _count_preceding(rules: Sequence[_InstalledRule], is_node: bool) -> int:
+    """Return how many foreign rules belong before ours."""
+    foreign = [rule for rule in rules if not rule.is_ours]
+    closing = (number for number, rule in enumerate(foreign) if is_node and rule.drops_all)
+    return next(closing, len(foreign))
 
 
-def _are_in_place(accepts: Sequence[AcceptRule], rules: Sequence[_InstalledRule]) -> bool:
-    is_early = any(rule.is_ours for rule in rules[: _count_preceding(rules)])
-    return not is_early and [rule.comment for rule in rules if rule.is_ours] == [rule.comment for rule in accepts]
+def _are_in_place(accepts: Sequence[AcceptRule], rules: Sequence[_InstalledRule], preceding: int) -> bool:
+    ours = {number: rule.comment for number, rule in enumerate(rules) if rule.is_ours}
+    return ours == {number: accept.comment for number, accept in enumerate(accepts, preceding)}
 
 
 def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bool = False) -> list[str]:
@@ -129,6 +129,12 @@ def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bo
         for family, name in _PROGRAMS.items()
         if (ipv6 or family is Family.IP) and _has_legacy_table(family) and find_legacy_iptables(family) is None
     ]
+    for family in _PROGRAMS if ipv6 else (Family.IP,):
+        problems += [
+            f"rule {number} of {program}'s {CHAIN} chain drops all packets, also those of containers: "
+            f"make it the chain's policy, with {program} -P {CHAIN} DROP && {program} -D {CHAIN} {number}"
+            for program, number in _find_closing_rules(bridge, family)
+        ]
     for chain in readback.list_base_chains(Hook.FORWARD):
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
         ours = chain.table in own_tables or handled
@@ -140,6 +146,26 @@ def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bo
     return problems
 
 
+def _find_closing_rules(bridge: str, family: Family) -> Iterator[tuple[str, int]]:
+    """Yield program and number of a rule that lets no packet reach ours, unless another one names the bridge."""
+    if number := _find_closing_rule(list(map(_parse_nft_rule, readback.list_rules(TABLE, CHAIN, family)))):
+        chains = readback.list_chains(TABLE, family)
+        rules = (rule for chain in chains for rule in readback.list_rules(TABLE, chain, family))
+        if not any(f"in {bridge}" in rule.interfaces and not _parse_nft_rule(rule).is_ours for rule in rules):
+            yield _PROGRAMS[family], number
+    program = _find_active_legacy_program(family)
+    if program and (number := _find_closing_rule(list(map(_parse_legacy_rule, _list_legacy_rules(program, CHAIN))))):
+        listed = _list_legacy_rules(program)
+        if not any(("-i", bridge) in pairwise(rule) and not _parse_legacy_rule(rule).is_ours for rule in listed):
+            yield Path(program).name, number
+
+
+def _find_closing_rule(rules: Sequence[_InstalledRule]) -> int | None:
+    """Return the number of the first rule that drops all packets, if it precedes ours."""
+    first = next((number for number, rule in enumerate(rules, 1) if rule.drops_all or rule.is_ours), None)
+    return first if first and rules[first - 1].drops_all and any(rule.is_ours for rule in rules) else None
+
+
 # --- iptables-nft ---
 
 
@@ -147,14 +173,15 @@ def _has_nft_chain(family: Family) -> bool:
     return CHAIN in readback.list_chains(TABLE, family)
 
 
-def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family) -> bool:
+def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bool) -> bool:
     for attempt in range(_ATTEMPTS):
         listed = readback.list_rules(TABLE, CHAIN, family)
-        rules = [_InstalledRule(rule.comment, rule.verdict) for rule in listed]
-        if _are_in_place(accepts, rules):
+        rules = list(map(_parse_nft_rule, listed))
+        preceding = _count_preceding(rules, is_node)
+        if _are_in_place(accepts, rules, preceding):
             return False
-        preceding = _count_preceding(rules)
-        after = listed[preceding - 1].handle if preceding else None
+        foreign = [summary for summary, rule in zip(listed, rules, strict=True) if not rule.is_ours]
+        after = foreign[preceding - 1].handle if preceding else None
         try:
             with Transaction(TABLE, family) as change:
                 for summary, rule in zip(listed, rules, strict=True):
@@ -171,6 +198,11 @@ def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family) -> bool:
             if not _has_nft_chain(family):
                 break
     return True
+
+
+def _parse_nft_rule(rule: readback.RuleSummary) -> _InstalledRule:
+    is_bare = {"counter", "immediate", "target", "reject"}.issuperset(rule.expressions)
+    return _InstalledRule(rule.comment, is_bare and (rule.verdict == "drop" or rule.rejects))
 
 
 # --- legacy iptables ---
@@ -223,15 +255,15 @@ def run_iptables(program: str, *arguments: str, stdin: str = "") -> str:
     return result.stdout
 
 
-def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str) -> bool:
+def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, is_node: bool) -> bool:
     for attempt in range(_ATTEMPTS):
-        lines = map(shlex.split, run_iptables(program, *WAIT_FOR_LOCK, "-S", CHAIN).splitlines())
-        listed = [arguments for arguments in lines if arguments[:1] == ["-A"]]
+        listed = _list_legacy_rules(program, CHAIN)
         rules = list(map(_parse_legacy_rule, listed))
-        if _are_in_place(accepts, rules):
+        preceding = _count_preceding(rules, is_node)
+        if _are_in_place(accepts, rules, preceding):
             return False
         commands = [["-D", *arguments[1:]] for arguments, rule in zip(listed, rules, strict=True) if rule.is_ours]
-        first = _count_preceding([rule for rule in rules if not rule.is_ours]) + 1
+        first = preceding + 1
         commands += [["-I", CHAIN, str(number), *rule.format_arguments()] for number, rule in enumerate(accepts, first)]
         script = "\n".join([f"*{TABLE}", *map(quote_arguments, commands), "COMMIT", ""])
         try:
@@ -244,9 +276,15 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str) -> bool:
     return True
 
 
+def _list_legacy_rules(program: str, *chain: str) -> list[list[str]]:
+    """Return the arguments of each rule of a chain, or of the whole table."""
+    lines = map(shlex.split, run_iptables(program, *WAIT_FOR_LOCK, "-S", *chain).splitlines())
+    return [arguments for arguments in lines if arguments[:1] == ["-A"]]
+
+
 def _parse_legacy_rule(arguments: Sequence[str]) -> _InstalledRule:
-    values = dict(pairwise(arguments))
-    return _InstalledRule(values.get("--comment", ""), values.get("-j", ""))
+    drops_all = list(arguments[2:4]) in (["-j", "DROP"], ["-j", "REJECT"])
+    return _InstalledRule(dict(pairwise(arguments)).get("--comment", ""), drops_all)
 
 
 def quote_arguments(arguments: Sequence[str]) -> str:

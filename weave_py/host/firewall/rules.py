@@ -11,6 +11,9 @@ a frame because of the host that it comes from, and with source NAT a container 
 the kind of the input interface, so it covers bridges that do not exist yet; `weave_py.host.firewall.underlay_bridges`
 finds the exceptions. `weave_py.host.firewall.tunnel_guard` closes the peers' ports to this host's processes.
 
+In an encrypted mesh, an exposed host routes into the overlay only for the networks that its operator has named, since
+their machines need no password.
+
 Packets between pods and the aliases of joined clusters keep their addresses, so that policies see the real source.
 """
 
@@ -41,6 +44,8 @@ INPUT, FORWARD, NAT = "input", "forward", "postrouting"
 PREROUTING, OUTPUT, UNROUTABLE = "prerouting", "output", "nowhere"
 # The regular chain for packets from a bridge to the mesh's ports.
 FROM_BRIDGES = "from_bridges"
+# The regular chain for packets that this host routes into the overlay.
+INTO_MESH = "into_mesh"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
 # The regular chain for UDP of other sockets than the router's.
 OTHER_SOCKETS = "other_sockets"
@@ -65,7 +70,7 @@ _MESH_PORTS_KEY = (Key.PROTOCOL, Key.PORT)
 _DEVICE_PREFIX = "vethwe-"
 # The tag of a packet to a peer that belongs to another socket than the router's.
 _FOREIGN_PRIORITY = 0x7E200000
-_DROP_COUNTER = "to_mesh_ports"
+_DROP_COUNTER, _ROUTING_COUNTER = "to_mesh_ports", "not_routed"
 _MULTICAST_RANGES = {4: "224.0.0.0/4", 6: "ff00::/8"}
 _LOOPBACK = "127.0.0.1"
 _DNS_PORT = 53
@@ -97,7 +102,8 @@ class FirewallPlan(NamedTuple):
     the `underlay`. `local`, with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP
     port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
     networks that route to containers, so that packets to them keep their source address. `aliases`: the address ranges
-    of joined Kubernetes clusters.
+    of joined Kubernetes clusters. `route_from`: the networks whose machines this host routes into the overlay; None for
+    all. `is_node`: the host is a node of Kubernetes.
     """
 
     bridge: str
@@ -117,6 +123,13 @@ class FirewallPlan(NamedTuple):
     local6: tuple[IPv6Network, ...] = ()
     no_masq_to: tuple[IPv4Network | IPv6Network, ...] = ()
     aliases: tuple[IPv4Network | IPv6Network, ...] = ()
+    route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
+    is_node: bool = False
+
+    @property
+    def restricts_routing(self) -> bool:
+        """Whether `route_from` has rules. They need conntrack, so there are none until an address is exposed."""
+        return self.route_from is not None and bool(self.exposed or self.exposed6)
 
     def list_networks(self) -> tuple[IPv4Network, ...]:
         """Return the exposed networks, in order and without duplicates."""
@@ -144,6 +157,7 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
     return {
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
         OTHER_SOCKETS: tuple(_tag_other_sockets(plan)),
+        INTO_MESH: tuple(_filter_routed(plan)),
         PREROUTING: (*_build_notrack(plan, nf.in_interface(plan.bridge, negate=True)), *_refuse_flooded_unicast(plan)),
         OUTPUT: tuple(_build_output(plan)),
         FROM_SOCKETS: tuple(_filter_sockets(plan)),
@@ -319,6 +333,9 @@ def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.docker is not None and plan.docker.name != plan.bridge:
         from_docker = nf.in_interface(plan.docker.name)
         yield PlannedRule(f"Docker's {plan.docker.name!a} to the overlay", (from_docker, to_bridge, nf.drop()))
+    if plan.restricts_routing:
+        routed = (nf.in_interface(plan.bridge, negate=True), to_bridge)
+        yield PlannedRule("routed into the overlay", (*routed, nf.jump(INTO_MESH)))
     dns_only = plan.get_dns_only_address()
     if dns_only is None:
         return
@@ -330,6 +347,22 @@ def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     inbound = (to_bridge, nf.in_interface(plan.bridge, negate=True), nf.ip_destination(str(net)))
     yield PlannedRule(f"{net} is not exposed, out", (*outbound, nf.drop()))
     yield PlannedRule(f"{net} is not exposed, in", (*inbound, nf.drop()))
+
+
+def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Drop what other machines send into the overlay. A DNAT rule is the operator's consent."""
+    if not plan.restricts_routing:
+        return
+    refuse = (nf.named_counter(_ROUTING_COUNTER), nf.drop())
+    known = nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED)
+    yield PlannedRule("known connections", (known, nf.return_to_caller()))
+    yield PlannedRule("forwarded ports", (nf.ct_has_dnat(), nf.return_to_caller()))
+    for net in map(str, plan.route_from or ()):
+        yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
+    for bridge in plan.underlay.bridges:
+        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), *refuse))
+    yield PlannedRule("from this host's containers", (nf.in_interface_kind("bridge"), nf.return_to_caller()))
+    yield PlannedRule("from other machines", refuse)
 
 
 def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -387,6 +420,8 @@ def _write_table(plan: FirewallPlan) -> None:
             change.add_set(_LOCAL6, Key.IPV6, interval=True)
             change.flush_set(_LOCAL6)
             change.add_elements(_LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
+        if plan.restricts_routing:
+            change.add_counter(_ROUTING_COUNTER)
         if plan.mesh_port is not None:
             change.add_counter(_DROP_COUNTER)
             change.add_set(_MESH_PORTS, _MESH_PORTS_KEY)
@@ -428,17 +463,32 @@ def _find_drifted_chains(plan: FirewallPlan) -> tuple[str, ...]:
     )
 
 
+def _ensure_accepts(plan: FirewallPlan) -> bool:
+    return forward_chain.ensure_accepts(build_accepts(plan), ipv6=bool(plan.exposed6), is_node=plan.is_node)
+
+
+def _read_counter(name: str) -> int:
+    try:
+        with NftSession() as channel:
+            return readback.read_counters(channel, TABLE).get(name, (0, 0))[0]
+    except (NftError, OSError):
+        return 0
+
+
 class Firewall:
     """The installed rules. Methods block for milliseconds and may be called from any thread."""
 
     def __init__(self, plan: FirewallPlan) -> None:
         self.plan = plan
         self._lock = threading.Lock()
+        # What earlier routers refused, perhaps with other networks.
+        self._unrouted_before = 0
 
     def apply(self) -> None:
         """Write all rules, replacing what exists. Raises HostError."""
         with self._lock:
             self._apply_plan(self.plan)
+            self._unrouted_before = _read_counter(_ROUTING_COUNTER)
 
     def update_plan(self, **changes: object) -> None:
         """Change fields of the plan and apply it. Raises HostError; the previous plan then stays in force."""
@@ -454,7 +504,8 @@ class Firewall:
                 missing = _find_drifted_chains(self.plan)
                 if missing:
                     _write_table(self.plan)
-                if forward_chain.ensure_accepts(build_accepts(self.plan), ipv6=bool(self.plan.exposed6)):
+                    self._unrouted_before = min(self._unrouted_before, _read_counter(_ROUTING_COUNTER))
+                if _ensure_accepts(self.plan):
                     missing += (f"chain ip {forward_chain.TABLE} {forward_chain.CHAIN}",)
             except (NftError, OSError) as error:
                 raise HostError(f"unable to check the firewall rules: {error}") from error
@@ -471,16 +522,16 @@ class Firewall:
 
     def count_dropped(self) -> int:
         """Return how many packets from containers to the mesh's ports were dropped since the table was created."""
-        try:
-            with NftSession() as channel:
-                return readback.read_counters(channel, TABLE).get(_DROP_COUNTER, (0, 0))[0]
-        except (NftError, OSError):
-            return 0
+        return _read_counter(_DROP_COUNTER)
+
+    def count_unrouted(self) -> int:
+        """Return how many packets of other machines were not routed into the overlay since `apply`."""
+        return max(0, _read_counter(_ROUTING_COUNTER) - self._unrouted_before) if self.plan.restricts_routing else 0
 
     def _apply_plan(self, plan: FirewallPlan) -> None:
         try:
             _write_table(plan)
-            forward_chain.ensure_accepts(build_accepts(plan), ipv6=bool(plan.exposed6))
+            _ensure_accepts(plan)
         except (NftError, OSError) as error:
             raise HostError(f"unable to write the firewall rules: {error}") from error
 

@@ -204,7 +204,7 @@ FORWARD = [
 
 
 def accepted(place: str, program: str) -> list[str]:
-    """The accepts at the top of a foreign FORWARD chain, without their comments."""
+    """The rules of a foreign FORWARD chain, without their comments."""
     lines = iptables(place, program, "-S", "FORWARD").splitlines()[1:]
     return [line.partition(" -m comment")[0].removesuffix(" -j ACCEPT") for line in lines]
 
@@ -214,14 +214,14 @@ def test_foreign_forward_chain_gets_the_accepts_of_weave_net(host: str, program:
     iptables(host, program, "-A", "FORWARD", "-i", "docker0", "-j", "ACCEPT")
     untouched = iptables(host, program, "-S")
     rules = applied(host, FirewallPlan("weave", exposed={ONE: True}))
-    assert accepted(host, program) == [*FORWARD, "-A FORWARD -i docker0"]
+    assert accepted(host, program) == ["-A FORWARD -i docker0", *FORWARD]
     assert within(host, rules.restore_missing) == ()
     # iptables can still handle the chain with our rules in it.
     iptables(host, program, "-I", "FORWARD", "-j", "ACCEPT")
     assert within(host, rules.restore_missing) == (), "rules before ours are their owner's affair"
     iptables(host, program, "-D", "FORWARD", "-j", "ACCEPT")
     within(host, lambda: rules.update_plan(exposed={}))
-    assert accepted(host, program) == [FORWARD[0], FORWARD[2], FORWARD[3], "-A FORWARD -i docker0"]
+    assert accepted(host, program) == ["-A FORWARD -i docker0", FORWARD[0], FORWARD[2], FORWARD[3]]
     iptables(host, program, "-F", "FORWARD")
     assert within(host, rules.restore_missing) == ("chain ip filter FORWARD",)
     assert accepted(host, program) == [FORWARD[0], FORWARD[2], FORWARD[3]]
@@ -252,7 +252,7 @@ def test_with_network_policy_its_own_table_decides(host: str, program: str) -> N
 # --- kube-proxy's chains ---
 
 KUBE_JUMPS = ["-A FORWARD -j KUBE-FORWARD", "-A FORWARD -m conntrack --ctstate NEW -j KUBE-SERVICES"]
-DUAL_STACK = FirewallPlan("weave", expect_npc=True, exposed={ONE: True}, exposed6={ONE6: True})
+DUAL_STACK = FirewallPlan("weave", expect_npc=True, is_node=True, exposed={ONE: True}, exposed6={ONE6: True})
 WITH_POLICY = ["-A FORWARD -o weave", FORWARD[2], FORWARD[3]]
 
 
@@ -271,7 +271,9 @@ def add_kube_proxy_jumps(host: str, program: str, command: str = "-I") -> None:
 
 
 @pytest.mark.parametrize("kube_proxy", ["starts before", "starts after", "is behind an earlier release"])
-def test_accepts_follow_kube_proxy_and_precede_later_rules(host: str, any_program: str, kube_proxy: str) -> None:
+def test_accepts_of_a_node_follow_kube_proxy_and_precede_a_closing_rule(
+    host: str, any_program: str, kube_proxy: str
+) -> None:
     if kube_proxy == "starts before":
         add_kube_proxy_jumps(host, any_program)
     rules = applied(host, DUAL_STACK)
@@ -306,6 +308,23 @@ def test_call_to_a_service_without_endpoints_is_refused(host: str, any_program: 
         applied(host, DUAL_STACK)
         with pytest.raises(ConnectionRefusedError):
             within(container, lambda: socket.create_connection((service, 80), timeout=60))
+
+
+@pytest.mark.parametrize("target", ["DROP", "REJECT"])
+def test_closing_rule_of_a_host_comes_first_and_is_named(host: str, any_program: str, target: str) -> None:
+    iptables(host, any_program, "-A", "FORWARD", "-p", "udp", "-j", target)
+    iptables(host, any_program, "-A", "FORWARD", "-j", "LOG")
+    rules = applied(host, DUAL_STACK)
+    assert within(host, rules.describe_blocking_chains) == []
+    iptables(host, any_program, "-I", "FORWARD", "3", "-j", target)
+    within(host, rules.restore_missing)
+    assert accepted(host, any_program)[2:5] == WITH_POLICY and within(host, rules.describe_blocking_chains) == []
+    within(host, lambda: rules.update_plan(is_node=False))
+    assert accepted(host, any_program)[3:] == WITH_POLICY
+    (line,) = within(host, rules.describe_blocking_chains)
+    assert line.startswith("rule 3 of ") and line.endswith(" -D FORWARD 3")
+    iptables(host, any_program, "-I", "FORWARD", "-i", "weave", "-j", "ACCEPT")
+    assert within(host, rules.describe_blocking_chains) == []
 
 
 def test_no_foreign_chain_is_made(host: str) -> None:

@@ -1,0 +1,124 @@
+"""An exposed host obeys its operator's rules, and routes into an encrypted mesh only for the named networks."""
+
+import socket
+from contextlib import closing
+from ipaddress import IPv4Interface
+
+import pytest
+
+from lab.net import inside, run
+from lab.router import RANGE, wait_until
+from tests.clusters import cluster
+from tests.namespaces import namespace, within
+from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
+from weave_py.config.settings import Settings
+from weave_py.daemon.assemble import plan_rules
+from weave_py.host.containers.attach import attach
+
+GATEWAY, MACHINE, CONTAINER = "192.168.1.1", "192.168.1.9", "10.32.0.9"
+REFUSED = "of other machines into the mesh"
+
+
+class Laptop:
+    """A host with a container, and a machine in its LAN that has a route to the mesh through it."""
+
+    def __init__(self, testbed, container, machine):
+        self.testbed, self.container, self.machine = testbed, container, machine
+        self.host = testbed.underlay.host(1).namespace
+        run(*inside(self.host, "sysctl", "-qw", "net.ipv4.ip_forward=1"))
+        run("ip", "-n", self.host, "link", "add", "lan", "type", "veth", "peer", "name", "eth0", "netns", machine)
+        for place, link, address in ((self.host, "lan", GATEWAY), (machine, "eth0", MACHINE)):
+            run("ip", "-n", place, "addr", "add", f"{address}/24", "dev", link)
+            run("ip", "-n", place, "link", "set", link, "up")
+        run("ip", "-n", machine, "route", "add", RANGE, "via", GATEWAY)
+
+    def start(self, *flags, password=None):
+        is_first = 1 not in self.testbed.routers
+        if not is_first:
+            self.router.stop()
+        self.router = self.testbed.start(1, [], *flags, password=password)
+        if is_first:
+            address = self.router.weave("expose").strip()
+            within(self.host, lambda: attach(self.container, [IPv4Interface(f"{CONTAINER}/12")]))
+            run("ip", "-n", self.container, "route", "add", "default", "via", address)
+
+    def await_refusal(self):
+        def is_refused():
+            assert not pings(self.machine, CONTAINER)
+            return self.router.report()["Exposure"]["NotRouted"]
+
+        wait_until("a packet is refused", is_refused, 60)
+
+
+def pings(source, target):
+    return " 1 received" in run(*inside(source, "ping", "-c1", "-W0.3", target), check=False)
+
+
+def await_ping(source, target):
+    wait_until(f"{target} answers", lambda: pings(source, target), 60)
+
+
+@pytest.fixture
+def laptop():
+    with cluster(ipam=RANGE) as testbed, namespace() as container, namespace() as machine:
+        yield Laptop(testbed, container, machine)
+
+
+def test_encrypted_mesh_is_open_only_to_the_named_networks(laptop):
+    laptop.start(password="s3cret")
+    await_ping(laptop.container, MACHINE)
+    assert REFUSED not in laptop.router.weave("doctor", check=False)
+    laptop.await_refusal()
+    findings = laptop.router.weave("doctor", check=False)
+    assert REFUSED in findings and "--route-from NETWORK" in findings
+    laptop.start("--route-from=192.168.2.0/24", password="s3cret")
+    laptop.await_refusal()
+    laptop.start("--route-from=192.168.1.0/24", password="s3cret")
+    await_ping(laptop.machine, CONTAINER)
+    assert REFUSED not in laptop.router.weave("doctor", check=False)
+
+
+def test_forwarded_port_reaches_an_encrypted_mesh(laptop):
+    laptop.start(password="s3cret")
+    chain = "chain ports { type nat hook prerouting priority dstnat; tcp dport 80 dnat to " + CONTAINER + "; }"
+    run(*inside(laptop.host, "nft", "-f", "-"), stdin=f"table ip mine {{\n{chain}\n}}")
+    with closing(within(laptop.container, lambda: socket.create_server(("", 80)))):
+        within(laptop.machine, lambda: socket.create_connection((GATEWAY, 80), timeout=60)).close()
+    assert laptop.router.report()["Exposure"]["NotRouted"] == 0
+
+
+def test_lan_behind_a_bridge_is_refused_unlike_local_containers(laptop):
+    commands = ("addr flush lan", "link add br0 up type bridge", "link set lan master br0")
+    run("ip", "-n", laptop.host, "-batch", "-", stdin="\n".join((*commands, f"addr add {GATEWAY}/24 dev br0")))
+    laptop.start("--peer-bridges=br0", password="s3cret")
+    laptop.await_refusal()
+    laptop.start(password="s3cret")
+    await_ping(laptop.machine, CONTAINER)
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_node"),
+    [((), False), (("--password=p",), True), (("--password=p", "--export-routes=200"), False)],
+    ids=["unencrypted", "kubernetes", "bgp"],
+)
+def test_other_routers_route_for_every_machine(flags, is_node):
+    settings = Settings([f"--ipalloc-range={RANGE}", "--no-dns", *flags], {})
+    assert plan_rules(settings, is_node=is_node).route_from is None
+
+
+@pytest.mark.parametrize("program", [NATIVE, pytest.param(LEGACY, marks=pytest.mark.slow)])
+def test_rule_of_the_operator_applies_whoever_wrote_last(laptop, program):
+    def list_rules():
+        return iptables(laptop.host, program, "-S", "FORWARD").splitlines()
+
+    works(laptop.host, program)
+    for rule in ("-P FORWARD DROP", "-N DOCKER-USER", "-A FORWARD -j DOCKER-USER", "-A DOCKER-USER -i lan -j DROP"):
+        iptables(laptop.host, program, *rule.split())
+    laptop.start()
+    await_ping(laptop.host, CONTAINER), await_ping(laptop.host, MACHINE)
+    assert not pings(laptop.machine, CONTAINER)
+    iptables(laptop.host, program, "-F", "DOCKER-USER")
+    await_ping(laptop.machine, CONTAINER)
+    iptables(laptop.host, program, "-A", "FORWARD", "-s", MACHINE, "-j", "DROP")
+    wait_until("our rules are last again", lambda: "weave: " in list_rules()[-1], 60)
+    assert not pings(laptop.machine, CONTAINER)
