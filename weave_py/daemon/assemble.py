@@ -188,7 +188,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         mesh,
         ipam or WithoutIpam(datapaths.drop_peer),
         dns,
-        LocalContainers(bridge, settings.proc_path, store, ipam, names, log),
+        LocalContainers(bridge, settings.proc_path, store, ipam, names, log, is_node=plan.is_node),
         route_export,
         bindings,
         vacancies,

@@ -4,7 +4,8 @@ The engine moves the other end into the container's sandbox (its network namespa
 Afterwards this module applies the settings that all containers of the mesh have.
 
 When a container exits, the engine moves the interface back to the host and asks the plugin to delete the pair. If no
-router is running then, the pair is abandoned: both of its ends are on the host, and it was not created recently.
+router is running then, the pair is abandoned, with both ends on the host. So is that of a container that is still
+starting, however slowly, and only the engine can tell them apart.
 """
 
 import errno
@@ -77,12 +78,13 @@ class KernelEndpoints:
     def find_port(self, address: str) -> str | None:
         """Find the port that has an address, according to its alias or to its peer interface.
 
-        An abandoned pair with the address is removed instead.
+        A previous router's pair that is in no container is removed instead, since the engine asks for its address.
         """
         with Rtnetlink() as host:
             for link in host.list_links():
                 port = parse_docker_alias(link.alias)
-                if port is not None and port.address == address and not self._remove_if_abandoned(host, link):
+                is_holder = port is not None and port.address == address
+                if is_holder and (link.name in self._created_at or not self._remove_if_abandoned(host, link)):
                     return link.name
         # Search only the containers whose port has no alias, because the search time grows with the host's processes.
         for container in list_containers(self._bridge, self._proc, lambda link: parse_docker_alias(link.alias) is None):
@@ -90,14 +92,15 @@ class KernelEndpoints:
                 return container.port
         return None
 
-    def find_detached(self) -> list[str]:
-        """List the ports on the bridge whose peer is not in a container."""
+    def find_detached(self) -> dict[str, DockerPort | None]:
+        """Find the ports on the bridge whose peer is not in a container, each with its endpoint if it names one."""
         with Rtnetlink() as host:
             bridge = self._find_bridge(host)
-            return [link.name for link in host.list_links() if link.master == bridge.index and _is_detached(link)]
+            ports = (link for link in host.list_links() if link.master == bridge.index and _is_detached(link))
+            return {link.name: parse_docker_alias(link.alias) for link in ports}
 
     def remove_abandoned(self, ports: Collection[str]) -> list[str]:
-        """Remove those of these ports that are abandoned, and return their names."""
+        """Remove ports that the engine does not know, unless they are new or in a container. Returns their names."""
         with Rtnetlink() as host:
             return [link.name for link in map(host.get_link, ports) if link and self._remove_if_abandoned(host, link)]
 

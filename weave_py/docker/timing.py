@@ -14,7 +14,7 @@ class Timing(NamedTuple):
     restart_window: float = 5.0  # from ReleaseAddress to the next RequestAddress during `docker restart`
     endpoint_poll: float = 0.05  # for the engine to create an endpoint, or to move it into its container
     configure_timeout: float = 15.0  # from Join until the interface is in its container
-    abandon_after: float = 120.0  # the longest time from CreateEndpoint until the engine moves the interface
+    abandon_after: float = 120.0  # the longest time from CreateEndpoint until the engine lists the endpoint
 
     recreate_delay: float = 5.0  # lets an operator who removed the network `weave` create it with other options
     network_retry: float = 30.0  # after the engine refused the network, and while another host has a reserved address

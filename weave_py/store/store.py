@@ -26,7 +26,7 @@ _FLAG = "flag:"
 _DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network "
 _PEER_NAME, _RUNNING, _LOST, _RING = "peer name", "running", "lost", "ring"
 _REJOINS = "the ring of this host was discarded to join that of others"
-_ADOPTED, _RELEASES = "adopted addresses", "last releases"
+_ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 
 
@@ -218,11 +218,18 @@ class Store:
         self._remove_fact(_FLAG + name)
 
     def adopted_addresses(self) -> dict[str, str]:
-        """The addresses that are leased only because a container had them at a start, each with its holder."""
+        """The addresses that are leased only because a container had them, each with its holder."""
         return dict(json.loads(self._read_text_fact(_ADOPTED) or "{}"))
 
     def set_adopted_addresses(self, holders: Mapping[str, str]) -> None:
         self._set_fact(_ADOPTED, json.dumps(dict(holders)))
+
+    def cni_holders(self) -> set[str]:
+        """The holders of leases that were seen with a port of CNI."""
+        return set(json.loads(self._read_text_fact(_CNI_HOLDERS) or "[]"))
+
+    def set_cni_holders(self, idents: Iterable[str]) -> None:
+        self._set_fact(_CNI_HOLDERS, json.dumps(sorted(idents)))
 
     # --- Docker's networks ---
 

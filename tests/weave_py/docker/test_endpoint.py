@@ -1,14 +1,22 @@
 """A Docker endpoint's interfaces in real network namespaces, moved as the engine does it."""
 
+import asyncio
+import logging
+from functools import partial
 from ipaddress import ip_interface
+from types import SimpleNamespace
 
 import pytest
 
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
 from tests.weave_py.host.views import setting
+from weave_py.daemon.components import docker
+from weave_py.docker import endpoint as endpoint_module
 from weave_py.docker.endpoint import KernelEndpoints
+from weave_py.docker.engine import EngineError, ObjectNotFoundError
 from weave_py.host.bridge.device import ensure_bridge
+from weave_py.host.containers import discovery
 from weave_py.host.containers.attach import attach
 from weave_py.host.containers.docker_port import derive_guest_name, derive_port_name
 
@@ -68,6 +76,37 @@ def test_only_abandoned_pairs_are_removed():
         assert within(host, lambda: now.remove_abandoned(now.find_detached())) == [derive_port_name("ended")]
         holders = [within(host, lambda number=number: now.find_port(f"10.32.0.{number}")) for number in (1, 2, 4)]
         assert holders == [derive_port_name("running"), None, derive_port_name("starting")]
+
+
+def test_pair_of_a_starting_container_keeps_its_address_at_any_age(monkeypatch):
+    monkeypatch.setattr(endpoint_module, "TIMING", endpoint_module.TIMING._replace(abandon_after=0))
+    endpoints = KernelEndpoints("weave")
+    with namespace() as host:
+        run("ip", "-n", host, "link", "add", "weave", "type", "bridge")
+        within(host, lambda: endpoints.create("network", "slow", "10.32.0.2/12", ""))
+        assert within(host, lambda: endpoints.find_port("10.32.0.2")) == derive_port_name("slow")
+        assert within(host, discovery.list_endpoints) == [("network", "slow", "10.32.0.2/12")]
+
+
+def test_only_pairs_that_the_engine_does_not_list_are_removed(monkeypatch):
+    async def inspect_network(network):
+        if network == "removed":
+            raise ObjectNotFoundError(network)
+        rounds.append(network)
+        if len(rounds) > 2:
+            raise EngineError("the test ends after a round")
+        return {"Containers": {"ep-slow": {"EndpointID": "slow"}}}
+
+    monkeypatch.setattr(docker, "TIMING", docker.TIMING._replace(docker_port_grace=0))
+    rounds, plugin = [], SimpleNamespace(_endpoints=KernelEndpoints("weave"), _log=logging.getLogger("test"))
+    with namespace() as host:
+        run("ip", "-n", host, "link", "add", "weave", "type", "bridge")
+        for network, name in (("network", "slow"), ("network", "ended"), ("removed", "other")):
+            within(host, partial(KernelEndpoints("weave").create, network, name, "10.32.0.2/12", ""))
+        job = docker.DockerPlugin._remove_abandoned_ports(plugin, SimpleNamespace(inspect_network=inspect_network))
+        with pytest.raises(EngineError):
+            within(host, lambda: asyncio.run(job))
+        assert list(within(host, plugin._endpoints.find_detached)) == [derive_port_name("slow")]
 
 
 def test_endpoint_with_the_same_port_name_leaves_the_first_one_alone():

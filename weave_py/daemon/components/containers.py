@@ -4,14 +4,19 @@ A DNS record never outlives its address. Whatever ends a lease, IPAM commits tha
 stored records, and `IpamComponent.remove_names` withdraws them from the mesh before the address can get a new holder.
 The scan of containers removes records earlier than that, and also those of addresses without a lease.
 
-An address that a container has at the start without a lease, such as one of keepalived, is *adopted*. Nobody will
-release that lease, so it ends when the container no longer has the address.
+An address is in use as long as a container has it, or a port of Docker or CNI names it: a runtime may take minutes to
+move the interface into its container. An address that is in use without a lease, such as one of keepalived, is
+*adopted*. Nobody will release that lease, so it ends when the container no longer has the address.
+
+A lease of CNI ends by DEL, which podman never sends after a reboot. So it also ends once its port, having been seen, is
+gone. On Kubernetes it does not: the kubelet always sends DEL, and until then the cluster lists the pod's address.
 """
 
 import asyncio
+import contextlib
 import functools
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from ipaddress import IPv6Address, ip_address, ip_interface
 from typing import TYPE_CHECKING
 
@@ -25,6 +30,8 @@ from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import repeat
 from weave_py.host.containers import discovery
 from weave_py.host.containers.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
+from weave_py.host.containers.docker_port import DockerPort
+from weave_py.host.containers.pod_port import PodPort
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError
 from weave_py.ipam.service import Ipam
@@ -34,10 +41,17 @@ if TYPE_CHECKING:
     from dns.service import NameService
 
 _Leases = Sequence[tuple[str, Address]]
+_Claim = tuple[str, Cidr, bool]
+# A container can give itself any number of addresses, and each claim may split a range of the ring.
+_MAX_ADOPTED_PER_INTERFACE = 16
+# A claim that the owner of the address has refused is repeated after this many scans.
+_CLAIM_RETRY_SCANS = 6
+# The number of scans in a row that must miss the port of a CNI lease, which leaves time for DEL.
+_CNI_RELEASE_SCANS = 4
 
 
 class LocalContainers(Component):
-    """The containers on `bridge`. `ipam` and `dns` are None if they are switched off."""
+    """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes."""
 
     name = "containers"
 
@@ -49,7 +63,10 @@ class LocalContainers(Component):
         ipam: IpamComponent | None,
         dns: "NameService | None",
         log: logging.Logger,
+        *,
+        is_node: bool = False,
     ) -> None:
+        self._is_node = is_node
         self._bridge = bridge
         self._proc = proc
         self._store = store
@@ -63,6 +80,11 @@ class LocalContainers(Component):
         self._adopted: dict[str, str] = {}
         self._stored_adopted: dict[str, str] = {}
         self._unused: set[str] = set()
+        # For each address that is in use without a lease, the number of scans that have found it so.
+        self._unleased: dict[Address, int] = {}
+        # For each CNI lease whose port was seen, the number of scans that have missed it since; and the stored holders.
+        self._cni_misses: dict[str, int] = {}
+        self._stored_cni: set[str] = set()
 
     async def load(self) -> None:
         """Load records and leases, and correct them before any peer or client sees them."""
@@ -74,6 +96,8 @@ class LocalContainers(Component):
                 await self._ipam.restore_ring()
                 self._stored_adopted = self._store.adopted_addresses()
                 self._adopted = dict(self._stored_adopted)
+                self._stored_cni = self._store.cni_holders()
+                self._cni_misses = dict.fromkeys(self._stored_cni, 0)
             if self._ipam is not None or self._dns is not None:
                 await self._adopt_containers()
         except (JournalError, IpamError, StoreError) as error:
@@ -115,7 +139,10 @@ class LocalContainers(Component):
             for hostname, container, text in stale_records:
                 dns.delete(hostname=hostname, container=container, address=text)
             if complete:
-                dns.reconcile(self._attached, _format_addresses(_index_addresses(attached)))
+                dns.reconcile(
+                    self._attached,
+                    _format_addresses(_index_addresses((found.ident, found.cidrs) for found in attached)),
+                )
 
     def _claim_addresses(self, ipam: Ipam, attached: Sequence[AttachedContainer], stale: _Leases) -> None:
         """Claim the addresses that containers already have, whatever is stored."""
@@ -129,10 +156,34 @@ class LocalContainers(Component):
         ]
         if claims:
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))
-        leased = {cidr.addr for lease in ipam.owned().values() for cidr in lease.cidrs}
-        leased -= {address for _, address in stale}
+        self._submit_claims(ipam, claims, stale)
+
+    def _claim_unleased(self, ipam: Ipam, in_use: Iterable[tuple[str, Sequence[str]]], leased: Set[Address]) -> None:
+        """Claim the addresses of our range that interfaces have without a lease.
+
+        `leased` is from before the scan, so that an address that was released during the scan is not claimed again.
+        """
+        leased, owned = leased | _list_leased(ipam), ipam.owned()
+        unleased: dict[Address, _Claim] = {}
+        for ident, texts in in_use if ipam.ready else ():
+            for cidr in map(Cidr.parse, ring_cidrs(texts, ipam.universe)[:_MAX_ADOPTED_PER_INTERFACE]):
+                if ident != EXPOSED and ipam.universe.contains(cidr.addr) and cidr.addr not in leased:
+                    unleased.setdefault(cidr.addr, (ident, cidr, ident not in owned))
+        self._unleased = {address: self._unleased.get(address, -1) + 1 for address in unleased}
+        claims = [
+            (ident, cidr, is_container)
+            for ident, cidr, is_container in unleased.values()
+            if self._unleased[cidr.addr] % _CLAIM_RETRY_SCANS == 0 and not ipam.is_claimed(ident, cidr.addr)
+        ]
+        for ident, cidr, _ in claims:
+            self._log.info("Claiming %s: %s has it without a lease", cidr, ident)
+        if claims:
+            self._submit_claims(ipam, claims, ())
+
+    def _submit_claims(self, ipam: Ipam, claims: Sequence[_Claim], stale: _Leases) -> None:
+        leased = _list_leased(ipam) - {address for _, address in stale}
         self._adopted |= {
-            str(cidr.addr): ident for ident, cidr, is_container in claims if is_container and cidr.addr not in leased
+            str(cidr.addr): ident for ident, cidr, _ in claims if ident != EXPOSED and cidr.addr not in leased
         }
         self._store_adopted()
         ipam.claim_addresses_in_use(claims, stale)
@@ -149,6 +200,23 @@ class LocalContainers(Component):
             ipam.withdraw_claim(self._adopted[text], ip_address(text))
         self._store_adopted()
 
+    def _release_ended_pods(self, ipam: Ipam, present: Set[str], missing: Collection[str]) -> None:
+        """End the CNI leases whose port is gone. `present` are the holders with a port, `missing` those not found."""
+        owned = ipam.owned()
+        self._cni_misses = {
+            ident: self._cni_misses[ident] + 1 if ident not in present and ident in missing else 0
+            for ident in (present | self._cni_misses.keys()) & owned.keys()
+        }
+        for ident, misses in self._cni_misses.items():
+            if misses >= _CNI_RELEASE_SCANS:
+                self._log.info("Releasing the addresses of %s: its interface is gone, and no CNI DEL came", ident)
+                ipam.container_destroyed(ident)
+        if self._cni_misses.keys() != self._stored_cni:
+            # On a full disk the next scan tries again, and a lease that is not stored here only stays longer.
+            with contextlib.suppress(StoreError):
+                self._store.set_cni_holders(self._cni_misses)
+                self._stored_cni = set(self._cni_misses)
+
     def _store_adopted(self) -> None:
         """Store the adopted addresses, which the next start could not tell from others. Each scan tries again."""
         if self._adopted != self._stored_adopted:
@@ -164,17 +232,18 @@ class LocalContainers(Component):
         if dns is not None:
             self._watched |= dns.watched
             dns.watched.clear()
+        ipam = None if self._ipam is None else self._ipam.service
+        leased = set() if ipam is None else _list_leased(ipam)
+        endpoints = await asyncio.to_thread(discovery.list_endpoints)
         attached = await asyncio.to_thread(discovery.scan_bridge, self._bridge, self._proc)
         await asyncio.to_thread(discovery.disable_hairpin, attached)
-        live = _index_addresses(attached)
+        live = _index_addresses((container.ident, container.cidrs) for container in attached)
         # A port whose namespace is not visible may belong to any container, so none counts as gone.
-        if await asyncio.to_thread(list_undiscovered_ports, self._bridge, attached):
-            if self._ipam is not None:
-                self._ipam.service.confirm_holders(live)
+        is_complete = not await asyncio.to_thread(list_undiscovered_ports, self._bridge, attached)
+        if ipam is not None:
+            self._reconcile_leases(ipam, attached, endpoints, leased, is_complete=is_complete)
+        if not is_complete:
             return
-        if self._ipam is not None:
-            self._ipam.service.reconcile(live)
-            self._release_unused(self._ipam.service, live)
         containers = live.keys() - {EXPOSED}
         if dns is not None:
             gone = (self._attached - containers) | await self._find_ended(dns, live)
@@ -183,6 +252,28 @@ class LocalContainers(Component):
                 dns.container_died(ident)
             dns.reconcile(containers, _format_addresses(live))
         self._attached = containers
+
+    def _reconcile_leases(
+        self,
+        ipam: Ipam,
+        attached: Sequence[AttachedContainer],
+        endpoints: Sequence[DockerPort | PodPort],
+        leased: Set[Address],
+        *,
+        is_complete: bool,
+    ) -> None:
+        interfaces = [(container.ident, container.cidrs) for container in attached]
+        # `scan_bridge` has the pods of this bridge already, from their ports.
+        interfaces += [(port.ident, (port.cidr,)) for port in endpoints if isinstance(port, DockerPort) and port.cidr]
+        in_use = _index_addresses(interfaces)
+        self._claim_unleased(ipam, interfaces, leased)
+        if not is_complete:
+            ipam.confirm_holders(in_use)
+            return
+        missing = ipam.reconcile(in_use)
+        self._release_unused(ipam, in_use)
+        if not self._is_node:
+            self._release_ended_pods(ipam, {port.ident for port in endpoints if isinstance(port, PodPort)}, missing)
 
     async def _find_ended(self, dns: "NameService", live: Mapping[str, list[Address]]) -> set[str]:
         """Return the watched containers that no longer exist. One that is not on the bridge may still run."""
@@ -198,13 +289,17 @@ class LocalContainers(Component):
         return self._watched - existing
 
 
-def _index_addresses(attached: Iterable[AttachedContainer]) -> dict[str, list[Address]]:
+def _list_leased(ipam: Ipam) -> set[Address]:
+    return {cidr.addr for lease in ipam.owned().values() for cidr in lease.cidrs}
+
+
+def _index_addresses(interfaces: Iterable[tuple[str, Sequence[str]]]) -> dict[str, list[Address]]:
     live: dict[str, list[Address]] = {}
-    for container in attached:
-        addresses = [ip_interface(text).ip for text in container.cidrs]
+    for ident, cidrs in interfaces:
+        addresses = [ip_interface(text).ip for text in cidrs]
         # A container may hold an address of the ring through its IPv6 address alone.
         addresses += [extract_ipv4(address) for address in addresses if isinstance(address, IPv6Address)]
-        live.setdefault(container.ident, []).extend(addresses)
+        live.setdefault(ident, []).extend(addresses)
     return live
 
 

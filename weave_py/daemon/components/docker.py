@@ -28,6 +28,7 @@ from weave_py.docker.options import NetworkOptions, parse_options
 from weave_py.docker.plugin import DRIVERS, GLOBAL_DRIVER, MESH_DRIVER, NetworkDriver
 from weave_py.docker.swarm import SOCKET as SWARM_SOCKET
 from weave_py.docker.watcher import ContainerWatcher
+from weave_py.host.containers.docker_port import DockerPort
 from weave_py.http.listeners import open_unix_listener
 from weave_py.http.messages import JSON, Request, Response
 from weave_py.http.request_policy import RequestPolicy
@@ -200,9 +201,11 @@ class DockerPlugin(Component):
             ports = set(await asyncio.to_thread(self._endpoints.find_detached))
             while ports:
                 await asyncio.sleep(TIMING.docker_port_grace)
-                for port in await asyncio.to_thread(self._endpoints.remove_abandoned, ports):
+                detached = await asyncio.to_thread(self._endpoints.find_detached)
+                ports &= detached.keys()
+                unknown = [port for port in ports if not await _has_endpoint(engine, detached[port])]
+                for port in await asyncio.to_thread(self._endpoints.remove_abandoned, unknown):
                     self._log.info("Removed %s, whose Docker container has ended", port)
-                ports &= set(await asyncio.to_thread(self._endpoints.find_detached))
         except (HostError, OSError) as error:
             self._log.warning("unable to remove the interfaces of ended Docker containers: %s", error)
 
@@ -239,3 +242,14 @@ class DockerPlugin(Component):
             **networks,
         }
         return {"Plugin": plugin}
+
+
+async def _has_endpoint(engine: Engine, port: DockerPort | None) -> bool:
+    """Whether the engine lists the endpoint of a port. Raises EngineError."""
+    if port is None:
+        return False
+    try:
+        members = (await engine.inspect_network(port.network)).get("Containers") or {}
+    except ObjectNotFoundError:
+        return False
+    return any(member.get("EndpointID") == port.endpoint for member in members.values())

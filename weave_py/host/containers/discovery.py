@@ -19,7 +19,8 @@ from linux import netns
 from linux.errors import HostError
 from linux.netlink.links import get_link, get_nsid, list_addresses, list_links
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from weave_py.host.containers.pod_port import parse_pod_alias, parse_pod_name
+from weave_py.host.containers.docker_port import DockerPort, parse_docker_alias
+from weave_py.host.containers.pod_port import PodPort, parse_pod_alias, parse_pod_name
 
 EXPOSED = "weave:expose"
 # The name prefix of containers' ports, both ours and Weave Net's.
@@ -71,6 +72,12 @@ def scan_bridge(bridge: str, proc: str = "/proc") -> list[AttachedContainer]:
         EXPOSED, bridge, f"{proc}/self/ns/net", None, bridge, link.mac, tuple(list_addresses(link.index))
     )
     return [host, *attached]
+
+
+def list_endpoints() -> list[DockerPort | PodPort]:
+    """Return the endpoints of Docker and CNI that have a port, even if their interface is in no container yet."""
+    parsed = (parse_docker_alias(link.alias) or parse_pod_alias(link.alias) for link in list_links())
+    return [endpoint for endpoint in parsed if endpoint is not None]
 
 
 def is_container_port(link: Link) -> bool:

@@ -21,6 +21,11 @@ class DockerPort(NamedTuple):
         return f"{_ALIAS_PREFIX} {self.network} {self.endpoint} {self.cidr}"
 
     @property
+    def ident(self) -> str:
+        """The identifier under which the router claims the address if it has no lease."""
+        return f"docker::{self.endpoint}"
+
+    @property
     def address(self) -> str:
         """The address without its prefix length."""
         return self.cidr.partition("/")[0]

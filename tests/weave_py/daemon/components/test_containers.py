@@ -10,6 +10,8 @@ import pytest
 from tests.weave_py.ipam.hub import hub
 from weave_py.daemon.components import containers
 from weave_py.host.containers import discovery
+from weave_py.host.containers.docker_port import DockerPort
+from weave_py.host.containers.pod_port import PodPort
 from weave_py.ipam.timing import TIMING
 from weave_py.store.store import Store
 
@@ -66,3 +68,79 @@ async def test_lease_claimed_at_the_start_ends_when_the_container_loses_the_addr
                 await component._scan_containers()
             assert ipam.owned()["web"].cidrs == (allocated,), "a requested lease stays"
             assert store.adopted_addresses() == {}
+
+
+@contextlib.asynccontextmanager
+async def scanned_host(tmp_path, monkeypatch):
+    """A router's leases, and lists that stand for the containers and the ports of its host."""
+
+    async def restore_ring():
+        pass
+
+    async def start(**options):
+        ipam_component = SimpleNamespace(service=host.ipam, restore_ring=restore_ring, remove_names=list)
+        log = logging.getLogger("test")
+        host.component = containers.LocalContainers("weave", "/proc", store, ipam_component, None, log, **options)
+        await host.component.load()
+
+    async def scan(times=1):
+        for _ in range(times):
+            await host.component._scan_containers()
+            host.ipam._allocator.tick(asyncio.get_running_loop().time() + TIMING.release_delay_s + 1)
+        return {ident: [str(cidr) for cidr in lease.cidrs] for ident, lease in host.ipam.owned().items()}
+
+    monkeypatch.setattr(discovery, "scan_bridge", lambda bridge, proc: list(host.attached))
+    monkeypatch.setattr(discovery, "list_endpoints", lambda: list(host.endpoints), raising=False)
+    monkeypatch.setattr(containers, "list_undiscovered_ports", lambda bridge, found: [])
+    async with hub("consensus=1") as made:
+        host = SimpleNamespace(ipam=made.peers[1], attached=[], endpoints=[], start=start, scan=scan)
+        with contextlib.closing(Store(f"{tmp_path}/weave")) as store:
+            await start()
+            yield host
+
+
+def make_container(ident, *cidrs):
+    return discovery.AttachedContainer(ident, "port1", "", None, "ethwe", "", tuple(map(str, cidrs)))
+
+
+async def test_address_stays_leased_while_its_endpoint_is_in_no_container(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        cidr = str(await host.ipam.allocate("docker:slow:1", is_container=True))
+        host.endpoints += [DockerPort("network", "endpoint", cidr), DockerPort("network", "without-ipv4", "")]
+        assert await host.scan(3) == {"docker:slow:1": [cidr]}
+        host.endpoints.clear()
+        assert await host.scan() == {}
+
+
+async def test_every_scan_claims_addresses_of_the_range_that_are_in_use(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        first = await host.ipam.allocate("reserved")
+        cidrs = [str(first._replace(addr=first.addr + number)) for number in range(1, 40)]
+        host.attached += [make_container("web", cidrs[0], "192.0.2.1/24"), make_container("greedy", *cidrs[2:])]
+        host.endpoints.append(DockerPort("network", "endpoint", cidrs[1]))
+        adopted = {"web": cidrs[:1], "docker::endpoint": cidrs[1:2], "greedy": cidrs[2:18]}
+        assert await host.scan() == {"reserved": [str(first)], **adopted}
+        host.attached[:], host.endpoints[:] = [make_container("web")], []
+        assert await host.scan(2) == {"reserved": [str(first)]}
+
+
+async def test_address_that_is_released_during_a_scan_is_not_claimed_again(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        host.attached.append(make_container("web", await host.ipam.allocate("web", is_container=True)))
+        scan = asyncio.create_task(host.scan())
+        await asyncio.sleep(0)
+        host.ipam.container_destroyed("web")
+        assert await scan == {}
+
+
+@pytest.mark.parametrize("is_node", [False, True])
+async def test_cni_lease_ends_after_a_reboot_without_del_except_on_kubernetes(is_node, tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        for ident in ("gone", "running"):
+            host.endpoints.append(PodPort("weave", ident, "eth0", str(await host.ipam.allocate(ident))))
+        await host.ipam.allocate("reserved")
+        await host.scan()
+        del host.endpoints[0]
+        await host.start(is_node=is_node)
+        assert list(await host.scan(3)) == ["gone", "running", "reserved"]
+        assert list(await host.scan()) == ["gone", "running", "reserved"][not is_node :]
