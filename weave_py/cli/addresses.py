@@ -153,6 +153,14 @@ def _release_addresses(container_id: str, cidrs: Sequence[str]) -> None:
             call_router("DELETE", build_path("ip", container_id, cidr.partition("/")[0]))
 
 
+def qualify_name(name: str) -> str:
+    """Append the mesh's domain to a name without a dot, as its DNS server does in queries. Raises CliError."""
+    if name and "." not in name:
+        with contextlib.suppress(NotServedError):
+            return f"{name}.{call_router('GET', '/domain').strip().rstrip('.')}"
+    return name
+
+
 def register_name(container_id: str, fqdn: str, cidrs: Sequence[str], *, check_alive: bool) -> None:
     """Register a DNS name for addresses. Does nothing if DNS is off. Raises CliError."""
     query = {"fqdn": fqdn, **({"check-alive": "true"} if check_alive else {})}
@@ -344,7 +352,7 @@ def expose(*operands: str, fqdn: str = "", without_masquerade: bool = False, as_
         call_router("POST", build_path("expose", *cidr.split("/")), [("skipNAT", "true")] if without_masquerade else ())
     addresses = list(map(str, to_interface_addresses(cidrs, fetch_families())))
     if fqdn:
-        register_name(_EXPOSED_ID, fqdn, addresses, check_alive=False)
+        register_name(_EXPOSED_ID, qualify_name(fqdn), addresses, check_alive=False)
     return _print_addresses(addresses, as_json)
 
 

@@ -64,7 +64,9 @@ class Command:
 _JSON = CommandOption("--json", "print JSON, for programs", keyword="as_json")
 _STATE_FILE = "the state file is PREFIXdata.sqlite"
 _DB_PREFIX = CommandOption("--db-prefix", _STATE_FILE, "prefix", "the running router's")
-_FQDN = CommandOption("-h", "the DNS name to register", "fqdn", keyword="fqdn")
+_FQDN = CommandOption(
+    "-h", "the DNS name to register; one without a dot gets the mesh's domain", "fqdn", keyword="fqdn"
+)
 
 # fmt: off
 _ROUTER = (

@@ -11,6 +11,11 @@ from weave_py.cli.commands import COMMANDS, GROUPS, PLACEHOLDERS, Command
 # A usage error abbreviates more options than this as `[<option> ...]`.
 _MAX_USAGE_OPTIONS = 3
 
+# Words that people try, with the command that does it.
+_SYNONYMS = {"join": "connect", **{word: f"status {word}" for word in ("peers", "connections", "targets")}}
+# These remove state, so a guess must not lead to them.
+_DESTRUCTIVE = ("reset", "rmpeer", "rejoin", "forget", "hand-back", "dns-remove", "detach", "hide")
+
 
 def show_help(name: str | None = None, *ignored: str) -> int:
     if name is not None and name not in COMMANDS:
@@ -56,7 +61,9 @@ def format_usage_error(error: UsageError, command: Command | None, arguments: Se
 
 def _suggest_correction(command: Command | None, arguments: Sequence[str]) -> str:
     for name in (argument.partition("=")[0] for argument in arguments):
-        known: Iterable[str] = COMMANDS
+        if command is None and name in _SYNONYMS:
+            return f"Did you mean '{_SYNONYMS[name]}'?"
+        known: Iterable[str] = [other for other in COMMANDS if other not in _DESTRUCTIVE]
         if command is not None:
             known = [option.name for option in command.options] if name.startswith("-") else command.subcommands
         if name not in known and (suggestion := suggest_spelling(name, known)):

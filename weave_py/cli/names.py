@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from ipaddress import ip_address
 
 from weave_py.cli.address_arguments import is_plain_address
-from weave_py.cli.addresses import delete_names, identify_container, register_name, run_as_root
+from weave_py.cli.addresses import delete_names, identify_container, qualify_name, register_name, run_as_root
 from weave_py.cli.bridge import find_bridge
 from weave_py.cli.client import CliError, NoRouterError, NotServedError, SynopsisError, build_path, call_router
 from weave_py.cli.families import fetch_families
@@ -42,6 +42,7 @@ def _split_operands(operands: Sequence[str], fqdn: str) -> tuple[list[str], str]
 
 def add_records(*operands: str, fqdn: str = "") -> int:
     addresses, target = _split_operands(operands, fqdn)
+    fqdn = qualify_name(fqdn)
     if not target:
         register_name(_EXTERNAL_ID, fqdn, addresses, check_alive=False)
         return 0
@@ -60,7 +61,7 @@ def add_records(*operands: str, fqdn: str = "") -> int:
 
 def remove_records(*operands: str, fqdn: str = "") -> int:
     addresses, target = _split_operands(operands, fqdn)
-    query = {"fqdn": fqdn} if fqdn else {}
+    query = {"fqdn": qualify_name(fqdn)} if fqdn else {}
     if not target:
         delete_names(_EXTERNAL_ID, addresses, **query)
         return 0

@@ -55,8 +55,10 @@ def unsupported_field(name: str, value: object, reason: str) -> CniError:
 def read_text(document: Document, name: str) -> str:
     """Read a printable string; empty if it is absent."""
     value = document.get(name)
-    if value is not None and not (isinstance(value, str) and value.isprintable()):
+    if value is not None and not isinstance(value, str):
         raise invalid_field(name, value, "a string")
+    for character in (character for character in value or "" if not character.isprintable()):
+        raise invalid_field(name, value, f"printable: remove the character U+{ord(character):04X}")
     return value or ""
 
 

@@ -224,6 +224,14 @@ def test_rewrite_hosts_writes_entries_and_follows_no_symlink(site: Site, web: st
     assert (code, errors) == (1, f"unable to write /etc/hosts of {web}: Too many levels of symbolic links\n")
 
 
+def test_name_without_a_dot_gets_the_domain(site: Site) -> None:
+    site.ok("expose", "-h", "laptop")
+    site.ok("dns-add", "10.200.100.123", "-h", "printer")
+    assert [name for _, _, name in site.router.names] == ["laptop.weave.local", "printer.weave.local"]
+    site.ok("dns-remove", "10.200.100.123", "-h", "printer")
+    assert len(site.router.names) == 1
+
+
 def test_dns_add_registers_external_addresses(site: Site) -> None:
     site.ok("dns-add", "10.200.100.123", "10.200.100.124", "-h", "printer.weave.local")
     assert site.router.names == [("weave:extern", f"10.200.100.{last}", "printer.weave.local") for last in (123, 124)]

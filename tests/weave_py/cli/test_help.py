@@ -51,6 +51,8 @@ def test_help_of_launch_lists_router_flags_with_launch_defaults(capsys: pytest.C
 
 REFUSED = [
     ("statsu", "Unknown weave command 'statsu'\nUsage: weave <command>", "Did you mean 'status'?"),
+    ("peers", "Unknown weave command 'peers'", "Did you mean 'status peers'?"),
+    ("join hub", "Unknown weave command 'join'", "Did you mean 'connect'?"),
     ("status conections", "Invalid 'weave status' sub-command: conections\nUsage: weave status", "'connections'?"),
     ("attach --bypas x", "Usage: weave attach", "has no option --bypas\nDid you mean '--bypass'?"),
     ("attach 10.32.0.1/12", "Usage: weave attach", "missing argument <target>"),
@@ -60,6 +62,12 @@ REFUSED = [
     ("npc status -f", "Usage: weave npc", "-f is an option of 'weave npc drops' and 'weave npc flows' only"),
     ("report -x", "Usage: weave report [-f <template>] [--bundle] [--output <file>]\n", "has no option -x"),
 ]
+
+
+@pytest.mark.parametrize(("typed", "destructive"), [("peer", "rmpeer"), ("reste", "reset"), ("joint", "rejoin")])
+def test_command_that_removes_state_is_never_suggested(typed, destructive, capsys) -> None:
+    assert main.run([typed]) == 1
+    assert destructive not in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("line", "first", "more"), REFUSED)

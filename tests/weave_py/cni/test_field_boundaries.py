@@ -27,8 +27,10 @@ def test_number_is_an_integer_from_zero_to_its_limit(valid: int, invalid: object
 
 
 def test_text_with_a_control_character_and_list_of_another_type_are_refused() -> None:
+    with pytest.raises(CniError, match=r"not printable: remove the character U\+0009"):
+        read_text({"name": "a\tb"}, "name")
     with pytest.raises(CniError, match="not a string"):
-        read_text({"name": "a\n"}, "name")
+        read_text({"name": 1}, "name")
     with pytest.raises(CniError, match="not a list of strings"):
         read_list({"search": [1]}, "search", str)
 
