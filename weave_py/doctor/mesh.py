@@ -31,7 +31,7 @@ _REMEDIES = (
     ("no such host", "this host cannot resolve the name: correct it, or use an IP address"),
     ("Unable to decrypt TCP msg", "the passwords differ: give both the same password"),
     ("no password specificed", "give this router the password that the peer has"),
-    ("peer requested an unencrypted", "give the peer the password, or start this router without it"),
+    ("peer requested an unencrypted", "give the peer the password"),
     ("peer names collision", "two hosts have the same peer name: give one of them a --name"),
     ("no working forwarders", "UDP 6783 is blocked between the hosts: open the port on both"),
     ("Connection limit reached", "raise --conn-limit on the peer, or use --mesh-degree"),
