@@ -270,12 +270,12 @@ MISSING_ENCRYPTION = "password specified, but peer requested an unencrypted conn
 
 
 def w11_wrong_password(testbed: Cluster, wrong: int) -> None:
-    """Two hosts have the right password. Host `wrong` tries a different one, then none, then the right one."""
+    """Two hosts have the right password. Host `wrong` tries none, then a different one, then the right one."""
     others = [number for number in (1, 2, 3) if number != wrong]
     for number in others:
         testbed.start(number, [other for other in others if other != number], password="secret")
     testbed.await_links({others[0]: {others[1]}, others[1]: {others[0]}})
-    for password, pattern in (("other", WRONG_PASSWORD), (None, f"{UNEXPECTED_ENCRYPTION}|{MISSING_ENCRYPTION}")):
+    for password, pattern in ((None, f"{UNEXPECTED_ENCRYPTION}|{MISSING_ENCRYPTION}"), ("other", WRONG_PASSWORD)):
         router = testbed.start(wrong, others, password=password)
         await_each(
             testbed, "a connection fails", lambda peer: "failed" in peer.get("/status/connections"), among=[wrong]

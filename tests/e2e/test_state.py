@@ -106,7 +106,7 @@ def test_damaged_state_file_is_moved_aside_and_leases_are_recovered() -> None:
 
         # Without a peer the router has no ring, and reports the loss.
         testbed.start(1, [2])
-        assert [aside.read_bytes()[:8] for aside in path.parent.glob("weavedata.sqlite.*")] == [b"not what"]
+        assert [aside.read_bytes()[:8] for aside in path.parent.glob("weavedata.sqlite.damaged-*Z")] == [b"not what"]
         lost = first.report()["State"]["Lost"]
         assert "weavedata.sqlite." in lost
         answer = testbed.routers[1].request("POST", "/ip/early?timeout=2")

@@ -15,6 +15,7 @@ PLAN = FirewallPlan(
     mesh_port=6783,
     vxlan_port=6784,
     tracking=True,
+    route_from=(),
     docker=DockerBridge("docker0", "172.17.0.1"),
     no_masq_local=True,
     dns_only=ip_interface("10.64.0.1/12"),
@@ -37,11 +38,12 @@ CHANGES = {
     "no_masq_to": (ip_network("192.0.2.0/24"),),
     "aliases": (ip_network("10.128.0.0/12"),),
     "tracking": False,
+    "route_from": (ip_network("192.168.1.0/24"),),
 }
 
 
-# `expect_npc` changes no rule of our own table.
-@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"expect_npc"}))
+# `expect_npc` and `is_node` change no rule of our own table.
+@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"expect_npc", "is_node"}))
 def test_outdated_rules_are_replaced(field):
     firewall = Firewall(PLAN)
     with namespace() as host:
