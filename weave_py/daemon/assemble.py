@@ -135,7 +135,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     allocator, names = None if ipam is None else ipam.service, None if dns is None else dns.service
     bindings = Bindings(bridge, router, log)
     datapaths.set_bindings(bindings.table)
-    vacancies = None if ipam is None else Vacancies(router.ourself, ipam.service, ipam.families, log)
+    vacancies = None if ipam is None else Vacancies(router.ourself, ipam.service, ipam.families, bindings.table, log)
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     prefix, root = store.path.removesuffix("data.sqlite"), Path(settings.host_root or "/")
     host = CheckedHost(bridge=bridge, port=settings.port, control=settings.http_address, prefix=prefix, files=root)

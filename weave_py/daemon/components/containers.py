@@ -266,7 +266,9 @@ class LocalContainers(Component):
         # `scan_bridge` has the pods of this bridge already, from their ports.
         interfaces += [(port.ident, (port.cidr,)) for port in endpoints if isinstance(port, DockerPort) and port.cidr]
         in_use = _index_addresses(interfaces)
-        self._claim_unleased(ipam, interfaces, leased)
+        # On Kubernetes, a pod's author must not get a lease by adding an address to its interface.
+        pods = {port.ident: (port.cidr,) for port in endpoints if self._is_node and isinstance(port, PodPort)}
+        self._claim_unleased(ipam, [(ident, pods.get(ident, cidrs)) for ident, cidrs in interfaces], leased)
         if not is_complete:
             ipam.confirm_holders(in_use)
             return

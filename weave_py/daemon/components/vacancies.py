@@ -45,11 +45,20 @@ class _Vacancy(NamedTuple):
 
 
 class Vacancies(Component):
-    """The vacancies of the whole mesh, and the deletions that they call for."""
+    """The vacancies of the whole mesh, and the deletions that they call for. `bindings` are those of containers."""
 
     _replica: "Replica[Any]"
 
-    def __init__(self, ourself: PeerName, ipam: Ipam, families: Callable[[], Families], log: logging.Logger) -> None:
+    def __init__(
+        self,
+        ourself: PeerName,
+        ipam: Ipam,
+        families: Callable[[], Families],
+        bindings: BindingTable,
+        log: logging.Logger,
+    ) -> None:
+        self._ourself = ourself
+        self._bindings = bindings
         self._ipam = ipam
         self._families = families
         self._log = log
@@ -88,6 +97,9 @@ class Vacancies(Component):
         """Begin the vacancies of these addresses, and end those of the addresses that are no longer free here."""
         now = time.monotonic()
         for address in filter(self._ipam.universe.contains, vacated):
+            if any(host != self._ourself for host in self._bindings.claims(address.packed)):
+                # A floating address has moved before its lease ended, and its connections are those of its new host.
+                continue
             self._own.pop(address.packed, None)
             self._own[address.packed] = _Vacancy(next(self._serials).to_bytes(6, "big"), now)
             self._has_own.set()

@@ -7,11 +7,14 @@ from types import SimpleNamespace
 
 import pytest
 
+from mesh.base.names import PeerName
 from tests.weave_py.ipam.hub import hub
 from weave_py.daemon.components import containers
+from weave_py.daemon.components.vacancies import Vacancies
 from weave_py.host.containers import discovery
 from weave_py.host.containers.docker_port import DockerPort
 from weave_py.host.containers.pod_port import PodPort
+from weave_py.ipam.inet6 import Families
 from weave_py.ipam.timing import TIMING
 from weave_py.store.store import Store
 
@@ -144,3 +147,25 @@ async def test_cni_lease_ends_after_a_reboot_without_del_except_on_kubernetes(is
         await host.start(is_node=is_node)
         assert list(await host.scan(3)) == ["gone", "running", "reserved"]
         assert list(await host.scan()) == ["gone", "running", "reserved"][not is_node :]
+
+
+async def test_pod_of_kubernetes_gets_no_lease_for_an_address_that_it_added(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        await host.start(is_node=True)
+        cidr = await host.ipam.allocate("pod")
+        host.endpoints.append(PodPort("weave", "pod", "eth0", str(cidr)))
+        host.attached.append(make_container("pod", cidr, cidr._replace(addr=cidr.addr + 1)))
+        assert await host.scan() == {"pod": [str(cidr)]}
+
+
+async def test_address_that_has_moved_to_another_host_keeps_its_connections():
+    async with hub("consensus=1") as made:
+        ipam, published = made.peers[1], []
+        moved, ended = [(await ipam.allocate(ident)).addr for ident in ("moved", "ended")]
+        bindings = SimpleNamespace(claims=lambda address: (PeerName(2 if address == moved.packed else 1),))
+        vacancies = Vacancies(PeerName(1), ipam, Families, bindings, logging.getLogger("test"))
+        vacancies._replica = SimpleNamespace(publish=published.append)
+        await ipam.delete("moved")
+        assert published == []
+        await ipam.delete("ended")
+        assert list(vacancies._table.own()) == [ended.packed]
