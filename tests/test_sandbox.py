@@ -98,7 +98,8 @@ def test_variables_of_the_caller_are_removed(tmp_path: Path) -> None:
 import os, urllib.request
 
 def test_environment():
-    assert not {names} & set(os.environ)
+    assert {names} & set(os.environ) == {{"WEAVE_CONFIG"}}
+    assert os.environ["WEAVE_CONFIG"] == os.devnull
     assert os.environ["WEAVE_NET_ROUTER"] == "weaver"
     assert urllib.request.proxy_bypass("127.0.0.1")
 """
