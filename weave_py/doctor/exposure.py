@@ -1,17 +1,12 @@
 """Checks of who can get into the mesh through this host."""
 
 from collections.abc import Iterator
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_address
 
 from linux.netlink.links import get_link, list_addresses, list_host_addresses
+from mesh.base.underlay import is_public
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, abbreviate_names, pluralize, warning
-
-# Not `is_global`, which also excludes the ranges that stand for the Internet in documentation and tests.
-_NOT_PUBLIC = (
-    *("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16", "127.0.0.0/8"),
-    *("fc00::/7", "fe80::/10", "::1/128"),
-)
 
 
 def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
@@ -23,7 +18,7 @@ def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
     addresses = {listener["Host"]} if is_bound else _list_underlay_addresses(host.bridge)
     if (nat := router.get("NAT")) and nat["BehindNAT"] and nat["AcceptsConnections"]:
         addresses.update(nat["PublicAddresses"])
-    if public := sorted(filter(_is_public, addresses)):
+    if public := sorted(filter(is_public, addresses)):
         remedy = "give all routers a password (--password-file), or listen on a private address (--host)"
         if router["Encryption"]:
             remedy = "once all peers have the password, restart this router without --password-optional"
@@ -50,7 +45,3 @@ def _list_underlay_addresses(bridge: str) -> set[str]:
     link = get_link(bridge)
     overlay = {cidr.partition("/")[0] for cidr in ([] if link is None else list_addresses(link.index))}
     return set(list_host_addresses() - overlay)
-
-
-def _is_public(address: str) -> bool:
-    return not any(ip_address(address) in ip_network(network) for network in _NOT_PUBLIC)
