@@ -112,8 +112,9 @@ class Engine:
         """
         query = urlencode({"filters": json.dumps(filters), "since": f"{since:.9f}"})
         path = f"{self._prefix}/events?{query}"
-        async with self._open_request("GET", path) as (reader, response):
+        async with contextlib.AsyncExitStack() as stack:
             async with _limit_time(path):
+                reader, response = await stack.enter_async_context(self._open_request("GET", path))
                 while not response.complete and not 0 < response.status < 400:
                     await _receive_more(reader, response)
             _raise_for_status(response, path)

@@ -16,6 +16,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from weave_py.npc.timing import TIMING
+
 Request = Mapping[str, Any]
 Answer = Mapping[str, object]
 # `weave npc try` sends a file of policies with a page of flows.
@@ -61,13 +63,13 @@ class ControlServer:
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            while line := await reader.readline():
+            while line := await asyncio.wait_for(reader.readline(), TIMING.client_timeout):
                 async for answer in self._handle_line(line):
                     writer.write(json.dumps(answer).encode() + b"\n")
-                    await writer.drain()
-        except (ConnectionError, ValueError):
-            # The client closed the connection, or sent a line above the size limit.
-            pass
+                    await asyncio.wait_for(writer.drain(), TIMING.client_timeout)
+        except (ConnectionError, TimeoutError, ValueError):
+            # The client has closed the connection, stalls, or has sent a line above the size limit.
+            writer.transport.abort()
         finally:
             writer.close()
 

@@ -21,6 +21,8 @@ class Timing(NamedTuple):
     # A starting pod waits this long for its rules, and fetching an unknown pod may take part of that time.
     admit_timeout: float = 5.0
     pod_fetch_timeout: float = 3.0
+    # For a client of the control socket to send its request, and to read a response.
+    client_timeout: float = 300.0
     # Other programs can change the bridge's attributes and kube-proxy's mode, so both are polled.
     node_check_interval: float = 10.0
     # A sandbox whose DEL weave-npc has missed keeps its address for at most this long, unless a new pod gets it.
