@@ -280,7 +280,8 @@ def interface_mtu(to: Address, local: str | None) -> int | None:
 def bind_second_socket(sock: socket.socket) -> socket.socket:
     """Bind a second socket to the address and port of one, so that each send path has its own. Raises OSError.
 
-    The port becomes shared only after it was bound exclusively. Arriving datagrams are spread over both sockets.
+    The port is shared only during this call, since any process of the same user could join and take its datagrams.
+    These may arrive at either socket.
     """
     twin = socket.socket(sock.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
@@ -290,6 +291,8 @@ def bind_second_socket(sock: socket.socket) -> socket.socket:
             twin.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         _configure_socket(twin)
         twin.bind(sock.getsockname())
+        for shared in (sock, twin):
+            shared.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 0)
     except OSError:
         twin.close()
         raise
