@@ -24,6 +24,7 @@ _META_SKUID, _NO_UID = 10, 0xFFFFFFFF
 _META_NFPROTO, _META_L4PROTO, _META_SECPATH = 15, 16, 25
 _META_IIFKIND, _META_OIFKIND = 26, 27
 _RT_XFRM = 4
+_SOCKET_CGROUP, _CGROUP_ID_BYTES = 3, 8
 _NFPROTO = {4: 2, 6: 10}
 _ICMPV6 = 58
 _LINK_HEADER, _NETWORK_HEADER, _TRANSPORT_HEADER = 0, 1, 2
@@ -183,6 +184,11 @@ def out_interface_in(name: str) -> Expression:
 def has_socket() -> Expression:
     """Packets that a process of this namespace has sent. A tunnel's packet keeps the socket of the inner one."""
     return _load_meta(_META_SKUID) + _compare_register(_pack_native(_NO_UID), negate=True)
+
+
+def socket_cgroup(level: int, digest: int) -> Expression:
+    """Packets whose socket is in or below the cgroup (v2) at this level whose ID has this hash. Not at POSTROUTING."""
+    return _load_cgroup_digest(level) + _compare_register(_pack_native(digest))
 
 
 def has_no_input() -> Expression:
@@ -476,6 +482,11 @@ def set_priority(value: int) -> Expression:
     return _load_value(_pack_native(value)) + _encode_expression("meta", be32(2, _META_PRIORITY), be32(3, _REGISTER))
 
 
+def set_priority_to_cgroup(level: int) -> Expression:
+    """Set the tc priority to the hash that `socket_cgroup` compares. Sockets above this level do not match."""
+    return _load_cgroup_digest(level) + _encode_expression("meta", be32(2, _META_PRIORITY), be32(3, _REGISTER))
+
+
 def limit(per_second: int, burst: int) -> Expression:
     """Match packets up to this rate (a token bucket)."""
     return _encode_expression("limit", be64(1, per_second), be64(2, 1), be32(3, burst))
@@ -566,6 +577,14 @@ def _pack_native(value: int) -> bytes:
 
 def _load_value(value: bytes) -> Expression:
     return _encode_expression("immediate", be32(1, _REGISTER), nested(2, attribute(1, value)))
+
+
+def _load_cgroup_digest(level: int) -> Expression:
+    """nft would list a plain ID as a path, and refuse a saved ruleset as a whole once that cgroup is gone."""
+    load = _encode_expression("socket", be32(1, _SOCKET_CGROUP), be32(2, _REGISTER), be32(3, level))
+    modulus_and_seed = (be32(4, 0xFFFFFFFF), be32(5, 1))
+    registers = (be32(1, _REGISTER), be32(2, _REGISTER))
+    return load + _encode_expression("hash", *registers, be32(3, _CGROUP_ID_BYTES), *modulus_and_seed)
 
 
 def _load_ct(key: int) -> Expression:

@@ -6,8 +6,10 @@ import re
 import select
 import socket
 import struct
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
 
 import pytest
 
@@ -16,7 +18,9 @@ from fastdp.ipsec import WEAVE_NET_MARK, find_esp_problem
 from lab.net import inside, run
 from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping, send_tcp_stream
+from linux.nft.features import has_priority_for_net_raw
 from mesh.base.config import ROUTER_PRIORITY
+from tests.cgroups import create_cgroup, enter_cgroup
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import all_fast, fastdp, started
 from tests.namespaces import namespace, within
@@ -32,6 +36,9 @@ SERVICE = ("198.51.100.1", 80)
 TIMEOUT_S = 120.0
 _ETH_P_ALL, _UDP_SEGMENT = 3, 103
 _NEEDS_ESP = pytest.mark.skipif(bool(NO_ESP), reason=f"no ESP: {NO_ESP}")
+_NEEDS_PRIORITY = pytest.mark.skipif(not has_priority_for_net_raw(), reason="needs Linux 5.17")
+# Those of containerd's default capabilities that concern sockets.
+_POD_CAPABILITIES = "-all,+net_raw,+net_bind_service,+setuid,+setgid,+chown"
 
 
 def is_refused(host: str, address: str, port: int) -> bool:
@@ -82,9 +89,15 @@ class Mesh:
     params=["plain", pytest.param("ESP", marks=_NEEDS_ESP), pytest.param("ESP in UDP", marks=_NEEDS_ESP)],
 )
 def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
+    with start_mesh(request.param) as made:
+        yield made
+
+
+@contextlib.contextmanager
+def start_mesh(kind: str) -> Iterator[Mesh]:
     with cluster(fastdp=True) as testbed:
         host, peer = testbed.underlay.host(1), testbed.underlay.host(2)
-        if request.param == "ESP in UDP":
+        if kind == "ESP in UDP":
             rules = "table inet fw { chain in { type filter hook input priority 10; meta l4proto 50 drop; }; }"
             run(*inside(peer.namespace, "nft", rules))
         dnat = f"ip daddr {SERVICE[0]} udp dport {SERVICE[1]} dnat to {peer.address}:{VXLAN_PORT}"
@@ -95,15 +108,16 @@ def mesh(request: pytest.FixtureRequest) -> Iterator[Mesh]:
         }}"""
         run(*inside(host.namespace, "nft", "-f", "-"), stdin=nat)
         run("ip", "-n", host.namespace, "route", "add", SERVICE[0], "via", peer.address)
-        password = None if request.param == "plain" else "secret"
-        attached = started(testbed, 2, password=password, within=TIMEOUT_S)
+        password = "secret" if "ESP" in kind else None
+        flags = ["--expect-npc"] if kind == "policy" else []
+        attached = started(testbed, 2, *flags, password=password, within=TIMEOUT_S)
         weave(host, "expose", "10.32.0.254/12")
         list_rules = inside(host.namespace, "nft", "list", "table", "inet", "weave")
         wait_until("the router has noticed conntrack", lambda: "notrack" in run(*list_rules), TIMEOUT_S)
         short_ids = {peer["Name"]: peer["ShortID"] for peer in testbed.routers[1].report()["Router"]["Peers"]}
         packet = encode_packet(short_ids[peer_name(1)], short_ids[peer_name(2)], FRAME)
         if password:
-            assert fastdp(testbed, 1)["Links"][0]["ESP"]["SendsInUDP"] == (request.param == "ESP in UDP")
+            assert fastdp(testbed, 1)["Links"][0]["ESP"]["SendsInUDP"] == (kind == "ESP in UDP")
         yield Mesh(testbed, attached, host.namespace, peer.address, packet, bool(password))
 
 
@@ -313,3 +327,62 @@ def test_sleeve_port_of_weave_net_is_guarded(dialler: int) -> None:
         wait_until("the link is established", lambda: "established" in router.get("/status/connections"), TIMEOUT_S)
         wait_until("its port is known", lambda: is_refused(host.namespace, peer.address, 7000), TIMEOUT_S)
         assert not is_refused(host.namespace, peer.address, 7001)
+
+
+# --- pods on the host's network ---
+
+
+@dataclass(frozen=True)
+class Node:
+    """Host 1 of a mesh whose routers have a cgroup of their own, as under Kubernetes or systemd."""
+
+    mesh: Mesh
+    router_cgroup: Path
+    pod_cgroup: Path
+
+    def run_pod(self, code: str, cgroup: Path | None = None) -> str:
+        """Run statements as a pod with `hostNetwork`, and return the name of their error, if any."""
+        script = (
+            f"import errno\nfrom socket import *\ntry: {code}\nexcept OSError as e: print(errno.errorcode[e.errno])"
+        )
+        confine = ("setpriv", "--inh-caps=-all", f"--bounding-set={_POD_CAPABILITIES}")
+        with enter_cgroup(cgroup or self.pod_cgroup):
+            return run(*inside(self.mesh.host, *confine, sys.executable, "-I", "-S", "-c", script)).strip()
+
+
+@pytest.fixture(scope="module", params=["policy", pytest.param("ESP", marks=_NEEDS_ESP)])
+def node(request: pytest.FixtureRequest) -> Iterator[Node]:
+    with create_cgroup() as router_cgroup, create_cgroup() as pod_cgroup, contextlib.ExitStack() as stack:
+        with enter_cgroup(router_cgroup):
+            made = stack.enter_context(start_mesh(request.param))
+        yield Node(made, router_cgroup, pod_cgroup)
+
+
+@_NEEDS_PRIORITY
+@pytest.mark.parametrize("to_service", [False, True], ids=["to the peer", "through DNAT"])
+def test_priority_of_the_router_is_void_in_another_cgroup(node: Node, to_service: bool) -> None:
+    target = SERVICE if to_service else (node.mesh.peer, VXLAN_PORT)
+    claim = f"s = socket(AF_INET, SOCK_DGRAM); s.setsockopt(SOL_SOCKET, SO_PRIORITY, {ROUTER_PRIORITY})"
+    send = f"{claim}; s.sendto({node.mesh.packet}, {target})"
+    assert node.run_pod(claim) == ""
+    assert node.run_pod(send) == "EPERM"
+    assert node.run_pod(send, node.router_cgroup) == ""
+
+
+@pytest.mark.parametrize("source", ["10.32.0.1", "203.0.113.1"], ids=["of a pod", "of another machine"])
+def test_pod_sends_into_the_overlay_only_from_addresses_of_its_node(node: Node, source: str) -> None:
+    def send_raw(address: str) -> str:
+        packet = make_datagram(address, "10.32.0.2", PAYLOAD)[2:]
+        return node.run_pod(f"socket(AF_INET, SOCK_RAW, IPPROTO_RAW).sendto({packet}, ('10.32.0.2', 0))")
+
+    transparent = f"s = socket(AF_INET, SOCK_DGRAM); s.setsockopt(SOL_IP, IP_TRANSPARENT, 1); s.bind(('{source}', 0))"
+    assert node.run_pod(transparent) == ""
+    assert node.run_pod(f"{transparent}; s.sendto({PAYLOAD}, ('10.32.0.2', {PORT}))") == "EPERM"
+    assert send_raw(source) == "EPERM"
+    node.mesh.await_delivery(lambda: send_raw("10.32.0.254"))
+
+
+def test_pod_cannot_share_the_port_of_sleeve(node: Node) -> None:
+    for family in ("AF_INET", "AF_INET6"):
+        share = f"s = socket({family}, SOCK_DGRAM); s.setsockopt(SOL_SOCKET, SO_REUSEPORT, 1)"
+        assert node.run_pod(f"{share}; s.bind(('', {MESH_PORT}))") == "EADDRINUSE"

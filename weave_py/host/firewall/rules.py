@@ -31,7 +31,8 @@ from linux.nft.elements import Key, Member, encode_key
 from linux.nft.features import has_input_at_postrouting
 from linux.nft.ruleset import ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
-from weave_py.host.firewall import forward_chain, tunnel_guard
+from mesh.base.config import ROUTER_PRIORITY
+from weave_py.host.firewall import forward_chain, router_cgroup, tunnel_guard
 from weave_py.host.firewall.forward_chain import AcceptRule
 from weave_py.host.firewall.underlay_bridges import Underlay
 
@@ -47,8 +48,10 @@ FROM_BRIDGES = "from_bridges"
 # The regular chain for packets that this host routes into the overlay.
 INTO_MESH = "into_mesh"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
-# The regular chain for UDP of other sockets than the router's.
-OTHER_SOCKETS = "other_sockets"
+# The regular chains for UDP of all sockets, for that with the router's priority, and for that of other sockets.
+UDP_SOCKETS, AS_ROUTER, OTHER_SOCKETS = "udp_sockets", "as_router", "other_sockets"
+# The regular chain for the packets of all sockets after DNAT.
+ROUTED_SOCKETS = "routed_sockets"
 _RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
 _HOOKS = {
     PREROUTING: (Hook.PREROUTING, _RAW_PRIORITY, ChainType.FILTER),
@@ -103,7 +106,8 @@ class FirewallPlan(NamedTuple):
     port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
     networks that route to containers, so that packets to them keep their source address. `aliases`: the address ranges
     of joined Kubernetes clusters. `route_from`: the networks whose machines this host routes into the overlay; None for
-    all. `is_node`: the host is a node of Kubernetes.
+    all. `is_node`: the host is a node of Kubernetes. `distrusts_net_raw`: network policy or a password is in force, so
+    that the IP sockets of processes with CAP_NET_RAW are checked too.
     """
 
     bridge: str
@@ -125,6 +129,7 @@ class FirewallPlan(NamedTuple):
     aliases: tuple[IPv4Network | IPv6Network, ...] = ()
     route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
     is_node: bool = False
+    distrusts_net_raw: bool = False
 
     @property
     def restricts_routing(self) -> bool:
@@ -152,14 +157,21 @@ class FirewallPlan(NamedTuple):
 
 # --- building the rules ---
 
+_SELECT_AS_ROUTER = PlannedRule("with the router's priority", (nf.priority(ROUTER_PRIORITY), nf.jump(AS_ROUTER)))
+_SELECT_OTHER_SOCKETS = PlannedRule("of other sockets", (tunnel_guard.OF_OTHER_SOCKET, nf.jump(OTHER_SOCKETS)))
+
 
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
+    cgroups = router_cgroup.list_digests() if plan.distrusts_net_raw and plan.mesh_port is not None else ()
     return {
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
         OTHER_SOCKETS: tuple(_tag_other_sockets(plan)),
+        AS_ROUTER: tuple(_verify_priority(cgroups)),
+        UDP_SOCKETS: (_SELECT_AS_ROUTER, _SELECT_OTHER_SOCKETS) if cgroups else (),
+        ROUTED_SOCKETS: tuple(_filter_routed_sockets(plan)),
         INTO_MESH: tuple(_filter_routed(plan)),
         PREROUTING: (*_build_notrack(plan, nf.in_interface(plan.bridge, negate=True)), *_refuse_flooded_unicast(plan)),
-        OUTPUT: tuple(_build_output(plan)),
+        OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
         FROM_SOCKETS: tuple(_filter_sockets(plan)),
         FROM_CLUSTERS: tuple(_filter_clusters(plan)),
         UNROUTABLE: tuple(_build_unroutable(plan)),
@@ -196,7 +208,7 @@ def _refuse_flooded_unicast(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule("unicast to this host in a flood", (*flooded, nf.to_this_host(), nf.drop()))
 
 
-def _build_output(plan: FirewallPlan) -> Iterator[PlannedRule]:
+def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[PlannedRule]:
     """Packets to an alias leave by the bridge on which they came, which makes the kernel send ICMP redirects.
 
     A pod that obeyed one would keep using a failed gateway for minutes. The sysctl cannot be cleared for one interface
@@ -207,8 +219,20 @@ def _build_output(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.aliases:
         redirects = (nf.icmp(4, _ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
-    if plan.mesh_port is not None:
-        yield PlannedRule("of other sockets", (tunnel_guard.OF_OTHER_SOCKET, nf.jump(OTHER_SOCKETS)))
+    if knows_cgroup:
+        yield PlannedRule("UDP of sockets", (tunnel_guard.OF_SOCKET, nf.jump(UDP_SOCKETS)))
+    elif plan.mesh_port is not None:
+        yield _SELECT_OTHER_SOCKETS
+
+
+def _verify_priority(cgroups: tuple[int, ...]) -> Iterator[PlannedRule]:
+    """Take the router's priority from the packets of other cgroups, so that all later rules can trust it."""
+    for digest, level in product(cgroups, router_cgroup.LEVELS):
+        yield PlannedRule(
+            f"cgroup {digest:08x}, level {level}", (nf.socket_cgroup(level, digest), nf.return_to_caller())
+        )
+    if cgroups:
+        yield PlannedRule("of other cgroups", (nf.counter(), nf.set_priority(0)))
 
 
 def _tag_other_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -232,13 +256,24 @@ def _filter_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.mesh_port is None or not has_input_at_postrouting():
         return
     refuse = (nf.counter(), nf.drop())
-    # Our own NAT starts conntrack before the plan says so.
-    if plan.tracking or plan.list_masqueraded():
-        translated = (nf.has_no_input(), tunnel_guard.OF_OTHER_SOCKET, nf.ct_has_dnat())
-        yield PlannedRule("DNAT of other sockets", (*translated, nf.jump(OTHER_SOCKETS)))
+    if any(_filter_routed_sockets(plan)):
+        yield PlannedRule("of sockets", (nf.has_no_input(), nf.has_socket(), nf.jump(ROUTED_SOCKETS)))
     yield PlannedRule("VXLAN of other sockets", (nf.priority(_FOREIGN_PRIORITY), nf.has_no_input(), *refuse))
     yield PlannedRule("into our VXLAN devices", (tunnel_guard.INTO_VXLAN_DEVICE, *refuse))
     yield PlannedRule(f"into {_DEVICE_PREFIX}*", (nf.out_interface_prefix(_DEVICE_PREFIX), *refuse))
+
+
+def _filter_routed_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Check a socket's packet when DNAT has settled its destination, and before source NAT hides its source."""
+    if plan.mesh_port is None:
+        return
+    # Our own NAT starts conntrack before the plan says so.
+    if plan.tracking or plan.list_masqueraded():
+        translated = (tunnel_guard.OF_OTHER_SOCKET, nf.ct_has_dnat())
+        yield PlannedRule("DNAT of other sockets", (*translated, nf.jump(OTHER_SOCKETS)))
+    if plan.distrusts_net_raw:
+        is_forged = (nf.out_interface(plan.bridge), nf.from_this_host(negate=True))
+        yield PlannedRule(f"another's address into {plan.bridge!a}", (*is_forged, nf.counter(), nf.drop()))
 
 
 def _filter_clusters(plan: FirewallPlan) -> Iterator[PlannedRule]:

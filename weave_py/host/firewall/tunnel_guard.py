@@ -36,6 +36,7 @@ _PORT = PacketField.DESTINATION_PORT
 _IS_UDP = nf.protocol(TransportProtocol.UDP)
 _TO_VXLAN_PORT = nf.in_set((_PORT,), _VXLAN_PORTS)
 # A tunnel's packet keeps the socket of the inner one, so only the hook POSTROUTING can finish this test.
+OF_SOCKET = _IS_UDP + nf.has_socket()
 OF_OTHER_SOCKET = _IS_UDP + nf.priority(ROUTER_PRIORITY, negate=True) + nf.has_socket()
 # Other programs' devices may have the same prefix.
 INTO_VXLAN_DEVICE = nf.out_interface_prefix(_VXLAN_PREFIX) + nf.out_interface_in(_VXLAN_DEVICES)
@@ -58,7 +59,7 @@ def match_tunnel(bridge: str, mesh_port: int) -> Iterator[Match]:
     """Yield the datagrams of this host that a peer, or this host itself, would take for the tunnel's."""
     for version, name in _ENDPOINTS.items():
         yield f"to a peer, IPv{version}", nf.in_set((_DESTINATION[version], _PORT), name)
-    # SO_REUSEPORT and IP_PKTINFO let a second socket send from the router's address and port.
+    # A raw socket, or one at another address with IP_PKTINFO, can send from the router's address and port.
     from_sleeve = nf.source_port(TransportProtocol.UDP, mesh_port)
     for version, name in _HOSTS.items():
         yield f"from port {mesh_port}, IPv{version}", from_sleeve + nf.in_set((_DESTINATION[version],), name)

@@ -38,6 +38,7 @@ CHANGES = {
     "no_masq_to": (ip_network("192.0.2.0/24"),),
     "aliases": (ip_network("10.128.0.0/12"),),
     "tracking": False,
+    "distrusts_net_raw": True,
     "route_from": (ip_network("192.168.1.0/24"),),
 }
 
