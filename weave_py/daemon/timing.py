@@ -41,6 +41,7 @@ class Timing(NamedTuple):
     rules_check: float = 10.0
     rules_check_pause: float = 0.5  # rate limit, for programs that add many addresses
     tunnel_guard_linger: float = 120.0  # a former peer notices within 60 s, and then accepts our frames for 30 s more
+    tunnel_link_linger: float = 30.0  # a former link must close well before the peer's guard of it ends
 
     # --- containers ---
     container_scan: float = 10.0

@@ -2,6 +2,7 @@
 
 A peer accepts our address once it has our features, so its elements are written before those are sent. They stay for as
 long as it may still accept that address: while a connection or the kernel's data path uses them, and for a while after.
+The links by which we accept a peer's VXLAN end sooner, since that peer guards a former link only for the same while.
 """
 
 import asyncio
@@ -26,6 +27,10 @@ from weave_py.host.firewall.rules import TABLE
 from weave_py.host.firewall.tunnel_guard import SetElement
 
 _MAX_PORT = 65535
+
+
+def _get_linger(element: SetElement) -> float:
+    return TIMING.tunnel_link_linger if sets.is_link(element) else TIMING.tunnel_guard_linger
 
 
 class TunnelGuard(Component):
@@ -74,7 +79,7 @@ class TunnelGuard(Component):
         """Remove the elements that have expired, and restore those that another program has changed."""
         previous = set(self._needed_at)
         self._needed_at.update(dict.fromkeys(list(self._list_needed()), now))
-        self._needed_at = {key: at for key, at in self._needed_at.items() if now - at < TIMING.tunnel_guard_linger}
+        self._needed_at = {key: at for key, at in self._needed_at.items() if now - at < _get_linger(key)}
         self._moved.clear()
         if previous != self._needed_at.keys():
             self._generation = None
@@ -83,16 +88,25 @@ class TunnelGuard(Component):
     # --- what is needed ---
 
     def _list_needed(self) -> Iterator[SetElement]:
+        linked = set()
         for connection in self._router.all_connections():
             if connection.active or (not connection.silent and self._router.allows_cleartext(connection)):
-                yield from self._list_elements(connection)
+                elements = list(self._list_elements(connection))
+                yield from elements
+                if connection.active and any(map(sets.is_link, elements)):
+                    linked.add(connection.remote[0])
         if ports := self._datapaths.list_vxlan_ports():
             yield from sets.encode_vxlan_ports(ports)
-            hosts = {*self._datapaths.list_vxlan_hosts(), *self._list_peers()}
+            served = self._datapaths.list_vxlan_hosts()
+            hosts = {*served, *self._list_peers()}
             for element in self._needed_at:
                 address, port = sets.decode_peer(element)
+                if sets.is_link(element):
+                    # A connection's link replaces the earlier ones of its peer.
+                    if address in served and address not in linked:
+                        yield element
                 # Sleeve accepts nothing without a connection.
-                if address in hosts and (port is None or port in ports):
+                elif address in hosts and (port is None or port in ports):
                     yield element
         if self._datapaths.has_per_peer_devices:
             devices = {name for _, name in socket.if_nameindex()}

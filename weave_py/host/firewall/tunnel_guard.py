@@ -126,6 +126,10 @@ def encode_link(remote: str, local: str, port: int) -> SetElement:
     return _encode_element(_LINKS[ip_address(remote).version], remote, local, str(port))
 
 
+def is_link(element: SetElement) -> bool:
+    return element.name in _LINKS.values()
+
+
 def decode_peer(element: SetElement) -> tuple[str, int | None]:
     """Return the address of an element's peer, or "", and the peer's port if the element has one."""
     for version, key in _ADDRESS_KEYS.items():

@@ -55,3 +55,31 @@ def test_peer_is_guarded_across_a_restart_until_nothing_has_needed_it_for_a_whil
         second.update_elements(later + TIMING.tunnel_guard_linger + 1)
         assert peer not in run(*inside(host, "nft", "list ruleset")) and not second.list_failures()
         asyncio.run(second.stop())
+
+
+def test_link_outlives_its_connection_until_the_peer_connects_to_another_address() -> None:
+    peer, former, current = "192.0.2.2", "192.0.2.1", "198.51.100.1"
+
+    def connect(local: str) -> SimpleNamespace:
+        return SimpleNamespace(
+            local=(local, 6783), remote=(peer, 50000), outbound=False, punched=False, active=True,
+            features=SimpleNamespace(raw={}), encrypted_overlay=True,
+        )  # fmt: skip
+
+    with namespace() as host:
+
+        def list_accepting_addresses() -> list[str]:
+            listed = run(*inside(host, "nft", "list set inet weave peer_links"))
+            return [local for local in (former, current) if f"{peer} . {local} . 6784" in listed]
+
+        guard, router = within(host, lambda: start_guard(served={peer}, direct={peer}))
+        router.on_peer_may_accept(connect(former))
+        moved_at = time.monotonic() + 10 * TIMING.tunnel_guard_linger
+        guard.update_elements(moved_at)
+        assert list_accepting_addresses() == [former]
+        router.all_connections = lambda: [connect(current)]
+        guard.update_elements(moved_at + 1)
+        assert list_accepting_addresses() == [former, current]
+        guard.update_elements(moved_at + TIMING.tunnel_guard_linger / 2)
+        assert list_accepting_addresses() == [current]
+        asyncio.run(guard.stop())
