@@ -386,3 +386,11 @@ def test_pod_cannot_share_the_port_of_sleeve(node: Node) -> None:
     for family in ("AF_INET", "AF_INET6"):
         share = f"s = socket({family}, SOCK_DGRAM); s.setsockopt(SOL_SOCKET, SO_REUSEPORT, 1)"
         assert node.run_pod(f"{share}; s.bind(('', {MESH_PORT}))") == "EADDRINUSE"
+
+
+def test_pod_cannot_send_from_the_port_of_sleeve_to_an_address_that_is_no_known_peer(node: Node) -> None:
+    def send_from(port: int) -> str:
+        header, target = struct.pack(">4H", port, MESH_PORT, 8, 0), node.mesh.testbed.underlay.host(3).address
+        return node.run_pod(f"socket(AF_INET, SOCK_RAW, IPPROTO_UDP).sendto({header}, ('{target}', 0))")
+
+    assert (send_from(MESH_PORT), send_from(50000)) == ("EPERM", "")

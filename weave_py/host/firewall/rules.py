@@ -236,7 +236,9 @@ def _verify_priority(cgroups: tuple[int, ...]) -> Iterator[PlannedRule]:
 
 
 def _tag_other_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    for packets, match in tunnel_guard.match_tunnel(plan.bridge, plan.mesh_port) if plan.mesh_port is not None else ():
+    if plan.mesh_port is None:
+        return
+    for packets, match in tunnel_guard.match_tunnel(plan.bridge, plan.mesh_port, reserves_port=plan.distrusts_net_raw):
         yield PlannedRule(packets, (match, nf.set_priority(_FOREIGN_PRIORITY), nf.return_to_caller()))
 
 

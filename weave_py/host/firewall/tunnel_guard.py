@@ -55,14 +55,20 @@ class SetElement(NamedTuple):
 # --- matches ---
 
 
-def match_tunnel(bridge: str, mesh_port: int) -> Iterator[Match]:
-    """Yield the datagrams of this host that a peer, or this host itself, would take for the tunnel's."""
+def match_tunnel(bridge: str, mesh_port: int, *, reserves_port: bool) -> Iterator[Match]:
+    """Yield the datagrams of this host that a peer, or this host itself, would take for the tunnel's.
+
+    `reserves_port` includes all from sleeve's port, since a peer accepts them also at addresses that we do not know.
+    """
     for version, name in _ENDPOINTS.items():
         yield f"to a peer, IPv{version}", nf.in_set((_DESTINATION[version], _PORT), name)
     # A raw socket, or one at another address with IP_PKTINFO, can send from the router's address and port.
     from_sleeve = nf.source_port(TransportProtocol.UDP, mesh_port)
-    for version, name in _HOSTS.items():
-        yield f"from port {mesh_port}, IPv{version}", from_sleeve + nf.in_set((_DESTINATION[version],), name)
+    if reserves_port:
+        yield f"from port {mesh_port}", from_sleeve
+    else:
+        for version, name in _HOSTS.items():
+            yield f"from port {mesh_port}, IPv{version}", from_sleeve + nf.in_set((_DESTINATION[version],), name)
     # With IP_FREEBIND, a socket can send to this host from a peer's IPv6 address.
     to_no_other_host = nf.out_interface(bridge, negate=True) + nf.to_other_host(negate=True)
     yield "to VXLAN here or at a group", _IS_UDP + _TO_VXLAN_PORT + to_no_other_host
