@@ -25,6 +25,7 @@ from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import all_fast, fastdp, started
 from tests.namespaces import namespace, within
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
+from weave_py.store.store import Store
 
 NO_ESP = find_esp_problem()
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
@@ -394,3 +395,19 @@ def test_pod_cannot_send_from_the_port_of_sleeve_to_an_address_that_is_no_known_
         return node.run_pod(f"socket(AF_INET, SOCK_RAW, IPPROTO_UDP).sendto({header}, ('{target}', 0))")
 
     assert (send_from(MESH_PORT), send_from(50000)) == ("EPERM", "")
+
+
+def test_hand_back_lifts_the_guard_of_a_stopped_router_only_for_weave_net(tmp_path: Path) -> None:
+    with cluster(fastdp=True) as testbed:
+        host, peer = testbed.underlay.host(1).namespace, testbed.underlay.host(2).address
+        testbed.start(2, [])
+        router = testbed.start(1, [2])
+        wait_until("the peer is guarded", lambda: is_refused(host, peer, VXLAN_PORT), TIMEOUT_S)
+        Store(f"{tmp_path}/other").close()
+        router.weave("hand-back", f"--db-prefix={tmp_path}/other")
+        assert is_refused(host, peer, VXLAN_PORT)
+        router.stop()
+        router.weave("hand-back", f"--db-prefix={tmp_path}/other", "--schema=1")
+        assert is_refused(host, peer, VXLAN_PORT)
+        router.weave("hand-back", f"--db-prefix={router.directory}/weave")
+        assert not is_refused(host, peer, VXLAN_PORT)

@@ -3,12 +3,22 @@
 from weave_py.cli import launch
 from weave_py.cli.addresses import run_as_root
 from weave_py.cli.bridge import find_bridge
-from weave_py.cli.client import CliError, SynopsisError
+from weave_py.cli.client import CliError, SynopsisError, is_router_running
 from weave_py.store.store import Store, StoreError, default_prefix
 
 
 def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
     """`weave hand-back`: write Weave Net's state file, or that of an earlier schema, and print its path."""
+    from weave_py.host.firewall.rules import has_tunnel_guard, lift_tunnel_guard
+
+    _write_state(db_prefix, schema)
+    # The guard would drop the datagrams of Weave Net. A router with another prefix still needs it.
+    if not schema and has_tunnel_guard() and not is_router_running():
+        run_as_root(lift_tunnel_guard)
+    return 0
+
+
+def _write_state(db_prefix: str, schema: str = "") -> None:
     if schema and not schema.isdecimal():
         raise SynopsisError(f"--schema: expected a number, got {schema!r}")
     try:
@@ -21,7 +31,6 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
             store.close()
     except StoreError as error:
         raise CliError(str(error)) from error
-    return 0
 
 
 def stop(*, rollback: bool = False, db_prefix: str | None = None) -> int:
@@ -44,7 +53,7 @@ def _stop_and_roll_back(db_prefix: str) -> None:
     # This step comes first, because containers on other hosts are unreachable from the stop until Weave Net runs.
     completed = run_as_root(lambda: disable_container_offloads(bridge))
     launch.stop_router()
-    convert_state(db_prefix=db_prefix)
+    _write_state(db_prefix)
     changes = run_as_root(lambda: hand_back(bridge, before=completed))
     for line in (*changes, *(f"removed {name}" for name in run_as_root(encryption.remove_encryption))):
         print(line)
