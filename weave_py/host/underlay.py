@@ -40,8 +40,11 @@ class HostUnderlay(Underlay):
         with Rtnetlink() as kernel:
             addresses = kernel.list_global_addresses()
             links = filter(None, map(kernel.get_link_by_index, {index for index, _ in addresses}))
-            allowed = {link.index for link in links if link.up and link.name not in (self._bridge, *self._interfaces)}
-        return [str(host) for index, host in addresses if index in allowed and self._bound in ("", str(host))]
+            ignored = self._bridge, *self._interfaces
+            kinds = {link.index: link.kind for link in links if link.up and link.name not in ignored}
+        usable = [(index, host) for index, host in addresses if index in kinds and self._bound in ("", str(host))]
+        # A host has a bridge for each network of containers, and seldom one that leads to a peer.
+        return [str(host) for _, host in sorted(usable, key=lambda row: kinds[row[0]] == "bridge")]
 
     def find_objection(self, host: str) -> str:
         if self._is_in_excluded_network(host):

@@ -19,6 +19,7 @@ ADDRESSES = {
 @pytest.fixture(scope="module")
 def host():
     with namespace() as name:
+        run_ip(name, "link add docker0 up type bridge", "addr add 172.17.0.1/16 dev docker0")
         for device, addresses in ADDRESSES.items():
             run_ip(name, f"link add {device} type veth peer {device}-far", f"link set {device}-far up")
             run_ip(name, f"link set {device} up", *(f"addr add dev {device} {address}" for address in addresses))
@@ -36,9 +37,9 @@ def make_underlay(excluded="", bound=""):
 @pytest.mark.parametrize(
     ("excluded", "bound", "expected"),
     [
-        ("", "", ["10.0.0.5", "2001:db8::2", "198.51.100.2", "10.0.0.1", "fd01::1"]),
-        ("lan", "", ["198.51.100.2", "2001:db8::2"]),
-        ("::/0, 10.0.0.4/30", "0.0.0.0", ["198.51.100.2", "10.0.0.1"]),
+        ("", "", ["10.0.0.5", "2001:db8::2", "198.51.100.2", "10.0.0.1", "fd01::1", "172.17.0.1"]),
+        ("lan,docker0", "", ["198.51.100.2", "2001:db8::2"]),
+        ("::/0, 10.0.0.4/30", "0.0.0.0", ["198.51.100.2", "10.0.0.1", "172.17.0.1"]),
         ("", "10.0.0.1", ["10.0.0.1"]),
     ],
 )
