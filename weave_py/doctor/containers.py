@@ -22,16 +22,24 @@ def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
             key="unguarded",
         )
     for port in filters.get("Ports", ()):
-        count = sum(port["Dropped"].values())
-        if count >= _MIN_DROPS and not port["AnySource"]:
-            pod, name = parse_pod_alias(port["Alias"]), port.get("Pod", "")
-            target = name or ("PID" if pod is None else pod.container)
+        if port["AnySource"]:
+            continue
+        pod, name = parse_pod_alias(port["Alias"]), port.get("Pod", "")
+        target = name or ("PID" if pod is None else pod.container)
+        dropped = f"frames of {f'pod {name}' if name else 'a pod'} were dropped at {port['Port']}"
+        checksums = port["Dropped"].get("checksum", 0)
+        if checksums >= _MIN_DROPS:
+            yield warning(
+                f"{checksums} {dropped}: they left a checksum to the device that the filter cannot compute",
+                "turn off checksum offload in the pod's sandbox or virtual machine ('ethtool -K eth0 tx off')",
+                key=f"checksum {port['Port']}",
+            )
+        if (count := sum(port["Dropped"].values()) - checksums) >= _MIN_DROPS:
             lasting = (
                 "the annotation weave.works/allowed-sources" if name else "allowedSources in the CNI configuration"
             )
             yield warning(
-                f"{count} frames of {f'pod {name}' if name else 'a pod'} were dropped at {port['Port']}: "
-                "their source addresses are not the pod's",
+                f"{count} {dropped}: their source addresses are not the pod's",
                 f"if it needs them, 'weave attach --any-source {target}' allows them for this pod, and {lasting} "
                 "for new pods; 'weave npc drops' shows the kinds of frames",
                 key=f"forged {port['Port']}",

@@ -15,8 +15,8 @@ def host(**parts: Any) -> CheckedHost:
     return CheckedHost(report={**captures.report("uniform-3"), **parts})
 
 
-def pods(*counts: int) -> dict[str, Any]:
-    rows = [{"Port": f"vethwepl{at}", "Alias": "", "AnySource": False, "Dropped": {"ipv4": count, "arp": 1}}
+def pods(*counts: int, kind: str = "ipv4") -> dict[str, Any]:
+    rows = [{"Port": f"vethwepl{at}", "Alias": "", "AnySource": False, "Dropped": {kind: count, "arp": 1}}
             for at, count in enumerate(counts)]  # fmt: skip
     return {"CNI": {"Calls": {}, "Guards": {"Problem": "", "Ports": rows}}}
 
@@ -33,6 +33,8 @@ def link(count: int, **fields: int) -> dict[str, Any]:
     ("run_check", "quiet", "loud", "words"),
     [
         (containers.find_spoofed_sources, pods(1, 2), pods(1, 99), ("100 frames", "vethwepl1", "weave npc drops")),
+        (containers.find_spoofed_sources, pods(9, kind="checksum"), pods(99, kind="checksum"),
+         ("99 frames", "checksum offload")),
         (containers.find_spoofed_sources, {}, {"CNI": {"Guards": {"Problem": "no BPF"}}}, ("no BPF",)),
         (containers.find_mesh_port_drops, {"Exposure": {"Drops": {"to-mesh-ports": 3}}},
          {"Exposure": {"Drops": {"to-mesh-ports": 30}}}, ("30 packets",)),
