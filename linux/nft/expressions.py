@@ -181,6 +181,12 @@ def out_interface_in(name: str) -> Expression:
     return _load_meta(_META_OIFNAME) + _match_set(name, negate=False)
 
 
+def out_interface_and_destination_in(name: str) -> Expression:
+    """Packets whose output interface and IPv4 destination are in a set. The IP version is not checked."""
+    destination = _load_payload(_NETWORK_HEADER, *_DESTINATION[4], _REGISTER + 1)
+    return _load_meta(_META_OIFNAME) + destination + _match_set(name, negate=False)
+
+
 def has_socket() -> Expression:
     """Packets that a process of this namespace has sent. A tunnel's packet keeps the socket of the inner one."""
     return _load_meta(_META_SKUID) + _compare_register(_pack_native(_NO_UID), negate=True)

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from lab.net import inside, run
-from lab.router import socket_in, wait_until
+from lab.router import socket_in, wait_until, weave
 from tests.clusters import cluster, mesh_links
 from tests.e2e.fast_links import all_direct, all_fast
 from tests.namespaces import within
@@ -67,13 +67,15 @@ _PATHS = {
 @pytest.fixture(scope="module", params=_PATHS)
 def place(request: pytest.FixtureRequest) -> Iterator[Site]:
     with cluster(fastdp=True) as testbed:
-        testbed.start_all(2, *_PATHS[request.param])
+        testbed.start_all(2, "--expect-npc", *_PATHS[request.param])
         testbed.await_links(mesh_links(2))
         testbed.await_routes()
         wait_until("the link uses fastdp", lambda: all_fast(testbed), 60)
         made = Site(testbed.underlay, {name: node["ips"] for name, node in FIXTURES["base"]["nodes"].items()}, mtu=1376)
         made.make([OUTSIDE])
         made.give_addresses()
+        for number in (1, 2):
+            weave(testbed.underlay.host(number), "expose", f"10.32.0.{number}/16")
         for node, addresses in (("n1", DB), ("n1", FRONT), ("n1", NEAR), ("n2", FAR)):
             made.add_pod(node, addresses)
 
@@ -275,6 +277,62 @@ def test_isolated_pod_receives_only_the_groups_that_it_joins_or_that_a_rule_allo
     allow["spec"]["ingress"][0]["ports"] = [{"protocol": "UDP", "port": PORT}]
     with enforce(place, allow):
         assert list_received_groups(place, FRONT, DB) == _GROUPS
+
+
+@contextlib.contextmanager
+def add_address(namespace: str, cidr: str) -> Iterator[None]:
+    run("ip", "-n", namespace, "address", "add", cidr, "dev", "eth0")
+    try:
+        yield
+    finally:
+        run("ip", "-n", namespace, "address", "del", cidr, "dev", "eth0")
+
+
+def test_broadcast_to_a_subnet_that_the_bridge_lacks_is_judged(place: Site) -> None:
+    def list_arrivals(sender: tuple[str, str], tags: dict[str, bytes]) -> list[set[str]]:
+        frames = tag_datagrams(sender[0], "10.32.1.255", tags)
+        return [find_arrivals(place, sender[0], DB[0], frames, mac) for mac in (b"", b"\xff" * 6)]
+
+    assert list_arrivals(FAR, UNTAGGED | TAGS) == [{*UNTAGGED, *TAGS}] * 2
+    with enforce(place, cluster_policy("in", ingress("Deny", *map(namespace, ("ops", "blog"))), subject=_ONLY_DB)):
+        assert list_arrivals(NEAR, UNTAGGED | TAGS) == list_arrivals(FAR, UNTAGGED | TAGS) == [set()] * 2
+        assert list_arrivals(FRONT, UNTAGGED) == [set(UNTAGGED)] * 2
+
+
+def test_copy_for_one_pod_creates_no_conntrack_entry_for_another(place: Site) -> None:
+    """The address of shop/db is the last of a /30 around that of shop/front."""
+    unrelated = cluster_policy("all", ingress("Deny", namespace("blog")))
+    frames = {"flooded": make_datagram(NEAR[0], DB[0], make_label("flooded"), PORT + 7)}
+    with enforce(place, _DENY_INGRESS, unrelated):
+        assert find_arrivals(place, NEAR[0], FRONT[0], frames, b"\xff" * 6) == set()
+        assert f"dport={PORT + 7} " not in run(*inside(place.hosts["n1"], "cat", "/proc/net/nf_conntrack"))
+
+
+def test_replies_reach_an_address_that_could_be_a_broadcast_address(place: Site) -> None:
+    floating = "10.32.1.7"
+    with enforce(place, _ISOLATE) as (node, _, model), add_address(place.pods[DB[0]], f"{floating}/16"):
+        model.set_pod_networks((ip_network("10.32.0.0/16"), ip_network("10.32.1.0/30")))
+        node.follow(model.take_dirty())
+        probes = [
+            Probe(place.pods[DB[0]], source, NEAR[0], protocol, PORT + 8)
+            for source in (DB[0], floating)
+            for protocol in ("TCP", "ICMP")
+        ]
+        assert place.reached(probes, [True] * 4) == [True] * 4
+
+
+def test_group_traffic_reaches_no_unknown_port_that_might_be_denied_it(place: Site) -> None:
+    with enforce(place, _ISOLATE, knows_ports=False):
+        assert list_received_groups(place, NEAR, DB) == set(_CHOSEN)
+    with enforce(place, _DENY_INGRESS) as (node, _, model):
+        model.ports = {port: addresses for port, addresses in model.ports.items() if port != place.ports[DB[0]]}
+        node.follow(model.take_dirty())
+        node.check()
+        saved = run(*inside(place.hosts["n1"], "nft", "list", "table", "bridge", "weave_npc"))
+        run(*inside(place.hosts["n1"], "nft", "-f", "-"), stdin=f"delete table bridge weave_npc\n{saved}")
+        for tag in (b"", TAGS["802.1Q"], TAGS["two tags"]):
+            assert list_received_groups(place, NEAR, DB, tag) == set()
+        assert list_received_groups(place, NEAR, FRONT) == _GROUPS - {_SOLICITED_DB}
 
 
 def test_orphan_closes_only_its_own_port(place: Site) -> None:

@@ -102,6 +102,11 @@ def test_link_local_addresses_bypass_no_policy(place: Site, case: str, hook: Hoo
     document, passes_multicast, reaches_node = _CASES[case]
     model, kind = Model(), document.get("kind", "NetworkPolicy")
     objects = Cluster({"fixture": "base", "policies": []}, model)
+    model.ports = {
+        place.ports[pod["ips"][0]]: tuple(ip_address(one).packed for one in pod["ips"])
+        for pod in FIXTURES["base"]["pods"]
+        if pod["ips"][1] in _LINK_LOCAL
+    }
     bypasses, to_node = _list_bypasses(place), _probe_link(place, DB, _N1)
     unaffected = [
         Probe(place.hosts["n1"], f"{_N1}%{BRIDGE}", f"{_LINK_LOCAL[DB]}%{BRIDGE}", "TCP", PORT),

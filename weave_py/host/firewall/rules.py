@@ -75,6 +75,8 @@ _DEVICE_PREFIX = "vethwe-"
 _FOREIGN_PRIORITY = 0x7E200000
 _DROP_COUNTER, _ROUTING_COUNTER = "to_mesh_ports", "not_routed"
 _MULTICAST_RANGES = {4: "224.0.0.0/4", 6: "ff00::/8"}
+# The sources that every pod may use besides its own addresses. The kernel never masquerades 0.0.0.0.
+_ON_LINK_SOURCES = ("fe80::/10", "::/128")
 _LOOPBACK = "127.0.0.1"
 _DNS_PORT = 53
 _ICMP_REDIRECT = 5
@@ -201,10 +203,9 @@ def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator
 
 
 def _refuse_flooded_unicast(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """The host's copy of a frame to a group confirms its conntrack entry, even if a policy drops all other copies."""
+    """The host's copy of a frame to a group confirms its conntrack entry before a policy can deny the pod its node."""
     if plan.expect_npc:
         flooded = (nf.to_macs(*_GROUPS), nf.in_interface(plan.bridge))
-        yield PlannedRule("unicast in a flood", (*flooded, nf.to_other_host(), nf.drop()))
         yield PlannedRule("unicast to this host in a flood", (*flooded, nf.to_this_host(), nf.drop()))
 
 
@@ -418,6 +419,14 @@ def _describe_local(networks: tuple[IPv4Network | IPv6Network, ...]) -> str:
     return f"to local containers, checksum {zlib.crc32(' '.join(map(str, networks)).encode()):08x}"
 
 
+def _keep_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """A pod's packet that is bridged, or routed back to the bridge, would pass other nodes' policies as this node's."""
+    stays = (nf.out_interface(plan.bridge), nf.from_this_host(negate=True), nf.return_to_caller())
+    on_link = _ON_LINK_SOURCES if plan.exposed6 else ()
+    for source in map(str, (*plan.list_networks(), *plan.list_networks6(), *on_link)):
+        yield PlannedRule(f"{source} on the bridge", (nf.ip_source(source), *stays))
+
+
 def _build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
     networks: tuple[IPv4Network | IPv6Network, ...] = (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))
     if networks and plan.no_masq_local:
@@ -432,6 +441,8 @@ def _build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
     for alias in plan.aliases:
         if any(network.version == alias.version for network in networks):
             yield PlannedRule(f"others to {alias}", (nf.ip_destination(str(alias)), nf.masquerade()))
+    if networks and plan.expect_npc:
+        yield from _keep_pod_sources(plan)
     for version, net in ((network.version, str(network)) for network in networks):
         yield PlannedRule(
             f"{net} multicast",

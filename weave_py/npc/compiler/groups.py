@@ -9,13 +9,17 @@ can deny, a *receiver*, takes these steps:
 4. The chain `restore-group` takes the destination back from conntrack. Checksums are never touched.
 
 NetworkPolicy exempts the groups that a pod has chosen to join. Those that its kernel joins count as broadcast.
+
+Only a pod knows its prefix length, and it accepts its subnet's broadcast address in a frame to any MAC address. So a
+copy is judged if its destination is that of *any* subnet around the pod's address. Judging every foreign destination
+would report each flooded unicast frame as a connection to the pod.
 """
 
 import zlib
-from collections.abc import Collection, Iterator, Mapping, Set
+from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 
 from weave_py.npc.compiler import plan
-from weave_py.npc.compiler.plan import Chain, PodPort, Rule
+from weave_py.npc.compiler.plan import Chain, PodPort, Rule, UnknownPorts
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES
 from weave_py.npc.model.verdict import MULTICAST
 
@@ -26,14 +30,19 @@ _IGMP = 2
 _SLOTS, _SLOT_SHIFT = 1 << 16, 4
 IS_TAGGED = plan.HasPriority(_TAG, _TAG_MASK)
 # For each range of groups: all hosts, and the solicited-node groups (RFC 1112, RFC 4291).
-_JOINED_BY_KERNEL = dict(zip(MULTICAST, (("224.0.0.1/32",), ("ff02::1/128", "ff02::1:ff00:0/104")), strict=True))
+JOINED_BY_KERNEL = dict(zip(MULTICAST, (("224.0.0.1/32",), ("ff02::1/128", "ff02::1:ff00:0/104")), strict=True))
 
 
 def plan_ports(
-    ports: Mapping[str, tuple[bytes, ...]], filtered: Set[bytes], isolated: Set[bytes], with_deny_rule: Set[bytes]
+    ports: Mapping[str, tuple[bytes, ...]],
+    pods: Iterable[tuple[bytes, ...]],
+    filtered: Set[bytes],
+    isolated: Set[bytes],
+    with_deny_rule: Set[bytes],
 ) -> Iterator[PodPort]:
     """Yield the ports that have a `filtered` address. A tag follows from the name, so it outlasts other ports."""
     slots: set[int] = set()
+    of_same_pod = {address: addresses for addresses in pods for address in addresses}
     for name, addresses in sorted(ports.items()):
         if filtered.isdisjoint(addresses):
             continue
@@ -44,13 +53,32 @@ def plan_ports(
                 slot = (slot + 1) % _SLOTS
             slots.add(slot)
             tag = _TAG | (_HAS_DENY_RULE if has_deny_rule else 0) | slot << _SLOT_SHIFT
-        yield PodPort(name, tuple(address for address in addresses if address in filtered), tag)
+        siblings = frozenset(of_same_pod.get(addresses[0], ())).difference(addresses)
+        yield PodPort(name, tuple(address for address in addresses if address in filtered), tag, siblings)
+
+
+def plan_unknown_ports(
+    ports: Mapping[str, tuple[bytes, ...]], isolated: Set[bytes], deniable: Set[bytes], *, multicast: bool
+) -> UnknownPorts | None:
+    """Return None if all receivers' ports are known. Those that are `deniable` can be denied a chosen group too."""
+    placed = {address for addresses in ports.values() for address in addresses}
+    if isolated <= placed and deniable <= placed:
+        return None
+    return UnknownPorts(frozenset(ports), multicast and deniable <= placed)
+
+
+def list_broadcast_addresses(port: PodPort) -> set[bytes]:
+    """Both ends of all IPv4 subnets around the port's addresses. Before Linux 5.14, the lowest is a broadcast too."""
+    numbers = [int.from_bytes(address, "big") for address in port.addresses if len(address) == 4]
+    host_masks = [(1 << bits) - 1 for bits in range(2, 32)]
+    ends = {end for number in numbers for mask in host_masks for end in (number & ~mask, number | mask)}
+    return {end.to_bytes(4, "big") for end in ends}.difference(port.addresses, port.siblings)
 
 
 def match_chosen_groups(*, tracked: bool) -> Iterator[tuple[plan.Match, ...]]:
     """Match the groups that reach a pod only if it joins them; with `tracked`, after the destination was replaced."""
     match = plan.TrackedToNetwork if tracked else plan.ToNetwork
-    for groups, exceptions in _JOINED_BY_KERNEL.items():
+    for groups, exceptions in JOINED_BY_KERNEL.items():
         yield match(groups), *(match(group, negate=True) for group in exceptions)
 
 
@@ -73,5 +101,6 @@ def make_receivers_chain(receivers: Collection[PodPort], link_local_drops: str, 
 
 
 def make_restore_chain(ingress: plan.Base) -> Chain:
-    rules = tuple(Rule((IS_TAGGED,), (plan.RestoreDestination(version),)) for version in (4, 6))
+    """Only new packets were given another destination. For a reply, conntrack's would be the source."""
+    rules = tuple(Rule((IS_TAGGED, plan.New()), (plan.RestoreDestination(version),)) for version in (4, 6))
     return Chain(_RESTORE, rules, plan.Base(ingress.hook, ingress.priority + 1))

@@ -204,6 +204,8 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.ip_source(network)
         case plan.TrackedToNetwork(network, negate):
             return nf.ct_destination(network, negate=negate)
+        case plan.New():
+            return nf.ct_state(nf.ConntrackState.NEW)
         case plan.Untracked():
             return nf.ct_state(nf.ConntrackState.INVALID | nf.ConntrackState.UNTRACKED)
         case plan.HasPriority(value, mask):

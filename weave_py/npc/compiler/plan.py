@@ -144,6 +144,11 @@ class HasPriority:
 
 
 @dataclass(frozen=True, slots=True)
+class New:
+    """`ct state new`."""
+
+
+@dataclass(frozen=True, slots=True)
 class Untracked:
     """`ct state invalid,untracked`."""
 
@@ -156,7 +161,7 @@ class TrackedToNetwork:
     negate: bool = False
 
 
-_GroupMatch = HasPriority | Untracked | TrackedToNetwork
+_GroupMatch = HasPriority | New | Untracked | TrackedToNetwork
 _HeaderMatch = Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol
 Match = Established | FromOwnNode | InInterface | OutInterface | _HeaderMatch | _GroupMatch
 
@@ -312,11 +317,23 @@ class VerdictMap:
 
 @dataclass(frozen=True, slots=True)
 class PodPort:
-    """A filtered pod's port on the bridge. `tag` is the tc priority of its copies of group traffic, or 0 (`groups`)."""
+    """A filtered pod's port on the bridge. `tag` is the tc priority of its copies of group traffic, or 0 (`groups`).
+
+    `siblings` are the pod's addresses on its other interfaces, which it accepts on this one too.
+    """
 
     name: str
     addresses: tuple[bytes, ...]
     tag: int = 0
+    siblings: frozenset[bytes] = frozenset()
+
+
+@dataclass(frozen=True, slots=True)
+class UnknownPorts:
+    """Any port but the `known` ones might be that of a pod to which group traffic can be denied."""
+
+    known: frozenset[str]
+    passes_chosen_groups: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -332,6 +349,7 @@ class FramePlan:
     ports: frozenset[PodPort] = frozenset()
     pod_networks: tuple[Network, ...] = ()
     closed: tuple[Network, ...] = ()
+    unknown_ports: UnknownPorts | None = None
 
     def has_ports_of(self, addresses: frozenset[bytes]) -> bool:
         return addresses <= {address for port in self.ports for address in port.addresses}

@@ -166,9 +166,14 @@ class Planner:
         model, options = self._model, self._options
         filtered = model.orphaned.union(self.list_filtered_addresses())
         isolated = {key for name in base.ISOLATED[Direction.INGRESS].values() for key in self.plan.maps[name].chains}
-        ports = list(groups.plan_ports(model.ports, filtered, isolated, self._tiers.list_deniable_receivers()))
-        networks = model.pod_networks if ports else ()
-        self.plan.frames = FramePlan(filtered, model.orphaned, frozenset(ports), networks, options.closed)
+        deniable = self._tiers.list_deniable_receivers()
+        pods = (local.addresses for local in self._locals.values())
+        ports = list(groups.plan_ports(model.ports, pods, filtered, isolated, deniable))
+        unknown = groups.plan_unknown_ports(
+            model.ports, isolated, deniable | model.orphaned, multicast=options.multicast
+        )
+        networks = model.pod_networks if filtered or options.closed else ()
+        self.plan.frames = FramePlan(filtered, model.orphaned, frozenset(ports), networks, options.closed, unknown)
         receivers = [port for port in ports if port.tag]
         if receivers == self._receivers:
             return

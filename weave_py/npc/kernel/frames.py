@@ -20,13 +20,13 @@ from ipaddress import ip_network
 
 from linux.nft import audit
 from linux.nft import expressions as nf
-from linux.nft.elements import Key, Member
+from linux.nft.elements import Key, KeyType, Member
 from linux.nft.readback import list_tables
 from linux.nft.ruleset import Family, Hook, Transaction
 from linux.nft.wire import NftSession
-from weave_py.npc.compiler.groups import RECEIVERS
+from weave_py.npc.compiler.groups import JOINED_BY_KERNEL, RECEIVERS, list_broadcast_addresses
 from weave_py.npc.compiler.orphans import ORPHANED
-from weave_py.npc.compiler.plan import TABLE, FramePlan, Log, PodPort
+from weave_py.npc.compiler.plan import TABLE, FramePlan, Log, PodPort, UnknownPorts
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
@@ -39,10 +39,12 @@ _COMMENT = "frames that network policy cannot judge; rewritten by weave-npc"
 _TAGGED, _TWO_TAGS, _TWO_TAGS_PODS = "tagged", "two-tags", "two-tags-pods"
 _CONTAINERS, _TWO_TAGS_CONTAINERS, _ANONYMOUS = "containers", "two-tags-containers", "anonymous"
 _GROUPS, _TWO_TAGS_GROUPS, _TO_GROUP, _ORPHAN = "tagged-groups", "two-tags-groups", "to-group", "orphan-port"
+_TO_SUBNET, _FLOODED = "to-subnet", "flooded"
+_UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT = "unknown-port", "two-tags-unknown-port"
 _BASE_CHAINS = {"forward": Hook.FORWARD, "input": Hook.INPUT}
 _CHAINS = (
     _TAGGED, _TWO_TAGS, _TWO_TAGS_PODS, _CONTAINERS, _TWO_TAGS_CONTAINERS, _GROUPS, _TWO_TAGS_GROUPS, TAG_DROPS,
-    _ANONYMOUS, _TO_GROUP, RECEIVERS, _ORPHAN, ORPHANED,
+    _ANONYMOUS, _TO_GROUP, RECEIVERS, _ORPHAN, ORPHANED, _TO_SUBNET, _FLOODED, _UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT,
 )  # fmt: skip
 _PRIORITY = -200
 _PORT_PREFIX = "vethwepl"
@@ -53,9 +55,17 @@ _CACHED_ADDRESSES = 1024
 # By address size in bytes.
 _ETHERTYPES = {4: 0x0800, 16: 0x86DD}
 _SETS = {4: "pods4", 16: "pods6"}
-_PORTS, _ORPHANS = "ports", "orphans"
-_KEYS = {_SETS[4]: Key.IPV4, _SETS[16]: Key.IPV6, _PORTS: Key.INTERFACE, _ORPHANS: Key.INTERFACE}
+_PORTS, _ORPHANS, _KNOWN_PORTS, _BROADCASTS = "ports", "orphans", "known-ports", "broadcasts"
+_KEYS: dict[str, KeyType] = {
+    _SETS[4]: Key.IPV4,
+    _SETS[16]: Key.IPV6,
+    _BROADCASTS: (Key.INTERFACE, Key.IPV4),
+    **dict.fromkeys((_PORTS, _ORPHANS, _KNOWN_PORTS), Key.INTERFACE),
+}
 _UNSPECIFIED, _BROADCAST = ip_network("0.0.0.0/32"), ip_network("255.255.255.255/32")
+_ANY_GROUP = (*map(ip_network, MULTICAST), _BROADCAST, _UNSPECIFIED)
+# The group bit of a MAC address, and its mask.
+_GROUP_MACS = ("010000000000", "010000000000")
 _SOURCE, _DESTINATION = {4: 12, 16: 8}, {4: 16, 16: 24}
 _NEXT_HEADER, _HOP_LIMIT, _IPV6_HEADER = 6, 7, 40
 
@@ -128,6 +138,7 @@ def _has_only_new_pods(before: FramePlan, after: FramePlan) -> bool:
         before.filtered <= after.filtered
         and before.ports <= after.ports
         and (before.orphaned, before.pod_networks, before.closed) == (after.orphaned, after.pod_networks, after.closed)
+        and before.unknown_ports == after.unknown_ports
         and before.has_ports_of(before.filtered) == after.has_ports_of(after.filtered)
         and all(after.orphaned.isdisjoint(port.addresses) for port in after.ports - before.ports)
     )
@@ -147,10 +158,13 @@ def _build_table(plan: FramePlan) -> Transaction:
 
 
 def _fill_table(change: Transaction, plan: FramePlan) -> None:
-    rules = list(_list_tag_rules(plan.closed))
+    rules = [*_list_tag_rules(plan.closed), *_list_flood_rules(plan.pod_networks)]
     if plan.filtered:
         rules += _list_container_rules(knows_ports=plan.has_ports_of(plan.filtered))
-        rules += _list_group_rules(plan.pod_networks)
+        rules += _list_group_rules()
+    if unknown := plan.unknown_ports:
+        change.add_members(_KNOWN_PORTS, Key.INTERFACE, (Member(nf.encode_ifname(name)) for name in unknown.known))
+        rules += _list_unknown_port_rules(unknown, plan.pod_networks)
     if orphans := [port for port in plan.ports if not plan.orphaned.isdisjoint(port.addresses)]:
         change.add_members(_ORPHANS, Key.INTERFACE, (Member(nf.encode_ifname(port.name)) for port in orphans))
         rules += _list_orphan_rules()
@@ -167,9 +181,15 @@ def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collecti
         for rule in _encode_pod_rules(address):
             change.add_rule(_TWO_TAGS_PODS, rule)
     change.add_members(_PORTS, Key.INTERFACE, (Member(nf.encode_ifname(port.name)) for port in ports))
+    change.add_members(_BROADCASTS, _KEYS[_BROADCASTS], (one for port in ports for one in _encode_broadcasts(port)))
     for port in ports:
         if port.tag:
             change.add_rule(RECEIVERS, nf.out_interface(port.name), nf.set_priority(port.tag), nf.return_to_caller())
+
+
+@lru_cache(_CACHED_ADDRESSES)
+def _encode_broadcasts(port: PodPort) -> tuple[Member, ...]:
+    return tuple(Member(nf.encode_ifname(port.name) + address) for address in list_broadcast_addresses(port))
 
 
 @lru_cache(_CACHED_ADDRESSES)
@@ -240,19 +260,67 @@ def _list_container_rules(*, knows_ports: bool) -> Iterator[tuple[str, nf.Expres
     yield _ANONYMOUS, nf.counter() + nf.drop()
 
 
-def _list_group_rules(pod_networks: Collection[Network]) -> Iterator[tuple[str, nf.Expression]]:
+def _list_group_rules() -> Iterator[tuple[str, nf.Expression]]:
     """The rules for broadcast and multicast to a filtered pod. Linux accepts these in a frame to any MAC address."""
-    # Before Linux 5.14, the lowest address of a network is a broadcast address too.
-    ends = [ip_network(net[end]) for net in pod_networks if net.version == 4 and net.prefixlen < 31 for end in (0, -1)]
-    groups = [*map(ip_network, MULTICAST), _BROADCAST, _UNSPECIFIED, *ends]
     for tags, (caller, chain) in enumerate(((_TAGGED, _GROUPS), (_TWO_TAGS, _TWO_TAGS_GROUPS)), 1):
         yield caller, nf.out_interface_in(_PORTS) + nf.jump(chain)
         yield from ((chain, rule) for rule in _exempt_discovery(tags))
-        yield from ((chain, _match_network(group, _DESTINATION, tags) + nf.jump(TAG_DROPS)) for group in groups)
-    for group in groups:
+        yield from ((chain, _match_network(group, _DESTINATION, tags) + nf.jump(TAG_DROPS)) for group in _ANY_GROUP)
+    to_subnet = _match_type(_ETHERTYPES[4], 1) + nf.out_interface_and_destination_in(_BROADCASTS)
+    yield _GROUPS, to_subnet + nf.jump(TAG_DROPS)
+    # No set can be used behind a second tag.
+    yield _TWO_TAGS_GROUPS, _match_type(_ETHERTYPES[4], 2) + nf.jump(TAG_DROPS)
+    for group in _ANY_GROUP:
         yield "forward", _match_network(group, _DESTINATION, 1) + nf.jump(_TO_GROUP)
+    yield "forward", to_subnet + nf.jump(_TO_SUBNET)
+    # TCP accepts no broadcast.
+    yield _TO_SUBNET, nf.protocol(socket.IPPROTO_TCP) + nf.return_to_caller()
+    # If this copy were allowed, it would create a conntrack entry for the other pod.
+    yield _TO_SUBNET, _match_filtered_destination() + nf.counter() + nf.drop()
+    yield _TO_SUBNET, nf.jump(_TO_GROUP)
     yield _TO_GROUP, nf.out_interface_in(_ORPHANS) + nf.counter() + nf.drop()
     yield _TO_GROUP, nf.out_interface_in(_PORTS) + nf.jump(RECEIVERS)
+
+
+def _match_filtered_destination() -> nf.Expression:
+    return _match_type(_ETHERTYPES[4], 1) + nf.network_bytes_in(_DESTINATION[4], 4, _SETS[4])
+
+
+def _list_node_groups(pod_networks: Collection[Network]) -> list[Network]:
+    """The multicast and broadcast addresses that the node accepts on its bridge."""
+    ends = [ip_network(net[end]) for net in pod_networks if net.version == 4 and net.prefixlen < 31 for end in (0, -1)]
+    return [*_ANY_GROUP, *ends]
+
+
+def _list_flood_rules(pod_networks: Collection[Network]) -> Iterator[tuple[str, nf.Expression]]:
+    """The node's copy of a frame to a group confirms its conntrack entry, even if a policy drops all other copies."""
+    for ethertype in _ETHERTYPES.values():
+        yield "input", nf.to_macs(*_GROUP_MACS) + nf.ethertype(ethertype) + nf.jump(_FLOODED)
+    for group in _list_node_groups(pod_networks):
+        yield _FLOODED, _match_network(group, _DESTINATION, 1) + nf.return_to_caller()
+    yield _FLOODED, nf.counter() + nf.drop()
+
+
+def _list_unknown_port_rules(
+    unknown: UnknownPorts, pod_networks: Collection[Network]
+) -> Iterator[tuple[str, nf.Expression]]:
+    """The rules that drop the copies of broadcast and multicast whose receiver cannot be told."""
+    refuse, leave = nf.counter() + nf.drop(), nf.return_to_caller()
+    for tags, (caller, chain) in enumerate((("forward", _UNKNOWN_PORT), (_TWO_TAGS, _TWO_TAGS_UNKNOWN_PORT)), 1):
+        yield caller, nf.out_interface_prefix(_PORT_PREFIX) + nf.jump(chain)
+        yield chain, nf.out_interface_in(_KNOWN_PORTS) + leave
+        yield from ((chain, rule) for rule in _exempt_discovery(tags))
+    yield from ((_UNKNOWN_PORT, rule) for rule in _exempt_mld())
+    to_multicast = _match_network(ip_network(MULTICAST[0]), _DESTINATION, 1)
+    yield _UNKNOWN_PORT, to_multicast + nf.protocol(socket.IPPROTO_IGMP) + leave
+    yield _UNKNOWN_PORT, _match_filtered_destination() + leave
+    for chosen, exceptions in JOINED_BY_KERNEL.items() if unknown.passes_chosen_groups else ():
+        yield from ((_UNKNOWN_PORT, _match_network(ip_network(one), _DESTINATION, 1) + refuse) for one in exceptions)
+        yield _UNKNOWN_PORT, _match_network(ip_network(chosen), _DESTINATION, 1) + leave
+    for tags, chain in enumerate((_UNKNOWN_PORT, _TWO_TAGS_UNKNOWN_PORT), 1):
+        for group in _list_node_groups(pod_networks):
+            yield chain, _match_network(group, _DESTINATION, tags) + refuse
+        yield chain, nf.to_macs(*_GROUP_MACS) + _match_type(_ETHERTYPES[4], tags) + refuse
 
 
 def _list_orphan_rules() -> Iterator[tuple[str, nf.Expression]]:
@@ -260,14 +328,17 @@ def _list_orphan_rules() -> Iterator[tuple[str, nf.Expression]]:
     yield "forward", nf.out_interface_in(_ORPHANS) + nf.jump(_ORPHAN)
     for chain in _BASE_CHAINS:
         yield chain, nf.in_interface_in(_ORPHANS) + nf.jump(_ORPHAN)
-    to_group = _match_network(ip_network(MULTICAST[1]), _DESTINATION, 1)
-    on_link = to_group + nf.network_bytes(_HOP_LIMIT, bytes((MLD_HOP_LIMIT,)))
-    for kind in (kind for first, last in MLD_TYPES for kind in range(first, last + 1)):
-        yield _ORPHAN, on_link + nf.icmpv6(kind) + nf.return_to_caller()
-    yield from ((_ORPHAN, rule) for rule in (*_exempt_discovery(1), *_refuse_link_local(1, ORPHANED)))
+    yield from ((_ORPHAN, rule) for rule in (*_exempt_mld(), *_exempt_discovery(1), *_refuse_link_local(1, ORPHANED)))
     log = Log(f"wnpc:{Direction.EGRESS.value}:{ORPHANED}")
     yield ORPHANED, nf.limit(log.rate, log.burst) + nf.log(log.prefix, log.group, log.snaplen)
     yield ORPHANED, nf.counter() + nf.drop()
+
+
+def _exempt_mld() -> Iterator[nf.Expression]:
+    to_group = _match_network(ip_network(MULTICAST[1]), _DESTINATION, 1)
+    on_link = to_group + nf.network_bytes(_HOP_LIMIT, bytes((MLD_HOP_LIMIT,)))
+    for kind in (kind for first, last in MLD_TYPES for kind in range(first, last + 1)):
+        yield on_link + nf.icmpv6(kind) + nf.return_to_caller()
 
 
 def _exempt_discovery(tags: int) -> Iterator[nf.Expression]:

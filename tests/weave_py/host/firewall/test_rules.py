@@ -1,14 +1,17 @@
 """The host's firewall rules: their effect, accepts in other programs' FORWARD chains, restoration."""
 
+import select
 import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
+from functools import partial
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_interface
 from pathlib import Path
 
 import pytest
 
+from lab.router import socket_in, wait_until
 from linux.netlink import conntrack
 from linux.nft import expressions as nf
 from linux.nft import readback
@@ -24,6 +27,7 @@ from weave_py.host.bridge.expose import add_address, expose_address, hide_addres
 from weave_py.host.containers.attach import attach
 from weave_py.host.firewall.iptables import exempt_from_masquerade, remove_weave_net_rules
 from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan, remove_rules
+from weave_py.npc.kernel.bridge import ensure_br_netfilter
 
 MAC = "0a:00:00:00:00:01"
 ONE, OTHER = IPv4Interface("10.32.0.2/12"), IPv4Interface("10.33.7.1/24")
@@ -247,6 +251,49 @@ def test_with_network_policy_its_own_table_decides(host: str, program: str) -> N
     iptables(host, program, "-P", "FORWARD", "DROP")
     applied(host, FirewallPlan("weave", expect_npc=True, exposed={ONE: True}))
     assert accepted(host, program) == ["-A FORWARD -o weave", FORWARD[2], FORWARD[3]]
+
+
+def find_source(sender: str, source: str, receiver: str, destination: str) -> str:
+    """The source with which a datagram arrives."""
+    family = socket.AF_INET6 if ":" in source else socket.AF_INET
+    with socket_in(sender, socket.SOCK_DGRAM, family) as client, socket_in(receiver, socket.SOCK_DGRAM, family) as sink:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"ethwe")
+        client.bind((source, 0))
+        sink.bind(("", 0))
+
+        def arrives() -> bool:
+            client.sendto(b"x", (destination, sink.getsockname()[1]))
+            return bool(select.select([sink], [], [], 0.1)[0])
+
+        wait_until(f"a datagram to {destination} arrives", arrives, 30)
+        return str(sink.recvfrom(1)[1][0])
+
+
+@pytest.mark.parametrize("expect_npc", [True, False])
+def test_pods_keep_their_source_on_the_bridge_only_with_network_policy(host: str, expect_npc: bool) -> None:
+    run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv4.ip_forward=1")
+    within(host, lambda: ensure_br_netfilter("weave"))
+    for address in (ONE, OTHER, OUTSIDE):
+        within(host, partial(add_address, "weave", address))
+    run("ip", "-n", host, "address", "add", str(ONE6), "dev", "weave", "nodad")
+    exposed = dict.fromkeys((ONE, OTHER, OUTSIDE), True)
+    applied(host, FirewallPlan("weave", expect_npc=expect_npc, exposed=exposed, exposed6={ONE6: True}))
+    with namespace() as sender, namespace() as receiver:
+        within(host, lambda: attach(sender, [ip_interface("10.33.7.9/12")]))
+        within(host, lambda: attach(receiver, [ip_interface("10.32.0.9/12"), ip_interface("192.168.200.9/24")]))
+        for pod, address in ((sender, "fe80::9/64"), (receiver, "fd32::a20:9/108")):
+            run("ip", "netns", "exec", pod, "sysctl", "-qw", "net.ipv6.conf.ethwe.disable_ipv6=0")
+            run("ip", "-n", pod, "address", "add", address, "dev", "ethwe", "nodad")
+        run("ip", "-n", sender, "route", "add", "default", "via", str(ONE.ip))
+        run("ip", "-n", sender, "route", "add", str(ONE6.network), "dev", "ethwe")
+        for source, destination in (
+            ("10.33.7.9", "255.255.255.255"),
+            ("10.33.7.9", "10.32.0.9"),
+            ("10.33.7.9", "192.168.200.9"),
+            ("fe80::9", "fd32::a20:9"),
+        ):
+            assert (find_source(sender, source, receiver, destination) == source) == expect_npc, destination
 
 
 # --- kube-proxy's chains ---
