@@ -60,6 +60,8 @@ def test_router_in_a_container_is_a_peer_only_after_weave_connect() -> None:
         assert outer.list_established_peers() == set()
         outer.weave("connect", "172.30.0.2")
         testbed.await_links({1: {2}, 2: {1}})
+        # Without the elements of sets, in which the tunnel's guard keeps a connected peer.
+        rules = inside(outer.host.namespace, "nft", "--terse", "list", "table", "inet", "weave")
+        assert "172.30.0.2" in run(*rules)
         outer.weave("forget", "172.30.0.2")
-        rules = inside(outer.host.namespace, "nft", "list", "table", "inet", "weave")
         wait_until("the exception is removed", lambda: "172.30.0.2" not in run(*rules), SOON)

@@ -8,6 +8,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -239,13 +240,14 @@ def test_flags_hand_back_and_reset_remove_the_program_from_the_underlay() -> Non
         await_program(True)
         restart("--no-fastdp", "--mtu", "1376")
         await_program(False)
-        restart()
-        await_program(True)
-        testbed.routers[1].stop()
+        restart(*AUTO)
+        await_direct(testbed)
+        # Both at once, since a router without a link soon removes its program.
+        with ThreadPoolExecutor(2) as threads:
+            list(threads.map(lambda router: router.stop(), testbed.routers.values()))
         assert has_program(testbed, 1)
         testbed.routers[1].weave("stop", "--hand-back", "--db-prefix", str(testbed.routers[1].directory / "weave"))
         assert not has_program(testbed, 1)
-        testbed.routers[2].stop()
         assert has_program(testbed, 2)
         testbed.routers[2].weave("reset", "--force")
         assert not has_program(testbed, 2)
