@@ -4,15 +4,20 @@ An accept in our own table does not overrule that chain. So our rules go into `f
 iptables-nft over netlink, in a form that iptables can still list and change, and for legacy iptables with its programs.
 A comment marks each of them. No other rule is touched, and no chain is created.
 
-They are the last rules of the chain, so they replace its policy and no rule of anybody else. On Kubernetes they precede
-a *closing rule*, one that drops every packet: images of nodes have it in place of a policy.
+They are the last rules of the chain, so they replace its policy and no rule of anybody else. A *closing rule*, one that
+drops every new connection, then stops containers too, and is reported.
+
+Images of Kubernetes nodes have closing rules of many forms in place of a policy. There our rules go to the top, or
+behind the last jump to a chain of kube-proxy, which rejects calls to a Service without endpoints. A rule that is
+inserted above them later stays there.
 """
 
 import errno
+import functools
 import shlex
 import subprocess
-from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import pairwise, takewhile
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +35,7 @@ COMMENT_PREFIX = "weave: "
 LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _LEGACY_TABLES6 = Path("/proc/thread-self/net/ip6_tables_names")
 _PROGRAMS = {Family.IP: "iptables", Family.IP6: "ip6tables"}
+_KUBE_PROXY_PREFIX = "KUBE-"
 _ATTEMPTS = 3
 WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
 
@@ -83,14 +89,22 @@ class AcceptRule(NamedTuple):
 
 
 class _InstalledRule(NamedTuple):
-    """A rule of the chain, ours or another program's. `drops_all`: it drops or rejects without a condition."""
+    """A rule, ours or another program's. `target` is as in iptables, with DROP for REJECT too.
+
+    `matches_all_new`: every new connection meets its conditions. `in_interfaces`: those that it names.
+    """
 
     comment: str
-    drops_all: bool
+    target: str
+    matches_all_new: bool
+    in_interfaces: tuple[str, ...]
 
     @property
     def is_ours(self) -> bool:
         return self.comment.startswith(COMMENT_PREFIX)
+
+
+_ListChain = Callable[[str], Sequence[_InstalledRule]]
 
 
 def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node: bool = False) -> bool:
@@ -112,13 +126,13 @@ def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node
 def _count_preceding(rules: Sequence[_InstalledRule], is_node: bool) -> int:
     """Return how many foreign rules belong before ours."""
     foreign = [rule for rule in rules if not rule.is_ours]
-    closing = (number for number, rule in enumerate(foreign) if is_node and rule.drops_all)
-    return next(closing, len(foreign))
+    jumps = (number for number, rule in enumerate(foreign, 1) if rule.target.startswith(_KUBE_PROXY_PREFIX))
+    return max(jumps, default=0) if is_node else len(foreign)
 
 
 def _are_in_place(accepts: Sequence[AcceptRule], rules: Sequence[_InstalledRule], preceding: int) -> bool:
-    ours = {number: rule.comment for number, rule in enumerate(rules) if rule.is_ours}
-    return ours == {number: accept.comment for number, accept in enumerate(accepts, preceding)}
+    is_early = any(rule.is_ours for rule in rules[:preceding])
+    return not is_early and [rule.comment for rule in rules if rule.is_ours] == [rule.comment for rule in accepts]
 
 
 def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bool = False) -> list[str]:
@@ -130,11 +144,7 @@ def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bo
         if (ipv6 or family is Family.IP) and _has_legacy_table(family) and find_legacy_iptables(family) is None
     ]
     for family in _PROGRAMS if ipv6 else (Family.IP,):
-        problems += [
-            f"rule {number} of {program}'s {CHAIN} chain drops all packets, also those of containers: "
-            f"make it the chain's policy, with {program} -P {CHAIN} DROP && {program} -D {CHAIN} {number}"
-            for program, number in _find_closing_rules(bridge, family)
-        ]
+        problems += _describe_closing_rules(bridge, family)
     for chain in readback.list_base_chains(Hook.FORWARD):
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
         ours = chain.table in own_tables or handled
@@ -146,24 +156,50 @@ def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bo
     return problems
 
 
-def _find_closing_rules(bridge: str, family: Family) -> Iterator[tuple[str, int]]:
-    """Yield program and number of a rule that lets no packet reach ours, unless another one names the bridge."""
-    if number := _find_closing_rule(list(map(_parse_nft_rule, readback.list_rules(TABLE, CHAIN, family)))):
-        chains = readback.list_chains(TABLE, family)
-        rules = (rule for chain in chains for rule in readback.list_rules(TABLE, chain, family))
-        if not any(f"in {bridge}" in rule.interfaces and not _parse_nft_rule(rule).is_ours for rule in rules):
-            yield _PROGRAMS[family], number
-    program = _find_active_legacy_program(family)
-    if program and (number := _find_closing_rule(list(map(_parse_legacy_rule, _list_legacy_rules(program, CHAIN))))):
-        listed = _list_legacy_rules(program)
-        if not any(("-i", bridge) in pairwise(rule) and not _parse_legacy_rule(rule).is_ours for rule in listed):
-            yield Path(program).name, number
+def _describe_closing_rules(bridge: str, family: Family) -> Iterator[str]:
+    @functools.cache
+    def list_nft_chain(chain: str) -> list[_InstalledRule]:
+        return list(map(_parse_nft_rule, readback.list_rules(TABLE, chain, family)))
+
+    yield from _describe_closing_rule(
+        _PROGRAMS[family], bridge, list_nft_chain, lambda: readback.list_chains(TABLE, family)
+    )
+    if program := _find_active_legacy_program(family):
+        chains: dict[str, list[_InstalledRule]] = {}
+        for arguments in _list_legacy_rules(program):
+            chains.setdefault(arguments[1], []).append(_parse_legacy_rule(arguments))
+        yield from _describe_closing_rule(Path(program).name, bridge, lambda chain: chains.get(chain, []), chains.keys)
 
 
-def _find_closing_rule(rules: Sequence[_InstalledRule]) -> int | None:
-    """Return the number of the first rule that drops all packets, if it precedes ours."""
-    first = next((number for number, rule in enumerate(rules, 1) if rule.drops_all or rule.is_ours), None)
-    return first if first and rules[first - 1].drops_all and any(rule.is_ours for rule in rules) else None
+def _describe_closing_rule(
+    program: str, bridge: str, list_chain: _ListChain, list_names: Callable[[], Iterable[str]]
+) -> Iterator[str]:
+    """Describe the rule that lets no new connection reach ours, unless another one exempts the bridge."""
+    rules = list_chain(CHAIN)
+    preceding = rules[: next((number for number, rule in enumerate(rules) if rule.is_ours), 0)]
+    number, verdict = _find_verdict(preceding, list_chain)
+    others = (rule for chain in list_names() for rule in list_chain(chain)) if verdict == "DROP" else None
+    if others is None or any(bridge in r.in_interfaces and not r.is_ours and r.target != "DROP" for r in others):
+        return
+    subject = f"rule {number} of {program}'s {CHAIN} chain drops all new connections, also those of containers"
+    if number == len(preceding) and preceding[-1].target == "DROP":
+        yield f"{subject}: make it the chain's policy, with {program} -P {CHAIN} DROP && {program} -D {CHAIN} {number}"
+    else:
+        commands = " && ".join(f"{program} -I {CHAIN} {number} {match} {bridge} -j ACCEPT" for match in ("-i", "-o"))
+        yield f"{subject}: accept theirs before it, with {commands}"
+
+
+def _find_verdict(rules: Sequence[_InstalledRule], list_chain: _ListChain) -> tuple[int, str]:
+    """Return number and verdict of the first rule that decides on all new connections, itself or by a jump."""
+    for number, rule in enumerate(rules, 1):
+        if not rule.matches_all_new or not rule.target:
+            continue
+        if rule.target in ("ACCEPT", "DROP", "RETURN"):
+            return number, rule.target
+        # The kernel refuses loops of jumps.
+        if (verdict := _find_verdict(list_chain(rule.target), list_chain)[1]) != "RETURN":
+            return number, verdict
+    return 0, "RETURN"
 
 
 # --- iptables-nft ---
@@ -201,8 +237,9 @@ def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bo
 
 
 def _parse_nft_rule(rule: readback.RuleSummary) -> _InstalledRule:
-    is_bare = {"counter", "immediate", "target", "reject"}.issuperset(rule.expressions)
-    return _InstalledRule(rule.comment, is_bare and (rule.verdict == "drop" or rule.rejects))
+    target = rule.verdict.upper() if rule.verdict in ("accept", "drop", "return") else rule.verdict
+    interfaces = tuple(text.removeprefix("in ") for text in rule.interfaces if text.startswith("in "))
+    return _InstalledRule(rule.comment, "DROP" if rule.rejects else target, rule.matches_all_new, interfaces)
 
 
 # --- legacy iptables ---
@@ -283,8 +320,21 @@ def _list_legacy_rules(program: str, *chain: str) -> list[list[str]]:
 
 
 def _parse_legacy_rule(arguments: Sequence[str]) -> _InstalledRule:
-    drops_all = list(arguments[2:4]) in (["-j", "DROP"], ["-j", "REJECT"])
-    return _InstalledRule(dict(pairwise(arguments)).get("--comment", ""), drops_all)
+    options = dict(pairwise(arguments))
+    target = options.get("-j", options.get("-g", ""))
+    conditions = list(takewhile(lambda word: word not in ("-j", "-g"), arguments[2:]))
+    while "--comment" in conditions:
+        position = conditions.index("--comment")
+        del conditions[position - 2 : position + 2]
+    match conditions:
+        case ["-m", "conntrack" | "state", *negation, "--ctstate" | "--state", states] if negation in ([], ["!"]):
+            matches_all_new = ("NEW" in states.split(",")) != bool(negation)
+        case _:
+            matches_all_new = not conditions
+    interfaces = (options["-i"],) if "-i" in options and ("!", "-i") not in pairwise(arguments) else ()
+    return _InstalledRule(
+        options.get("--comment", ""), "DROP" if target == "REJECT" else target, matches_all_new, interfaces
+    )
 
 
 def quote_arguments(arguments: Sequence[str]) -> str:

@@ -363,15 +363,52 @@ def test_closing_rule_of_a_host_comes_first_and_is_named(host: str, any_program:
     iptables(host, any_program, "-A", "FORWARD", "-j", "LOG")
     rules = applied(host, DUAL_STACK)
     assert within(host, rules.describe_blocking_chains) == []
-    iptables(host, any_program, "-I", "FORWARD", "3", "-j", target)
+    iptables(host, any_program, "-A", "FORWARD", "-j", target)
     within(host, rules.restore_missing)
-    assert accepted(host, any_program)[2:5] == WITH_POLICY and within(host, rules.describe_blocking_chains) == []
+    assert accepted(host, any_program)[:3] == WITH_POLICY and within(host, rules.describe_blocking_chains) == []
     within(host, lambda: rules.update_plan(is_node=False))
     assert accepted(host, any_program)[3:] == WITH_POLICY
     (line,) = within(host, rules.describe_blocking_chains)
     assert line.startswith("rule 3 of ") and line.endswith(" -D FORWARD 3")
     iptables(host, any_program, "-I", "FORWARD", "-i", "weave", "-j", "ACCEPT")
     assert within(host, rules.describe_blocking_chains) == []
+
+
+@pytest.mark.parametrize(
+    ("rule", "closes"),
+    [
+        ("-m comment --comment all -j DROP", True),
+        ("-j LOGDROP", True),
+        ("-m conntrack --ctstate NEW -j REJECT", True),
+        ("-m state ! --state ESTABLISHED,RELATED -m comment --comment all -j DROP", True),
+        ("-m conntrack --ctstate INVALID -j DROP", False),
+        ("-p udp -j LOGDROP", False),
+        ("-j RETURNS", False),
+    ],
+)
+def test_closing_rule_of_any_form_is_passed_on_a_node_and_named_on_a_host(
+    host: str, program: str, rule: str, closes: bool
+) -> None:
+    for chain, first in (("LOGDROP", "LOG"), ("RETURNS", "RETURN")):
+        for command in (f"-N {chain}", f"-A {chain} -j {first}", f"-A {chain} -j DROP"):
+            iptables(host, program, *command.split())
+    iptables(host, program, "-A", "FORWARD", *rule.split())
+    rules = applied(host, DUAL_STACK)
+    assert accepted(host, program)[:3] == WITH_POLICY and within(host, rules.describe_blocking_chains) == []
+    within(host, lambda: rules.update_plan(is_node=False))
+    lines = within(host, rules.describe_blocking_chains)
+    assert [line[:10] for line in lines] == ["rule 1 of "] * closes
+    for line in lines:
+        for command in line.partition(", with ")[2].split(" && "):
+            iptables(host, program, *command.split()[1:])
+    assert within(host, rules.describe_blocking_chains) == []
+
+
+@pytest.mark.parametrize(("state", "closes"), [("new", True), ("invalid", False)])
+def test_closing_rule_written_by_nft_is_named(host: str, state: str, closes: bool) -> None:
+    chain = f"chain FORWARD {{ type filter hook forward priority 0; ct state {state} counter drop; }}"
+    run("ip", "netns", "exec", host, "nft", f"table ip filter {{ {chain}; }}")
+    assert len(within(host, applied(host, FirewallPlan("weave")).describe_blocking_chains)) == closes
 
 
 def test_no_foreign_chain_is_made(host: str) -> None:
