@@ -6,7 +6,8 @@ The scan of containers removes records earlier than that, and also those of addr
 
 An address is in use as long as a container has it, or a port of Docker or CNI names it: a runtime may take minutes to
 move the interface into its container. An address that is in use without a lease, such as one of keepalived, is
-*adopted*. Nobody will release that lease, so it ends when the container no longer has the address.
+*adopted*. Nobody will release that lease, so it ends when the container no longer has the address, unless a DNS
+record names it: a floating address comes back, and nobody would register its name again.
 
 A lease of CNI ends by DEL, which podman never sends after a reboot. So it also ends once its port, having been seen, is
 gone. On Kubernetes it does not: the kubelet always sends DEL, and until then the cluster lists the pod's address.
@@ -191,6 +192,9 @@ class LocalContainers(Component):
     def _release_unused(self, ipam: Ipam, live: Mapping[str, list[Address]]) -> None:
         """End the adopted leases whose containers run, but were without the address in two scans in a row."""
         in_use, missed_before = _format_addresses(live), self._unused
+        if self._dns is not None and self._adopted:
+            records = ((ident, (text,)) for _, ident, text in self._dns.own_names())
+            in_use |= _format_addresses(_index_addresses(records))
         self._adopted = {
             text: ident for text, ident in self._adopted.items() if ipam.is_claimed(ident, ip_address(text))
         }

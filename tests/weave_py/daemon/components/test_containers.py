@@ -127,6 +127,20 @@ async def test_every_scan_claims_addresses_of_the_range_that_are_in_use(tmp_path
         assert await host.scan(2) == {"reserved": [str(first)]}
 
 
+async def test_floating_address_stays_leased_while_it_has_a_name(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        own = await host.ipam.allocate("web", is_container=True)
+        floating = own._replace(addr=own.addr + 5)
+        names = [("db.weave.local.", "web", str(floating.addr))]
+        host.component._dns = SimpleNamespace(watched=set(), own_names=lambda: names, reconcile=lambda *found: 0)
+        host.attached.append(make_container("web", own, floating))
+        await host.scan()
+        host.attached[:] = [make_container("web", own)]
+        assert await host.scan(4) == {"web": [str(own), str(floating)]}
+        names.clear()
+        assert await host.scan(2) == {"web": [str(own)]}
+
+
 async def test_address_that_is_released_during_a_scan_is_not_claimed_again(tmp_path, monkeypatch):
     async with scanned_host(tmp_path, monkeypatch) as host:
         host.attached.append(make_container("web", await host.ipam.allocate("web", is_container=True)))
