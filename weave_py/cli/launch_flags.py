@@ -40,6 +40,8 @@ class RouterCommand:
         given.texts.pop(Flags.host_config, None)
         self.chosen = configured.texts.keys() | given.texts.keys()
         self.environment = {**environment, **config.select_unset(environment)}
+        if _overrides_password(given, environment):
+            self.environment[Flags.password.variable] = environment[Flags.password.variable]
         words = [*_build_defaults(socket_path), *_format_flags(configured), *_translate_variables(environment)]
         words += [*_format_flags(given), *configured.operands, *given.operands]
         self.flags = _check_settings(words, self.environment)
@@ -82,9 +84,15 @@ def _drop_overridden(configured: Flags, given: Flags, environment: Mapping[str, 
     if given.operands or given.resume:
         configured.operands.clear()
         configured.texts.pop(Flags.resume, None)
-    if environment.get(Flags.password.variable):
+    if _overrides_password(given, environment):
         configured.texts.pop(Flags.password, None)
         configured.texts.pop(Flags.password_file, None)
+
+
+def _overrides_password(given: Flags, environment: Mapping[str, str]) -> bool:
+    """An empty variable may be an accident, so it turns encryption off only together with `--password-optional`."""
+    password = environment.get(Flags.password.variable)
+    return bool(password) or (password is not None and given.password_optional)
 
 
 def _resolve_path(path: str, suffix: str) -> str:

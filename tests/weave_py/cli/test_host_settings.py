@@ -55,6 +55,13 @@ def test_command_line_and_variables_override_the_configuration(tmp_path, monkeyp
     assert os.path.samefile(f"/{compose('--password-file', f'{tmp_path}/pw'[1:]).password_file}", tmp_path / "pw")
 
 
+def test_empty_variable_with_password_optional_overrides_the_configured_password(tmp_path):
+    (tmp_path / "config").write_text("WEAVE_PASSWORD=s3cret\n")
+    environment = {"WEAVE_CONFIG": str(tmp_path / "config"), "WEAVE_PASSWORD": ""}
+    commands = [RouterCommand(flags, environment, tmp_path) for flags in ([], ["--password-optional"])]
+    assert [command.environment["WEAVE_PASSWORD"] for command in commands] == ["s3cret", ""]
+
+
 def test_encrypted_host_starts_unencrypted_only_with_a_flag(site):
     pid = int(site.launch(WEAVE_PASSWORD="s3cret")[1])
     code, _, errors = site.launch("--replace")

@@ -53,8 +53,7 @@ def test_password_is_read_as_systemd_reads_it(read, typed, value):
 @pytest.mark.parametrize(
     ("line", "remark"),
     [
-        ("export WEAVE_PASSWORD=s3cret", "is ignored"),
-        ("--password=s3cret", "is ignored"),
+        ("--nickname=s3cret", "is ignored"),
         ('WEAVE_PASSWORD="s3cret', "never closed"),
         ("WEAVE_PASSWORD=s3cret # mine", "part of the value"),
         ('WEAVE_PASSWORD="s3cret" # mine', "part of the value"),
@@ -65,8 +64,42 @@ def test_probable_mistake_is_remarked_without_its_value(read, line, remark):
     assert text.startswith("line 3 of ") and remark in text and "s3cret" not in text
 
 
-def test_list_of_the_unit_counts_only_if_the_file_has_none(read):
-    assert read("PEERS=a\n").list_arguments({"WEAVE_FLAGS": "--no-dns", "PEERS": "b"}) == ["--no-dns", "a"]
+def test_exported_variable_is_read(read):
+    config = read("export WEAVE_PASSWORD=s3cret\n")
+    assert (config.variables, config.remarks) == ({"WEAVE_PASSWORD": "s3cret"}, [])
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        "--password=s3cret\n",
+        'WEAVE_FLAGS="\n --no-dns # the "main" one\n --password s3cret\n"\n',
+        'PEERS="a\nWEAVE_PASSWORD=s3cret\n',
+    ],
+)
+def test_file_whose_password_would_be_lost_is_refused(read, content):
+    with pytest.raises(ConfigError, match="a password would be lost, since line") as refusal:
+        read(content)
+    assert "s3cret" not in str(refusal.value)
+
+
+@pytest.mark.parametrize(
+    ("content", "environment", "words"),
+    [
+        ("PEERS=a\n", {"WEAVE_FLAGS": "--no-dns", "PEERS": "b"}, ["--no-dns", "b"]),
+        ("PEERS=a\n", {"PEERS": ""}, []),
+        ('PEERS="a" # hub\n', {"PEERS": "a# hub"}, ["a"]),
+        ("PEERS=a \\\r\n b\r\n", {"PEERS": "a "}, ["a", "b"]),
+        ("export WEAVE_FLAGS=--no-dns\n", {"WEAVE_FLAGS": "--ipalloc-range 10.32.0.0/12"}, ["--no-dns"]),
+        ("", {"WEAVE_FLAGS": "--ipalloc-range 10.32.0.0/12"}, ["--ipalloc-range", "10.32.0.0/12"]),
+    ],
+)
+def test_list_of_a_drop_in_wins_but_not_that_of_the_unit_itself(read, content, environment, words):
+    assert read(content).list_arguments(environment) == words
+
+
+def test_no_restart_is_accepted_without_effect(read):
+    assert read("WEAVE_FLAGS=--no-restart --no-dns\n").list_arguments({}) == ["--no-dns"]
 
 
 def test_missing_or_binary_file_is_refused(read, tmp_path):
