@@ -14,7 +14,7 @@ inserted above them later stays there.
 
 import errno
 import functools
-import shlex
+import re
 import subprocess
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise, takewhile
@@ -36,6 +36,8 @@ LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _LEGACY_TABLES6 = Path("/proc/thread-self/net/ip6_tables_names")
 _PROGRAMS = {Family.IP: "iptables", Family.IP6: "ip6tables"}
 _KUBE_PROXY_PREFIX = "KUBE-"
+# A word that `iptables -S` prints. It quotes only comments and log prefixes, which may span lines.
+_WORD = r'"(?:[^"\\]|\\.)*"|\S+'
 _ATTEMPTS = 3
 WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
 
@@ -315,8 +317,9 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, is_node: b
 
 def _list_legacy_rules(program: str, *chain: str) -> list[list[str]]:
     """Return the arguments of each rule of a chain, or of the whole table."""
-    lines = map(shlex.split, run_iptables(program, *WAIT_FOR_LOCK, "-S", *chain).splitlines())
-    return [arguments for arguments in lines if arguments[:1] == ["-A"]]
+    listing = run_iptables(program, *WAIT_FOR_LOCK, "-S", *chain)
+    lines = re.findall(rf"^-A(?: +(?:{_WORD}))+", listing, re.MULTILINE)
+    return [[word.removeprefix('"').removesuffix('"') for word in re.findall(_WORD, line)] for line in lines]
 
 
 def _parse_legacy_rule(arguments: Sequence[str]) -> _InstalledRule:

@@ -404,6 +404,11 @@ def test_closing_rule_of_any_form_is_passed_on_a_node_and_named_on_a_host(
     assert within(host, rules.describe_blocking_chains) == []
 
 
+def test_comment_of_several_lines_does_not_hide_a_closing_rule(host: str, program: str) -> None:
+    iptables(host, program, "-A", "FORWARD", "-m", "comment", "--comment", 'it\'s "the"\nend', "-j", "DROP")
+    assert len(within(host, applied(host, FirewallPlan("weave")).describe_blocking_chains)) == 1
+
+
 @pytest.mark.parametrize(("state", "closes"), [("new", True), ("invalid", False)])
 def test_closing_rule_written_by_nft_is_named(host: str, state: str, closes: bool) -> None:
     chain = f"chain FORWARD {{ type filter hook forward priority 0; ct state {state} counter drop; }}"
