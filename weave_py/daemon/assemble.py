@@ -188,7 +188,18 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         mesh,
         ipam or WithoutIpam(datapaths.drop_peer),
         dns,
-        LocalContainers(bridge, settings.proc_path, store, ipam, names, log, is_node=plan.is_node),
+        LocalContainers(
+            bridge,
+            settings.proc_path,
+            store,
+            ipam,
+            names,
+            log,
+            is_node=plan.is_node,
+            is_used_elsewhere=lambda address: any(
+                host != router.ourself for host in bindings.table.claims(address.packed)
+            ),
+        ),
         route_export,
         bindings,
         vacancies,
