@@ -219,15 +219,16 @@ def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bo
         if _are_in_place(accepts, rules, preceding):
             return False
         foreign = [summary for summary, rule in zip(listed, rules, strict=True) if not rule.is_ours]
-        after = foreign[preceding - 1].handle if preceding else None
+        after = foreign[preceding - 1].handle if is_node and preceding else None
+        first = is_node and not preceding
         try:
             with Transaction(TABLE, family) as change:
                 for summary, rule in zip(listed, rules, strict=True):
                     if rule.is_ours:
                         change.delete_rule(CHAIN, summary.handle)
-                for accept in reversed(accepts):
+                for accept in reversed(accepts) if is_node else accepts:
                     expressions = accept.expressions()
-                    change.add_rule(CHAIN, *expressions, comment=accept.comment, first=not preceding, after=after)
+                    change.add_rule(CHAIN, *expressions, comment=accept.comment, first=first, after=after)
             break
         except NftError as error:
             # ENOENT: another program changed the chain between our read and our write.
@@ -302,8 +303,10 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, is_node: b
         if _are_in_place(accepts, rules, preceding):
             return False
         commands = [["-D", *arguments[1:]] for arguments, rule in zip(listed, rules, strict=True) if rule.is_ours]
-        first = preceding + 1
-        commands += [["-I", CHAIN, str(number), *rule.format_arguments()] for number, rule in enumerate(accepts, first)]
+        for number, accept in enumerate(accepts, preceding + 1):
+            # Appending needs no position, which another program's deletion could invalidate.
+            place = ["-I", CHAIN, str(number)] if is_node else ["-A", CHAIN]
+            commands.append([*place, *accept.format_arguments()])
         script = "\n".join([f"*{TABLE}", *map(quote_arguments, commands), "COMMIT", ""])
         try:
             run_iptables(f"{program}-restore", *WAIT_FOR_LOCK, "--noflush", stdin=script)
