@@ -25,6 +25,7 @@ _LEFT_OUT = {
     "kubernetes": ("needs a Kubernetes cluster, and no other test beside it", "script/test tests/kubernetes"),
 }
 _COUNTED = "tests left out"
+_POSITION = pytest.StashKey[int]()
 # Tests that spend most of their time waiting for routers, container engines or browsers.
 _WAITING = (
     "tests/e2e/",
@@ -117,12 +118,21 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             deselected.append(item)
     if deselected:
         config.hook.pytest_deselected(items=deselected)
+    for position, item in enumerate(selected):
+        item.stash[_POSITION] = position
     items[:] = _distribute_tests(selected, int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", "1")))
     output = getattr(config, "workeroutput", None)
     if output is None:
         config.stash[_LEFT] = left_out
     else:
         output[_COUNTED] = dict(left_out)
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(item: pytest.Item, nextitem: pytest.Item | None) -> None:
+    """End a module's fixtures if a worker goes back in it, since a test may leave them unfit for earlier ones."""
+    if nextitem is not None and nextitem.path == item.path and nextitem.stash[_POSITION] < item.stash[_POSITION]:
+        item.session._setupstate.teardown_exact(None)
 
 
 def _distribute_tests(items: list[pytest.Item], workers: int) -> list[pytest.Item]:
