@@ -62,6 +62,6 @@ def test_router_in_a_container_is_a_peer_only_after_weave_connect() -> None:
         testbed.await_links({1: {2}, 2: {1}})
         # Without the elements of sets, in which the tunnel's guard keeps a connected peer.
         rules = inside(outer.host.namespace, "nft", "--terse", "list", "table", "inet", "weave")
-        assert "172.30.0.2" in run(*rules)
+        wait_until("the exception is added", lambda: "172.30.0.2" in run(*rules), SOON)
         outer.weave("forget", "172.30.0.2")
         wait_until("the exception is removed", lambda: "172.30.0.2" not in run(*rules), SOON)

@@ -4,6 +4,7 @@ import asyncio
 import json
 import logging
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -87,13 +88,18 @@ def place(tmp_path: Path) -> Iterator[Place]:
         made.kill()
 
 
+def list_sorted_chains(place: Place) -> str:
+    """nft lists chains and sets in the order of their creation, which means nothing."""
+    return "\n".join(sorted(re.findall(r"^\t\S.*?^\t}", ruleset(place.host), re.MULTILINE | re.DOTALL)))
+
+
 def test_exposed_address_survives_crash_and_reboot(place: Place) -> None:
     place.start()
     assert place.weave("expose", "10.32.0.1/12") == (0, "10.32.0.1\n", "")
     assert place.weave("expose", "192.168.200.1/24", "--without-masquerade") == (0, "192.168.200.1\n", "")
     both = {"10.32.0.1/12": True, "192.168.200.1/24": False}
     assert place.exposed() == both
-    rules = ruleset(place.host)
+    rules = list_sorted_chains(place)
     assert "ip saddr 10.32.0.0/12 ip daddr != 10.32.0.0/12" in rules
     assert "192.168.200" not in rules
     place.kill()
@@ -103,7 +109,7 @@ def test_exposed_address_survives_crash_and_reboot(place: Place) -> None:
     place.start()
     assert place.exposed() == both
     assert addresses(place.host, "weave") == set(both)
-    assert ruleset(place.host) == rules
+    assert list_sorted_chains(place) == rules
     assert place.weave("hide", "10.32.0.1/12", "192.168.200.1/24") == (0, "10.32.0.1 192.168.200.1\n", "")
     assert place.exposed() == {}
     assert addresses(place.host, "weave") == set()
@@ -121,10 +127,10 @@ def test_address_exposed_by_weave_net_is_inherited(place: Place) -> None:
 def test_flushed_rules_are_restored(place: Place) -> None:
     place.start()
     place.weave("expose", "10.32.0.1/12")
-    before = ruleset(place.host)
+    before = list_sorted_chains(place)
     assert "masquerade" in before
     run("ip", "netns", "exec", place.host, "nft", "flush", "ruleset")
-    wait_until("the rules are back", lambda: ruleset(place.host) == before, RESTORED)
+    wait_until("the rules are back", lambda: list_sorted_chains(place) == before, RESTORED)
     message = "Reloading after iptables flush"
     assert message in (ROOT / "api/log.iptables-flush-recovery.txt").read_text()
     wait_until("it is logged", lambda: message in place.log, START)
