@@ -73,9 +73,9 @@ PARTS = (
     Part(
         "sites",
         ("sites",),
-        "--rows '*hole,reboot,nat-pairs,same-lan,hub-dies,only-tcp,relays,loss,saturated' --loss-seconds 60",
+        "--rows '*hole,reboot,nat-pairs,same-lan,hub-dies,only-tcp,relays,idle*,loss,saturated' --loss-seconds 60",
         "--rows same-lan,relays",
-        220,
+        600,
         ("nebula", "nebula-cert"),
     ),
     Part("cluster", ("mesh",), "--addresses 5 --nodes 20 100", "--nodes 3 4 --settle 10 --idle 2", 450),

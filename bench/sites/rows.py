@@ -103,8 +103,11 @@ def _measure_idle_host(wan: Wan, hosts: int, limit_mb: float) -> Cell:
 def _count_false_failovers(wan: Wan, condition: Callable[[Wan, Triangle], int], nat: Nat | None = None) -> Cell:
     if condition is stress.block_event_loop:
         stress.install_blocking_hook(wan)
-    count = condition(wan, build_triangle(wan, nat))
-    return Cell({"false failovers": count}, count == 0)
+    triangle = build_triangle(wan, nat)
+    silent_before = stress.count_silent_links(wan)
+    counts = {"false failovers": condition(wan, triangle)}
+    counts["links declared silent"] = stress.count_silent_links(wan) - silent_before
+    return Cell(counts, not any(counts.values()))
 
 
 def _list_failover_rows(older: Mapping[str, Program]) -> Iterator[Row]:

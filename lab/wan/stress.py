@@ -32,6 +32,11 @@ def _count_failovers(wan: Wan) -> int:
     return sum(router.count_failovers() + router.log.count("connection deleted") for router in routers)
 
 
+def count_silent_links(wan: Wan) -> int:
+    """Count the times that routers have declared a link silent, whether or not they had another way."""
+    return sum(router.log.count("link is silent") for router in wan.routers.values())
+
+
 def lose_packets(wan: Wan, triangle: Triangle, seconds: float) -> int:
     """Ping while all three links have a round-trip time of 150 ms, and lose 5 % in each direction."""
     before = _count_failovers(wan)

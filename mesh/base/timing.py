@@ -124,8 +124,9 @@ class Timing(NamedTuple):
     # The pauses between echoes while a link is silent, and how long one that came through a relay permits a withdrawal.
     echo_rounds: Backoff = Backoff(1.0, 4.0)
     relay_confirmation: float = 2.0
-    # How long a link is silent before it is dialled again. Replies that waited in a full queue arrive meanwhile.
-    redial_delay: float = 1.7
+    # How much longer than `silence` a reply may wait in a full queue. A link is not dialled again before that, and one
+    # that was idle is not declared silent.
+    queue_allowance: float = 1.7
     # How long a link that was listed again for want of another route stays so, if relayed echoes cannot reach its peer.
     relisting_hold: float = 10.0
     # The pauses between the broadcasts of a withdrawal. Other releases relay it only once they have new routes.

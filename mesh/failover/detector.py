@@ -17,6 +17,10 @@ The echo distinguishes a silent path from a peer that is only slow:
     is not acknowledged, but something arrives      the link is congested: wait
     is not acknowledged, and nothing arrives        everything is silent
 
+A queue that fills delays packets, but causes no gap between them. A link that was idle shows no such history: its first
+probes may wait in a queue that other traffic has filled. Its verdict therefore waits `queue_allowance` longer, unless
+an echo through a relay has overtaken the probes.
+
 Time is counted in ticks, and a late tick concludes nothing, since this router was then starved itself. A silent path is
 probed once a second, and works again after a series of replies. A reply to a probe from before the verdict revokes that
 at once, since the probe has only waited in a queue. Source: docs/protocol/failover.md.
@@ -52,6 +56,7 @@ class EchoState(Enum):
     RETURNED = auto()
     ACKNOWLEDGED = auto()
     UNACKNOWLEDGED = auto()
+    OVERTAKEN = auto()  # it is unacknowledged, and one through a relay has returned
 
 
 class DetectorEffects(Protocol):
@@ -94,6 +99,11 @@ class LinkDetector:
         # The paths on which frames showed in the last tick that they work.
         self._streaming: set[Prober] = set()
         self._quiet_ticks = 0
+        # The last tick with a frame or reply, and whether the first of the misses came long after it.
+        self._heard_at = -inf
+        self._was_idle = False
+        # The seconds for which the last verdict has waited for a queue.
+        self.waited = 0.0
         self._probe_until = self._sampled_at = self._failed_at = -inf
         self._requested = False
         self._routed_since = -inf
@@ -138,6 +148,8 @@ class LinkDetector:
         if sent or received:
             self.used_at = now
         self._quiet_ticks = 0 if received or replied else self._quiet_ticks + 1
+        if received or replied:
+            self._heard_at, self._was_idle = now, False
         self._routed_since = min(self._routed_since, now) if routed else inf
         self._send_receipts(activity)
         self._probe_silent_paths(replied, now)
@@ -189,10 +201,14 @@ class LinkDetector:
         timing, round_trip = self._timing, self.history.round_trip or 0.0
         # How long the first probe is overdue.
         overdue = self._misses * timing.probe_tick - round_trip
+        if not self._misses:
+            self._was_idle = now - self._heard_at > timing.silence
         self._misses += 1
         later = self._probers[self._probers.index(current) + 1 :]
         standby = [prober for prober in later if prober.works and prober.can_probe and prober not in self._silent]
-        if self._suspected_ticks and overdue > timing.silence + round_trip and not late and self._is_conclusive(now):
+        excess = overdue - timing.silence - round_trip
+        if self._suspected_ticks and excess > 0 and not late and self._is_conclusive(now, excess):
+            self.waited = min(excess, timing.queue_allowance) if self._was_idle else 0.0
             self._declare_silent(current, standby, now)
             return
         if overdue <= 0:
@@ -210,12 +226,16 @@ class LinkDetector:
         for prober in probers:
             self._send_probe(prober, ProbePurpose.RETRY, now)
 
-    def _is_conclusive(self, now: float) -> bool:
+    def _is_conclusive(self, now: float, excess: float) -> bool:
+        """Whether the verdict may fall, `excess` seconds after its earliest time."""
         loss = min(self.history.estimate_loss(now, _LOSS_SAMPLES) or 0.0, _MAX_LOSS)
         if loss ** (_RETRIES * (self._misses - 1) - 1) > _FALSE_VERDICT:
             return False
         echo = self._effects.read_echo()
-        return echo is EchoState.RETURNED or (echo is EchoState.UNACKNOWLEDGED and self._quiet_ticks >= _QUIET_TICKS)
+        if echo in (EchoState.RETURNED, EchoState.ACKNOWLEDGED):
+            return echo is EchoState.RETURNED
+        may_be_queued = self._was_idle and excess < self._timing.queue_allowance + self._timing.probe_tick
+        return self._quiet_ticks >= _QUIET_TICKS and (echo is EchoState.OVERTAKEN or not may_be_queued)
 
     def _declare_silent(self, current: Prober, standby: Sequence[Prober], now: float) -> None:
         for prober in (current, *standby):

@@ -112,8 +112,9 @@ class MonitoredLink:
         # A router that answers the echo after a pause has the probes before it in its socket, too.
         if self._scheduler.now() - self._echo_returned_at >= self._timing.probe_tick / 2:
             return EchoState.RETURNED
-        acknowledged = self._echo_returned_at < inf or self.connection.is_acknowledged(self._echo_end)
-        return EchoState.ACKNOWLEDGED if acknowledged else EchoState.UNACKNOWLEDGED
+        if self._echo_returned_at < inf or self.connection.is_acknowledged(self._echo_end):
+            return EchoState.ACKNOWLEDGED
+        return EchoState.OVERTAKEN if self._relay_confirmed_at > -inf else EchoState.UNACKNOWLEDGED
 
     # --- keeping a NAT's mappings ---
 
@@ -163,7 +164,7 @@ class MonitoredLink:
             return False
         if self.state is LinkState.UP and silent:
             self._rounds, self._next_round_at = 0, now + self._timing.echo_rounds.initial
-            self._next_dial_at = max(self._next_dial_at, now + self._timing.redial_delay)
+            self._next_dial_at = max(self._next_dial_at, now + self._timing.queue_allowance - self.detector.waited)
             self._owner.set_state(self, LinkState.SILENT)
         elif self.state is not LinkState.UP and not silent and not (self.connection.withdrawn and self.is_stalled):
             self._owner.set_state(self, LinkState.UP)

@@ -171,6 +171,7 @@ def test_lossy_link_is_not_given_up() -> None:
 def test_saturated_link_is_not_given_up() -> None:
     with create_wan() as wan:
         assert stress.saturate_uplink(wan, build_triangle(wan), 60) == 0
+        assert stress.count_silent_links(wan) == 0
 
 
 @pytest.mark.long

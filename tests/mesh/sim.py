@@ -201,12 +201,25 @@ class SimWire:
         self._arrival = 0.0
         # Bytes that met a cut path, and those behind them.
         self._stalled: deque[bytes] | None = None
+        # Bytes that wait in a full queue, or whose acknowledgement does.
+        self._queued = 0
 
     def send(self, data: bytes) -> None:
         if self.open:
             self.network.bytes += len(data)
             self.network.messages += 1
             self._after_latency(partial(self._deliver_bytes, data))
+            if self.network.full_uplinks:
+                self._delay_acknowledgement(len(data))
+
+    def _delay_acknowledgement(self, size: int) -> None:
+        assert self.other is not None
+
+        def acknowledge() -> None:
+            self._queued -= size
+
+        self._queued += size
+        self.network.clock.call_at(self._arrival + self.network.draw_queue_delay(self.other.owner.number), acknowledge)
 
     def abort(self) -> None:
         if self.open:
@@ -217,7 +230,7 @@ class SimWire:
         return 0
 
     def unacknowledged(self) -> int:
-        return sum(map(len, self._stalled or ()))
+        return self._queued + sum(map(len, self._stalled or ()))
 
     def extend_timeout(self) -> None:
         """The simulated kernel ends no stream by itself."""
@@ -242,7 +255,8 @@ class SimWire:
 
     def _after_latency(self, call: Callable[[], None]) -> None:
         clock = self.network.clock
-        self._arrival = max(self._arrival, clock.now() + self.network.latency())
+        delay = self.network.latency() + self.network.draw_queue_delay(self.owner.number)
+        self._arrival = max(self._arrival, clock.now() + delay)
         clock.call_at(self._arrival, call)
 
     def _path_is_open(self) -> bool:
@@ -417,6 +431,8 @@ class Network:
         self.nodes: dict[int, Node] = {}
         self.by_address: dict[str, Node] = {}
         self.cache: dict[EncodedEntry, PeerEntry] | None = {}
+        # For each host with a saturated uplink: the seconds that packets wait in its queue, and the share it drops.
+        self.full_uplinks: dict[int, tuple[float, float]] = {}
         self.groups: dict[int, int] = {}
         # Directions, as (sender, receiver), in which TCP segments or UDP datagrams are dropped.
         self.tcp_drops: set[tuple[int, int]] = set()
@@ -442,6 +458,13 @@ class Network:
         if self.loss and self.rng.random() < self.loss:
             delay += self.rng.uniform(0.2, _RETRANSMISSION_S)
         return delay
+
+    def draw_queue_delay(self, number: int) -> float:
+        """The time that a segment needs to pass a host's uplink, with its retransmissions."""
+        seconds, loss = self.full_uplinks.get(number, (0.0, 0.0))
+        while loss and self.rng.random() < loss:
+            seconds += _RETRANSMISSION_S
+        return seconds
 
     def partition(self, *groups: Iterable[int]) -> None:
         """Let only nodes within a group reach each other; without groups all do."""

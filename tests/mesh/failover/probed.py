@@ -71,8 +71,11 @@ class SimPath(SleeveProber):
     def send_alone(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
         mesh, direction = self.host.probed, (self.host.number, self.peer)
         mesh.probes += frame != _HEARTBEAT
+        waiting, loss = mesh.full_uplinks.get(self.host.number, (mesh.queues.get(self.host.number, 0.0), 0.0))
+        if loss and mesh.rng.random() < loss:
+            return
         if mesh.passes(*direction, self.name) and direction not in mesh.flooded:
-            delay = mesh.base_latency * mesh.rng.uniform(0.9, 1.1) + mesh.queues.get(self.host.number, 0.0)
+            delay = mesh.base_latency * mesh.rng.uniform(0.9, 1.1) + waiting
             mesh.clock.call_later(delay, partial(self._arrive, source, destination, frame))
 
     def _arrive(self, source: PeerName, destination: PeerName, frame: bytes) -> None:

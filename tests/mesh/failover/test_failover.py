@@ -215,7 +215,7 @@ def test_idle_link_is_probed_only_from_behind_nat(monkeypatch):
     monkeypatch.setattr(failover, "_is_translated", lambda name: True)
     failover.on_routes_changed()
     mesh.cut(1, 2)
-    mesh.clock.run(3.5)
+    mesh.clock.run(5.5)
     assert (mesh.read_status(1, 2).state, mesh.read_status(2, 1).state) == (LinkState.UP, LinkState.SILENT)
 
 
@@ -366,6 +366,27 @@ def test_echo_from_an_earlier_suspicion_withdraws_no_link():
     assert counts["silent"] and not counts["withdrawn"]
 
 
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("loss", [0.0, 0.3])
+@pytest.mark.parametrize("paths", [(SLEEVE,), (FASTDP, SLEEVE)], ids=["sleeve", "fastdp"])
+@pytest.mark.parametrize("asker", [SENDER, RECEIVER])
+def test_idle_link_is_not_declared_silent_behind_a_deep_queue(asker, paths, loss, seed):
+    mesh = ProbedMesh(seed=seed, paths=paths)
+    mesh.full_uplinks[SENDER] = 2.0, loss
+    for _ in range(4):
+        mesh.nodes[asker].router.failover.check_link(PeerName(SENDER + RECEIVER - asker))
+        mesh.clock.run(7)
+    assert not mesh.count_events()
+
+
+def test_idle_link_that_has_failed_is_left_in_two_seconds_once_frames_use_it():
+    mesh = ProbedMesh()
+    mesh.cut(SENDER, RECEIVER)
+    stream = mesh.stream(SENDER, RECEIVER)
+    mesh.clock.run(5)
+    assert stream.outage <= OUTAGE_S
+
+
 @pytest.mark.parametrize("syn_is_lost", [True, False])
 def test_idle_link_is_kept_when_other_traffic_has_filled_its_uplink(syn_is_lost):
     mesh = ProbedMesh(Shape.CHAIN, 2, paths=(FASTDP, SLEEVE))
@@ -381,7 +402,7 @@ def test_idle_link_is_kept_when_other_traffic_has_filled_its_uplink(syn_is_lost)
     mesh.tcp_drops.clear()
     mesh.clock.run(10)
     assert connection.active
-    assert mesh.count_events() == {"silent": 1}
+    assert not mesh.count_events()
 
 
 @pytest.mark.parametrize("older", RELEASES)
