@@ -2,6 +2,7 @@
 
 The dialer sends an offer with the flag `shortcut` on that connection. Both ends then check the other's host candidates.
 If a check arrives untranslated, the dialer dials that address, and the new connection replaces the translated one.
+A busy neighbour drops offers, so one that gets no answer is repeated with backoff.
 Source: docs/protocol/nat.md, "Shortcuts".
 """
 
@@ -11,7 +12,7 @@ from functools import partial
 
 from mesh.base.context import Context
 from mesh.base.names import PeerName, address_text
-from mesh.base.timers import CoalescedCall
+from mesh.base.timers import CoalescedCall, Timer
 from mesh.nat import wire
 from mesh.nat.association import Association, Endpoint
 from mesh.nat.interfaces import Address, TraversingRouter
@@ -34,8 +35,16 @@ class _Search:
     association: Association | None = None
 
 
+@dataclass(slots=True)
+class _Offers:
+    """The offers on one connection: how many were sent, and the timer for the next one."""
+
+    count: int = 0
+    retry: Timer | None = None
+
+
 class Shortcuts:
-    """The searches of a router (`mesh.nat.association.AssociationOwner`). Each connection gets one."""
+    """The searches of a router (`mesh.nat.association.AssociationOwner`). Each connection gets one answered offer."""
 
     def __init__(
         self, router: TraversingRouter, own: OwnAddresses, endpoint: Endpoint, token: bytes, context: Context
@@ -43,20 +52,40 @@ class Shortcuts:
         self._router, self._own, self._endpoint, self._token = router, own, endpoint, token
         self._scheduler, self._rng, _, self._limits, _ = context
         self._searches: dict[PeerName, _Search] = {}
-        self._searched: set[Connection] = set()
+        self._offers: dict[Connection, _Offers] = {}
 
     def stop(self) -> None:
         for name in list(self._searches):
             self._end_search(name)
+        for connection in list(self._offers):
+            self._forget_offers(connection)
 
     def review_connections(self, is_translated_twice: Callable[[Connection], bool]) -> None:
         """Begin a search on each connection that we have dialled through both ends' NATs."""
         connections = self._router.connections.values()
-        self._searched.intersection_update(connections)
-        for connection in [each for each in connections if each.outbound and each not in self._searched]:
+        for connection in self._offers.keys() - connections:
+            self._forget_offers(connection)
+        for connection in [each for each in connections if each.outbound and each not in self._offers]:
             if connection.established and is_translated_twice(connection):
-                self._searched.add(connection)
-                self._send_description(self._begin_search(connection, self._rng.getrandbits(64)), MessageKind.OFFER)
+                self._offers[connection] = _Offers()
+                self._send_offer(connection)
+
+    def _send_offer(self, connection: Connection) -> None:
+        if not connection.active:
+            return
+        offers = self._offers[connection]
+        offers.count += 1
+        delay = TIMING.attempt_timeout + TIMING.retry.delay(offers.count, self._rng)
+        offers.retry = self._scheduler.call_later(delay, partial(self._send_offer, connection))
+        self._send_description(self._begin_search(connection, self._rng.getrandbits(64)), MessageKind.OFFER)
+
+    def _cancel_retry(self, connection: Connection) -> None:
+        if (offers := self._offers.get(connection)) is not None and offers.retry is not None:
+            offers.retry.cancel()
+
+    def _forget_offers(self, connection: Connection) -> None:
+        self._cancel_retry(connection)
+        del self._offers[connection]
 
     def on_offer(self, name: PeerName, offer: Description) -> None:
         """Answer the neighbour that has dialled us. Raises ProtocolError."""
@@ -70,6 +99,7 @@ class Shortcuts:
         """Raises ProtocolError."""
         search = self._searches.get(name)
         if search is not None and search.id == answer.attempt_id and search.association is None:
+            self._cancel_retry(search.connection)
             self._check_candidates(search, answer)
 
     def on_datagram(self, datagram: bytes, source: Address) -> None:

@@ -145,6 +145,17 @@ def test_translated_connection_stays_without_a_shortcut_and_the_search_ends(shar
     assert (one.describe_link(other), one.dialled, sites.datagrams) == ("tcp", ["198.51.100.2:6783"], [])
 
 
+def test_lost_offer_of_a_shortcut_is_repeated_with_backoff(monkeypatch) -> None:
+    sites, one, other = start_vpc(shares_network=True)
+    lost_at = []
+    with monkeypatch.context() as patch:
+        patch.setattr(other.router.nat, "_on_offer", lambda *offer: lost_at.append(sites.clock.now()))
+        sites.clock.run(600)
+    assert 6 <= len(lost_at) <= 10
+    assert lost_at[1] - lost_at[0] < 10 < lost_at[-1] - lost_at[-2]
+    assert sites.clock.run(400, lambda: "192.168.1.11:6783" in one.dialled)
+
+
 def test_address_to_which_the_host_objects_is_dialled_only_if_the_operator_gave_it(monkeypatch) -> None:
     sites = Sites()
     hub, one, other = (sites.add_host() for _ in range(3))
