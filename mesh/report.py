@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from mesh.base.status import ConnectionRow, PeerLinkRow, PeerRow
-from mesh.nat.status import TRANSLATED_REASON
+from mesh.nat.status import explain_translated_path
 from mesh.session.connection import Connection
 from mesh.topology.peers import Topology
 
@@ -20,9 +20,9 @@ def peer_rows(topology: Topology) -> Iterator[PeerRow]:
 
 def connection_row(connection: Connection, *, show_encryption: bool, crosses_nat: bool) -> ConnectionRow:
     attrs = connection.overlay.attrs() if connection.overlay is not None else {"name": "none"}
-    if crosses_nat and not connection.punched and attrs.get("name") == "sleeve" and "reason" in attrs:
-        # fastdp only knows that it gets no answer, and would blame a firewall.
-        attrs = {**attrs, "reason": TRANSLATED_REASON}
+    reason = explain_translated_path(str(attrs.get("name")), translated=crosses_nat and not connection.punched)
+    if reason and "reason" in attrs:
+        attrs = {**attrs, "reason": reason}
     info = f"{attrs.get('name', 'none')!s:<6} {connection.label}"
     if show_encryption:
         info = f"{'encrypted' if connection.encrypted_overlay else 'unencrypted':<11} {info}"

@@ -1,23 +1,47 @@
 """Runs the commands of docs/sites.md on the hosts that their prompts name, and compares the output that it shows."""
 
 import contextlib
+import json
 from pathlib import Path
 
+import pytest
+
+from lab.net import run_ip
+from lab.router import wait_until
 from lab.wan.gateway import Nat
 from lab.wan.testbed import create_wan
-from tests.console_sessions import enter_namespace, follow_session, open_shell
+from tests.console_sessions import Shell, enter_namespace, follow_session, open_shell
 
 PAGE = Path(__file__).parents[1] / "docs/sites.md"
 
 
-def test_cloud_office_and_laptop_form_one_network(tmp_path: Path) -> None:
+def is_well_without_laptop(shell: Shell) -> bool:
+    nodes = json.loads(shell.run("weave status mesh --json")[1])["Nodes"]
+    findings = json.loads(shell.run("weave doctor --json")[1])["Findings"]
+    findings += [finding for node in nodes for finding in node["Findings"]]
+    # Whether the kernel has ESP and whether there is a name server depends on the machine.
+    faults = [finding for finding in findings if "ESP" not in finding["What"] and finding["Check"] != "dns"]
+    print(faults)
+    return [node["NickName"] for node in nodes if node["State"] == "gone"] == ["laptop"] and not faults
+
+
+@pytest.mark.parametrize("absence", ["stops", pytest.param("sleeps", marks=pytest.mark.long)])
+def test_cloud_office_and_laptop_form_one_network_that_stays_well_without_the_laptop(tmp_path: Path, absence) -> None:
     with create_wan() as wan, contextlib.ExitStack() as stack:
         wan.add_host("cloud")
         wan.add_lan_host("office2", wan.add_host("office1", Nat.PORT_PRESERVING))
-        wan.add_host("laptop", Nat.PORT_CHANGING)
+        laptop = wan.add_host("laptop", Nat.PORT_CHANGING)
         shells = {
             host.name: stack.enter_context(open_shell(host.name, enter_namespace(host.namespace), tmp_path))
             for host in wan.hosts
         }
+        for shell in shells.values():
+            # Each host has its own /etc, so it may read its configuration.
+            assert shell.run("unset WEAVE_CONFIG; rm -f /etc/sysconfig/weave; mkdir -p /etc/default") == (0, "")
         assert shells["office1"].run("ip netns add web") == (0, "")
         follow_session(PAGE.read_text(), shells)
+        if absence == "stops":
+            assert shells["laptop"].run("weave stop")[0] == 0
+        else:
+            run_ip(laptop.namespace, "link set eth0 down")
+        wait_until("the laptop is gone, and no fault", lambda: is_well_without_laptop(shells["office1"]), 180, 1)

@@ -18,6 +18,7 @@ class Symptom(NamedTuple):
 
 
 _PEER_AWAY = "no connection to|cannot be reached|carries no frames|is away"
+_NODE_GONE = re.compile(r"\d+ nodes? gone")
 _SYMPTOMS = {
     Kind.DISK_FULL: Symptom(0, True, "free on the disk"),
     Kind.CLOCK: Symptom(20, True, "the clock of"),
@@ -55,8 +56,15 @@ def check_symptom(cluster: Cluster, step: Step) -> Iterator[str]:
     hosts = [host for host, node in cluster.nodes.items() if node.release is Release.CURRENT]
     for host in [host for host in hosts if (host == fault.host) == symptom.own_host][:1]:
         findings = list_findings(cluster.nodes[host])
-        if not any(re.search(symptom.pattern, finding) for finding in findings):
+        if any(re.search(symptom.pattern, finding) for finding in findings):
+            continue
+        # While addresses are plentiful, only a host that was given the absent one as a peer has a finding.
+        targets = cluster.variant.targets(host)
+        is_finding = symptom.pattern != _PEER_AWAY or (bool(targets) if symptom.own_host else fault.host in targets)
+        if is_finding:
             yield f"after {step.seconds} s the doctor of host {host} does not report {fault}, only {findings}"
+        elif not _NODE_GONE.search(cluster.nodes[host].run_cli("status", "mesh", check=False)):
+            yield f"after {step.seconds} s the mesh monitor of host {host} shows no node as gone after {fault}"
 
 
 def reports_only_damping(findings: Iterable[str]) -> bool:

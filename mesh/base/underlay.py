@@ -1,5 +1,6 @@
 """What the mesh asks about the host's networks before it uses an address that it has found by itself."""
 
+import contextlib
 from collections.abc import Sequence
 from ipaddress import ip_address, ip_network
 
@@ -17,6 +18,13 @@ def is_public(host: str) -> bool:
     """Whether an IP address is one that the Internet may route to."""
     address = ip_address(host)
     return not (address.is_loopback or address.is_link_local or is_private(host))
+
+
+def is_public_ipv6(host: str) -> bool:
+    """Whether a host, which may be a name, is a public IPv6 address. Home gateways filter these (RFC 6092)."""
+    with contextlib.suppress(ValueError):
+        return ":" in host and is_public(host)
+    return False
 
 
 class Underlay:

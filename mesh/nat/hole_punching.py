@@ -22,7 +22,7 @@ from mesh.base.context import Context
 from mesh.base.errors import MeshError, PeerTimeoutError
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import CoalescedCall
-from mesh.base.underlay import is_public
+from mesh.base.underlay import is_public_ipv6
 from mesh.nat import wire
 from mesh.nat.association import Association, Endpoint
 from mesh.nat.interfaces import Address, TraversingRouter
@@ -399,7 +399,7 @@ class HolePunching:
             association.checks.mapped = mapped
         if not selects:
             return
-        if association.is_untranslated(address, mapped) and not (":" in address[0] and is_public(address[0])):
+        if association.is_untranslated(address, mapped) and not is_public_ipv6(address[0]):
             self._end_attempt(name, f"no NAT is in between, but TCP does not connect to {address_text(address)}")
         elif name in self._links and not self._should_replace_link(name):
             self._end_attempt(name, "")

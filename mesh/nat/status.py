@@ -7,6 +7,14 @@ SAME_NAT_REASON = "both hosts are behind this NAT"
 TRANSLATED_REASON = "no fastdp: the link crosses NAT"
 
 
+def explain_translated_path(path: str, *, translated: bool) -> str:
+    """Why a link's data path is the best one although it is not fastdp; empty unless NAT is the cause.
+
+    fastdp only knows that it gets no answer, and would blame a firewall.
+    """
+    return TRANSLATED_REASON if translated and path == "sleeve" else ""
+
+
 class NatMapping(StrEnum):
     """How the NAT maps the router's UDP port."""
 

@@ -17,19 +17,13 @@ from mesh.base.errors import AddressGoneError, MeshError, PeerTimeoutError
 from mesh.base.names import PeerName, host_of
 from mesh.base.status import ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
-from mesh.base.underlay import is_public
+from mesh.base.underlay import is_public_ipv6
 from mesh.peering.direct_peers import DirectPeer, find_alternatives
 from mesh.peering.discovery import Discovery, with_port
 from mesh.peering.lost_connections import LostConnection
 from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
-
-
-def _is_public_ipv6(address: str) -> bool:
-    with contextlib.suppress(ValueError):
-        return address.startswith("[") and is_public(host_of(address))
-    return False
 
 
 class ConnectionMaker:
@@ -155,7 +149,8 @@ class ConnectionMaker:
     def list_firewalled_peers(self) -> set[PeerName]:
         """The peers whose public IPv6 address has not answered. Home gateways drop such dials (RFC 6092)."""
         silent = (target.address for target in self._targets.values() if target.silent_since is not None)
-        return set(filter(None, map(self._discovery.get_peer, filter(_is_public_ipv6, silent))))
+        firewalled = (address for address in silent if is_public_ipv6(host_of(address)))
+        return set(filter(None, map(self._discovery.get_peer, firewalled)))
 
     def forget_earlier_addresses(self, name: PeerName) -> None:
         """Stop dialling the peer where it was verified or lost, since either host may have moved to another network."""
@@ -266,7 +261,7 @@ class ConnectionMaker:
             return
         self._cancel_failed_redial(address)
         target = self._targets.get(address)
-        if target is not None and target.silent_since is None and _is_public_ipv6(address):
+        if target is not None and target.silent_since is None and is_public_ipv6(host_of(address)):
             self.on_unreached()
         level = logging.INFO if target is None else self._choose_log_level(target)
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)

@@ -144,8 +144,9 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     )
     poller = PolicyPoller(expected=settings.expect_npc)
     sources = MonitorSources(
-        service, datapaths, allocator, names, exposure.families, doctor.watch.report, bridge, poller
-    )
+        service, datapaths, allocator, names, exposure.families, doctor.watch.report, bridge, poller,
+        on_kubernetes=prepared.create_cluster is not None,
+    )  # fmt: skip
     readiness = ReadinessProbe(
         Readiness(settings.ready_patience),
         peers.status,

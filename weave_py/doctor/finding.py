@@ -4,8 +4,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import partial
+from typing import TYPE_CHECKING
 
 from mesh.base.text import sanitise_text
+
+if TYPE_CHECKING:
+    from weave_py.ipam.report_types import IpamReport
 
 # Findings quote names of interfaces, processes and files, which may be any bytes. A remedy may list hundreds of routes.
 _MAX_CHARACTERS = 1 << 16
@@ -41,6 +45,11 @@ def _create_finding(
 
 
 error, warning = partial(_create_finding, Severity.ERROR), partial(_create_finding, Severity.WARNING)
+
+
+def is_absence_a_fault(ipam: "IpamReport", *, on_kubernetes: bool) -> bool:
+    """Whether unreachable owners of addresses call for action. A laptop may sleep while nobody misses its range."""
+    return on_kubernetes or not ipam.get("Plentiful")
 
 
 def pluralize(count: int, noun: str) -> str:

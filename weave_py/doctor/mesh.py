@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from mesh.base.names import host_of
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import Finding, Severity, abbreviate_names, error, pluralize, warning
+from weave_py.doctor.finding import Finding, Severity, abbreviate_names, error, is_absence_a_fault, pluralize, warning
 from weave_py.host.containers.pod_port import parse_pod_alias, replace_container_ids
 from weave_py.status.agreement import describe_prefix_difference
 
@@ -279,13 +279,14 @@ def find_duplicate_addresses(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
-    """Ranges of unreachable peers, disputed ranges, and requests that wait for an address."""
+    """Unreachable peers whose ranges are missed, disputed ranges, and requests that wait for an address."""
     ipam = host.sections.get("IPAM")
     if ipam is None:
         return
     unreachable: Counter[tuple[str, str]] = Counter()
+    is_fault = is_absence_a_fault(ipam, on_kubernetes="Cluster" in host.sections)
     for entry in ipam["Entries"] or ():
-        if not entry["IsKnownPeer"]:
+        if is_fault and not entry["IsKnownPeer"]:
             unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
     for (peer, nickname), size in sorted(unreachable.items()):
         yield warning(

@@ -52,6 +52,7 @@ class IpamReport(TypedDict):
     Waiting: list[WaitingRequest] | None
     Disputes: list[str] | None
     Unreachable: list[UnreachablePeer] | None
+    Plentiful: NotRequired[bool]  # enough addresses are free at reachable hosts; earlier releases do not report it
     Orphans: list[str] | None
     ShuttingDown: bool
     # The daemon adds these two, since the allocator knows only IPv4.

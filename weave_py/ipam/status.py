@@ -16,6 +16,9 @@ from weave_py.ipam.ring import Ring
 if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport, PaxosReport, RingEntry
 
+# Addresses are plentiful while reachable hosts have this many free ones, or this share of a small subnet.
+_PLENTIFUL_ADDRESSES, _PLENTIFUL_SHARE = 4096, 0.25
+
 
 def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
     """The report's `IPAM` object."""
@@ -60,6 +63,7 @@ def build_report(allocator: Allocator, default_subnet: Subnet) -> "IpamReport":
             for peer, seconds in allocator.unreachable.list_absences()
         ]
         or None,
+        "Plentiful": _has_plentiful_addresses(allocator, default_subnet),
         "Orphans": allocator.containers.list_orphans() or None,
         "ShuttingDown": allocator.shutting_down,
     }
@@ -114,6 +118,13 @@ def count_free_addresses(allocator: Allocator, subnet: Subnet) -> tuple[int, int
             else:
                 unreachable += free
     return reachable, unreachable
+
+
+def _has_plentiful_addresses(allocator: Allocator, subnet: Subnet) -> bool:
+    wanted = min(_PLENTIFUL_ADDRESSES, _PLENTIFUL_SHARE * subnet.hosts.size)
+    # Most routers have enough themselves, and need not visit the ring for each report.
+    own = allocator.ledger.space.free.count(subnet.hosts)
+    return own >= wanted or count_free_addresses(allocator, subnet)[0] >= wanted
 
 
 def explain_wait(allocator: Allocator, operation: Operation) -> str:

@@ -13,7 +13,7 @@ from functools import lru_cache
 from typing import NamedTuple
 
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
-from mesh.nat.status import TRANSLATED_REASON
+from mesh.nat.status import explain_translated_path
 from mesh.topology.peers import PeerEntry
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
@@ -149,11 +149,12 @@ def build_node(entry: PeerEntry, fields: Fields | None, revision: tuple[int, int
     return node
 
 
-def build_gone_node(entry: PeerEntry) -> Node:
+def build_gone_node(entry: PeerEntry, *, is_fault: bool) -> Node:
     """Build a node that left the mesh but still owns addresses. Its `entry` is a placeholder."""
-    node = Node(entry.name, entry.nickname, None, entry, gone=True)
-    remedy = f"start it again; if it is gone for good: weave rmpeer {format_peer_name(entry.name)}"
-    node.problems.append(NodeFinding("error", "mesh", "cannot be reached", remedy))
+    node = Node(entry.name, entry.nickname, None, entry, revision=(0, is_fault), gone=True)
+    if is_fault:
+        remedy = f"start it again; if it is gone for good: weave rmpeer {format_peer_name(entry.name)}"
+        node.problems.append(NodeFinding("error", "mesh", "cannot be reached", remedy))
     return node
 
 
@@ -188,8 +189,7 @@ def _parse_link_state(reported: FieldValue) -> LinkState:
         # The reason explains only why fastdp is not used, as on a kernel without ESP, and not why sleeve fails too.
         return UNESTABLISHED
     health = Health.POOR if reason else Health.WELL
-    if not reason and path == "sleeve" and texts[-1] == "nat":
-        reason = TRANSLATED_REASON
+    reason = reason or explain_translated_path(str(path), translated=texts[-1] == "nat")
     return LinkState(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), *map(str, texts))
 
 

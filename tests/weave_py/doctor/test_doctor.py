@@ -26,6 +26,7 @@ from weave_py.doctor.check import Check, CheckedHost
 from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.examine import CheckResult, apply_fixes, build_document, format_document, run_checks
 from weave_py.doctor.finding import Finding, Severity, error, warning
+from weave_py.doctor.mesh import find_ring_problems
 from weave_py.doctor.watch import DoctorWatch
 from weave_py.status import text as status_text
 from weave_py.status.exposition import render_metrics
@@ -267,6 +268,18 @@ def test_unreachable_owners_disputes_and_orphans_are_reported() -> None:
     assert found(report(IPAM={**ipam, "Orphans": list("abcdef")})) == [
         ("warning", "state", "these IDs hold addresses, but no such containers are on this host: a, b, c, d and 2 more")
     ]
+
+
+@pytest.mark.parametrize(
+    ("plentiful", "on_kubernetes", "warns"), [(True, False, False), (False, False, True), (True, True, True)]
+)
+def test_unreachable_owner_is_a_finding_if_addresses_are_scarce_or_on_kubernetes(plentiful, on_kubernetes, warns):
+    ipam = captures.report(HEALTHY)["IPAM"]
+    entries = [{**entry, "IsKnownPeer": number > 0} for number, entry in enumerate(ipam["Entries"])]
+    sections = {"IPAM": {**ipam, "Entries": entries, "Plentiful": plentiful}} | (
+        {"Cluster": {}} if on_kubernetes else {}
+    )
+    assert len(list(find_ring_problems(CheckedHost(sections)))) == warns
 
 
 def test_damaged_or_superseded_state_is_reported() -> None:

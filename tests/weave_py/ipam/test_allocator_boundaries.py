@@ -15,7 +15,7 @@ from weave_py.ipam.ranges import Range, RangeSet
 from weave_py.ipam.rebalance import Rebalancer
 from weave_py.ipam.ring import Ring, TokenEntry
 from weave_py.ipam.space import AddressSpace
-from weave_py.ipam.status import count_free_addresses
+from weave_py.ipam.status import build_report, count_free_addresses
 from weave_py.ipam.timing import TIMING
 
 OURSELF, OTHER = PeerName(1), PeerName(2)
@@ -47,6 +47,17 @@ def test_free_addresses_are_counted_apart_for_reachable_and_unreachable_peers() 
     assert count_free_addresses(allocator, UNIVERSE) == (62, 0)
     world.die(world.peers[2])
     assert count_free_addresses(allocator, UNIVERSE) == (31, 31)
+
+
+def test_addresses_are_plentiful_while_reachable_hosts_have_a_quarter_of_a_small_subnet() -> None:
+    world = World(Random(1), ["seed=::1,::2,::3,::4,::5"] * 5)
+    world.settle()
+    allocator = world.core(world.peers[1])
+    for number in (2, 3, 4):
+        world.die(world.peers[number])
+    assert build_report(allocator, UNIVERSE)["Plentiful"]
+    world.die(world.peers[5])
+    assert not build_report(allocator, UNIVERSE)["Plentiful"]
 
 
 def test_pending_request_asks_for_the_ring_again_after_it_could_not_be_stored() -> None:

@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.failover.status import LOSSY
+from mesh.nat.status import explain_translated_path
 from mesh.overlay.interfaces import LinkTraffic
 from mesh.overlay.peer_paths import list_peer_paths
 from mesh.session.connection import Connection
@@ -36,6 +37,7 @@ from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.daemon.monitor.pods import PodNameCache, group_leases
 from weave_py.daemon.monitor.policy import PolicyPoller
+from weave_py.doctor.finding import is_absence_a_fault
 from weave_py.host.containers.pod_names import read_port_names
 from weave_py.host.containers.pod_port import replace_container_ids
 from weave_py.ipam.inet6 import Families
@@ -89,6 +91,7 @@ class MonitorSources(NamedTuple):
     findings: "Callable[[], list[FindingReport]]"
     bridge: str
     policy: PolicyPoller
+    on_kubernetes: bool = False
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -115,6 +118,7 @@ class StateCollector:
         self._statistics: dict[PeerName, _Statistics] = {}
         # The nicknames of unreachable peers that own addresses.
         self.unreachable: dict[PeerName, str] = {}
+        self.is_absence_a_fault = True
         # The fields of all links, the link fields that are reported, and the inputs that both were computed from.
         self.links: Fields = {}
         self._reported: dict[str, FieldValue] = {}
@@ -258,6 +262,7 @@ class StateCollector:
             for entry in report["Entries"] or ()
             if entry["Size"] and not entry["IsKnownPeer"]
         }
+        self.is_absence_a_fault = is_absence_a_fault(report, on_kubernetes=self._sources.on_kubernetes)
         host, pods = group_leases(ipam.owned())
         names = self._pod_names.find_names(pods, now)
         problems = " · ".join([*(report["Disputes"] or ()), *(row["Reason"] for row in report["Waiting"] or ())])
@@ -306,8 +311,9 @@ def _describe_link(connection: Connection, cipher: str, *, translated: bool) -> 
     path = str(attrs.get("name", "none"))
     encryption = cipher or "encrypted" if connection.encrypted_overlay else ""
     state = "established" if connection.established else "pending"
-    # A reason makes the link poor. None explains one on which no data path works, and through NAT sleeve is best.
-    has_reason = connection.established and not (connection.punched or (translated and path == "sleeve"))
+    # A reason makes the link poor, so the best path through NAT has none. Nor has a link on which no data path works.
+    is_best = connection.punched or explain_translated_path(path, translated=translated)
+    has_reason = connection.established and not is_best
     reason = _strip_spi(str(attrs.get("reason", ""))) if has_reason else ""
     link = state, path, reason, attrs.get("mtu", 0), encryption, connection.address
     direct = int(attrs.get("direct", 0)), truncate_text(str(attrs.get("direct-reason", "")))

@@ -174,7 +174,7 @@ class MeshMonitor:
             else:
                 nodes[name] = build_node(entry, None)
         for name in self.collector.unreachable.keys() - nodes.keys():
-            nodes[name] = build_gone_node(self._gone_entries[name])
+            nodes[name] = build_gone_node(self._gone_entries[name], is_fault=self.collector.is_absence_a_fault)
         return nodes
 
     def list_ranges(self) -> "list[OwnedRange]":

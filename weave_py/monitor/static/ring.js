@@ -26,7 +26,8 @@ export function renderRing(mesh, select) {
   const rows = [...owners.values()].sort((a, b) => (a.index === null) - (b.index === null) || b.size - a.size);
   const gone = rows.filter((owner) => owner.index === null), used = [...mesh.nodes.values()].reduce((sum, node) => sum + (node.space[2] ?? 0), 0);
   const range = [...mesh.nodes.values()].map((node) => node.space[0]).find(Boolean) ?? "";
-  return create("div", { class: arcs.length > 90 ? "ring many" : "ring" },
+  const missed = [...mesh.nodes.values()].some((node) => node.gone && node.health);
+  return create("div", { class: `ring${arcs.length > 90 ? " many" : ""}${missed ? " missed" : ""}` },
     createSvg("svg", { viewBox: "-120 -120 240 240", role: "img", "aria-label": `${range}, owned by ${formatCount(rows.length, "node")}` },
       ...arcs.map(({ owner, from, to }) => {
         const arc = createSvg("path", { d: sectorPath(from, Math.min(to, from + 0.9999)), class: owner.index === null ? "gone" : `kind${owner.place % COLOURS}` },
@@ -40,7 +41,7 @@ export function renderRing(mesh, select) {
       }),
       createSvg("text", { y: -4, "text-anchor": "middle", class: "range" }, range),
       createSvg("text", { y: 11, "text-anchor": "middle" }, `${used.toLocaleString("en")} in use`)),
-    gone.length ? create("p", { class: "badge broken" }, `✕ ${formatCount(gone.length, "owner")} cannot be reached. If one has left permanently: weave rmpeer NAME`) : null,
+    gone.length ? create("p", { class: missed && "badge broken" }, `${missed ? "✕ " : ""}${formatCount(gone.length, "owner")} cannot be reached. If one has left permanently: weave rmpeer NAME`) : null,
     renderTable(`Owners of ${range}`, ["Node", "Owns", "Share", "In use"], rows.map((owner) => ({
       key: `owner${owner.name}`, action: owner.index === null ? null : () => select({ node: owner.index }),
       cells: [owner.nick || owner.name, owner.size.toLocaleString("en"), `${((100 * owner.size) / total).toFixed(1)} %`,

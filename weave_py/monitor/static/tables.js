@@ -10,7 +10,7 @@ export function renderNodes(mesh, select) {
     rows.map((node) => ({
       key: `node${node.i}`, action: () => select({ node: node.i }),
       cells: [
-        mesh.label(node.i), node.gone ? renderBadge(2, "gone") : node.tells ? renderBadge(node.health) : "not reporting",
+        mesh.label(node.i), node.gone ? renderBadge(node.health, "gone") : node.tells ? renderBadge(node.health) : "not reporting",
         node.nat?.[1] ? `${node.nat[1]}${node.nat[0] ? " (NAT)" : ""}` : "–", node.tells ? String(node.pods) : "–",
         node.space[1] ? `${node.space[2]} of ${node.space[1].toLocaleString("en")}` : "–",
         node.about[0] || "–", node.about[1] || "–", node.about[2] ? formatDuration(mesh.now + node.ahead - node.about[2]) : "–",
