@@ -23,6 +23,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -l no-fastdp -d 'forwa
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-tcp-fallback -d 'never send frames over TCP, even to a peer that UDP cannot reach'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l flow-cache -d 'let known flows skip the bridge: auto, on (also changes a conntrack setting of the host), off'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l direct-routing -d 'send without encapsulation: auto (on one segment), routed (also through routers), off'
+complete -c weave -n '__fish_seen_subcommand_from launch' -l dscp -d 'DSCP of the outer headers of sleeve and fastdp: 0 to 63'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l mtu -d 'MTU of the bridge and of containers; auto: the largest the underlay allows'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l weave-bridge -d 'name of the bridge'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l peer-bridges -d 'bridges whose containers are peers and may reach the mesh"s ports, comma-separated'

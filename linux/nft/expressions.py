@@ -526,6 +526,16 @@ def set_udp_port(port: int) -> Expression:
     return load + _encode_expression("payload", be32(5, _REGISTER), *field, be32(8, _UPDATE_TRANSPORT_CHECKSUM))
 
 
+def set_dscp(version: int, dscp: int) -> Expression:
+    """Overwrite the DSCP, and keep the ECN field. Packets of the other IP version do not match."""
+    shift = 2 if version == 4 else 6
+    kept, added = (0xFFFF ^ 0x3F << shift).to_bytes(2, "big"), (dscp << shift).to_bytes(2, "big")
+    load = _match_family(version) + _load_payload(_NETWORK_HEADER, 0, 2) + _mask_register(kept, added)
+    checksum = (be32(6, _INTERNET_CHECKSUM), be32(7, _IPV4_CHECKSUM)) if version == 4 else ()
+    location = (be32(2, _NETWORK_HEADER), be32(3, 0), be32(4, 2))
+    return load + _encode_expression("payload", be32(5, _REGISTER), *location, *checksum)
+
+
 def set_prefix(field: AddressField, network: IPv4Network | IPv6Network) -> Expression:
     """Move an address into a network without conntrack, keeping its host part. The rule must have matched its version.
 

@@ -81,6 +81,8 @@ class Settings(Flags):
             raise SettingsError("You must not specify an initial peer list in conjunction with --resume")
         if self.bridge in self.peer_bridges:
             raise SettingsError(f"--peer-bridges lists {self.bridge}, the overlay's own bridge: leave it out")
+        if self.dscp and self.direct_routing != "off":
+            raise SettingsError("--dscp marks outer headers, and --direct-routing sends none: leave one of them out")
         if self.ipalloc_range is None:
             for name, text in ((flag.name, self.texts.get(flag)) for flag in _NEED_IPALLOC_RANGE):
                 if text:

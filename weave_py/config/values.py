@@ -119,6 +119,12 @@ def parse_networks_and_interfaces(text: str) -> tuple[IPv4Network | IPv6Network 
         raise ExpectedError("networks and interfaces such as 10.8.0.0/16,tailscale0, comma-separated") from None
 
 
+def parse_dscp(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,2}", text) or int(text) >= 1 << 6:
+        raise ExpectedError("a number from 0 to 63, such as 46 for EF")
+    return int(text)
+
+
 def parse_route_table(text: str) -> int | None:
     """The number of a routing table that the kernel does not use by default; None if the text is empty."""
     if not text:

@@ -122,6 +122,14 @@ def test_peers_are_trimmed_and_lists_of_peers_refused() -> None:
         settings("\u2013port=7000")
 
 
+def test_dscp_is_refused_out_of_range_and_with_direct_routing() -> None:
+    assert settings("--dscp=63").dscp == 63
+    with pytest.raises(SettingsError, match="--dscp: expected a number from 0 to 63"):
+        settings("--dscp=64")
+    with pytest.raises(SettingsError, match="--direct-routing sends none"):
+        settings("--dscp=46", "--direct-routing=auto")
+
+
 def test_log_level_is_accepted_in_any_case() -> None:
     assert settings("--log-level=DEBUG").log_level == "debug"
 

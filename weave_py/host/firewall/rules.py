@@ -109,7 +109,7 @@ class FirewallPlan(NamedTuple):
     networks that route to containers, so that packets to them keep their source address. `aliases`: the address ranges
     of joined Kubernetes clusters. `route_from`: the networks whose machines this host routes into the overlay; None for
     all. `is_node`: the host is a node of Kubernetes. `distrusts_net_raw`: network policy or a password is in force, so
-    that the IP sockets of processes with CAP_NET_RAW are checked too.
+    that the IP sockets of processes with CAP_NET_RAW are checked too. `dscp`: that of the tunnel's outer headers.
     """
 
     bridge: str
@@ -132,6 +132,7 @@ class FirewallPlan(NamedTuple):
     route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
     is_node: bool = False
     distrusts_net_raw: bool = False
+    dscp: int = 0
 
     @property
     def restricts_routing(self) -> bool:
@@ -217,6 +218,7 @@ def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[Planned
     """
     yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
     yield from _refuse_container_sources(plan)
+    yield from _set_tunnel_dscp(plan)
     if plan.aliases:
         redirects = (nf.icmp(4, _ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
@@ -224,6 +226,13 @@ def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[Planned
         yield PlannedRule("UDP of sockets", (tunnel_guard.OF_SOCKET, nf.jump(UDP_SOCKETS)))
     elif plan.mesh_port is not None:
         yield _SELECT_OTHER_SOCKETS
+
+
+def _set_tunnel_dscp(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """One rule covers all kinds of VXLAN device. eBPF encapsulates no flow whose outer header a rule changes."""
+    if plan.dscp and plan.mesh_port is not None:
+        for (packets, match), version in product(tunnel_guard.match_own_datagrams(plan.bridge, plan.mesh_port), (4, 6)):
+            yield PlannedRule(f"DSCP {plan.dscp} for {packets}, IPv{version}", (match, nf.set_dscp(version, plan.dscp)))
 
 
 def _verify_priority(cgroups: tuple[int, ...]) -> Iterator[PlannedRule]:

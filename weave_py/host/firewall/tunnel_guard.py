@@ -76,6 +76,12 @@ def match_tunnel(bridge: str, mesh_port: int, *, reserves_port: bool) -> Iterato
     yield f"to port {mesh_port} at a group", nf.destination_port(TransportProtocol.UDP, mesh_port) + to_group
 
 
+def match_own_datagrams(bridge: str, mesh_port: int) -> Iterator[Match]:
+    """Yield the datagrams of sleeve and of fastdp, in the hook OUTPUT, which precedes ESP."""
+    yield f"sleeve from port {mesh_port}", nf.source_port(TransportProtocol.UDP, mesh_port)
+    yield "VXLAN", _IS_UDP + _TO_VXLAN_PORT + nf.out_interface(bridge, negate=True)
+
+
 def match_containers_to_other_ports(mesh_port: int) -> Match:
     """Return the datagrams from a bridge to the VXLAN ports that this host has for peers with another `--port`."""
     to_other_port = _IS_UDP + nf.port(mesh_port, negate=True) + nf.port(mesh_port + 1, negate=True)
