@@ -124,8 +124,8 @@ class Timing(NamedTuple):
     # The pauses between echoes while a link is silent, and how long one that came through a relay permits a withdrawal.
     echo_rounds: Backoff = Backoff(1.0, 4.0)
     relay_confirmation: float = 2.0
-    # How much longer than `silence` a reply may wait in a full queue. A link is not dialled again before that, and one
-    # that was idle is not declared silent.
+    # How much longer than `silence` a reply may wait in a full queue. Before that, a link is not dialled again,
+    # and is declared silent only if an echo has returned.
     queue_allowance: float = 1.7
     # How long a link that was listed again for want of another route stays so, if relayed echoes cannot reach its peer.
     relisting_hold: float = 10.0

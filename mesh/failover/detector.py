@@ -15,11 +15,10 @@ The echo distinguishes a silent path from a peer that is only slow:
     has returned                                    the peer's router runs and TCP passes, so UDP is silent
     is acknowledged by the peer's kernel only       its router is busy or suspended: wait
     is not acknowledged, but something arrives      the link is congested: wait
-    is not acknowledged, and nothing arrives        everything is silent
+    is overtaken by an echo through a relay         everything is silent, if nothing arrives
+    is not acknowledged, and nothing arrives        either end's uplink may have a full queue: wait `queue_allowance`
 
-A queue that fills delays packets, but causes no gap between them. A link that was idle shows no such history: its first
-probes may wait in a queue that other traffic has filled. Its verdict therefore waits `queue_allowance` longer, unless
-an echo through a relay has overtaken the probes.
+Only the last case is slow, and in it no other way is known to work.
 
 Time is counted in ticks, and a late tick concludes nothing, since this router was then starved itself. A silent path is
 probed once a second, and works again after a series of replies. A reply to a probe from before the verdict revokes that
@@ -99,11 +98,8 @@ class LinkDetector:
         # The paths on which frames showed in the last tick that they work.
         self._streaming: set[Prober] = set()
         self._quiet_ticks = 0
-        # The last tick with a frame or reply, and whether the first of the misses came long after it.
-        self._heard_at = -inf
-        self._was_idle = False
-        # The seconds for which the last verdict has waited for a queue.
-        self.waited = 0.0
+        # Whether the last verdict came so late that no reply can still wait in a queue.
+        self.has_waited = False
         self._probe_until = self._sampled_at = self._failed_at = -inf
         self._requested = False
         self._routed_since = -inf
@@ -148,8 +144,6 @@ class LinkDetector:
         if sent or received:
             self.used_at = now
         self._quiet_ticks = 0 if received or replied else self._quiet_ticks + 1
-        if received or replied:
-            self._heard_at, self._was_idle = now, False
         self._routed_since = min(self._routed_since, now) if routed else inf
         self._send_receipts(activity)
         self._probe_silent_paths(replied, now)
@@ -201,14 +195,12 @@ class LinkDetector:
         timing, round_trip = self._timing, self.history.round_trip or 0.0
         # How long the first probe is overdue.
         overdue = self._misses * timing.probe_tick - round_trip
-        if not self._misses:
-            self._was_idle = now - self._heard_at > timing.silence
         self._misses += 1
         later = self._probers[self._probers.index(current) + 1 :]
         standby = [prober for prober in later if prober.works and prober.can_probe and prober not in self._silent]
         excess = overdue - timing.silence - round_trip
         if self._suspected_ticks and excess > 0 and not late and self._is_conclusive(now, excess):
-            self.waited = min(excess, timing.queue_allowance) if self._was_idle else 0.0
+            self.has_waited = excess >= timing.queue_allowance
             self._declare_silent(current, standby, now)
             return
         if overdue <= 0:
@@ -234,7 +226,7 @@ class LinkDetector:
         echo = self._effects.read_echo()
         if echo in (EchoState.RETURNED, EchoState.ACKNOWLEDGED):
             return echo is EchoState.RETURNED
-        may_be_queued = self._was_idle and excess < self._timing.queue_allowance + self._timing.probe_tick
+        may_be_queued = excess < self._timing.queue_allowance + self._timing.probe_tick
         return self._quiet_ticks >= _QUIET_TICKS and (echo is EchoState.OVERTAKEN or not may_be_queued)
 
     def _declare_silent(self, current: Prober, standby: Sequence[Prober], now: float) -> None:

@@ -164,7 +164,8 @@ class MonitoredLink:
             return False
         if self.state is LinkState.UP and silent:
             self._rounds, self._next_round_at = 0, now + self._timing.echo_rounds.initial
-            self._next_dial_at = max(self._next_dial_at, now + self._timing.queue_allowance - self.detector.waited)
+            allowance = 0.0 if self.detector.has_waited else self._timing.queue_allowance
+            self._next_dial_at = max(self._next_dial_at, now + allowance)
             self._owner.set_state(self, LinkState.SILENT)
         elif self.state is not LinkState.UP and not silent and not (self.connection.withdrawn and self.is_stalled):
             self._owner.set_state(self, LinkState.UP)

@@ -361,7 +361,7 @@ def test_echo_from_an_earlier_suspicion_withdraws_no_link():
     # Now the sender's uplink passes nothing, so no relay would help.
     for other in (RELAY, RECEIVER):
         mesh.cut(SENDER, other)
-    mesh.clock.run(1.5)
+    mesh.clock.run(3.5)
     counts = mesh.nodes[SENDER].router.failover.counts
     assert counts["silent"] and not counts["withdrawn"]
 
@@ -370,8 +370,12 @@ def test_echo_from_an_earlier_suspicion_withdraws_no_link():
 @pytest.mark.parametrize("loss", [0.0, 0.3])
 @pytest.mark.parametrize("paths", [(SLEEVE,), (FASTDP, SLEEVE)], ids=["sleeve", "fastdp"])
 @pytest.mark.parametrize("asker", [SENDER, RECEIVER])
-def test_idle_link_is_not_declared_silent_behind_a_deep_queue(asker, paths, loss, seed):
+def test_link_is_not_declared_silent_behind_a_deep_queue(asker, paths, loss, seed):
     mesh = ProbedMesh(seed=seed, paths=paths)
+    # The last frames before the queue fills show a short round trip.
+    stream = mesh.stream(SENDER, RECEIVER)
+    mesh.clock.run(2)
+    stream.running = False
     mesh.full_uplinks[SENDER] = 2.0, loss
     for _ in range(4):
         mesh.nodes[asker].router.failover.check_link(PeerName(SENDER + RECEIVER - asker))
