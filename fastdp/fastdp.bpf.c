@@ -316,7 +316,7 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
         return drop(FROM_OURSELF);
     if (!sender || sender->kind == NONE)
         return drop(UNKNOWN_PEER);
-    int from_parent = link == (__u32)((sender->upstream & ~(RETAINED | BEHIND_RELAY)) ?: sender->link);
+    int from_parent = link == (__u32)((sender->upstream & LINK_MASK) ?: sender->link);
     __u32 ttl = sender->is_neighbour && link == sender->link ? RELAY_TTL : key.tunnel_ttl - (key.tunnel_ttl > 0);
     if (!for_us) {
         struct peer *route = map_lookup(&peers, &to);
@@ -336,12 +336,10 @@ INLINE int receive_frame(struct __sk_buff *skb, int bypass)
             return drop(NO_KEY);
         return redirect(route->device, 0);
     }
+    // Unicast that is not a flood is delivered from any neighbour, but not passed on. Its source may choose a relay, and
+    // learns of a new link or of a restart at another time than we do.
     if (((destination & GROUP) || marks_flood(key.tunnel_ttl)) && (!from_parent || is_held_down(from)))
         return drop(DUPLICATE);
-    // Unicast that is not a flood is delivered from any neighbour, so that a restart loses nothing and the source may
-    // choose its relay. It is not passed on. That of a neighbour on sleeve can only be a copy from an older router.
-    if (!from_parent && sender->kind != FAST && !(sender->upstream & BEHIND_RELAY))
-        return drop(REVERSE_PATH);
     if (!(source & GROUP))
         learn_remote(source, from, now_ns());
     // The daemon fragments the packet or answers it with an ICMP error (mesh/overlay/bridge_mtu.py).

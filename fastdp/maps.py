@@ -18,8 +18,8 @@ NO_LINK = 0x3FFF
 OFFLOAD_LAYOUT = 3
 # Enables those of weave_py 0.2.0, which accept the last directly routed packets after an upgrade.
 _OLDER_LAYOUT = 2
-# Flags in `upstream` of `struct peer`.
-_RETAINED, _BEHIND_RELAY = 0x8000, 0x4000
+# A flag in `upstream` of `struct peer`.
+_RETAINED = 0x8000
 KEY = struct.Struct("=I")
 _CONFIG = struct.Struct("=7I4x")
 _PEER = struct.Struct("=16s16sIIIBBBBHH")
@@ -108,21 +108,19 @@ class KernelRoute(NamedTuple):
     # stands for `link`.
     upstream: int = 0
     retained: bool = False  # the peer's router is away (`fastdp.retention`)
-    behind_relay: bool = False  # with PathKind.SLEEVE: the next hop is not the peer itself
 
     def pack(self, *, leaf: bool = False) -> bytes:
         """Encode the entry. `leaf` means that we pass this peer's floods on to no next hop."""
         flags = _NO_FRAGMENTS | (_NO_CHECKSUM if _is_v4(self.next_hop) else _IPV6)
         kinds = self.kind, self.per_peer, leaf, self.is_neighbour
-        upstream = self.upstream | _RETAINED * self.retained | _BEHIND_RELAY * self.behind_relay
+        upstream = self.upstream | _RETAINED * self.retained
         return _PEER.pack(self.next_hop, self.local, self.device, flags, self.tx_ifindex, *kinds, self.link, upstream)
 
     @classmethod
     def unpack(cls, value: bytes) -> "KernelRoute":
         next_hop, local, device, _, tx_ifindex, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
         route = cls(PathKind(kind), next_hop, local, device, link, bool(per_peer), tx_ifindex, bool(is_neighbour))
-        retained, behind_relay = bool(upstream & _RETAINED), bool(upstream & _BEHIND_RELAY)
-        return route._replace(upstream=upstream & NO_LINK, retained=retained, behind_relay=behind_relay)
+        return route._replace(upstream=upstream & NO_LINK, retained=bool(upstream & _RETAINED))
 
 
 NO_ROUTE = KernelRoute(PathKind.NONE)

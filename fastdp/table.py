@@ -275,12 +275,12 @@ class KernelTable:
         """Return the entry for a peer that is reached over a link."""
         resolved = self._resolve_link(forwarder)
         if resolved is None:
-            return KernelRoute(PathKind.SLEEVE, behind_relay=self._topology.unicast(name) != name)
+            return KernelRoute(PathKind.SLEEVE)
         hop, route = resolved
         if hop == name:
             tx_ifindex = self._find_tx_ifindex(forwarder, make_vni(self._config.ourself, short_id))
             return route._replace(tx_ifindex=tx_ifindex, is_neighbour=True)
-        return KernelRoute(PathKind.SLEEVE, behind_relay=True) if route.per_peer else route
+        return KernelRoute(PathKind.SLEEVE) if route.per_peer else route
 
     def _update_short_ids(self, names: Sequence[PeerName]) -> None:
         """Update the owners of short ids; if several peers claim one, the lowest name owns it."""

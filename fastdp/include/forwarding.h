@@ -13,7 +13,7 @@
 #define FLOOD_TTL 128             // the first TTL of flooded unicast; any TTL in (ORIGIN_TTL, FLOOD_TTL] marks it
 #define ROUTER_AWAY (3 * SECOND / 2)  // the daemon refreshes `alive` once a second, and is away after this time
 #define RETAINED 0x8000           // a flag in `upstream`: the peer's router is away
-#define BEHIND_RELAY 0x4000       // a flag in `upstream`: our route to the peer begins on sleeve and has a relay
+#define LINK_MASK 0x3fff          // the link in `upstream`; earlier releases have one more flag
 #define ETHERNET 14
 #define SHORT_MASK 0xfff
 #define GROUP 1                   // the multicast (I/G) bit of a MAC address, as `mac_to_u64` returns it

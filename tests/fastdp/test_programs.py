@@ -96,10 +96,7 @@ def test_floods_are_accepted_from_the_parent_only(lab, kind):
     lab.send("10.99.0.3", encode_packet(FOUR, OURSELF, BROADCAST))
     assert lab.read_sent() == [] and lab.kernel.read_counts()["duplicate"] == 1
     lab.send("10.99.0.3", encode_packet(FOUR, OURSELF, unicast("02aa00000999", "02aa00000100")))
-    assert (
-        lab.read_sent() == []
-        and lab.kernel.read_counts()["in-unicast" if kind is PathKind.FAST else "reverse-path"] == 1
-    )
+    assert lab.read_sent() == [] and lab.kernel.read_counts()["in-unicast"] == 1
     lab.send("10.99.0.1", encode_packet(FOUR, OURSELF, BROADCAST))
     assert lab.read_sent() == [("10.99.0.3", encode_packet(FOUR, THREE, BROADCAST))]
 
@@ -125,8 +122,9 @@ def test_hold_down_ends_without_the_router(lab, remaining):
     assert lab.read_sent() == [("10.99.0.3", encode_packet(ONE, THREE, BROADCAST))]
 
 
-def test_unicast_of_a_peer_behind_a_sleeve_relay_is_delivered_from_another_relay(lab):
-    lab.write("peers", FOUR, KernelRoute(PathKind.SLEEVE, upstream=1, behind_relay=True).pack())
+def test_unicast_of_a_peer_on_sleeve_is_delivered_from_any_relay(lab):
+    """The peer goes on using its relay until it learns that its new link is established."""
+    lab.write("peers", FOUR, KernelRoute(PathKind.SLEEVE, upstream=1).pack())
     lab.write("trees", FOUR, FloodTree((ONE,), False).pack())
     lab.send("10.99.0.3", encode_packet(FOUR, OURSELF, unicast("02aa00000999", "02aa00000100")))
     assert lab.read_sent() == [] and lab.kernel.read_counts()["in-unicast"] == 1
