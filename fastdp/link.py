@@ -136,6 +136,11 @@ class FastLink:
         return self.established and self._healthy and not self._stopped
 
     @property
+    def is_pending(self) -> bool:
+        """Whether the link is being established, and has had no fault."""
+        return self._healthy and not self.established
+
+    @property
     def receiving(self) -> bool:
         """Whether the peer's heartbeats arrive."""
         return self._receiving

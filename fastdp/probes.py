@@ -65,9 +65,11 @@ class KernelProbes:
 
     def on_reply(self, short_id: int, next_hop: bytes, name: PeerName, router_away: bool) -> None:
         """The kernel of the peer with this short id has answered, through the neighbour at `next_hop`."""
-        self._table.retention.record_answer(short_id, name, router_away=router_away)
-        for link in self._links():
-            if link.peer == name and link.route.next_hop == next_hop and link.link.is_overdue(self._loop.time()):
+        links = [link for link in self._links() if link.peer == name and link.route.next_hop == next_hop]
+        awaits_router = router_away or any(link.link.is_pending for link in links)
+        self._table.retention.record_answer(short_id, name, awaits_router=awaits_router)
+        for link in links:
+            if link.link.is_overdue(self._loop.time()):
                 link.on_probe_reply()
 
     def run_round(self) -> None:
@@ -95,7 +97,7 @@ class KernelProbes:
         }
         for short_id, frames in self._frames_in.items():
             if frames > previous.get(short_id, frames):
-                self._table.retention.record_answer(short_id, None, router_away=False)
+                self._table.retention.record_answer(short_id, None, awaits_router=False)
 
     def _send_probe(self, short_id: int, route: KernelRoute) -> None:
         own_id = self._table.short_id(self._ourself)

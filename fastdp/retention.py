@@ -44,16 +44,19 @@ class Retention:
         expired = entry.silent_rounds >= SILENT_ROUNDS or entry.detour_rounds >= _DETOUR_ROUNDS
         return expired or self.is_revoked(entry)
 
-    def record_answer(self, short_id: int, name: PeerName | None, *, router_away: bool) -> None:
-        """Record that a peer's kernel has answered. `name` is None if only its traffic shows that it forwards."""
+    def record_answer(self, short_id: int, name: PeerName | None, *, awaits_router: bool) -> None:
+        """Record that a peer's kernel has answered. `name` is None if only its traffic shows that it forwards.
+
+        `awaits_router`: the peer's router is away, or its new fastdp link is being established.
+        """
         entry = self.entries.get(short_id)
         if entry is None:
             return
         entry.name = entry.name or name
         if entry.renewable and entry.name is not None and name in (None, entry.name):
             entry.silent_rounds = 0
-            if router_away:
-                # A route through other peers cannot be better: it ends at the same absent router.
+            if awaits_router:
+                # No other route can be better: it ends at the same absent router, or is about to be replaced.
                 entry.detour_rounds = 0
 
     def count_round(self) -> bool:

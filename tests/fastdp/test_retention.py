@@ -24,7 +24,7 @@ def test_unanswered_entry_expires_in_exactly_the_last_round(has_detour, rounds):
 def test_answer_of_another_peer_with_the_same_short_id_prolongs_nothing(name, silent_rounds):
     retention = retain()
     retention.count_round()
-    retention.record_answer(SHORT_ID, name, router_away=True)
+    retention.record_answer(SHORT_ID, name, awaits_router=True)
     assert retention.entries[SHORT_ID].silent_rounds == silent_rounds
 
 

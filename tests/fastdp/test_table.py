@@ -120,7 +120,7 @@ class World:
             if self.table.retention.count_round():
                 self.table.on_outdated()
             for name, away in self.answering.items():
-                self.table.retention.record_answer(SHORTS[name], name, router_away=away)
+                self.table.retention.record_answer(SHORTS[name], name, awaits_router=away)
 
     def run_timers(self, seconds: float) -> None:
         self.now += seconds

@@ -1,0 +1,43 @@
+"""What the reply to a kernel probe means for a retained peer whose router is back."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from fastdp.codec import ControlTag, encode_heartbeat
+from fastdp.link import FastLink
+from fastdp.maps import KernelRoute, PathKind, pack_host
+from fastdp.probes import KernelProbes
+from fastdp.retention import RetainedEntry, Retention
+from fastdp.timing import TIMING
+from mesh.base.names import PeerName
+
+PEER, SHORT_ID, UID, MTU, ADDRESS = PeerName(2), 7, 99, 1376, pack_host("10.99.0.2")
+
+
+def build_link(state):
+    link = FastLink(Mock(send_heartbeat=lambda receiving: None), UID, MTU, weave_py=True, port=6784)
+    link.confirm(0.0)
+    if state == "established":
+        link.on_heartbeat(encode_heartbeat(UID, MTU), 0.0)
+        link.on_control(ControlTag.HEARTBEAT_ACK, b"", 0.0)
+    elif state == "silent":
+        for second in range(2 * int(TIMING.hold_time)):
+            link.tick(second)
+    return SimpleNamespace(peer=PEER, route=KernelRoute(PathKind.FAST, ADDRESS), link=link)
+
+
+@pytest.mark.parametrize(
+    ("state", "stays"), [("pending", True), ("established", False), ("silent", False), ("", False)]
+)
+def test_entry_gives_way_to_another_route_unless_its_link_is_being_established(state, stays):
+    retention, links = Retention(), [build_link(state)] if state else []
+    retention.entries[SHORT_ID] = RetainedEntry(PEER, frozenset(), has_detour=True)
+    kernel, table = SimpleNamespace(maps={"router": {}}), SimpleNamespace(retention=retention)
+    probes = KernelProbes(Mock(time=lambda: 0.0), PeerName(1), kernel, table, lambda: links, MTU)
+    expired = []
+    for _ in range(10):
+        expired.append(retention.count_round())
+        probes.on_reply(SHORT_ID, ADDRESS, PEER, router_away=False)
+    assert any(expired) != stays
