@@ -25,6 +25,7 @@
 // conntrack would also believe segments outside the window, so these programs drop those that it would have found invalid.
 // Source: RFC 9293, RFC 5961, RFC 7323, net/netfilter/nf_conntrack_proto_tcp.c.
 #pragma once
+#include "checksum_offload.h"
 #include "offload.h"
 
 #define MAX_WINDOW 0xffff
@@ -44,6 +45,9 @@
 #define REQUEST_MARK (GROUP << 16)
 // The source and destination of a checkpoint's frames, which the bridge therefore never forwards.
 #define CHECKPOINT_MAC 0x6b6863657702ULL
+// A RST's checksum is summed in so many words at a time, for at most so many bytes.
+#define SUM_WORDS 8
+#define MAX_RESET_SIZE 1536
 
 enum tcp_option { END_OF_OPTIONS, NO_OPERATION, WINDOW_SCALE = 3 };
 enum checkpoint { SETTLE, HAND_BACK, RESET };
@@ -463,7 +467,31 @@ INLINE void update_conntrack(struct __sk_buff *skb, struct flow *flow, struct fl
     show_segment(skb, &flow->key, ACK, near->end, far->shown, near->window);
 }
 
-// Sends the checkpoint that this frame requests.
+// Returns whether the endpoint and conntrack would accept the checksum of this flow's segment.
+INLINE int has_valid_checksum(struct __sk_buff *skb, const struct flow_key *key)
+{
+    __u16 length;
+    if (has_pending_checksum(skb))
+        return 1;
+    if (load_bytes(skb, ETHERNET + (key->is_ipv6 ? 4 : 2), &length, sizeof(length)))
+        return 0;
+    __u32 start = ETHERNET + (key->is_ipv6 ? IPV6_HEADER : IPV4_HEADER), size = NET16(length) - (key->is_ipv6 ? 0 : IPV4_HEADER);
+    // The prefix of an IPv4-mapped address adds 0xffff, which changes no one's complement sum.
+    __u32 sum = csum_diff(0, 0, &key->addresses, sizeof(key->addresses), NET16(TCP + size));
+#pragma nounroll
+    for (__u32 done = 0; done < MAX_RESET_SIZE && done < size; done += SUM_WORDS * 4) {
+        __u32 words[SUM_WORDS] = { 0 };
+        __u64 last = size - done - 1;
+        // Otherwise the compiler would compare another register than the one that it passes.
+        asm volatile("" : "+r"(last));
+        if (load_bytes(skb, start + done, words, (last < sizeof(words) ? last : sizeof(words) - 1) + 1))
+            return 0;
+        sum = csum_diff(0, 0, words, sizeof(words), sum);
+    }
+    return fold_sum(sum) == 0xffff;
+}
+
+// Sends the checkpoint that this frame requests. The frame is a copy of the segment that has caused it.
 INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context, const struct macs *request)
 {
     __u64 hash = decode_hash(request);
@@ -472,6 +500,11 @@ INLINE void send_checkpoint(struct __sk_buff *skb, const struct context *context
     if (!reverse || (kind == RESET) != flow->tcp.ending)
         return;
     context->cpu->counts[CHECKPOINTS]++;
+    // A damaged RST ends nothing, while its replica would have a good checksum.
+    if (kind == RESET && !has_valid_checksum(skb, &flow->key)) {
+        flow->tcp.ending = reverse->tcp.ending = 0;
+        kind = HAND_BACK;
+    }
     // A SYN or the second FIN may have overtaken the request, and conntrack would take an ACK for its answer.
     if (!flow->tcp.reopened && !(flow->tcp.finished && reverse->tcp.finished))
         update_conntrack(skb, flow, reverse, kind);

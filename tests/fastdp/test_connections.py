@@ -331,6 +331,21 @@ def test_stray_segment_changes_neither_the_entry_nor_its_mark(lab, flags, offset
     assert any(f"sport={client.getsockname()[1]} " in entry and " mark=7 " in entry for entry in entries)
 
 
+@pytest.mark.parametrize("payload", [b"", b"reason " * 13], ids=["bare", "with text"])
+@pytest.mark.parametrize("is_damaged", [True, False], ids=["damaged", "intact"])
+def test_reset_closes_the_entry_only_if_its_checksum_is_right(lab, is_damaged, payload):
+    client, server = connect(lab)
+    sequence, _ = read_sequence_numbers(client)
+    reset = bytearray(build_segment(client.getsockname(), client.getpeername(), RST, sequence, 0, payload))
+    reset[-1] ^= is_damaged
+    with lab.count(1) as counts:
+        lab.capture(lab.containers[1]).send(lab.nodes[1].bridge_mac + mac_of(1) + reset)
+        if is_damaged:
+            exchange(server, client)
+    assert counts["checkpoints"] or not is_damaged
+    await_entry(lab, client.getsockname()[1], ESTABLISHED if is_damaged else CLOSE)
+
+
 def test_inexact_reset_does_not_close_the_entry_after_a_stray_syn(lab):
     """Conntrack believes any RST while a SYN is the last segment that it has seen."""
     client, server = connect(lab)
