@@ -14,14 +14,14 @@ import pytest
 from fastdp.offload_filters import has_offload
 from lab.differential.conditions import JUDGED_FRAME
 from lab.differential.kernel import set_xdp
-from lab.net import load_factor
+from lab.net import load_factor, run
 from lab.router import wait_until
 from tests.e2e.cached_flows import TIMEOUT_S, Flow, Mesh, cached_mesh, expect_each_datagram_once
 from tests.namespaces import within
 
 pytestmark = pytest.mark.slow
 CAPTURE_DELAY_S = 2
-ETH_P_ALL = 3
+ETH_P_ALL, ETH_P_IP = 3, 0x0800
 HEADERS = 42
 
 
@@ -80,17 +80,19 @@ def test_doctor_names_the_rate_limit_that_on_bypasses() -> None:
         wait_until("the rule is forgotten", lambda: not mesh.report(1)["JudgingRules"], TIMEOUT_S)
 
 
-@pytest.mark.parametrize("place", ["weave", "port", "any"])
-def test_capture_sees_every_packet_and_caching_resumes(mesh: Mesh, place: str) -> None:
+@pytest.mark.parametrize(
+    ("place", "protocol"), [("weave", ETH_P_ALL), ("port", ETH_P_ALL), ("any", ETH_P_ALL), ("weave", ETH_P_IP)]
+)
+def test_capture_sees_every_packet_and_caching_resumes(mesh: Mesh, place: str, protocol: int) -> None:
     flow, port, _ = open_cached_flow(mesh, 2)
     interface = port if place == "port" else place
     if place == "weave":
         # As tcpdump does. Otherwise the bridge shows only its own frames.
         mesh.execute(1, "ip", "link", "set", "weave", "promisc", "on")
     host = mesh.testbed.underlay.host(1).namespace
-    with within(host, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(ETH_P_ALL))) as capture:
+    with within(host, lambda: socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(protocol))) as capture:
         if place != "any":
-            capture.bind((interface, ETH_P_ALL))
+            capture.bind((interface, protocol))
         deadline = time.monotonic() + CAPTURE_DELAY_S * load_factor()
         while time.monotonic() < deadline:
             flow.echo()
@@ -121,6 +123,19 @@ def test_native_xdp_program_in_a_container_sees_its_packets(mesh: Mesh, client_h
     assert count_arrivals(flow, b"other") == 50
     set_xdp(namespace, "native", False)
     mesh.await_cached(flow)
+
+
+@pytest.mark.parametrize("end", ["port", "container"])
+def test_veth_with_a_lower_mtu_drops_what_exceeds_it(mesh: Mesh, end: str) -> None:
+    flow, port, namespace = open_cached_flow(mesh, 2)
+    assert count_arrivals(flow, bytes(1340), 10) == 10
+    if end == "port":
+        mesh.execute(1, "ip", "link", "set", port, "mtu", "1300")
+    else:
+        run("ip", "-n", namespace, "link", "set", "ethwe", "mtu", "1300")
+    reason = "its MTU 1300 is below the bridge's"
+    wait_until("the port is excluded", lambda: mesh.report(1)["UncachedPorts"].get(port) == reason, 3 * TIMEOUT_S)
+    assert (count_arrivals(flow, bytes(1340), 10), count_arrivals(flow, bytes(1200), 10)) == (0, 10)
 
 
 @pytest.mark.parametrize("client_host", [1, 2], ids=["local", "remote"])

@@ -16,7 +16,7 @@ IFF_UP, _IFF_NOARP = 0x1, 0x80
 IFLA_IFNAME, IFLA_MTU, IFLA_LINKINFO, IFLA_INFO_KIND, IFLA_INFO_DATA = 3, 4, 18, 1, 2
 _IFLA_ADDRESS, _IFLA_LINK, _IFLA_MASTER, _IFLA_TXQLEN, _IFLA_OPERSTATE, _IFLA_IFALIAS = 1, 5, 10, 13, 16, 20
 _IFLA_NET_NS_FD, _IFLA_EXT_MASK, _IFLA_LINK_NETNSID, _IFLA_TARGET_NETNSID = 28, 29, 37, 46
-_IFLA_XDP, _IFLA_XDP_DRV_PROG_ID = 43, 5
+_IFLA_PROMISCUITY, _IFLA_XDP, _IFLA_XDP_DRV_PROG_ID = 30, 43, 5
 _SKIP_STATISTICS = codec.u32(_IFLA_EXT_MASK, 1 << 3)
 _IF_OPER_UP, _VETH_INFO_PEER, _ARPHRD_ETHER = 6, 1, 1
 _VXLAN_ID, _VXLAN_LOCAL, _VXLAN_TTL, _VXLAN_LEARNING, _VXLAN_PORT = 1, 4, 5, 7, 15
@@ -49,6 +49,7 @@ class Link(NamedTuple):
     is_ethernet: bool = True
     external_port: int | None = None
     has_native_xdp: bool = False
+    is_promiscuous: bool = False
 
 
 class LinkRequests(Session):
@@ -212,6 +213,7 @@ def _parse_link(payload: bytes) -> Link:
         is_ethernet=device_type == _ARPHRD_ETHER,
         external_port=_parse_external_port(linkinfo.get(IFLA_INFO_DATA, b"")) if kind == "vxlan" else None,
         has_native_xdp=_IFLA_XDP_DRV_PROG_ID in codec.parse_attributes(attributes.get(_IFLA_XDP, b"")),
+        is_promiscuous=any(attributes.get(_IFLA_PROMISCUITY, b"")),
     )
 
 

@@ -42,7 +42,7 @@ class PortPrograms:
     def reconcile(self, *, review: bool = False) -> None:
         """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError.
 
-        A `review` examines all of them: the kernel reports no tcx program, and not every XDP program.
+        A `review` examines all of them: the kernel reports no tcx program, and few changes inside a container.
         """
         events = list(self._notifications.read_notifications())
         if not (events or self.failures or review) and self._index is not None:
@@ -50,7 +50,7 @@ class PortPrograms:
         previous, self._index = self._index, None
         with Rtnetlink() as host, TrafficControl() as filters:
             bridge = host.get_link(self._bridge)
-            master = -1 if bridge is None else bridge.index
+            master, mtu = (-1, 0) if bridge is None else (bridge.index, bridge.mtu)
             is_vague = any(event.kind == NLMSG_OVERRUN or parse_ifindex(event) == SHARED_BLOCK for event in events)
             if review or master != previous or is_vague:
                 stale = dict.fromkeys((*self.ports, *self.shared_obstacles))
@@ -65,7 +65,7 @@ class PortPrograms:
             self._examine_shared(filters, stale, master, qdiscs)
             for index, link in stale.items():
                 if link is not None and leads_to_container(link, master):
-                    obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()))
+                    obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()), mtu)
                     ports[index] = link.name, self._update_port(link, obstacle)
                 elif ports.pop(index, None) is not None:
                     self._offload.invalidate_flows()

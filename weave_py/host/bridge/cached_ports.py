@@ -1,8 +1,8 @@
 """Selects the bridge ports that the flow cache may serve, and removes its programs.
 
-A cached packet goes straight into the container. It passes neither the port's qdisc and filters nor the
-driver's XDP hook in the container. A port on which another program shapes, mirrors or filters traffic therefore keeps
-the full path.
+A cached packet goes straight into the container. It passes neither the port's qdisc and filters, nor the veth's check
+of its size, nor the driver's XDP hook in the container. A port on which any of these has an effect therefore keeps the
+full path.
 """
 
 import contextlib
@@ -58,7 +58,7 @@ def find_shared_setting(filters: TrafficControl, link: Link, bridge: int, qdiscs
     return f"the tc filter {foreign[0].name or foreign[0].kind}" if foreign else ""
 
 
-def find_obstacle(host: Rtnetlink, filters: TrafficControl, port: Link, qdiscs: Set[str]) -> str:
+def find_obstacle(host: Rtnetlink, filters: TrafficControl, port: Link, qdiscs: Set[str], bridge_mtu: int) -> str:
     """Return why a container's port with these kinds of qdiscs keeps the full path, or "". Raises OSError."""
     if port.alias == bypass.MARK:
         return "it bypasses the bridge"
@@ -71,11 +71,15 @@ def find_obstacle(host: Rtnetlink, filters: TrafficControl, port: Link, qdiscs: 
             return f"it has the tc filter {entry.name or entry.kind}"
     if programs := list_foreign_programs(port.index, "ingress") + list_foreign_programs(port.index, "egress"):
         return f"it has the tcx program {programs[0]}"
+    inner = None
     if port.peer is not None and port.peer_nsid is not None:
         # This fails if the container has just ended.
         with contextlib.suppress(OSError):
-            if (inner := host.get_link_in_namespace(port.peer, port.peer_nsid)) and inner.has_native_xdp:
-                return "the container has an XDP program"
+            inner = host.get_link_in_namespace(port.peer, port.peer_nsid)
+    if inner and inner.has_native_xdp:
+        return "the container has an XDP program"
+    if (mtu := min(port.mtu, (inner or port).mtu)) < bridge_mtu:
+        return f"its MTU {mtu} is below the bridge's"
     return ""
 
 
