@@ -11,7 +11,7 @@ from weave_py.doctor.check import Check, CheckedHost
 from weave_py.doctor.checks import CHECKS, SUBJECTS
 from weave_py.doctor.cluster_set import describe_clusters
 from weave_py.doctor.finding import Finding, Severity, pluralize
-from weave_py.doctor.kernel import describe_conntrack
+from weave_py.doctor.flow_cache import describe_differences
 from weave_py.doctor.paths import describe_nat
 from weave_py.log import escape_unprintable
 
@@ -25,8 +25,8 @@ class CheckResult:
     # What is known about this host's place in the network. It is no problem, so it does not affect the exit code.
     network: Sequence[str] = ()
     clusters: Sequence[str] = ()
-    # The same for what the flow cache has changed in conntrack.
-    conntrack: Sequence[str] = ()
+    # The same for how the flow cache differs from the plain bridge on this host.
+    flow_cache: Sequence[str] = ()
 
 
 class FindingRow(TypedDict):
@@ -46,7 +46,7 @@ class DoctorDocument(TypedDict):
     Repaired: list[str]
     Network: NotRequired[list[str]]
     Clusters: NotRequired[list[str]]
-    Conntrack: NotRequired[list[str]]
+    FlowCache: NotRequired[list[str]]
 
 
 def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResult:
@@ -69,7 +69,7 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
     findings.sort(key=lambda finding: (order.index(finding.severity), SUBJECTS.index(finding.check)))
     not_checked = {subject: reason for subject, reason in skipped.items() if subject not in checked}
     return CheckResult(
-        tuple(findings), not_checked, describe_nat(host), describe_clusters(host), describe_conntrack(host)
+        tuple(findings), not_checked, describe_nat(host), describe_clusters(host), describe_differences(host)
     )
 
 
@@ -111,8 +111,8 @@ def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorD
     }
     if result.clusters:
         document["Clusters"] = list(result.clusters)
-    if result.conntrack:
-        document["Conntrack"] = list(result.conntrack)
+    if result.flow_cache:
+        document["FlowCache"] = list(result.flow_cache)
     return document
 
 
@@ -125,7 +125,7 @@ def format_document(document: DoctorDocument) -> str:
         if finding["Fixable"]:
             lines.append("        or: weave doctor --fix")
     lines += [f"network: {escape_unprintable(line)}" for line in document.get("Network", ())]
-    lines += [f"conntrack: {escape_unprintable(line)}" for line in document.get("Conntrack", ())]
+    lines += [f"flow cache: {escape_unprintable(line)}" for line in document.get("FlowCache", ())]
     lines += [f"cluster {escape_unprintable(line)}" for line in document.get("Clusters", ())]
     total = pluralize(len(document["Findings"]), "finding") if document["Findings"] else "no findings"
     lines.append(f"checked: {', '.join(document['Checked'])}; {total}")

@@ -8,6 +8,11 @@ from weave_py.doctor.finding import Finding, warning
 # With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
 _MIN_FRAMES = 1_000_000
 _FRAME_COUNTERS = ("out-unicast", "in-unicast")
+_LEASE_DIFFERENCE = "cached flows notice a changed rule, route, next hop or conntrack entry up to 1.5 s late"
+_PROTOCOL_DIFFERENCES = {
+    "tcp": "TCP may retransmit after segments with IP options",
+    "udp": "a datagram can overtake a fragmented one",
+}
 
 
 def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
@@ -65,3 +70,19 @@ def find_dropped_routed_packets(host: CheckedHost) -> Iterator[Finding]:
             "let the overlay carry them; if the host's routes are wanted, start the router with --direct-routing off",
             key="direct routing has dropped packets",
         )
+
+
+def describe_differences(host: CheckedHost) -> list[str]:
+    """Return how the cache on this host differs from the plain bridge (docs/flow-cache.md, "What differs")."""
+    cache = host.sections.get("FlowCache")
+    if cache is None:
+        return []
+    effect = ", so the sequence numbers of uncached TCP connections are checked only by their endpoints"
+    lines = [
+        f"it has changed {name} from {value}{effect if name.endswith('be_liberal') else ''}"
+        for name, value in cache.get("PreviousSysctls", {}).items()
+    ]
+    if cache["Protocols"] and cache.get("Ports"):
+        differences = [_LEASE_DIFFERENCE, *(_PROTOCOL_DIFFERENCES[protocol] for protocol in cache["Protocols"])]
+        lines.append(f"{'; '.join(differences)}. --flow-cache off avoids this")
+    return lines

@@ -78,14 +78,3 @@ def _probe_features() -> dict[str, str]:
     except (OSError, subprocess.SubprocessError, ValueError):
         # This is probably a container without the capabilities to probe; the router's log shows what it lacks.
         return {}
-
-
-def describe_conntrack(host: CheckedHost) -> list[str]:
-    """Return a sentence for each sysctl that the flow cache has changed for the whole host."""
-    cache = host.sections.get("FlowCache")
-    changed = cache.get("PreviousSysctls", {}) if cache else {}
-    effect = ", so the sequence numbers of uncached TCP connections are checked only by their endpoints"
-    return [
-        f"the flow cache has changed {name} from {value}{effect if name.endswith('be_liberal') else ''}"
-        for name, value in changed.items()
-    ]
