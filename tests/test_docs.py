@@ -92,3 +92,8 @@ def test_every_variable_is_described() -> None:
             continue
         for name in re.findall(r'"((?:WEAVE|IPALLOC|KUBE)_[A-Z_]+)"', path.read_text()):
             assert f"`{name}" in manual, f"{name} of {path.relative_to(ROOT)}"
+
+
+def test_rollback_warns_of_the_duplicate_that_only_the_first_release_could_prevent() -> None:
+    text = " ".join((ROOT / "docs/install.md").read_text().split())
+    assert re.search(r"0\.1\.0 starts [^.]* crashed[^.]* twice", text)
