@@ -397,17 +397,25 @@ def test_pod_cannot_send_from_the_port_of_sleeve_to_an_address_that_is_no_known_
     assert (send_from(MESH_PORT), send_from(50000)) == ("EPERM", "")
 
 
-def test_hand_back_lifts_the_guard_of_a_stopped_router_only_for_weave_net(tmp_path: Path) -> None:
+def test_hand_back_prepares_the_host_of_a_stopped_router_only_for_weave_net(tmp_path: Path) -> None:
     with cluster(fastdp=True) as testbed:
         host, peer = testbed.underlay.host(1).namespace, testbed.underlay.host(2).address
         testbed.start(2, [])
         router = testbed.start(1, [2])
-        wait_until("the peer is guarded", lambda: is_refused(host, peer, VXLAN_PORT), TIMEOUT_S)
+        container = testbed.container(1)
+
+        def list_obstacles() -> list[bool]:
+            has_offload = "tx-checksumming: on" in run(*inside(container, "ethtool", "-k", "ethwe"))
+            has_vxlan = bool(run("ip", "-n", host, "link", "show", "type", "vxlan"))
+            return [is_refused(host, peer, VXLAN_PORT), has_offload, has_vxlan]
+
+        wait_until("the peer is guarded", lambda: all(list_obstacles()), TIMEOUT_S)
         Store(f"{tmp_path}/other").close()
         router.weave("hand-back", f"--db-prefix={tmp_path}/other")
-        assert is_refused(host, peer, VXLAN_PORT)
+        assert all(list_obstacles())
         router.stop()
         router.weave("hand-back", f"--db-prefix={tmp_path}/other", "--schema=1")
-        assert is_refused(host, peer, VXLAN_PORT)
-        router.weave("hand-back", f"--db-prefix={router.directory}/weave")
-        assert not is_refused(host, peer, VXLAN_PORT)
+        assert all(list_obstacles())
+        prefix = f"{router.directory}/weave"
+        assert router.weave("hand-back", f"--db-prefix={prefix}") == f"{prefix}data.db\n"
+        assert list_obstacles() == [False] * 3

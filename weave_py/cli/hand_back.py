@@ -1,5 +1,8 @@
 """`weave stop`, and the rollback to Weave Net 2.8 or an earlier release: `stop --hand-back` and `hand-back`."""
 
+import sys
+from collections.abc import Callable
+
 from weave_py.cli import launch
 from weave_py.cli.addresses import run_as_root
 from weave_py.cli.bridge import find_bridge
@@ -8,13 +11,18 @@ from weave_py.store.store import Store, StoreError, default_prefix
 
 
 def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
-    """`weave hand-back`: write Weave Net's state file, or that of an earlier schema, and print its path."""
-    from weave_py.host.firewall.rules import has_tunnel_guard, lift_tunnel_guard
+    """`weave hand-back`: write Weave Net's state file, or that of an earlier schema, and print its path.
+
+    For Weave Net, it also prepares a host on which a stopped router has left its data path.
+    """
+    from weave_py.host.firewall.rules import has_rules
 
     _write_state(db_prefix, schema)
-    # The guard would drop the datagrams of Weave Net. A router with another prefix still needs it.
-    if not schema and has_tunnel_guard() and not is_router_running():
-        run_as_root(lift_tunnel_guard)
+    # A router with another prefix still needs the host as it is.
+    if not schema and has_rules() and not is_router_running():
+        finish = _begin_host_rollback()
+        for line in finish():
+            print(line, file=sys.stderr)
     return 0
 
 
@@ -45,15 +53,27 @@ def stop(*, rollback: bool = False, db_prefix: str | None = None) -> int:
 
 def _stop_and_roll_back(db_prefix: str) -> None:
     """Stop the router, then prepare state and host for Weave Net. Containers keep their interfaces and addresses."""
+    launch.check_stoppable()
+    finish = _begin_host_rollback()
+    launch.stop_router()
+    _write_state(db_prefix)
+    for line in finish():
+        print(line)
+
+
+def _begin_host_rollback() -> Callable[[], list[str]]:
+    """Do the slow part, which a running router tolerates. Return the rest, which reports what both have done.
+
+    Containers on other hosts are unreachable from the router's stop until Weave Net runs.
+    """
     from weave_py.daemon.datapaths import encryption
     from weave_py.host.hand_back import disable_container_offloads, hand_back
 
-    launch.check_stoppable()
     bridge = find_bridge()
-    # This step comes first, because containers on other hosts are unreachable from the stop until Weave Net runs.
     completed = run_as_root(lambda: disable_container_offloads(bridge))
-    launch.stop_router()
-    _write_state(db_prefix)
-    changes = run_as_root(lambda: hand_back(bridge, before=completed))
-    for line in (*changes, *(f"removed {name}" for name in run_as_root(encryption.remove_encryption))):
-        print(line)
+
+    def finish() -> list[str]:
+        changes = run_as_root(lambda: hand_back(bridge, before=completed))
+        return [*changes, *(f"removed {name}" for name in run_as_root(encryption.remove_encryption))]
+
+    return finish

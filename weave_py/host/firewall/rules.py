@@ -601,22 +601,12 @@ def is_unexposed(network: IPv4Network) -> bool:
         raise HostError(f"unable to read the firewall rules: {error}") from error
 
 
-def has_tunnel_guard() -> bool:
-    """Return whether the rules keep other routers' sockets from the peers; False if they cannot be read."""
+def has_rules() -> bool:
+    """Return whether a router has left its table on this host; False if the caller may not read it."""
     try:
-        return bool(readback.list_rules(TABLE, FROM_SOCKETS))
+        return TABLE in readback.list_tables()
     except (NftError, OSError):
         return False
-
-
-def lift_tunnel_guard() -> None:
-    """Let another router send to the peers and receive from them. All other rules stay. Raises HostError."""
-    try:
-        with Transaction(TABLE) as change:
-            change.flush_chain(FROM_SOCKETS)
-            tunnel_guard.flush_sets(change)
-    except (NftError, OSError) as error:
-        raise HostError(f"unable to open the peers' ports to other programs: {error}") from error
 
 
 def remove_rules() -> list[str]:

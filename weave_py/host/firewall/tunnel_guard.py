@@ -162,12 +162,6 @@ def add_sets(change: Transaction) -> None:
         change.add_set(name, key)
 
 
-def flush_sets(change: Transaction) -> None:
-    add_sets(change)
-    for name in _KEYS:
-        change.flush_set(name)
-
-
 def read_elements(session: NftSession, table: str) -> set[SetElement]:
     """Raises NftError, OSError."""
     return {
