@@ -71,6 +71,8 @@ _MESH_PORTS = "mesh_ports"
 _MESH_PORTS_KEY = (Key.PROTOCOL, Key.PORT)
 # The prefix of the TAP and transmit devices.
 _DEVICE_PREFIX = "vethwe-"
+# The prefix of containers' ports, also those of Docker's plugin.
+_PORT_PREFIX = "vethw"
 # The tag of a packet to a peer that belongs to another socket than the router's.
 _FOREIGN_PRIORITY = 0x7E200000
 _DROP_COUNTER, _ROUTING_COUNTER = "to_mesh_ports", "not_routed"
@@ -219,6 +221,9 @@ def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[Planned
     yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
     yield from _refuse_container_sources(plan)
     yield from _set_tunnel_dscp(plan)
+    # IPVS sends what it has translated through this hook. The host itself sends from `::` only to groups.
+    unicast = nf.ip_destination(_MULTICAST_RANGES[6], negate=True)
+    yield from _refuse_on_link_clients(plan, unicast + nf.from_this_host(negate=True))
     if plan.aliases:
         redirects = (nf.icmp(4, _ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
@@ -233,6 +238,18 @@ def _set_tunnel_dscp(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if plan.dscp and plan.mesh_port is not None:
         for (packets, match), version in product(tunnel_guard.match_own_datagrams(plan.bridge, plan.mesh_port), (4, 6)):
             yield PlannedRule(f"DSCP {plan.dscp} for {packets}, IPv{version}", (match, nf.set_dscp(version, plan.dscp)))
+
+
+def _refuse_on_link_clients(plan: FirewallPlan, is_translated: nf.Expression) -> Iterator[PlannedRule]:
+    """kube-proxy masquerades sources outside the pods' range, so they would pass other nodes' policies as this node.
+
+    A router must not forward these sources (RFC 4291, 2.5.2 and 2.5.6), but br_netfilter and IPVS do so after DNAT.
+    """
+    # Matching a translation starts conntrack, which a host without NAT is spared.
+    may_translate = plan.tracking or plan.exposed or plan.exposed6
+    for source in _ON_LINK_SOURCES if plan.expect_npc and may_translate else ():
+        to_pod = (nf.ip_source(source), nf.out_interface(plan.bridge), is_translated)
+        yield PlannedRule(f"{source} through a Service", (*to_pod, nf.counter(), nf.drop()))
 
 
 def _verify_priority(cgroups: tuple[int, ...]) -> Iterator[PlannedRule]:
@@ -284,8 +301,10 @@ def _filter_routed_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
         translated = (tunnel_guard.OF_OTHER_SOCKET, nf.ct_has_dnat())
         yield PlannedRule("DNAT of other sockets", (*translated, nf.jump(OTHER_SOCKETS)))
     if plan.distrusts_net_raw:
-        is_forged = (nf.out_interface(plan.bridge), nf.from_this_host(negate=True))
-        yield PlannedRule(f"another's address into {plan.bridge!a}", (*is_forged, nf.counter(), nf.drop()))
+        refuse_forged = (nf.from_this_host(negate=True), nf.counter(), nf.drop())
+        yield PlannedRule(f"another's address into {plan.bridge!a}", (nf.out_interface(plan.bridge), *refuse_forged))
+        to_port = nf.out_interface_prefix(_PORT_PREFIX)
+        yield PlannedRule(f"another's address into {_PORT_PREFIX}*", (to_port, *refuse_forged))
 
 
 def _filter_clusters(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -377,6 +396,7 @@ def _build_forward(plan: FirewallPlan) -> Iterator[PlannedRule]:
     yield from _match_mesh_ports(plan)
     for packets, match in tunnel_guard.match_containers_to_peers(plan.bridge) if plan.mesh_port is not None else ():
         yield PlannedRule(f"from bridges {packets}", (match, nf.jump(FROM_BRIDGES)))
+    yield from _refuse_on_link_clients(plan, nf.ct_state(nf.ConntrackState.NEW) + nf.ct_has_dnat())
     if plan.docker is not None and plan.docker.name != plan.bridge:
         from_docker = nf.in_interface(plan.docker.name)
         yield PlannedRule(f"Docker's {plan.docker.name!a} to the overlay", (from_docker, to_bridge, nf.drop()))

@@ -13,6 +13,7 @@ from linux.nft.features import has_priority_for_net_raw
 from mesh.base.config import ROUTER_PRIORITY
 from tests.cgroups import create_cgroup, enter_cgroup
 from tests.namespaces import namespace, within
+from tests.weave_py.npc.frames import make_datagram
 from weave_py.host.firewall.rules import Firewall, FirewallPlan
 
 PLAN = FirewallPlan("weave", mesh_port=6783, distrusts_net_raw=True)
@@ -37,10 +38,10 @@ def host() -> Iterator[str]:
         yield name
 
 
-def is_sent(sock: socket.socket, to: tuple) -> bool:
+def is_sent(sock: socket.socket, to: tuple, payload: bytes = b"frame") -> bool:
     with sock:
         try:
-            sock.sendto(b"frame", to)
+            sock.sendto(payload, to)
         except PermissionError:
             return False
     return True
@@ -110,3 +111,18 @@ def test_ipv6_source_must_be_an_address_of_the_host_only_under_distrust(host, di
 
     wait_until("the host's addresses pass", lambda: is_sent_from("fe80::1") and is_sent_from("fd12::1"), 60)
     assert [is_sent_from("fe80::2"), is_sent_from("fd12::2")] == [not distrusts] * 2
+
+
+@pytest.mark.parametrize("port", ["vethwepl1234567", "vethwl123456789"])
+def test_raw_socket_on_a_containers_port_sends_only_from_an_address_of_the_host(host, port):
+    within(host, Firewall(PLAN).apply)
+    run("ip", "-n", host, "link", "add", port, "up", "type", "veth", "peer", "ethwe")
+    run("ip", "-n", host, "link", "set", "ethwe", "up")
+
+    def is_sent_from(source: str) -> bool:
+        sock = within(host, lambda: socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, port.encode())
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_BROADCAST, 1)
+        return is_sent(sock, ("255.255.255.255", 0), make_datagram(source, "255.255.255.255", b"frame")[2:])
+
+    assert is_sent_from("10.32.0.254") and not is_sent_from("10.32.0.1")

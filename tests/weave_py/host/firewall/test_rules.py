@@ -22,6 +22,7 @@ from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, needs, restore, works
 from tests.weave_py.host.views import ruleset
+from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address, expose_address, hide_address
 from weave_py.host.containers.attach import attach
@@ -294,6 +295,66 @@ def test_pods_keep_their_source_on_the_bridge_only_with_network_policy(host: str
             ("fe80::9", "fd32::a20:9"),
         ):
             assert (find_source(sender, source, receiver, destination) == source) == expect_npc, destination
+
+
+@pytest.mark.parametrize("expect_npc", [True, False])
+def test_on_link_source_reaches_no_pod_through_a_service_with_network_policy(host: str, expect_npc: bool) -> None:
+    service, client, server = "fd96::10", "fd32::a20:8", "fd32::a20:9"
+    kube_proxy = f"""table ip6 proxy {{
+        chain pre {{ type nat hook prerouting priority -100; ip6 daddr {service} dnat to {server}; }}
+        chain post {{ type nat hook postrouting priority 100; ct status dnat ip6 saddr != {ONE6.network} masquerade; }}
+    }}"""
+    run("ip", "netns", "exec", host, "sysctl", "-qw", "net.ipv6.conf.all.forwarding=1")
+    within(host, lambda: ensure_br_netfilter("weave"))
+    run("ip", "-n", host, "address", "add", str(ONE6), "dev", "weave", "nodad")
+    run("ip", "netns", "exec", host, "nft", kube_proxy)
+    applied(host, FirewallPlan("weave", expect_npc=expect_npc, exposed={ONE: True}))
+    with namespace() as sender, namespace() as receiver:
+        for pod, ipv4, ipv6 in ((sender, "10.32.0.8/12", client), (receiver, "10.32.0.9/12", server)):
+            within(host, partial(attach, pod, [ip_interface(ipv4)]))
+            run("ip", "netns", "exec", pod, "sysctl", "-qw", "net.ipv6.conf.ethwe.disable_ipv6=0")
+            run("ip", "-n", pod, "address", "add", f"{ipv6}/108", "dev", "ethwe", "nodad")
+        run("ip", "-n", sender, "-6", "route", "add", "default", "via", str(ONE6.ip))
+        assert find_source(sender, client, receiver, service) == client
+        with (
+            socket_in(sender, socket.SOCK_RAW, socket.AF_PACKET) as raw,
+            socket_in(receiver, socket.SOCK_DGRAM, socket.AF_INET6) as sink,
+        ):
+            raw.bind(("ethwe", 0))
+            sink.bind(("", PORT))
+            header, received = get_mac(host, "weave") + get_mac(sender, "ethwe"), set()
+            expected = {client} if expect_npc else {client, "fe80::8", "::"}
+
+            def has_received() -> bool:
+                for source in ("fe80::8", "::", client):
+                    raw.send(header + make_datagram(source, service, source.encode()))
+                while select.select([sink], [], [], 0.1)[0]:
+                    received.add(sink.recv(100).decode())
+                return expected <= received
+
+            wait_until("the datagrams arrive", has_received, 30)
+            assert received == expected
+
+
+@pytest.mark.parametrize("expect_npc", [True, False])
+def test_on_link_source_of_another_does_not_pass_the_output_hook_like_ipvs(host: str, expect_npc: bool) -> None:
+    applied(host, FirewallPlan("weave", expect_npc=expect_npc, exposed6={ONE6: True}))
+    for address in (str(ONE6), "fe80::1/64"):
+        run("ip", "-n", host, "address", "add", address, "dev", "weave", "nodad")
+
+    def is_sent(source: str, destination: str = "fd32::a20:9") -> bool:
+        with within(host, lambda: socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_RAW)) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"weave")
+            try:
+                sock.sendto(make_datagram(source, destination, b"x")[2:], (destination, 0))
+            except OSError:
+                return False
+        return True
+
+    with namespace() as pod:
+        within(host, lambda: attach(pod, [ip_interface("10.32.0.9/12")]))
+        wait_until("the host's own packets pass", lambda: is_sent("fe80::1") and is_sent("::", "ff02::16"), 60)
+        assert [is_sent("fe80::8"), is_sent("::")] == [not expect_npc] * 2
 
 
 # --- kube-proxy's chains ---
