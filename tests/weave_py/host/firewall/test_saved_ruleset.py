@@ -38,13 +38,15 @@ CHANGES = {
     "no_masq_to": (ip_network("192.0.2.0/24"),),
     "aliases": (ip_network("10.128.0.0/12"),),
     "tracking": False,
+    "expect_npc": True,
+    "dscp": 46,
     "distrusts_net_raw": True,
     "route_from": (ip_network("192.168.1.0/24"),),
 }
 
 
-# `expect_npc` and `is_node` change no rule of our own table.
-@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"expect_npc", "is_node"}))
+# `is_node` changes no rule of our own table.
+@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"is_node"}))
 def test_outdated_rules_are_replaced(field):
     firewall = Firewall(PLAN)
     with namespace() as host:
