@@ -78,11 +78,21 @@ def describe_nat(host: CheckedHost) -> list[str]:
     if nat["BehindNAT"]:
         kind = _MAPPINGS.get(nat["Mapping"], _UNKNOWN_MAPPING)
         kind += {True: ", port preserved", False: ", port changed", None: ""}[nat["PreservesPort"]]
-        return [f"public address {public}, behind {kind}", _advise_behind_nat(nat, port, local)]
+        summary = f"public address {public}, behind {kind}"
+        if nat["AcceptsConnections"] and not _has_caller_without_udp(host):
+            return [summary]
+        return [summary, _advise_behind_nat(nat, port, local)]
     if not any(map(is_public, nat["PublicAddresses"])):
         return []
     ports = f"TCP {port}, and UDP {port}-{port + 1}"
     return [f"public address {public}, no NAT", f"open {ports} to the peers' public addresses"]
+
+
+def _has_caller_without_udp(host: CheckedHost) -> bool:
+    """Whether a peer has dialled this host, and no datagram of its link arrives."""
+    detoured = {path["Address"] for path in _list_paths(host) if path["Kind"] not in ("direct", "punched")}
+    inbound = (row for row in host.sections["Router"]["Connections"] or () if not row["Outbound"])
+    return any(row["State"] == "pending" or row["Address"] in detoured for row in inbound)
 
 
 def _advise_behind_nat(nat: "NatReport", port: int, local: str) -> str:

@@ -2,6 +2,7 @@
 
 import pytest
 
+from mesh.base.status import ConnectionRow
 from mesh.nat.status import SAME_NAT_REASON
 from tests.weave_py.status.paths import BEHIND_NAT, ESTABLISHED, FAILED, WITHDRAWN, make_path, make_report
 from weave_py.doctor.check import CheckedHost
@@ -46,6 +47,31 @@ def test_peer_that_is_dialled_through_the_overlay_has_its_own_remedy(containers,
     assert remedy in found.remedy
 
 
+@pytest.mark.parametrize(
+    ("state", "path", "is_advised"),
+    [
+        ("established", make_path("direct"), False),
+        ("pending", make_path("direct"), True),
+        ("established", make_path("tcp", Reason="no UDP"), True),
+        ("established", WITHDRAWN, True),
+    ],
+)
+def test_forwarded_tcp_port_gets_advice_only_if_udp_does_not_arrive(state, path, is_advised):
+    caller = ConnectionRow(ESTABLISHED.address, False, state, ESTABLISHED.info, None)
+    text = format_document(examine(make_report(caller, path, AcceptsConnections=True)))
+    assert "public address 203.0.113.7, behind cone NAT" in text
+    assert ("it has to forward UDP 6783 too" in text) == is_advised
+
+
+def test_web_server_in_the_peers_place_is_named():
+    header = " ".join(map(str, b"HTTP/"))
+    row = ConnectionRow(
+        FAILED.address, True, "failed", f"remote protocol header not recognised: [{header}], retry: x", None
+    )
+    (found,) = find_failed_connections(CheckedHost(make_report(row)))
+    assert "a web server has answered" in found.remedy
+
+
 def test_hosts_behind_one_nat_are_not_advised_to_forward_a_port():
     path = BEHIND_NAT | {"Reason": f"hole punching failed; {SAME_NAT_REASON}"}
     (found,) = examine(make_report(FAILED, path))["Findings"]
@@ -62,7 +88,6 @@ def test_hosts_behind_one_nat_are_not_advised_to_forward_a_port():
             "forward TCP and UDP 6783 on the gateway to 192.168.1.10",
         ),
         ({"Mapping": "unknown", "PreservesPort": None}, "behind NAT (it takes a second peer", "allow outgoing"),
-        ({"AcceptsConnections": True}, "behind cone NAT", "it has to forward UDP 6783 too"),
         ({"Traversal": False}, "behind cone NAT", "NAT traversal is off"),
         ({"BehindNAT": False}, "no NAT", "open TCP 6783, and UDP 6783-6784"),
     ],
