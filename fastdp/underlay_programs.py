@@ -15,6 +15,7 @@ from fastdp.offload import Offload
 from fastdp.offload_filters import list_underlays, remove_programs
 from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
+from mesh.fwmark import get_mark
 
 # Unassigned addresses, to which only a default route leads.
 _ANY_DESTINATIONS = ("192.88.99.1", "2000::")
@@ -38,7 +39,7 @@ def _find_interfaces(host: Rtnetlink, peers: Iterable[str]) -> set[int]:
     for peer in peers:
         for text in (peer, peer.rpartition(":")[0]):
             with contextlib.suppress(ValueError):
-                routes.append(host.resolve_route(ip_address(text.strip("[]"))))
+                routes.append(host.resolve_route(ip_address(text.strip("[]")), mark=get_mark()))
                 break
     return {route.ifindex for route in routes if route is not None and route.is_plain}
 

@@ -25,6 +25,7 @@ from mesh.base.rate_limit import TokenBucket
 from mesh.base.status import MeshStatus
 from mesh.base.timers import CoalescedCall
 from mesh.base.timing import TIMING, Timing
+from mesh.fwmark import get_mark, open_marked_socket
 from mesh.gossip.channels import GossipChannel
 from mesh.peering.direct_peers import DirectPeer, order_hosts
 from mesh.router import Router
@@ -243,7 +244,10 @@ class MeshService:
         source_lost: asyncio.Future[None] = self._loop.create_future()
         if source := self._config.host or _find_source_address(remote[0]):
             self._dial_sources[source_lost] = source
-        dial = self._loop.create_task(self._loop.create_connection(lambda: stream, *remote, local_addr=local))
+        if get_mark():
+            dial = self._loop.create_task(self._connect_marked_socket(stream, remote, local))
+        else:
+            dial = self._loop.create_task(self._loop.create_connection(lambda: stream, *remote, local_addr=local))
         outcomes: set[asyncio.Future[Any]] = {dial, source_lost}
         try:
             with stream.drop_if_cancelled():
@@ -260,6 +264,21 @@ class MeshService:
         finally:
             dial.cancel()
             self._dial_sources.pop(source_lost, None)
+
+    async def _connect_marked_socket(
+        self, stream: TcpStream, remote: tuple[str, int], local: tuple[str, int] | None
+    ) -> tuple[asyncio.Transport, TcpStream]:
+        """asyncio cannot set an option of the sockets that it creates, and the mark decides on the SYN's route."""
+        family = socket.AF_INET6 if ":" in remote[0] else socket.AF_INET
+        sock = open_marked_socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+        try:
+            if local is not None:
+                sock.bind(local)
+            await self._loop.sock_connect(sock, remote)
+        except BaseException:
+            sock.close()
+            raise
+        return await self._loop.create_connection(lambda: stream, sock=sock)
 
     # --- accepting ---
 
@@ -329,7 +348,7 @@ def _open_listener(host: str, port: int) -> socket.socket:
     family = socket.AF_INET if host and ip_address(host).version == 4 else socket.AF_INET6
     if not host and not socket.has_dualstack_ipv6():
         family = socket.AF_INET
-    sock = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    sock = open_marked_socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, _MAX_SEGMENT_BYTES)
@@ -389,7 +408,7 @@ def _find_source_address(host: str) -> str | None:
     """Return the source address of the route to an IP address, if there is a route. Nothing is sent."""
     if is_address(host):
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+        with contextlib.suppress(OSError), open_marked_socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((host, 0))
             return str(probe.getsockname()[0])
     return None

@@ -17,6 +17,7 @@ from ipaddress import ip_address
 from typing import NamedTuple
 
 from mesh.base.config import ROUTER_PRIORITY
+from mesh.fwmark import open_marked_socket
 from sleeve.link import Address
 
 # Not in the socket module: <linux/in.h>, <linux/in6.h>, <linux/udp.h>, <asm-generic/socket.h>.
@@ -233,7 +234,7 @@ def send_with_ttl(sock: socket.socket, datagram: bytes, to: Address, ttl: int | 
 
 def find_source(sock: socket.socket, to: Address) -> str | None:
     """The local address from which a socket sends to a destination; None without a route."""
-    with socket.socket(sock.family, socket.SOCK_DGRAM) as probe:
+    with open_marked_socket(sock.family, socket.SOCK_DGRAM) as probe:
         try:
             probe.bind((sock.getsockname()[0], 0))
             probe.connect(to)
@@ -246,7 +247,7 @@ def path_mtu(to: Address, local: str | None) -> int | None:
     """The kernel's path MTU from a local address, in bytes of IP packet. Only a connected socket can read it."""
     v6 = ":" in to[0]
     level, option = (socket.IPPROTO_IPV6, _IPV6_MTU) if v6 else (socket.IPPROTO_IP, _IP_MTU)
-    with socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+    with open_marked_socket(socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_DGRAM) as probe:
         try:
             if local is not None:
                 probe.bind((local, 0))
@@ -263,7 +264,8 @@ def interface_mtu(to: Address, local: str | None) -> int | None:
     """
     v6 = ":" in to[0]
     level = socket.IPPROTO_IPV6 if v6 else socket.IPPROTO_IP
-    with socket.socket(socket.AF_INET6 if v6 else socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as probe:
+    family = socket.AF_INET6 if v6 else socket.AF_INET
+    with open_marked_socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as probe:
         try:
             probe.setsockopt(level, _IPV6_MTU_DISCOVER if v6 else _IP_MTU_DISCOVER, _PMTUDISC_PROBE)
             probe.setsockopt(level, _IPV6_RECVERR if v6 else _IP_RECVERR, 1)
@@ -283,7 +285,7 @@ def bind_second_socket(sock: socket.socket) -> socket.socket:
     The port is shared only during this call, since any process of the same user could join and take its datagrams.
     These may arrive at either socket.
     """
-    twin = socket.socket(sock.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+    twin = open_marked_socket(sock.family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
     try:
         for shared in (sock, twin):
             shared.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
@@ -311,7 +313,7 @@ def bind_sockets(host: str, port: int) -> list[socket.socket]:
     try:
         for family in families:
             try:
-                sock = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+                sock = open_marked_socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
             except OSError:
                 if family == socket.AF_INET6 and sockets:
                     continue

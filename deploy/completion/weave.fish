@@ -15,6 +15,7 @@ complete -c weave -n '__fish_seen_subcommand_from launch' -l trusted-subnets -d 
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-discovery -d 'connect only to the given peers'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l no-nat-traversal -d 'make no direct links through NAT gateways; other peers relay instead'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l exclude-underlay -d 'offer no addresses of these networks and interfaces, and seek no peers there; comma-separated'
+complete -c weave -n '__fish_seen_subcommand_from launch' -l fwmark -d 'firewall mark of control connections and sleeve, so that routing rules can exempt them'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l conn-limit -d 'maximum number of connections; 0: no limit'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l mesh-degree -d 'connect to about this many peers and reach the others through them; 0: connect to all'
 complete -c weave -n '__fish_seen_subcommand_from launch' -l min-protocol-version -d 'oldest version of the mesh protocol to accept: 1 or 2'

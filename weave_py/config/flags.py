@@ -43,6 +43,9 @@ class MeshFlags(FlagSet):
     excluded_underlay = Flag("--exclude-underlay", values.parse_networks_and_interfaces,
         "offer no addresses of these networks and interfaces, and seek no peers there; comma-separated", "list",
         example="10.8.0.0/16,tailscale0")
+    fwmark = Flag("--fwmark", values.parse_fwmark,
+        "firewall mark of control connections and sleeve, so that routing rules can exempt them", "mark",
+        example="0x57", default_text="no mark")
     conn_limit = Flag("--conn-limit", parse_count, "maximum number of connections; 0: no limit", "number",
         default=DEFAULT_CONNECTION_LIMIT, example="400")
     mesh_degree = Flag("--mesh-degree", lambda text: parse_count(text) or None,

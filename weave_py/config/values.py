@@ -134,6 +134,13 @@ def parse_route_table(text: str) -> int | None:
     return int(text)
 
 
+def parse_fwmark(text: str) -> int:
+    """A firewall mark, decimal or hexadecimal as in ip-rule(8); 0 if the text is empty."""
+    if re.fullmatch(r"|0|[1-9][0-9]{0,9}|0[xX][0-9a-fA-F]{1,8}", text) and (mark := int(text or "0", 0)) < 1 << 32:
+        return mark
+    raise ExpectedError("a number of 32 bits, such as 87 or 0x57")
+
+
 def parse_mtu(text: str) -> int:
     """The MTU in bytes; 0 if the router chooses it."""
     try:

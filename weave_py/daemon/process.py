@@ -21,6 +21,7 @@ from fastdp.kernel import LoadedPrograms
 from linux import netns
 from linux.errors import HostError
 from mesh.base.names import peer_label
+from mesh.fwmark import set_mark
 from mesh.tcp import split_peer
 from weave_py import __version__
 from weave_py.config.settings import Settings
@@ -62,6 +63,7 @@ def run_router(
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
     log.info("%s", format_options_line(dict(settings.given)))
     log.info("weave  %s", __version__)
+    set_mark(settings.fwmark)
     try:
         for problem in map(split_peer, settings.peers):
             if isinstance(problem, str):

@@ -7,6 +7,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address
 from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
 from mesh.base.underlay import Underlay, is_private, is_public
+from mesh.fwmark import get_mark
 
 _EXCLUDED = "--exclude-underlay excludes it"
 
@@ -52,7 +53,7 @@ class HostUnderlay(Underlay):
         # Without a route, the attempt itself fails with the kernel's reason.
         with contextlib.suppress(OSError), Rtnetlink() as kernel:
             address = ip_address(host)
-            route = kernel.resolve_route(address)
+            route = kernel.resolve_route(address, mark=get_mark())
             if route is None:
                 return ""
             interface = interface_name(route.ifindex)
@@ -62,6 +63,7 @@ class HostUnderlay(Underlay):
                 return _EXCLUDED
             # Providers take such packets for a scan of their own networks.
             source = self._bound or (str(ip_address(route.source)) if route.source else "")
-            if is_private(host) and source and is_public(source) and kernel.has_only_default_route(address):
+            leaves_site = is_private(host) and source and is_public(source)
+            if leaves_site and kernel.has_only_default_route(address, mark=get_mark()):
                 return "it is private, and only a public default route leads there"
         return ""

@@ -27,7 +27,7 @@ _RTM_NEWROUTE, _RTM_DELROUTE, _RTM_GETROUTE, _RTM_GETRULE = 24, 25, 26, 34
 # Family, prefix lengths of destination and source, TOS, table, protocol, scope, type, flags.
 _RTMSG = struct.Struct("=BBBBBBBBI")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PRIORITY, _RTA_METRICS, _RTA_MULTIPATH, _RTA_TABLE = 1, 4, 5, 6, 8, 9, 15
-_RTA_SRC, _RTA_PREFSRC, _RTA_VIA, _RTA_ENCAP, _RTA_IP_PROTO, _RTA_DPORT = 2, 7, 18, 22, 27, 29
+_RTA_SRC, _RTA_PREFSRC, _RTA_MARK, _RTA_VIA, _RTA_ENCAP, _RTA_IP_PROTO, _RTA_DPORT = 2, 7, 16, 18, 22, 27, 29
 # Asks for the table's entry, instead of the route of one packet.
 _RTM_F_FIB_MATCH = 0x2000
 _RTAX_MTU, _RTAX_ADVMSS = 2, 8
@@ -100,18 +100,24 @@ class RouteRequests(Session):
         )
         return {entry.route for entry in entries if entry.index == index}
 
-    def find_output_interface(self, address: IPv4Address | IPv6Address) -> int | None:
+    def find_output_interface(self, address: IPv4Address | IPv6Address, *, mark: int = 0) -> int | None:
         """Return the index of the interface that leads to an address, as `ip route get` does; None without a route."""
-        route = self.resolve_route(address)
+        route = self.resolve_route(address, mark=mark)
         return None if route is None else route.ifindex
 
     def resolve_route(
-        self, address: IPv4Address | IPv6Address, source: IPv4Address | IPv6Address | None = None, udp_port: int = 0
+        self,
+        address: IPv4Address | IPv6Address,
+        source: IPv4Address | IPv6Address | None = None,
+        udp_port: int = 0,
+        *,
+        mark: int = 0,
     ) -> ResolvedRoute | None:
         """Return the route of this host's packets to an address, as `ip route get` does; None if there is none."""
         family, bits = FAMILY_BY_VERSION[address.version], address.max_prefixlen
         request = _RTMSG.pack(family, bits, 0 if source is None else bits, 0, 0, 0, 0, 0, 0)
         request += attribute(_RTA_DST, address.packed) + (b"" if source is None else attribute(_RTA_SRC, source.packed))
+        request += u32(_RTA_MARK, mark)
         if udp_port:
             request += attribute(_RTA_IP_PROTO, bytes((socket.IPPROTO_UDP,)))
             request += attribute(_RTA_DPORT, udp_port.to_bytes(2, "big"))
@@ -131,10 +137,10 @@ class RouteRequests(Session):
         is_plain = kind == _RTN_UNICAST and _RTA_ENCAP not in attributes
         return ResolvedRoute(decode_u32(attributes[_RTA_OIF]), gateway, is_plain, attributes.get(_RTA_PREFSRC, b""))
 
-    def has_only_default_route(self, address: IPv4Address | IPv6Address) -> bool:
+    def has_only_default_route(self, address: IPv4Address | IPv6Address, *, mark: int = 0) -> bool:
         """Return whether this host's packets to an address take a default route. Raises OSError without any route."""
         family, bits = FAMILY_BY_VERSION[address.version], address.max_prefixlen
-        request = _RTMSG.pack(family, bits, 0, 0, 0, 0, 0, 0, _RTM_F_FIB_MATCH)
+        request = _RTMSG.pack(family, bits, 0, 0, 0, 0, 0, 0, _RTM_F_FIB_MATCH) + u32(_RTA_MARK, mark)
         prefixlen: int = _RTMSG.unpack_from(self.query(_RTM_GETROUTE, request + attribute(_RTA_DST, address.packed)))[1]
         return prefixlen == 0
 

@@ -96,6 +96,7 @@ def test_launch_serves_dns_on_dockers_bridge(site: Site) -> None:
     ("flag", "message"),
     [
         ("--mtu=abc", "--mtu: expected a number or 'auto', got 'abc'\n"),
+        ("--fwmark=4294967296", "--fwmark: expected a number of 32 bits, such as 87 or 0x57, got '4294967296'\n"),
         ("--log-level=x", 'not a valid logrus Level: "x"\n--log-level takes debug, info, warning or error.\n'),
         ("--port=x", "--port: expected a whole number, got 'x'\nSee 'weave launch --help'.\n"),
         ("--iprnage=x", "unknown flag --iprnage\nDid you mean '--ipalloc-range'?\nSee 'weave launch --help'.\n"),

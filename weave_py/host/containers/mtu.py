@@ -16,6 +16,7 @@ from linux import netns
 from linux.errors import HostError
 from linux.netlink.links import list_bridge_ports
 from linux.netlink.rtnetlink import Rtnetlink
+from mesh.fwmark import get_mark
 from weave_py.host.containers.discovery import list_containers
 
 # An interface with this MTU is the loopback, so the address is one of this host's.
@@ -65,7 +66,8 @@ def find_underlays(peers: Iterable[str] = ()) -> list[UnderlayLink]:
     with Rtnetlink() as host:
         addresses = [address for address in map(_parse_address, peers) if address is not None]
         to_peers = [
-            _read_underlay(host, host.find_output_interface(address), address.version == 6) for address in addresses
+            _read_underlay(host, host.find_output_interface(address, mark=get_mark()), address.version == 6)
+            for address in addresses
         ]
         if any(to_peers):
             return [underlay for underlay in to_peers if underlay is not None]

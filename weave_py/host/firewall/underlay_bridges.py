@@ -13,6 +13,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface
 from typing import NamedTuple
 
 from linux.netlink.rtnetlink import Link, Rtnetlink
+from mesh.fwmark import get_mark
 
 _CONTAINER_KINDS = ("veth", "netkit")
 _TAP_KIND, _DUMMY_KIND = "tun", "dummy"
@@ -107,7 +108,7 @@ def _leads_to_container(port: Link) -> bool:
 def _find_interface(host: Rtnetlink, address: IPv4Address | IPv6Address) -> int:
     """Return the index of the interface that leads to an address; 0 without a route, or if the kernel lacks IPv6."""
     try:
-        return host.find_output_interface(address) or 0
+        return host.find_output_interface(address, mark=get_mark()) or 0
     except OSError:
         if address.version == 4:
             raise

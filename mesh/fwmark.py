@@ -1,0 +1,32 @@
+"""The firewall mark of `--fwmark`, by which routing rules tell the router's packets from those of other processes.
+
+It is a property of the process, set before the first socket exists. Every socket that reaches peers without a source
+address of its own has it, and so has every lookup of a route to a peer. Source: socket(7), SO_MARK; docs/exit-node.md.
+"""
+
+import socket
+import sys
+
+_mark = 0
+
+
+def set_mark(mark: int) -> None:
+    """0 leaves sockets unmarked."""
+    global _mark
+    _mark = mark
+
+
+def get_mark() -> int:
+    return _mark
+
+
+def open_marked_socket(family: int, kind: int) -> socket.socket:
+    """Raises OSError; a mark takes CAP_NET_ADMIN."""
+    sock = socket.socket(family, kind)
+    try:
+        if _mark:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, _mark.to_bytes(4, sys.byteorder))
+    except OSError:
+        sock.close()
+        raise
+    return sock
