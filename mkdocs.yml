@@ -57,6 +57,9 @@ nav:
           - docs/podman.md
           - docs/ipv6.md
           - docs/bgp.md
+          - docs/subnet-router.md
+          - docs/exit-node.md
+          - docs/host-names.md
       - Kubernetes:
           - Install and upgrade: docs/kubernetes.md
           - Encryption: docs/kubernetes-encryption.md

@@ -1,7 +1,7 @@
 """Builds sites of hosts and gateways around one namespace, the core, which routes between them and injects faults.
 
-Public addresses come from a documentation range (RFC 5737), and no namespace has a link to the machine. Every site uses
-192.168.1.0/24 behind its gateway, as real ones do. The core is one hop, or two on a path with delay.
+Public addresses come from a documentation range (RFC 5737), and no namespace has a link to the machine. By default
+every site uses 192.168.1.0/24, as real ones do. The core is one hop, or two on a path with delay.
 """
 
 import subprocess
@@ -66,7 +66,7 @@ class Network:
             run(*inside(name, "sysctl", "-q", *(f"net.ipv4.{setting}" for setting in settings)))
         return name
 
-    def add_host(self, name: str, *nats: Nat) -> SiteHost:
+    def add_host(self, name: str, *nats: Nat, lan_prefix: str = _LAN_PREFIX) -> SiteHost:
         """Add a site with one host behind these gateways, the outermost first. Without any, the host is public."""
         number = len(self.hosts) + 1
         namespace = self.add_namespace(f"h{number}")
@@ -77,7 +77,7 @@ class Network:
         run_ip(self.core, f"addr add {via}/30 dev site{number}")
         address, gateways = public, []
         for level, nat, lower in zip(levels, nats, [*levels, namespace][1:], strict=True):
-            gateway = Gateway(level, nat, address, _LAN_PREFIX if lower == namespace else _CARRIER_PREFIX)
+            gateway = Gateway(level, nat, address, lan_prefix if lower == namespace else _CARRIER_PREFIX)
             run_ip(level, "link add lan up type bridge", f"addr add {gateway.lan_prefix}.1/24 dev lan")
             address = _connect_to_lan(gateway, lower, "eth0" if lower == namespace else "wan")
             gateways.append(gateway)
