@@ -9,6 +9,7 @@ The previous values of sysctls are stored in the bridge's alias, which like them
 Source: Documentation/networking/nf_conntrack-sysctl.rst.
 """
 
+import contextlib
 import errno
 import logging
 import re
@@ -95,9 +96,17 @@ class ConntrackSettings:
         return None
 
     def _save_values(self, host: Rtnetlink, bridge: Link, values: Mapping[str, str]) -> None:
-        """Add values to the alias; the oldest value of a sysctl stays. A recreated bridge gets all of them again."""
+        """Add values to the alias, and restore the sysctls that are no longer needed.
+
+        The oldest value of a sysctl stays. A recreated bridge gets all of them again.
+        """
         stored = dict(_SAVED_VALUE.findall(bridge.alias))
         self._saved = {**values, **self._saved, **stored}
+        for name in self._saved.keys() - {_LIBERAL}:
+            # Release 0.2.0 changed a second one. A value that cannot be written stays for `weave reset`.
+            with contextlib.suppress(OSError):
+                sysctl.write_or_raise(_PREFIX + name, self._saved[name])
+                del self._saved[name]
         if self._saved != stored:
             words = (f"was:{name}={value}" for name, value in sorted(self._saved.items()))
             host.set_alias(bridge.index, " ".join((_SAVED_VALUE.sub("", bridge.alias), *words)).strip())

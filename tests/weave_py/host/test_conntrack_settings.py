@@ -127,7 +127,7 @@ def test_on_logs_its_changes_and_reset_undoes_them_after_restarts(host: Host, ca
     assert (host.read_sysctls(), host.list_rules(), host.restore()) == (before, "", [])
 
 
-def test_previous_release_loses_its_rules_and_reset_restores_its_sysctls(host: Host) -> None:
+def test_previous_release_loses_its_rules_and_its_second_sysctl(host: Host) -> None:
     before = host.read_sysctls()
     host.set_sysctls(f"{LIBERAL}=1", f"{IGNORE_RST}=1")
     run("ip", "-n", host.name, "link", "set", "weave", "alias", "was:tcp_be_liberal=0 was:tcp_ignore_invalid_rst=0")
@@ -138,6 +138,8 @@ def test_previous_release_loses_its_rules_and_reset_restores_its_sysctls(host: H
     run_with_input(*inside(host.name, "nft", "-f", "-"), stdin=rules)
     assert host.reconcile() is None
     assert "ct mark set" not in host.list_rules() and "ct timeout tcp_1" in host.list_rules()
+    assert host.read_sysctls() - before == {f"{LIBERAL} = 1"}
+    assert within(host.name, lambda: get_link("weave")).alias == "was:tcp_be_liberal=0"
     host.restore()
     assert (host.read_sysctls(), host.list_rules()) == (before, "")
 
