@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import Finding, warning
+from weave_py.doctor.finding import Finding, pluralize, warning
 
 # With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
 _MIN_FRAMES = 1_000_000
@@ -73,7 +73,7 @@ def find_dropped_routed_packets(host: CheckedHost) -> Iterator[Finding]:
 
 
 def describe_differences(host: CheckedHost) -> list[str]:
-    """Return how the cache on this host differs from the plain bridge (docs/flow-cache.md, "What differs")."""
+    """Return how the cache on this host differs from the plain bridge, and which ports it leaves out."""
     cache = host.sections.get("FlowCache")
     if cache is None:
         return []
@@ -85,4 +85,6 @@ def describe_differences(host: CheckedHost) -> list[str]:
     if cache["Protocols"] and cache.get("Ports"):
         differences = [_LEASE_DIFFERENCE, *(_PROTOCOL_DIFFERENCES[protocol] for protocol in cache["Protocols"])]
         lines.append(f"{'; '.join(differences)}. --flow-cache off avoids this")
+    if cache["Protocols"] and (uncached := cache.get("UncachedPorts")):
+        lines.append(f"it leaves out {pluralize(len(uncached), 'port')}; 'weave status flow-cache' has the reasons")
     return lines

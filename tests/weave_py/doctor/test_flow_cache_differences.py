@@ -31,3 +31,8 @@ def test_differences_are_those_of_the_cached_protocols(protocols):
 @pytest.mark.parametrize("cache", [{"Protocols": ["udp"], "Ports": []}, {"Protocols": [], "Ports": ["vethwepl1"]}])
 def test_nothing_is_named_while_nothing_is_cached(cache):
     assert "flow cache:" not in format_doctor(**cache)
+
+
+def test_ports_that_keep_the_full_path_are_counted():
+    text = format_doctor(Protocols=["udp"], UncachedPorts={"vethwepl1": "its MTU 1300 is below the bridge's"})
+    assert text.startswith("flow cache: it leaves out 1 port; ") and text.endswith("no findings\n")
