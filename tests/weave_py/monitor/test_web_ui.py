@@ -15,9 +15,17 @@ pytestmark = needed
 
 
 @pytest.fixture(scope="module")
-def page() -> Iterator[Page]:
+def shared_page() -> Iterator[Page]:
     with browser() as made:
         yield made
+
+
+@pytest.fixture
+def page(shared_page: Page) -> Page:
+    """The previous test's page has kept polling its stopped server, so it is left and its errors are discarded."""
+    shared_page.driver.get("about:blank")
+    shared_page.complaints()
+    return shared_page
 
 
 @pytest.fixture
