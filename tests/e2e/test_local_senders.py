@@ -4,6 +4,7 @@ import contextlib
 import os
 import re
 import select
+import signal
 import socket
 import struct
 import sys
@@ -397,7 +398,8 @@ def test_pod_cannot_send_from_the_port_of_sleeve_to_an_address_that_is_no_known_
     assert (send_from(MESH_PORT), send_from(50000)) == ("EPERM", "")
 
 
-def test_hand_back_prepares_the_host_of_a_stopped_router_only_for_weave_net(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_flushed", [False, True], ids=["with rules", "without"])
+def test_hand_back_prepares_the_host_of_a_stopped_router_only_for_weave_net(tmp_path: Path, is_flushed: bool) -> None:
     with cluster(fastdp=True) as testbed:
         host, peer = testbed.underlay.host(1).namespace, testbed.underlay.host(2).address
         testbed.start(2, [])
@@ -411,11 +413,17 @@ def test_hand_back_prepares_the_host_of_a_stopped_router_only_for_weave_net(tmp_
 
         wait_until("the peer is guarded", lambda: all(list_obstacles()), TIMEOUT_S)
         Store(f"{tmp_path}/other").close()
-        router.weave("hand-back", f"--db-prefix={tmp_path}/other")
+        router.process.send_signal(signal.SIGSTOP)
+        try:
+            router.weave("hand-back", f"--db-prefix={tmp_path}/other")
+        finally:
+            router.process.send_signal(signal.SIGCONT)
         assert all(list_obstacles())
         router.stop()
         router.weave("hand-back", f"--db-prefix={tmp_path}/other", "--schema=1")
         assert all(list_obstacles())
+        if is_flushed:
+            run(*inside(host, "nft", "flush", "ruleset"))
         prefix = f"{router.directory}/weave"
         assert router.weave("hand-back", f"--db-prefix={prefix}") == f"{prefix}data.db\n"
         assert list_obstacles() == [False] * 3

@@ -1,12 +1,13 @@
 """`weave stop`, and the rollback to Weave Net 2.8 or an earlier release: `stop --hand-back` and `hand-back`."""
 
+import os
 import sys
 from collections.abc import Callable
 
 from weave_py.cli import launch
 from weave_py.cli.addresses import run_as_root
 from weave_py.cli.bridge import find_bridge
-from weave_py.cli.client import CliError, SynopsisError, is_router_running
+from weave_py.cli.client import CliError, SynopsisError
 from weave_py.store.store import Store, StoreError, default_prefix
 
 
@@ -15,11 +16,10 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
 
     For Weave Net, it also prepares a host on which a stopped router has left its data path.
     """
-    from weave_py.host.firewall.rules import has_rules
+    from weave_py.host.hand_back import has_abandoned_data_path
 
     _write_state(db_prefix, schema)
-    # A router with another prefix still needs the host as it is.
-    if not schema and has_rules() and not is_router_running():
+    if not schema and os.geteuid() == 0 and run_as_root(has_abandoned_data_path):
         finish = _begin_host_rollback()
         for line in finish():
             print(line, file=sys.stderr)

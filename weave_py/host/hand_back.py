@@ -15,11 +15,12 @@ from functools import partial
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.ethtool import disable_checksum_offload
-from linux.netlink.links import list_bridge_ports
+from linux.netlink.links import list_bridge_ports, list_links
 from weave_py.host import alias_routes, exported_routes
 from weave_py.host.bridge.cached_ports import remove_flow_cache
 from weave_py.host.bridge.device import BridgeType, get_bridge_type
 from weave_py.host.bridge.expose import remove_derived_addresses
+from weave_py.host.bridge.tap import TAP_NAME
 from weave_py.host.containers.discovery import is_container_port, list_containers, list_undiscovered_ports
 from weave_py.host.firewall import rules
 from weave_py.host.vxlan import external, per_peer
@@ -33,6 +34,16 @@ class OffloadResult:
 
     ports: frozenset[str] = frozenset()
     lines: tuple[str, ...] = ()
+
+
+def has_abandoned_data_path() -> bool:
+    """Return whether a router has left rules or VXLAN devices on this host, and none runs. Raises HostError."""
+    with as_host_error("unable to list the interfaces"):
+        links = list_links()
+    # The TAP device lasts as long as its router's process, whether that answers requests or not.
+    if any(link.name == TAP_NAME for link in links):
+        return False
+    return rules.has_rules() or any(external.is_ours(link, None) or per_peer.is_per_peer_vxlan(link) for link in links)
 
 
 def hand_back(bridge: str, proc: str = "/proc", before: OffloadResult | None = None) -> list[str]:
