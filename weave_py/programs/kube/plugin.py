@@ -13,6 +13,7 @@ from weave_py.doctor.finding import abbreviate_names, pluralize
 from weave_py.log import escape_unprintable
 from weave_py.programs.kube.plugin_input import (
     RUNNING_STATES,
+    Object,
     PluginInputError,
     Section,
     parse_plugin_input,
@@ -90,7 +91,7 @@ def merge_diagnoses(nodes: Sequence[Section]) -> ClusterDiagnosis:
     findings: dict[tuple[str, ...], ClusterFinding] = {}
     for node in nodes:
         diagnosis["Nodes"].append(node.name)
-        if document := node.document:
+        if document := _read_diagnosis(node):
             diagnosis["Checked"].append(node.name)
             for subject, reason in document["NotChecked"].items():
                 diagnosis["NotChecked"].setdefault(f"{subject} ({reason})", []).append(node.name)
@@ -106,13 +107,34 @@ def merge_diagnoses(nodes: Sequence[Section]) -> ClusterDiagnosis:
     return diagnosis
 
 
+def _read_diagnosis(node: Section) -> Object | None:
+    """Return a node's result of `weave doctor --json`; None if it has printed anything else."""
+    match document := node.document or {}:
+        case {"Findings": list(rows), "NotChecked": dict(), "Repaired": list(repaired)}:
+            texts = repaired, document.get("Clusters", [])
+            is_valid = all(map(_is_finding, rows)) and all(map(_is_text_list, texts))
+            return document if is_valid else None
+    return None
+
+
+def _is_finding(row: object) -> bool:
+    match row:
+        case {"Check": str(), "Severity": str(), "What": str(), "Remedy": str(), "Fixable": bool()}:
+            return True
+    return False
+
+
+def _is_text_list(value: object) -> bool:
+    return isinstance(value, list) and all(isinstance(item, str) for item in value)
+
+
 def _list_findings(node: Section) -> Iterator[ClusterFinding]:
     def build_error(what: str, remedy: str = _DEFAULT_ROUTER_REMEDY) -> ClusterFinding:
         return ClusterFinding(Check="pod", Severity="error", What=what, Remedy=remedy, Fixable=False, Nodes=[])
 
     if node.detail not in RUNNING_STATES:
         yield build_error(f"no router runs: {node.detail}", _ROUTER_REMEDIES.get(node.detail, _DEFAULT_ROUTER_REMEDY))
-    elif (document := node.document) is None:
+    elif (document := _read_diagnosis(node)) is None:
         yield build_error(f"'weave doctor' did not run: {node.error}")
     else:
         if node.detail != "Ready":

@@ -59,6 +59,9 @@ def test_doctor_ignores_warnings_of_kubectl(
         ("@node b NoPod\n", "no router runs: NoPod"),
         ("@node b Ready\nerror dialing backend: EOF\n", "'weave doctor' did not run: error dialing backend: EOF"),
         ('@node b Ready\n{\n  "Findings": [\n', "'weave doctor' did not run:   \"Findings\": ["),
+        ('@node b Ready\n{"x":1}\n', "'weave doctor' did not run: {\"x\":1}"),
+        (format_node("b", SLEEVE).replace('"mesh"', "[]", 1), "'weave doctor' did not run: }"),
+        (format_node("b").replace('"Repaired": []', '"Repaired": [{}]'), "'weave doctor' did not run: }"),
         (format_node("b", state="NotReady"), "the router runs but is not ready"),
     ],
 )
