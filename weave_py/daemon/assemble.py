@@ -24,6 +24,7 @@ from weave_py.daemon.api.ready import ReadinessProbe
 from weave_py.daemon.component import Component, Detail
 from weave_py.daemon.components.agreement import AntiEntropy
 from weave_py.daemon.components.bindings import Bindings
+from weave_py.daemon.components.bound_addresses import BoundAddresses
 from weave_py.daemon.components.bridge_watch import BridgeWatch
 from weave_py.daemon.components.containers import LocalContainers
 from weave_py.daemon.components.direct_peers import DirectPeers
@@ -135,6 +136,8 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     allocator, names = None if ipam is None else ipam.service, None if dns is None else dns.service
     bindings = Bindings(bridge, router, log)
     datapaths.set_bindings(bindings.table)
+    if ipam is not None:
+        BoundAddresses(ipam.service, ipam.families, bindings)
     vacancies = None if ipam is None else Vacancies(router.ourself, ipam.service, ipam.families, bindings.table, log)
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     prefix, root = store.path.removesuffix("data.sqlite"), Path(settings.host_root or "/")
@@ -189,18 +192,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         mesh,
         ipam or WithoutIpam(datapaths.drop_peer),
         dns,
-        LocalContainers(
-            bridge,
-            settings.proc_path,
-            store,
-            ipam,
-            names,
-            log,
-            is_node=plan.is_node,
-            is_used_elsewhere=lambda address: any(
-                host != router.ourself for host in bindings.table.claims(address.packed)
-            ),
-        ),
+        LocalContainers(bridge, settings.proc_path, store, ipam, names, log, is_node=plan.is_node),
         route_export,
         bindings,
         vacancies,

@@ -174,7 +174,7 @@ class Allocator:
 
     # --- pending operations ---
 
-    def _retry_pending(self) -> None:
+    def retry_pending(self) -> None:
         """Retry all pending operations; without a ring none of them can succeed."""
         if self.ledger.ring and not self.shutting_down:
             self.primes = [operation for operation in self.primes if not self._try_operation(operation)]
@@ -186,7 +186,7 @@ class Allocator:
         if self.ledger.settle():
             self.on_ring_changed()
         else:
-            self._retry_pending()
+            self.retry_pending()
 
     def _cancel_pending(self, reason: str, ident: str | None = None) -> None:
         waiting: list[operations.Operation] = [*self.primes, *self.claims, *self.allocates]
@@ -210,7 +210,7 @@ class Allocator:
             claim.asked = None
         self.requests.tick([operation.subnet.range for operation in self.allocates])
         if self.ledger.ring:
-            self._retry_pending()
+            self.retry_pending()
         elif self.bootstrap.waiting:
             self.apply_bootstrap_step(self.bootstrap.propose())
         elif self.primes or self.claims or self.allocates:
@@ -236,7 +236,7 @@ class Allocator:
         """End the bootstrap, and retry pending operations with the new ring."""
         self.bootstrap.waiting = False
         self.nicknames.prune(self.ledger.ring.owners())
-        self._retry_pending()
+        self.retry_pending()
 
     # --- requests for space ---
 

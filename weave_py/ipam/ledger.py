@@ -6,7 +6,7 @@ often, so they are stored with the next tick.
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from mesh.base.names import UNKNOWN, PeerName, format_peer_name
@@ -21,6 +21,8 @@ from weave_py.ipam.space import AddressSpace, RecentReleases
 
 ANONYMOUS = "_"
 _CLAIMS_PER_TICK = 16
+# Whether a container is known to use a free address, other than the one with this identifier.
+IsBound = Callable[[Address, str | None], bool]
 
 
 class Transaction(NamedTuple):
@@ -44,6 +46,7 @@ class Ledger:
         self.ring = self.committed = Ring(universe)
         self.leases = Leases({})
         self.space = AddressSpace()
+        self.is_bound: IsBound = lambda address, requester: False
         self.recent = RecentReleases(() if saved is None else saved.released)
         # Each dispute with the copy of the ring that caused it, by the token of our entry.
         self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}
@@ -169,19 +172,25 @@ class Ledger:
         """Grant a peer a part of a range, beside its own if possible (that needs no token); False if nothing is free.
 
         A subnet's first and last address alone are not granted: they are no host addresses, so two peers that own
-        nothing else would send them back and forth.
+        nothing else would send them back and forth. The same holds for bound addresses, unless one is claimed.
         """
         if requested.size == 1 and self._is_claimed(requested.start, peer):
             self.space.settle(requested.start)
         beside = self.ring.ranges_of(peer)
         given = self.space.select_donation(requested, beside)
         hosts = Range(requested.start + 1, requested.end - 1)
-        if given is not None and requested.size >= MIN_SUBNET_ADDRESSES and not given.clip(hosts).size:
-            given = self.space.select_donation(hosts, beside)
+        if given is not None and requested.size >= MIN_SUBNET_ADDRESSES:
+            bound: list[Range] = []
+            while given is not None and self._is_all_bound(part := given.clip(hosts)):
+                bound += [part] if part.size else []
+                given = self.space.select_donation(hosts, beside, bound)
         if given is None:
             return False
         self.grant(given, peer)
         return True
+
+    def _is_all_bound(self, part: Range) -> bool:
+        return all(self.is_bound(self.universe.address(number), None) for number in range(part.start, part.end))
 
     def grant(self, given: Range, peer: PeerName) -> None:
         """Grant a free range of ours to a peer."""
@@ -229,12 +238,12 @@ class Ledger:
         """Lease the lowest free host address of a subnet, or the `longest_free` one; None if there is none.
 
         The ranges `avoid` come last. So does an address that has a ring entry to itself: it was claimed from another
-        peer, and its holder may claim it again after a restart or a move.
+        peer, and its holder may claim it again after a restart or a move. A bound address is never leased.
         """
-        candidates = self._list_candidates(subnet.hosts, avoid, longest_free)
+        candidates = self._list_candidates(ident, subnet.hosts, avoid, longest_free)
         number = next((number for number in candidates if not self.ring.is_single(number)), None)
         if number is None:
-            number = next(self._list_candidates(subnet.hosts, (), longest_free), None)
+            number = next(self._list_candidates(ident, subnet.hosts, (), longest_free), None)
         if number is None:
             return None
         self.space.claim(number)
@@ -242,7 +251,11 @@ class Ledger:
         self.add_lease(ident, cidr, is_container=is_container)
         return cidr
 
-    def _list_candidates(self, hosts: Range, avoid: Sequence[Range], longest_free: bool) -> Iterator[int]:
+    def _list_candidates(self, ident: str, hosts: Range, avoid: Sequence[Range], longest_free: bool) -> Iterator[int]:
+        numbers = self._list_free(hosts, avoid, longest_free)
+        return (number for number in numbers if not self.is_bound(self.universe.address(number), ident))
+
+    def _list_free(self, hosts: Range, avoid: Sequence[Range], longest_free: bool) -> Iterator[int]:
         """The free addresses among `hosts` and outside `avoid`, the best first."""
         free = self.space.free.minus(avoid)
         for run in free.minus(self.recent.numbers if longest_free else ()).within(hosts):

@@ -24,7 +24,7 @@ from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalError, Lease, Mesh, Unavailable
-from weave_py.ipam.ledger import Transaction
+from weave_py.ipam.ledger import IsBound, Transaction
 from weave_py.ipam.operations import Command, Completion, Effect, Operation
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
@@ -75,6 +75,8 @@ class Ipam:
         self.owners: frozenset[PeerName] = frozenset()
         # Called after each commit, before its results, with the addresses whose users have ended.
         self.on_commit: Callable[[Collection[Address]], None] = lambda vacated: None
+        # Set before `start`. Free addresses that containers are using are not allocated.
+        self.is_bound: IsBound = lambda address, requester: False
         self._ourself = name
         self._peer_removed = peer_removed
         self._released = released
@@ -101,6 +103,7 @@ class Ipam:
         """Load the stored state and start gossiping. Call it before the mesh starts. Raises JournalError."""
         saved = await self._loop.run_in_executor(self._worker, self._journal.load)
         self._allocator, self._gossip = self._make_allocator(saved=saved), gossip
+        self._allocator.ledger.is_bound = self.is_bound
         self._update_owners()
         self._tick_timer = self._loop.call_later(TIMING.tick_s, self._on_tick)
         self._schedule_commit()
@@ -127,6 +130,10 @@ class Ipam:
     def ready(self) -> bool:
         """Whether there is a ring."""
         return self._gossip is not None and bool(self._allocator.ledger.ring)
+
+    @property
+    def has_pending_allocations(self) -> bool:
+        return self.ready and bool(self._allocator.allocates)
 
     @property
     def ring(self) -> Ring:
@@ -201,6 +208,9 @@ class Ipam:
     def is_free(self, number: int) -> bool:
         """Whether an address, as an integer, is in our ranges and has no holder."""
         return number in self._allocator.ledger.space.free
+
+    def find_holder(self, address: Address) -> str | None:
+        return self._allocator.ledger.leases.holder(address)
 
     def list_released(self) -> list[Address]:
         """The addresses that this host has released last, also before a restart, the oldest first."""
@@ -292,6 +302,11 @@ class Ipam:
         """Whether an identifier holds an address, or waits for it."""
         waits = any((claim.ident, claim.cidr.addr) == (ident, address) for claim in self._allocator.claims)
         return waits or self._allocator.ledger.leases.holder(address) == ident
+
+    def retry_pending(self) -> None:
+        """Try the pending operations again, since a free address is no longer bound."""
+        self._allocator.retry_pending()
+        self._schedule_commit()
 
     def container_died(self, ident: str) -> None:
         self._allocator.container_died(ident, self._loop.time())

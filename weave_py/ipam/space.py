@@ -69,10 +69,12 @@ class AddressSpace:
         disputed = any(part.contains(number) for part in withheld)
         (self.withheld if disputed else self.free).add(Range(number, number + 1))
 
-    def select_donation(self, requested: Range, beside: Sequence[Range] = ()) -> Range | None:
+    def select_donation(
+        self, requested: Range, beside: Sequence[Range] = (), kept: Sequence[Range] = ()
+    ) -> Range | None:
         """The block to donate from a range: aligned, and at most half of the free addresses.
 
-        Among equals it is one that adjoins the ranges `beside`, else the last one.
+        Among equals it is one that adjoins the ranges `beside`, else the last one. It is outside `kept`.
         """
         starts, ends = {part.start for part in beside}, {part.end for part in beside}
 
@@ -80,7 +82,7 @@ class AddressSpace:
             return block.start in ends or block.end in starts
 
         best = Range(requested.start, requested.start)
-        for run in self.free.within(requested):
+        for run in (self.free.minus(kept) if kept else self.free).within(requested):
             if run.size >= best.size:
                 block = find_largest_block(run)
                 if block.size > best.size or (block.size == best.size and adjoins(block) >= adjoins(best)):

@@ -6,8 +6,9 @@ The scan of containers removes records earlier than that, and also those of addr
 
 An address is in use as long as a container has it, or a port of Docker or CNI names it: a runtime may take minutes to
 move the interface into its container. An address that is in use without a lease, such as one of keepalived, is
-*adopted*. Nobody will release that lease, so it ends when the container no longer has the address, unless it has
-moved to another host or a DNS record names it: a floating address comes back, and nobody would register its name again.
+*adopted*. Nobody will release that lease, so it ends when the container no longer has the address, unless a DNS
+record names it: a floating address comes back, and nobody would register its name again. Until its next host has
+claimed it, `bound_addresses` keeps it from being allocated.
 
 A lease of CNI ends by DEL, which podman never sends after a reboot. So it also ends once its port, having been seen, is
 gone. On Kubernetes it does not: the kubelet always sends DEL, and until then the cluster lists the pod's address.
@@ -17,7 +18,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from ipaddress import IPv6Address, ip_address, ip_interface
 from typing import TYPE_CHECKING
 
@@ -52,10 +53,7 @@ _CNI_RELEASE_SCANS = 4
 
 
 class LocalContainers(Component):
-    """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes.
-
-    `is_used_elsewhere` tells whether a container of another host has an address.
-    """
+    """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes."""
 
     name = "containers"
 
@@ -69,9 +67,7 @@ class LocalContainers(Component):
         log: logging.Logger,
         *,
         is_node: bool = False,
-        is_used_elsewhere: Callable[[Address], bool] = lambda _: False,
     ) -> None:
-        self._is_used_elsewhere = is_used_elsewhere
         self._is_node = is_node
         self._bridge = bridge
         self._proc = proc
@@ -203,7 +199,6 @@ class LocalContainers(Component):
         self._adopted = {
             text: ident for text, ident in self._adopted.items() if ipam.is_claimed(ident, ip_address(text))
         }
-        in_use |= {text for text in self._adopted if self._is_used_elsewhere(ip_address(text))}
         self._unused = {text for text, ident in self._adopted.items() if ident in live and text not in in_use}
         for text in self._unused & missed_before:
             self._log.info("Releasing %s: %s no longer has it", text, self._adopted[text])

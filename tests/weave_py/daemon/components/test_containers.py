@@ -141,20 +141,6 @@ async def test_floating_address_stays_leased_while_it_has_a_name(tmp_path, monke
         assert await host.scan(2) == {"web": [str(own)]}
 
 
-async def test_floating_address_stays_leased_while_another_host_has_it(tmp_path, monkeypatch):
-    async with scanned_host(tmp_path, monkeypatch) as host:
-        own = await host.ipam.allocate("web", is_container=True)
-        floating = own._replace(addr=own.addr + 5)
-        elsewhere = {floating.addr}
-        await host.start(is_used_elsewhere=elsewhere.__contains__)
-        host.attached.append(make_container("web", own, floating))
-        await host.scan()
-        host.attached[:] = [make_container("web", own)]
-        assert await host.scan(4) == {"web": [str(own), str(floating)]}
-        elsewhere.clear()
-        assert await host.scan(2) == {"web": [str(own)]}
-
-
 async def test_address_that_is_released_during_a_scan_is_not_claimed_again(tmp_path, monkeypatch):
     async with scanned_host(tmp_path, monkeypatch) as host:
         host.attached.append(make_container("web", await host.ipam.allocate("web", is_container=True)))
