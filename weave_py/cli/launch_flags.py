@@ -28,7 +28,7 @@ class RouterCommand:
     """
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], socket_path: Path) -> None:
-        config = _read_config(environment)
+        config = _read_config(environment, arguments)
         configured = _parse_flags(config.list_arguments({}), f"{_PROGRAM}: {config.path}")
         # `--iprange` is the name of `--ipalloc-range` before Weave Net 1.1.
         given = _parse_flags([re.sub(r"^--iprange(?==|\Z)", "--ipalloc-range", word) for word in arguments], _PROGRAM)
@@ -47,9 +47,9 @@ class RouterCommand:
         self.flags = _check_settings(words, self.environment)
 
 
-def _read_config(environment: Mapping[str, str]) -> HostConfig:
+def _read_config(environment: Mapping[str, str], arguments: Sequence[str]) -> HostConfig:
     try:
-        return read_host_config(environment)
+        return read_host_config(environment, arguments)
     except ConfigError as error:
         raise CliError(f"{_PROGRAM}: {error}") from None
 

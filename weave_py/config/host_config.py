@@ -8,11 +8,12 @@ assignment may begin with `export`, and the lists `WEAVE_FLAGS` and `PEERS` may 
 import codecs
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from weave_py.config.flags import FLAGS, Flags
+from weave_py.config.variables import VARIABLES
 
 FLAGS_VARIABLE, PEERS_VARIABLE = "WEAVE_FLAGS", "PEERS"
 _PATH_VARIABLE = "WEAVE_CONFIG"
@@ -31,6 +32,13 @@ _TAKES_VALUE = {flag.name for flag in FLAGS if flag.value}
 _UNIT_FLAGS = f"{Flags.ipalloc_range.name} {Flags.ipalloc_range.launch_default}"
 # A switch of Weave Net's `weave launch` that has no effect.
 _IGNORED_FLAG = "--no-restart"
+_LISTS = (FLAGS_VARIABLE, PEERS_VARIABLE)
+_KNOWN_NAMES = {*_LISTS, *(flag.variable for flag in FLAGS), *(variable.name for variable in VARIABLES)}
+_PASSWORD_FLAG = re.compile(r"--?password(?:-file)?(?:=|\Z)")
+_PASSWORD_NAME = re.compile(r"(?:WEAVE_?)?PASS(?:W|PHRASE|\Z)", re.IGNORECASE)
+# Assignments within the value of another one.
+_INNER_ASSIGNMENT = re.compile(r"\n[ \t]*(?:export[ \t]+)?[A-Z][A-Z0-9_]*[ \t]*=")
+_INNER_PASSWORD = re.compile(rf"{Flags.password.variable}\w*[ \t]*=|{FLAGS_VARIABLE}[ \t]*=.*-password", re.DOTALL)
 
 
 class ConfigError(Exception):
@@ -42,12 +50,14 @@ class HostConfig:
     """The assignments of the file at `path`, and a remark for each probable mistake. No remark reveals a value.
 
     `spellings` has each name with what systemd may have made of its assignments, as `_strip_syntax` returns it.
+    `password_line` locates the last assignment that is meant to give a password.
     """
 
     path: str = ""
     variables: dict[str, str] = field(default_factory=dict, repr=False)
     remarks: list[str] = field(default_factory=list)
     spellings: set[tuple[str, str]] = field(default_factory=set, repr=False)
+    password_line: str = ""
 
     def select_unset(self, environment: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that the environment has no value for."""
@@ -62,16 +72,31 @@ class HostConfig:
         known = self.spellings | {(FLAGS_VARIABLE, _strip_syntax(_UNIT_FLAGS))}
         overrides = {name: text for name, text in environment.items() if (name, _strip_syntax(text)) not in known}
         lists = {**environment, **self.variables, **overrides}
-        return [word for name in (FLAGS_VARIABLE, PEERS_VARIABLE) for word in _split_words(lists.get(name, ""))]
+        return [word for name in _LISTS for word in _split_words(lists.get(name, ""))]
 
 
-def read_host_config(environment: Mapping[str, str]) -> HostConfig:
-    """Read the configuration, which is empty if the host has no file. Raises ConfigError."""
+def read_host_config(environment: Mapping[str, str], arguments: Sequence[str] = ()) -> HostConfig:
+    """Read the configuration, which is empty if the host has no file. Raises ConfigError.
+
+    A password that has no effect is an error, unless the environment or the command line's `arguments` give one.
+    """
     config, chosen = HostConfig(), environment.get(_PATH_VARIABLE)
     for path in (chosen,) if chosen else filter(os.path.lexists, _PATHS):
         config.path = path
         _parse_assignments(_read_text(path), config)
+    if config.password_line and not _decides_encryption(config, environment, arguments):
+        raise ConfigError(
+            f"a password would be lost, since {config.password_line} has no effect: set {Flags.password.variable} "
+            f"once, or give {Flags.password_file.name} in the last {FLAGS_VARIABLE}"
+        )
     return config
+
+
+def _decides_encryption(config: HostConfig, environment: Mapping[str, str], arguments: Sequence[str]) -> bool:
+    """Return whether a setting in force gives a password, or permits a start without one."""
+    words = [*config.list_arguments({}), *config.list_arguments(environment), *arguments]
+    has_flag = Flags.password_optional.name in words or any(map(_PASSWORD_FLAG.match, words))
+    return has_flag or any(source.get(Flags.password.variable) for source in (config.variables, environment))
 
 
 def _read_text(path: str) -> str:
@@ -104,18 +129,42 @@ def _parse_assignments(text: str, config: HostConfig) -> None:
         if not (name := statement["name"]):
             continue
         parts, bare = re.findall(_QUOTED, statement["quoted"], re.DOTALL), statement["bare"].rstrip(" \t")
-        is_list = name in (FLAGS_VARIABLE, PEERS_VARIABLE)
+        start, typed, is_list = (
+            statement.start("name"),
+            text[statement.start("quoted") : statement.end()],
+            name in _LISTS,
+        )
+        uncommented = re.sub(r"""(?<![^\s'"])#.*""", "", typed)
+        hides = name != Flags.password.variable and bool(_INNER_PASSWORD.search(uncommented))
         if parts and not parts[-1][1:].endswith(parts[-1][0]):
-            hides = f"{Flags.password.variable}=" in parts[-1]
-            add_remark(statement.start("name"), "opens a quote that is never closed: close it", hides_password=hides)
+            add_remark(start, "opens a quote that is never closed: close it", hides_password=hides)
+        elif hides or _INNER_ASSIGNMENT.search(typed):
+            remark = "has another assignment in its value: close its quote, and end the line"
+            add_remark(start, remark, hides_password=hides)
         if is_list and bare.startswith("#"):
             bare = ""
         elif not is_list and re.search(r"\s#", text[statement.end("quoted") : statement.end()]):
-            add_remark(statement.start("name"), "has a comment that is part of the value: give it a line of its own")
-        config.variables[name] = "".join(map(_unquote, parts)) + _unescape(bare)
+            add_remark(start, "has a comment that is part of the value: give it a line of its own")
+        value = "".join(map(_unquote, parts)) + _unescape(bare)
+        for remark in _list_mistakes(name, value, config.variables):
+            add_remark(start, remark)
+        if (value and _PASSWORD_NAME.match(name)) or any(map(_PASSWORD_FLAG.match, _split_words(value))):
+            config.password_line = locate_line(start)
+        config.variables[name] = value
         # systemd keeps a comment, and ends the value at a backslash before CRLF.
-        typed = text[statement.start("quoted") : statement.end()]
         config.spellings |= {(name, _strip_syntax(part)) for part in (typed, typed.partition("\\\n")[0])}
+
+
+def _list_mistakes(name: str, value: str, earlier: Mapping[str, str]) -> Iterator[str]:
+    """Yield a remark for each reason why a well-formed assignment may not do what it seems to."""
+    if earlier.get(name, "") not in ("", value):
+        yield "replaces an earlier value of its variable: keep one assignment"
+    if name.startswith("WEAVE_") and name not in _KNOWN_NAMES:
+        yield f"sets an unknown variable: check its name, or use a flag in {FLAGS_VARIABLE}"
+    # A password may well contain `$`.
+    is_secret = name == Flags.password.variable
+    if any(re.match(r"\$[({]" if is_secret else r"(?:--[\w-]+=)?\$[({A-Za-z_]", word) for word in _split_words(value)):
+        yield "has a $, which is not expanded: write the value itself"
 
 
 def _strip_syntax(text: str) -> str:

@@ -55,6 +55,10 @@ def test_password_is_read_as_systemd_reads_it(read, typed, value):
     [
         ("--nickname=s3cret", "is ignored"),
         ('WEAVE_PASSWORD="s3cret', "never closed"),
+        ('PEERS="a\nDOCKER_BRIDGE="s3cret"', "another assignment"),
+        ("WEAVE_NICKNAME=s3cret", "unknown variable"),
+        ('PEERS="$s3cret a"', "not expanded"),
+        ("WEAVE_PASSWORD=$(cat s3cret)", "not expanded"),
         ("WEAVE_PASSWORD=s3cret # mine", "part of the value"),
         ('WEAVE_PASSWORD="s3cret" # mine', "part of the value"),
     ],
@@ -75,12 +79,41 @@ def test_exported_variable_is_read(read):
         "--password=s3cret\n",
         'WEAVE_FLAGS="\n --no-dns # the "main" one\n --password s3cret\n"\n',
         'PEERS="a\nWEAVE_PASSWORD=s3cret\n',
+        'PEERS="a\nWEAVE_PASSWORD="s3cret"\n',
+        'PEERS="a\nWEAVE_FLAGS="--password s3cret"\n',
+        'WEAVE_FLAGS="--no-dns\nWEAVE_PASSWORD="s3cret"\n',
+        'PEERS="a" WEAVE_PASSWORD="s3cret"\n',
+        "PEERS=a \\\nWEAVE_PASSWORD=s3cret\n",
+        'WEAVE_FLAGS="--password-file /s3cret"\nWEAVE_FLAGS="--no-dns"\n',
+        'WEAVE_FLAGS="--password=s3cret"\nWEAVE_FLAGS="$WEAVE_FLAGS --no-dns"\n',
+        "WEAVE_PASSWORD=s3cret\nWEAVE_PASSWORD=\n",
+        "WEAVE_PASSWORD_FILE=/s3cret\n",
+        'WEAVE_OPTIONS="--password s3cret"\n',
     ],
 )
 def test_file_whose_password_would_be_lost_is_refused(read, content):
     with pytest.raises(ConfigError, match="a password would be lost, since line") as refusal:
         read(content)
-    assert "s3cret" not in str(refusal.value)
+    assert "s3cret" not in str(refusal.value) and "\n" not in str(refusal.value)
+
+
+@pytest.mark.parametrize("flag", ["--password-file=/b", "--password-optional"])
+def test_last_assignment_wins_with_a_remark_if_it_decides_on_encryption(read, flag):
+    config = read(f"WEAVE_FLAGS=--password-file=/a\nWEAVE_FLAGS={flag}\n")
+    (remark,) = config.remarks
+    assert config.list_arguments({}) == [flag] and remark.startswith("line 2 of ") and "replaces" in remark
+
+
+def test_password_in_a_comment_is_not_lost(read):
+    config = read('WEAVE_FLAGS="--no-dns\n  # --password-file /a\n  # WEAVE_PASSWORD=a\n"\n#WEAVE_PASSWORD=a\n')
+    assert (config.list_arguments({}), config.remarks) == (["--no-dns"], [])
+
+
+@pytest.mark.parametrize(("environment", "arguments"), [({"WEAVE_PASSWORD": "a"}, []), ({}, ["--password-file", "/a"])])
+def test_password_from_another_source_permits_the_start(tmp_path, environment, arguments):
+    (tmp_path / "weave").write_text("WEAVE_PASSWORD_FILE=/a\n")
+    (remark,) = read_host_config({"WEAVE_CONFIG": str(tmp_path / "weave"), **environment}, arguments).remarks
+    assert "unknown variable" in remark
 
 
 @pytest.mark.parametrize(
