@@ -120,6 +120,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
         raise
     finally:
         _print_differences(previous_start, db_prefix)
+    _print_blocking_chains(flags.bridge)
     for feature in flags.missing:
         print(f"not available in this version, going on without: {feature}", file=sys.stderr)
     print(process.pid, flush=True)
@@ -148,6 +149,18 @@ def _print_differences(previous: "StartRecord | None", db_prefix: str) -> None:
     if previous is not None and current is not None and (lines := list(list_differences(previous, current))):
         print(*(f"WARNING: {line}." for line in lines), sep="\n", file=sys.stderr)
         print_hint("Flags and variables count for one launch. Settings in /etc/default/weave count for all.")
+
+
+def _print_blocking_chains(bridge: str) -> None:
+    """Warn of other programs' rules that cut off containers. The router logs them, or why it cannot read them."""
+    from linux.errors import HostError
+    from linux.nft.wire import NftError
+    from weave_py.host.firewall.forward_chain import describe_blocking_chains
+    from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
+
+    with contextlib.suppress(HostError, NftError, OSError):
+        for line in describe_blocking_chains(bridge, (TABLE, POLICY_TABLE)):
+            print(f"WARNING: {line}", file=sys.stderr)
 
 
 def _check_route_overlap(command: "RouterCommand") -> None:

@@ -13,6 +13,7 @@ import pytest
 from lab.router import wait_until
 from tests.namespaces import namespace, run
 from tests.weave_py.cli.launch_site import Site
+from tests.weave_py.host.iptables import NATIVE, iptables, works
 from tests.weave_py.host.views import links, ruleset
 from weave_py.cli import launch, main
 from weave_py.cli.client import CliError
@@ -253,3 +254,12 @@ def test_waiting_attach_prints_the_reason(site: Site) -> None:
             assert waiting.stderr is not None
             assert waiting.stderr.readline().startswith("waiting for an address: no ring yet: ")
             waiting.kill()
+
+
+def test_launch_warns_of_a_rule_that_cuts_off_containers(site: Site) -> None:
+    works(site.host, NATIVE)
+    iptables(site.host, NATIVE, "-A", "FORWARD", "-j", "DROP")
+    for flags in ((), ("--replace",)):
+        status, _, errors = site.launch(*flags)
+        assert status == 0 and "WARNING: rule 1 of iptables's FORWARD chain drops all new connections" in errors
+        assert "iptables -P FORWARD DROP && iptables -D FORWARD 1" in errors
