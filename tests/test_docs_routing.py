@@ -16,7 +16,7 @@ from tests.console_sessions import Shell, enter_namespace, follow_session, open_
 from tests.weave_py.docker.docker_host import unpacked
 
 DOCS = Path(__file__).parents[1] / "docs"
-LAUNCH = "weave launch --password-file /etc/weave/passwords"
+FLAGS = "--password-file /etc/weave/passwords --ipalloc-range 10.32.0.0/12"
 CLOUD = "198.51.100.2"
 # An address of the core, which stands for the Internet.
 INTERNET = "203.0.113.1"
@@ -56,8 +56,11 @@ def start_sites(directory: Path) -> Iterator[tuple[Wan, dict[str, Shell]]]:
         (directory / "passwords").write_text("a password for the pages\n")
         with open_shells(wan, directory) as shells:
             for name, peer in (("cloud", ""), ("office1", CLOUD), ("laptop", CLOUD)):
+                # Each host has its own /etc, so it may read its configuration.
+                run_ok(shells[name], "unset WEAVE_CONFIG; rm -f /etc/sysconfig/weave; mkdir -p /etc/default")
+                run_ok(shells[name], f"""printf '%s\\n' 'WEAVE_FLAGS="{FLAGS}"' PEERS={peer} > /etc/default/weave""")
                 # Links through NAT use sleeve anyway, and the doctor would report a kernel without ESP.
-                run_ok(shells[name], f"export WEAVE_NO_FASTDP=1; {LAUNCH} {peer}")
+                run_ok(shells[name], "export WEAVE_NO_FASTDP=1; weave launch")
             yield wan, shells
 
 
@@ -103,7 +106,7 @@ def test_exit_node_carries_traffic_but_not_the_routers_own(tmp_path: Path) -> No
         page = follow_page("exit-node.md", shells, "office1", "laptop")
         await_success(laptop, f"ping -c 1 -W 1 -s 1400 {INTERNET}")
         # With the rules in force, a new router has to dial and punch its links.
-        run_ok(laptop, f"{LAUNCH} --replace --fwmark 0x57 {CLOUD}")
+        run_ok(laptop, "weave launch --replace")
         await_success(laptop, "weave ping office1 | grep 'link: hole-punched'")
         recreate_bridge(laptop, page, "ip route replace|ip rule")
         await_success(laptop, f"ping -c 1 -W 1 {INTERNET}")

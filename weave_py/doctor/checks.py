@@ -55,6 +55,8 @@ CHECKS: tuple[Check, ...] = (
     Check("firewall", firewall.find_closed_mesh_ports, root=True, router=True),
     Check("firewall", firewall.find_shared_bridges, router=True),
     Check("routes", routing.find_policy_routes, kernel=True),
+    Check("routes", routing.find_peers_behind_bridge, router=True, root=True, watched=False),
+    Check("routes", routing.find_absent_gateways, router=True, watched=False),
     Check("routes", routing.find_disabled_forwarding, router=True),
     Check("routes", exposure.find_unrouted_packets, router=True),
     Check("routes", leftovers.find_overlapping_routes, kernel=True),
