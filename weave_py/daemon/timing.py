@@ -39,6 +39,7 @@ class Timing(NamedTuple):
     bridge_repair_retry: float = 0.7
     bridge_settle: float = 0.3  # other programs often make several changes in a row
     rules_check: float = 10.0
+    legacy_rules_poll: float = 1.0  # legacy iptables announces no changes
     rules_check_pause: float = 0.5  # rate limit, for programs that add many addresses
     tunnel_guard_linger: float = 120.0  # a former peer notices within 60 s, and then accepts our frames for 30 s more
     tunnel_link_linger: float = 30.0  # a former link must close well before the peer's guard of it ends

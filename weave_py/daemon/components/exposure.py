@@ -68,6 +68,7 @@ class Exposure(Component):
         self._find_underlay = find_underlay
         self._peers: Collection[str] = frozenset()
         self._obstacles: list[str] = []
+        self._legacy_sizes = forward_chain.measure_legacy_tables()
         # Set when `docker_address` changes; the task that waits for it clears it.
         self.docker_changed = asyncio.Event()
         # Held while addresses of the bridge change.
@@ -173,7 +174,7 @@ class Exposure(Component):
             if self._find_docker_bridge() != self._rules.plan.docker:
                 wake.set()
             while True:
-                await wait_for_event(wake, until_aligned_tick(TIMING.rules_check, time.time()))
+                await self._await_next_check(wake)
                 wake.clear()
                 peers = self._list_peers()
                 peers_changed, self._peers = peers != self._peers, peers
@@ -183,6 +184,17 @@ class Exposure(Component):
                     if self.docker_address != previous_address:
                         self.docker_changed.set()
                     await asyncio.sleep(TIMING.rules_check_pause)
+
+    async def _await_next_check(self, wake: asyncio.Event) -> None:
+        """Return at the next tick, when `wake` is set, or when a table of legacy iptables has changed its size."""
+        remaining = until_aligned_tick(TIMING.rules_check, time.time())
+        while True:
+            pause = min(remaining, TIMING.legacy_rules_poll) if self._legacy_sizes else remaining
+            await wait_for_event(wake, pause)
+            remaining -= pause
+            previous, self._legacy_sizes = self._legacy_sizes, forward_chain.measure_legacy_tables()
+            if remaining <= 0 or wake.is_set() or previous != self._legacy_sizes:
+                return
 
     async def _check_rules(self) -> None:
         """Restore missing rules, and find other programs' rules that block ours."""

@@ -12,6 +12,7 @@ behind the last jump to a chain of kube-proxy, which rejects calls to a Service 
 inserted above them later stays there.
 """
 
+import contextlib
 import errno
 import functools
 import re
@@ -22,6 +23,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from linux.errors import HostError
+from linux.iptables import measure_table
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
@@ -251,6 +253,15 @@ def _parse_nft_rule(rule: readback.RuleSummary) -> _InstalledRule:
 def is_legacy_in_use() -> bool:
     """Return whether a legacy filter table exists, of either family."""
     return any(map(_has_legacy_table, _PROGRAMS))
+
+
+def measure_legacy_tables() -> dict[Family, int]:
+    """Return the size of each legacy filter table that can be read. Unlike a listing, this takes microseconds."""
+    sizes = {}
+    for family in filter(_has_legacy_table, _PROGRAMS):
+        with contextlib.suppress(OSError):
+            sizes[family] = measure_table(TABLE, ipv6=family is Family.IP6)
+    return sizes
 
 
 def _has_legacy_table(family: Family) -> bool:
