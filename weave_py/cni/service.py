@@ -231,14 +231,15 @@ class CniService:
         netns_fd, sandbox = _require_netns(request), request.getenv("NETNS")
         cidrs = [ip.address for ip in addresses]
         attaching = self._run_in_thread(pod.attach_pod, netns_fd, sandbox, port, settings, cidrs, routes)
+        enforcing = asyncio.create_task(self._enforce_policy(request, [str(cidr.ip) for cidr in cidrs], attaching))
         try:
             # A thread cannot be cancelled, so wait for it in any case, and remove what it created.
             interfaces, _ = await asyncio.shield(attaching)
             await self._configure_port(request, interfaces[1].name, options)
-            if self._policy is not None:
-                await self._policy.wait_until_enforced([str(ip.address.ip) for ip in addresses], _identify_pod(request))
+            await enforcing
         except BaseException:
-            await asyncio.wait([attaching])
+            enforcing.cancel()
+            await asyncio.gather(enforcing, asyncio.wait([attaching]), return_exceptions=True)
             if attaching.exception() is None and attaching.result()[1]:
                 await self._run_in_thread(pod.detach_pod, netns_fd, network.bridge, port.container, port.interface)
                 await self._filters.reconcile_filters()
@@ -247,6 +248,13 @@ class CniService:
             self._name_port_later(interfaces[1].name, name)
         reported_routes = dual_stack.select_routes(network.routes) if network.routes else routes
         return AddResult(addresses, reported_routes, network.dns, interfaces, network.prev_result)
+
+    async def _enforce_policy(self, request: ShimRequest, addresses: list[str], attaching: asyncio.Future[T]) -> None:
+        """Have the pod's rules written while its port is created, and return once they are in force for that port."""
+        if self._policy is not None:
+            await self._policy.announce_pod(addresses, _identify_pod(request))
+            await asyncio.shield(attaching)
+            await self._policy.wait_until_enforced(addresses, _identify_pod(request))
 
     def _name_port_later(self, port: str, name: str) -> None:
         """Store a pod's name at its port once the runtime has its response, since no packet depends on it."""

@@ -51,6 +51,8 @@ class Timing(NamedTuple):
     gateway_timeout: float = 60.0  # for allocating the host's own address, the gateway of pods
     after_cni_response: float = 0.01  # by then the response has been sent, and the runtime no longer waits
     npc_response_timeout: float = 7.0  # weave-npc itself gives up after five
+    # How long an ADD waits for the rules that are written ahead of time.
+    npc_announcement_timeout: float = 1.0
     npc_start_timeout: float = 20.0
     npc_retry: float = 0.2
     docker_port_grace: float = 5.0  # the engine may be about to move a previous router's veth into its container

@@ -36,6 +36,8 @@ class AdmittedPod:
     outdated: tuple[bytes, ...] = ()
     # The name of each interface's port. It is not stored, since the kernel has it.
     port_names: dict[str, str] = field(default_factory=dict)
+    # The name of the port whose rules were committed ahead of its ADD's last request, by interface.
+    prepared: dict[str, str] = field(default_factory=dict)
 
     def all_addresses(self) -> tuple[bytes, ...]:
         return tuple(address for addresses in self.addresses.values() for address in addresses)
@@ -48,6 +50,8 @@ class AdmittedPods:
         self._path = path
         self._pods: list[AdmittedPod] = []
         self.changed = False
+        # The interfaces of the current check of ports that have had no ADD since it began.
+        self._checked: set[str] = set()
         # A missing or truncated file counts as empty.
         if path is not None:
             with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
@@ -57,6 +61,10 @@ class AdmittedPods:
         """Record an ADD. An interface that still has one of the addresses has ended unnoticed."""
         packed = tuple(addresses)
         taken = set(packed)
+        self._checked.discard(interface)
+        for pod in self._pods:
+            if uid and (pod.key, pod.uid, pod.addresses.get(interface)) == (key, uid, packed):
+                return pod
         for pod in self._pods:
             for stale in [name for name, held in pod.addresses.items() if not taken.isdisjoint(held)]:
                 del pod.addresses[stale]
@@ -65,6 +73,7 @@ class AdmittedPods:
         if admitted is None:
             self._pods.append(admitted := AdmittedPod(key, uid))
         admitted.addresses[interface] = packed
+        admitted.prepared.pop(interface, None)
         self.changed = True
         return admitted
 
@@ -81,10 +90,15 @@ class AdmittedPods:
     def list_interfaces(self) -> set[str]:
         return {interface for pod in self._pods for interface in pod.addresses}
 
+    def begin_port_check(self) -> set[str]:
+        """Return the interfaces whose ports must exist. One that gets an ADD later is taken out of this very set."""
+        self._checked = self.list_interfaces()
+        return self._checked
+
     def reconcile_ports(self, ports: Mapping[str, Port], earlier: set[str], running: Iterable[Pod]) -> None:
         """Remove the `earlier` interfaces that have no port, and adopt the `running` pods whose ADD is not recorded.
 
-        `earlier` must have been listed before the ports, since a port precedes its ADD.
+        `earlier` must be from before the ports were listed, since a port precedes the last request of its ADD.
         """
         gone = set(filter(is_port_id, earlier - ports.keys()))
         for admitted in self._pods:

@@ -14,7 +14,7 @@ import contextlib
 import logging
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from ipaddress import ip_address
@@ -189,6 +189,18 @@ class Controller:
 
     # --- pod start and teardown ---
 
+    async def prepare_pod(self, key: PodKey, uid: str, addresses: Sequence[bytes], interface: str) -> None:
+        """Commit the rules that `admit` will need, while the pod's port is created. Anything unusual is left to it."""
+        pod = self.model.find_pod(key, uid)
+        if not (self.synced and uid and pod and pod.runs_on(self.node) and pod.namespace in self.model.namespaces):
+            return
+        with contextlib.suppress(OSError):
+            if all(map(self.model.in_pod_networks, addresses)) and (name := ports.predict_port_name(interface)):
+                admitted = self._admitted.add_interface(key, uid, interface, addresses)
+                admitted.port_names[interface] = name
+                if await self.commit():
+                    admitted.prepared[interface] = name
+
     async def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes], interface: str = "") -> bool:
         """Commit the rules for a starting pod, and return once they are in the kernel. False if the pod is unknown.
 
@@ -201,6 +213,9 @@ class Controller:
                 admitted.port_names[interface] = ports.find_port_name(interface)
             except OSError as error:
                 self._log.error("unable to find the port of %s/%s: %s", namespace, name, error)
+        is_prepared = admitted.prepared.pop(interface, None) == admitted.port_names.get(interface, "")
+        if is_prepared and not (self._admitted.changed or self._needs_rebuild) and self.model.find_pod(key, uid):
+            return True
         if not all(map(self.model.in_pod_networks, admitted.all_addresses())):
             # The bridge gets its address with the node's first pod.
             await self._read_pod_networks()
@@ -248,7 +263,7 @@ class Controller:
 
     async def _reconcile_ports(self) -> None:
         """Catch up with the ADDs and DELs that happened without weave-npc."""
-        earlier = self._admitted.list_interfaces()
+        earlier = self._admitted.begin_port_check()
         try:
             present = await asyncio.to_thread(ports.list_ports)
         except OSError as error:

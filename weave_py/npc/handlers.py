@@ -53,6 +53,10 @@ class RequestHandlers:
         self._started = time.time()
 
     async def answer(self, request: Request) -> Answer:
+        if "expect" in request:
+            namespace, name, uid, interface = _parse_pod_identity(request)
+            await self._controller.prepare_pod((namespace, name), uid, _parse_addresses(request["expect"]), interface)
+            return {"ok": True}
         if "wait" in request:
             return await self._admit_pod(request)
         if "release" in request:
@@ -96,12 +100,8 @@ class RequestHandlers:
 
     async def _admit_pod(self, request: Request) -> Answer:
         """Allow a pod to start once its rules are in the kernel. With --startup=open it may also start without them."""
-        texts = request["wait"]
-        packed = [pack_address(text) for text in texts] if isinstance(texts, list) else [None]
-        if None in packed:
-            raise RequestError(f"expected a list of IP addresses, got {texts!r}")
+        addresses, known = _parse_addresses(request["wait"]), False
         namespace, name, uid, interface = _parse_pod_identity(request)
-        addresses, known = list(filter(None, packed)), False
         try:
             async with asyncio.timeout(TIMING.admit_timeout):
                 if not name:
@@ -305,6 +305,13 @@ def _compute_percentiles(seconds: Collection[float]) -> dict[str, float]:
 def _describe_flow(flow: flows.Flow) -> str:
     ends = f"{ip_address(flow.source)} -> {ip_address(flow.destination)}"
     return f"{ends}, protocol {flow.protocol}, port {flow.port}, is established and passes"
+
+
+def _parse_addresses(texts: object) -> list[bytes]:
+    packed = [pack_address(text) for text in texts] if isinstance(texts, list) else [None]
+    if None in packed:
+        raise RequestError(f"expected a list of IP addresses, got {texts!r}")
+    return list(filter(None, packed))
 
 
 def _parse_pod_identity(request: Request) -> tuple[str, str, str, str]:

@@ -1,11 +1,13 @@
 """The control socket of weave-npc: a unix socket on which each request and each response is one line of JSON.
 
+    {"expect": ["10.32.0.5"], "namespace": "shop", "name": "db-0", "uid": "..."} -> {"ok": true}
     {"wait": ["10.32.0.5"], "namespace": "shop", "name": "db-0", "uid": "..."}   -> {"ok": true}
     {"release": true, "namespace": "shop", "name": "db-0", "uid": "..."}         -> {"ok": true}
     {"ask": "status"}                                                            -> {"answer": {...}}
     {"follow": "drops"}                                                          -> {"answer": {...}}, repeatedly
 
-The router sends the first request when a pod starts and the second when it has ended; `weave npc` sends the others.
+The router sends the first request while it creates a pod's interface, the second before the pod starts, and the third
+when it has ended. `weave npc` sends the others.
 """
 
 import asyncio

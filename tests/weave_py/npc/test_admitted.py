@@ -148,3 +148,13 @@ def test_unknown_address_matches_deny_rules_with_pods_as_peers(rules: list[Any],
     ends = (ADDRESS, ip_address(peer).packed)
     connection = Connection(*(ends if "to" in rules[0] else ends[::-1]), 6, 80)
     assert (nodes.passes(connection), judge(model, connection).allowed) == (allowed, allowed)
+
+
+def test_check_of_ports_spares_an_interface_whose_port_was_created_meanwhile() -> None:
+    _, admitted = admit_pod()
+    earlier = admitted.begin_port_check()
+    admitted.add_interface(KEY, "a", "c1/eth0", [ADDRESS])
+    admitted.reconcile_ports({}, earlier, [])
+    assert admitted.list_interfaces() == {"c1/eth0"}
+    admitted.reconcile_ports({}, admitted.begin_port_check(), [])
+    assert not admitted.list_interfaces()

@@ -4,7 +4,7 @@ import asyncio
 import logging
 import socket
 from collections.abc import Iterator
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_network
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
@@ -15,7 +15,7 @@ from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change, Plan
 from weave_py.npc.controller import Controller
-from weave_py.npc.kernel import flows
+from weave_py.npc.kernel import flows, ports
 from weave_py.npc.kinds import KINDS, NETWORK_POLICY, NODE, POD
 from weave_py.npc.model.annotations import EGRESS_NAMES
 from weave_py.npc.model.cluster import Model
@@ -160,3 +160,47 @@ async def test_review_keeps_connections_that_a_dns_name_may_have_allowed(
         assert ended == [tracked[1]]
     finally:
         running.cancel()
+
+
+@pytest.mark.parametrize("event", ["none", "other port", "refused commit", "port missed", "pod deleted", "table lost"])
+async def test_prepared_pod_gets_the_rules_of_an_unprepared_one(
+    table: MemoryTable, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
+    """Only if nothing has happened since the preparation may the pod start without another commit."""
+    monkeypatch.setattr(ports, "predict_port_name", lambda interface: "vethwepl1")
+    monkeypatch.setattr(
+        ports, "find_port_name", lambda interface: "vethwepl2" if event == "other port" else "vethwepl1"
+    )
+    monkeypatch.setattr(ports, "list_ports", dict)
+    monkeypatch.setattr(ports, "list_pod_networks", lambda bridge: (ip_network("10.32.0.0/12"),))
+    monkeypatch.setattr(flows, "list_tracked_flows", lambda addresses: [])
+    results = []
+    for is_prepared in (False, True):
+        admitted, table.apply = AdmittedPods(None), Mock()
+        controller = make_controller(table, admitted=admitted, keep_established=True)
+        controller.model.set_namespace("shop", {})
+        policy = {"metadata": {"namespace": "shop", "name": "deny"}, "spec": {"podSelector": {}}}
+        controller.apply(NETWORK_POLICY, NETWORK_POLICY.trim(policy))
+        monkeypatch.setattr(controller, "_run_commits", AsyncMock())
+        running = await start(controller)
+        for kind in KINDS:
+            controller.mark_listed(kind)
+        assert await controller.commit()
+        if is_prepared:
+            with monkeypatch.context() as patch:
+                if event == "refused commit":
+                    patch.setattr(controller, "commit", AsyncMock(return_value=False))
+                await controller.prepare_pod(("shop", "db"), "1", [ADDRESS], "c1/eth0")
+        if event == "port missed":
+            admitted.reconcile_ports({}, admitted.begin_port_check(), [])
+            assert await controller.commit()
+        elif event == "pod deleted":
+            controller.delete(POD, POD.trim(DB))
+        elif event == "table lost":
+            controller.rebuild()
+        controller.commit = AsyncMock(wraps=controller.commit)
+        may_start = await controller.admit("shop", "db", "1", [ADDRESS], "c1/eth0")
+        assert controller.commit.called == (may_start and not (is_prepared and event == "none"))
+        results.append(may_start and controller.planner.plan)
+        running.cancel()
+    assert results[0] == results[1] and bool(results[0]) == (event != "pod deleted")

@@ -26,6 +26,12 @@ class PolicyClient:
             start_timeout = float(os.environ.get("WEAVE_NPC_PATIENCE") or TIMING.npc_start_timeout)
         self._start_timeout = start_timeout
 
+    async def announce_pod(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
+        """Report a pod whose interface is being created. `wait_until_enforced` must follow."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(TIMING.npc_announcement_timeout):
+                await self._report(pod, {"expect": list(addresses)})
+
     async def wait_until_enforced(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
         """Return when the pod may start. Raises CniError: try again later."""
         identity = _identify_pod(pod)
@@ -47,9 +53,12 @@ class PolicyClient:
 
     async def report_removal(self, pod: Mapping[str, str]) -> None:
         """Report that the pod has no network any more. weave-npc learns that from the API server only later."""
+        await self._report(pod, {"release": True})
+
+    async def _report(self, pod: Mapping[str, str], event: Mapping[str, object]) -> None:
         if (identity := _identify_pod(pod)) is not None:
             with contextlib.suppress(OSError, ValueError, TimeoutError):
-                await self._send_query({"release": True, **identity})
+                await self._send_query({**event, **identity})
 
     async def _send_query(self, query: Mapping[str, object]) -> dict[str, object]:
         return await client.send_request(self._path, query, TIMING.npc_response_timeout)

@@ -58,6 +58,17 @@ def find_port_name(interface: str) -> str:
     return port.name if port else ""
 
 
+def predict_port_name(interface: str) -> str:
+    """Return the name that the port with this ID will get; empty if it may get another. Raises OSError."""
+    container, _, name = interface.partition("/")
+    proposed = propose_veth_names(container, name)[0] if name else ""
+    # A new port gets its alias when it joins the bridge.
+    if not proposed or (link := get_link(proposed)) is None or link.master is None:
+        return proposed
+    alias = parse_pod_alias(link.alias)
+    return proposed if alias and (alias.container, alias.interface) == (container, name) else ""
+
+
 def list_pod_networks(bridge: str) -> tuple[Network, ...]:
     """Return the networks in which the node is its pods' gateway. Blocks. Raises OSError.
 

@@ -34,10 +34,12 @@ async def answering(path: Path, answer: Any) -> AsyncIterator[list[Any]]:
 async def test_pod_start_and_release_are_sent_to_npc(tmp_path: Path) -> None:
     async with answering(tmp_path / "s", {"ok": True}) as queries:
         policy = PolicyClient(str(tmp_path / "s"))
+        await policy.announce_pod(["10.32.0.5"], POD)
         await policy.wait_until_enforced(["10.32.0.5"], POD)
         await policy.report_removal(POD)
     identity = {"namespace": "shop", "name": "db", "uid": "u", "interface": "c/e"}
-    assert queries == [{"wait": ["10.32.0.5"], **identity}, {"release": True, **identity}]
+    events = [{"expect": ["10.32.0.5"]}, {"wait": ["10.32.0.5"]}, {"release": True}]
+    assert queries == [{**event, **identity} for event in events]
 
 
 async def test_container_outside_kubernetes_does_not_wait(tmp_path: Path) -> None:
