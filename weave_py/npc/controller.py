@@ -194,6 +194,9 @@ class Controller:
         pod = self.model.find_pod(key, uid)
         if not (self.synced and uid and pod and pod.runs_on(self.node) and pod.namespace in self.model.namespaces):
             return
+        if interface in self._admitted.list_interfaces():
+            # A repeated ADD may fail, and the running pod must then have the rules of its own addresses.
+            return
         with contextlib.suppress(OSError):
             if all(map(self.model.in_pod_networks, addresses)) and (name := ports.predict_port_name(interface)):
                 admitted = self._admitted.add_interface(key, uid, interface, addresses)

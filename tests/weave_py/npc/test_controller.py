@@ -201,6 +201,9 @@ async def test_prepared_pod_gets_the_rules_of_an_unprepared_one(
         controller.commit = AsyncMock(wraps=controller.commit)
         may_start = await controller.admit("shop", "db", "1", [ADDRESS], "c1/eth0")
         assert controller.commit.called == (may_start and not (is_prepared and event == "none"))
+        # A repeated ADD changes nothing until it has succeeded.
+        await controller.prepare_pod(("shop", "db"), "1", [ip_address("10.40.0.5").packed], "c1/eth0")
+        assert controller.model.ports == {ports.find_port_name("c1/eth0"): (ADDRESS,)} or not may_start
         results.append(may_start and controller.planner.plan)
         running.cancel()
     assert results[0] == results[1] and bool(results[0]) == (event != "pod deleted")
