@@ -22,12 +22,15 @@ _PATHS = ("/etc/sysconfig/weave", "/etc/default/weave")
 _QUOTED = r"""'[^']*'?|"(?:[^"\\]|\\.)*"?"""
 _STATEMENT = re.compile(
     rf"""\s*(?:[\#;][^\n]*
+    | export(?:[ \t]+[A-Za-z_]\w*)+[ \t]*(?=\n|\Z)
     | (?:export[ \t]+)? (?P<name>[A-Za-z_][A-Za-z0-9_]*)[ \t]*=
       (?P<quoted>(?:[ \t]*(?:{_QUOTED}))*) [ \t]*(?P<bare>(?:[^\\\n]|\\.)*)
     | (?P<other>\S[^\n]*))""",
     re.VERBOSE | re.DOTALL,
 )
 _WORD = re.compile(rf"""(?:{_QUOTED}|\\.|[^\s'"\\])+""", re.DOTALL)
+# A comment ends with its line, also if that ends with a backslash.
+_CONTINUED_COMMENT = re.compile(r"""((?<![^\s'"])#.*)\\\n""")
 _TAKES_VALUE = {flag.name for flag in FLAGS if flag.value}
 _UNIT_FLAGS = f"{Flags.ipalloc_range.name} {Flags.ipalloc_range.launch_default}"
 # A switch of Weave Net's `weave launch` that has no effect.
@@ -35,6 +38,9 @@ _IGNORED_FLAG = "--no-restart"
 _LISTS = (FLAGS_VARIABLE, PEERS_VARIABLE)
 _KNOWN_NAMES = {*_LISTS, *(flag.variable for flag in FLAGS), *(variable.name for variable in VARIABLES)}
 _PASSWORD_FLAG = re.compile(r"--?password(?:-file)?(?:=|\Z)")
+_OPTIONAL_FLAG = re.compile(rf"{Flags.password_optional.name}(?:=true)?")
+# What a shell would expand. A password may well contain `$`.
+_EXPANSION, _SECRET_EXPANSION = re.compile(r"(?:--[\w-]+=)?(?:\$[({A-Za-z_]|`)"), re.compile(r"\$[({]|\$[A-Z_]+\Z|`")
 _PASSWORD_NAME = re.compile(r"(?:WEAVE_?)?PASS(?:W|PHRASE|\Z)", re.IGNORECASE)
 # Assignments within the value of another one.
 _INNER_ASSIGNMENT = re.compile(r"\n[ \t]*(?:export[ \t]+)?[A-Z][A-Z0-9_]*[ \t]*=")
@@ -95,7 +101,7 @@ def read_host_config(environment: Mapping[str, str], arguments: Sequence[str] = 
 def _decides_encryption(config: HostConfig, environment: Mapping[str, str], arguments: Sequence[str]) -> bool:
     """Return whether a setting in force gives a password, or permits a start without one."""
     words = [*config.list_arguments({}), *config.list_arguments(environment), *arguments]
-    has_flag = Flags.password_optional.name in words or any(map(_PASSWORD_FLAG.match, words))
+    has_flag = any(_PASSWORD_FLAG.match(word) or _OPTIONAL_FLAG.fullmatch(word) for word in words)
     return has_flag or any(source.get(Flags.password.variable) for source in (config.variables, environment))
 
 
@@ -141,9 +147,10 @@ def _parse_assignments(text: str, config: HostConfig) -> None:
         elif hides or _INNER_ASSIGNMENT.search(typed):
             remark = "has another assignment in its value: close its quote, and end the line"
             add_remark(start, remark, hides_password=hides)
-        if is_list and bare.startswith("#"):
-            bare = ""
-        elif not is_list and re.search(r"\s#", text[statement.end("quoted") : statement.end()]):
+        if is_list:
+            *parts, bare = (_CONTINUED_COMMENT.sub(r"\1\n", part) for part in (*parts, bare))
+            bare = re.sub(r"\A#.*", "", bare)
+        elif re.search(r"\s#", text[statement.end("quoted") : statement.end()]):
             add_remark(start, "has a comment that is part of the value: give it a line of its own")
         value = "".join(map(_unquote, parts)) + _unescape(bare)
         for remark in _list_mistakes(name, value, config.variables):
@@ -161,10 +168,8 @@ def _list_mistakes(name: str, value: str, earlier: Mapping[str, str]) -> Iterato
         yield "replaces an earlier value of its variable: keep one assignment"
     if name.startswith("WEAVE_") and name not in _KNOWN_NAMES:
         yield f"sets an unknown variable: check its name, or use a flag in {FLAGS_VARIABLE}"
-    # A password may well contain `$`.
-    is_secret = name == Flags.password.variable
-    if any(re.match(r"\$[({]" if is_secret else r"(?:--[\w-]+=)?\$[({A-Za-z_]", word) for word in _split_words(value)):
-        yield "has a $, which is not expanded: write the value itself"
+    if any(map((_SECRET_EXPANSION if name == Flags.password.variable else _EXPANSION).match, _split_words(value))):
+        yield "has a $ or `, which is not expanded: write the value itself"
 
 
 def _strip_syntax(text: str) -> str:

@@ -12,12 +12,12 @@ def main() -> None:
     sys.exit(_run_command(sys.argv[1:]))
 
 
-def _apply_host_config() -> list[str]:
+def _apply_host_config(arguments: list[str]) -> list[str]:
     """Set the configuration's variables, unless they are set, and return its flags and peers. Raises ConfigError."""
     from weave_py.config.host_config import read_host_config
     from weave_py.log import configure_logging
 
-    config = read_host_config(os.environ)
+    config = read_host_config(os.environ, arguments)
     for remark in config.remarks:
         configure_logging("info").warning("%s", remark)
     os.environ.update(config.select_unset(os.environ))
@@ -35,7 +35,7 @@ def _run_command(arguments: list[str]) -> int:
     try:
         flags = Flags(arguments)
         if flags.host_config:
-            arguments = [*arguments, *_apply_host_config()]
+            arguments = [*arguments, *_apply_host_config(arguments)]
             flags = Flags(arguments)
     except ConfigError as error:
         configure_logging("info").critical("%s", error)

@@ -59,6 +59,8 @@ def test_password_is_read_as_systemd_reads_it(read, typed, value):
         ("WEAVE_NICKNAME=s3cret", "unknown variable"),
         ('PEERS="$s3cret a"', "not expanded"),
         ("WEAVE_PASSWORD=$(cat s3cret)", "not expanded"),
+        ("WEAVE_PASSWORD=`cat s3cret`", "not expanded"),
+        ("WEAVE_PASSWORD=$PASSWORD", "not expanded"),
         ("WEAVE_PASSWORD=s3cret # mine", "part of the value"),
         ('WEAVE_PASSWORD="s3cret" # mine', "part of the value"),
     ],
@@ -68,8 +70,9 @@ def test_probable_mistake_is_remarked_without_its_value(read, line, remark):
     assert text.startswith("line 3 of ") and remark in text and "s3cret" not in text
 
 
-def test_exported_variable_is_read(read):
-    config = read("export WEAVE_PASSWORD=s3cret\n")
+@pytest.mark.parametrize("content", ["export WEAVE_PASSWORD=s3cret\n", "WEAVE_PASSWORD=s3cret\nexport WEAVE_PASSWORD"])
+def test_exported_variable_is_read(read, content):
+    config = read(content)
     assert (config.variables, config.remarks) == ({"WEAVE_PASSWORD": "s3cret"}, [])
 
 
@@ -97,11 +100,24 @@ def test_file_whose_password_would_be_lost_is_refused(read, content):
     assert "s3cret" not in str(refusal.value) and "\n" not in str(refusal.value)
 
 
-@pytest.mark.parametrize("flag", ["--password-file=/b", "--password-optional"])
+@pytest.mark.parametrize("flag", ["--password-file=/b", "--password-optional", "--password-optional=true"])
 def test_last_assignment_wins_with_a_remark_if_it_decides_on_encryption(read, flag):
     config = read(f"WEAVE_FLAGS=--password-file=/a\nWEAVE_FLAGS={flag}\n")
     (remark,) = config.remarks
     assert config.list_arguments({}) == [flag] and remark.startswith("line 2 of ") and "replaces" in remark
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        '"--mtu=1300 \\\n  # --no-dns \\\n  --password-file /a"',
+        '"--mtu=1300 # small \\\n--password-file /a"',
+        "--mtu=1300 \\\n  # --no-dns \\\n  --password-file /a",
+        '"--mtu=1300" # small \\\n  --password-file /a',
+    ],
+)
+def test_comment_does_not_swallow_the_lines_that_continue_it(read, value):
+    assert read(f"WEAVE_FLAGS={value}\n").list_arguments({}) == ["--mtu=1300", "--password-file", "/a"]
 
 
 def test_password_in_a_comment_is_not_lost(read):
