@@ -45,3 +45,6 @@ def test_cloud_office_and_laptop_form_one_network_that_stays_well_without_the_la
         else:
             run_ip(laptop.namespace, "link set eth0 down")
         wait_until("the laptop is gone, and no fault", lambda: is_well_without_laptop(shells["office1"]), 180, 1)
+        office = shells["office1"]
+        wait_until("its connections end", lambda: "Silent" not in json.loads(office.run("weave report")[1]), 180, 1)
+        wait_until("there is still no fault", lambda: is_well_without_laptop(office), 180, 1)

@@ -33,6 +33,11 @@ class CheckedHost(NamedTuple):
         """The report, or an empty one if no router answers."""
         return self.report or {}
 
+    @property
+    def silent_peers(self) -> dict[str, str]:
+        """The peers that count as absent although they are still listed, by name, with the addresses of given ones."""
+        return {peer["Name"]: peer["GivenAddress"] for peer in self.sections.get("Silent", ())}
+
 
 class Check(NamedTuple):
     """A check function, with the conditions under which it runs.

@@ -23,7 +23,9 @@ _SKEW_S, _FATAL_SKEW_S = 5.0, 900.0
 
 # Parts of the errors of failed connections, with their remedies.
 _TWO_RINGS = "seeded by different peers"
+_SILENT = "it answers neither this host nor a relay"
 _REMEDIES = (
+    (_SILENT, "the host is down, or its uplink or that of this site has failed"),
     ("connection refused", "check that the router is running there, and that the port is right"),
     ("i/o timeout", "TCP 6783 is blocked, or the host is down: open the port on both hosts"),
     ("no route to host", "the host is down, or its network is unreachable from here"),
@@ -96,8 +98,15 @@ _COLLISION = "peer names collision"
 
 
 def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
-    """Connections that have failed, or carry no frames yet."""
+    """Connections that have failed, or carry no frames yet. A silent peer is missed only if it was given."""
+    silent, paths = host.silent_peers, host.sections["Router"].get("Paths") or ()
+    for address in filter(None, silent.values()):
+        yield _describe_failure(address, _SILENT)
+    # Peers behind one gateway share its address.
+    absent = {path["Address"] for path in paths} - {path["Address"] for path in paths if path["Peer"] not in silent}
     for row in _list_connections(host):
+        if row["Address"] in absent:
+            continue
         info = str(row["Info"])
         # A peer behind NAT cannot be dialled, which is no error while a relay reaches it.
         if row["State"] in _FAILED and "dial tcp" in info and _is_relayed_across_nat(row):
@@ -185,7 +194,8 @@ def _list_connections(host: CheckedHost) -> "list[ConnectionReport]":
 def find_one_sided_links(host: CheckedHost) -> Iterator[Finding]:
     """Connections that only one end lists."""
     # A peer without a UID is known only from other peers' lists.
-    peers = [peer for peer in host.sections["Router"]["Peers"] or () if peer["UID"]]
+    silent = host.silent_peers
+    peers = [peer for peer in host.sections["Router"]["Peers"] or () if peer["UID"] and peer["Name"] not in silent]
     lists = {peer["Name"]: {link["Name"] for link in peer["Connections"] or ()} for peer in peers}
     labels = {peer["Name"]: f"{peer['Name']}({peer['NickName']})" for peer in peers}
     for name, links in sorted(lists.items()):
@@ -285,8 +295,9 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
         return
     unreachable: Counter[tuple[str, str]] = Counter()
     is_fault = is_absence_a_fault(ipam, on_kubernetes="Cluster" in host.sections)
+    silent = host.silent_peers
     for entry in ipam["Entries"] or ():
-        if is_fault and not entry["IsKnownPeer"]:
+        if is_fault and (not entry["IsKnownPeer"] or entry["Peer"] in silent):
             unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
     for (peer, nickname), size in sorted(unreachable.items()):
         yield warning(

@@ -25,7 +25,8 @@ _HAIRPIN_REMEDY = (
 
 
 def _list_paths(host: CheckedHost) -> "list[PathReport]":
-    return host.sections["Router"].get("Paths") or []
+    silent = host.silent_peers
+    return [path for path in host.sections["Router"].get("Paths") or () if path["Peer"] not in silent]
 
 
 def _format_label(path: "PathReport") -> str:

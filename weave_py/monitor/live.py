@@ -47,6 +47,7 @@ class UpdateFeed:
         self._numbers: dict[PeerName, int] = {}
         self._link_states: dict[LinkState, int] = {}
         self._sent: dict[PeerName, object] = {}
+        self._absent: set[PeerName] = set()
         self._ring: object = None
         self._started = False
 
@@ -63,6 +64,10 @@ class UpdateFeed:
         for name in sorted(nodes, key=lambda name: (nodes[name].label, name)):
             self._numbers.setdefault(name, len(self._numbers))
         known = len(self._link_states)
+        before, self._absent = self._absent, {name for name, node in nodes.items() if node.gone}
+        if before != self._absent:
+            # Any node may list a link to one that has fallen silent, or that answers again.
+            self._sent = dict.fromkeys(self._sent)
         changed = [node for node in nodes.values() if self._sent.get(node.name) != (node.topology, node.revision)]
         # Mapping addresses visits every link, so it is done only if a node has failed to dial.
         dial_failed = any(key.startswith("call:") for node in changed for key in node.fields or ())
@@ -115,7 +120,7 @@ class UpdateFeed:
         self, states: list[str], columns: list[list[str]], peer: PeerName, state: LinkState, statistics: LinkStatistics
     ) -> None:
         index = self._numbers.get(peer)
-        if index is None:
+        if index is None or peer in self._absent:
             return
         states[index] = encode_number(self._link_states.setdefault(state, len(self._link_states)))
         if any(statistics):

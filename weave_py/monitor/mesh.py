@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.nat.status import explain_translated_path
+from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
@@ -98,7 +99,7 @@ class Node:
     """One node. `fields` is None for a router that does not use the channel, such as Weave Net's.
 
     `revision` changes whenever the fields change. `skew` is the seconds by which the node's clock is ahead. A node is
-    `gone` if it owns addresses but is unreachable.
+    `gone` if it is silent, or has left and owns addresses. It then has no links.
     """
 
     name: PeerName
@@ -118,6 +119,11 @@ class Node:
     def read_field(self, key: str, *defaults: str | int | float) -> tuple[str | int | float, ...]:
         """The values of a field, coerced to the types of the defaults."""
         return coerce_values((self.fields or _NO_FIELDS).get(key), *defaults)
+
+    @property
+    def links(self) -> Mapping[PeerName, ListedLink]:
+        """The links that the node lists. The entry of a silent node is outdated."""
+        return {} if self.gone else self.topology.links
 
     @property
     def health(self) -> Health:
@@ -150,7 +156,7 @@ def build_node(entry: PeerEntry, fields: Fields | None, revision: tuple[int, int
 
 
 def build_gone_node(entry: PeerEntry, *, is_fault: bool) -> Node:
-    """Build a node that left the mesh but still owns addresses. Its `entry` is a placeholder."""
+    """Build a node that is silent, or that left the mesh but still owns addresses."""
     node = Node(entry.name, entry.nickname, None, entry, revision=(0, is_fault), gone=True)
     if is_fault:
         remedy = f"start it again; if it is gone for good: weave rmpeer {format_peer_name(entry.name)}"
@@ -161,7 +167,7 @@ def build_gone_node(entry: PeerEntry, *, is_fault: bool) -> Node:
 def list_node_links(node: Node) -> Iterator[tuple[PeerName, LinkState, LinkStatistics]]:
     """A node's links, as that node reports them."""
     fields = node.fields or _NO_FIELDS
-    for peer, link in node.topology.links.items():
+    for peer, link in node.links.items():
         name = format_peer_name(peer)
         reported = fields.get(f"link:{name}")
         if reported is None:
@@ -258,7 +264,7 @@ def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
     merged: dict[tuple[PeerName, PeerName], tuple[LinkState, LinkStatistics]] = {}
 
     def merge_link(source: PeerName, peer: PeerName, state: LinkState, statistics: LinkStatistics) -> None:
-        if peer not in nodes:
+        if peer not in nodes or nodes[peer].gone:
             return
         mirrored = source > peer
         pair = (peer, source) if mirrored else (source, peer)

@@ -75,7 +75,7 @@ def _describe_node(node: Node, now: float) -> dict[str, Any]:
             }
             for problem in node.problems
         ],
-        "Links": len(node.topology.links),
+        "Links": len(node.links),
     }
 
 
@@ -89,7 +89,7 @@ def summarize_mesh(nodes: Mapping[PeerName, Node], links: Sequence[MergedLink]) 
     broken = sum(link.state.health is Health.BROKEN for link in links)
     poor = sum(link.state.health is Health.POOR for link in links)
     gone = sum(node.gone for node in nodes.values())
-    unhealthy = sum(node.health > Health.WELL for node in nodes.values()) - gone
+    unhealthy = sum(node.health > Health.WELL and not node.gone for node in nodes.values())
     totals = [format_count(len(nodes) - gone, "node"), format_count(len(links), "link")]
     faults = [f"{format_count(gone, 'node')} gone"] if gone else []
     faults += [f"{broken} broken"] if broken else []
@@ -115,7 +115,7 @@ def format_overview(nodes: Mapping[PeerName, Node], now: float) -> str:
         space = f"{used} of {owned}" if owned else "-"
         up = format_duration(now + node.skew - float(started)) if started else "-"
         state = "gone" if node.gone else STATES[node.health] if reports else "tells nothing"
-        rows.append((node.label, state, str(len(node.topology.links)),
+        rows.append((node.label, state, str(len(node.links)),
                      str(pods) if reports else "-", space, str(version) or "-", str(kernel) or "-", up))  # fmt: skip
     text = [summarize_mesh(nodes, links), "", *format_table(rows)]
     for node in sort_nodes(nodes):

@@ -155,6 +155,13 @@ class ForwardingReport(TypedDict, total=False):
     Failover: dict[str, int]
 
 
+class SilentPeer(TypedDict):
+    """A peer that is still in the topology, although no path to it answers (`weave_py.monitor.silence`)."""
+
+    Name: str
+    GivenAddress: str  # empty unless the operator has named it as a peer of this host
+
+
 class RouterReport(MeshReport, ForwardingReport):
     pass
 
@@ -410,3 +417,4 @@ class Report(TypedDict, total=False):
     ClusterSet: ClusterSetReport
     FlowCache: FlowCacheReport
     RouteExport: RouteExportReport
+    Silent: list[SilentPeer]  # absent while there are none

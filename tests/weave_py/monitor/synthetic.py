@@ -142,6 +142,9 @@ class SyntheticMesh:
             self._known = self.serial, self._build_nodes()
         return self._known[1]
 
+    def list_shown_nodes(self) -> dict[PeerName, Node]:
+        return self.list_nodes()
+
     def _build_nodes(self) -> dict[PeerName, Node]:
         """Unchanged nodes keep their objects."""
         before, found = self._known[1], {}

@@ -1,6 +1,6 @@
 """The mesh monitor as a component. `weave_py.daemon.monitor` implements it."""
 
-from weave_py.daemon.component import Component, Tasks
+from weave_py.daemon.component import Component, Detail, Report, Tasks
 from weave_py.daemon.monitor import routes as monitor_routes
 from weave_py.daemon.monitor.journal import Journal
 from weave_py.daemon.monitor.service import MeshMonitor
@@ -26,6 +26,10 @@ class MonitorComponent(Component):
 
     def add_status_routes(self, routes: Routes) -> None:
         monitor_routes.add_routes(routes, self._monitor, read_only=True)
+
+    def report(self, detail: Detail) -> Report:
+        silent = self._monitor.report_silent_peers()
+        return {"Silent": silent} if silent else {}
 
     def digests(self) -> dict[str, SubjectDigest]:
         replica = self._monitor.replica

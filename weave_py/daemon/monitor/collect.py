@@ -6,6 +6,7 @@ policy          state, problems, repairs
 link:PEER       state, data path, the reason why no better one is used, MTU, encryption, address; on fastdp also
                 whether it routes directly (1 or 0), and why not; last, `punched` or `nat` if it crosses NAT
 via:PEER        the relay of frames to this peer, its nickname, why there is no direct link, whether NAT is the cause
+stalled:PEER    1: the link answers neither UDP nor TCP
 nat             whether this host is behind NAT, its public address, the kind of mapping
 relay           1: this node marks flooded unicast, so others may choose it as their relay
 rate:PEER       round-trip time in seconds, lost probes or segments per thousand, bytes a second received and sent
@@ -42,6 +43,7 @@ from weave_py.host.containers.pod_names import read_port_names
 from weave_py.host.containers.pod_port import replace_container_ids
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr
+from weave_py.monitor.silence import format_stalled_key
 from weave_py.monitor.store import NO_STATISTICS
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import Fields, FieldValue, truncate_text
@@ -64,7 +66,7 @@ _MIN_BYTES_PER_S, _MIN_RTT_S = 2000.0, 0.0005
 _MAX_TOTAL_LINKS, _MIN_LINKS = 150_000, 32
 _MAX_PODS, _MAX_POD_ADDRESSES, _MAX_ID_LENGTH = 2000, 4, 80
 _MAX_FINDINGS_PER_CHECK = 5
-_MAX_RELAYED = 64
+_MAX_RELAYED = _MAX_STALLED = 64
 _Statistics = tuple[float, ...]
 _SPI = re.compile(r"association [0-9a-f]{8}\b")
 
@@ -170,7 +172,9 @@ class StateCollector:
                 fields[f"call:{target.address}"] = ("failed", truncate_text(reason))
         if (router.routes.unicast, fields) != self._relay_inputs:
             self._relay_inputs, self._relays = (router.routes.unicast, fields), self._collect_relays()
-        return self._reported | fields | self._relays
+        stalled = [peer for peer, link in router.connections.items() if router.failover.is_stalled(link)]
+        stalled_fields: Fields = {format_stalled_key(peer): (1,) for peer in stalled[:_MAX_STALLED]}
+        return {**self._reported, **fields, **self._relays, **stalled_fields}
 
     def _collect_relays(self) -> dict[str, FieldValue]:
         """The peers whose relay has a reason that the topology does not show."""

@@ -81,7 +81,7 @@ async def _show_mesh(monitor: "MeshMonitor", request: Request) -> Response:
             return _json_response(text.build_document(nodes, monitor.ourself, now))
         return Response(text.format_overview(nodes, now))
 
-    nodes, now = monitor.list_nodes(), time.time()
+    nodes, now = monitor.list_shown_nodes(), time.time()
     return await request.client.run_in_thread(render)
 
 
@@ -281,7 +281,7 @@ async def _generate_events(monitor: "MeshMonitor", client: Client) -> AsyncGener
     while not feed.is_full:
         serial = monitor.serial
         update = await client.run_in_thread(
-            partial(feed.update, monitor.list_nodes(), monitor.list_ranges(), time.time())
+            partial(feed.update, monitor.list_shown_nodes(), monitor.list_ranges(), time.time())
         )
         if update is not None:
             text = json.dumps(update, separators=(",", ":"), ensure_ascii=False)

@@ -22,6 +22,7 @@ from mesh.gossip.replication import Replica
 from mesh.overlay.datapath_selection import TCP_PATH, DataPathConnection
 from mesh.overlay.interfaces import Forwarder
 from mesh.overlay.peer_paths import PeerPath, find_peer_path
+from mesh.peering.discovery import with_port
 from mesh.topology.peers import PeerEntry
 from mesh.topology.relays import RelayChooser
 from weave_py import __version__
@@ -33,6 +34,7 @@ from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.mesh import Node, build_gone_node, build_node
 from weave_py.monitor.relay_metrics import RelayMetrics
+from weave_py.monitor.silence import find_silent_peers
 from weave_py.monitor.store import StateStore
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import AnyUpdate, Fields
@@ -41,6 +43,7 @@ from weave_py.store.events import StoredEvent
 if TYPE_CHECKING:
     from weave_py.daemon.monitor.ping import Reflector
     from weave_py.monitor.search import DnsRecord, OwnedRange
+    from weave_py.status.report_types import SilentPeer
 
 _RTT_SAMPLES = 3
 # The rate limits on queries: the burst and the rate for one peer, and the rate for all. Probes have their own buckets.
@@ -176,6 +179,39 @@ class MeshMonitor:
         for name in self.collector.unreachable.keys() - nodes.keys():
             nodes[name] = build_gone_node(self._gone_entries[name], is_fault=self.collector.is_absence_a_fault)
         return nodes
+
+    def list_shown_nodes(self) -> dict[PeerName, Node]:
+        """Like `list_nodes`, but silent peers are gone already, as they will be when their connections time out."""
+        nodes, sources = self.list_nodes(), self._sources
+        silent = self._find_silent_peers()
+        owners = {owner for _, _, owner, _ in self.list_ranges()} if silent else set()
+        for name in silent & nodes.keys():
+            is_missed = format_peer_name(name) in owners and self.collector.is_absence_a_fault
+            nodes[name] = build_gone_node(nodes[name].topology, is_fault=is_missed or sources.on_kubernetes)
+        return nodes
+
+    def report_silent_peers(self) -> "list[SilentPeer]":
+        """The report's section `Silent`."""
+        return [
+            {"Name": format_peer_name(name), "GivenAddress": self._find_given_address(name)}
+            for name in sorted(self._find_silent_peers())
+        ]
+
+    def _find_silent_peers(self) -> set[PeerName]:
+        def read_fields(name: PeerName) -> Fields:
+            state = self.store.others.get(name)
+            return self.store.own if name == self.ourself else {} if state is None else state.fields
+
+        return find_silent_peers(self._service.topology, read_fields)
+
+    def _find_given_address(self, name: PeerName) -> str:
+        """The address by which the operator has named a peer; empty if it was discovered, or has only dialled us."""
+        router = self._service.router
+        if (connection := router.connections.get(name)) is not None:
+            address = connection.address if connection.outbound else with_port(connection.address, router.config.port)
+        else:
+            address = path.address if (path := self.find_path(name)) else ""
+        return address if address in router.connection_maker.direct_addresses else ""
 
     def list_ranges(self) -> "list[OwnedRange]":
         """The ranges of the IPAM ring, with their owners."""

@@ -1,0 +1,135 @@
+"""What the monitor, the web UI and the doctor show of a host that has fallen silent, before its connections end."""
+
+from itertools import permutations
+
+import pytest
+
+from bench.view import add_monitor
+from mesh.base.names import PeerName, format_peer_name
+from tests.mesh.failover.probed import ProbedMesh
+from tests.weave_py.status.paths import BEHIND_NAT, ESTABLISHED, FAILED, make_path, make_report
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.mesh import find_failed_connections, find_one_sided_links, find_ring_problems
+from weave_py.doctor.paths import find_blocked_udp, find_lossy_links, find_nat_relays
+from weave_py.monitor.live import UpdateFeed
+from weave_py.monitor.text import build_document
+
+HUB, OFFICE, LAPTOP = 1, 2, 3
+SLEEPER = make_path("direct")["Peer"]
+
+
+def start_mesh():
+    """Return a full mesh with traffic on every link, and its monitors by number."""
+    mesh = ProbedMesh()
+    monitors = {number: add_monitor(mesh, node) for number, node in mesh.nodes.items()}
+    for pair in permutations(mesh.nodes, 2):
+        mesh.stream(*pair, answered=False)
+    mesh.clock.run(5)
+    return mesh, monitors
+
+
+def isolate(mesh, number):
+    for other in mesh.nodes.keys() - {number}:
+        mesh.cut(number, other)
+    mesh.clock.run(10)
+    assert all(len(node.router.topology) == 3 for node in mesh.nodes.values()), "no connection has timed out"
+
+
+def summarize(monitor):
+    return build_document(monitor.list_shown_nodes(), monitor.ourself, 0.0)["Summary"]
+
+
+def test_silent_host_is_gone_without_a_fault_until_it_answers():
+    mesh, monitors = start_mesh()
+    isolate(mesh, LAPTOP)
+    for monitor in (monitors[HUB], monitors[OFFICE]):
+        assert summarize(monitor) == "2 nodes, 1 link: 1 node gone"
+        assert not monitor.list_shown_nodes()[PeerName(LAPTOP)].problems
+        assert [peer["Name"] for peer in monitor.report_silent_peers()] == [format_peer_name(PeerName(LAPTOP))]
+    mesh.heal()
+    assert mesh.clock.run(30, lambda: not any("gone" in summarize(monitor) for monitor in monitors.values()))
+
+
+def test_host_that_reaches_nobody_does_not_blame_the_others():
+    mesh, monitors = start_mesh()
+    isolate(mesh, LAPTOP)
+    assert summarize(monitors[LAPTOP]).startswith("3 nodes, 3 links") and not monitors[LAPTOP].report_silent_peers()
+
+
+def test_dead_link_to_a_working_host_stays_broken():
+    mesh, monitors = start_mesh()
+    mesh.cut(OFFICE, LAPTOP)
+    mesh.clock.run(10)
+    for monitor in monitors.values():
+        assert summarize(monitor) == "3 nodes, 3 links: 1 broken" and not monitor.report_silent_peers()
+
+
+def test_silent_host_is_a_fault_on_kubernetes():
+    mesh, monitors = start_mesh()
+    monitors[HUB]._sources = monitors[HUB]._sources._replace(on_kubernetes=True)
+    isolate(mesh, LAPTOP)
+    assert [found.what for found in monitors[HUB].list_shown_nodes()[PeerName(LAPTOP)].problems] == [
+        "cannot be reached"
+    ]
+
+
+@pytest.mark.parametrize(("reader", "silent"), [(OFFICE, HUB), (HUB, OFFICE)])
+def test_report_has_the_address_of_a_silent_peer_only_while_it_is_given(reader, silent):
+    mesh, monitors = start_mesh()
+    mesh.nodes[reader].connect([mesh.nodes[silent]])
+    isolate(mesh, silent)
+    assert [peer["GivenAddress"] for peer in monitors[reader].report_silent_peers()] == [f"10.0.0.{silent}:6783"]
+    mesh.nodes[reader].router.connection_maker.add_direct_peers([], replace=True)
+    assert [peer["GivenAddress"] for peer in monitors[reader].report_silent_peers()] == [""]
+
+
+def test_web_ui_loses_the_links_of_a_silent_host_and_gets_them_back():
+    mesh, monitors = start_mesh()
+    feed, rows = UpdateFeed(PeerName(HUB)), {}
+
+    def count_links():
+        update = feed.update(monitors[HUB].list_shown_nodes(), [], 0.0) or {}
+        rows.update({row["name"]: len(row["ways"].replace(" ", "")) for row in update.get("nodes", ())})
+        return [count for _, count in sorted(rows.items())]
+
+    assert count_links() == [2, 2, 2]
+    mesh.cut(LAPTOP, HUB)
+    mesh.cut(LAPTOP, OFFICE)
+    assert mesh.clock.run(10, lambda: count_links() == [1, 1, 0])
+    mesh.heal()
+    assert mesh.clock.run(30, lambda: count_links() == [2, 2, 2])
+
+
+def examine(report, given=None):
+    silent = {} if given is None else {"Silent": [{"Name": SLEEPER, "GivenAddress": given}]}
+    checks = find_failed_connections, find_blocked_udp, find_nat_relays, find_lossy_links, find_one_sided_links
+    return [found.what for check in (*checks, find_ring_problems) for found in check(CheckedHost(report | silent))]
+
+
+@pytest.mark.parametrize(
+    ("row", "path"),
+    [(ESTABLISHED, make_path("direct", Loss=0.5)), (FAILED, BEHIND_NAT), (FAILED, BEHIND_NAT | {"AcrossNAT": False})],
+    ids=["loss", "relay", "dial"],
+)
+def test_doctor_misses_a_silent_peer_only_if_it_was_given(row, path):
+    report = make_report(row, path)
+    assert examine(report) and not examine(report, "")
+    assert examine(report, row.address) == [f"no connection to {row.address}: it answers neither this host nor a relay"]
+
+
+def test_doctor_ignores_the_outdated_links_of_a_silent_peer():
+    report = make_report(ESTABLISHED, make_path("direct"))
+    report["Router"]["Peers"] = [
+        {"Name": SLEEPER, "NickName": "b", "UID": 1, "Connections": [{"Name": "a"}]},
+        {"Name": "a", "NickName": "a", "UID": 2, "Connections": []},
+    ]
+    assert examine(report) and not examine(report, "")
+
+
+@pytest.mark.parametrize(
+    ("plentiful", "cluster", "missed"), [(True, {}, 0), (False, {}, 1), (True, {"Cluster": {}}, 1)]
+)
+def test_doctor_misses_the_range_of_a_silent_peer_if_scarce_or_on_kubernetes(plentiful, cluster, missed):
+    entries = [{"Peer": SLEEPER, "Nickname": "b", "Size": 64, "IsKnownPeer": True}]
+    report = make_report(ESTABLISHED) | {"IPAM": {"Entries": entries, "RangeNumIPs": 256, "Plentiful": plentiful}}
+    assert not examine(report | cluster) and len(examine(report | cluster, "")) == missed
