@@ -94,6 +94,14 @@ def test_every_variable_is_described() -> None:
             assert f"`{name}" in manual, f"{name} of {path.relative_to(ROOT)}"
 
 
-def test_rollback_warns_of_the_duplicate_that_only_the_first_release_could_prevent() -> None:
-    text = " ".join((ROOT / "docs/install.md").read_text().split())
-    assert re.search(r"0\.1\.0 starts [^.]* crashed[^.]* twice", text)
+@pytest.mark.parametrize(
+    ("page", "warning"),
+    [
+        ("install.md", r"0\.1\.0 starts [^.]* crashed[^.]* twice"),
+        ("protocol/nat.md", r"RFC 7675 asks for a random period"),
+        ("bgp.md", r"MetalLB[^.]*\. A router accepts one BGP session from an address"),
+    ],
+    ids=["duplicate in a rollback", "period of consent checks", "two BGP speakers"],
+)
+def test_manual_warns_of_what_the_code_cannot_change(page: str, warning: str) -> None:
+    assert re.search(warning, " ".join((ROOT / "docs" / page).read_text().split()))
