@@ -22,7 +22,6 @@ _PATHS = ("/etc/sysconfig/weave", "/etc/default/weave")
 _QUOTED = r"""'[^']*'?|"(?:[^"\\]|\\.)*"?"""
 _STATEMENT = re.compile(
     rf"""\s*(?:[\#;][^\n]*
-    | export(?:[ \t]+[A-Za-z_]\w*)+[ \t]*(?=\n|\Z)
     | (?:export[ \t]+)? (?P<name>[A-Za-z_][A-Za-z0-9_]*)[ \t]*=
       (?P<quoted>(?:[ \t]*(?:{_QUOTED}))*) [ \t]*(?P<bare>(?:[^\\\n]|\\.)*)
     | (?P<other>\S[^\n]*))""",
@@ -30,7 +29,7 @@ _STATEMENT = re.compile(
 )
 _WORD = re.compile(rf"""(?:{_QUOTED}|\\.|[^\s'"\\])+""", re.DOTALL)
 # A comment ends with its line, also if that ends with a backslash.
-_CONTINUED_COMMENT = re.compile(r"""((?<![^\s'"])#.*)\\\n""")
+_CONTINUED_COMMENT = re.compile(r"""((?<![^\s'"])#.*?)\\+\n""")
 _TAKES_VALUE = {flag.name for flag in FLAGS if flag.value}
 _UNIT_FLAGS = f"{Flags.ipalloc_range.name} {Flags.ipalloc_range.launch_default}"
 # A switch of Weave Net's `weave launch` that has no effect.
@@ -38,6 +37,7 @@ _IGNORED_FLAG = "--no-restart"
 _LISTS = (FLAGS_VARIABLE, PEERS_VARIABLE)
 _KNOWN_NAMES = {*_LISTS, *(flag.variable for flag in FLAGS), *(variable.name for variable in VARIABLES)}
 _PASSWORD_FLAG = re.compile(r"--?password(?:-file)?(?:=|\Z)")
+_TYPED_PASSWORD_FLAG = re.compile(r"(?<![\w/-])--?password(?:-file)?(?![\w-])")
 _OPTIONAL_FLAG = re.compile(rf"{Flags.password_optional.name}(?:=true)?")
 # What a shell would expand. A password may well contain `$`.
 _EXPANSION, _SECRET_EXPANSION = re.compile(r"(?:--[\w-]+=)?(?:\$[({A-Za-z_]|`)"), re.compile(r"\$[({]|\$[A-Z_]+\Z|`")
@@ -129,7 +129,7 @@ def _parse_assignments(text: str, config: HostConfig) -> None:
         config.remarks.append(f"{locate_line(position)} {remark}")
 
     for statement in _STATEMENT.finditer(text):
-        if other := statement["other"]:
+        if (other := statement["other"]) and not _exports_variables(other, config.variables):
             remark = f'is ignored: write NAME=value, and flags as {FLAGS_VARIABLE}="..." with no " in its comments'
             add_remark(statement.start("other"), remark, hides_password="password" in other.lower())
         if not (name := statement["name"]):
@@ -149,17 +149,26 @@ def _parse_assignments(text: str, config: HostConfig) -> None:
             add_remark(start, remark, hides_password=hides)
         if is_list:
             *parts, bare = (_CONTINUED_COMMENT.sub(r"\1\n", part) for part in (*parts, bare))
+            # Within single quotes, only a list's lines can be continued.
+            parts = [part.replace("\\\n", "") if part[0] == "'" else part for part in parts]
             bare = re.sub(r"\A#.*", "", bare)
         elif re.search(r"\s#", text[statement.end("quoted") : statement.end()]):
             add_remark(start, "has a comment that is part of the value: give it a line of its own")
         value = "".join(map(_unquote, parts)) + _unescape(bare)
         for remark in _list_mistakes(name, value, config.variables):
             add_remark(start, remark)
-        if (value and _PASSWORD_NAME.match(name)) or any(map(_PASSWORD_FLAG.match, _split_words(value))):
+        # What was typed counts, since a mistake may keep a flag from becoming a word of the value.
+        if (value and _PASSWORD_NAME.match(name)) or _TYPED_PASSWORD_FLAG.search(uncommented):
             config.password_line = locate_line(start)
         config.variables[name] = value
         # systemd keeps a comment, and ends the value at a backslash before CRLF.
         config.spellings |= {(name, _strip_syntax(part)) for part in (typed, typed.partition("\\\n")[0])}
+
+
+def _exports_variables(line: str, variables: Mapping[str, str]) -> bool:
+    """Return whether a line is a shell's `export` of variables that have been assigned."""
+    command, *names = line.split()
+    return command == "export" and set(names) <= variables.keys()
 
 
 def _list_mistakes(name: str, value: str, earlier: Mapping[str, str]) -> Iterator[str]:

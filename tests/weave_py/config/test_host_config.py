@@ -91,6 +91,8 @@ def test_exported_variable_is_read(read, content):
         'WEAVE_FLAGS="--password=s3cret"\nWEAVE_FLAGS="$WEAVE_FLAGS --no-dns"\n',
         "WEAVE_PASSWORD=s3cret\nWEAVE_PASSWORD=\n",
         "WEAVE_PASSWORD_FILE=/s3cret\n",
+        'WEAVE_FLAGS="--nickname a" --password=s3cret\n',
+        "export WEAVE_PASSWORD s3cret\n",
         'WEAVE_OPTIONS="--password s3cret"\n',
     ],
 )
@@ -113,6 +115,9 @@ def test_last_assignment_wins_with_a_remark_if_it_decides_on_encryption(read, fl
         '"--mtu=1300 \\\n  # --no-dns \\\n  --password-file /a"',
         '"--mtu=1300 # small \\\n--password-file /a"',
         "--mtu=1300 \\\n  # --no-dns \\\n  --password-file /a",
+        '"--mtu=1300 \\\n  # --no-dns \\\\\n  --password-file /a"',
+        "'--mtu=1300 \\\n  --password-file /a'",
+        "'--mtu=1300 \\\n  # --no-dns \\\n  --password-file /a'",
         '"--mtu=1300" # small \\\n  --password-file /a',
     ],
 )
