@@ -1,6 +1,7 @@
 """Measures wall and CPU time of the CNI plugin's ADD and DEL, beside another plugin in the same run.
 
     script/bench cni [--pods N]
+    script/bench cni --against CHECKOUT [--pods N] [--calls N]    ADD with weave-npc, beside another built checkout
 
 WEAVE_NET_PLUGIN is the path of Weave Net 2.8's plugin. It is called as `weave-net`, against a weave_py router, whose
 HTTP API is compatible. Debian's `bridge` with `host-local` is measured too, if it is installed. CPU is the time of the
@@ -8,27 +9,33 @@ plugin and all its children; the router's CPU time for the call has a separate c
 """
 
 import argparse
+import contextlib
 import json
 import os
 import resource
 import statistics
 import subprocess
+import sys
 import time
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from bench.namespaces import enter_namespace
+from bench.npc_daemon import read_status, run_api_server
+from bench.npc_objects import NODE
 from bench.references import OURS, name_weave_net
 from bench.tables import Table, report_tables
 from lab.net import NETNS, require_root, run
-from lab.router import RANGE, Router
+from lab.router import RANGE, Router, wait_until
 from tests.clusters import Cluster, cluster
+from tests.namespaces import namespace
 from weave_py.cni.install import CNI_SHIM
 
 # Seconds for the cleanup that follows the response to a DEL, which must not slow down the next call.
 _SETTLE_S = 0.15
+_CHECKOUT = Path(__file__).parents[1]
 _BRIDGE = Path("/usr/lib/cni/bridge")
 _WEAVE = {"cniVersion": "0.3.0", "name": "weave", "type": "weave-net", "hairpinMode": True}
 _DEBIAN = {
@@ -148,11 +155,81 @@ def _build_tables(timings: Mapping[tuple[str, str], list[tuple[float, float, flo
         yield Table("cni", ("measurement", OURS, weave_net, "ratio"), rows)
 
 
+def _write_objects(path: Path, pods: int) -> None:
+    """Write a cluster of one node with pods that have yet to start. A policy admits only each other to them."""
+    policy = {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}
+    names = ({"namespace": "bench", "name": f"pod-{number}", "uid": f"uid-{number}"} for number in range(pods))
+    objects = {
+        "nodes": [{"metadata": {"name": NODE}}],
+        "namespaces": [{"metadata": {"name": "bench"}}],
+        "networkpolicies": [{"metadata": {"namespace": "bench", "name": "own"}, "spec": policy}],
+        "pods": [{"metadata": name, "spec": {"nodeName": NODE}, "status": {"phase": "Pending"}} for name in names],
+    }
+    path.write_text(json.dumps(objects))
+
+
+@contextlib.contextmanager
+def _run_policy_node(lab: Cluster, number: int, checkout: Path, objects: Path) -> Iterator[Contender]:
+    """Run a checkout's router and weave-npc, with an API server of their own."""
+    host, directory = lab.underlay.host(number), lab.directory / f"h{number}"
+    socket, npc_socket, plugin = str(directory / "weaver.sock"), str(directory / "npc.sock"), directory / "weave-net"
+    os.environ["WEAVE_NPC_SOCKET"] = npc_socket
+    router = lab.routers[number] = Router(host, directory, ipam=RANGE, build=checkout)
+    router.start([], "--socket", socket, "--expect-npc")
+    plugin.symlink_to(checkout / CNI_SHIM.relative_to(_CHECKOUT))
+    with contextlib.ExitStack() as stack:
+        with enter_namespace(host.namespace):
+            url = stack.enter_context(run_api_server(objects))
+            flags = ["--node-name", NODE, "--api-server", url, "--socket", npc_socket, "--log-level", "error"]
+            npc = subprocess.Popen([sys.executable, "-m", "weave_py.programs.npc", *flags], cwd=checkout)
+        stack.callback(stack.enter_context(npc).terminate)
+        wait_until(
+            "the node is ready", lambda: router.is_responding() and bool(read_status(npc_socket).get("ready")), 60
+        )
+        environment = {"WEAVE_CNI_SOCKET": socket, "WEAVE_CNI_SPOOL": str(directory / "cni")}
+        yield Contender(str(checkout), plugin, _WEAVE, host.namespace, environment=environment)
+
+
+def _call_for_pod(node: Contender, command: str, number: int, sandbox: str) -> float:
+    """Call the plugin as a kubelet's runtime does. Returns the wall time in milliseconds."""
+    arguments = f"IgnoreUnknown=1;K8S_POD_NAMESPACE=bench;K8S_POD_NAME=pod-{number};K8S_POD_UID=uid-{number}"
+    with enter_namespace(node.namespace):
+        return replace(node, environment={**node.environment, "CNI_ARGS": arguments}).call(command, number, sandbox)[0]
+
+
+def _compare_checkouts(other: Path, pods: int, calls: int) -> Table:
+    """Measure ADD on nodes that run `pods` isolated pods. The calls alternate, so that both meet the same load."""
+    timings: tuple[list[float], list[float]] = [], []
+    with cluster(ipam=RANGE) as lab, contextlib.ExitStack() as stack:
+        _write_objects(objects := lab.directory / "objects.json", pods + calls)
+        checkouts = enumerate((_CHECKOUT, other), 1)
+        nodes = [stack.enter_context(_run_policy_node(lab, *checkout, objects)) for checkout in checkouts]
+        for number in range(pods):
+            for node in nodes:
+                _call_for_pod(node, "ADD", number, stack.enter_context(namespace()))
+        for number in range(pods, pods + calls):
+            for node, times in zip(nodes, timings, strict=True):
+                with namespace() as sandbox:
+                    time.sleep(_SETTLE_S)
+                    times.append(_call_for_pod(node, "ADD", number, sandbox))
+                    _call_for_pod(node, "DEL", number, sandbox)
+    ours, theirs = map(statistics.median, timings)
+    row = (f"CNI ADD with weave-npc and {pods} pods, median of {calls}, ms", ours, theirs, f"{ours / theirs:.3f}")
+    return Table("cni-policy", ("measurement", "this checkout", str(other), "ratio"), [row])
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench.cni")
     parser.add_argument("--pods", type=int, default=20, help="number of pods for each plugin (default 20)")
+    parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare ADD with weave-npc to this build's")
+    parser.add_argument("--calls", type=int, default=120, help="with --against: calls for each build (default 120)")
     options = parser.parse_args()
     require_root()
+    if options.against:
+        if not (options.against / CNI_SHIM.relative_to(_CHECKOUT)).exists():
+            parser.error(f"{options.against} is not a built checkout: run script/bootstrap there")
+        report_tables(_compare_checkouts(options.against.resolve(), options.pods, options.calls))
+        return
     with cluster(ipam=RANGE) as lab:
         contenders = _prepare_contenders(lab)
         timings = _measure_plugins(contenders, options.pods + 1)

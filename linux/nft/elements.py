@@ -45,12 +45,13 @@ KeyType = Key | tuple[Key, ...]
 
 
 class Member(NamedTuple):
-    """A set element: its key, the last key if it is an interval, and the verdict if the set is a verdict map."""
+    """A set element: its key, the last key if it is an interval, and its verdict or value if the set is a map."""
 
     key: bytes
     last: bytes = b""
     verdict: NftVerdict | None = None
     comment: str = ""
+    value: bytes = b""
 
 
 def split_key_type(key_type: KeyType) -> tuple[Key, ...]:
@@ -106,11 +107,13 @@ def encode_members(members: Iterable[Member], key_type: KeyType, *, interval: bo
 
 
 def _encode_element(member: Member, end: bytes = b"") -> bytes:
-    if member.verdict is None and not (member.comment or end or len(member.key) % 4):
+    if member.verdict is None and not (member.value or member.comment or end or len(member.key) % 4):
         return _encode_key_headers(len(member.key)) + member.key
     attributes = [nested(1, attribute(1, member.key))]
     if member.verdict is not None:
         attributes.append(nested(2, encode_verdict_data(member.verdict)))
+    if member.value:
+        attributes.append(nested(2, attribute(1, member.value)))
     if member.comment:
         attributes.append(encode_comment(6, member.comment))
     if end:

@@ -552,10 +552,10 @@ def set_prefix(field: AddressField, network: IPv4Network | IPv6Network) -> Expre
     return load + _encode_expression("payload", be32(5, _REGISTER), *location, *checksum)
 
 
-def set_destination(address: bytes) -> Expression:
-    """Overwrite the destination, but no checksum. Packets of the other IP version do not match."""
-    version = 4 if len(address) == 4 else 6
-    return _match_family(version) + _load_value(address) + _store_destination(version)
+def set_destination(version: int, fields: Sequence[PacketField], name: str) -> Expression:
+    """Overwrite the destination, but no checksum, with a map's value. Packets without an entry do not match."""
+    look_up = _encode_expression("lookup", string(1, name), be32(2, _REGISTER), be32(3, _REGISTER))
+    return _match_family(version) + _load_fields(fields) + look_up + _store_destination(version)
 
 
 def restore_destination(version: int) -> Expression:

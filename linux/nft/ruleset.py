@@ -202,7 +202,11 @@ class Transaction:
 
     def add_verdict_map(self, name: str, key: KeyType) -> None:
         """Create a map from keys to verdicts unless it exists."""
-        self._add_set(name, key, _SET_MAP, "")
+        self._add_set(name, key, _SET_MAP, "", attributes=be32(6, _VERDICT_TYPE))
+
+    def add_map(self, name: str, key: KeyType, value: Key) -> None:
+        """Create a map from keys to values in network byte order, unless it exists."""
+        self._add_set(name, key, _SET_MAP, "", attributes=be32(6, value.value.number) + be32(7, value.value.size))
 
     def add_anonymous_set(self, key: KeyType, members: Iterable[Member], *, interval: bool = False) -> AnonymousSet:
         """Create an anonymous set for one rule of this transaction; the kernel deletes it with the rule."""
@@ -214,21 +218,19 @@ class Transaction:
         return AnonymousSet(set_id)
 
     def _add_set(
-        self, name: str, key: KeyType, flags: int, comment: str, timeout: float = 0.0, limits: bytes = b""
+        self, name: str, key: KeyType, flags: int, comment: str, timeout: float = 0.0, attributes: bytes = b""
     ) -> int:
         set_id = next(self._set_ids)
         # The kernel needs the sizes of a concatenation's parts only if the set holds intervals.
         has_ranges = len(split_key_type(key)) > 1 and bool(flags & _SET_INTERVAL)
         flags |= (_SET_CONCATENATION if has_ranges else 0) | (_SET_TIMEOUT if timeout else 0)
         body = string(2, name) + be32(3, flags) + be32(4, get_type_number(key)) + be32(5, sum(get_part_sizes(key)))
-        if flags & _SET_MAP:
-            body += be32(6, _VERDICT_TYPE)
         if has_ranges:
             body += nested(9, nested(2, *(nested(1, be32(1, size)) for size in get_part_sizes(key))))
         if timeout:
             body += be64(11, round(1000 * timeout))
-        byte_order = _KEYS_IN_HOST_ORDER if key is Key.INTERFACE else b""
-        body += limits + be32(10, set_id) + encode_comment(13, comment, _SET_COMMENT, byte_order)
+        byte_order = _KEYS_IN_HOST_ORDER if key in (Key.INTERFACE, Key.TC_CLASS) else b""
+        body += attributes + be32(10, set_id) + encode_comment(13, comment, _SET_COMMENT, byte_order)
         self._add_message(NEWSET, NLM_F_CREATE, body, self._describe_object("set", name))
         return set_id
 

@@ -36,8 +36,6 @@ class AdmittedPod:
     outdated: tuple[bytes, ...] = ()
     # The name of each interface's port. It is not stored, since the kernel has it.
     port_names: dict[str, str] = field(default_factory=dict)
-    # The name of the port whose rules were committed ahead of its ADD's last request, by interface.
-    prepared: dict[str, str] = field(default_factory=dict)
 
     def all_addresses(self) -> tuple[bytes, ...]:
         return tuple(address for addresses in self.addresses.values() for address in addresses)
@@ -73,7 +71,6 @@ class AdmittedPods:
         if admitted is None:
             self._pods.append(admitted := AdmittedPod(key, uid))
         admitted.addresses[interface] = packed
-        admitted.prepared.pop(interface, None)
         self.changed = True
         return admitted
 

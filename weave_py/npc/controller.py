@@ -22,7 +22,7 @@ from typing import Any
 
 from linux.netlink.conntrack import FiveTuple
 from linux.nft.wire import NftError
-from weave_py.npc.admitted import AdmittedPods
+from weave_py.npc.admitted import AdmittedPod, AdmittedPods
 from weave_py.npc.compiler.base_chains import TO_NODE, Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
@@ -197,12 +197,10 @@ class Controller:
         if interface in self._admitted.list_interfaces():
             # A repeated ADD may fail, and the running pod must then have the rules of its own addresses.
             return
-        with contextlib.suppress(OSError):
-            if all(map(self.model.in_pod_networks, addresses)) and (name := ports.predict_port_name(interface)):
-                admitted = self._admitted.add_interface(key, uid, interface, addresses)
-                admitted.port_names[interface] = name
-                if await self.commit():
-                    admitted.prepared[interface] = name
+        name = ports.propose_port_name(interface)
+        if ports.is_port_id(interface) and name not in self.model.ports:
+            self._admitted.add_interface(key, uid, interface, addresses).port_names[interface] = name
+            await self.commit()
 
     async def admit(self, namespace: str, name: str, uid: str, addresses: Iterable[bytes], interface: str = "") -> bool:
         """Commit the rules for a starting pod, and return once they are in the kernel. False if the pod is unknown.
@@ -216,12 +214,11 @@ class Controller:
                 admitted.port_names[interface] = ports.find_port_name(interface)
             except OSError as error:
                 self._log.error("unable to find the port of %s/%s: %s", namespace, name, error)
-        is_prepared = admitted.prepared.pop(interface, None) == admitted.port_names.get(interface, "")
-        if is_prepared and not (self._admitted.changed or self._needs_rebuild) and self.model.find_pod(key, uid):
-            return True
         if not all(map(self.model.in_pod_networks, admitted.all_addresses())):
             # The bridge gets its address with the node's first pod.
             await self._read_pod_networks()
+        elif self._is_in_force(admitted, interface):
+            return True
         await self._all_listed.wait()
         if self.model.find_pod(key, uid) is None and self._fetch and (document := await self._fetch(namespace, name)):
             POD.apply(self.model, document)
@@ -235,6 +232,15 @@ class Controller:
         while not await self.commit():
             await asyncio.sleep(TIMING.batch_window)
         return True
+
+    def _is_in_force(self, admitted: AdmittedPod, interface: str) -> bool:
+        """Whether the last commit has written the rules of this interface, for its present port and Pod."""
+        if self._admitted.changed or self._needs_rebuild or self._table_lock.locked():
+            return False
+        owner = self.pod_addresses.get(admitted.key)
+        if owner is None or owner.uid != admitted.uid or self.model.find_pod(admitted.key, admitted.uid) is None:
+            return False
+        return self.model.ports.get(admitted.port_names.get(interface, "")) == admitted.addresses[interface]
 
     async def release(self, namespace: str, name: str, uid: str, interface: str = "") -> None:
         """Handle the removal of a local pod's interface. An unknown one is ignored: a running pod keeps its rules."""

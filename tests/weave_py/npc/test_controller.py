@@ -167,7 +167,7 @@ async def test_prepared_pod_gets_the_rules_of_an_unprepared_one(
     table: MemoryTable, monkeypatch: pytest.MonkeyPatch, event: str
 ) -> None:
     """Only if nothing has happened since the preparation may the pod start without another commit."""
-    monkeypatch.setattr(ports, "predict_port_name", lambda interface: "vethwepl1")
+    monkeypatch.setattr(ports, "propose_port_name", lambda interface: "vethwepl1")
     monkeypatch.setattr(
         ports, "find_port_name", lambda interface: "vethwepl2" if event == "other port" else "vethwepl1"
     )

@@ -335,6 +335,19 @@ def test_group_traffic_reaches_no_unknown_port_that_might_be_denied_it(place: Si
         assert list_received_groups(place, NEAR, FRONT) == _GROUPS - {_SOLICITED_DB}
 
 
+def test_receiver_changes_only_elements_of_the_policy_table(place: Site) -> None:
+    """A port appears, and then two ports keep their tags and swap their addresses."""
+    isolate_all = {**_ISOLATE, "spec": {"podSelector": {}}}
+    with enforce(place, isolate_all) as (node, _, model):
+        ports, db, front = model.ports, place.ports[DB[0]], place.ports[FRONT[0]]
+        chains = dict(node.planner.plan.chains)
+        for step in ({front: ports[front]}, ports, {db: ports[front], front: ports[db]}):
+            model.ports = step
+            node.follow(model.take_dirty())
+            node.check()
+            assert node.planner.plan.chains == chains
+
+
 def test_orphan_closes_only_its_own_port(place: Site) -> None:
     frames = {
         name: make_datagram(source, destination, make_label(name))

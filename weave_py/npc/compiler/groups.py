@@ -4,7 +4,7 @@ The bridge makes a copy for each port, but the IP hooks do not see the port. So 
 can deny, a *receiver*, takes these steps:
 
 1. The table `bridge weave_npc` writes the port's tag into the tc priority. A veth clears that, so no pod can set it.
-2. After the egress rules, the chain `receivers` replaces the destination by the pod's address.
+2. After the egress rules, the chain `receivers` replaces the destination by the pod's address, from a map of tags.
 3. The ingress rules judge the copy like a unicast packet.
 4. The chain `restore-group` takes the destination back from conntrack. Checksums are never touched.
 
@@ -15,15 +15,19 @@ copy is judged if its destination is that of *any* subnet around the pod's addre
 would report each flooded unicast frame as a connection to the pod.
 """
 
+import sys
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 
 from weave_py.npc.compiler import plan
-from weave_py.npc.compiler.plan import Chain, PodPort, Rule, UnknownPorts
+from weave_py.npc.compiler.plan import Chain, ElementSet, PodPort, Rule, UnknownPorts
+from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES
 from weave_py.npc.model.verdict import MULTICAST
 
 RECEIVERS, _RESTORE = "receivers", "restore-group"
+# By address size in bytes: the IP version, and the name and type of the map from tags to addresses.
+_MAPS = {4: (4, "receivers4", plan.Key.PRIORITY_TO_ADDRESS4), 16: (6, "receivers6", plan.Key.PRIORITY_TO_ADDRESS6)}
 # No qdisc has these handles, and pfifo_fast reads only the lowest four bits.
 _TAG, _TAG_MASK, _HAS_DENY_RULE = 0x7E600000, 0xFFE00000, 0x00100000
 _IGMP = 2
@@ -82,7 +86,25 @@ def match_chosen_groups(*, tracked: bool) -> Iterator[tuple[plan.Match, ...]]:
         yield match(groups), *(match(group, negate=True) for group in exceptions)
 
 
-def make_receivers_chain(receivers: Collection[PodPort], link_local_drops: str, *, multicast: bool) -> Chain:
+def update_receiver_maps(editor: PlanEditor, receivers: Collection[PodPort]) -> None:
+    """Map each tag to an address of its port in each family. The maps exist only while there are receivers."""
+    for size, (_, name, key) in _MAPS.items():
+        if not receivers:
+            if name in editor.plan.sets:
+                editor.drop_set(name)
+            continue
+        if name not in editor.plan.sets:
+            editor.add_set(ElementSet(name, key))
+        planned = editor.plan.sets[name]
+        assert isinstance(planned, ElementSet)
+        by_tag = {port.tag: address for port in receivers for address in port.addresses if len(address) == size}
+        wanted = {tag.to_bytes(4, sys.byteorder) + address for tag, address in by_tag.items()}
+        for element in planned.elements - wanted:
+            editor.remove_element(planned, element)
+        editor.add_elements(planned, wanted - planned.elements)
+
+
+def make_receivers_chain(link_local_drops: str, *, multicast: bool) -> Chain:
     """Create the chain that gives a tagged copy its pod's address, or else a verdict."""
     accept, drop = (plan.Accept(),), (plan.Drop(),)
     only_isolated, has_deny_rule = (plan.HasPriority(bit, _HAS_DENY_RULE) for bit in (0, _HAS_DENY_RULE))
@@ -92,11 +114,7 @@ def make_receivers_chain(receivers: Collection[PodPort], link_local_drops: str, 
     rules += [Rule((plan.FromNetwork(source),), (plan.Jump(link_local_drops),)) for source in ANONYMOUS_SOURCES]
     rules.append(Rule((has_deny_rule, plan.FromNetwork("0.0.0.0/32")), drop, "might be any pod"))
     rules.append(Rule((plan.Untracked(),), drop, "could not be restored"))
-    rules += [
-        Rule((plan.HasPriority(port.tag),), (plan.SetDestination(address), plan.Return()), port.name)
-        for port in receivers
-        for address in port.addresses
-    ]
+    rules += [Rule((), (plan.SetDestination(version, name), plan.Return())) for version, name, _ in _MAPS.values()]
     return Chain(RECEIVERS, (*rules, Rule((), drop, "the pod has no address in this family")))
 
 

@@ -22,6 +22,7 @@ _KEYS: dict[str, Key] = {
     "inet_proto": Key.PROTOCOL,
     "inet_service": Key.PORT,
 }
+_MAP_VALUES = {plan.Key.PRIORITY_TO_ADDRESS4: Key.IPV4, plan.Key.PRIORITY_TO_ADDRESS6: Key.IPV6}
 _FIELDS = {
     plan.Field.SOURCE4: nf.PacketField.SOURCE4,
     plan.Field.SOURCE6: nf.PacketField.SOURCE6,
@@ -65,7 +66,7 @@ def full_table(
         if planned_set.name not in without:
             _add_set(transaction, planned_set)
             if not isinstance(planned_set, RangeSet):
-                members = (carried or {}).get(planned_set.name) or map(Member, planned_set.elements)
+                members = (carried or {}).get(planned_set.name) or _make_members(planned_set, planned_set.elements)
                 transaction.add_members(planned_set.name, _key_type(planned_set.key), members)
     for name in desired.maps:
         transaction.add_verdict_map(name, _key_type(desired.maps[name].key))
@@ -107,6 +108,10 @@ def _create_objects(change: Change, after: Plan) -> Transaction:
 
 def _update_objects(change: Change, after: Plan) -> Transaction:
     transaction = Transaction(plan.TABLE)
+    # Removals come first, since a map's key may get another value.
+    for name, elements in change.removed.items():
+        keys = (Member(member.key) for member in _make_members(after.sets[name], elements))
+        transaction.delete_members(name, _key_type(after.sets[name].key), keys)
     for name, elements in change.added.items():
         if name not in change.new_sets:
             _add_elements(transaction, name, elements, after)
@@ -118,8 +123,6 @@ def _update_objects(change: Change, after: Plan) -> Transaction:
         transaction.delete_members(name, _key_type(after.maps[name].key), map(Member, elements))
     for name, chains in change.mapped.items():
         transaction.add_members(name, _key_type(after.maps[name].key), _goto_members(chains))
-    for name, elements in change.removed.items():
-        transaction.delete_members(name, _key_type(after.sets[name].key), map(Member, elements))
     return transaction
 
 
@@ -138,7 +141,14 @@ def _delete_objects(change: Change) -> Transaction:
 
 
 def _add_elements(transaction: Transaction, name: str, elements: Iterable[bytes], after: Plan) -> None:
-    transaction.add_members(name, _key_type(after.sets[name].key), map(Member, elements))
+    transaction.add_members(name, _key_type(after.sets[name].key), _make_members(after.sets[name], elements))
+
+
+def _make_members(planned_set: plan.Set, elements: Iterable[bytes]) -> Iterator[Member]:
+    if planned_set.key not in _MAP_VALUES:
+        return map(Member, elements)
+    size = Key.TC_CLASS.value.size
+    return (Member(element[:size], value=element[size:]) for element in elements)
 
 
 def _goto_members(chains: Mapping[bytes, str]) -> Iterator[Member]:
@@ -146,11 +156,16 @@ def _goto_members(chains: Mapping[bytes, str]) -> Iterator[Member]:
 
 
 def _key_type(kind: plan.Key) -> KeyType:
+    if kind in _MAP_VALUES:
+        return Key.TC_CLASS
     parts = tuple(_KEYS[name] for name in kind.value)
     return parts if len(parts) > 1 else parts[0]
 
 
 def _add_set(transaction: Transaction, planned_set: plan.Set) -> None:
+    if planned_set.key in _MAP_VALUES:
+        transaction.add_map(planned_set.name, _key_type(planned_set.key), _MAP_VALUES[planned_set.key])
+        return
     interval = isinstance(planned_set, RangeSet)
     transaction.add_set(planned_set.name, _key_type(planned_set.key), interval=interval, comment=planned_set.comment)
     if isinstance(planned_set, RangeSet):
@@ -246,8 +261,8 @@ def _translate_action(action: plan.Action) -> nf.Expression:
             return nf.jump(chain)
         case plan.Vmap(field, name):
             return nf.verdict_map((_FIELDS[field],), name)
-        case plan.SetDestination(address):
-            return nf.set_destination(address)
+        case plan.SetDestination(version, name):
+            return nf.set_destination(version, (nf.PacketField.PRIORITY,), name)
         case plan.RestoreDestination(version):
             return nf.restore_destination(version)
         case plan.Count(counter):

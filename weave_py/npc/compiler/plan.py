@@ -53,6 +53,9 @@ class Key(Enum):
     ADDRESS6_PROTOCOL_PORT = ("ipv6_addr", "inet_proto", "inet_service")
     ADDRESS4_ADDRESS4 = ("ipv4_addr", "ipv4_addr")
     ADDRESS6_ADDRESS6 = ("ipv6_addr", "ipv6_addr")
+    # The kernel has these sets as maps from the first part to the second, so no two elements may share a priority.
+    PRIORITY_TO_ADDRESS4 = ("classid", "ipv4_addr")
+    PRIORITY_TO_ADDRESS6 = ("classid", "ipv6_addr")
 
 
 def element(*parts: bytes) -> bytes:
@@ -226,9 +229,13 @@ class Log:
 
 @dataclass(frozen=True, slots=True)
 class SetDestination:
-    """Replace the destination until `RestoreDestination`. The rule ends here for a packet of the other family."""
+    """Replace the destination, until `RestoreDestination`, by the address that a set has for the tc priority.
 
-    address: bytes
+    The rule ends here if it has none, or if the packet has the other IP version.
+    """
+
+    version: int
+    name: str
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,7 +29,7 @@ from weave_py.npc.compiler.known_addresses import KnownAddresses
 from weave_py.npc.compiler.name_sets import NameSets
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.orphans import update_orphans
-from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan, PodPort, Rule
+from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import compile_rules
@@ -96,7 +96,6 @@ class Planner:
         self._tiers = Tiers(model, self._editor, self._sets)
         self._name_sets = NameSets(model, self._editor)
         self._base_layout: object = None
-        self._receivers: list[PodPort] = []
         self.link_local = NO_FILTER
         for verdict_map in base.make_maps():
             self._editor.add_map(verdict_map)
@@ -175,11 +174,11 @@ class Planner:
         networks = model.pod_networks if filtered or options.closed else ()
         self.plan.frames = FramePlan(filtered, model.orphaned, frozenset(ports), networks, options.closed, unknown)
         receivers = [port for port in ports if port.tag]
-        if receivers == self._receivers:
+        groups.update_receiver_maps(self._editor, receivers)
+        if bool(receivers) == (groups.RECEIVERS in self.plan.chains):
             return
-        self._receivers = receivers
         for chain in (
-            groups.make_receivers_chain(receivers, base.LINK_LOCAL_DROPS, multicast=options.multicast),
+            groups.make_receivers_chain(base.LINK_LOCAL_DROPS, multicast=options.multicast),
             groups.make_restore_chain(base.make_base(Direction.INGRESS, options)),
         ):
             self._editor.put_chain(chain) if receivers else self._editor.drop_chain(chain.name)
@@ -191,7 +190,7 @@ class Planner:
         filters_egress = bool(egress_tiers) or self._isolates_any(Direction.EGRESS)
         # The bridge's table closes the link-local addresses of an orphan whose port is known.
         has_orphans = bool(self._model.orphaned) and not self.plan.frames.has_ports_of(self._model.orphaned)
-        has_receivers = bool(self._receivers)
+        has_receivers = groups.RECEIVERS in self.plan.chains
         link_local = self.link_local = LinkLocalFilter(
             unicast=has_orphans or filters_ingress or filters_egress,
             multicast=has_orphans or (bool(egress_tiers) if self._options.multicast else filters_egress),

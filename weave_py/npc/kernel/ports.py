@@ -48,25 +48,19 @@ def list_ports() -> dict[str, Port]:
     return ports
 
 
+def propose_port_name(interface: str) -> str:
+    """Return the name that the port with this ID gets, unless another link has it."""
+    container, _, name = interface.partition("/")
+    return propose_veth_names(container, name)[0]
+
+
 def find_port_name(interface: str) -> str:
     """Return the name of the port with this ID; empty if there is none. Usually one look-up. Raises OSError."""
-    container, _, name = interface.partition("/")
-    link = get_link(propose_veth_names(container, name)[0])
-    if link and (alias := parse_pod_alias(link.alias)) and (alias.container, alias.interface) == (container, name):
+    link = get_link(propose_port_name(interface))
+    if link and (alias := parse_pod_alias(link.alias)) and f"{alias.container}/{alias.interface}" == interface:
         return link.name
     port = list_ports().get(interface)
     return port.name if port else ""
-
-
-def predict_port_name(interface: str) -> str:
-    """Return the name that the port with this ID will get; empty if it may get another. Raises OSError."""
-    container, _, name = interface.partition("/")
-    proposed = propose_veth_names(container, name)[0] if name else ""
-    # A new port gets its alias when it joins the bridge.
-    if not proposed or (link := get_link(proposed)) is None or link.master is None:
-        return proposed
-    alias = parse_pod_alias(link.alias)
-    return proposed if alias and (alias.container, alias.interface) == (container, name) else ""
 
 
 def list_pod_networks(bridge: str) -> tuple[Network, ...]:

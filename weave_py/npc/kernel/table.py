@@ -17,7 +17,7 @@ from linux.nft.readback import list_elements, list_tables, read_counters
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.npc.compiler import nft_rules as rules
-from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Accept, Change, ElementSet, InSet, Plan
+from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Accept, Change, ElementSet, InSet, Plan, SetDestination
 from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.frames import FRAME_TABLE, FrameTable
 from weave_py.npc.names.patterns import is_name_set
@@ -170,5 +170,5 @@ def _is_dispensable(name: str, plan: Plan, refused: Collection[str]) -> bool:
         isinstance(rule.actions[-1], Accept)
         for chain in plan.chains.values()
         for rule in chain.rules
-        if any(isinstance(match, InSet) and match.name == name for match in rule.matches)
+        if any(isinstance(part, InSet | SetDestination) and part.name == name for part in rule.matches + rule.actions)
     )
