@@ -27,6 +27,7 @@ class VethSettings:
     """The settings of a new veth pair. `mtu` is in bytes, or None for the bridge's MTU.
 
     `on_own_bridge`: the bridge is the router's. On any other, the port's ingress qdisc is left to chained plugins.
+    `exclusive`: an interface that exists with another container ID or address is refused.
     """
 
     bridge: str
@@ -34,6 +35,7 @@ class VethSettings:
     hairpin: bool
     mac: str = ""
     on_own_bridge: bool = False
+    exclusive: bool = False
 
 
 def check_namespace(netns_fd: int) -> None:
@@ -82,6 +84,7 @@ def attach_pod(
             routes=routes,
             mac=settings.mac,
             filter_at_port=settings.on_own_bridge,
+            exclusive=settings.exclusive,
         )
         # A bridge without a fixed MAC address may have adopted that of the new port.
         master = get_link(settings.bridge)

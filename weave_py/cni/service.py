@@ -1,6 +1,9 @@
 """Handles the CNI commands ADD, CHECK, DEL, GC and STATUS (CNI specification 1.1). The shim itself handles VERSION.
 
 Calls for one container are serialized. An ADD that fails, or whose caller has disconnected, is rolled back.
+
+Network policy knows an interface by the container ID and the addresses of its ADD. A later ADD with others would leave
+the first addresses without rules, and give new ones to a running pod before they have any. With a policy it is refused.
 """
 
 import asyncio
@@ -41,9 +44,9 @@ from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.service import Ipam
 
 _THREADS = 8
-# This many distinct warnings are logged, each once. The runtime gets all of them.
 # The pods that route to other clusters. Forwarding grants nothing while their anti-spoofing filter permits no alias.
 _GATEWAY_POD_PREFIX = "kube-system/weave-gateway-"
+# This many distinct warnings are logged, each once. The runtime gets all of them.
 _MAX_LOGGED_WARNINGS = 64
 _ATTACHMENT = ("CONTAINERID", "NETNS", "IFNAME")
 _REQUIRED_VARIABLES = {"ADD": _ATTACHMENT, "CHECK": _ATTACHMENT, "DEL": ("CONTAINERID", "IFNAME"), "": ("COMMAND",)}
@@ -188,6 +191,9 @@ class CniService:
         cidr = await obtain_address(addresses, ident, network, options, self._families())
         is_new = cidr.addr not in {lease.addr for lease in existing}
         try:
+            if is_new and existing and self._policy is not None and request.role is ShimRole.NET:
+                text = f"interface {request.getenv('IFNAME')} of the container is already attached with {existing[0]}"
+                raise CniError(f"{text}: delete it first, or choose another CNI_IFNAME for a further address")
             if is_new:
                 await self._clear_address(cidr)
             async with self._macs.hold(addresses, options, is_new=not existing):
@@ -227,7 +233,9 @@ class CniService:
         routes = dual_stack.plan_routes(network.routes, addresses)
         port = PodPort(network.name, request.getenv("CONTAINERID"), request.getenv("IFNAME"), str(cidr))
         mac = (options.mac or b"").hex(":")
-        settings = pod.VethSettings(network.bridge, network.mtu, network.hairpin, mac, is_own_bridge)
+        settings = pod.VethSettings(
+            network.bridge, network.mtu, network.hairpin, mac, is_own_bridge, exclusive=self._policy is not None
+        )
         netns_fd, sandbox = _require_netns(request), request.getenv("NETNS")
         cidrs = [ip.address for ip in addresses]
         attaching = self._run_in_thread(pod.attach_pod, netns_fd, sandbox, port, settings, cidrs, routes)

@@ -13,7 +13,7 @@ from lab.router import wait_until
 from linux.netns import run_in_namespace
 from tests.clusters import Cluster, cluster
 from tests.namespaces import namespace
-from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.cni.plugin import CONFLIST, Plugin
 from tests.weave_py.kube.api_server import ApiServer, serving
 from tests.weave_py.npc.cases import api_pod
 from tests.weave_py.npc.daemons import Daemon
@@ -92,3 +92,24 @@ def test_a_pod_is_isolated_before_its_first_packet(place: Place) -> None:
         same = f"IgnoreUnknown=1;IP={to}"
         wait_until("the address is free", lambda: not place.plugin.call("ADD", "c1", pod, arguments=same).status, 20)
         assert place.reaches(other, to, True)
+
+
+def test_second_add_leaves_a_pod_its_address_and_rules(place: Place) -> None:
+    elsewhere = {**CONFLIST, "ipam": {"subnet": "10.40.0.0/24"}}
+    place.daemon.start()
+    with namespace() as pod, namespace() as other, namespace() as empty:
+        place.plugin.add("b1", other)
+        to = address(place.plugin.add("a1", pod, arguments=POD))
+        for container, sandbox, configuration, arguments in (
+            ("a1", pod, elsewhere, POD),
+            ("a1", pod, elsewhere, ""),
+            ("a1", pod, CONFLIST, f"{POD};IP=10.32.7.7"),
+            ("a1", empty, elsewhere, POD),
+            ("a2", pod, CONFLIST, POD),
+        ):
+            refused = place.plugin.call("ADD", container, sandbox, configuration=configuration, arguments=arguments)
+            assert refused.status and "is already attached" in refused.document["msg"], refused
+            assert run("ip", "-n", pod, "-4", "-o", "addr", "show", "eth0").count("inet ") == 1
+            assert [one["addresses"] for one in place.daemon.ask({"ask": "pods"})["answer"]] == [[to]]
+        assert address(place.plugin.add("a1", pod, arguments=POD)) == to
+        assert not place.reaches(other, to, False)

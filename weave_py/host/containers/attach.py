@@ -73,12 +73,14 @@ def attach(
     routes: Sequence[Route] = (),
     mac: str = "",
     filter_at_port: bool = False,
+    exclusive: bool = False,
 ) -> Attachment:
     """Attach a container, given by name or by the descriptor of its namespace. Blocks for milliseconds.
 
     `mtu` defaults to the bridge's. `identity` names the port on the host, and defaults to that of the target. `alias`
     is stored with the port. `mac` is the address of a new interface, by default a random one. `filter_at_port`
-    moves the multicast filter out of the container if possible, which takes the port's clsact qdisc. Raises HostError.
+    moves the multicast filter out of the container if possible, which takes the port's clsact qdisc. With `exclusive`,
+    an interface that was attached with another alias or address is refused. Raises HostError.
     """
     all_routes = [*routes, Route(IPv4Network(multicast_filter.MULTICAST_RANGE))] if multicast_route else routes
     with (
@@ -93,7 +95,7 @@ def attach(
             raise HostError(f"bridge {bridge} does not exist: is the router running?")
         check_mtu(master, mtu)
         identity = identity or namespace.identity
-        setup = _VethSetup(host, namespace, identity, master, interface, hairpin, alias, mac, port_filters)
+        setup = _VethSetup(host, namespace, identity, master, interface, hairpin, alias, mac, port_filters, exclusive)
         attachment = netns.run_in_namespace(
             namespace.descriptor, lambda: setup.run(mtu or master.mtu, addresses, all_routes)
         )
@@ -161,11 +163,14 @@ class _VethSetup(NamedTuple):
     alias: str
     mac: str
     port_filters: TrafficControl | None
+    exclusive: bool
 
     def run(self, mtu: int, addresses: Sequence[Address], routes: Sequence[Route]) -> Attachment:
         """Perform all steps. If one fails, the new addresses and a new interface are removed again."""
         with Rtnetlink() as guest, contextlib.ExitStack() as rollback:
             existing = _find_port(self.host, guest, self.namespace.descriptor, self.interface)
+            if existing and self.exclusive and not self._is_repetition(guest, existing, addresses):
+                raise HostError(f"interface {self.interface} of the container is already attached: delete it first")
             port = existing or self._create_veth(guest, mtu)
             if existing is None:
                 rollback.callback(_discard_port, self.host, port.index)
@@ -191,6 +196,12 @@ class _VethSetup(NamedTuple):
         return Attachment(
             port.name, self.interface, link.mac, link.mtu, current, tuple(added), existing is None, port.mac
         )
+
+    def _is_repetition(self, guest: Rtnetlink, port: Link, addresses: Sequence[Address]) -> bool:
+        """Whether an existing port stems from an equal attach. One without an alias is unfinished, or Weave Net's."""
+        if port.alias or port.peer is None:
+            return port.alias == self.alias
+        return set(guest.list_addresses(port.peer)) <= set(map(str, addresses))
 
     def _filter_multicast(self, port: Link, addresses: Sequence[str]) -> None:
         # Only the rules in the container drop router advertisements, and only they work without cls_bpf.
