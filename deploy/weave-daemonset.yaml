@@ -238,6 +238,7 @@ spec:
             - name: HOSTNAME
               valueFrom: {fieldRef: {apiVersion: v1, fieldPath: spec.nodeName}}
             - {name: WEAVE_FLOW_HISTORY, value: "/var/lib/weave/npc/flows.jsonl.gz"}
+            - {name: WEAVE_NPC_USER, value: "65533"}
           ports:
             - {name: npc-metrics, containerPort: 6781, protocol: TCP}
           readinessProbe:
@@ -252,15 +253,23 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              add: [NET_ADMIN]
+              # It gives up SETUID when it has created its socket and become WEAVE_NPC_USER.
+              add: [NET_ADMIN, SETUID]
           volumeMounts:
             - {name: npc-state, mountPath: /var/lib/weave/npc}
             - {name: weave-run, mountPath: /run/weave}
-            - {name: xtables-lock, mountPath: /run/xtables.lock}
+            - {name: npc-token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
       volumes:
         - {name: weavedb, hostPath: {path: /var/lib/weave, type: DirectoryOrCreate}}
         # The history of flows. weave-npc gets only this part, since the router's has the passwords.
         - {name: npc-state, hostPath: {path: /var/lib/weave/npc, type: DirectoryOrCreate}}
+        # The pod's usual token, but with mode 0400: only the API proxy of weave-npc, which stays root, can read it.
+        - name: npc-token
+          projected:
+            defaultMode: 256
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 3607}
+              - configMap: {name: kube-root-ca.crt}
         - {name: weave-run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
         - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
         - {name: node-root, hostPath: {path: /}}

@@ -165,7 +165,7 @@ async def serve_npc(path, timeout, monkeypatch):
         return {}
 
     shorten(monkeypatch, npc, timeout, "client_timeout")
-    server = npc.ControlServer(str(path), answer, None, LOG)
+    server = npc.ControlServer(npc.bind_control_socket(path), answer, None, LOG)
     await server.start()
     yield socket.AF_UNIX, str(path), b'{"ask": "status"}\n'
     await server.stop()

@@ -61,7 +61,7 @@ def test_manifest_keeps_the_names_and_selector_of_weave_net() -> None:
     ]
     spec = daemon_set()["spec"]
     assert spec["selector"]["matchLabels"] == {"name": "weave-net"}
-    volumes = {one["name"]: one["hostPath"]["path"] for one in spec["template"]["spec"]["volumes"]}
+    volumes = {one["name"]: one["hostPath"]["path"] for one in spec["template"]["spec"]["volumes"] if "hostPath" in one}
     assert volumes["weavedb"] == "/var/lib/weave" and volumes["machine-id"] == "/etc/machine-id"
     assert {one["name"] for one in spec["template"]["spec"]["containers"]} == {"weave", "weave-npc"}
 

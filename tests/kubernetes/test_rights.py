@@ -1,9 +1,9 @@
-"""What a node can do with its router's token."""
+"""What a node can do with its router's token, and what weave-npc can do on its node."""
 
 import json
 
 from lab.kubernetes.cluster import SYSTEM, Cluster
-from lab.kubernetes.product import find_router_pod
+from lab.kubernetes.product import find_router_pod, run_weave
 
 CONDITION = {"status": {"conditions": [{"type": "NetworkUnavailable", "status": "False", "reason": "WeaveIsUp"}]}}
 
@@ -31,3 +31,21 @@ def test_router_changes_only_its_own_node_and_config_map(cluster: Cluster) -> No
         assert "labels or owners" in patch_node(own.name, {"metadata": metadata})
     assert "only the ConfigMap weave-net" in find_refusal("create", "configmap", "coredns-custom")
     assert "denied" not in find_refusal("create", "configmap", "weave-net")
+
+
+def test_policy_controller_has_neither_the_token_nor_the_routers_socket(cluster: Cluster) -> None:
+    node = cluster.nodes[0]
+    pod = find_router_pod(cluster, node)["metadata"]["name"]
+    in_container = ("exec", "-n", SYSTEM, pod, "-c", "weave-npc", "--")
+    process = cluster.kubectl(*in_container, "cat", "/proc/1/status")
+    assert "Uid:" + "\t65533" * 4 in process and "CapPrm:\t0000000000001000" in process, process
+    for access in (
+        "-r /var/run/secrets/kubernetes.io/serviceaccount/token",
+        "-w /run/weave/weaver.sock",
+        "-w /run/weave",
+    ):
+        check = ("sh", "-c", f"test {access} && echo granted || echo denied")
+        assert cluster.kubectl(*in_container, *check).strip() == "granted"
+        assert cluster.kubectl(*in_container, "setpriv", "--reuid=65533", *check).strip() == "denied"
+    assert cluster.kubectl(*in_container, "weave", "npc", "status").startswith("ready")
+    assert json.loads(run_weave(cluster, node, "npc", "status", "--json"))["warnings"] == {}

@@ -28,6 +28,8 @@ from weave_py.kube.timing import TIMING
 
 # The default `limit` of a list request.
 PAGE_OBJECTS = 500
+# The status with which the proxy at `ApiConfig.proxy_socket` reports that it got no response.
+PROXY_FAILURE = 599
 
 _JSON = "application/json"
 _MERGE_PATCH = "application/merge-patch+json"
@@ -46,7 +48,8 @@ class KubeClient:
     def __init__(
         self, config: ApiConfig, *, agent: str = "weave-kube", clock: Callable[[], float] = time.monotonic
     ) -> None:
-        self._url = config.url.rstrip("/")
+        self._proxy_socket = config.proxy_socket
+        self._url = "http://localhost" if config.proxy_socket else config.url.rstrip("/")
         # The host and port, for messages.
         self._server = config.url.partition("//")[2].partition("/")[0].rpartition("@")[2] or config.url
         self._credentials = Credentials(config, clock)
@@ -55,6 +58,7 @@ class KubeClient:
 
     async def __aenter__(self) -> Self:
         self._session = aiohttp.ClientSession(
+            connector=aiohttp.UnixConnector(self._proxy_socket) if self._proxy_socket else None,
             headers={"User-Agent": self._agent, "Accept": _JSON},
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=TIMING.request_timeout, sock_connect=TIMING.connect_timeout),
@@ -166,6 +170,17 @@ class KubeClient:
                     if lines:
                         yield lines
 
+    @contextlib.asynccontextmanager
+    async def forward(
+        self, method: str, path: str, query: Mapping[str, str], body: bytes, content_type: str
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Make another client's request, and yield the chunks of the response. That client limits time and size."""
+        timeout = aiohttp.ClientTimeout(sock_connect=TIMING.connect_timeout)
+        with _translate_errors(self._server, path):
+            async with self._send_request(method, path, body or None, query, timeout, content_type) as response:
+                _enable_keepalive(response)
+                yield response.content.iter_any()
+
     # --- requests ---
 
     async def _request_object(
@@ -213,7 +228,8 @@ class KubeClient:
                 if response.status == 401 and not is_retry and self._credentials.reload_token():
                     continue
                 if not 200 <= response.status < 300:
-                    raise _parse_api_error(response, await _read_body(response, _MAX_ERROR_BYTES))
+                    error = _parse_api_error(response, await _read_body(response, _MAX_ERROR_BYTES))
+                    raise KubeError(error.message) if self._proxy_socket and error.status == PROXY_FAILURE else error
                 yield response
                 return
 

@@ -20,13 +20,15 @@ SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 class ApiConfig:
     """One API server. `token` is used if there is no `token_file`; without either, requests are anonymous.
 
-    `ca_file` is a CA bundle in PEM format; None selects the system's.
+    `ca_file` is a CA bundle in PEM format; None selects the system's. With `proxy_socket`, all requests go to that unix
+    socket, in plain HTTP.
     """
 
     url: str
     token: str = ""
     token_file: Path | None = None
     ca_file: Path | None = None
+    proxy_socket: str = ""
 
 
 def in_cluster_config(environ: Mapping[str, str] = os.environ, directory: Path = SERVICE_ACCOUNT) -> ApiConfig:

@@ -19,6 +19,7 @@ from typing import Any
 from weave_py.npc.kernel.ports import Port, is_port_id, list_port_ids
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodAddresses, PodKey
+from weave_py.npc.state_files import choose_file_mode
 
 
 @dataclass(slots=True, eq=False)
@@ -156,6 +157,7 @@ class AdmittedPods:
         try:
             temporary.unlink(missing_ok=True)
             temporary.touch(0o600)
+            temporary.chmod(choose_file_mode())
             temporary.write_text(json.dumps(list(map(_format_row, self._pods))))
             # No fsync: the content has no meaning after a reboot.
             os.replace(temporary, self._path)

@@ -11,9 +11,11 @@ when it has ended. `weave npc` sends the others.
 """
 
 import asyncio
+import contextlib
 import json
 import logging
 import os
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -31,6 +33,16 @@ class RequestError(Exception):
     """The request is malformed or names an unknown object."""
 
 
+def bind_control_socket(path: Path) -> socket.socket:
+    """Create the socket, replacing one that a previous process left. It does not listen yet. Raises OSError."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.unlink(missing_ok=True)
+    listener = socket.socket(socket.AF_UNIX)
+    listener.bind(str(path))
+    os.chmod(path, _SOCKET_MODE)
+    return listener
+
+
 class ControlServer:
     """Serves the control socket.
 
@@ -39,29 +51,29 @@ class ControlServer:
 
     def __init__(
         self,
-        path: str,
+        listener: socket.socket,
         answer: Callable[[Request], Awaitable[Answer]],
         follow: Callable[[Request], AsyncIterator[Answer]],
         log: logging.Logger,
     ) -> None:
-        self._path = Path(path)
+        self._listener = listener
+        self._path = Path(listener.getsockname())
         self._answer = answer
         self._follow = follow
         self._log = log
         self._server: asyncio.Server | None = None
 
     async def start(self) -> None:
-        """Listen, replacing a socket that a previous process left. Raises OSError."""
-        self._path.parent.mkdir(parents=True, exist_ok=True)
-        self._path.unlink(missing_ok=True)
-        self._server = await asyncio.start_unix_server(self._serve_connection, self._path, limit=_MAX_LINE_BYTES)
-        os.chmod(self._path, _SOCKET_MODE)
+        """Listen. Raises OSError."""
+        # From Python 3.13, `start_unix_server` would log an error for a file that it may not remove.
+        self._server = await asyncio.start_server(self._serve_connection, sock=self._listener, limit=_MAX_LINE_BYTES)
 
     async def stop(self) -> None:
-        """Stop listening."""
+        """Stop listening. With `--user`, the file stays."""
         if self._server is not None:
             self._server.close()
-            self._path.unlink(missing_ok=True)
+            with contextlib.suppress(FileNotFoundError, PermissionError):
+                self._path.unlink()
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

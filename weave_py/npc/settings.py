@@ -35,6 +35,12 @@ def _parse_ttl(text: str) -> int:
     return int(text)
 
 
+def _parse_uid(text: str) -> int:
+    if not text.isdecimal() or len(text) > 9:
+        raise ExpectedError("a numeric user ID")
+    return int(text)
+
+
 class NpcSettings(FlagSet):
     # fmt: off
     node_name = Flag("--node-name", str, "name of this node", "name", default_text="$HOSTNAME")
@@ -64,6 +70,8 @@ class NpcSettings(FlagSet):
     flow_history = Flag("--flow-history", str, "file that keeps the observed flows", "file",
         default_text="$WEAVE_FLOW_HISTORY, or beside the socket")
     socket_path = Flag("--socket", str, "unix socket for the router and 'weave npc'", "path", default=SOCKET)
+    user = Flag("--user", _parse_uid, "run as this user, with only CAP_NET_ADMIN and without the token; 0: do not",
+        "uid", default="0", default_text="$WEAVE_NPC_USER, or 0")
     api_server_url = Flag("--api-server", str, "URL of the API server", "url",
         default_text="from the pod's environment")
     token_file = Flag("--token-file", str, "with --api-server: file with a bearer token", "file")
@@ -87,7 +95,9 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
         NpcSettings.node_name: environment.get("HOSTNAME", ""),
         NpcSettings.pod_ranges: _read_ranges(environment),
         NpcSettings.flow_history: environment.get("WEAVE_FLOW_HISTORY", ""),
+        NpcSettings.user: environment.get("WEAVE_NPC_USER") or "0",
     }
+    NpcSettings.user.parse_value(settings.texts[NpcSettings.user])
     extra_arguments = shlex.split(environment.get("EXTRA_ARGS", ""))
     for flag, text in scan_arguments([*arguments, *extra_arguments], NpcSettings.list_flags(), Syntax.NPC):
         if isinstance(flag, Other):

@@ -19,11 +19,12 @@ import time
 from collections.abc import Collection, Coroutine, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import uvloop
 
 from linux.nft.wire import NftError
+from linux.privileges import CAP_NET_ADMIN, become_user
 from weave_py import __version__
 from weave_py.arguments.parser import UsageError
 from weave_py.clusters.watch import GatewayWatch
@@ -41,6 +42,7 @@ from weave_py.kube.watch import Applied, Deleted, Event, Reflector, Synced, Trim
 from weave_py.log import configure_logging
 from weave_py.npc import settings as npc_settings
 from weave_py.npc.admitted import AdmittedPods
+from weave_py.npc.api_proxy import ApiProxy
 from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
@@ -61,8 +63,9 @@ from weave_py.npc.names.service import EgressNames, Enforcement
 from weave_py.npc.node import NodeMonitor, choose_hook
 from weave_py.npc.policy_events import PolicyEvents
 from weave_py.npc.publication import AddressPublisher
-from weave_py.npc.server import ControlServer
+from weave_py.npc.server import ControlServer, bind_control_socket
 from weave_py.npc.settings import NpcSettings
+from weave_py.npc.state_files import share_state_file
 from weave_py.npc.timing import TIMING
 
 EXIT_USAGE = 2
@@ -72,6 +75,13 @@ _NO_VOLUME = (
 )
 _GC_THRESHOLDS_UNTIL_SYNCED = (5000, 10, 1000)
 _RESOLV_CONF = Path("/etc/resolv.conf")
+_AGENT = f"weave-npc/{__version__}"
+
+
+class _NodeFiles(NamedTuple):
+    control_socket: socket.socket
+    admitted: Path
+    flow_history: Path
 
 
 def main() -> None:
@@ -97,9 +107,12 @@ def _run_program(arguments: list[str]) -> int:
     for flag in settings.ignored:
         log.warning("%s has no effect in this version", flag)
     try:
-        hook = choose_hook(settings.hook)
+        hook, proxy = choose_hook(settings.hook), None
+        if settings.user and settings.enforce:
+            proxy = ApiProxy(config, settings.node_name, _AGENT, Path(settings.socket_path).parent, log)
+            config = proxy.config
         with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-            return runner.run(_run_daemon(settings, hook, config, log))
+            return runner.run(_run_daemon(settings, hook, config, proxy, log))
     except (NftError, OSError, ValueError, KubeError) as error:
         log.critical("%s", error)
     except ExceptionGroup:
@@ -114,27 +127,53 @@ def _api_config(settings: NpcSettings) -> ApiConfig:
     return ApiConfig(settings.api_server_url, token_file=token, ca_file=ca_file)
 
 
-async def _run_daemon(settings: NpcSettings, hook: Hook, config: ApiConfig, log: logging.Logger) -> int:
+async def _run_daemon(
+    settings: NpcSettings, hook: Hook, config: ApiConfig, proxy: ApiProxy | None, log: logging.Logger
+) -> int:
     stop = asyncio.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     if not settings.enforce:
+        _change_user(settings.user)
         return await _run_disabled(log, stop)
     await _wait_for_predecessor(settings, stop, log)
-    async with KubeClient(config, agent=f"weave-npc/{__version__}") as client:
+    files = _prepare_files(settings)
+    _change_user(settings.user)
+    async with KubeClient(config, agent=_AGENT) as client:
         if settings.closes_pod_subnet:
             subnets = await retry_request(
                 lambda: read_pod_subnets(client), "read the podSubnet", TIMING.pod_subnet_timeout, log
             )
             settings.closed_networks = tuple(dict.fromkeys((*settings.closed_networks, *subnets)))
-        daemon = NpcDaemon(settings, hook, client, log)
+        daemon = NpcDaemon(settings, hook, files, client, log)
         try:
             await daemon.start()
-            await _run_until_stopped(stop, [*daemon.jobs(), daemon.events.run(config)])
+            await _run_until_stopped(
+                stop, [*daemon.jobs(), daemon.events.run(config), *([proxy.supervise()] if proxy else [])]
+            )
         finally:
             await daemon.stop()
     log.info("stopped; the rules stay")
     return 0
+
+
+def _prepare_files(settings: NpcSettings) -> _NodeFiles:
+    """Do what needs root, once the previous process has ended. Raises OSError."""
+    path = Path(settings.socket_path)
+    state = [path.with_suffix(".admitted.json"), Path(settings.flow_history or path.with_suffix(".flows.jsonl.gz"))]
+    if settings.user:
+        state = [share_state_file(file, path.parent) for file in state]
+    return _NodeFiles(bind_control_socket(path), *state)
+
+
+def _change_user(uid: int) -> None:
+    """Apply `--user`, before the first thread starts. Raises OSError."""
+    try:
+        if uid:
+            become_user(uid, CAP_NET_ADMIN)
+    except OSError as error:
+        remedy = "grant CAP_SETUID and CAP_NET_ADMIN, or give --user=0"
+        raise OSError(f"unable to become user {uid}: {error.strerror}; {remedy}") from error
 
 
 async def _wait_for_predecessor(settings: NpcSettings, stop: asyncio.Event, log: logging.Logger) -> None:
@@ -227,7 +266,9 @@ def _create_egress_names(
 class NpcDaemon:
     """Assembles and runs the parts of weave-npc."""
 
-    def __init__(self, settings: NpcSettings, hook: Hook, client: KubeClient, log: logging.Logger) -> None:
+    def __init__(
+        self, settings: NpcSettings, hook: Hook, files: _NodeFiles, client: KubeClient, log: logging.Logger
+    ) -> None:
         options = Options(
             hook, settings.bridge, settings.allow_multicast, settings.closed_networks, settings.counts_flows
         )
@@ -245,7 +286,7 @@ class NpcDaemon:
             self._table,
             log,
             keep_established=settings.keep_established,
-            admitted=AdmittedPods(Path(settings.socket_path).with_suffix(".admitted.json")),
+            admitted=AdmittedPods(files.admitted),
             fetch=self._fetch_pod,
             observe=self._metrics.observe,
         )
@@ -255,8 +296,7 @@ class NpcDaemon:
         self.names = _create_egress_names(settings, client, self.controller, log)
         self._flows: FlowRecorder | None = None
         if settings.counts_flows:
-            history = Path(settings.flow_history or Path(settings.socket_path).with_suffix(".flows.jsonl.gz"))
-            self._flows = FlowRecorder(self.controller, options, history, self.names.find_names, log)
+            self._flows = FlowRecorder(self.controller, options, files.flow_history, self.names.find_names, log)
             self._metrics.register_flows(self._flows.history)
             if not settings.flow_history and not settings.api_server_url:
                 self.controller.warnings["flow volume"] = _NO_VOLUME
@@ -265,7 +305,7 @@ class NpcDaemon:
         handlers = RequestHandlers(
             self.controller, self._node, self.names, flows, self._publisher, log, closed=settings.startup_closed
         )
-        self._server = ControlServer(settings.socket_path, handlers.answer, handlers.follow, log)
+        self._server = ControlServer(files.control_socket, handlers.answer, handlers.follow, log)
         self._http_server: HttpServer | None = None
         self._metrics.register(self.controller, self._node, self.names, self._watch_ages)
 

@@ -19,6 +19,7 @@ from weave_py.npc.flows import wire
 from weave_py.npc.flows.counters import Baselines
 from weave_py.npc.flows.history import Coverage, FlowHistory
 from weave_py.npc.flows.records import FlowRecord
+from weave_py.npc.state_files import choose_file_mode
 
 _FORMAT, _VERSION = "weave-npc flows", 1
 _MAX_LINE_BYTES = 16 << 20
@@ -35,7 +36,7 @@ def save_history(path: Path, coverage: Coverage, records: Iterable[FlowRecord], 
     with gzip.GzipFile(fileobj=content, mode="wb", compresslevel=_COMPRESSION_LEVEL) as file:
         for line in _list_lines(coverage, records, baselines):
             file.write(json.dumps(line, separators=(",", ":")).encode() + b"\n")
-    write_atomically(path, content.getvalue())
+    write_atomically(path, content.getvalue(), choose_file_mode())
 
 
 def _list_lines(coverage: Coverage, records: Iterable[FlowRecord], baselines: Baselines) -> Iterator[object]:

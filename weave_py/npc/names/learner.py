@@ -10,6 +10,7 @@ and gets one in response:
     count       only report the counts since the last response, as every response does
     expire      remove the candidates that have expired and are not among the `used` ones of their set
 
+It parses what the network sends, so it first gives up the right to open any further file or socket.
 Any error of the kernel ends the process. weave-npc then lets the waiting responses pass, and starts another.
 """
 
@@ -25,6 +26,7 @@ from typing import Any
 from dns.message import MessageError
 from linux.nft.nfqueue import PacketQueue
 from linux.nft.wire import NftError
+from linux.privileges import CAP_NET_ADMIN, forbid_new_descriptors, limit_capabilities
 from weave_py.npc.names.addresses import LearnedAddresses
 from weave_py.npc.names.lease import LeaseRenewer
 from weave_py.npc.names.responses import CLUSTER_DOMAIN, parse_response
@@ -53,13 +55,15 @@ class Learner:
     def run(self) -> None:
         """Serve until weave-npc closes the control socket or dies. Raises NftError, OSError."""
         self._writer.select_sets(None, time.monotonic())
-        poll = select.poll()
-        poll.register(self._queue, select.POLLIN)
-        poll.register(self._control, select.POLLIN)
+        poll = select.epoll()
+        poll.register(self._queue, select.EPOLLIN)
+        poll.register(self._control, select.EPOLLIN)
+        limit_capabilities(CAP_NET_ADMIN)
+        forbid_new_descriptors()
         self._queue.set_length(_QUEUE_PACKETS)
         is_connected = True
         while is_connected:
-            for descriptor, _ in poll.poll(1000 * self._keep_lease()):
+            for descriptor, _ in poll.poll(self._keep_lease()):
                 if descriptor == self._queue.fileno():
                     self._serve_queue()
                 else:

@@ -179,6 +179,7 @@ spec:
                   "IPALLOC_RANGE" .Values.ipam.range
                   "IPALLOC_RANGE6" .Values.ipam.range6
                   "WEAVE_FLOW_HISTORY" "/var/lib/weave/npc/flows.jsonl.gz"
+                  "WEAVE_NPC_USER" "65533"
                   "EXPECT_NPC" (ternary "" "0" $policy.enabled))) }}
           {{- /* During an overlap the old pod holds the port, and Weave Net's weave-npc has no readiness route. */}}
           {{- if and $policy.enabled (not $overlap) }}
@@ -195,11 +196,12 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-              add: [NET_ADMIN]
+              # It gives up SETUID when it has created its socket and become WEAVE_NPC_USER.
+              add: [NET_ADMIN, SETUID]
           volumeMounts:
             - {name: npc-state, mountPath: /var/lib/weave/npc}
             - {name: weave-run, mountPath: /run/weave}
-            - {name: xtables-lock, mountPath: /run/xtables.lock}
+            - {name: npc-token, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
         {{- if $bgp.peers }}
         # It has no readiness probe: a router that is down must not stop a rolling update.
         - name: bird
@@ -244,6 +246,13 @@ spec:
         - {name: weavedb, hostPath: {path: /var/lib/weave, type: DirectoryOrCreate}}
         # The history of flows. weave-npc gets only this part, since the router's has the passwords.
         - {name: npc-state, hostPath: {path: /var/lib/weave/npc, type: DirectoryOrCreate}}
+        # The pod's usual token, but with mode 0400: only the API proxy of weave-npc, which stays root, can read it.
+        - name: npc-token
+          projected:
+            defaultMode: 256
+            sources:
+              - serviceAccountToken: {path: token, expirationSeconds: 3607}
+              - configMap: {name: kube-root-ca.crt}
         - {name: weave-run, hostPath: {path: /run/weave, type: DirectoryOrCreate}}
         - {name: netns, hostPath: {path: /run/netns, type: DirectoryOrCreate}}
         {{- if $cni.detectDirectories }}

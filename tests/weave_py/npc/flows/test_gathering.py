@@ -24,7 +24,7 @@ from weave_py.npc.flows.history import Coverage, FlowHistory
 from weave_py.npc.flows.records import MAX_RECORDS, FlowRecord
 from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.flows.timing import TIMING
-from weave_py.npc.server import ControlServer
+from weave_py.npc.server import ControlServer, bind_control_socket
 
 
 def merge(*histories: list[FlowRecord]) -> list[tuple[bool, int]]:
@@ -100,7 +100,7 @@ async def test_full_history_arrives_in_pages_and_missing_nodes_are_named(
     monkeypatch.setattr(route, "TIMING", TIMING._replace(page_interval=0))
     monkeypatch.setattr("weave_py.npc.flows.timing.TIMING", TIMING._replace(page_timeout=300))
     monkeypatch.setattr("weave_py.npc.flows.requests.time", SimpleNamespace(time=lambda: NOW))
-    server = ControlServer(str(tmp_path / "s"), answer, answer, logging.getLogger("test"))
+    server = ControlServer(bind_control_socket(tmp_path / "s"), answer, answer, logging.getLogger("test"))
     await server.start()
     records, reports = decode_cluster_flows(json.loads((await call(mesh, "/flows")).body))
     await server.stop()
