@@ -13,47 +13,28 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections import Counter, defaultdict, deque
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
-from ipaddress import ip_address
 from typing import Any
 
-from linux.netlink.conntrack import FiveTuple
 from linux.nft.wire import NftError
 from weave_py.npc.admitted import AdmittedPod, AdmittedPods
 from weave_py.npc.compiler.base_chains import TO_NODE, Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.kernel import bridge, flows, ports
+from weave_py.npc.kernel import flows, ports
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, POD, Kind
 from weave_py.npc.model.cluster import DirtyKeys, Model
 from weave_py.npc.model.objects import Document, Node, PodAddresses, PodKey
-from weave_py.npc.model.verdict import Connection, judge
-from weave_py.npc.slices import iterate_in_slices
+from weave_py.npc.review import ConnectionReview
+from weave_py.npc.statistics import Statistics
 from weave_py.npc.timing import TIMING
 
 # A change of up to this many elements is written on the event loop, since starting a thread would cost more.
 _INLINE_COMMIT_MAX = 500
-# The median and the 99th percentile cover this many recent commits.
-_MAX_COMMIT_TIMES = 2000
-# A review gives way to commits after this many seconds, since a connection may have to be tried against many rules.
-_REVIEW_SLICE_S = 0.01
-
-
-@dataclass(slots=True)
-class Statistics:
-    """`durations` are those of recent commits, and `latency` runs from an event to its commit; both in seconds."""
-
-    commits: int = 0
-    durations: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
-    latency: deque[float] = field(default_factory=partial(deque, maxlen=_MAX_COMMIT_TIMES))
-    failures: Counter[str] = field(default_factory=Counter)
-    flows_cut: int = 0
-    repairs: int = 0
-    handler_errors: int = 0
 
 
 class Controller:
@@ -79,6 +60,7 @@ class Controller:
     ) -> None:
         self.model = model
         self.node = node
+        self.options = options
         self.planner = Planner(model, node, options)
         self.table = table
         self.statistics = Statistics()
@@ -96,8 +78,7 @@ class Controller:
         self.before_table_replaced: Callable[[], None] = lambda: None
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         self._log = log
-        self._options = options
-        self._keep_established = keep_established
+        self._review = ConnectionReview(self, log, keep_established=keep_established)
         self._fetch = fetch
         self._observe = observe
         self._admitted = admitted or AdmittedPods(None)
@@ -107,10 +88,6 @@ class Controller:
         self._all_listed = asyncio.Event()
         self._changed = asyncio.Event()
         self._audit_due = asyncio.Event()
-        self._review_due = asyncio.Event()
-        self._to_review: set[bytes] = set()
-        # The UIDs of the client and the server of each ended connection; None until the kernel's list has been read.
-        self._ended: dict[FiveTuple, tuple[str, str]] | None = None
         self._table_lock = asyncio.Lock()
         self._first_event_at: float | None = None
         self._needs_rebuild = True
@@ -184,7 +161,7 @@ class Controller:
         """Rebuild the table with other options, such as another hook."""
         planner = Planner(self.model, self.node, options)
         planner.update(self.model.all_keys())
-        self.planner, self._options = planner, options
+        self.planner, self.options = planner, options
         self.rebuild()
 
     # --- pod start and teardown ---
@@ -261,9 +238,9 @@ class Controller:
 
     async def _read_pod_networks(self) -> None:
         try:
-            networks = await asyncio.to_thread(ports.list_pod_networks, self._options.bridge)
+            networks = await asyncio.to_thread(ports.list_pod_networks, self.options.bridge)
         except OSError as error:
-            self._log.error("unable to read the addresses of bridge %s: %s", self._options.bridge, error)
+            self._log.error("unable to read the addresses of bridge %s: %s", self.options.bridge, error)
             return
         # A bridge that is being restored has no address for a moment.
         if networks and networks != self.model.pod_networks:
@@ -291,7 +268,7 @@ class Controller:
         loop.add_reader(self.table.events.fileno(), self._on_table_event)
         try:
             async with self._tasks:
-                for job in (self._run_commits, self._run_audits, self._run_reviews, self._run_port_checks):
+                for job in (self._run_commits, self._run_audits, self._review.run, self._run_port_checks):
                     self._tasks.create_task(job())
         finally:
             loop.remove_reader(self.table.events.fileno())
@@ -346,11 +323,9 @@ class Controller:
                 self._count_commit(finished - started, full)
                 if first_event_at is not None and not full:
                     self.statistics.latency.append(finished - first_event_at)
-            self._schedule_review(change.review)
-            if self._ended != {}:
-                self._review_due.set()
+            self._review.schedule(change.review)
             if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
-                self._schedule_review((flows.ANY_LINK_LOCAL,))
+                self._review.schedule((flows.ANY_LINK_LOCAL,))
             self._failed_commits = 0
             for callback in self.after_commit:
                 await callback()
@@ -375,7 +350,7 @@ class Controller:
         try:
             await asyncio.to_thread(write) if change.size() > _INLINE_COMMIT_MAX else write()
         except NftError as error:
-            self._count_failure(error)
+            self.statistics.count_failure(error)
             self._log.warning("%s; rewriting the whole table", error)
             return False
         return True
@@ -397,17 +372,14 @@ class Controller:
             self.degraded["refused"] = "; ".join(self.table.refused.values())
         else:
             self.degraded.pop("refused", None)
-        self._schedule_review(self.planner.list_filtered_addresses())
+        self._review.schedule(self.planner.list_filtered_addresses())
 
     def _on_commit_refused(self, error: Exception) -> None:
-        self._count_failure(error)
+        self.statistics.count_failure(error)
         self._needs_rebuild = True
         self.degraded["kernel"] = str(error)
         delay = TIMING.commit_retry.delay(self._failed_commits + 1)
         self._log.error("%s; the old rules stay, next attempt in %.0f s", error, delay)
-
-    def _count_failure(self, error: Exception) -> None:
-        self.statistics.failures[str(getattr(error, "errno", 0) or "other")] += 1
 
     def _count_commit(self, seconds: float, full: bool) -> None:
         self.statistics.commits += 1
@@ -451,7 +423,7 @@ class Controller:
             try:
                 differences = await asyncio.to_thread(self.table.audit, self.planner.plan)
             except (NftError, OSError) as error:
-                self._count_failure(error)
+                self.statistics.count_failure(error)
                 self._log.error("unable to audit the table: %s", error)
                 return [str(error)]
         if differences and repair:
@@ -471,95 +443,3 @@ class Controller:
             return
         async with self._table_lock:
             self.model.learned = await asyncio.to_thread(self.table.read_learned, self.planner.plan)
-
-    # --- established connections ---
-
-    def _schedule_review(self, addresses: Iterable[bytes]) -> None:
-        if not self._keep_established:
-            self._to_review.update(addresses)
-            if self._to_review:
-                self._review_due.set()
-
-    async def _run_reviews(self) -> None:
-        while True:
-            await self._review_due.wait()
-            self._review_due.clear()
-            addresses, self._to_review = self._to_review, set()
-            try:
-                await self._review_flows(addresses)
-            except (NftError, OSError) as error:
-                self._count_failure(error)
-                self._log.error("%s; connections that policy no longer allows may continue", error)
-                self._to_review |= addresses
-                self._review_due.set()
-            await asyncio.sleep(TIMING.review_interval)
-
-    async def _review_flows(self, addresses: set[bytes]) -> None:
-        """End the connections of these addresses that are now denied, and unblock ended ones that no longer are."""
-        node_addresses, bridge_addresses, known, blocked = await asyncio.to_thread(
-            lambda: (
-                bridge.list_node_addresses(),
-                bridge.list_bridge_addresses(self._options.bridge),
-                flows.list_tracked_flows(addresses) if addresses else [],
-                flows.list_blocked_replies(),
-            )
-        )
-        # In this order, every address that a listed connection was allowed by name is known.
-        await self.refresh_learned()
-        earlier = self._ended or {}
-        # From now on every commit is followed by a review, so none is missed while this one runs.
-        self._ended = None if known or blocked else {}
-        denied = {
-            flow: self._identify_owners(flow)
-            async for flow in iterate_in_slices({entry.flow for entry in known} | {*blocked.values()}, _REVIEW_SLICE_S)
-            if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
-            or not self._is_allowed(flow, node_addresses)
-        }
-        ended = {
-            reply: denied[flow]
-            for reply, flow in blocked.items()
-            if flow in denied and earlier.get(reply, denied[flow]) == denied[flow]
-        }
-        if obsolete := blocked.keys() - ended.keys():
-            await asyncio.to_thread(flows.unblock_replies, obsolete)
-        if stale := [entry for entry in known if entry.flow in denied]:
-            cut = await asyncio.to_thread(flows.terminate_flows, stale, node_addresses)
-            self.statistics.flows_cut += cut
-            self._log.info("%d connections that policy no longer allows were ended", cut)
-        self._ended = ended | {entry.reply_tuple: denied[entry.flow] for entry in stale}
-
-    def _identify_owners(self, flow: flows.Flow) -> tuple[str, str]:
-        client, server = map(self.model.owner, (flow.source, flow.destination))
-        return client.uid if client else "", server.uid if server else ""
-
-    def _is_link_local_bypass(
-        self, flow: flows.Flow, node_addresses: Collection[bytes], bridge_addresses: Collection[bytes]
-    ) -> bool:
-        """Whether the link-local filter forbids a connection.
-
-        Conntrack does not record the interface. Multicast and connections to the node's other addresses may therefore
-        be those of its neighbours, such as BGP sessions, and are left alone.
-        """
-        if not self.planner.link_local.drops(flow.source, flow.destination) or flow.source in node_addresses:
-            return False
-        if flow.destination in node_addresses:
-            return self.planner.link_local.to_node and flow.destination in bridge_addresses
-        return not ip_address(flow.destination).is_multicast
-
-    def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes]) -> bool:
-        """Whether policy allows a connection. Between this node and its pods, only cluster policies apply."""
-        if flow.source in node_addresses:
-            return True
-        connection = Connection(flow.source, flow.destination, flow.protocol, flow.port)
-        verdict = judge(self.model, connection, multicast=self._options.multicast, closed=self._options.closed)
-        if verdict.orphaned:
-            # Its packets are dropped anyway. The Pod may return, as the mirror of a static pod does.
-            return True
-        source = verdict.egress.pod
-        is_remote = source is not None and source.node != self.node
-        if flow.destination in node_addresses:
-            return is_remote or not verdict.egress.denied_by_tier
-        if source is not None and is_remote and self.model.name_patterns_of(source):
-            # Only the source's node knows the addresses that DNS has given to it.
-            return verdict.ingress.allowed
-        return verdict.allowed

@@ -1,0 +1,145 @@
+"""Ends the established connections that policy no longer allows.
+
+The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
+have lost a permission are judged again by the model. The replies of an ended connection stay blocked until it is
+allowed again, or one of its addresses has another owner.
+"""
+
+import asyncio
+import logging
+from collections.abc import Collection, Iterable
+from ipaddress import ip_address
+from typing import Protocol
+
+from linux.netlink.conntrack import FiveTuple
+from linux.nft.wire import NftError
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.planner import Planner
+from weave_py.npc.kernel import bridge, flows
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.slices import iterate_in_slices
+from weave_py.npc.statistics import Statistics
+from weave_py.npc.timing import TIMING
+
+# A review gives way to commits after this many seconds, since a connection may have to be tried against many rules.
+_REVIEW_SLICE_S = 0.01
+
+
+class RulesInForce(Protocol):
+    """The controller, as a review uses it."""
+
+    model: Model
+    node: str
+    options: Options
+    planner: Planner
+    statistics: Statistics
+
+    async def refresh_learned(self) -> None: ...
+
+
+class ConnectionReview:
+    """With `keep_established` it ends no connection, and only unblocks those that an earlier process has ended."""
+
+    def __init__(self, rules: RulesInForce, log: logging.Logger, *, keep_established: bool) -> None:
+        self._rules = rules
+        self._log = log
+        self._keep_established = keep_established
+        self._due = asyncio.Event()
+        self._to_review: set[bytes] = set()
+        # The UIDs of the client and the server of each ended connection; None until the kernel's list has been read.
+        self._ended: dict[FiveTuple, tuple[str, str]] | None = None
+
+    def schedule(self, addresses: Iterable[bytes]) -> None:
+        """Review the connections of these addresses, and the ended ones. Call this after every commit."""
+        if not self._keep_established:
+            self._to_review.update(addresses)
+        if self._to_review or self._ended != {}:
+            self._due.set()
+
+    async def run(self) -> None:
+        """Review connections until cancelled."""
+        while True:
+            await self._due.wait()
+            self._due.clear()
+            addresses, self._to_review = self._to_review, set()
+            try:
+                await self._review_flows(addresses)
+            except (NftError, OSError) as error:
+                self._rules.statistics.count_failure(error)
+                self._log.error("%s; connections that policy no longer allows may continue", error)
+                self._to_review |= addresses
+                self._due.set()
+            await asyncio.sleep(TIMING.review_interval)
+
+    async def _review_flows(self, addresses: set[bytes]) -> None:
+        """End the connections of these addresses that are now denied, and unblock ended ones that no longer are."""
+        node_addresses, bridge_addresses, known, blocked = await asyncio.to_thread(
+            lambda: (
+                bridge.list_node_addresses(),
+                bridge.list_bridge_addresses(self._rules.options.bridge),
+                flows.list_tracked_flows(addresses) if addresses else [],
+                flows.list_blocked_replies(),
+            )
+        )
+        # In this order, every address that a listed connection was allowed by name is known.
+        await self._rules.refresh_learned()
+        earlier = self._ended or {}
+        # From now on every commit is followed by a review, so none is missed while this one runs.
+        self._ended = None if known or blocked else {}
+        denied = {
+            flow: self._identify_owners(flow)
+            async for flow in iterate_in_slices({entry.flow for entry in known} | {*blocked.values()}, _REVIEW_SLICE_S)
+            if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
+            or not self._is_allowed(flow, node_addresses)
+        }
+        ended = {
+            reply: denied[flow]
+            for reply, flow in blocked.items()
+            if flow in denied and earlier.get(reply, denied[flow]) == denied[flow]
+        }
+        if obsolete := blocked.keys() - ended.keys():
+            await asyncio.to_thread(flows.unblock_replies, obsolete)
+        if stale := [entry for entry in known if entry.flow in denied]:
+            cut = await asyncio.to_thread(flows.terminate_flows, stale, node_addresses)
+            self._rules.statistics.flows_cut += cut
+            self._log.info("%d connections that policy no longer allows were ended", cut)
+        self._ended = ended | {entry.reply_tuple: denied[entry.flow] for entry in stale}
+
+    def _identify_owners(self, flow: flows.Flow) -> tuple[str, str]:
+        client, server = map(self._rules.model.owner, (flow.source, flow.destination))
+        return client.uid if client else "", server.uid if server else ""
+
+    def _is_link_local_bypass(
+        self, flow: flows.Flow, node_addresses: Collection[bytes], bridge_addresses: Collection[bytes]
+    ) -> bool:
+        """Whether the link-local filter forbids a connection.
+
+        Conntrack does not record the interface. Multicast and connections to the node's other addresses may therefore
+        be those of its neighbours, such as BGP sessions, and are left alone.
+        """
+        if not self._rules.planner.link_local.drops(flow.source, flow.destination) or flow.source in node_addresses:
+            return False
+        if flow.destination in node_addresses:
+            return self._rules.planner.link_local.to_node and flow.destination in bridge_addresses
+        return not ip_address(flow.destination).is_multicast
+
+    def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes]) -> bool:
+        """Whether policy allows a connection. Between this node and its pods, only cluster policies apply."""
+        if flow.source in node_addresses:
+            return True
+        connection = Connection(flow.source, flow.destination, flow.protocol, flow.port)
+        verdict = judge(
+            self._rules.model, connection, multicast=self._rules.options.multicast, closed=self._rules.options.closed
+        )
+        if verdict.orphaned:
+            # Its packets are dropped anyway. The Pod may return, as the mirror of a static pod does.
+            return True
+        source = verdict.egress.pod
+        is_remote = source is not None and source.node != self._rules.node
+        if flow.destination in node_addresses:
+            return is_remote or not verdict.egress.denied_by_tier
+        if source is not None and is_remote and self._rules.model.name_patterns_of(source):
+            # Only the source's node knows the addresses that DNS has given to it.
+            return verdict.ingress.allowed
+        return verdict.allowed
