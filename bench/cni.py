@@ -157,7 +157,7 @@ def _build_tables(timings: Mapping[tuple[str, str], list[tuple[float, float, flo
 
 def _write_objects(path: Path, pods: int) -> None:
     """Write a cluster of one node with pods that have yet to start. A policy admits only each other to them."""
-    policy = {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}
+    policy: dict[str, object] = {"podSelector": {}, "ingress": [{"from": [{"podSelector": {}}]}]}
     names = ({"namespace": "bench", "name": f"pod-{number}", "uid": f"uid-{number}"} for number in range(pods))
     objects = {
         "nodes": [{"metadata": {"name": NODE}}],
@@ -173,7 +173,9 @@ def _run_policy_node(lab: Cluster, number: int, checkout: Path, objects: Path) -
     """Run a checkout's router and weave-npc, with an API server of their own."""
     host, directory = lab.underlay.host(number), lab.directory / f"h{number}"
     socket, npc_socket, plugin = str(directory / "weaver.sock"), str(directory / "npc.sock"), directory / "weave-net"
-    os.environ["WEAVE_NPC_SOCKET"] = npc_socket
+    # As in the DaemonSet, weave-npc becomes another user, who must reach its files.
+    os.environ.update(WEAVE_NPC_SOCKET=npc_socket, WEAVE_NPC_USER="65533")
+    lab.directory.chmod(0o755)
     router = lab.routers[number] = Router(host, directory, ipam=RANGE, build=checkout)
     router.start([], "--socket", socket, "--expect-npc")
     plugin.symlink_to(checkout / CNI_SHIM.relative_to(_CHECKOUT))
