@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
 
 from weave_py.host import inet6
+from weave_py.host.packet_socket import open_packet_socket
 from weave_py.monitor.timing import TIMING
 
 ETHERTYPE = 0x88B5
@@ -28,17 +29,6 @@ _BROADCAST = b"\xff" * 6
 _ADVERTISEMENT = struct.Struct(">20xB33xB7x16s")
 _MIN_FRAME_BYTES = 60
 COUNT = 5
-
-
-def _open_socket(bridge: str, protocol: int) -> socket.socket:
-    """Open a packet socket on the bridge. Raises OSError unless we are root and the bridge exists."""
-    sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(protocol))
-    try:
-        sock.bind((bridge, protocol))
-    except BaseException:
-        sock.close()
-        raise
-    return sock
 
 
 def _read_frames(sock: socket.socket, until: float) -> Iterable[bytes]:
@@ -56,7 +46,7 @@ def reflect_probes(bridge: str, nonce: bytes, mtu: int, ready: Callable[[], None
     A reflection is cut to the bridge's `mtu`, which may be smaller than the sender's.
     """
     arrived: dict[int, int] = {}
-    with _open_socket(bridge, ETHERTYPE) as sock:
+    with open_packet_socket(bridge, ETHERTYPE) as sock:
         ready()
         for frame in _read_frames(sock, time.monotonic() + TIMING.reflect):
             if len(frame) < _ETHERNET.size + _PROBE.size:
@@ -85,7 +75,7 @@ class Trial:
 def send_probes(bridge: str, nonce: bytes, source: bytes, target: bytes, trials: list[Trial]) -> None:
     """Send the probes of each trial, and record the round-trip times of those that return. Raises OSError."""
     sent: dict[tuple[int, int], float] = {}
-    with _open_socket(bridge, ETHERTYPE) as sock:
+    with open_packet_socket(bridge, ETHERTYPE) as sock:
 
         def collect_replies(seconds: float) -> None:
             for frame in _read_frames(sock, time.monotonic() + seconds):
@@ -122,7 +112,7 @@ def probe_address(
     else:
         destination, protocol = _BROADCAST, _ARP
         request = _ARP_BODY.pack(1, 0x0800, 6, 4, 1, source, bytes(4), bytes(6), address.packed)
-    with _open_socket(bridge, protocol) as sock:
+    with open_packet_socket(bridge, protocol) as sock:
         for number in range(2 * COUNT):
             rtts, size = (small, _MIN_FRAME_BYTES) if number < COUNT else (large, mtu + _ETHERNET.size)
             if rtts is large and not small:

@@ -5,7 +5,6 @@ A probe changes no neighbour's cache entry, and the bridge needs no IP address f
 Source: RFC 5227, section 2.1.1; RFC 4861, sections 4.3 and 4.4.
 """
 
-import _thread
 import contextlib
 import select
 import socket
@@ -14,6 +13,7 @@ from collections.abc import Collection, Iterator, Set
 from ipaddress import IPv6Address
 
 from weave_py.host.inet6 import ADVERTISEMENT, ICMPV6, ROUTER_FLAG, build_solicitation
+from weave_py.host.packet_socket import open_packet_socket
 
 _ETH_P_ARP, _ETH_P_IPV6 = 0x0806, 0x86DD
 _ARP_REQUEST, _ARP_REPLY = b"\0\1\x08\0\6\4\0\1", b"\0\1\x08\0\6\4\0\2"
@@ -35,7 +35,9 @@ def find_owners(
     replies: dict[ProbeReply, bool] = {}
     with contextlib.ExitStack() as stack:
         protocols = {_get_ethertype(address) for _, address in probes}
-        sockets = {protocol: stack.enter_context(_open_packet_socket(bridge, protocol)) for protocol in protocols}
+        sockets = {protocol: stack.enter_context(open_packet_socket(bridge, protocol)) for protocol in protocols}
+        for sock in sockets.values():
+            sock.setblocking(False)
         for number, (interface, address) in enumerate(probes, 1):
             sock = sockets[_get_ethertype(address)]
             # The port may be down or deleted.
@@ -53,17 +55,6 @@ def find_owners(
 
 def _get_ethertype(address: bytes) -> int:
     return _ETH_P_ARP if len(address) == 4 else _ETH_P_IPV6
-
-
-@contextlib.contextmanager
-def _open_packet_socket(bridge: str, protocol: int) -> Iterator[socket.socket]:
-    sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
-    try:
-        sock.bind((bridge, protocol))
-        yield sock
-    finally:
-        # Closing a packet socket takes an RCU grace period, so a thread does it.
-        _thread.start_new_thread(sock.close, ())
 
 
 def _build_probe(source: bytes, address: bytes) -> bytes:

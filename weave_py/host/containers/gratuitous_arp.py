@@ -3,14 +3,13 @@
 Source: RFC 5227, section 3 (ARP); RFC 4861, section 7.2.6 (IPv6).
 """
 
-import _thread
-import socket
 from collections.abc import Collection, Iterable
 from ipaddress import IPv4Interface
 
 from linux.netlink.rtnetlink import Address
 from linux.sysctl import read
 from weave_py.host.inet6 import ALL_NODES_MAC, build_advertisement
+from weave_py.host.packet_socket import open_packet_socket
 
 _ETH_P_ARP, _ETH_P_IPV6 = 0x0806, 0x86DD
 _BROADCAST = b"\xff" * 6
@@ -30,15 +29,9 @@ def announce_bindings(bridge: str, bindings: Iterable[tuple[bytes, Address, bool
 
 
 def _send_frames(interface: str, frames: Iterable[tuple[int, bytes]]) -> None:
-    # With protocol 0, the socket receives nothing.
-    sock = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, 0)
-    try:
+    with open_packet_socket(interface) as sock:
         for protocol, frame in frames:
             sock.sendto(frame, (interface, protocol))
-    finally:
-        # Closing a packet socket takes an RCU grace period, so a thread does it. `Thread.start` would wait for it to
-        # run.
-        _thread.start_new_thread(sock.close, ())
 
 
 def _build_announcement(packed_mac: bytes, address: Address, is_router: bool) -> tuple[int, bytes]:
