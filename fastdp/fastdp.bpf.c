@@ -22,9 +22,12 @@
 // sleeve's TAP. A per-CPU cache of the last decision in each direction saves most map look-ups. The maps are in
 // include/forwarding.h. Source: docs/protocol/vxlan.md.
 #include "include/forwarding.h"
+#include "include/senders.h"
 
 // The MTU of the bridge, or 0 until the daemon has written it.
 struct map DATA("maps") bridge_mtu = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32), 1, 0 };
+// Whether the frames of other processes' packet sockets are dropped; see senders.bpf.c.
+struct map DATA("maps") checks_senders = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32), 1, 0 };
 // When each ARP, RARP or all-nodes frame was last delivered, by its first bytes. With it the daemon tells the announcement
 // of a MAC address that has moved here from a reflection (mesh/overlay/announcements.py).
 #define ANNOUNCEMENT_KEY 42
@@ -139,6 +142,13 @@ INLINE int learn_local(__u64 source, __u32 port)
     return 0;
 }
 
+INLINE int refuses_injected_frames(void)
+{
+    __u32 zero = 0;
+    const __u32 *enabled = map_lookup(&checks_senders, &zero);
+    return enabled && *enabled;
+}
+
 SECTION("egress") int frame_out(struct __sk_buff *skb)
 {
     __u64 destination, source;
@@ -148,6 +158,8 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
     // The flow cache drops its copies itself, except while its filter is missing from this device.
     if (skb->tc_index == RENEWAL)
         return TC_ACT_SHOT;
+    if (is_injected(skb) && refuses_injected_frames())
+        return drop(REFUSED);
     struct cpu *cpu = this_cpu();
     if (!cpu)
         return TC_ACT_OK;

@@ -241,6 +241,10 @@ class AttachedPrograms:
                 tc.detach(index, "ingress", tc.FIRST_PRIORITY)
             self._bypass_ports.add(index)
 
+    def set_injection_check(self, *, enabled: bool) -> None:
+        """Set whether the VXLAN devices drop what senders.bpf.c finds injected. Raises BpfError."""
+        self.maps["checks_senders"].set(KEY.pack(0), KEY.pack(enabled))
+
     def list_bypass_ports(self) -> list[str]:
         """Return the bridge ports whose containers bypass the bridge."""
         return sorted(filter(None, map(interface_name, tuple(self._bypass_ports))))

@@ -8,10 +8,8 @@
 // The functions that take a writable `skb` invalidate pointers into the frame.
 #pragma once
 #include <linux/in.h>
-#include "helpers.h"
+#include "senders.h"
 
-#define AF_INET 2
-#define AF_INET6 10
 #define MAC_HEADER 14
 // An IPv6 header: the kernel leaves no less of a packet.
 #define MIN_REMAINDER 40
@@ -27,12 +25,6 @@ INLINE __u64 bound_size(__u32 size)
     below &= CHUNK - 1;
     asm volatile("" : "+r"(below));
     return below + 1;
-}
-
-INLINE int is_built_by_sender(const struct __sk_buff *skb)
-{
-    const struct bpf_sock *socket = skb->sk;
-    return socket && socket->family != AF_INET && socket->family != AF_INET6;
 }
 
 // The kernel ignores the update of a checksum while one is pending. The first bytes of the frame serve as the field.

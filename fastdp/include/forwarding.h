@@ -17,7 +17,6 @@
 #define ETHERNET 14
 #define SHORT_MASK 0xfff
 #define GROUP 1                   // the multicast (I/G) bit of a MAC address, as `mac_to_u64` returns it
-#define HOST 0                    // PACKET_HOST
 #define NO_SHORT 0xffff           // the peer has no short id of its own, so sleeve carries its frames
 #define STP 0x0000c28001ULL       // 01:80:c2:00:00:00, as `mac_to_u64` returns it
 #define OLD_KEY_SIZE __builtin_offsetof(struct bpf_tunnel_key, local_ipv4)

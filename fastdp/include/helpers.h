@@ -17,6 +17,8 @@
 #define GLOBAL INLINE
 #endif
 
+#define HOST 0  // PACKET_HOST, which is also the type of every new packet
+
 static void *(*map_lookup)(void *, const void *) = (void *)BPF_FUNC_map_lookup_elem;
 static long (*map_update)(void *, const void *, const void *, __u64) = (void *)BPF_FUNC_map_update_elem;
 static long (*map_delete)(void *, const void *) = (void *)BPF_FUNC_map_delete_elem;
@@ -35,6 +37,7 @@ static long (*redirect_peer)(__u32, __u64) = (void *)BPF_FUNC_redirect_peer;
 static long (*change_type)(void *, __u32) = (void *)BPF_FUNC_skb_change_type;
 static long (*pull_data)(void *, __u32) = (void *)BPF_FUNC_skb_pull_data;
 static long (*adjust_room)(void *, __s32, __u32, __u64) = (void *)BPF_FUNC_skb_adjust_room;
+static __u64 (*get_socket_cookie)(void *) = (void *)BPF_FUNC_get_socket_cookie;
 static __u32 (*get_hash)(void *) = (void *)BPF_FUNC_get_hash_recalc;
 static __s64 (*csum_diff)(const void *, __u32, const void *, __u32, __u32) = (void *)BPF_FUNC_csum_diff;
 static long (*csum_level)(void *, __u64) = (void *)BPF_FUNC_csum_level;

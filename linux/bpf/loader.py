@@ -11,7 +11,7 @@ from typing import NamedTuple
 from linux.bpf import syscall
 from linux.bpf.elf import BpfObject, MapSpec
 
-SCHED_CLS = 3
+SOCKET_FILTER, SCHED_CLS = 1, 3
 # r0 = 0; exit
 _EMPTY_PROGRAM = bytes.fromhex("b7000000000000009500000000000000")
 

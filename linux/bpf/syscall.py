@@ -30,6 +30,7 @@ _ATTACH = struct.Struct("=5I")
 # The kernel also writes to the fields after the count.
 _QUERY = struct.Struct("=II8xQI36x")
 _MAX_MAPS = _MAX_ATTACHED = 64
+_F_BEFORE = 8
 _F_REPLACE = 4
 _BATCH_SIZE = 1024
 
@@ -313,6 +314,11 @@ def attach_program(index: int, attach_type: int, descriptor: int, replaced: int 
     """Attach a program to an interface, atomically in place of `replaced` if that is given. Raises BpfError."""
     flags = 0 if replaced is None else _F_REPLACE
     _call(_Command.PROG_ATTACH, _ATTACH.pack(index, descriptor, attach_type, flags, replaced or 0))
+
+
+def attach_first_program(index: int, attach_type: int, descriptor: int) -> None:
+    """Attach a program to an interface, before all others. Raises BpfError."""
+    _call(_Command.PROG_ATTACH, _ATTACH.pack(index, descriptor, attach_type, _F_BEFORE, 0))
 
 
 def detach_program(index: int, attach_type: int, descriptor: int) -> None:

@@ -36,6 +36,16 @@ def ensure_program(index: int, program: int, direction: str) -> bool:
     return True
 
 
+def ensure_first_program(index: int, program: int, direction: str) -> None:
+    """Attach a program before all others, and remove an earlier one with its name. Raises BpfError."""
+    name = syscall.get_program_info(program).name
+    if [first.name for first in list_programs(index, direction)[:1]] == [name]:
+        ensure_program(index, program, direction)
+    else:
+        remove_program(index, name, direction)
+        syscall.attach_first_program(index, _ATTACH_TYPES[direction], program)
+
+
 def remove_program(index: int, name: str, direction: str) -> bool:
     """Detach the program with this name. Return whether there was one. Raises BpfError."""
     with _open_program(index, name, direction) as present:

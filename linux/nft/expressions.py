@@ -21,10 +21,10 @@ _REGISTER = 1
 _META_PROTOCOL, _META_PRIORITY, _META_MARK, _META_IIF, _META_IIFNAME, _META_OIFNAME = 1, 2, 3, 4, 6, 7
 _META_IIFTYPE, _ARPHRD_ETHER = 8, (1).to_bytes(2, sys.byteorder)
 _META_SKUID, _NO_UID = 10, 0xFFFFFFFF
-_META_NFPROTO, _META_L4PROTO, _META_SECPATH = 15, 16, 25
+_META_NFPROTO, _META_L4PROTO, _META_PKTTYPE, _META_SECPATH = 15, 16, 19, 25
 _META_IIFKIND, _META_OIFKIND = 26, 27
 _RT_XFRM = 4
-_SOCKET_CGROUP, _CGROUP_ID_BYTES = 3, 8
+_SOCKET_CGROUP, _CGROUP_ID_BYTES, _ROOT_CGROUP_ID = 3, 8, 1
 _NFPROTO = {4: 2, 6: 10}
 _ICMPV6 = 58
 _LINK_HEADER, _NETWORK_HEADER, _TRANSPORT_HEADER = 0, 1, 2
@@ -32,7 +32,8 @@ _SOURCE = {4: (12, 4), 6: (8, 16)}
 _DESTINATION = {4: (16, 4), 6: (24, 16)}
 _EQUAL, _NOT_EQUAL, _AT_MOST, _AT_LEAST = 0, 1, 3, 5
 _ESTABLISHED_OR_RELATED = 0x2 | 0x4
-_FIB_ADDRESS_TYPE, _FIB_OF_SOURCE, _FIB_OF_DESTINATION = 3, 1, 2
+_FIB_INTERFACE_NAME, _FIB_ADDRESS_TYPE = 2, 3
+_FIB_OF_SOURCE, _FIB_OF_DESTINATION = 1, 2
 _UNICAST, _LOCAL_ADDRESS, _UNREACHABLE = 1, 2, 7
 _TCP_RESET = 1
 # struct xt_conntrack_mtinfo3: the fields to compare, which are inverted, and the states; the rest means "any".
@@ -197,6 +198,12 @@ def socket_cgroup(level: int, digest: int) -> Expression:
     return _load_cgroup_digest(level) + _compare_register(_pack_native(digest))
 
 
+def socket_below_root_cgroup(level: int) -> Expression:
+    """Packets whose socket has a cgroup (v2) at this level that is not the machine's root."""
+    root = _ROOT_CGROUP_ID.to_bytes(_CGROUP_ID_BYTES, sys.byteorder)
+    return _load_cgroup(level) + _compare_register(root, negate=True)
+
+
 def has_no_input() -> Expression:
     """Packets without an input interface. At POSTROUTING, that of a tunnel's packet is its device (since Linux 5.5)."""
     return _load_meta(_META_IIF) + _compare_register(_pack_native(0))
@@ -222,6 +229,11 @@ def priority(value: int, mask: int = 0xFFFFFFFF, *, negate: bool = False) -> Exp
     """Packets whose tc priority, under the mask, equals `value`."""
     masked = b"" if mask == 0xFFFFFFFF else _mask_register(_pack_native(mask))
     return _load_meta(_META_PRIORITY) + masked + _compare_register(_pack_native(value), negate)
+
+
+def packet_type(number: int) -> Expression:
+    """Packets of this type, such as PACKET_HOST."""
+    return _load_meta(_META_PKTTYPE) + _compare_register(bytes((number,)))
 
 
 def ip_source(network: str, *, negate: bool = False) -> Expression:
@@ -294,6 +306,12 @@ def from_this_host(*, negate: bool = False) -> Expression:
 def to_this_host(*, negate: bool = False) -> Expression:
     """Packets whose destination is an address of this host."""
     return _load_address_type(_FIB_OF_DESTINATION) + _compare_register(_pack_native(_LOCAL_ADDRESS), negate)
+
+
+def source_behind(interface: str) -> Expression:
+    """Packets whose source this host reaches through that interface. Only at PREROUTING."""
+    route = _encode_expression("fib", be32(1, _REGISTER), be32(2, _FIB_INTERFACE_NAME), be32(3, _FIB_OF_SOURCE))
+    return route + _compare_register(encode_ifname(interface))
 
 
 def no_route() -> Expression:
@@ -595,12 +613,15 @@ def _load_value(value: bytes) -> Expression:
     return _encode_expression("immediate", be32(1, _REGISTER), nested(2, attribute(1, value)))
 
 
+def _load_cgroup(level: int) -> Expression:
+    return _encode_expression("socket", be32(1, _SOCKET_CGROUP), be32(2, _REGISTER), be32(3, level))
+
+
 def _load_cgroup_digest(level: int) -> Expression:
     """nft would list a plain ID as a path, and refuse a saved ruleset as a whole once that cgroup is gone."""
-    load = _encode_expression("socket", be32(1, _SOCKET_CGROUP), be32(2, _REGISTER), be32(3, level))
     modulus_and_seed = (be32(4, 0xFFFFFFFF), be32(5, 1))
     registers = (be32(1, _REGISTER), be32(2, _REGISTER))
-    return load + _encode_expression("hash", *registers, be32(3, _CGROUP_ID_BYTES), *modulus_and_seed)
+    return _load_cgroup(level) + _encode_expression("hash", *registers, be32(3, _CGROUP_ID_BYTES), *modulus_and_seed)
 
 
 def _load_ct(key: int) -> Expression:

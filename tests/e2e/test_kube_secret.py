@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import run
+from lab.net import inside, run
 from lab.router import RANGE, Router, peer_name, wait_until
 from lab.traffic import ping
 from tests.clusters import cluster, mesh_links
@@ -68,7 +68,13 @@ def test_secret_turns_encryption_on_rotates_it_and_never_turns_it_off(kube: Kube
     one, (address,) = testbed.attach(1).namespace, testbed.attach(2).addresses
     wait_until("pods reach each other", lambda: ping(one, address), TIMEOUT_S)
 
+    def list_guards() -> list[bool]:
+        rules = run(*inside(testbed.underlay.host(1).namespace, "nft", "list", "ruleset"))
+        return ["table bridge weave " in rules, "ICMPv4 type 5" in rules]
+
+    assert not any(list_guards())
     write_secret(kube, "hunter-one\n")
+    wait_until("raw sockets are guarded", lambda: all(list_guards()), TIMEOUT_S)
     for number in (1, 2):
         await_event(kube, node(number), "EncryptionEnabled")
     report = first.report()["Router"]

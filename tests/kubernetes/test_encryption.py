@@ -64,6 +64,9 @@ def test_secret_turns_encryption_on_and_rotates_it_without_a_restart(start_clust
     install_chart(cluster, "ipam.range=cluster", "encryption.enabled=true")
     await_events(cluster, "EncryptionEnabled")
     assert " encrypted " in run_weave(cluster, first.node, "status", "connections")
+    # The container's rights suffice for the programs. Whether it has a cgroup v2 depends on the machine.
+    problem = run_weave(cluster, first.node, "report", "-f", "{{.RawSocketGuard.Problem}}").strip()
+    assert problem in ("", "the router has no cgroup (v2) of its own")
 
     with list_lost_pings(first, second) as lost:
         write_password(cluster, "another password")

@@ -39,6 +39,7 @@ from weave_py.daemon.components.lifecycle import Lifecycle
 from weave_py.daemon.components.mesh import MeshComponent, explain_bind_error
 from weave_py.daemon.components.monitor import MonitorComponent
 from weave_py.daemon.components.passwords import Passwords
+from weave_py.daemon.components.raw_socket_guard import RawSocketGuard
 from weave_py.daemon.components.route_export import RouteExport, WithoutRouteExport
 from weave_py.daemon.components.tunnel_guard import TunnelGuard
 from weave_py.daemon.components.vacancies import Vacancies
@@ -163,11 +164,13 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     backend = ApiBackend(peers, overview, daemon.report, daemon.metrics)
     api = HttpApi(backend, daemon.add_routes, readiness, policy, settings, log)
     list_members = dict if ipam is None else ipam.list_owners
-    passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
+    raw_sockets = RawSocketGuard(settings, prepared.host, exposure, log, is_node=plan.is_node)
+    followers = (datapaths.set_passwords, raw_sockets.set_passwords)
+    passwords = Passwords(router, prepared.passwords, settings, followers, list_members)
     journal = Journal(EventTable(store.file) if settings.events else None, log)
     monitor = MeshMonitor(sources, journal, log)
     core = Core(router, store, peers, exposure, readiness, allocator, names, passwords, monitor, journal)
-    pods, restorers = None, [*datapaths.restorers]
+    pods, restorers = None, [*datapaths.restorers, raw_sockets.restore_programs]
     if settings.socket_path:
         from weave_py.daemon.components.pods import Pods
 
@@ -186,6 +189,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
     daemon.add(
         Forwarding(datapaths, settings, prepared.host, log),
+        raw_sockets,
         exposure,
         TunnelGuard(router, datapaths, peers.list_ips, log),
         peers,
@@ -231,6 +235,7 @@ def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
         route_from=None if routes_for_all else tuple(dict.fromkeys((*settings.route_from, *settings.no_masq_to))),
         is_node=is_node,
         distrusts_net_raw=settings.expect_npc or bool(settings.passwords),
+        is_encrypted_node=is_node and bool(settings.passwords),
         dscp=settings.dscp,
     )
 

@@ -99,6 +99,7 @@ CHECKS: tuple[Check, ...] = (
     Check("cluster", cluster_set.find_cluster_set_problems, router=True),
     Check("password", exposure.find_open_mesh, router=True),
     Check("password", cluster.find_secret_problems, router=True),
+    Check("password", cluster.find_unguarded_raw_sockets, router=True),
     Check("policy", policy.find_unenforced_policy),
     Check("docker", docker.find_plugin_problems, router=True),
     Check("docker", docker.find_wrong_unit_order, router=True),

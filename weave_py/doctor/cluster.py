@@ -72,3 +72,12 @@ def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
             yield error(
                 f"the password in the Secret {name} cannot be stored: {secret['Error']}", "repair /var/lib/weave's disk"
             )
+
+
+def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
+    """The kernel cannot tell the router's sockets from those of a pod with `hostNetwork`."""
+    if (guard := host.sections.get("RawSocketGuard")) and guard["Problem"]:
+        yield warning(
+            f"pods with hostNetwork and CAP_NET_RAW can have frames encrypted: {guard['Problem']}",
+            'drop NET_RAW from such pods, or meet the requirements in docs/security.md, "Pods on the host\'s network"',
+        )

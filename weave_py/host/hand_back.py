@@ -12,10 +12,12 @@ import contextlib
 from dataclasses import dataclass
 from functools import partial
 
+from fastdp.senders import remove_labels
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.ethtool import disable_checksum_offload
 from linux.netlink.links import list_bridge_ports, list_links
+from linux.nft.wire import NftError
 from weave_py.host import alias_routes, exported_routes
 from weave_py.host.bridge.cached_ports import remove_flow_cache
 from weave_py.host.bridge.device import BridgeType, get_bridge_type
@@ -54,10 +56,13 @@ def hand_back(bridge: str, proc: str = "/proc", before: OffloadResult | None = N
     """
     cache = [f"the flow cache of {name}" for name in remove_flow_cache(bridge)]
     devices = *external.remove_vxlans(bridge), *per_peer.remove_all(bridge)
+    with as_host_error(f"unable to change {bridge}", NftError):
+        labels = remove_labels(bridge)
     removed = (
         *remove_derived_addresses(bridge),
         *cache,
         *devices,
+        *labels,
         *alias_routes.remove_routes(bridge),
         *exported_routes.remove_routes(),
         *rules.remove_rules(),

@@ -9,6 +9,7 @@ import errno
 from collections.abc import Sequence
 from functools import partial
 
+from fastdp.senders import remove_labels
 from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
@@ -34,6 +35,7 @@ def reset_host(bridge: str) -> list[str]:
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
         removed = [link.name for link in _select_links(host.list_links(), bridge) if _delete_link(host, link)]
         removed += underlay.remove_programs(bridge) + restored + alias_routes.remove_routes(bridge)
+        removed += remove_labels(bridge)
         return removed + exported_routes.remove_routes() + rules.remove_rules() + remove_weave_net_rules(bridge)
 
 

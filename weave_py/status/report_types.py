@@ -390,6 +390,10 @@ class ListenerReport(TypedDict):
     RequiresPassword: bool
 
 
+class RawSocketGuardReport(TypedDict):
+    Problem: str  # why pods on the host's network can have frames encrypted; empty if they cannot
+
+
 class Report(TypedDict, total=False):
     """The whole report, or the sections that one component contributes to it."""
 
@@ -411,6 +415,7 @@ class Report(TypedDict, total=False):
     Bridge: BridgeReport
     Remarks: list[str]  # settings that are valid but probably a mistake
     Listener: ListenerReport
+    RawSocketGuard: RawSocketGuardReport  # only on a node with a password
     CNI: CniReport
     Plugin: PluginReport
     Cluster: ClusterReport

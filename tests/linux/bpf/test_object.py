@@ -30,7 +30,6 @@ ROOT = Path(__file__).parents[3]
 SOURCE = ROOT / "fastdp/include/forwarding.h"
 OBJECT = ROOT / "fastdp/fastdp.bpf.o"
 PLAIN = ROOT / "fastdp/fastdp-plain.bpf.o"
-GUARD = ROOT / "fastdp/anti_spoofing.bpf.o"
 OFFLOAD = ROOT / "fastdp/offload.bpf.o"
 CLANG = "14"
 
@@ -48,7 +47,7 @@ def test_committed_object_equals_the_compiled_source(tmp_path: Path) -> None:
     if version != CLANG:
         pytest.skip(f"no clang {CLANG}, which made the objects: apt-get install clang llvm (Debian 12)")
     subprocess.run([ROOT / "script/build-bpf", tmp_path], check=True, timeout=300)
-    for path in (OBJECT, PLAIN, GUARD, OFFLOAD):
+    for path in (ROOT / "fastdp").glob("*.bpf.o"):
         assert (tmp_path / path.name).read_bytes() == path.read_bytes(), "run script/build-bpf, commit what it made"
 
 
@@ -62,6 +61,7 @@ def test_object_contains_the_expected_programs_and_maps(path: Path) -> None:
         "config": (4, len(ProgramConfig(0, 0, 0, 0, 0).pack())),
         "announcements": (KEY_BYTES, 8),
         "bridge_mtu": (4, 4),
+        "checks_senders": (4, 4),
         "router": (4, ROUTER.size),
         "peers": (4, len(KernelRoute(PathKind.NONE).pack())),
         "trees": (4, TREE_SIZE),

@@ -40,6 +40,11 @@ def list_digests() -> tuple[int, ...]:
     return known if len(known) == len(_digests) else ()
 
 
+def is_router_distinct() -> bool:
+    """Return whether rules can tell the router's sockets from those of a process with CAP_NET_RAW. May block."""
+    return not has_priority_for_net_raw() or bool(list_digests())
+
+
 def _read_path() -> str:
     """Return the path of this process's cgroup; "" without cgroup v2, and for the root, which has all processes."""
     try:
@@ -59,7 +64,9 @@ def _record_digest() -> int | None:
         change.add_dynamic_set(_SET, Key.TC_CLASS, size=len(LEVELS), timeout=_SET_TIMEOUT_S)
         change.add_chain(_CHAIN, Hook.OUTPUT)
         for level in LEVELS:
-            change.add_rule(_CHAIN, nf.has_socket(), nf.set_priority_to_cgroup(level))
+            # In a cgroup namespace, the path does not reveal the root.
+            is_distinct = nf.has_socket() + nf.socket_below_root_cgroup(level)
+            change.add_rule(_CHAIN, is_distinct, nf.set_priority_to_cgroup(level))
         change.add_rule(_CHAIN, nf.has_socket(), nf.update_set((nf.PacketField.PRIORITY,), _SET, nf.counter()))
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         sock.bind(("127.0.0.1", 0))

@@ -47,6 +47,8 @@ PREROUTING, OUTPUT, UNROUTABLE = "prerouting", "output", "nowhere"
 FROM_BRIDGES = "from_bridges"
 # The regular chain for packets that this host routes into the overlay.
 INTO_MESH = "into_mesh"
+# The regular chain for packets with a pod's source that arrive on another interface than the bridge.
+OFF_BRIDGE = "off_bridge"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
 # The regular chains for UDP of all sockets, for that with the router's priority, and for that of other sockets.
 UDP_SOCKETS, AS_ROUTER, OTHER_SOCKETS = "udp_sockets", "as_router", "other_sockets"
@@ -82,6 +84,8 @@ _ON_LINK_SOURCES = ("fe80::/10", "::/128")
 _LOOPBACK = "127.0.0.1"
 _DNS_PORT = 53
 _ICMP_REDIRECT = 5
+# The ICMP messages that change a pod's next hop, by IP version: redirects and neighbour discovery (RFC 4861).
+_NEXT_HOP_MESSAGES = ((4, _ICMP_REDIRECT), *((6, kind) for kind in range(133, 138)))
 # MAC addresses and masks: those that IEEE 802.1D reserves, and all group addresses.
 _BRIDGE_GROUPS, _GROUPS = ("0180c2000000", "fffffffffff0"), ("010000000000", "010000000000")
 _UNEXPOSED = "{} is not exposed"
@@ -134,6 +138,8 @@ class FirewallPlan(NamedTuple):
     route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
     is_node: bool = False
     distrusts_net_raw: bool = False
+    # A node with a password also distrusts its underlay and `lo`, to which such processes can write.
+    is_encrypted_node: bool = False
     dscp: int = 0
 
     @property
@@ -175,7 +181,8 @@ def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
         UDP_SOCKETS: (_SELECT_AS_ROUTER, _SELECT_OTHER_SOCKETS) if cgroups else (),
         ROUTED_SOCKETS: tuple(_filter_routed_sockets(plan)),
         INTO_MESH: tuple(_filter_routed(plan)),
-        PREROUTING: (*_build_notrack(plan, nf.in_interface(plan.bridge, negate=True)), *_refuse_flooded_unicast(plan)),
+        OFF_BRIDGE: tuple(_filter_pod_sources(plan)),
+        PREROUTING: tuple(_build_prerouting(plan)),
         OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
         FROM_SOCKETS: tuple(_filter_sockets(plan)),
         FROM_CLUSTERS: tuple(_filter_clusters(plan)),
@@ -203,6 +210,39 @@ def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator
     if plan.vxlan_port is not None and plan.tracking:
         vxlan = nf.destination_port(nf.TransportProtocol.UDP, plan.vxlan_port)
         yield PlannedRule(f"untracked VXLAN, port {plan.vxlan_port}", (vxlan, between_hosts, nf.notrack()))
+
+
+def _build_prerouting(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    off_bridge = nf.in_interface(plan.bridge, negate=True)
+    yield from _build_notrack(plan, off_bridge)
+    yield from _refuse_flooded_unicast(plan)
+    for net in _list_confined_networks(plan):
+        yield PlannedRule(f"{net} off the bridge", (off_bridge, nf.ip_source(net), nf.jump(OFF_BRIDGE)))
+
+
+def _list_confined_networks(plan: FirewallPlan) -> list[str]:
+    """Return the networks that are a valid source only on the bridge, since they leave it masqueraded."""
+    networks = (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))
+    return list(map(str, networks)) if plan.is_encrypted_node else []
+
+
+def _filter_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
+    """Drop the packets that this node would route into the tunnel as a pod's (reverse path filter, RFC 3704)."""
+    if not _list_confined_networks(plan):
+        return
+    refuse = (nf.counter(), nf.drop())
+    # Conntrack has not run yet, so only a packet that has passed the hook OUTPUT has a state.
+    is_injected = (nf.in_interface("lo"), nf.ct_state(nf.ConntrackState.INVALID), nf.from_this_host(negate=True))
+    yield PlannedRule("written to lo", (*is_injected, *refuse))
+    # A load balancer in one of these networks may return a pod's packet unchanged.
+    if plan.no_masq_to:
+        return
+    # The underlay may use a part of the pods' range, which then has a route of its own.
+    refuse_forged = (nf.source_behind(plan.bridge), *refuse)
+    for bridge in plan.underlay.bridges:
+        yield PlannedRule(f"from machines on {bridge.name!a}", (nf.in_interface(bridge.name), *refuse_forged))
+    yield PlannedRule("from a bridge that may be joined", (nf.in_interface_kind("bridge"), nf.return_to_caller()))
+    yield PlannedRule("from other machines", refuse_forged)
 
 
 def _refuse_flooded_unicast(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -305,6 +345,9 @@ def _filter_routed_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"another's address into {plan.bridge!a}", (nf.out_interface(plan.bridge), *refuse_forged))
         to_port = nf.out_interface_prefix(_PORT_PREFIX)
         yield PlannedRule(f"another's address into {_PORT_PREFIX}*", (to_port, *refuse_forged))
+    for version, kind in _NEXT_HOP_MESSAGES if plan.is_encrypted_node else ():
+        to_pods = (nf.icmp(version, kind), nf.out_interface(plan.bridge))
+        yield PlannedRule(f"ICMPv{version} type {kind} into {plan.bridge!a}", (*to_pods, nf.counter(), nf.drop()))
 
 
 def _filter_clusters(plan: FirewallPlan) -> Iterator[PlannedRule]:

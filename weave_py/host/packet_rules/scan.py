@@ -180,7 +180,7 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
 
 
 def _is_own_table(family: int, name: str) -> bool:
-    return name in OWN_TABLES if family == Family.INET else (family, name) == (_BRIDGE, "weave_npc")
+    return name in OWN_TABLES if family == Family.INET else family == _BRIDGE and name in ("weave", "weave_npc")
 
 
 def _read_priority(hook: Attributes) -> int:

@@ -96,6 +96,15 @@ def test_router_that_cannot_find_its_cgroup_is_not_locked_out(host):
         assert rewrites_rules(router) and is_router(host, own)
 
 
+def test_root_cgroup_does_not_distinguish_a_router_even_in_a_cgroup_namespace():
+    ask = "from weave_py.host.firewall.router_cgroup import *; print(is_router_distinct())"
+    command = ("unshare", "--cgroup", sys.executable, "-c", ask)
+    with create_cgroup() as own:
+        assert run(*command).strip() == str(own.parent.stat().st_ino != 1)
+        with enter_cgroup(own):
+            assert run(*command).strip() == "True"
+
+
 @pytest.mark.parametrize("distrusts", [True, False])
 def test_ipv6_source_must_be_an_address_of_the_host_only_under_distrust(host, distrusts):
     within(host, Firewall(PLAN._replace(distrusts_net_raw=distrusts)).apply)

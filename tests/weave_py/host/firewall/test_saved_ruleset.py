@@ -41,6 +41,7 @@ CHANGES = {
     "expect_npc": True,
     "dscp": 46,
     "distrusts_net_raw": True,
+    "is_encrypted_node": True,
     "route_from": (ip_network("192.168.1.0/24"),),
 }
 

@@ -1,0 +1,91 @@
+"""Installs and removes the programs of senders.bpf.c, and the table `bridge weave` that completes them.
+
+All of it outlives the router. Source: tuntap.rst and nf_tables.h of Linux.
+"""
+
+import errno
+import fcntl
+import socket
+import struct
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from linux.bpf import tc, tcx
+from linux.bpf.elf import parse_object
+from linux.bpf.loader import SOCKET_FILTER, load_object
+from linux.bpf.syscall import get_program_info
+from linux.netlink.links import get_link
+from linux.nft import expressions as nf
+from linux.nft import readback
+from linux.nft.ruleset import Family, Hook, Transaction
+
+_TABLE, _CHAIN = "weave", "output"
+# After other programs' rules that set a priority.
+_CHAIN_PRIORITY = 10000
+_LABEL, _TAP_FILTER = "weave_label", "weave_tap"
+_INJECTED = 0x7E210000
+_TUNSETFILTEREBPF, _NO_PROGRAM = 0x800454E1, -1
+
+
+class SenderPrograms:
+    """The loaded programs. Raises BpfError, ObjectError."""
+
+    def __init__(self) -> None:
+        content = parse_object(Path(__file__).with_name("senders.bpf.o").read_bytes())
+        programs, maps = load_object(content, only=(_LABEL,))
+        self._label = programs[_LABEL]
+        self._tap_filter = load_object(content, SOCKET_FILTER, maps, (_TAP_FILTER,)).programs[_TAP_FILTER]
+        self.own_sockets = maps["own_sockets"]
+
+    def label_bridge(self, bridge: str, flood_ports: Sequence[str]) -> None:
+        """Label what is written to the bridge. `flood_ports` take its floods to peers. Raises NftError, OSError."""
+        self._attach_label(bridge)
+        rules = {f"past tc, to {port}": nf.out_interface(port) for port in flood_ports}
+        if [rule.comment for rule in readback.list_rules(_TABLE, _CHAIN, Family.BRIDGE)] == list(rules):
+            return
+        with Transaction(_TABLE, Family.BRIDGE) as change:
+            change.replace_table()
+            change.add_chain(_CHAIN, Hook.OUTPUT, _CHAIN_PRIORITY)
+            is_unchecked = nf.packet_type(socket.PACKET_HOST)
+            for comment, to_port in rules.items():
+                change.add_rule(_CHAIN, is_unchecked, to_port, nf.set_priority(_INJECTED), comment=comment)
+
+    def filter_taps(self, taps: Mapping[str, int]) -> None:
+        """Drop injected frames at TAP devices, given by name and descriptor. Raises OSError."""
+        for name, descriptor in taps.items():
+            if self._attach_label(name):
+                fcntl.ioctl(descriptor, _TUNSETFILTEREBPF, struct.pack("i", self._tap_filter))
+
+    def _attach_label(self, interface: str) -> bool:
+        """Attach the program before all others, whose verdicts may skip it. Return False if the interface is gone."""
+        if (link := get_link(interface)) is None:
+            return False
+        if tcx.is_usable(link.index, self._label):
+            tcx.ensure_first_program(link.index, self._label, "egress")
+            return True
+        first = [entry for entry in tc.list_filters(link.index, "egress") if entry.priority == tc.FIRST_PRIORITY]
+        if any(entry.name != _LABEL for entry in first):
+            raise tc.AttachError(errno.EEXIST, f"another tc filter has priority 1 at the egress of {interface}")
+        if not first or first[0].program_id != get_program_info(self._label).id:
+            tc.ensure_clsact(link.index)
+            tc.attach(link.index, {"egress": self._label}, tc.FIRST_PRIORITY, _LABEL)
+        return True
+
+
+def remove_tap_filter(descriptor: int) -> None:
+    """Raises OSError."""
+    fcntl.ioctl(descriptor, _TUNSETFILTEREBPF, struct.pack("i", _NO_PROGRAM))
+
+
+def remove_labels(bridge: str) -> list[str]:
+    """Undo `label_bridge`, and return the name of the table if there was one. Raises NftError, OSError."""
+    removed = []
+    if _TABLE in readback.list_tables(Family.BRIDGE):
+        with Transaction(_TABLE, Family.BRIDGE) as change:
+            change.delete_table()
+        removed.append(f"table bridge {_TABLE}")
+    if (link := get_link(bridge)) is not None:
+        tcx.remove_program(link.index, _LABEL, "egress")
+        if any(entry.name == _LABEL for entry in tc.list_filters(link.index, "egress")):
+            tc.detach(link.index, "egress", tc.FIRST_PRIORITY)
+    return removed
