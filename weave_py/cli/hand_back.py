@@ -10,6 +10,9 @@ from weave_py.cli.bridge import find_bridge
 from weave_py.cli.client import CliError, SynopsisError
 from weave_py.store.store import Store, StoreError, default_prefix
 
+# deploy/hand-back gives this prefix on every node, also on one that joins later and has no state.
+_NODE_PREFIX = "/weavedb/weave-net"
+
 
 def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
     """`weave hand-back`: write Weave Net's state file, or that of an earlier schema, and print its path.
@@ -18,6 +21,10 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
     """
     from weave_py.host.hand_back import has_abandoned_data_path
 
+    if schema and not schema.isdecimal():
+        raise SynopsisError(f"--schema: expected a number, got {schema!r}")
+    db_prefix = db_prefix or default_prefix()
+    _require_state(db_prefix)
     _write_state(db_prefix, schema)
     if not schema and os.geteuid() == 0 and run_as_root(has_abandoned_data_path):
         finish = _begin_host_rollback()
@@ -26,11 +33,16 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
     return 0
 
 
+def _require_state(db_prefix: str) -> None:
+    """Opening a state that does not exist would create an empty one, and hand that back."""
+    if db_prefix != _NODE_PREFIX and not any(os.path.exists(db_prefix + name) for name in ("data.sqlite", "data.db")):
+        remedy = "give the router's --db-prefix" + (", and run this command as root" if os.geteuid() else "")
+        raise CliError(f"found no state at {db_prefix}data.sqlite: {remedy}")
+
+
 def _write_state(db_prefix: str, schema: str = "") -> None:
-    if schema and not schema.isdecimal():
-        raise SynopsisError(f"--schema: expected a number, got {schema!r}")
     try:
-        store = Store(db_prefix or default_prefix())
+        store = Store(db_prefix)
         try:
             if schema:
                 store.downgrade_schema(int(schema))
@@ -54,6 +66,7 @@ def stop(*, rollback: bool = False, db_prefix: str | None = None) -> int:
 def _stop_and_roll_back(db_prefix: str) -> None:
     """Stop the router, then prepare state and host for Weave Net. Containers keep their interfaces and addresses."""
     launch.check_stoppable()
+    _require_state(db_prefix)
     finish = _begin_host_rollback()
     launch.stop_router()
     _write_state(db_prefix)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.vectors import ROOT
-from weave_py.cli import main
+from weave_py.cli import launch, main
 from weave_py.store import weave_net
 from weave_py.store.store import Store
 
@@ -39,6 +39,15 @@ def test_hand_back_is_refused_while_a_router_runs(tmp_path: Path, capsys: pytest
     assert main.run(["hand-back", "--db-prefix", prefix]) == 1
     assert "is in use by another router (pid " in capsys.readouterr().err
     store.close()
+
+
+@pytest.mark.parametrize("command", ["hand-back", "hand-back --schema=1", "stop --hand-back"])
+def test_mistyped_prefix_is_refused_before_anything_changes(command, tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(launch, "check_stoppable", lambda: None)
+    monkeypatch.setattr("weave_py.cli.hand_back._begin_host_rollback", lambda: pytest.fail("the host is changed"))
+    assert main.run([*command.split(), f"--db-prefix={tmp_path}/waeve"]) == 1
+    assert capsys.readouterr().err.startswith(f"found no state at {tmp_path}/waevedata.sqlite: ")
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("arguments", [["FILE"], ["--schema", "one"]])
