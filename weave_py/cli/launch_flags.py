@@ -3,10 +3,11 @@
 A later source overrides an earlier one: the defaults, the host's configuration, variables, the command line.
 """
 
+import contextlib
 import os
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from weave_py.cli.client import CliError
@@ -28,11 +29,11 @@ class RouterCommand:
     """
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], socket_path: Path) -> None:
-        config = _read_config(environment, arguments)
+        with _report_config_error():
+            config = read_host_config(environment)
         configured = _parse_flags(config.list_arguments({}), f"{_PROGRAM}: {config.path}")
         # `--iprange` is the name of `--ipalloc-range` before Weave Net 1.1.
         given = _parse_flags([re.sub(r"^--iprange(?==|\Z)", "--ipalloc-range", word) for word in arguments], _PROGRAM)
-        _print_remarks(config, configured)
         _drop_overridden(configured, given, environment)
         for flag, suffix in _PATH_FLAGS.items():
             if path := given.texts.get(flag):
@@ -45,11 +46,14 @@ class RouterCommand:
         words = [*_build_defaults(socket_path), *_format_flags(configured), *_translate_variables(environment)]
         words += [*_format_flags(given), *configured.operands, *given.operands]
         self.flags = _check_settings(words, self.environment)
+        with _report_config_error():
+            _print_remarks(config, configured, config.check_password(self.flags, self.environment))
 
 
-def _read_config(environment: Mapping[str, str], arguments: Sequence[str]) -> HostConfig:
+@contextlib.contextmanager
+def _report_config_error() -> Iterator[None]:
     try:
-        return read_host_config(environment, arguments)
+        yield
     except ConfigError as error:
         raise CliError(f"{_PROGRAM}: {error}") from None
 
@@ -65,8 +69,8 @@ def _parse_flags(arguments: Sequence[str], source: str) -> Flags:
     return flags
 
 
-def _print_remarks(config: HostConfig, configured: Flags) -> None:
-    remarks = config.remarks + [
+def _print_remarks(config: HostConfig, configured: Flags, of_file: list[str]) -> None:
+    remarks = of_file + [
         f"{flag.variable} has no effect in {config.path}: add {flag.name} to {FLAGS_VARIABLE}"
         for flag in _TRANSLATED
         if flag.variable in config.variables

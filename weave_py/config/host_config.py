@@ -1,17 +1,21 @@
 """Reads the host's configuration, `/etc/default/weave`, for `weave launch` and for the systemd unit.
 
-The syntax is that of `EnvironmentFile=` in systemd.exec(5), because the unit also hands the file to systemd, and a
-password must be the same bytes for both. Beyond that, the file may have a byte-order mark or be UTF-16, an
-assignment may begin with `export`, and the lists `WEAVE_FLAGS` and `PEERS` may contain comments.
+No mistake in the file may start an unencrypted router. Mistakes cannot be enumerated, so `check_password` does not ask
+how a password was lost. It takes the router's final settings, and if they have no password, the file must show that it
+wants none: each statement is understood, and none mentions a password anywhere in its typed text. With a password, a
+mistake causes only a remark, and the file means what it means to systemd.
 """
 
 import codecs
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
+from difflib import get_close_matches
+from itertools import pairwise
 from pathlib import Path
 
+from weave_py.config.environment_file import Statement, scan_statements, split_words
 from weave_py.config.flags import FLAGS, Flags
 from weave_py.config.variables import VARIABLES
 
@@ -19,32 +23,29 @@ FLAGS_VARIABLE, PEERS_VARIABLE = "WEAVE_FLAGS", "PEERS"
 _PATH_VARIABLE = "WEAVE_CONFIG"
 # An assignment in the second file replaces one in the first.
 _PATHS = ("/etc/sysconfig/weave", "/etc/default/weave")
-_QUOTED = r"""'[^']*'?|"(?:[^"\\]|\\.)*"?"""
-_STATEMENT = re.compile(
-    rf"""\s*(?:[\#;][^\n]*
-    | (?:export[ \t]+)? (?P<name>[A-Za-z_][A-Za-z0-9_]*)[ \t]*=
-      (?P<quoted>(?:[ \t]*(?:{_QUOTED}))*) [ \t]*(?P<bare>(?:[^\\\n]|\\.)*)
-    | (?P<other>\S[^\n]*))""",
-    re.VERBOSE | re.DOTALL,
-)
-_WORD = re.compile(rf"""(?:{_QUOTED}|\\.|[^\s'"\\])+""", re.DOTALL)
-# A comment ends with its line, also if that ends with a backslash.
-_CONTINUED_COMMENT = re.compile(r"""((?<![^\s'"])#.*?)\\+\n""")
-_TAKES_VALUE = {flag.name for flag in FLAGS if flag.value}
+_TAKES_VALUE = {name for flag in FLAGS if flag.value for name in (flag.name, flag.name[1:])}
 _UNIT_FLAGS = f"{Flags.ipalloc_range.name} {Flags.ipalloc_range.launch_default}"
 # A switch of Weave Net's `weave launch` that has no effect.
 _IGNORED_FLAG = "--no-restart"
 _LISTS = (FLAGS_VARIABLE, PEERS_VARIABLE)
 _KNOWN_NAMES = {*_LISTS, *(flag.variable for flag in FLAGS), *(variable.name for variable in VARIABLES)}
-_PASSWORD_FLAG = re.compile(r"--?password(?:-file)?(?:=|\Z)")
-_TYPED_PASSWORD_FLAG = re.compile(r"(?<![\w/-])--?password(?:-file)?(?![\w-])")
-_OPTIONAL_FLAG = re.compile(rf"{Flags.password_optional.name}(?:=true)?")
-# What a shell would expand. A password may well contain `$`.
-_EXPANSION, _SECRET_EXPANSION = re.compile(r"(?:--[\w-]+=)?(?:\$[({A-Za-z_]|`)"), re.compile(r"\$[({]|\$[A-Z_]+\Z|`")
-_PASSWORD_NAME = re.compile(r"(?:WEAVE_?)?PASS(?:W|PHRASE|\Z)", re.IGNORECASE)
-# Assignments within the value of another one.
-_INNER_ASSIGNMENT = re.compile(r"\n[ \t]*(?:export[ \t]+)?[A-Z][A-Z0-9_]*[ \t]*=")
-_INNER_PASSWORD = re.compile(rf"{Flags.password.variable}\w*[ \t]*=|{FLAGS_VARIABLE}[ \t]*=.*-password", re.DOTALL)
+_PROCESS_VARIABLE = re.compile(r"PATH|HOME|TZ|TMPDIR|LANG|(?:LC_|LD_|PYTHON)[A-Z_]+|(?i:[a-z]+_proxy)")
+# Lines of shell scripts and units that set nothing.
+_NO_OPERATION = re.compile(r"set [-+]a|\[Service\]")
+_PASSWORD_SYNONYMS = {"pass", "passphrase", "pw", "pwd", "psk", "secret", "key"}
+# The words that may contain "password" without giving one.
+_WITHOUT_PASSWORD = re.compile(
+    r"""(?<![^\s"'=])(?:
+        (?:[a-z0-9]+[-.])*[a-z0-9]+\.[a-z]+(?::\d+)?  # a domain name
+      | --nickname[ =][a-z0-9]+(?:-[a-z0-9]+)*
+      | --password-optional(?:=\w+)?
+      | --password(?:-file)?=(?=["']*(?:\s+--|\s*\Z))
+    )(?![^\s"'])""",
+    re.VERBOSE,
+)
+# What a shell would expand. A password may well contain `$`, so there only the unmistakable forms are refused.
+_EXPANSION = re.compile(r"(?:--[\w-]+=)?(?:\$[({A-Za-z_]|`)")
+_SUBSTITUTED_PASSWORD = re.compile(r"""(?i)password[\s=]+(?:\\?")?(?:(?:\$\(|`) *[\w./<-]+(?: .*)?[)`]|\$\{\w+.*\})""")
 
 
 class ConfigError(Exception):
@@ -56,14 +57,15 @@ class HostConfig:
     """The assignments of the file at `path`, and a remark for each probable mistake. No remark reveals a value.
 
     `spellings` has each name with what systemd may have made of its assignments, as `_strip_syntax` returns it.
-    `password_line` locates the last assignment that is meant to give a password.
+    `objections` are the reasons against a start without a password. `substitution` locates a password like `$(cat F)`.
     """
 
     path: str = ""
     variables: dict[str, str] = field(default_factory=dict, repr=False)
     remarks: list[str] = field(default_factory=list)
     spellings: set[tuple[str, str]] = field(default_factory=set, repr=False)
-    password_line: str = ""
+    objections: list[str] = field(default_factory=list)
+    substitution: str = ""
 
     def select_unset(self, environment: Mapping[str, str]) -> dict[str, str]:
         """Return the variables that the environment has no value for."""
@@ -80,29 +82,34 @@ class HostConfig:
         lists = {**environment, **self.variables, **overrides}
         return [word for name in _LISTS for word in _split_words(lists.get(name, ""))]
 
+    def check_password(self, flags: Flags, environment: Mapping[str, str]) -> list[str]:
+        """Compare the router's final flags and environment with the file, and return remarks. Raises ConfigError."""
+        if flags.password_file:
+            return self.remarks
+        password = flags.password or environment.get(Flags.password.variable, "")
+        if self.substitution and password.startswith(("$", "`")):
+            raise ConfigError(
+                f"the password in {self.substitution} is a shell's substitution, which is not expanded: use "
+                f"{Flags.password_file.name}, or single quotes if the peers have this very text as their password"
+            )
+        if password or not self.objections:
+            return self.remarks
+        if flags.password_optional:
+            return list(dict.fromkeys(self.remarks + self.objections))
+        raise ConfigError(
+            f"the router would be unencrypted, but {self.objections[0]}; "
+            f"to run without a password, remove that or add {Flags.password_optional.name}"
+        )
 
-def read_host_config(environment: Mapping[str, str], arguments: Sequence[str] = ()) -> HostConfig:
-    """Read the configuration, which is empty if the host has no file. Raises ConfigError.
 
-    A password that has no effect is an error, unless the environment or the command line's `arguments` give one.
-    """
+def read_host_config(environment: Mapping[str, str]) -> HostConfig:
+    """Read the configuration, which is empty if the host has no file. Raises ConfigError."""
     config, chosen = HostConfig(), environment.get(_PATH_VARIABLE)
     for path in (chosen,) if chosen else filter(os.path.lexists, _PATHS):
         config.path = path
-        _parse_assignments(_read_text(path), config)
-    if config.password_line and not _decides_encryption(config, environment, arguments):
-        raise ConfigError(
-            f"a password would be lost, since {config.password_line} has no effect: set {Flags.password.variable} "
-            f"once, or give {Flags.password_file.name} in the last {FLAGS_VARIABLE}"
-        )
+        for statement in scan_statements(_read_text(path)):
+            _add_statement(config, statement)
     return config
-
-
-def _decides_encryption(config: HostConfig, environment: Mapping[str, str], arguments: Sequence[str]) -> bool:
-    """Return whether a setting in force gives a password, or permits a start without one."""
-    words = [*config.list_arguments({}), *config.list_arguments(environment), *arguments]
-    has_flag = any(_PASSWORD_FLAG.match(word) or _OPTIONAL_FLAG.fullmatch(word) for word in words)
-    return has_flag or any(source.get(Flags.password.variable) for source in (config.variables, environment))
 
 
 def _read_text(path: str) -> str:
@@ -118,66 +125,73 @@ def _read_text(path: str) -> str:
     return re.sub(r"\r\n?", "\n", text)
 
 
-def _parse_assignments(text: str, config: HostConfig) -> None:
-    def locate_line(position: int) -> str:
-        number = text.count("\n", 0, position) + 1
-        return f"line {number} of {config.path}"
-
-    def add_remark(position: int, remark: str, *, hides_password: bool = False) -> None:
-        if hides_password:
-            raise ConfigError(f"a password would be lost, since {locate_line(position)} {remark}")
-        config.remarks.append(f"{locate_line(position)} {remark}")
-
-    for statement in _STATEMENT.finditer(text):
-        if (other := statement["other"]) and not _exports_variables(other, config.variables):
-            remark = f'is ignored: write NAME=value, and flags as {FLAGS_VARIABLE}="..." with no " in its comments'
-            add_remark(statement.start("other"), remark, hides_password="password" in other.lower())
-        if not (name := statement["name"]):
-            continue
-        parts, bare = re.findall(_QUOTED, statement["quoted"], re.DOTALL), statement["bare"].rstrip(" \t")
-        start, typed, is_list = (
-            statement.start("name"),
-            text[statement.start("quoted") : statement.end()],
-            name in _LISTS,
+def _add_statement(config: HostConfig, statement: Statement) -> None:
+    name, place = statement.name, f"line {statement.line} of {config.path}"
+    value = statement.decode_list() if name in _LISTS else statement.decode_value()
+    if problem := _explain_unreadable(statement, value, config.variables):
+        config.remarks.append(f"{place} {problem}")
+        config.objections.append(f"{place} {problem}")
+    if not name:
+        return
+    if _mentions_password(statement):
+        config.objections.append(
+            f"{place} mentions a password that has no effect: check its spelling and quotes, "
+            f"and set {Flags.password.variable} or {FLAGS_VARIABLE} only once"
         )
-        uncommented = re.sub(r"""(?<![^\s'"])#.*""", "", typed)
-        hides = name != Flags.password.variable and bool(_INNER_PASSWORD.search(uncommented))
-        if parts and not parts[-1][1:].endswith(parts[-1][0]):
-            add_remark(start, "opens a quote that is never closed: close it", hides_password=hides)
-        elif hides or _INNER_ASSIGNMENT.search(typed):
-            remark = "has another assignment in its value: close its quote, and end the line"
-            add_remark(start, remark, hides_password=hides)
-        if is_list:
-            *parts, bare = (_CONTINUED_COMMENT.sub(r"\1\n", part) for part in (*parts, bare))
-            # Within single quotes, only a list's lines can be continued.
-            parts = [part.replace("\\\n", "") if part[0] == "'" else part for part in parts]
-            bare = re.sub(r"\A#.*", "", bare)
-        elif re.search(r"\s#", text[statement.end("quoted") : statement.end()]):
-            add_remark(start, "has a comment that is part of the value: give it a line of its own")
-        value = "".join(map(_unquote, parts)) + _unescape(bare)
-        for remark in _list_mistakes(name, value, config.variables):
-            add_remark(start, remark)
-        # What was typed counts, since a mistake may keep a flag from becoming a word of the value.
-        if (value and _PASSWORD_NAME.match(name)) or _TYPED_PASSWORD_FLAG.search(uncommented):
-            config.password_line = locate_line(start)
-        config.variables[name] = value
-        # systemd keeps a comment, and ends the value at a backslash before CRLF.
-        config.spellings |= {(name, _strip_syntax(part)) for part in (typed, typed.partition("\\\n")[0])}
+    if _SUBSTITUTED_PASSWORD.search(statement.text):
+        config.substitution = place
+    config.remarks += (f"{place} {remark}" for remark in _list_mistakes(statement, value, config.variables))
+    config.variables[name] = value
+    # systemd keeps a comment, and ends the value at a backslash before CRLF.
+    typed = statement.text.partition("=")[2]
+    config.spellings |= {(name, _strip_syntax(part)) for part in (typed, typed.partition("\\\n")[0])}
+
+
+def _explain_unreadable(statement: Statement, value: str, earlier: Mapping[str, str]) -> str:
+    """Return why it is unknown what a statement is meant to set; empty if that is known."""
+    if not (statement.name or _NO_OPERATION.fullmatch(statement.text) or _exports_variables(statement.text, earlier)):
+        return f'is ignored: write NAME=value, and flags as {FLAGS_VARIABLE}="..." with no " in its comments'
+    words = pairwise(["", *_split_words(value)]) if statement.name in _LISTS else ()
+    if any(_EXPANSION.match(word) for previous, word in words if previous not in _TAKES_VALUE and word[:1] != "-"):
+        return "has a $ or `, which is not expanded: write the flags and peers themselves"
+    return ""
+
+
+def _mentions_password(assignment: Statement) -> bool:
+    """Return whether the typed text has the word "password", even misspelt, or the name has a synonym of it."""
+    if assignment.name == Flags.password.variable:
+        return bool(assignment.decode_value())
+    words = re.findall("[a-z]+", _WITHOUT_PASSWORD.sub("", assignment.text).lower())
+    # A stray character splits the word in two.
+    candidates = [*words, *map("".join, pairwise(words))]
+    is_spelt = any("passw" in word for word in words) or get_close_matches("password", candidates, cutoff=0.8)
+    return bool(is_spelt or _PASSWORD_SYNONYMS.intersection(assignment.name.lower().split("_")))
 
 
 def _exports_variables(line: str, variables: Mapping[str, str]) -> bool:
     """Return whether a line is a shell's `export` of variables that have been assigned."""
-    command, *names = line.split()
-    return command == "export" and set(names) <= variables.keys()
+    words = line.split()
+    return words[:1] == ["export"] and set(words[1:]) <= variables.keys()
 
 
-def _list_mistakes(name: str, value: str, earlier: Mapping[str, str]) -> Iterator[str]:
-    """Yield a remark for each reason why a well-formed assignment may not do what it seems to."""
+def _list_mistakes(assignment: Statement, value: str, earlier: Mapping[str, str]) -> Iterator[str]:
+    """Yield a remark for each reason why an assignment may not do what it seems to."""
+    name = assignment.name
+    if assignment.has_open_quote:
+        yield "opens a quote that is never closed: close it"
+    elif re.search(r"\s[A-Z][A-Z0-9_]*=", " ".join(_split_words(value))):
+        yield "has another assignment in its value: close its quote, and end the line"
+    if name not in _LISTS and re.search(r"\s#", assignment.bare):
+        yield "has a comment that is part of the value: give it a line of its own"
     if earlier.get(name, "") not in ("", value):
         yield "replaces an earlier value of its variable: keep one assignment"
-    if name.startswith("WEAVE_") and name not in _KNOWN_NAMES:
+    if name not in _KNOWN_NAMES and not _PROCESS_VARIABLE.fullmatch(name):
         yield f"sets an unknown variable: check its name, or use a flag in {FLAGS_VARIABLE}"
-    if any(map((_SECRET_EXPANSION if name == Flags.password.variable else _EXPANSION).match, _split_words(value))):
+    if name == Flags.password.variable:
+        is_expansion = bool(re.fullmatch(r"\$[A-Za-z_]+", value)) and "'" not in assignment.text
+    else:
+        is_expansion = any(map(_EXPANSION.match, _split_words(value)))
+    if is_expansion and not _explain_unreadable(assignment, value, earlier):
         yield "has a $ or `, which is not expanded: write the value itself"
 
 
@@ -186,25 +200,6 @@ def _strip_syntax(text: str) -> str:
     return re.sub(r"""[\s\\'"]""", "", text)
 
 
-def _unquote(part: str) -> str:
-    content = part[1:].removesuffix(part[0])
-    return content if part[0] == "'" else _unescape(content, r'["\\`$\n]')
-
-
-def _unescape(text: str, escapable: str = ".") -> str:
-    """Remove the backslashes before escapable characters. A backslash at the end of a line continues it."""
-    return re.sub(rf"\\({escapable})", lambda escape: escape[1].strip("\n"), text, flags=re.DOTALL)
-
-
 def _split_words(text: str) -> list[str]:
-    """Split a list at white space outside quotes. `#` begins a comment, except in the place of a flag's value."""
-    words: list[str] = []
-    position = 0
-    while word := _WORD.search(text, position):
-        position = word.end()
-        if word[0].startswith("#") and _TAKES_VALUE.isdisjoint(words[-1:]):
-            position = f"{text}\n".index("\n", word.start())
-        elif word[0] != _IGNORED_FLAG or not _TAKES_VALUE.isdisjoint(words[-1:]):
-            pieces = re.findall(rf"""{_QUOTED}|(?:\\.|[^'"\\])+""", word[0], re.DOTALL)
-            words.append("".join(_unquote(piece) if piece[0] in "'\"" else _unescape(piece) for piece in pieces))
-    return words
+    words = pairwise(["", *split_words(text, _TAKES_VALUE)])
+    return [word for previous, word in words if word != _IGNORED_FLAG or previous in _TAKES_VALUE]

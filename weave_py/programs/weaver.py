@@ -13,15 +13,17 @@ def main() -> None:
 
 
 def _apply_host_config(arguments: list[str]) -> list[str]:
-    """Set the configuration's variables, unless they are set, and return its flags and peers. Raises ConfigError."""
+    """Set the configuration's unset variables, and return the whole command line. Raises ConfigError, FlagError."""
+    from weave_py.config.flags import Flags
     from weave_py.config.host_config import read_host_config
     from weave_py.log import configure_logging
 
-    config = read_host_config(os.environ, arguments)
-    for remark in config.remarks:
-        configure_logging("info").warning("%s", remark)
+    config = read_host_config(os.environ)
     os.environ.update(config.select_unset(os.environ))
-    return config.list_arguments(os.environ)
+    arguments = [*arguments, *config.list_arguments(os.environ)]
+    for remark in config.check_password(Flags(arguments), os.environ):
+        configure_logging("info").warning("%s", remark)
+    return arguments
 
 
 def _run_command(arguments: list[str]) -> int:
@@ -35,7 +37,7 @@ def _run_command(arguments: list[str]) -> int:
     try:
         flags = Flags(arguments)
         if flags.host_config:
-            arguments = [*arguments, *_apply_host_config(arguments)]
+            arguments = _apply_host_config(arguments)
             flags = Flags(arguments)
     except ConfigError as error:
         configure_logging("info").critical("%s", error)

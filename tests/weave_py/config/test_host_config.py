@@ -1,8 +1,16 @@
 """The host's configuration file, as people type it."""
 
+import contextlib
+import os
+import random
+
 import pytest
 
+from weave_py.cli.client import CliError
+from weave_py.cli.launch_flags import RouterCommand
+from weave_py.config.flags import FlagError, Flags
 from weave_py.config.host_config import ConfigError, read_host_config
+from weave_py.programs import weaver
 
 TYPED = """\
 # Peers, and don't forget the hub
@@ -24,6 +32,13 @@ def read(tmp_path):
     return read_content
 
 
+def start(config):
+    """Return the password or its file, and the remarks."""
+    flags = Flags(config.list_arguments({}))
+    remarks = config.check_password(flags, config.variables)
+    return flags.password_file or flags.password or config.variables.get("WEAVE_PASSWORD", ""), remarks
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("line_end", ["\n", "\r\n"])
 def test_file_means_the_same_from_any_editor(read, encoding, line_end):
@@ -43,6 +58,7 @@ def test_file_means_the_same_from_any_editor(read, encoding, line_end):
         ("a\\ b\\\nc", "a bc"),
         ("$HOME=", "$HOME="),
         ("", ""),
+        ("a\\  ", "a "),
     ],
 )
 def test_password_is_read_as_systemd_reads_it(read, typed, value):
@@ -58,8 +74,6 @@ def test_password_is_read_as_systemd_reads_it(read, typed, value):
         ('PEERS="a\nDOCKER_BRIDGE="s3cret"', "another assignment"),
         ("WEAVE_NICKNAME=s3cret", "unknown variable"),
         ('PEERS="$s3cret a"', "not expanded"),
-        ("WEAVE_PASSWORD=$(cat s3cret)", "not expanded"),
-        ("WEAVE_PASSWORD=`cat s3cret`", "not expanded"),
         ("WEAVE_PASSWORD=$PASSWORD", "not expanded"),
         ("WEAVE_PASSWORD=s3cret # mine", "part of the value"),
         ('WEAVE_PASSWORD="s3cret" # mine', "part of the value"),
@@ -93,12 +107,21 @@ def test_exported_variable_is_read(read, content):
         "WEAVE_PASSWORD_FILE=/s3cret\n",
         'WEAVE_FLAGS="--nickname a" --password=s3cret\n',
         "export WEAVE_PASSWORD s3cret\n",
+        "WAEVE_PASWORD=s3cret",
+        "WEAVE_SECRET=s3cret",
+        "WEAVE_PASSWORD=\ns3cret",
+        ". /etc/s3cret",
+        "WEAVE_FLAGS=$(cat s3cret)",
+        "WEAVE_FLAGS=--nickname --password=s3cret",
+        "WEAVE_FLAGS=--password= s3cret",
+        "WEAVE_FLAGS=-- --password s3cret",
+        "WEAVE_FLAGS=--no-dns # --password s3cret",
         'WEAVE_OPTIONS="--password s3cret"\n',
     ],
 )
 def test_file_whose_password_would_be_lost_is_refused(read, content):
-    with pytest.raises(ConfigError, match="a password would be lost, since line") as refusal:
-        read(content)
+    with pytest.raises(ConfigError, match="would be unencrypted, but line") as refusal:
+        start(read(content))
     assert "s3cret" not in str(refusal.value) and "\n" not in str(refusal.value)
 
 
@@ -125,16 +148,81 @@ def test_comment_does_not_swallow_the_lines_that_continue_it(read, value):
     assert read(f"WEAVE_FLAGS={value}\n").list_arguments({}) == ["--mtu=1300", "--password-file", "/a"]
 
 
-def test_password_in_a_comment_is_not_lost(read):
-    config = read('WEAVE_FLAGS="--no-dns\n  # --password-file /a\n  # WEAVE_PASSWORD=a\n"\n#WEAVE_PASSWORD=a\n')
-    assert (config.list_arguments({}), config.remarks) == (["--no-dns"], [])
+@pytest.mark.parametrize(
+    "content",
+    [
+        "#WEAVE_PASSWORD=a\n; --password a",
+        'WEAVE_PASSWORD=""\nexport WEAVE_PASSWORD',
+        "PEERS=a\nPEERS=passwords.example.org:7783 compass passport",
+        'WEAVE_FLAGS="--nickname password-vault --password= --password-optional=false"',
+        "set -a\nCHECKPOINT_DISABLE=1\nWEAVE_VERSION=2.8.1\nPATH=$PATH:/opt",
+        "WEAVE_FLAGS=--nickname $HOSTNAME",
+    ],
+)
+def test_file_without_a_password_starts_unencrypted(read, content):
+    assert start(read(content))[0] == ""
 
 
-@pytest.mark.parametrize(("environment", "arguments"), [({"WEAVE_PASSWORD": "a"}, []), ({}, ["--password-file", "/a"])])
-def test_password_from_another_source_permits_the_start(tmp_path, environment, arguments):
+@pytest.mark.parametrize("form", ["WEAVE_PASSWORD={}", 'WEAVE_PASSWORD="{}"', 'WEAVE_FLAGS="--password {}"'])
+@pytest.mark.parametrize("text", ["$(cat /etc/pw)", "$(</etc/pw)", "`cat pw`", "${SECRET}"])
+def test_substitution_is_a_password_only_in_single_quotes(read, form, text):
+    with pytest.raises(ConfigError, match=r"line 1 of .* not expanded"):
+        start(read(form.format(text)))
+    assert start(read(f"WEAVE_PASSWORD='{text}'")) == (text, [])
+
+
+@pytest.mark.parametrize(("typed", "value"), [("'a\\b'", "ab"), ("#1", "#1"), ("a\xa0b", "a\xa0b")])
+def test_password_flag_is_split_as_systemd_splits_it(read, typed, value):
+    assert start(read(f'WEAVE_FLAGS="-password {typed}"')) == (value, [])
+
+
+def mutate(text, rng):
+    """Make one slip of the keyboard or the clipboard."""
+    if rng.random() < 0.05:
+        return text + rng.choice(["WEAVE_FLAGS=--no-dns\n", "WEAVE_PASSWORD=\n"])
+    at = rng.randrange(len(text) - 1)
+    stray = rng.choice([*"\"'\\ \t\n\r=-_$`#;:xS\xa0\u2013\u201c\ufeff", "\\\n", " -- ", "export "])
+    first, second = text[at : at + 2]
+    slips = (second, second + first, first.swapcase() + second, stray + second, stray + first + second)
+    return text[:at] + rng.choice(slips) + text[at + 2 :]
+
+
+@pytest.mark.parametrize("slips", [1, 2, 3])
+@pytest.mark.parametrize(
+    "content",
+    [
+        'PEERS="hub.example.org b"\nWEAVE_PASSWORD=s3cret\nWEAVE_FLAGS=--no-dns\n',
+        "DOCKER_BRIDGE=docker1\nexport WEAVE_PASSWORD='s3cret'\n",
+        "WEAVE_FLAGS=--nickname a \\\n --password s3cret\nPEERS=a\n",
+        'PEERS=a\nWEAVE_FLAGS="\n --mtu 1300 # small\n --password-file=/s3cret\n"\n',
+    ],
+)
+def test_mutated_file_never_starts_unencrypted_silently(read, content, slips):
+    rng, encrypted = random.Random(slips), 0
+    for _ in range(500):
+        text = content
+        for _ in range(slips):
+            text = mutate(text, rng)
+        # A comment line is the way to turn a setting off.
+        if any(line.strip().startswith(("#", ";")) for line in text.splitlines()):
+            continue
+        with contextlib.suppress(ConfigError, FlagError):
+            password, remarks = start(read(text))
+            assert password or (remarks and slips > 1), text
+            encrypted += bool(password)
+    assert encrypted > 25
+
+
+def test_launch_and_the_unit_check_the_settings_that_each_of_them_uses(tmp_path, monkeypatch):
     (tmp_path / "weave").write_text("WEAVE_PASSWORD_FILE=/a\n")
-    (remark,) = read_host_config({"WEAVE_CONFIG": str(tmp_path / "weave"), **environment}, arguments).remarks
-    assert "unknown variable" in remark
+    environment = {"WEAVE_CONFIG": str(tmp_path / "weave"), "WEAVE_FLAGS": "--password=a"}
+    with pytest.raises(CliError, match="would be unencrypted"):
+        RouterCommand([], environment, tmp_path)
+    assert RouterCommand(["--password=a"], environment, tmp_path).flags.password == "a"
+    (tmp_path / "weave").write_text("WEAVE_FLAGS=--password=a\n")
+    monkeypatch.setattr(os, "environ", environment | {"WEAVE_FLAGS": "--no-dns"})
+    with pytest.raises(ConfigError, match="would be unencrypted"):
+        weaver._apply_host_config([])
 
 
 @pytest.mark.parametrize(
