@@ -6,7 +6,6 @@ A missing table, chain or set reads as empty. Errors are raised as NftError. Sou
 import errno
 import re
 import struct
-import sys
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
@@ -25,10 +24,6 @@ _DESTINATION_PORT = [2, 2, 2]
 _SOURCE_ADDRESS = [1, 12]
 # The range of destination ports in struct xt_tcp and struct xt_udp.
 _XT_PORT_RANGE = struct.Struct("=4xHH")
-# match_flags, invert_flags and state_mask of struct xt_conntrack_mtinfo2 and 3, and two of those flags.
-_XT_CONNTRACK = struct.Struct("=146xHHH")
-_XT_STATE, _XT_STATE_ALIAS = 1, 1 << 13
-_STATE_NEW = 8
 # The meta keys iifname and oifname.
 _DIRECTIONS = {6: "in ", 7: "out "}
 
@@ -41,7 +36,6 @@ class RuleSummary(NamedTuple):
     `interfaces`: its conditions on interfaces, as `in x`, `out x` or `not out x`. `verdict`: accept, drop, return, the
     target of a jump, or empty. `port`: the single destination port that it matches, or 0. `source`: whether it compares
     the IPv4 source address. `sets`: what it looks up (`in `, `out `, `port` or `ct`), and in which set.
-    `matches_all_new`: it has no condition, or only one on the conntrack state that new connections meet.
     """
 
     chain: str
@@ -55,8 +49,6 @@ class RuleSummary(NamedTuple):
     port: int
     source: bool = False
     sets: tuple[tuple[str, str], ...] = ()
-    rejects: bool = False
-    matches_all_new: bool = False
 
 
 class BaseChain(NamedTuple):
@@ -232,30 +224,7 @@ def _parse_rule(rule: Attributes) -> RuleSummary:
         port=_find_port(expressions),
         source=any(name == "payload" and _parse_load(options)[:2] == _SOURCE_ADDRESS for name, options in expressions),
         sets=tuple(_find_lookups(expressions)),
-        rejects=any(
-            name == "reject" or (name == "target" and decode_string(options[1]) == "REJECT")
-            for name, options in expressions
-        ),
-        matches_all_new=_matches_all_new(expressions),
     )
-
-
-def _matches_all_new(expressions: Iterable[ParsedExpression]) -> bool:
-    conditions = [
-        (name, options)
-        for name, options in expressions
-        if name not in ("counter", "log", "immediate", "target", "reject")
-        and not (name == "match" and decode_string(options[1]) == "comment")
-    ]
-    match conditions:
-        case [("match", options)] if decode_string(options[1]) == "conntrack" and decode_be(options[2]) >= 2:
-            flags, inverted, states = _XT_CONNTRACK.unpack_from(options[3])
-            return flags & ~_XT_STATE_ALIAS == _XT_STATE and bool(states & _STATE_NEW) != bool(inverted & _XT_STATE)
-        case [("ct", load), ("bitwise", mask), ("cmp", comparison)] if not decode_be(load[2]) and 4 in mask:
-            # nft writes `ct state new` as `state & mask != 0`.
-            states = int.from_bytes(parse_attributes(mask[4])[1], sys.byteorder)
-            return bool(states & _STATE_NEW) == bool(decode_be(comparison[2]))
-    return not conditions
 
 
 def _parse_counter(counter: Attributes) -> tuple[int, int]:

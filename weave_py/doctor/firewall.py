@@ -16,7 +16,7 @@ from weave_py.doctor.finding import Finding, error, warning
 from weave_py.doctor.timing import TIMING
 from weave_py.host.firewall import foreign_filters
 from weave_py.host.firewall.forward_chain import describe_blocking_chains
-from weave_py.host.firewall.rules import TABLE
+from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.host.firewall.underlay_bridges import OpenReason
 
 _DNS_PORT = 53
@@ -24,9 +24,11 @@ _PERSIST = "add the rule to /etc/nftables.conf as well"
 
 
 def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
-    """Forward chains whose default is to drop."""
+    """Forward chains whose default is to drop, and rules that cut off containers."""
+    ipv6 = bool(host.sections.get("IPAM", {}).get("Range6"))
     try:
-        lines = describe_blocking_chains(host.bridge, (TABLE,))
+        is_node = "Cluster" in host.sections or POLICY_TABLE in readback.list_tables()
+        lines = describe_blocking_chains(host.bridge, (TABLE,), ipv6=ipv6, is_node=is_node)
     except NftError:
         # The kernel has no nftables, which the feature probe reports.
         return

@@ -7,29 +7,33 @@ A comment marks each of them. No other rule is touched, and no chain is created.
 They are the last rules of the chain, so they replace its policy and no rule of anybody else. A *closing rule*, one that
 drops every new connection, then stops containers too, and is reported.
 
-Images of Kubernetes nodes have closing rules of many forms in place of a policy. There our rules go to the top, or
-behind the last jump to a chain of kube-proxy, which rejects calls to a Service without endpoints. A rule that is
-inserted above them later stays there.
+Images of Kubernetes nodes have closing rules of many forms in place of a policy. There such a rule counts as the
+policy, and ours go directly before it, but never before a jump to `DOCKER-USER` or to a chain of kube-proxy.
 """
 
 import contextlib
 import errno
-import functools
-import re
 import subprocess
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import pairwise, takewhile
+from collections.abc import Callable, Iterator, Sequence
+from ipaddress import ip_interface
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
-from linux.errors import HostError
+from linux.errors import HostError, as_host_error
 from linux.iptables import measure_table
+from linux.netlink.links import get_link, list_addresses
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
-from linux.nft.wire import NftError
+from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall import foreign_filters
 from weave_py.host.firewall.programs import find_program
+from weave_py.host.firewall.underlay_bridges import find_default_interface
+from weave_py.host.packet_rules import xtables
+from weave_py.host.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules
+from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
+from weave_py.host.packet_rules.nft_table import PARSER_ERRORS, NftTable
 from weave_py.host.timing import TIMING
 
 TABLE, CHAIN = "filter", "FORWARD"
@@ -37,9 +41,11 @@ COMMENT_PREFIX = "weave: "
 LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _LEGACY_TABLES6 = Path("/proc/thread-self/net/ip6_tables_names")
 _PROGRAMS = {Family.IP: "iptables", Family.IP6: "ip6tables"}
-_KUBE_PROXY_PREFIX = "KUBE-"
-# A word that `iptables -S` prints. It quotes only comments and log prefixes, which may span lines.
-_WORD = r'"(?:[^"\\]|\\.)*"|\S+'
+_VERSIONS = {Family.IP: 4, Family.IP6: 6}
+_NEVER_PASSED = ("KUBE-", "DOCKER-USER")
+# These have rules for each Service, so they can be long, and never decide on other traffic.
+_SERVICE_CHAINS = ("KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES", "KUBE-PROXY-FIREWALL")
+_UNREADABLE = f"unable to read the {CHAIN} chain"
 _ATTEMPTS = 3
 WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
 
@@ -93,22 +99,28 @@ class AcceptRule(NamedTuple):
 
 
 class _InstalledRule(NamedTuple):
-    """A rule, ours or another program's. `target` is as in iptables, with DROP for REJECT too.
-
-    `matches_all_new`: every new connection meets its conditions. `in_interfaces`: those that it names.
-    """
+    """A rule, ours or another program's. nftables knows it by its `handle`, and legacy iptables by its `arguments`."""
 
     comment: str
-    target: str
-    matches_all_new: bool
-    in_interfaces: tuple[str, ...]
+    entry: Entry
+    handle: int = 0
+    arguments: Sequence[str] = ()
 
     @property
     def is_ours(self) -> bool:
         return self.comment.startswith(COMMENT_PREFIX)
 
 
-_ListChain = Callable[[str], Sequence[_InstalledRule]]
+class _Chain(NamedTuple):
+    """A FORWARD chain. `read_chain` returns the rules of another chain of its table."""
+
+    version: int
+    rules: Sequence[_InstalledRule]
+    policy: Verdict
+    read_chain: Callable[[str], Sequence[Rule]]
+
+    def create_model(self, bridge: str) -> ForwardRules:
+        return ForwardRules(lambda name: () if name in _SERVICE_CHAINS else self.read_chain(name), self.version, bridge)
 
 
 def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node: bool = False) -> bool:
@@ -118,28 +130,33 @@ def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node
     HostError.
     """
     written = False
-    for family, version in ((Family.IP, 4), (Family.IP6, 6)):
+    for family, version in _VERSIONS.items():
         of_family = [rule for rule in accepts if rule.version in (0, version)] if version == 4 or ipv6 else []
         if _has_nft_chain(family):
             written |= _ensure_nft_rules(of_family, family, is_node)
         if (program := _find_active_legacy_program(family)) is not None:
-            written |= _ensure_legacy_rules(of_family, program, is_node)
+            written |= _ensure_legacy_rules(of_family, program, family, is_node)
     return written
 
 
-def _count_preceding(rules: Sequence[_InstalledRule], is_node: bool) -> int:
-    """Return how many foreign rules belong before ours."""
-    foreign = [rule for rule in rules if not rule.is_ours]
-    jumps = (number for number, rule in enumerate(foreign, 1) if rule.target.startswith(_KUBE_PROXY_PREFIX))
-    return max(jumps, default=0) if is_node else len(foreign)
+def _count_following(chain: _Chain, accepts: Sequence[AcceptRule], is_node: bool) -> int:
+    """Return how many foreign rules belong behind ours."""
+    if not (is_node and accepts):
+        return 0
+    foreign = [rule for rule in chain.rules if not rule.is_ours]
+    jumps = (at for at, rule in enumerate(foreign, 1) for part in rule.entry if part.jump.startswith(_NEVER_PASSED))
+    rest = foreign[max(jumps, default=0) :]
+    return len(rest) - chain.create_model(accepts[0].bridge).find_closing([rule.entry for rule in rest], chain.policy)
 
 
-def _are_in_place(accepts: Sequence[AcceptRule], rules: Sequence[_InstalledRule], preceding: int) -> bool:
-    is_early = any(rule.is_ours for rule in rules[:preceding])
-    return not is_early and [rule.comment for rule in rules if rule.is_ours] == [rule.comment for rule in accepts]
+def _are_in_place(accepts: Sequence[AcceptRule], rules: Sequence[_InstalledRule], following: int) -> bool:
+    found = [(at, rule.comment) for at, rule in enumerate(rules) if rule.is_ours]
+    return found == list(enumerate((rule.comment for rule in accepts), len(rules) - following - len(accepts)))
 
 
-def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bool = False) -> list[str]:
+def describe_blocking_chains(
+    bridge: str, own_tables: Sequence[str], *, ipv6: bool = False, is_node: bool = False
+) -> list[str]:
     """Describe, with a remedy, each other chain that drops packets between containers and this host."""
     problems = [
         f"this host filters with legacy {name} and has no {name}-legacy: install it, or accept packets "
@@ -147,8 +164,14 @@ def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bo
         for family, name in _PROGRAMS.items()
         if (ipv6 or family is Family.IP) and _has_legacy_table(family) and find_legacy_iptables(family) is None
     ]
+    describe = _describe_node_rules if is_node else _describe_closing_rule
     for family in _PROGRAMS if ipv6 else (Family.IP,):
-        problems += _describe_closing_rules(bridge, family)
+        if _has_nft_chain(family):
+            with _open_nft_chain(family) as forward:
+                problems += describe(forward, _PROGRAMS[family], bridge)
+        if program := _find_active_legacy_program(family):
+            with _open_legacy_chain(program, family) as forward:
+                problems += describe(forward, Path(program).name, bridge)
     for chain in readback.list_base_chains(Hook.FORWARD):
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
         ours = chain.table in own_tables or handled
@@ -160,50 +183,60 @@ def describe_blocking_chains(bridge: str, own_tables: Sequence[str], *, ipv6: bo
     return problems
 
 
-def _describe_closing_rules(bridge: str, family: Family) -> Iterator[str]:
-    @functools.cache
-    def list_nft_chain(chain: str) -> list[_InstalledRule]:
-        return list(map(_parse_nft_rule, readback.list_rules(TABLE, chain, family)))
-
-    yield from _describe_closing_rule(
-        _PROGRAMS[family], bridge, list_nft_chain, lambda: readback.list_chains(TABLE, family)
-    )
-    if program := _find_active_legacy_program(family):
-        chains: dict[str, list[_InstalledRule]] = {}
-        for arguments in _list_legacy_rules(program):
-            chains.setdefault(arguments[1], []).append(_parse_legacy_rule(arguments))
-        yield from _describe_closing_rule(Path(program).name, bridge, lambda chain: chains.get(chain, []), chains.keys)
+def _list_preceding(chain: _Chain) -> list[Entry]:
+    """Return the rules before ours; none if ours are missing."""
+    first = next((at for at, rule in enumerate(chain.rules) if rule.is_ours), 0)
+    return [rule.entry for rule in chain.rules[:first]]
 
 
-def _describe_closing_rule(
-    program: str, bridge: str, list_chain: _ListChain, list_names: Callable[[], Iterable[str]]
-) -> Iterator[str]:
+def _describe_closing_rule(chain: _Chain, program: str, bridge: str) -> Iterator[str]:
     """Describe the rule that lets no new connection reach ours, unless another one exempts the bridge."""
-    rules = list_chain(CHAIN)
-    preceding = rules[: next((number for number, rule in enumerate(rules) if rule.is_ours), 0)]
-    number, verdict = _find_verdict(preceding, list_chain)
-    others = (rule for chain in list_names() for rule in list_chain(chain)) if verdict == "DROP" else None
-    if others is None or any(bridge in r.in_interfaces and not r.is_ours and r.target != "DROP" for r in others):
+    preceding = _list_preceding(chain)
+    if (index := chain.create_model(bridge).find_dropping_all(preceding)) is None:
         return
+    number = index + 1
     subject = f"rule {number} of {program}'s {CHAIN} chain drops all new connections, also those of containers"
-    if number == len(preceding) and preceding[-1].target == "DROP":
+    if number == len(preceding) and all(rule.verdict is Verdict.DROP for rule in preceding[-1]):
         yield f"{subject}: make it the chain's policy, with {program} -P {CHAIN} DROP && {program} -D {CHAIN} {number}"
     else:
         commands = " && ".join(f"{program} -I {CHAIN} {number} {match} {bridge} -j ACCEPT" for match in ("-i", "-o"))
         yield f"{subject}: accept theirs before it, with {commands}"
 
 
-def _find_verdict(rules: Sequence[_InstalledRule], list_chain: _ListChain) -> tuple[int, str]:
-    """Return number and verdict of the first rule that decides on all new connections, itself or by a jump."""
-    for number, rule in enumerate(rules, 1):
-        if not rule.matches_all_new or not rule.target:
-            continue
-        if rule.target in ("ACCEPT", "DROP", "RETURN"):
-            return number, rule.target
-        # The kernel refuses loops of jumps.
-        if (verdict := _find_verdict(list_chain(rule.target), list_chain)[1]) != "RETURN":
-            return number, verdict
-    return 0, "RETURN"
+def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[str]:
+    """Describe the rules before ours that cut off all pods, and the drops behind ours that pods never meet."""
+    model, preceding = chain.create_model(bridge), _list_preceding(chain)
+    for kind, match, samples in _list_pod_traffic(bridge, chain.version):
+        index, *others = {model.find_dropping(preceding, sample) for sample in samples}
+        if index is not None and not others:
+            yield (
+                f"rule {index + 1} of {program}'s {CHAIN} chain drops {kind}: unless that is intended, "
+                f"accept them before it, with {program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
+            )
+    behind = max((number for number, rule in enumerate(chain.rules, 1) if rule.is_ours), default=len(chain.rules))
+    for number, rule in enumerate(chain.rules[behind:], behind + 1):
+        if any(model.list_particular_drops(rule.entry)):
+            yield (
+                f"rule {number} of {program}'s {CHAIN} chain drops particular traffic, but not that of pods, "
+                "since it is or follows the closing rule: "
+                f"put what is meant for pods into {CHAIN} itself, before rule {behind + 1}"
+            )
+
+
+def _list_pod_traffic(bridge: str, version: int) -> Iterator[tuple[str, str, list[Traffic]]]:
+    """Yield each kind of pods' traffic, with its match for iptables, and samples from both ends of the range."""
+    link = get_link(bridge)
+    networks = [ip_interface(text).network for text in (list_addresses(link.index) if link else ())]
+    pods = [network[end].packed for network in networks if network.version == version for end in (0, -1)]
+    between = [
+        Traffic(version, None, NEW, input=bridge, output=bridge, source=pod, destination=pod) for pod in pods or [None]
+    ]
+    uplink = find_default_interface(version) or OTHER_INTERFACE
+    leaving = [sample._replace(output=uplink, destination=None) for sample in between]
+    replies = [sample._replace(input=uplink, source=None, state=ESTABLISHED) for sample in between]
+    yield "connections between pods", f"-i {bridge} -o {bridge}", between
+    yield "pods' connections to the outside", f"-i {bridge} ! -o {bridge}", leaving
+    yield "replies to pods from the outside", f"-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED", replies
 
 
 # --- iptables-nft ---
@@ -215,22 +248,19 @@ def _has_nft_chain(family: Family) -> bool:
 
 def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bool) -> bool:
     for attempt in range(_ATTEMPTS):
-        listed = readback.list_rules(TABLE, CHAIN, family)
-        rules = list(map(_parse_nft_rule, listed))
-        preceding = _count_preceding(rules, is_node)
-        if _are_in_place(accepts, rules, preceding):
+        with _open_nft_chain(family) as chain:
+            following = _count_following(chain, accepts, is_node)
+        if _are_in_place(accepts, chain.rules, following):
             return False
-        foreign = [summary for summary, rule in zip(listed, rules, strict=True) if not rule.is_ours]
-        after = foreign[preceding - 1].handle if is_node and preceding else None
-        first = is_node and not preceding
+        preceding = [rule for rule in chain.rules if not rule.is_ours][:-following] if following else []
+        after, first = preceding[-1].handle if preceding else None, bool(following) and not preceding
         try:
             with Transaction(TABLE, family) as change:
-                for summary, rule in zip(listed, rules, strict=True):
+                for rule in chain.rules:
                     if rule.is_ours:
-                        change.delete_rule(CHAIN, summary.handle)
-                for accept in reversed(accepts) if is_node else accepts:
-                    expressions = accept.expressions()
-                    change.add_rule(CHAIN, *expressions, comment=accept.comment, first=first, after=after)
+                        change.delete_rule(CHAIN, rule.handle)
+                for accept in reversed(accepts) if following else accepts:
+                    change.add_rule(CHAIN, *accept.expressions(), comment=accept.comment, first=first, after=after)
             break
         except NftError as error:
             # ENOENT: another program changed the chain between our read and our write.
@@ -241,10 +271,14 @@ def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bo
     return True
 
 
-def _parse_nft_rule(rule: readback.RuleSummary) -> _InstalledRule:
-    target = rule.verdict.upper() if rule.verdict in ("accept", "drop", "return") else rule.verdict
-    interfaces = tuple(text.removeprefix("in ") for text in rule.interfaces if text.startswith("in "))
-    return _InstalledRule(rule.comment, "DROP" if rule.rejects else target, rule.matches_all_new, interfaces)
+@contextlib.contextmanager
+def _open_nft_chain(family: Family) -> Iterator[_Chain]:
+    with as_host_error(_UNREADABLE, *PARSER_ERRORS), NftSession() as session:
+        listed, table = readback.list_rules(TABLE, CHAIN, family), NftTable(session, family, TABLE)
+        entries = table.read_by_handle(CHAIN)
+        rules = [_InstalledRule(rule.comment, entries.get(rule.handle, ()), rule.handle) for rule in listed]
+        drops = (family, TABLE, CHAIN, Hook.FORWARD, ChainPolicy.DROP) in readback.list_base_chains(Hook.FORWARD)
+        yield _Chain(_VERSIONS[family], rules, Verdict.DROP if drops else Verdict.ACCEPT, table.read_chain)
 
 
 # --- legacy iptables ---
@@ -306,17 +340,17 @@ def run_iptables(program: str, *arguments: str, stdin: str = "") -> str:
     return result.stdout
 
 
-def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, is_node: bool) -> bool:
+def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Family, is_node: bool) -> bool:
     for attempt in range(_ATTEMPTS):
-        listed = _list_legacy_rules(program, CHAIN)
-        rules = list(map(_parse_legacy_rule, listed))
-        preceding = _count_preceding(rules, is_node)
-        if _are_in_place(accepts, rules, preceding):
+        with _open_legacy_chain(program, family) as chain:
+            following = _count_following(chain, accepts, is_node)
+        if _are_in_place(accepts, chain.rules, following):
             return False
-        commands = [["-D", *arguments[1:]] for arguments, rule in zip(listed, rules, strict=True) if rule.is_ours]
+        commands = [["-D", *rule.arguments[1:]] for rule in chain.rules if rule.is_ours]
+        preceding = len(chain.rules) - len(commands) - following
         for number, accept in enumerate(accepts, preceding + 1):
             # Appending needs no position, which another program's deletion could invalidate.
-            place = ["-I", CHAIN, str(number)] if is_node else ["-A", CHAIN]
+            place = ["-I", CHAIN, str(number)] if following else ["-A", CHAIN]
             commands.append([*place, *accept.format_arguments()])
         script = "\n".join([f"*{TABLE}", *map(quote_arguments, commands), "COMMIT", ""])
         try:
@@ -329,29 +363,17 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, is_node: b
     return True
 
 
-def _list_legacy_rules(program: str, *chain: str) -> list[list[str]]:
-    """Return the arguments of each rule of a chain, or of the whole table."""
-    listing = run_iptables(program, *WAIT_FOR_LOCK, "-S", *chain)
-    lines = re.findall(rf"^-A(?: +(?:{_WORD}))+", listing, re.MULTILINE)
-    return [[word.removeprefix('"').removesuffix('"') for word in re.findall(_WORD, line)] for line in lines]
-
-
-def _parse_legacy_rule(arguments: Sequence[str]) -> _InstalledRule:
-    options = dict(pairwise(arguments))
-    target = options.get("-j", options.get("-g", ""))
-    conditions = list(takewhile(lambda word: word not in ("-j", "-g"), arguments[2:]))
-    while "--comment" in conditions:
-        position = conditions.index("--comment")
-        del conditions[position - 2 : position + 2]
-    match conditions:
-        case ["-m", "conntrack" | "state", *negation, "--ctstate" | "--state", states] if negation in ([], ["!"]):
-            matches_all_new = ("NEW" in states.split(",")) != bool(negation)
-        case _:
-            matches_all_new = not conditions
-    interfaces = (options["-i"],) if "-i" in options and ("!", "-i") not in pairwise(arguments) else ()
-    return _InstalledRule(
-        options.get("--comment", ""), "DROP" if target == "REJECT" else target, matches_all_new, interfaces
-    )
+@contextlib.contextmanager
+def _open_legacy_chain(program: str, family: Family) -> Iterator[_Chain]:
+    listing = run_iptables(program, *WAIT_FOR_LOCK, "-S")
+    with as_host_error(_UNREADABLE, *PARSER_ERRORS):
+        policies, chains = xtables.parse_table(listing, program)
+        commands = (words for words in xtables.split_commands(listing) if words[:2] == ["-A", CHAIN])
+        rules = []
+        for words, rule in zip(commands, chains[CHAIN], strict=True):
+            arguments = [word.removeprefix('"').removesuffix('"') for word in words]
+            rules.append(_InstalledRule(dict(pairwise(arguments)).get("--comment", ""), [rule], arguments=arguments))
+        yield _Chain(_VERSIONS[family], rules, policies[CHAIN], chains.__getitem__)
 
 
 def quote_arguments(arguments: Sequence[str]) -> str:

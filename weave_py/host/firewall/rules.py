@@ -635,7 +635,7 @@ class Firewall:
         """Describe, with a remedy, each foreign chain that drops the overlay's packets. Raises HostError."""
         try:
             return forward_chain.describe_blocking_chains(
-                self.plan.bridge, (TABLE, POLICY_TABLE), ipv6=bool(self.plan.exposed6)
+                self.plan.bridge, (TABLE, POLICY_TABLE), ipv6=bool(self.plan.exposed6), is_node=self.plan.is_node
             )
         except NftError as error:
             raise HostError(str(error)) from error

@@ -90,6 +90,14 @@ def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, pe
         )
 
 
+def find_default_interface(version: int) -> str:
+    """Return the name of the interface of an IP version's default route; empty without one. Raises OSError."""
+    with Rtnetlink() as host:
+        index = _find_interface(host, next(address for address in _ANY_DESTINATIONS if address.version == version))
+        link = host.get_link_by_index(index) if index else None
+    return link.name if link else ""
+
+
 def _classify_bridge(bridge: Link, ports: Iterable[Link], has_default_route: bool) -> OpenReason | None:
     kinds = {port.kind for port in ports if not _leads_to_container(port)}
     if kinds - {_TAP_KIND, _DUMMY_KIND}:

@@ -17,14 +17,14 @@ from typing import NamedTuple
 INVALID, ESTABLISHED, NEW, UNTRACKED = 1, 2, 8, 64
 # The flags of a cached TCP segment: ACK, with any of FIN, PSH, URG, ECE and CWR.
 _CACHED_FLAGS = tuple(sum(flags, 0x10) for flags in product((0, 0x01), (0, 0x08), (0, 0x20), (0, 0x40), (0, 0x80)))
-_SYN_ACK = 0x12
+_SYN, _SYN_ACK = 0x02, 0x12
 
 # A rule that logs at such a rate wants only samples.
 _SAMPLERS = ("limit", "hashlimit")
 
 
 class Traffic(NamedTuple):
-    """A kind of cached packets. `port` is the destination's. None is any value; a missing interface is "" and 0."""
+    """A kind of packets. `port` is the destination's. None is any value; a missing interface is "" and 0."""
 
     version: int
     protocol: int | None = None
@@ -34,6 +34,8 @@ class Traffic(NamedTuple):
     input_index: int | None = None
     output: str | None = None
     output_index: int | None = None
+    source: bytes | None = None
+    destination: bytes | None = None
 
 
 # Returns whether traffic matches, or None if some of its flows may.
@@ -63,6 +65,8 @@ class Rule:
     alters: bool = False
     remembers: bool = False
     counts: bool = False
+    logs: bool = False
+    rejects: bool = False
     may_untrack: bool = False
     tests_link: bool = False
 
@@ -81,12 +85,16 @@ class Rule:
         if len(results | {matches_syn_ack := test(_SYN_ACK)}) > 1:
             self.per_packet = self.per_packet or "TCP flags"
 
-        def may_match(protocol: int) -> bool:
+        def may_match(traffic: Traffic) -> bool | None:
+            if traffic.protocol != socket.IPPROTO_TCP:
+                return None if traffic.protocol is None else False
+            if traffic.state == NEW:
+                return test(_SYN)
             # By now the rule is complete. One that drops or alters only a SYN-ACK leases nothing.
             spares = self.verdict in (Verdict.ACCEPT, Verdict.RETURN)
-            return protocol == socket.IPPROTO_TCP and (any(results) or (matches_syn_ack and spares))
+            return any(results) or (matches_syn_ack and spares)
 
-        self.require("protocol", may_match)
+        self.conditions.append(may_match)
 
 
 class Findings(NamedTuple):

@@ -30,6 +30,9 @@ _PAYLOAD_FIELDS = {(_LINK_LAYER, 12, 2): "ethertype", (_TRANSPORT, 2, 2): "port"
 # By IP version: the protocol's offset, and the bytes that a flow shares (also the fragment field and the addresses).
 _PROTOCOL_OFFSETS = {4: 9, 6: 6}
 _SHARED_IP_BYTES = {4: frozenset((6, 7, 9, *range(12, 20))), 6: frozenset((6, *range(8, 40)))}
+# By IP version and offset. For a network, only the first bytes of an address may be loaded.
+_ADDRESS_FIELDS = {(4, 12): "source", (4, 16): "destination", (6, 8): "source", (6, 24): "destination"}
+_ADDRESS_SIZES = {4: 4, 6: 16}
 _ETHERNET_HEADER, _PORTS = 14, 4
 _ENCODERS: dict[str, Callable[..., bytes]] = {
     "ethertype": {4: b"\x08\x00", 6: b"\x86\xdd"}.__getitem__,
@@ -39,6 +42,7 @@ _ENCODERS: dict[str, Callable[..., bytes]] = {
     "state": lambda state: state.to_bytes(4, sys.byteorder),
     "port": lambda port: port.to_bytes(2, "big"),
     **dict.fromkeys(("input", "output"), lambda name: name.encode().ljust(16, b"\0")),
+    **dict.fromkeys(("source", "destination"), bytes),
     _FLAGS: lambda flags: bytes((flags,)),
 }
 _COMPARISONS = (operator.eq, operator.ne, operator.lt, operator.le, operator.gt, operator.ge)
@@ -111,8 +115,9 @@ class _RuleParser:
             rule.require_unknown()
         elif kind in _OBSERVERS:
             rule.counts = True
+            rule.logs |= kind == "log"
         elif kind == "reject":
-            rule.verdict = Verdict.DROP
+            rule.verdict, rule.rejects = Verdict.DROP, True
         elif kind in _FLOW_ACTIONS:
             rule.alters = True
             rule.may_untrack |= kind == "notrack"
@@ -197,6 +202,8 @@ class _RuleParser:
             # The table's family or an earlier test has selected the IP version.
             version = 6 if self._excludes(Traffic(4)) else 4
             field = "protocol" if (offset, size) == (_PROTOCOL_OFFSETS[version], 1) else ""
+            if size <= _ADDRESS_SIZES[version]:
+                field = _ADDRESS_FIELDS.get((version, offset), field)
             is_shared = _SHARED_IP_BYTES[version].issuperset(range(offset, offset + size))
         else:
             is_shared = offset + size <= {_LINK_LAYER: _ETHERNET_HEADER, _TRANSPORT: _PORTS}.get(base, 0)

@@ -3,20 +3,20 @@
 import socket
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import cache, partial
+from functools import cache
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
 from linux import ebtables
 from linux.errors import HostError, as_host_error
-from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, string
+from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes
 from linux.netlink.links import get_link
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall.forward_chain import WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
-from weave_py.host.packet_rules import nftables, xtables
+from weave_py.host.packet_rules import xtables
 from weave_py.host.packet_rules.model import (
     ESTABLISHED,
     INVALID,
@@ -29,15 +29,15 @@ from weave_py.host.packet_rules.model import (
     examine_chains,
     find_diverting_rules,
 )
+from weave_py.host.packet_rules.nft_table import BRIDGE, FAMILY_NAMES, NETDEV, PARSER_ERRORS, NftTable
 
 # The rules of these tables are written for the flow cache.
 OWN_TABLES = frozenset((
     "weave", "weave_esp", "weave_flow_cache", "weave_npc", "weave_npc_ended", "weave_npc_names", "weave_npc_stand_in",
     "weave_gateway",
 ))  # fmt: skip
-_NETDEV, _BRIDGE, _INET_INGRESS = 5, 7, 5
+_INET_INGRESS = 5
 _NETDEV_INGRESS, _CONNTRACK_PRIORITY = 0, -200
-_FAMILY_NAMES = {Family.INET: "inet", Family.IP: "ip", Family.IP6: "ip6", _NETDEV: "netdev", _BRIDGE: "bridge"}
 _VERSIONS: dict[int, tuple[int, ...]] = {Family.IP: (4,), Family.IP6: (6,)}
 _BRIDGED_HOOKS = (Hook.PREROUTING, Hook.FORWARD, Hook.POSTROUTING)
 _HOST_HOOKS = (Hook.PREROUTING, Hook.INPUT, Hook.OUTPUT, Hook.POSTROUTING)
@@ -48,8 +48,6 @@ _LEGACY_NAMES = {
 _PROTOCOLS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _FLOW_KINDS = ((socket.IPPROTO_TCP, ESTABLISHED), (socket.IPPROTO_UDP, ESTABLISHED), (socket.IPPROTO_UDP, NEW))
 _UNREADABLE = "unable to read the host's packet rules"
-# What an unknown encoding raises, and legacy chains that are nested hundreds deep.
-_PARSER_ERRORS = (LookupError, ValueError, RecursionError)
 
 
 class CachedTraffic(NamedTuple):
@@ -70,7 +68,7 @@ class _Table(NamedTuple):
 
 def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
     """Return the foreign rules that miss packets if `tcp` or `udp` is cached. Blocks. Raises HostError."""
-    with as_host_error(_UNREADABLE, NftError, *_PARSER_ERRORS), NftSession() as session:
+    with as_host_error(_UNREADABLE, NftError, *PARSER_ERRORS), NftSession() as session:
         # These rules are not read, so each of them may judge single packets.
         unread = (name for name in ebtables.list_tables() if ebtables.count_rules(name))
         judging = frozenset(f"the rules of ebtables-legacy -t {name} (unknown)" for name in unread)
@@ -101,7 +99,7 @@ def _examine_states(
 
 
 def _list_diverting_rules(table: _Table, bridge: str, bridge_index: int | None) -> Iterator[str]:
-    at_port = table.family in (_NETDEV, _BRIDGE)
+    at_port = table.family in (NETDEV, BRIDGE)
     interfaces = () if at_port else _name_interfaces(bridge, bridge_index, Hook.PREROUTING)
     for version in _VERSIONS.get(table.family, (4, 6)):
         traffic = Traffic(version, socket.IPPROTO_TCP, None, None, *interfaces)
@@ -138,8 +136,8 @@ def _list_traffic(
     cached: CachedTraffic, bridge_index: int | None, family: int, hook: int
 ) -> Iterator[tuple[Traffic, Collection[str]]]:
     """Yield the kinds of packets that pass a hook, each with the cached protocols that it carries."""
-    at_device = family == _NETDEV or (family, hook) == (Family.INET, _INET_INGRESS)
-    at_ip_hook = not at_device and family != _BRIDGE
+    at_device = family == NETDEV or (family, hook) == (Family.INET, _INET_INGRESS)
+    at_ip_hook = not at_device and family != BRIDGE
     if at_device or (hook in _BRIDGED_HOOKS and (cached.is_filtered or not at_ip_hook)):
         interfaces = _name_interfaces(cached.bridge, bridge_index, hook) if at_ip_hook else ()
         for version, (protocol, state) in product(_VERSIONS.get(family, (4, 6)), _FLOW_KINDS):
@@ -161,7 +159,7 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
     entries: dict[tuple[int, str], dict[int, dict[str, Verdict]]] = defaultdict(lambda: defaultdict(dict))
     early: dict[tuple[int, str], dict[str, Verdict]] = defaultdict(dict)
     stateless: dict[tuple[int, str], set[str]] = defaultdict(set)
-    for family in _FAMILY_NAMES:
+    for family in FAMILY_NAMES:
         for chain in session.dump(readback.GETCHAIN, family, b"", "the chains"):
             table = decode_string(chain[1])
             # A chain of the type nat sees only the first packet of a flow.
@@ -169,18 +167,18 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
                 policy = Verdict.ACCEPT if decode_be(chain.get(5)) else Verdict.DROP
                 hook = parse_attributes(chain[4])
                 entries[family, table][decode_be(hook[1])][decode_string(chain[3])] = policy
-                is_at_device = family in (_NETDEV, _BRIDGE) or decode_be(hook[1]) == _INET_INGRESS
+                is_at_device = family in (NETDEV, BRIDGE) or decode_be(hook[1]) == _INET_INGRESS
                 if is_at_device or _read_priority(hook) <= _CONNTRACK_PRIORITY:
                     stateless[family, table].add(decode_string(chain[3]))
                 if _precedes_conntrack(family, hook):
                     early[family, table][decode_string(chain[3])] = policy
     for (family, table), hooks in entries.items():
-        read_chain = cache(_NftTable(session, family, table).read_chain)
+        read_chain = cache(NftTable(session, family, table).read_chain)
         yield _Table(family, hooks, read_chain, early[family, table], stateless[family, table])
 
 
 def _is_own_table(family: int, name: str) -> bool:
-    return name in OWN_TABLES if family == Family.INET else family == _BRIDGE and name in ("weave", "weave_npc")
+    return name in OWN_TABLES if family == Family.INET else family == BRIDGE and name in ("weave", "weave_npc")
 
 
 def _read_priority(hook: Attributes) -> int:
@@ -189,37 +187,10 @@ def _read_priority(hook: Attributes) -> int:
 
 def _precedes_conntrack(family: int, hook: Attributes) -> bool:
     """Return whether a checkpoint passes a chain with these hook attributes before conntrack sees it."""
-    if (family, decode_be(hook[1])) in ((_NETDEV, _NETDEV_INGRESS), (Family.INET, _INET_INGRESS)):
+    if (family, decode_be(hook[1])) in ((NETDEV, _NETDEV_INGRESS), (Family.INET, _INET_INGRESS)):
         return b"vxlan-" in hook.get(3, b"") + hook.get(4, b"")
-    is_early = family == _BRIDGE or _read_priority(hook) <= _CONNTRACK_PRIORITY
-    return family != _NETDEV and decode_be(hook[1]) == Hook.PREROUTING and is_early
-
-
-class _NftTable:
-    """Reads a table's chains and sets on demand."""
-
-    def __init__(self, session: NftSession, family: int, name: str) -> None:
-        self._session, self._family, self._name = session, family, name
-        sets = session.dump(readback.GETSET, family, string(1, name), f"the sets of table {name}")
-        self._declared = {decode_string(found[2]): found.get(17, b"") + found.get(18, b"") for found in sets}
-        self._of_elements = cache(partial(readback.read_element_expressions, session, family, name))
-
-    def list_entries(self, name: str) -> Sequence[readback.SetEntry]:
-        return readback.list_set_entries(self._session, self._family, self._name, name)
-
-    def read_expressions(self, name: str) -> bytes:
-        # Unless the set declares expressions for all elements, each can have its own.
-        return self._declared.get(name) or self._of_elements(name)
-
-    def read_chain(self, chain: str) -> list[Rule]:
-        place = f"chain {_FAMILY_NAMES[self._family]} {self._name} {chain}"
-        rules: list[Rule] = []
-        for handle, expressions in readback.list_rule_expressions(self._session, self._family, self._name, chain):
-            rule = Rule(f"the rule with handle {handle} in {place}")
-            if self._family == Family.IP6:
-                rule.require("version", lambda version: version == 6)
-            rules += nftables.describe_rule(rule, expressions, self)
-        return rules
+    is_early = family == BRIDGE or _read_priority(hook) <= _CONNTRACK_PRIORITY
+    return family != NETDEV and decode_be(hook[1]) == Hook.PREROUTING and is_early
 
 
 def _list_legacy_names(family: Family) -> list[str]:

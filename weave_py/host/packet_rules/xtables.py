@@ -8,6 +8,7 @@ import socket
 import struct
 from collections.abc import Iterator, Sequence
 from functools import partial
+from ipaddress import ip_address, ip_network
 
 from weave_py.host.packet_rules.model import ESTABLISHED, INVALID, NEW, UNTRACKED, Rule, Verdict
 
@@ -53,9 +54,9 @@ _WORD = re.compile(r'"(?:\\.|[^"\\])*"(?=\s)|\S+|\n', re.DOTALL)
 
 def add_target(rule: Rule, name: str) -> None:
     if name in _COUNTING_TARGETS:
-        rule.counts = True
+        rule.counts = rule.logs = True
     elif name in _VERDICTS:
-        rule.verdict = _VERDICTS[name]
+        rule.verdict, rule.rejects = _VERDICTS[name], name == "REJECT"
     else:
         rule.alters, rule.may_untrack = True, name in ("CT", "NOTRACK")
         if name not in _FLOW_TARGETS:
@@ -112,7 +113,7 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
             return _require_ports(rule, [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))], inverted)
     elif name == "set" and len(options) >= _SET_COUNTERS.size and any(_SET_COUNTERS.unpack_from(options)):
         rule.per_packet = "the counters of a set"
-    return None if name == "comment" else rule.require_unknown()
+    return None if name in ("comment", "limit") else rule.require_unknown()
 
 
 # --- iptables-legacy ---
@@ -122,7 +123,7 @@ def parse_table(listing: str, description: str) -> tuple[dict[str, Verdict], dic
     """Return the policies and the rules by chain from the output of `iptables -S`. `description` names the table."""
     policies: dict[str, Verdict] = {}
     chains: dict[str, list[Rule]] = {}
-    for words in _split_commands(listing):
+    for words in split_commands(listing):
         match words:
             case ["-P", chain, policy]:
                 policies[chain], chains[chain] = _VERDICTS[policy], []
@@ -138,7 +139,7 @@ def parse_table(listing: str, description: str) -> tuple[dict[str, Verdict], dic
     return policies, chains
 
 
-def _split_commands(listing: str) -> Iterator[list[str]]:
+def split_commands(listing: str) -> Iterator[list[str]]:
     words: list[str] = []
     for word in _WORD.findall(listing):
         if word == "\n":
@@ -180,6 +181,9 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
         case "-i" | "-o", [pattern]:
             is_named = partial(_is_named, pattern)
             rule.require("input" if option == "-i" else "output", lambda name: is_named(name) != inverted)
+        case "-s" | "-d", [text] if text.partition("/")[2].isdecimal():
+            field = "source" if option == "-s" else "destination"
+            rule.require(field, lambda packed: (ip_address(packed) in ip_network(text, strict=False)) != inverted)
         case "--ctstate" | "--state", [names] if "NAT" not in names:
             _require_states(rule, sum(_STATES.get(name, 0) for name in names.split(",")), inverted)
         case "--dport" | "--dports", [ports] if ports.replace(",", "").replace(":", "").isdecimal():
@@ -191,7 +195,7 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             rule.per_packet = "a TCP option"
         case _ if option.startswith(("--packets-", "--bytes-")):
             rule.per_packet = "the counters of a set"
-        case "--comment", _:
+        case "--comment" | "--limit" | "--limit-burst", _:
             pass
         case _:
             rule.require_unknown()

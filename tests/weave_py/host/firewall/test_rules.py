@@ -420,13 +420,13 @@ def test_call_to_a_service_without_endpoints_is_refused(host: str, any_program: 
 
 @pytest.mark.parametrize("target", ["DROP", "REJECT"])
 def test_closing_rule_of_a_host_comes_first_and_is_named(host: str, any_program: str, target: str) -> None:
-    iptables(host, any_program, "-A", "FORWARD", "-p", "udp", "-j", target)
+    iptables(host, any_program, "-A", "FORWARD", "-p", "udp", "--dport", "69", "-j", target)
     iptables(host, any_program, "-A", "FORWARD", "-j", "LOG")
     rules = applied(host, DUAL_STACK)
     assert within(host, rules.describe_blocking_chains) == []
     iptables(host, any_program, "-A", "FORWARD", "-j", target)
     within(host, rules.restore_missing)
-    assert accepted(host, any_program)[:3] == WITH_POLICY and within(host, rules.describe_blocking_chains) == []
+    assert accepted(host, any_program)[1:4] == WITH_POLICY and within(host, rules.describe_blocking_chains) == []
     within(host, lambda: rules.update_plan(is_node=False))
     assert accepted(host, any_program)[3:] == WITH_POLICY
     (line,) = within(host, rules.describe_blocking_chains)
@@ -455,7 +455,8 @@ def test_closing_rule_of_any_form_is_passed_on_a_node_and_named_on_a_host(
             iptables(host, program, *command.split())
     iptables(host, program, "-A", "FORWARD", *rule.split())
     rules = applied(host, DUAL_STACK)
-    assert accepted(host, program)[:3] == WITH_POLICY and within(host, rules.describe_blocking_chains) == []
+    assert accepted(host, program)[not closes :][:3] == WITH_POLICY
+    assert bool(within(host, rules.describe_blocking_chains)) == ("udp" in rule)
     within(host, lambda: rules.update_plan(is_node=False))
     lines = within(host, rules.describe_blocking_chains)
     assert [line[:10] for line in lines] == ["rule 1 of "] * closes

@@ -1,0 +1,117 @@
+"""The place of the accept rules on a node of Kubernetes, and the report of rules that cut off pods."""
+
+import pytest
+
+from tests.namespaces import namespace, run, within
+from tests.weave_py.host.iptables import iptables, works
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.firewall import find_dropping_forward_chains
+from weave_py.host.firewall.forward_chain import AcceptRule, ensure_accepts
+
+ACCEPTS = [AcceptRule("in", "weave", enters=True), AcceptRule("out", "weave", leaves=True)]
+CHAINS = {
+    "EMPTY": [],
+    "ufw-reject-forward": ["-j REJECT"],
+    "TRUSTED": ["-j ACCEPT"],
+    "PUBLIC": ["-j EMPTY", "-p tcp --dport 22 -j ACCEPT", "-j REJECT"],
+    "ZONES": ["-i weave -g TRUSTED", "-i + -g PUBLIC"],
+    "PERMITTED": ["-p tcp --dport 80 -j RETURN", "-j DROP"],
+    "MIXED": ["-p tcp --dport 25 -j DROP", "-j REJECT"],
+    "DOCKER-USER": ["-j DROP"],
+}
+NO_MAIL = "-p tcp --dport 25 -j DROP"
+
+
+class Node:
+    def __init__(self, host, program):
+        self.host, self.program = host, program
+        self.pods = "fd32::1/108" if "6" in program else "10.32.0.1/12"
+
+    def change(self, command):
+        return iptables(self.host, self.program, *command.format(pods=self.pods, pod=self.pods.split("/")[0]).split())
+
+    def ensure(self):
+        return within(self.host, lambda: ensure_accepts(ACCEPTS, ipv6=True, is_node=True))
+
+    def write_chain(self, rules):
+        """Append each rule behind the router's, and return the indexes at which those end up."""
+        self.change("-F FORWARD")
+        for rule in rules:
+            self.change(f"-A FORWARD {rule}")
+            self.ensure()
+        assert not self.ensure()
+        listing = run("ip", "netns", "exec", self.host, self.program, "-S", "FORWARD")
+        return [index for index, line in enumerate(listing.splitlines()[1:]) if "weave: " in line]
+
+    def list_findings(self):
+        checked = CheckedHost(report={"Cluster": {}, "IPAM": {"Range6": "fd32::/64"}})
+        return within(self.host, lambda: list(find_dropping_forward_chains(checked)))
+
+
+@pytest.fixture(params=["iptables-nft", "iptables-legacy", "ip6tables-nft", "ip6tables-legacy"])
+def node(request):
+    with namespace() as host:
+        works(host, request.param)
+        made = Node(host, request.param)
+        for command in (
+            "link add weave up type bridge",
+            "link add eth0 up type bridge",
+            f"address add {made.pods} dev weave",
+            "route add default dev eth0",
+            "-6 route add default dev eth0",
+        ):
+            run("ip", "-n", host, *command.split())
+        made.change("-P FORWARD DROP")
+        for chain, rules in CHAINS.items():
+            for command in (f"-N {chain}", *(f"-A {chain} {rule}" for rule in rules)):
+                made.change(command)
+        yield made
+
+
+def test_accepts_follow_the_operators_rules_and_precede_the_closing_ones(node):
+    for closing in (
+        [],
+        ["-j REJECT"],
+        ["-j RETURN"],
+        ["-p tcp --syn -j REJECT", "-j DROP"],
+        ["-g EMPTY"],
+        ["-j LOG"],
+        ["! -i lo -j DROP"],
+        ["-j PERMITTED"],
+        ["-m state --state NEW,INVALID -m comment --comment end -j DROP"],
+        ["-j ufw-reject-forward", "-j EMPTY"],
+        ["-j ZONES", "-m conntrack --ctstate INVALID -j DROP", "-j REJECT"],
+        ["-m limit --limit 3/min -j LOG", "-p tcp -j REJECT --reject-with tcp-reset", "-p udp -j REJECT", "-j DROP"],
+    ):
+        assert node.write_chain([NO_MAIL, "-s {pod} -j REJECT", *closing]) == [2, 3], closing
+        assert node.list_findings() == [], closing
+
+
+def test_rule_inserted_before_the_closing_one_comes_first(node):
+    assert node.write_chain(["-j REJECT"]) == [0, 1]
+    node.change(f"-I FORWARD 3 {NO_MAIL}")
+    assert node.ensure() and not node.ensure()
+
+
+def test_doctor_names_a_rule_that_cuts_off_pods_and_its_remedy_works(node):
+    for rules, kinds in (
+        (["-i weave -o weave -j DROP"], ["between"]),
+        (["-p tcp ! --syn -m state --state NEW -j DROP"], []),
+        (["-o eth0 -j REJECT"], ["to the outside"]),
+        (["-i eth0 -j DROP"], ["replies"]),
+        (["-d {pods} -j DROP"], ["between", "replies"]),
+        (["-p udp -j DROP"], ["between", "to the outside", "replies"]),
+        (["-j DOCKER-USER"], ["between", "to the outside", "replies"]),
+        (["-j PERMITTED", NO_MAIL], ["between", "to the outside", "replies"]),
+    ):
+        assert node.write_chain([*rules, "-j REJECT"])[0] == len(rules), rules
+        for finding, kind in zip(node.list_findings(), kinds, strict=True):
+            assert finding.what.startswith("rule 1 of ") and kind in finding.what
+            node.change(finding.remedy.partition(", with ")[2].split(maxsplit=1)[1])
+        assert node.list_findings() == []
+
+
+def test_doctor_names_a_closing_rule_that_contains_other_drops(node):
+    assert node.write_chain(["-j MIXED"]) == [0, 1]
+    (finding,) = node.list_findings()
+    assert finding.what.startswith("rule 3 of ") and "not that of pods" in finding.what
