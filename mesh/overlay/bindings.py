@@ -5,7 +5,7 @@ and neighbour discovery from them (ARP suppression). Weave Net 2.8 advertises no
 Source: docs/protocol/extensions.md, "Bindings".
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import islice
 from typing import NamedTuple
 
@@ -37,6 +37,11 @@ class BindingTable:
     def __len__(self) -> int:
         """The number of addresses that hosts claim."""
         return len(self._claims)
+
+    @property
+    def hosts(self) -> Collection[PeerName]:
+        """The hosts whose bindings are known, even if they have withdrawn all."""
+        return self._hosts.keys()
 
     def claims(self, address: bytes) -> tuple[PeerName, ...]:
         """Return the hosts that claim an address."""

@@ -137,8 +137,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     allocator, names = None if ipam is None else ipam.service, None if dns is None else dns.service
     bindings = Bindings(bridge, router, log)
     datapaths.set_bindings(bindings.table)
-    if ipam is not None:
-        BoundAddresses(ipam.service, ipam.families, bindings)
+    bound = None if ipam is None else BoundAddresses(ipam.service, ipam.families, bindings, store, router.knows, log)
     vacancies = None if ipam is None else Vacancies(router.ourself, ipam.service, ipam.families, bindings.table, log)
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     prefix, root = store.path.removesuffix("data.sqlite"), Path(settings.host_root or "/")
@@ -195,6 +194,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         peers,
         mesh,
         ipam or WithoutIpam(datapaths.drop_peer),
+        bound,
         dns,
         LocalContainers(bridge, settings.proc_path, store, ipam, names, log, is_node=plan.is_node),
         route_export,

@@ -68,6 +68,7 @@ class Timing(NamedTuple):
     fdb_memory: float = 330.0  # a bridge remembers a MAC address for 300 s after its last frame
     pod_startup: float = 30.0  # after ADD, a chained plugin may change the pod's MAC address for this long
     pod_startup_missed: float = 600.0  # for a younger pod, the previous router may have missed that change
+    bindings_overdue: float = 60.0  # a router that has been reachable for this long without sending bindings has none
     bindings_converge: float = 4.0  # a starting router has received the mesh's bindings by then
 
     # --- released addresses ---

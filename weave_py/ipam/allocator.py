@@ -72,6 +72,7 @@ class Allocator:
         self._in_use_committing: list[Claim] = []
         self._mesh = mesh
         self.log = log
+        self.has_stored_ring = bool(self.ledger.ring)
         self._initialise_ring(init.seeds)
 
     def _initialise_ring(self, seeds: tuple[PeerName, ...]) -> None:

@@ -15,9 +15,10 @@ from weave_py.ipam.ranges import Subnet
 
 
 class Missing(Enum):
-    """What an operation lacks: a ring, a free address in its subnet, or an address that a peer owns."""
+    """What an operation lacks: a ring, the mesh's bindings, a free address, or an address that a peer owns."""
 
     RING = auto()
+    BINDINGS = auto()
     SPACE = auto()
     ADDRESS = auto()
 
@@ -58,6 +59,8 @@ class Attempts:
             return Done(error=IpamError(f"range {subnet} out of bounds: {self._universe}"))
         if not ledger.ring:
             return Missing.RING
+        if ledger.awaits_bindings:
+            return Missing.BINDINGS
         allocated = ledger.allocate(
             ident,
             subnet,

@@ -47,6 +47,7 @@ class Ledger:
         self.leases = Leases({})
         self.space = AddressSpace()
         self.is_bound: IsBound = lambda address, requester: False
+        self.awaits_bindings = False
         self.recent = RecentReleases(() if saved is None else saved.released)
         # Each dispute with the copy of the ring that caused it, by the token of our entry.
         self._disputes: dict[int, tuple[Dispute, RingCopy]] = {}

@@ -303,6 +303,14 @@ class Ipam:
         waits = any((claim.ident, claim.cidr.addr) == (ident, address) for claim in self._allocator.claims)
         return waits or self._allocator.ledger.leases.holder(address) == ident
 
+    def await_bindings(self) -> None:
+        """After a restart, make allocations wait for `resume_allocations`. Leases and claims are still served."""
+        self._allocator.ledger.awaits_bindings = self._allocator.has_stored_ring
+
+    def resume_allocations(self) -> None:
+        self._allocator.ledger.awaits_bindings = False
+        self.retry_pending()
+
     def retry_pending(self) -> None:
         """Try the pending operations again, since a free address is no longer bound."""
         self._allocator.retry_pending()

@@ -131,6 +131,8 @@ def explain_wait(allocator: Allocator, operation: Operation) -> str:
     """Explain in one line why an operation waits, and what would help."""
     if not allocator.ledger.ring:
         return explain_missing_ring(allocator)
+    if isinstance(operation, Allocate) and allocator.ledger.awaits_bindings:
+        return "the router has just started, and is learning which addresses other hosts use: try again"
     if isinstance(operation, Allocate):
         return _explain_missing_address(allocator, operation.subnet)
     if isinstance(operation, Claim):

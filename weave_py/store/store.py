@@ -27,6 +27,7 @@ _DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network 
 _PEER_NAME, _RUNNING, _LOST, _RING = "peer name", "running", "lost", "ring"
 _REJOINS = "the ring of this host was discarded to join that of others"
 _ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
+_FLOATING = "floating addresses"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 
 
@@ -223,6 +224,13 @@ class Store:
 
     def set_adopted_addresses(self, holders: Mapping[str, str]) -> None:
         self._set_fact(_ADOPTED, json.dumps(dict(holders)))
+
+    def floating_addresses(self) -> dict[str, list[int]]:
+        """The addresses of this host's ranges that other hosts last advertised, each with those peers."""
+        return dict(json.loads(self._read_text_fact(_FLOATING) or "{}"))
+
+    def set_floating_addresses(self, hosts: Mapping[str, Iterable[int]]) -> None:
+        self._set_fact(_FLOATING, json.dumps({address: sorted(names) for address, names in hosts.items()}))
 
     def cni_holders(self) -> set[str]:
         """The holders of leases that were seen with a port of CNI."""

@@ -2,6 +2,8 @@
 
 import asyncio
 import contextlib
+import logging
+import tempfile
 from ipaddress import IPv6Network, ip_address
 from types import SimpleNamespace
 
@@ -11,9 +13,12 @@ from mesh.base.names import PeerName
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import WITHDRAWN
 from tests.weave_py.ipam.hub import hub
+from weave_py.daemon.components import bound_addresses
 from weave_py.daemon.components.bound_addresses import BoundAddresses
+from weave_py.daemon.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ranges import Range, Subnet
+from weave_py.store.store import Store
 
 SMALL = Subnet.parse("10.32.0.0/30")
 
@@ -30,14 +35,66 @@ async def bound_host():
     async def allocate(ident, subnet=None, **options):
         return str((await host.ipam.allocate(ident, subnet, **options)).addr)
 
-    async with hub("consensus=1") as made:
-        host = SimpleNamespace(table=BindingTable(PeerName(1), notify), ports={}, observers=[], ipam=made.peers[1])
-        host.bind_remote, host.allocate = bind_remote, allocate
-        BoundAddresses(host.ipam, lambda: Families(IPv6Network("fd00::/64"), (4, 6)), host)
+    async def restart():
+        host.table, host.observers = BindingTable(PeerName(1), notify), []
+        families, log = Families(IPv6Network("fd00::/64"), (4, 6)), logging.getLogger("test")
+        host.bound = BoundAddresses(host.ipam, lambda: families, host, store, host.reachable.__contains__, log)
         # The hub has started the service already.
-        host.ledger = host.ipam._allocator.ledger
         host.ledger.is_bound = host.ipam.is_bound
-        yield host
+        await host.bound.load()
+
+    async with hub("consensus=1") as made:
+        host = SimpleNamespace(ports={}, ipam=made.peers[1], ledger=made.peers[1]._allocator.ledger, reachable=set())
+        host.bind_remote, host.allocate, host.restart = bind_remote, allocate, restart
+        with tempfile.TemporaryDirectory() as directory, contextlib.closing(Store(f"{directory}/weave")) as store:
+            await restart()
+            yield host
+
+
+async def share_ring(host):
+    """Make peer 2 an owner, and lease 10.32.0.1."""
+    await host.ipam.wait_for_ring()
+    host.ledger.donate(host.ipam.universe.range, PeerName(2))
+    assert await host.allocate("first") == "10.32.0.1"
+
+
+@pytest.mark.parametrize("restarted", ["this router", "the other router"])
+@pytest.mark.parametrize("end", ["withdrawn", "no bindings", "removed"])
+async def test_binding_outlasts_a_restart_until_its_host_is_known_to_lack_it(restarted, end):
+    async with bound_host() as host:
+        await share_ring(host)
+        host.bind_remote("fd00::a20:2")
+        if restarted == "this router":
+            await host.bound.stop()
+            await host.restart()
+        else:
+            host.table.drop(PeerName(2))
+        host.bound._update_floating()
+        assert await host.allocate("second") == "10.32.0.3"
+        if end == "withdrawn":
+            host.bind_remote("10.40.0.1")
+        elif end == "removed":
+            host.ipam.owners -= {2}
+        else:
+            host.reachable.add(2)
+            host.bound._update_floating()
+            host.bound._silent_since[2] -= TIMING.bindings_overdue
+        assert await host.allocate("third") == "10.32.0.2"
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+async def test_restarted_router_allocates_after_the_bindings_or_a_deadline(arrives, monkeypatch):
+    monkeypatch.setattr(bound_addresses, "TIMING", TIMING._replace(bindings_converge=3600 if arrives else 0.01))
+    async with bound_host() as host:
+        await share_ring(host)
+        host.ipam._allocator.has_stored_ring = True
+        await host.bound.start()
+        running, waiting = map(asyncio.create_task, (host.bound.run(), host.allocate("second")))
+        assert await host.allocate("first") == "10.32.0.1"
+        if arrives:
+            host.bind_remote("10.32.0.2")
+        assert await asyncio.wait_for(waiting, 60) == ("10.32.0.3" if arrives else "10.32.0.2")
+        running.cancel()
 
 
 @pytest.mark.parametrize("binding", ["10.32.0.1", "fd00::a20:1"])
@@ -68,6 +125,7 @@ async def test_full_subnet_serves_a_waiting_allocation_when_the_binding_ends():
         await asyncio.sleep(0)
         assert host.ipam.has_pending_allocations
         host.bind_remote("10.32.0.1", WITHDRAWN)
+        await asyncio.sleep(0)
         assert not host.ipam.has_pending_allocations
         assert await waiting == "10.32.0.1"
 
