@@ -13,7 +13,6 @@ policy, and ours go directly before it, but never before a jump to `DOCKER-USER`
 
 import contextlib
 import errno
-import subprocess
 from collections.abc import Callable, Iterator, Sequence
 from ipaddress import ip_interface
 from itertools import pairwise
@@ -28,26 +27,23 @@ from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall import foreign_filters
-from weave_py.host.firewall.programs import find_program
 from weave_py.host.firewall.underlay_bridges import find_default_interface
 from weave_py.host.packet_rules import xtables
 from weave_py.host.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules
 from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
 from weave_py.host.packet_rules.nft_table import PARSER_ERRORS, NftTable
-from weave_py.host.timing import TIMING
+from weave_py.host.programs import IPTABLES, WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
 
 TABLE, CHAIN = "filter", "FORWARD"
 COMMENT_PREFIX = "weave: "
 LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _LEGACY_TABLES6 = Path("/proc/thread-self/net/ip6_tables_names")
-_PROGRAMS = {Family.IP: "iptables", Family.IP6: "ip6tables"}
 _VERSIONS = {Family.IP: 4, Family.IP6: 6}
 _NEVER_PASSED = ("KUBE-", "DOCKER-USER")
 # These have rules for each Service, so they can be long, and never decide on other traffic.
 _SERVICE_CHAINS = ("KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES", "KUBE-PROXY-FIREWALL")
 _UNREADABLE = f"unable to read the {CHAIN} chain"
 _ATTEMPTS = 3
-WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
 
 
 class AcceptRule(NamedTuple):
@@ -161,14 +157,14 @@ def describe_blocking_chains(
     problems = [
         f"this host filters with legacy {name} and has no {name}-legacy: install it, or accept packets "
         f"in the FORWARD chain that enter or leave by {bridge}"
-        for family, name in _PROGRAMS.items()
+        for family, name in IPTABLES.items()
         if (ipv6 or family is Family.IP) and _has_legacy_table(family) and find_legacy_iptables(family) is None
     ]
     describe = _describe_node_rules if is_node else _describe_closing_rule
-    for family in _PROGRAMS if ipv6 else (Family.IP,):
+    for family in IPTABLES if ipv6 else (Family.IP,):
         if _has_nft_chain(family):
             with _open_nft_chain(family) as forward:
-                problems += describe(forward, _PROGRAMS[family], bridge)
+                problems += describe(forward, IPTABLES[family], bridge)
         if program := _find_active_legacy_program(family):
             with _open_legacy_chain(program, family) as forward:
                 problems += describe(forward, Path(program).name, bridge)
@@ -227,7 +223,9 @@ def _list_pod_traffic(bridge: str, version: int) -> Iterator[tuple[str, str, lis
     """Yield each kind of pods' traffic, with its match for iptables, and samples from both ends of the range."""
     link = get_link(bridge)
     networks = [ip_interface(text).network for text in (list_addresses(link.index) if link else ())]
-    pods = [network[end].packed for network in networks if network.version == version for end in (0, -1)]
+    pods: list[bytes | None] = [
+        network[end].packed for network in networks if network.version == version for end in (0, -1)
+    ]
     between = [
         Traffic(version, None, NEW, input=bridge, output=bridge, source=pod, destination=pod) for pod in pods or [None]
     ]
@@ -286,13 +284,13 @@ def _open_nft_chain(family: Family) -> Iterator[_Chain]:
 
 def is_legacy_in_use() -> bool:
     """Return whether a legacy filter table exists, of either family."""
-    return any(map(_has_legacy_table, _PROGRAMS))
+    return any(map(_has_legacy_table, IPTABLES))
 
 
 def measure_legacy_tables() -> dict[Family, int]:
     """Return the size of each legacy filter table that can be read. Unlike a listing, this takes microseconds."""
     sizes = {}
-    for family in filter(_has_legacy_table, _PROGRAMS):
+    for family in filter(_has_legacy_table, IPTABLES):
         with contextlib.suppress(OSError):
             sizes[family] = measure_table(TABLE, ipv6=family is Family.IP6)
     return sizes
@@ -310,34 +308,6 @@ def _has_legacy_table(family: Family) -> bool:
 def _find_active_legacy_program(family: Family) -> str | None:
     """Return the program for legacy tables, if it is installed and the table exists."""
     return find_legacy_iptables(family) if _has_legacy_table(family) else None
-
-
-def find_legacy_iptables(family: Family = Family.IP) -> str | None:
-    """Find `iptables-legacy`, or an `iptables` that uses the legacy backend; for IPv6 their counterparts."""
-    legacy, default = find_program(f"{_PROGRAMS[family]}-legacy"), find_program(_PROGRAMS[family])
-    if legacy is None and default is not None and "nf_tables" not in run_iptables(default, "--version"):
-        return default
-    return legacy
-
-
-def run_iptables(program: str, *arguments: str, stdin: str = "") -> str:
-    """Run a program and return its output. Raises HostError with its error message."""
-    try:
-        result = subprocess.run(
-            (program, *arguments),
-            input=stdin,
-            capture_output=True,
-            # Comments and interface names in other programs' rules can be arbitrary bytes.
-            encoding="utf-8",
-            errors="surrogateescape",
-            timeout=TIMING.iptables_timeout_s,
-            check=False,
-        )
-    except (OSError, subprocess.SubprocessError) as error:
-        raise HostError(f"unable to run {program}: {error}") from error
-    if result.returncode:
-        raise HostError(f"{' '.join((program, *arguments))}: {result.stderr.strip() or result.returncode}")
-    return result.stdout
 
 
 def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Family, is_node: bool) -> bool:

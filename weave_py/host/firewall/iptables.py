@@ -14,12 +14,9 @@ from linux.nft.ruleset import Family, Transaction
 from weave_py.host.firewall.forward_chain import (
     COMMENT_PREFIX,
     LEGACY_TABLES,
-    WAIT_FOR_LOCK,
-    find_legacy_iptables,
     quote_arguments,
-    run_iptables,
 )
-from weave_py.host.firewall.programs import find_program
+from weave_py.host.programs import WAIT_FOR_LOCK, find_legacy_iptables, find_program, run_iptables
 
 _TABLES = ("mangle", "nat", "filter")
 _CONTROL_PORT_COMMENT = "Block non-local access to Weave Net control port"

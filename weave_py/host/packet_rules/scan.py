@@ -15,7 +15,6 @@ from linux.netlink.links import get_link
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError, NftSession
-from weave_py.host.firewall.forward_chain import WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
 from weave_py.host.packet_rules import xtables
 from weave_py.host.packet_rules.model import (
     ESTABLISHED,
@@ -30,6 +29,7 @@ from weave_py.host.packet_rules.model import (
     find_diverting_rules,
 )
 from weave_py.host.packet_rules.nft_table import BRIDGE, FAMILY_NAMES, NETDEV, PARSER_ERRORS, NftTable
+from weave_py.host.programs import WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
 
 # The rules of these tables are written for the flow cache.
 OWN_TABLES = frozenset((
