@@ -3,24 +3,24 @@
 from ipaddress import ip_interface
 
 from lab.net import run
-from lab.router import wait_until
+from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 
 
 def test_floating_address_is_not_allocated_after_a_restart():
-    with cluster() as testbed:
+    with cluster(ipam=RANGE) as testbed:
         testbed.start_all(2)
         owner = testbed.routers[1]
         # While the owner has a lease, the other host's claim is refused.
         floating = owner.allocate("first")
-        testbed.attach(2)
+        container = testbed.attach(2).namespace
 
         def count_bindings():
             bindings = owner.report()["Bindings"]
             return bindings["Known"] - bindings["Own"]
 
         wait_until("the container is advertised", lambda: count_bindings() == 1, 60)
-        run("ip", "-n", testbed.container(2), "address", "add", floating, "dev", "ethwe")
+        run("ip", "-n", container, "address", "add", floating, "dev", "ethwe")
         wait_until("the floating address is advertised", lambda: count_bindings() == 2, 60)
         testbed.routers[2].stop()
         owner.request_ok("DELETE", "/ip/first")
