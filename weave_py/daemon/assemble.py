@@ -56,7 +56,7 @@ from weave_py.daemon.monitor.service import MeshMonitor
 from weave_py.daemon.supervisor import Supervisor
 from weave_py.daemon.takeover import OldRulesCleanup
 from weave_py.doctor.check import CheckedHost
-from weave_py.host.firewall.rules import FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
 from weave_py.host.firewall.underlay_bridges import find_underlay
 from weave_py.host.underlay import HostUnderlay
 from weave_py.http.listeners import find_port_to_block

@@ -20,7 +20,8 @@ from weave_py.daemon.takeover import OldRulesCleanup, await_port, list_lease_mis
 from weave_py.host.bridge.device import ensure_bridge, join_bridges
 from weave_py.host.containers.discovery import AttachedContainer
 from weave_py.host.firewall.iptables import list_weave_net_chains
-from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.host.firewall.rules import Firewall
 from weave_py.store.weave_net import OwnedCidrs
 
 LOG = logging.getLogger("test")

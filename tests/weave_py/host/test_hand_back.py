@@ -7,7 +7,8 @@ from linux.nft.ruleset import Transaction
 from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.host.firewall.rules import Firewall
 from weave_py.host.hand_back import disable_container_offloads, hand_back
 from weave_py.host.vxlan.external import ensure_vxlan
 

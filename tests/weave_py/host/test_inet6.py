@@ -14,7 +14,8 @@ from tests.namespaces import namespace, run, within
 from tests.weave_py.host.views import ruleset
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.containers.attach import attach, detach
-from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.host.firewall.rules import Firewall
 from weave_py.host.forwarding6 import enable_ipv6_forwarding
 
 BRIDGE_MAC = "0a:00:00:00:00:01"

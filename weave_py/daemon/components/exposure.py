@@ -32,7 +32,8 @@ from weave_py.host.bridge import expose as host_expose
 from weave_py.host.bridge.device import pin_mac
 from weave_py.host.changes import HostChanges
 from weave_py.host.firewall import forward_chain
-from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan, is_unexposed
+from weave_py.host.firewall.plan import DockerBridge, FirewallPlan
+from weave_py.host.firewall.rules import Firewall, is_unexposed
 from weave_py.host.firewall.underlay_bridges import Underlay
 from weave_py.http.messages import Request, Response, Routes
 from weave_py.ipam.inet6 import Families

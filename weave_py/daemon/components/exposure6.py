@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 
 from weave_py.host.bridge import expose as host_expose
-from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.host.firewall.rules import Firewall
 from weave_py.host.forwarding6 import enable_ipv6_forwarding
 from weave_py.ipam.inet6 import Families
 

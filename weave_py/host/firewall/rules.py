@@ -13,28 +13,22 @@ finds the exceptions. `weave_py.host.firewall.tunnel_guard` closes the peers' po
 
 In an encrypted mesh, an exposed host routes into the overlay only for the networks that its operator has named, since
 their machines need no password.
-
-Packets between pods and the aliases of joined clusters keep their addresses, so that policies see the real source.
 """
 
 import threading
-import zlib
-from collections.abc import Iterator, Mapping
-from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, collapse_addresses
+from collections.abc import Iterator
+from ipaddress import IPv4Network, collapse_addresses
 from itertools import product
-from typing import NamedTuple
 
 from linux.errors import HostError
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.elements import Key, Member, encode_key
-from linux.nft.features import has_input_at_postrouting
 from linux.nft.ruleset import ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
-from mesh.base.config import ROUTER_PRIORITY
-from weave_py.host.firewall import forward_chain, router_cgroup, tunnel_guard
+from weave_py.host.firewall import forward_chain, nat_rules, router_cgroup, socket_rules, tunnel_guard
 from weave_py.host.firewall.forward_chain import AcceptRule
-from weave_py.host.firewall.underlay_bridges import Underlay
+from weave_py.host.firewall.plan import FirewallPlan, PlannedRule
 
 TABLE = "weave"
 POLICY_TABLE = "weave_npc"
@@ -50,10 +44,6 @@ INTO_MESH = "into_mesh"
 # The regular chain for packets with a pod's source that arrive on another interface than the bridge.
 OFF_BRIDGE = "off_bridge"
 FROM_CLUSTERS, FROM_SOCKETS = "from_clusters", "from_sockets"
-# The regular chains for UDP of all sockets, for that with the router's priority, and for that of other sockets.
-UDP_SOCKETS, AS_ROUTER, OTHER_SOCKETS = "udp_sockets", "as_router", "other_sockets"
-# The regular chain for the packets of all sockets after DNAT.
-ROUTED_SOCKETS = "routed_sockets"
 _RAW_PRIORITY, _MANGLE_PRIORITY = -300, -150
 _HOOKS = {
     PREROUTING: (Hook.PREROUTING, _RAW_PRIORITY, ChainType.FILTER),
@@ -68,128 +58,34 @@ _HOOKS = {
     # Before other programs' rules that set a priority.
     FROM_SOCKETS: (Hook.POSTROUTING, _RAW_PRIORITY, ChainType.FILTER),
 }
-_LOCAL, _LOCAL6 = "local", "local6"
 _MESH_PORTS = "mesh_ports"
 _MESH_PORTS_KEY = (Key.PROTOCOL, Key.PORT)
-# The prefix of the TAP and transmit devices.
-_DEVICE_PREFIX = "vethwe-"
-# The prefix of containers' ports, also those of Docker's plugin.
-_PORT_PREFIX = "vethw"
-# The tag of a packet to a peer that belongs to another socket than the router's.
-_FOREIGN_PRIORITY = 0x7E200000
 _DROP_COUNTER, _ROUTING_COUNTER = "to_mesh_ports", "not_routed"
-_MULTICAST_RANGES = {4: "224.0.0.0/4", 6: "ff00::/8"}
-# The sources that every pod may use besides its own addresses. The kernel never masquerades 0.0.0.0.
-_ON_LINK_SOURCES = ("fe80::/10", "::/128")
 _LOOPBACK = "127.0.0.1"
 _DNS_PORT = 53
-_ICMP_REDIRECT = 5
-# The ICMP messages that change a pod's next hop, by IP version: redirects and neighbour discovery (RFC 4861).
-_NEXT_HOP_MESSAGES = ((4, _ICMP_REDIRECT), *((6, kind) for kind in range(133, 138)))
 # MAC addresses and masks: those that IEEE 802.1D reserves, and all group addresses.
 _BRIDGE_GROUPS, _GROUPS = ("0180c2000000", "fffffffffff0"), ("010000000000", "010000000000")
 _UNEXPOSED = "{} is not exposed"
 
 
-class PlannedRule(NamedTuple):
-    """A rule of our table, identified by its comment, which must change whenever the rule's effect does."""
-
-    comment: str
-    expressions: tuple[nf.Expression, ...]
-
-
-class DockerBridge(NamedTuple):
-    """Docker's bridge, whose containers may not reach the overlay directly."""
-
-    name: str
-    address: str
-
-
-class FirewallPlan(NamedTuple):
-    """All inputs of the rules. `exposed`: the addresses of the bridge, and whether their traffic is masqueraded.
-
-    `dns_only`: an address of the bridge that is not exposed; containers reach only the DNS server there.
-    `mesh_port`: the mesh's port for TCP and sleeve, followed by that for VXLAN; both are closed to all bridges except
-    the `underlay`. `local`, with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP
-    port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
-    networks that route to containers, so that packets to them keep their source address. `aliases`: the address ranges
-    of joined Kubernetes clusters. `route_from`: the networks whose machines this host routes into the overlay; None for
-    all. `is_node`: the host is a node of Kubernetes. `distrusts_net_raw`: network policy or a password is in force, so
-    that the IP sockets of processes with CAP_NET_RAW are checked too. `dscp`: that of the tunnel's outer headers.
-    """
-
-    bridge: str
-    control_port: int | None = None
-    mesh_port: int | None = None
-    underlay: Underlay = Underlay()
-    exposed: Mapping[IPv4Interface, bool] | None = None
-    dns_only: IPv4Interface | None = None
-    docker: DockerBridge | None = None
-    expect_npc: bool = False
-    no_masq_local: bool = False
-    local: tuple[IPv4Network, ...] = ()
-    vxlan_port: int | None = None
-    tracking: bool = False
-    # The IPv6 counterparts of `exposed` and `local`, if containers have IPv6.
-    exposed6: Mapping[IPv6Interface, bool] | None = None
-    local6: tuple[IPv6Network, ...] = ()
-    no_masq_to: tuple[IPv4Network | IPv6Network, ...] = ()
-    aliases: tuple[IPv4Network | IPv6Network, ...] = ()
-    route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
-    is_node: bool = False
-    distrusts_net_raw: bool = False
-    # A node with a password also distrusts its underlay and `lo`, to which such processes can write.
-    is_encrypted_node: bool = False
-    dscp: int = 0
-
-    @property
-    def restricts_routing(self) -> bool:
-        """Whether `route_from` has rules. They need conntrack, so there are none until an address is exposed."""
-        return self.route_from is not None and bool(self.exposed or self.exposed6)
-
-    def list_networks(self) -> tuple[IPv4Network, ...]:
-        """Return the exposed networks, in order and without duplicates."""
-        return tuple(dict.fromkeys(address.network for address in self.exposed or {}))
-
-    def list_masqueraded(self) -> tuple[IPv4Network, ...]:
-        """Return the exposed networks with NAT."""
-        return tuple(dict.fromkeys(address.network for address, nat in (self.exposed or {}).items() if nat))
-
-    def list_networks6(self, *, masqueraded: bool = False) -> tuple[IPv6Network, ...]:
-        """Return the exposed IPv6 networks; with `masqueraded`, only those with NAT."""
-        exposed = (self.exposed6 or {}).items()
-        return tuple(dict.fromkeys(address.network for address, nat in exposed if nat or not masqueraded))
-
-    def get_dns_only_address(self) -> IPv4Interface | None:
-        """Return the `dns_only` address; None once its network is exposed."""
-        address = self.dns_only
-        return None if address is None or any(map(address.network.subnet_of, self.list_networks())) else address
-
-
 # --- building the rules ---
-
-_SELECT_AS_ROUTER = PlannedRule("with the router's priority", (nf.priority(ROUTER_PRIORITY), nf.jump(AS_ROUTER)))
-_SELECT_OTHER_SOCKETS = PlannedRule("of other sockets", (tunnel_guard.OF_OTHER_SOCKET, nf.jump(OTHER_SOCKETS)))
 
 
 def build_chains(plan: FirewallPlan) -> dict[str, tuple[PlannedRule, ...]]:
     cgroups = router_cgroup.list_digests() if plan.distrusts_net_raw and plan.mesh_port is not None else ()
     return {
         FROM_BRIDGES: tuple(_filter_bridges(plan)),
-        OTHER_SOCKETS: tuple(_tag_other_sockets(plan)),
-        AS_ROUTER: tuple(_verify_priority(cgroups)),
-        UDP_SOCKETS: (_SELECT_AS_ROUTER, _SELECT_OTHER_SOCKETS) if cgroups else (),
-        ROUTED_SOCKETS: tuple(_filter_routed_sockets(plan)),
+        **socket_rules.build_regular_chains(plan, cgroups),
         INTO_MESH: tuple(_filter_routed(plan)),
         OFF_BRIDGE: tuple(_filter_pod_sources(plan)),
         PREROUTING: tuple(_build_prerouting(plan)),
         OUTPUT: tuple(_build_output(plan, knows_cgroup=bool(cgroups))),
-        FROM_SOCKETS: tuple(_filter_sockets(plan)),
+        FROM_SOCKETS: tuple(socket_rules.filter_sockets(plan)),
         FROM_CLUSTERS: tuple(_filter_clusters(plan)),
         UNROUTABLE: tuple(_build_unroutable(plan)),
         INPUT: tuple(_build_input(plan)),
         FORWARD: tuple(_build_forward(plan)),
-        NAT: tuple(_build_nat(plan)),
+        NAT: tuple(nat_rules.build_nat(plan)),
     }
 
 
@@ -259,18 +155,15 @@ def _build_output(plan: FirewallPlan, *, knows_cgroup: bool) -> Iterator[Planned
     alone. IPv6 sends no redirect to a global address (RFC 4861, section 8).
     """
     yield from _build_notrack(plan, nf.out_interface(plan.bridge, negate=True))
-    yield from _refuse_container_sources(plan)
+    yield from socket_rules.refuse_container_sources(plan)
     yield from _set_tunnel_dscp(plan)
     # IPVS sends what it has translated through this hook. The host itself sends from `::` only to groups.
-    unicast = nf.ip_destination(_MULTICAST_RANGES[6], negate=True)
+    unicast = nf.ip_destination(nat_rules.MULTICAST_RANGES[6], negate=True)
     yield from _refuse_on_link_clients(plan, unicast + nf.from_this_host(negate=True))
     if plan.aliases:
-        redirects = (nf.icmp(4, _ICMP_REDIRECT), nf.out_interface(plan.bridge))
+        redirects = (nf.icmp(4, socket_rules.ICMP_REDIRECT), nf.out_interface(plan.bridge))
         yield PlannedRule("redirects to a gateway", (*redirects, nf.drop()))
-    if knows_cgroup:
-        yield PlannedRule("UDP of sockets", (tunnel_guard.OF_SOCKET, nf.jump(UDP_SOCKETS)))
-    elif plan.mesh_port is not None:
-        yield _SELECT_OTHER_SOCKETS
+    yield from socket_rules.select_datagrams(plan, knows_cgroup=knows_cgroup)
 
 
 def _set_tunnel_dscp(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -287,67 +180,9 @@ def _refuse_on_link_clients(plan: FirewallPlan, is_translated: nf.Expression) ->
     """
     # Matching a translation starts conntrack, which a host without NAT is spared.
     may_translate = plan.tracking or plan.exposed or plan.exposed6
-    for source in _ON_LINK_SOURCES if plan.expect_npc and may_translate else ():
+    for source in nat_rules.ON_LINK_SOURCES if plan.expect_npc and may_translate else ():
         to_pod = (nf.ip_source(source), nf.out_interface(plan.bridge), is_translated)
         yield PlannedRule(f"{source} through a Service", (*to_pod, nf.counter(), nf.drop()))
-
-
-def _verify_priority(cgroups: tuple[int, ...]) -> Iterator[PlannedRule]:
-    """Take the router's priority from the packets of other cgroups, so that all later rules can trust it."""
-    for digest, level in product(cgroups, router_cgroup.LEVELS):
-        yield PlannedRule(
-            f"cgroup {digest:08x}, level {level}", (nf.socket_cgroup(level, digest), nf.return_to_caller())
-        )
-    if cgroups:
-        yield PlannedRule("of other cgroups", (nf.counter(), nf.set_priority(0)))
-
-
-def _tag_other_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    if plan.mesh_port is None:
-        return
-    for packets, match in tunnel_guard.match_tunnel(plan.bridge, plan.mesh_port, reserves_port=plan.distrusts_net_raw):
-        yield PlannedRule(packets, (match, nf.set_priority(_FOREIGN_PRIORITY), nf.return_to_caller()))
-
-
-def _refuse_container_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """With IP_FREEBIND, an unprivileged socket can send from any IPv6 address. IPv4 demands a capability."""
-    for net in map(str, (*plan.list_networks6(), *(alias for alias in plan.aliases if alias.version == 6))):
-        is_forged = (nf.ip_source(net), nf.has_socket(), nf.from_this_host(negate=True))
-        yield PlannedRule(f"sockets with another's address in {net}", (*is_forged, nf.drop()))
-
-
-def _filter_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """Drop what other processes send to a peer's port, or straight into a device of the tunnel.
-
-    Only this hook can tell their datagrams from a VXLAN device's. The output chain selects them, because an earlier
-    release rewrites that chain after a rollback. It leaves this one, and its own sockets lack the router's priority.
-    """
-    if plan.mesh_port is None or not has_input_at_postrouting():
-        return
-    refuse = (nf.counter(), nf.drop())
-    if any(_filter_routed_sockets(plan)):
-        yield PlannedRule("of sockets", (nf.has_no_input(), nf.has_socket(), nf.jump(ROUTED_SOCKETS)))
-    yield PlannedRule("VXLAN of other sockets", (nf.priority(_FOREIGN_PRIORITY), nf.has_no_input(), *refuse))
-    yield PlannedRule("into our VXLAN devices", (tunnel_guard.INTO_VXLAN_DEVICE, *refuse))
-    yield PlannedRule(f"into {_DEVICE_PREFIX}*", (nf.out_interface_prefix(_DEVICE_PREFIX), *refuse))
-
-
-def _filter_routed_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """Check a socket's packet when DNAT has settled its destination, and before source NAT hides its source."""
-    if plan.mesh_port is None:
-        return
-    # Our own NAT starts conntrack before the plan says so.
-    if plan.tracking or plan.list_masqueraded():
-        translated = (tunnel_guard.OF_OTHER_SOCKET, nf.ct_has_dnat())
-        yield PlannedRule("DNAT of other sockets", (*translated, nf.jump(OTHER_SOCKETS)))
-    if plan.distrusts_net_raw:
-        refuse_forged = (nf.from_this_host(negate=True), nf.counter(), nf.drop())
-        yield PlannedRule(f"another's address into {plan.bridge!a}", (nf.out_interface(plan.bridge), *refuse_forged))
-        to_port = nf.out_interface_prefix(_PORT_PREFIX)
-        yield PlannedRule(f"another's address into {_PORT_PREFIX}*", (to_port, *refuse_forged))
-    for version, kind in _NEXT_HOP_MESSAGES if plan.is_encrypted_node else ():
-        to_pods = (nf.icmp(version, kind), nf.out_interface(plan.bridge))
-        yield PlannedRule(f"ICMPv{version} type {kind} into {plan.bridge!a}", (*to_pods, nf.counter(), nf.drop()))
 
 
 def _filter_clusters(plan: FirewallPlan) -> Iterator[PlannedRule]:
@@ -486,44 +321,6 @@ def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"{net} to nowhere", (nf.ip_source(net), nf.no_route(), nf.reset()))
 
 
-def _describe_local(networks: tuple[IPv4Network | IPv6Network, ...]) -> str:
-    """Return a comment with a checksum of the set's elements, so that the reload of an outdated ruleset is detected."""
-    return f"to local containers, checksum {zlib.crc32(' '.join(map(str, networks)).encode()):08x}"
-
-
-def _keep_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    """A pod's packet that is bridged, or routed back to the bridge, would pass other nodes' policies as this node's."""
-    stays = (nf.out_interface(plan.bridge), nf.from_this_host(negate=True), nf.return_to_caller())
-    on_link = _ON_LINK_SOURCES if plan.exposed6 else ()
-    for source in map(str, (*plan.list_networks(), *plan.list_networks6(), *on_link)):
-        yield PlannedRule(f"{source} on the bridge", (nf.ip_source(source), *stays))
-
-
-def _build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
-    networks: tuple[IPv4Network | IPv6Network, ...] = (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))
-    if networks and plan.no_masq_local:
-        yield PlannedRule(_describe_local(plan.local), (nf.destination_in(_LOCAL, 4), nf.return_to_caller()))
-    if plan.list_networks6(masqueraded=True) and plan.no_masq_local:
-        yield PlannedRule(_describe_local(plan.local6), (nf.destination_in(_LOCAL6, 6), nf.return_to_caller()))
-    for source, target in (*product(networks, (*plan.no_masq_to, *plan.aliases)), *product(plan.aliases, networks)):
-        if source.version == target.version:
-            matches = (nf.ip_source(str(source)), nf.ip_destination(str(target)))
-            yield PlannedRule(f"{source} to {target}", (*matches, nf.return_to_caller()))
-    # A gateway translates only the pods' range, which includes this host's address on the bridge.
-    for alias in plan.aliases:
-        if any(network.version == alias.version for network in networks):
-            yield PlannedRule(f"others to {alias}", (nf.ip_destination(str(alias)), nf.masquerade()))
-    if networks and plan.expect_npc:
-        yield from _keep_pod_sources(plan)
-    for version, net in ((network.version, str(network)) for network in networks):
-        yield PlannedRule(
-            f"{net} multicast",
-            (nf.ip_source(net), nf.ip_destination(_MULTICAST_RANGES[version]), nf.return_to_caller()),
-        )
-        yield PlannedRule(f"{net} in", (nf.ip_destination(net), nf.ip_source(net, negate=True), nf.masquerade()))
-        yield PlannedRule(f"{net} out", (nf.ip_source(net), nf.ip_destination(net, negate=True), nf.masquerade()))
-
-
 # --- writing ---
 
 
@@ -533,13 +330,13 @@ def _write_table(plan: FirewallPlan) -> None:
         if plan.mesh_port is not None:
             tunnel_guard.add_sets(change)
         if plan.no_masq_local:
-            change.add_set(_LOCAL, Key.IPV4, interval=True)
-            change.flush_set(_LOCAL)
+            change.add_set(nat_rules.LOCAL, Key.IPV4, interval=True)
+            change.flush_set(nat_rules.LOCAL)
             local = map(str, collapse_addresses(plan.local))
-            change.add_elements(_LOCAL, Key.IPV4, local, interval=True)
-            change.add_set(_LOCAL6, Key.IPV6, interval=True)
-            change.flush_set(_LOCAL6)
-            change.add_elements(_LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
+            change.add_elements(nat_rules.LOCAL, Key.IPV4, local, interval=True)
+            change.add_set(nat_rules.LOCAL6, Key.IPV6, interval=True)
+            change.flush_set(nat_rules.LOCAL6)
+            change.add_elements(nat_rules.LOCAL6, Key.IPV6, map(str, collapse_addresses(plan.local6)), interval=True)
         if plan.restricts_routing:
             change.add_counter(_ROUTING_COUNTER)
         if plan.mesh_port is not None:

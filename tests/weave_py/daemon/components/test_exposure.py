@@ -24,7 +24,7 @@ from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.errors import ExposeError
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
-from weave_py.host.firewall.rules import FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
 from weave_py.store.store import Store
 
 START = 60.0

@@ -9,7 +9,7 @@ import pytest
 from tests.namespaces import namespace, within
 from tests.weave_py.host.iptables import LEGACY, iptables, works
 from weave_py.daemon.components import exposure
-from weave_py.host.firewall.rules import FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
 from weave_py.store.store import Store
 
 

@@ -15,7 +15,8 @@ from tests.weave_py.host.views import addresses, ruleset, watching
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import expose_address, hide_address, list_bridge_addresses
 from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.host.firewall.rules import Firewall
 from weave_py.host.reset import reset_host
 
 MAC = "00:00:00:00:00:01"

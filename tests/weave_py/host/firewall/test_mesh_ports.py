@@ -14,7 +14,8 @@ from tests.namespaces import namespace, run, within
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import expose_address
 from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.rules import Firewall, FirewallPlan, remove_rules
+from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.host.firewall.rules import Firewall, remove_rules
 from weave_py.host.firewall.underlay_bridges import BridgedPeer, OpenBridge, OpenReason, Underlay, find_underlay
 
 ONE = IPv4Interface("10.32.0.2/12")

@@ -14,13 +14,15 @@ from mesh.base.config import ROUTER_PRIORITY
 from tests.cgroups import create_cgroup, enter_cgroup
 from tests.namespaces import namespace, within
 from tests.weave_py.npc.frames import make_datagram
-from weave_py.host.firewall.rules import Firewall, FirewallPlan
+from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.host.firewall.rules import Firewall
 
 PLAN = FirewallPlan("weave", mesh_port=6783, distrusts_net_raw=True)
 _IPV6_FREEBIND = 78
 # It checks its rules for each line of input.
 _ROUTER = f"""
 import sys
+from weave_py.host.firewall.plan import *
 from weave_py.host.firewall.rules import *
 firewall = Firewall({PLAN!r})
 for _ in sys.stdin:

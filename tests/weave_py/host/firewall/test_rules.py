@@ -27,7 +27,8 @@ from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address, expose_address, hide_address
 from weave_py.host.containers.attach import attach
 from weave_py.host.firewall.iptables import exempt_from_masquerade, remove_weave_net_rules
-from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan, remove_rules
+from weave_py.host.firewall.plan import DockerBridge, FirewallPlan
+from weave_py.host.firewall.rules import Firewall, remove_rules
 from weave_py.npc.kernel.bridge import ensure_br_netfilter
 
 MAC = "0a:00:00:00:00:01"

@@ -6,7 +6,8 @@ import pytest
 
 from lab.net import inside, run
 from tests.namespaces import namespace, within
-from weave_py.host.firewall.rules import DockerBridge, Firewall, FirewallPlan
+from weave_py.host.firewall.plan import DockerBridge, FirewallPlan
+from weave_py.host.firewall.rules import Firewall
 from weave_py.host.firewall.underlay_bridges import BridgedPeer, Underlay
 
 PLAN = FirewallPlan(
