@@ -111,3 +111,9 @@ def test_doctor_warns_of_an_unencrypted_router_on_a_public_address(site):
     assert site.launch("--replace", "--host=192.168.1.2")[0] == 0 and not is_reported()
     assert site.launch("--replace", "--password-optional", WEAVE_PASSWORD="s3cret")[0] == 0 and is_reported()
     assert site.launch("--replace", WEAVE_PASSWORD="s3cret")[0] == 0 and not is_reported()
+
+
+def test_password_file_is_found_in_the_current_directory(site, tmp_path, monkeypatch):
+    (tmp_path / "pw").write_text("s3cret")
+    monkeypatch.chdir(tmp_path)
+    assert site.launch("--password-file", "pw")[::2] == (0, "") and read_status(site)[0]
