@@ -317,6 +317,8 @@ class SleeveForwarder:
     def send_round_heartbeat(self, now: float) -> bool:
         """Send a heartbeat. Return whether the frames since the last round may have filled a large datagram."""
         self.link.on_heartbeat_round(now)
+        if self.link.misses_heartbeat(now):
+            self._prober.on_heartbeat_missed()
         self._link_timer.arm()
         sent = self.channel.counts.get("bytes-out", 0)
         in_use, self._bytes_accounted = sent - self._bytes_accounted > MIN_MTU, sent

@@ -104,6 +104,10 @@ class SleeveLink:
             return "timed out waiting for UDP heartbeat"
         return "" if self.established else "no answer to heartbeats yet"
 
+    def misses_heartbeat(self, now: float) -> bool:
+        """Whether the link counts as working, although the peer's heartbeat is overdue."""
+        return not self.reason and now - self._received_at > TIMING.round_deadline
+
     # --- events ---
 
     def confirm(self, now: float) -> None:

@@ -119,6 +119,10 @@ class SleeveProber:
         if self._events is not None:
             self._events.on_activity()
 
+    def on_heartbeat_missed(self) -> None:
+        if self._events is not None:
+            self._events.on_heartbeat_missed()
+
     def on_special_frame(self, source: PeerName, destination: PeerName, frame: bytes) -> bool:
         """Handle a special frame. Return whether it was a reply."""
         if source == destination == self._ourself:

@@ -46,6 +46,9 @@ class ProbeEvents(Protocol):
     def on_activity(self) -> None:
         """A frame has passed since `take_activity` last returned none."""
 
+    def on_heartbeat_missed(self) -> None:
+        """The peer's heartbeat is overdue, which is the only sign of a failure on an idle link."""
+
     def on_reply(self, prober: "Prober", serial: int) -> None:
         """The reply to a probe, or a receipt, has arrived directly from the peer."""
 

@@ -98,6 +98,10 @@ class MonitoredLink:
     def on_activity(self) -> None:
         self._owner.activate(self)
 
+    def on_heartbeat_missed(self) -> None:
+        if self.peer_detects:
+            self._owner.check_link(self.connection.name)
+
     def on_reply(self, prober: Prober, serial: int) -> None:
         self.detector.on_reply(prober, serial, self._scheduler.now())
 

@@ -1,8 +1,8 @@
 """Failover for all links of a router: one timer for the busy ones, and their withdrawal from the topology. Sans-IO.
 
 A withdrawn link keeps its connection, but is left out of our entry. Every release then computes the same routes without
-it, for frames and for gossip. Idle links have no timer and get no probes, unless they lead out through NAT, where only
-this host can renew a mapping. Source: docs/protocol/failover.md.
+it, for frames and for gossip. Idle links have no timer and get no probes, unless a heartbeat is missed or they lead out
+through NAT, where only this host can renew a mapping. Source: docs/protocol/failover.md.
 """
 
 from collections import Counter

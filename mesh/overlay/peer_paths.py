@@ -8,6 +8,7 @@ from typing import NamedTuple
 from mesh.base.names import PeerName, host_of
 from mesh.base.status import ConnectionRow
 from mesh.overlay.datapath_selection import PUNCHED_REASON, TCP_PATH, TCP_REASON, DataPathConnection
+from mesh.overlay.tcp_path import TcpForwarder
 from mesh.router import Router
 from mesh.session.connection import Connection
 
@@ -50,6 +51,18 @@ def list_peer_paths(router: Router) -> list[PeerPath]:
 def find_peer_path(router: Router, peer: PeerName) -> PeerPath | None:
     """Return the path to one other peer; None if it is unknown."""
     return _PathDescriber(router).describe_path(peer) if peer != router.ourself and router.knows(peer) else None
+
+
+def list_stalled_neighbours(router: Router) -> list[PeerName]:
+    """Return the neighbours whose links answer neither UDP nor TCP."""
+    links = router.connections.items()
+    return [name for name, link in links if router.failover.is_stalled(link) or _has_dead_tcp_path(link)]
+
+
+def _has_dead_tcp_path(connection: Connection) -> bool:
+    """Failover sends no echoes on a link whose frames go over TCP, which has keep-alives instead."""
+    forwarder = connection.overlay.forwarder if isinstance(connection.overlay, DataPathConnection) else None
+    return isinstance(forwarder, TcpForwarder) and forwarder.is_dead
 
 
 class _PathDescriber:

@@ -26,6 +26,8 @@ MAX_BACKLOG = 128 << 10
 _NAMES = 2 * NAME_SIZE
 # A link is stalled after this many keep-alive intervals without a message from the peer.
 _STALL_INTERVALS = 4
+# It is reported only after this many, which outlast the queue of a saturated uplink.
+_DEAD_INTERVALS = 20
 
 
 class ControlTag(IntEnum):
@@ -99,6 +101,11 @@ class TcpForwarder:
     def working(self) -> bool:
         """Whether it is active, and the peer's keep-alives arrive."""
         return self.active and self._silent_intervals <= _STALL_INTERVALS
+
+    @property
+    def is_dead(self) -> bool:
+        """Whether it is active, and nothing has arrived for seconds."""
+        return self.active and self._silent_intervals > _DEAD_INTERVALS
 
     # --- calls from the fallback ---
 

@@ -107,6 +107,13 @@ class ConnectionMaker:
         """The direct peers, as the operator gave them, that have resolved to this address."""
         return [peer.given for peer in self._direct_peers.values() if address in peer.addresses]
 
+    def find_direct_address(self, name: PeerName) -> str:
+        """The direct address at which this peer has answered, even if it is now connected at another; or empty."""
+        addresses = [target.address for target in self._targets.values() if target.name == name]
+        if (connection := self._router.connections.get(name)) is not None:
+            addresses.insert(0, self._listening_address(connection))
+        return next(filter(self.find_direct_peers, addresses), "")
+
     def list_errors(self) -> dict[str, str]:
         """The last error of each address that has failed since it was last connected."""
         needed = (target for target in self._targets.values() if not target.is_spare)

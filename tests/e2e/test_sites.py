@@ -134,6 +134,26 @@ def test_link_through_nat_is_well_at_both_ends_and_poor_when_it_loses_udp() -> N
             wait_until("the link is poor", partial(is_shown, "poor", TRANSLATED_REASON), 180, interval=1)
 
 
+@pytest.mark.parametrize("name", ["hub", "laptop"])
+def test_host_that_loses_its_uplink_looks_broken_before_its_connections_time_out(name: str) -> None:
+    with create_wan() as wan:
+        hub = wan.add_host("hub")
+        office, laptop = (wan.add_host(each, Nat.PORT_PRESERVING) for each in ("office", "laptop"))
+        wan.start_star([hub])
+        wan.await_way(office, laptop, "direct")
+        host = hub if name == "hub" else laptop
+        router = wan.routers[host]
+        for other in set(wan.hosts) - {host}:
+            wan.drop(host, other)
+        # Only a peer that still has its connection is silent.
+        wait_until("the host is cut off", lambda: {"CutOff", "Silent"} <= router.report().keys(), 60, 0.5)
+        shown = json.loads(router.weave("status", "mesh", "--json"))
+        present = {node["NickName"]: node["State"] for node in shown["Nodes"] if node["State"] != "gone"}
+        assert present == {name: "broken"} and not shown["Links"]
+        wan.heal()
+        wait_until("a peer answers", lambda: "CutOff" not in router.report(), 60, 0.5)
+
+
 def test_hosts_behind_nat_go_on_without_their_hub() -> None:
     with create_wan() as wan:
         triangle = build_triangle(wan, Nat.PORT_PRESERVING)

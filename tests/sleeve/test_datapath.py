@@ -4,6 +4,7 @@ import asyncio
 import os
 import re
 import socket
+from unittest.mock import Mock
 
 import pytest
 
@@ -264,6 +265,17 @@ def test_round_checks_the_path_mtu_only_of_links_in_use(in_use: bool) -> None:
         await until(lambda: two.frames and not one.forwarder.mtu.probing)
         one.path._run_round()
         assert one.forwarder.mtu.probing == in_use
+
+    play(scenario, ("python", "python"))
+
+
+@pytest.mark.parametrize(("rounds", "missed"), [(1, False), (2, True)])
+def test_round_reports_a_missed_heartbeat_to_failure_detection(rounds: int, missed: bool) -> None:
+    async def scenario(one: Node, two: Node) -> None:
+        events = Mock()
+        one.forwarder.list_probers()[0].attach(events)
+        one.forwarder.send_round_heartbeat(one.forwarder.link._received_at + (rounds + 0.1) * TIMING.heartbeat)
+        assert events.on_heartbeat_missed.called is missed
 
     play(scenario, ("python", "python"))
 

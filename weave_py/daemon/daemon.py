@@ -17,7 +17,7 @@ from weave_py.status.metrics import Family
 SECTION_ORDER = (
     *("Ready", "Version", "VersionCheck", "Router", "IPAM", "DNS", "Exposure", "Agreement", "Multicast", "Bindings"),
     *("State", "HTTP", "Problems", "Log", "Findings", "Bridge", "Remarks", "Listener", "CNI", "Plugin", "Cluster"),
-    *("ClusterSet", "FlowCache", "RouteExport", "Silent"),
+    *("ClusterSet", "FlowCache", "RouteExport", "Silent", "CutOff"),
 )
 T = TypeVar("T")
 

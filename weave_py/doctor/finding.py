@@ -60,3 +60,10 @@ def pluralize(count: int, noun: str) -> str:
 def abbreviate_names(names: list[str], limit: int = 6) -> str:
     """`a, b, c`, or `a, b and 7 more`."""
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
+
+
+# The mesh monitor shows this finding, too.
+CUT_OFF = error(
+    "all peers have stopped answering this host",
+    "check this host's uplink, gateway and firewall; if they work, the peers or their networks are down",
+)

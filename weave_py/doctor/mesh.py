@@ -11,7 +11,16 @@ from typing import TYPE_CHECKING
 
 from mesh.base.names import host_of
 from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import Finding, Severity, abbreviate_names, error, is_absence_a_fault, pluralize, warning
+from weave_py.doctor.finding import (
+    CUT_OFF,
+    Finding,
+    Severity,
+    abbreviate_names,
+    error,
+    is_absence_a_fault,
+    pluralize,
+    warning,
+)
 from weave_py.host.containers.pod_port import parse_pod_alias, replace_container_ids
 from weave_py.status.agreement import describe_prefix_difference
 
@@ -100,6 +109,8 @@ _COLLISION = "peer names collision"
 def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
     """Connections that have failed, or carry no frames yet. A silent peer is missed only if it was given."""
     silent, paths = host.silent_peers, host.sections["Router"].get("Paths") or ()
+    if "CutOff" in host.sections:
+        yield CUT_OFF
     for address in filter(None, silent.values()):
         yield _describe_failure(address, _SILENT)
     # Peers behind one gateway share its address.
@@ -295,7 +306,8 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
         return
     unreachable: Counter[tuple[str, str]] = Counter()
     is_fault = is_absence_a_fault(ipam, on_kubernetes="Cluster" in host.sections)
-    silent = host.silent_peers
+    # A host that is cut off knows nothing against its silent peers.
+    silent = {} if "CutOff" in host.sections else host.silent_peers
     for entry in ipam["Entries"] or ():
         if is_fault and (not entry["IsKnownPeer"] or entry["Peer"] in silent):
             unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]

@@ -7,7 +7,7 @@ type is replaced by a default.
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import lru_cache
 from typing import NamedTuple
@@ -162,6 +162,14 @@ def build_gone_node(entry: PeerEntry, *, is_fault: bool) -> Node:
         remedy = f"start it again; if it is gone for good: weave rmpeer {format_peer_name(entry.name)}"
         node.problems.append(NodeFinding("error", "mesh", "cannot be reached", remedy))
     return node
+
+
+def blame_own_node(nodes: Mapping[PeerName, Node], ourself: PeerName, finding: NodeFinding) -> dict[PeerName, Node]:
+    """The nodes as a host that is cut off shows them: the others are gone without a fault, and it has the finding."""
+    own = nodes[ourself]
+    problems = [finding, *(problem for problem in own.problems if problem.what != finding.what)]
+    others = {name: build_gone_node(node.topology, is_fault=False) for name, node in nodes.items()}
+    return others | {ourself: replace(own, problems=problems, revision=(-1, own.revision[1]))}
 
 
 def list_node_links(node: Node) -> Iterator[tuple[PeerName, LinkState, LinkStatistics]]:

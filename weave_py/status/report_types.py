@@ -423,3 +423,4 @@ class Report(TypedDict, total=False):
     FlowCache: FlowCacheReport
     RouteExport: RouteExportReport
     Silent: list[SilentPeer]  # absent while there are none
+    CutOff: bool  # present only if all peers have fallen silent together

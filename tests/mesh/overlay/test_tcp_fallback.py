@@ -4,7 +4,7 @@ import pytest
 
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName, parse_peer_name
-from mesh.overlay.peer_paths import PathKind, list_peer_paths
+from mesh.overlay.peer_paths import PathKind, list_peer_paths, list_stalled_neighbours
 from mesh.overlay.tcp_fallback import MAX_ANNOUNCED, decode_announcement, encode_announcement
 from tests.mesh.overlay.sites import Sites
 from tests.vectors import vectors
@@ -37,6 +37,16 @@ def test_host_without_udp_gets_frames_within_five_seconds_and_returns_to_udp(blo
     sites.udp_drops.clear()
     assert sites.clock.run(5, lambda: not sites.list_tcp_links())
     assert sites.await_frames(2) and connection.active
+
+
+def test_link_over_tcp_is_reported_as_stalled_when_its_keepalives_have_long_ended():
+    sites = Sites(2)
+    sites.block_udp([1], [2])
+    assert sites.await_frames(5)
+    sites.tcp_drops |= sites.udp_drops
+    for seconds, stalled in ((3, [[], []]), (4, [[2], [1]])):
+        sites.clock.run(seconds)
+        assert [list_stalled_neighbours(host.router) for host in sites.nodes.values()] == stalled
 
 
 def test_udp_that_fails_in_one_direction_falls_back_to_tcp():

@@ -6,12 +6,15 @@ import pytest
 
 from bench.view import add_monitor
 from mesh.base.names import PeerName, format_peer_name
-from tests.mesh.failover.probed import ProbedMesh
+from tests.mesh.failover.probed import SLEEVE, ProbedMesh
+from tests.mesh.nat.test_traversal import start_vpc
 from tests.weave_py.status.paths import BEHIND_NAT, ESTABLISHED, FAILED, make_path, make_report
 from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.finding import CUT_OFF
 from weave_py.doctor.mesh import find_failed_connections, find_one_sided_links, find_ring_problems
 from weave_py.doctor.paths import find_blocked_udp, find_lossy_links, find_nat_relays
 from weave_py.monitor.live import UpdateFeed
+from weave_py.monitor.mesh import Health
 from weave_py.monitor.text import build_document
 
 HUB, OFFICE, LAPTOP = 1, 2, 3
@@ -50,10 +53,64 @@ def test_silent_host_is_gone_without_a_fault_until_it_answers():
     assert mesh.clock.run(30, lambda: not any("gone" in summarize(monitor) for monitor in monitors.values()))
 
 
-def test_host_that_reaches_nobody_does_not_blame_the_others():
+def list_problems(monitor):
+    return [(name, found.what) for name, node in monitor.list_shown_nodes().items() for found in node.problems]
+
+
+@pytest.mark.parametrize("on_kubernetes", [False, True])
+def test_host_that_reaches_nobody_is_broken_and_does_not_blame_the_others(on_kubernetes):
     mesh, monitors = start_mesh()
+    monitor, feed = monitors[LAPTOP], UpdateFeed(PeerName(LAPTOP))
+    monitor._sources = monitor._sources._replace(on_kubernetes=on_kubernetes)
+    feed.update(monitor.list_shown_nodes(), [], 0.0)
     isolate(mesh, LAPTOP)
-    assert summarize(monitors[LAPTOP]).startswith("3 nodes, 3 links") and not monitors[LAPTOP].report_silent_peers()
+    assert summarize(monitor).startswith("1 node, 0 links")
+    assert list_problems(monitor) == [(LAPTOP, CUT_OFF.what)]
+    rows = feed.update(monitor.list_shown_nodes(), [], 0.0)["nodes"]
+    assert [(row["health"], row["ways"].strip()) for row in rows if not row["gone"]] == [(Health.BROKEN, "")]
+    mesh.heal()
+    assert mesh.clock.run(30, lambda: not list_problems(monitor))
+
+
+def test_idle_host_finds_itself_cut_off_by_missed_heartbeats():
+    mesh = ProbedMesh()
+    monitor = add_monitor(mesh, mesh.nodes[HUB])
+    mesh.clock.run(60)
+    isolate(mesh, HUB)
+    assert not monitor.check_cut_off()
+    for peer in (OFFICE, LAPTOP):
+        mesh.find_path(HUB, peer, SLEEVE).on_heartbeat_missed()
+    assert mesh.clock.run(5, monitor.check_cut_off)
+
+
+def test_host_stays_cut_off_after_the_timeouts_while_a_lost_peer_owns_addresses():
+    mesh, monitors = start_mesh()
+    isolate(mesh, HUB)
+    assert mesh.clock.run(90, lambda: not mesh.nodes[HUB].router.connections)
+    assert not monitors[HUB].check_cut_off()
+    monitors[HUB].collector.unreachable = {PeerName(OFFICE): "office"}
+    assert monitors[HUB].check_cut_off()
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+def test_silence_of_the_only_peer_cuts_a_host_off_only_if_it_was_given(is_given):
+    mesh = ProbedMesh(size=2)
+    monitor = add_monitor(mesh, mesh.nodes[1])
+    mesh.nodes[1].router.connection_maker.add_direct_peers([], replace=True)
+    mesh.nodes[1].connect([mesh.nodes[2]] * is_given)
+    mesh.stream(1, 2)
+    mesh.cut(1, 2)
+    mesh.clock.run(10)
+    assert monitor.report_silent_peers() and monitor.check_cut_off() is is_given
+
+
+def test_given_peer_is_missed_although_it_was_connected_at_its_private_address(monkeypatch):
+    sites, one, other = start_vpc(shares_network=True)
+    monitor = add_monitor(sites, one)
+    sites.clock.run(60)
+    assert one.router.connections[other.number].address == "192.168.1.11:6783"
+    monkeypatch.setattr(one.router.failover, "is_stalled", lambda connection: True)
+    assert [peer["GivenAddress"] for peer in monitor.report_silent_peers()] == ["198.51.100.2:6783"]
 
 
 def test_dead_link_to_a_working_host_stays_broken():
@@ -133,3 +190,4 @@ def test_doctor_misses_the_range_of_a_silent_peer_if_scarce_or_on_kubernetes(ple
     entries = [{"Peer": SLEEPER, "Nickname": "b", "Size": 64, "IsKnownPeer": True}]
     report = make_report(ESTABLISHED) | {"IPAM": {"Entries": entries, "RangeNumIPs": 256, "Plentiful": plentiful}}
     assert not examine(report | cluster) and len(examine(report | cluster, "")) == missed
+    assert examine(report | cluster | {"CutOff": True}, "") == [CUT_OFF.what]

@@ -28,8 +28,12 @@ class MonitorComponent(Component):
         monitor_routes.add_routes(routes, self._monitor, read_only=True)
 
     def report(self, detail: Detail) -> Report:
-        silent = self._monitor.report_silent_peers()
-        return {"Silent": silent} if silent else {}
+        report: Report = {}
+        if silent := self._monitor.report_silent_peers():
+            report["Silent"] = silent
+        if self._monitor.check_cut_off():
+            report["CutOff"] = True
+        return report
 
     def digests(self) -> dict[str, SubjectDigest]:
         replica = self._monitor.replica

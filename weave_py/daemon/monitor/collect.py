@@ -32,7 +32,7 @@ from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.failover.status import LOSSY
 from mesh.nat.status import explain_translated_path
 from mesh.overlay.interfaces import LinkTraffic
-from mesh.overlay.peer_paths import list_peer_paths
+from mesh.overlay.peer_paths import list_peer_paths, list_stalled_neighbours
 from mesh.session.connection import Connection
 from mesh.tcp import MeshService
 from weave_py import __version__
@@ -172,7 +172,7 @@ class StateCollector:
                 fields[f"call:{target.address}"] = ("failed", truncate_text(reason))
         if (router.routes.unicast, fields) != self._relay_inputs:
             self._relay_inputs, self._relays = (router.routes.unicast, fields), self._collect_relays()
-        stalled = [peer for peer, link in router.connections.items() if router.failover.is_stalled(link)]
+        stalled = list_stalled_neighbours(router)
         stalled_fields: Fields = {format_stalled_key(peer): (1,) for peer in stalled[:_MAX_STALLED]}
         return {**self._reported, **fields, **self._relays, **stalled_fields}
 

@@ -22,19 +22,19 @@ from mesh.gossip.replication import Replica
 from mesh.overlay.datapath_selection import TCP_PATH, DataPathConnection
 from mesh.overlay.interfaces import Forwarder
 from mesh.overlay.peer_paths import PeerPath, find_peer_path
-from mesh.peering.discovery import with_port
 from mesh.topology.peers import PeerEntry
 from mesh.topology.relays import RelayChooser
 from weave_py import __version__
 from weave_py.daemon.monitor.collect import MonitorSources, StateCollector
 from weave_py.daemon.monitor.journal import Journal
 from weave_py.daemon.monitor.readers import ReaderLimits
+from weave_py.doctor.finding import CUT_OFF
 from weave_py.monitor import wire
 from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.codec import MonitorCodec
-from weave_py.monitor.mesh import Node, build_gone_node, build_node
+from weave_py.monitor.mesh import Node, NodeFinding, blame_own_node, build_gone_node, build_node
 from weave_py.monitor.relay_metrics import RelayMetrics
-from weave_py.monitor.silence import find_silent_peers
+from weave_py.monitor.silence import SilentPeers
 from weave_py.monitor.store import StateStore
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import AnyUpdate, Fields
@@ -46,6 +46,8 @@ if TYPE_CHECKING:
     from weave_py.status.report_types import SilentPeer
 
 _RTT_SAMPLES = 3
+# The monitor shows this finding at once: the doctor's rounds take a minute to confirm it.
+_CUT_OFF = NodeFinding("error", "connections", CUT_OFF.what, CUT_OFF.remedy)
 # The rate limits on queries: the burst and the rate for one peer, and the rate for all. Probes have their own buckets.
 _QUERY_BURST, QUERIES_PER_S, QUERIES_OF_ALL_PER_S = 20, 10, 50
 _MAX_ANSWERING = 256
@@ -79,6 +81,7 @@ class MeshMonitor:
         self.ourself = sources.service.router.ourself
         self.bridge = sources.bridge
         self.store = StateStore(self.ourself, sources.service.topology.ourself.uid, clock, self._wake_readers)
+        self._silent = SilentPeers(sources.service.router, self._read_fields)
         self.collector = StateCollector(sources, clock())
         self.replica: Replica[AnyUpdate] | None = None
         self._relays: RelayChooser | None = None
@@ -183,35 +186,27 @@ class MeshMonitor:
     def list_shown_nodes(self) -> dict[PeerName, Node]:
         """Like `list_nodes`, but silent peers are gone already, as they will be when their connections time out."""
         nodes, sources = self.list_nodes(), self._sources
-        silent = self._find_silent_peers()
+        silent = self._silent.list_names()
         owners = {owner for _, _, owner, _ in self.list_ranges()} if silent else set()
         for name in silent & nodes.keys():
             is_missed = format_peer_name(name) in owners and self.collector.is_absence_a_fault
             nodes[name] = build_gone_node(nodes[name].topology, is_fault=is_missed or sources.on_kubernetes)
-        return nodes
+        return blame_own_node(nodes, self.ourself, _CUT_OFF) if self.check_cut_off() else nodes
 
     def report_silent_peers(self) -> "list[SilentPeer]":
         """The report's section `Silent`."""
         return [
-            {"Name": format_peer_name(name), "GivenAddress": self._find_given_address(name)}
-            for name in sorted(self._find_silent_peers())
+            {"Name": format_peer_name(name), "GivenAddress": self._silent.find_given_address(name)}
+            for name in sorted(self._silent.list_names())
         ]
 
-    def _find_silent_peers(self) -> set[PeerName]:
-        def read_fields(name: PeerName) -> Fields:
-            state = self.store.others.get(name)
-            return self.store.own if name == self.ourself else {} if state is None else state.fields
+    def check_cut_off(self) -> bool:
+        """Whether all peers have fallen silent together, and none has answered since."""
+        return self._silent.check_cut_off(self.collector.unreachable)
 
-        return find_silent_peers(self._service.topology, read_fields)
-
-    def _find_given_address(self, name: PeerName) -> str:
-        """The address by which the operator has named a peer; empty if it was discovered, or has only dialled us."""
-        router = self._service.router
-        if (connection := router.connections.get(name)) is not None:
-            address = connection.address if connection.outbound else with_port(connection.address, router.config.port)
-        else:
-            address = path.address if (path := self.find_path(name)) else ""
-        return address if address in router.connection_maker.direct_addresses else ""
+    def _read_fields(self, name: PeerName) -> Fields:
+        state = self.store.others.get(name)
+        return {} if state is None else state.fields
 
     def list_ranges(self) -> "list[OwnedRange]":
         """The ranges of the IPAM ring, with their owners."""
@@ -241,6 +236,7 @@ class MeshMonitor:
         }
         self.store.set_own_fields(fields)
         self._record_events(fields, now)
+        self.check_cut_off()
         if (update := self.store.take_due_update(now, len(topology) - 1)) is not None:
             self.replica.publish(update)
         self._wake_readers()
