@@ -23,12 +23,13 @@ from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4
 from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_big
 from mesh.overlay.interfaces import ForwarderEvents, ForwardingTopology, FrameSink, LinkTraffic
 from sleeve.datagram import FRAME_OVERHEAD, DatagramError
+from sleeve.ecn import ECN_FEATURE
 from sleeve.link import Address, SleeveLink
 from sleeve.path import PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
 from sleeve.probes import SleeveProber
 from sleeve.timing import TIMING
-from sleeve.udp import find_source, interface_mtu, path_mtu, send_with_ttl
+from sleeve.udp import find_source, interface_mtu, path_mtu
 
 if TYPE_CHECKING:
     from sleeve.report_types import SleeveLinkReport, SleeveReport
@@ -433,7 +434,7 @@ class SleeveDataPath:
 
     def features(self) -> Mapping[str, str]:
         cipher = {CIPHER_FEATURE: self.packets.cipher} if self.packets.cipher else {}
-        return {MTU_FEATURE: str(self.mtu), **cipher}
+        return {MTU_FEATURE: str(self.mtu), ECN_FEATURE: "1", **cipher}
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
         """Do nothing: sleeve uses only the session keys of its connections."""
@@ -506,8 +507,7 @@ class SleeveDataPath:
         self.on_link_moved = on_link_moved
 
     def send_datagram(self, datagram: bytes, destination: Address, ttl: int | None) -> None:
-        if (sock := self.packets.find_socket(destination[0])) is not None:
-            send_with_ttl(sock, datagram, destination, ttl)
+        self.packets.send_datagram(datagram, destination, ttl)
 
     def find_source(self, destination: Address) -> str | None:
         sock = self.packets.find_socket(destination[0])

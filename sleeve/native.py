@@ -26,16 +26,17 @@ from mesh.overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
 from sleeve.datagram import PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError, ForeignAddressError
 from sleeve.datapath import SleeveForwarder
+from sleeve.ecn import ECN_FEATURE, NOT_ECT
 from sleeve.link import Address
 from sleeve.path import SECRETBOX, ChannelEvents
 from sleeve.tap import TCP_OFFLOADS, UDP_OFFLOADS, TapPort
-from sleeve.udp import bind_second_socket, bind_sockets, path_mtu
+from sleeve.udp import bind_second_socket, bind_sockets, path_mtu, send_with_ttl
 
 _SESSION_COUNTS = (
     "frames-out", "datagrams-out", "bytes-out", "frames-in", "datagrams-in", "bytes-in", "replayed", "malformed",
     "too-big-for-datagram", "awaiting-contact", "over-path-mtu", "send-queue-full", "no-buffers", "refused-by-firewall",
     "network-unreachable", "host-unreachable", "connection-refused", "network-down", "invalid-address",
-    "address-not-available", "send-error", "foreign-address",
+    "address-not-available", "send-error", "foreign-address", "marked-not-ect",
 )  # fmt: skip
 _CORE_COUNTS = (
     "unknown-sender", "receive-error", "no-receive-offload", "no-send-offload", "tap-read-error", "tap-write-error",
@@ -112,6 +113,8 @@ class NativeChannel:
             raise MemoryError("no memory for a sleeve session")
         if FLOOD_MARK_FEATURE in params.features:
             lib.session_expect_flood_marks(self.session)
+        if ECN_FEATURE in params.features:
+            lib.session_enable_ecn(self.session)
         self.events = events
         self._local = params.local_address[0]
         self._remote: Address | None = None
@@ -347,6 +350,15 @@ class NativePath:
 
     def find_socket(self, host: str) -> socket.socket | None:
         return next((sock for sock, _ in self._sockets if (sock.family == socket.AF_INET6) == (":" in host)), None)
+
+    def send_datagram(self, datagram: bytes, destination: Address, ttl: int | None) -> None:
+        if not self.closed and (sock := self.find_socket(destination[0])) is not None:
+            v6, df = sock.family == socket.AF_INET6, False
+            lib.core_lock_socket(self.core, v6, df, NOT_ECT)
+            try:
+                send_with_ttl(sock, datagram, destination, ttl)
+            finally:
+                lib.core_unlock_socket(self.core, v6, df)
 
     def divert_datagrams(self, token: bytes, receiver: Callable[[bytes, Address], None]) -> None:
         self._on_diverted = receiver

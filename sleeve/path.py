@@ -149,7 +149,10 @@ class PacketPath(Protocol):
         """Whether there is a socket for this address family."""
 
     def find_socket(self, host: str) -> socket.socket | None:
-        """The socket of this address family, for sending datagrams that belong to no channel."""
+        """The socket of this address family. Only the path may send on it."""
+
+    def send_datagram(self, datagram: bytes, destination: Address, ttl: int | None) -> None:
+        """Send a datagram that belongs to no channel, like `sleeve.udp.send_with_ttl`."""
 
     def divert_datagrams(self, token: bytes, receiver: Callable[[bytes, Address], None]) -> None:
         """Pass the datagrams that begin with `token` in place of a peer's name to `receiver`, as they are."""

@@ -8,7 +8,7 @@ routed, packed and encrypted together. Source: docs/protocol/sleeve.md.
 import asyncio
 import socket
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import groupby
 from math import inf
 from operator import itemgetter
@@ -28,28 +28,32 @@ from sleeve.datagram import (
     decode_frames,
     frame_header,
 )
+from sleeve.ecn import ECN_FEATURE, MARKS, NOT_ECT, apply_mark, read_ecn
 from sleeve.link import HEARTBEAT_SIZE, Address, build_heartbeat
 from sleeve.path import SECRETBOX, ChannelEvents
 from sleeve.pmtu import UNKNOWN_PAYLOAD
 from sleeve.probes import encode_probe, parse_probe
 from sleeve.tap import TapPort
 from sleeve.timing import TIMING
-from sleeve.udp import MAX_GSO_BYTES, SourceAddress, UdpSocket, bind_sockets
+from sleeve.udp import MAX_GSO_BYTES, SourceAddress, UdpSocket, bind_sockets, send_with_ttl
 
 _MAX_FRAMES = 100
 _MAX_WAITING = 4 * MAX_GSO_BYTES
+_AddressedFrame = tuple[PeerName, PeerName, bytes]
 _sender_of = itemgetter(slice(NAME_SIZE))
 
 
 class _SendQueue:
     """One send path of a channel: the datagram being filled (`frames` with their headers), and finished ones."""
 
-    __slots__ = ("batch", "batch_size", "frames", "size")
+    __slots__ = ("batch", "batch_size", "ecn", "frames", "size")
 
     def __init__(self) -> None:
         self.clear()
 
     def clear(self) -> None:
+        # The outer ECN field of all waiting frames.
+        self.ecn = NOT_ECT
         self.frames: list[bytes] = []
         self.size = 0
         self.batch: list[bytes] = []
@@ -67,6 +71,7 @@ class PythonChannel:
         self._events = events
         self._local = params.local_address[0]
         self._peer = peer
+        self._uses_ecn = ECN_FEATURE in params.features
         self.wire_name = peer_name_to_bytes(peer)
         self.counts: Counter[str] = Counter()
         self.encrypted = session.encrypted
@@ -151,6 +156,11 @@ class PythonChannel:
             self.counts["too-big-for-datagram"] += sum(len(single) > max_frame for single in frames)
             frames = [single for single in frames if len(single) <= max_frame]
         queue = self._queues[df]
+        if self._uses_ecn and (ecn := read_ecn(frame)) != queue.ecn:
+            # A send error can release oversize frames into this queue.
+            while queue.frames or queue.batch:
+                self._flush_queue(queue, df)
+            queue.ecn = ecn
         capacity, packed, size = self._max_payload - self.overhead, queue.frames, queue.size
         bodies: list[bytes] = []
         header, entry_size = b"", 0
@@ -172,19 +182,22 @@ class PythonChannel:
         if self._closed:
             return
         datagram = self._session.seal(frame_header(source, destination, len(frame)) + frame, df)
-        if self._send_datagrams([datagram], df) and self._send_error is not None:
+        if self._send_datagrams([datagram], df, NOT_ECT) and self._send_error is not None:
             self._send_error = None
             self._events.on_send_status(None)
 
     def flush(self) -> None:
         """Send the waiting frames of both send paths."""
         for df, queue in self._queues.items():
-            if queue.frames:
-                last = b"".join(queue.frames)
-                queue.frames, queue.size = [], 0
-                self._queue_datagrams(queue, (last,), df)
-            if queue.batch:
-                self._send_batch(queue, df)
+            self._flush_queue(queue, df)
+
+    def _flush_queue(self, queue: _SendQueue, df: bool) -> None:
+        if queue.frames:
+            last = b"".join(queue.frames)
+            queue.frames, queue.size = [], 0
+            self._queue_datagrams(queue, (last,), df)
+        if queue.batch:
+            self._send_batch(queue, df)
 
     def _queue_datagrams(self, queue: _SendQueue, bodies: Sequence[bytes], df: bool) -> None:
         """Encrypt datagrams and queue them: with UDP GSO, a batch costs the kernel little more than one datagram."""
@@ -196,15 +209,16 @@ class PythonChannel:
 
     def _send_batch(self, queue: _SendQueue, df: bool) -> None:
         batch, queue.batch, queue.batch_size = queue.batch, [], 0
-        self._send_datagrams(batch, df)
+        self._send_datagrams(batch, df, queue.ecn)
 
-    def _send_datagrams(self, batch: list[bytes], df: bool) -> bool:
+    def _send_datagrams(self, batch: list[bytes], df: bool, ecn: int) -> bool:
         """Pass datagrams to the kernel; returns whether it accepted them all."""
         if self._socket is None or self._remote is None:
             self.counts["awaiting-contact"] += len(batch)
             return False
         self.counts["datagrams-out"] += len(batch)
         self.counts["bytes-out"] += sum(map(len, batch))
+        self._socket.set_ecn(ecn)
         failure = self._socket.send(batch, self._remote, df, self._source, self._max_payload)
         if failure is None:
             return True
@@ -218,9 +232,9 @@ class PythonChannel:
 
     # --- receiving ---
 
-    def on_datagrams(self, datagrams: Sequence[bytes], sender: Address, sink: FrameSink) -> None:
-        """Handle datagrams with our peer's name that came from one address."""
-        counts = self.counts
+    def on_datagrams(self, datagrams: Sequence[bytes], sender: Address, ecn: int, sink: FrameSink) -> None:
+        """Handle datagrams with our peer's name that came from one address, with one ECN field."""
+        counts, is_marked = self.counts, self._uses_ecn and ecn in MARKS
         counts["datagrams-in"] += len(datagrams)
         counts["bytes-in"] += sum(map(len, datagrams))
         for datagram in datagrams:
@@ -230,10 +244,12 @@ class PythonChannel:
                 body = self._session.open(datagram)
                 if body is None:
                     counts["replayed"] += 1
+                elif is_marked:
+                    self._sort_frames(self._mark_frames(body, ecn), body, sender, sink)
                 elif len(body) == self._last_length and body.startswith(self._last_headers):
                     self._frames.append(body[FRAME_OVERHEAD:])
                 else:
-                    self._parse_body(body, sender, sink)
+                    self._sort_frames(decode_frames(body), body, sender, sink)
             except DatagramError as error:
                 self._count_bad_datagram(error, sender)
             if self._closed:
@@ -249,9 +265,17 @@ class PythonChannel:
             self._reported_at = now
             self._events.on_malformed(error, sender, count)
 
-    def _parse_body(self, body: bytes, sender: Address, sink: FrameSink) -> None:
-        """Sort the frames of a datagram into special frames and frames to deliver. Raises DatagramError."""
+    def _mark_frames(self, body: bytes, mark: int) -> Iterator[_AddressedFrame]:
+        """Yield the frames of a datagram with the mark of its outer header. Raises DatagramError."""
         for source, destination, frame in decode_frames(body):
+            if (marked := apply_mark(frame, mark)) is None:
+                self.counts.update(("frames-in", "marked-not-ect"))
+            else:
+                yield source, destination, marked
+
+    def _sort_frames(self, frames: Iterable[_AddressedFrame], body: bytes, sender: Address, sink: FrameSink) -> None:
+        """Sort the frames of a datagram into special frames and frames to deliver. Raises DatagramError."""
+        for source, destination, frame in frames:
             if is_special(frame) or source == destination == self._path.ourself:
                 self.counts["frames-in"] += 1
                 if (source, destination) != (self._peer, self._path.ourself) or not self._answer_probe(frame):
@@ -324,6 +348,11 @@ class PythonPath:
         sock = self.socket_for(host)
         return None if sock is None else sock.raw
 
+    def send_datagram(self, datagram: bytes, destination: Address, ttl: int | None) -> None:
+        if (sock := self.socket_for(destination[0])) is not None:
+            sock.set_ecn(NOT_ECT)
+            send_with_ttl(sock.raw, datagram, destination, ttl)
+
     def divert_datagrams(self, token: bytes, receiver: Callable[[bytes, Address], None]) -> None:
         self._diversions = {token: receiver}
 
@@ -368,7 +397,7 @@ class PythonPath:
         # Readers of batches flush after each, so no call needs to be scheduled.
         self._flush_scheduled = True
 
-    def _on_datagrams(self, datagrams: Sequence[bytes], sender: Address) -> None:
+    def _on_datagrams(self, datagrams: Sequence[bytes], sender: Address, ecn: int) -> None:
         self._on_batch_start()
         for name, group in groupby(datagrams, _sender_of):
             channel = self._channels.get(name)
@@ -378,4 +407,4 @@ class PythonPath:
             elif channel is None or self._sink is None:
                 self.counts["unknown-sender"] += len(list(group))
             else:
-                channel.on_datagrams(list(group), sender, self._sink)
+                channel.on_datagrams(list(group), sender, ecn, self._sink)

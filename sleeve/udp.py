@@ -11,6 +11,7 @@ import contextlib
 import errno
 import socket
 import struct
+import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from ipaddress import ip_address
@@ -18,6 +19,7 @@ from typing import NamedTuple
 
 from mesh.base.config import ROUTER_PRIORITY
 from mesh.fwmark import open_marked_socket
+from sleeve.ecn import ECN_MASK, NOT_ECT
 from sleeve.link import Address
 
 # Not in the socket module: <linux/in.h>, <linux/in6.h>, <linux/udp.h>, <asm-generic/socket.h>.
@@ -35,7 +37,8 @@ _PKTINFO4 = struct.Struct("=i4s4s")
 _PKTINFO6 = struct.Struct("=16sI")
 _SEGMENT = struct.Struct("=H")
 _GRO_SIZE = _TTL = struct.Struct("=i")
-_GRO_SPACE = socket.CMSG_SPACE(_GRO_SIZE.size)
+# For the size of GRO's segments, and the traffic class.
+_CONTROL_SPACE = 2 * socket.CMSG_SPACE(_GRO_SIZE.size)
 _BUFFER_BYTES = 4 << 20
 _BATCH_DATAGRAMS = 64
 _MAX_DATAGRAM = 65535
@@ -77,13 +80,16 @@ class SendFailure(NamedTuple):
 
 
 class UdpSocket:
-    """The socket of one address family. `received` gets the datagrams of each read; `batch_done` follows a batch."""
+    """The socket of one address family.
+
+    `received` gets the datagrams of each read, with their sender and ECN field; `batch_done` follows a batch.
+    """
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
-        received: Callable[[Sequence[bytes], Address], None],
+        received: Callable[[Sequence[bytes], Address, int], None],
         batch_done: Callable[[], None],
         counts: Counter[str],
     ) -> None:
@@ -97,6 +103,8 @@ class UdpSocket:
         self._discover = _IPV6_MTU_DISCOVER if self.v6 else _IP_MTU_DISCOVER
         self._bound_to_any = ip_address(sock.getsockname()[0]).is_unspecified
         self._df: bool | None = None
+        self._ecn = NOT_ECT
+        self._priority = sock.getsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY)
         self._gso = True
         try:
             sock.setsockopt(_SOL_UDP, _UDP_GRO, 1)
@@ -124,6 +132,16 @@ class UdpSocket:
         if self.v6:
             return SourceAddress(local, [(self._level, _IPV6_PKTINFO, _PKTINFO6.pack(packed, 0))])
         return SourceAddress(local, [(self._level, _IP_PKTINFO, _PKTINFO4.pack(0, packed, bytes(4)))])
+
+    def set_ecn(self, ecn: int) -> None:
+        """Set the ECN field of the next datagrams.
+
+        IP_TOS resets the priority, by which the firewall knows the router. In a control message it would replace it.
+        """
+        if ecn != self._ecn and self._sock.fileno() >= 0:
+            self._sock.setsockopt(self._level, socket.IPV6_TCLASS if self.v6 else socket.IP_TOS, ecn)
+            self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, self._priority)
+            self._ecn = ecn
 
     def send(
         self, batch: list[bytes], to: Address, df: bool, source: SourceAddress | None, max_segment: int
@@ -206,7 +224,7 @@ class UdpSocket:
         handled = 0
         while handled < _BATCH_DATAGRAMS:
             try:
-                payload, ancillary, _, sender = receive(_MAX_DATAGRAM, _GRO_SPACE)
+                payload, ancillary, _, sender = receive(_MAX_DATAGRAM, _CONTROL_SPACE)
             except BlockingIOError:
                 break
             except OSError:
@@ -214,12 +232,17 @@ class UdpSocket:
                 self._counts["receive-error"] += 1
                 handled += 1
                 continue
-            size = _GRO_SIZE.unpack(ancillary[0][2])[0] if ancillary else 0
+            size, ecn = 0, NOT_ECT
+            for level, _, value in ancillary:
+                if level == _SOL_UDP:
+                    (size,) = _GRO_SIZE.unpack(value)
+                else:
+                    ecn = int.from_bytes(value, sys.byteorder) & ECN_MASK
             if 0 < size < len(payload):
                 datagrams = [payload[position : position + size] for position in range(0, len(payload), size)]
             else:
                 datagrams = [payload]
-            self._received(datagrams, (sender[0], sender[1]))
+            self._received(datagrams, (sender[0], sender[1]), ecn)
             handled += len(datagrams)
         self._batch_done()
 
@@ -331,6 +354,10 @@ def bind_sockets(host: str, port: int) -> list[socket.socket]:
 
 
 def _configure_socket(sock: socket.socket) -> None:
+    if sock.family == socket.AF_INET6:
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVTCLASS, 1)
+    else:
+        sock.setsockopt(socket.IPPROTO_IP, socket.IP_RECVTOS, 1)
     # A gateway may forward the VXLAN port's number to a peer's sleeve. A router without this right has no rules.
     with contextlib.suppress(PermissionError):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, ROUTER_PRIORITY)

@@ -45,7 +45,8 @@ def split_run(frame: bytes) -> list[bytes]:
 def group_into_runs(frames: list[bytes]) -> Iterator[bytes]:
     """Combine consecutive frames with the same destination into runs, so that they are forwarded by one decision.
 
-    These are IP frames between the same two addresses, for IPv4 with the same DF. Other frames stay single.
+    These are IP frames between the same two addresses, with the same traffic class and, for IPv4, the same DF. Other
+    frames stay single.
     """
     run: list[bytes] = []
     flow_prefix, df, longest = b"", b"", 0
@@ -63,7 +64,7 @@ def group_into_runs(frames: list[bytes]) -> Iterator[bytes]:
             yield FrameRun.of(run)
         run = [frame]
         joinable = frame[12:15] in _RUN_TYPES and len(frame) >= _MIN_LENGTH and frame[16:18] >= _MIN_TOTAL
-        flow_prefix, df, longest = frame[:15], frame[20:21], len(frame) if joinable else 0
+        flow_prefix, df, longest = frame[:16], frame[20:21], len(frame) if joinable else 0
     if run:
         yield FrameRun.of(run)
 

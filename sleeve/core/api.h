@@ -9,7 +9,7 @@ enum {
     FRAMES_OUT, DATAGRAMS_OUT, BYTES_OUT, FRAMES_IN, DATAGRAMS_IN, BYTES_IN, REPLAYED, MALFORMED, TOO_BIG_FOR_DATAGRAM,
     AWAITING_CONTACT, OVER_PATH_MTU, SEND_QUEUE_FULL, NO_BUFFERS, REFUSED_BY_FIREWALL, NETWORK_UNREACHABLE,
     HOST_UNREACHABLE, CONNECTION_REFUSED, NETWORK_DOWN, INVALID_ADDRESS, ADDRESS_NOT_AVAILABLE, SEND_ERROR,
-    FOREIGN_ADDRESS,
+    FOREIGN_ADDRESS, MARKED_NOT_ECT,
     SESSION_COUNTS
 };
 
@@ -58,6 +58,9 @@ core *core_new(uint64_t ourself);
 void core_free(core *);
 int core_wake_fd(core *);
 void core_set_sockets(core *, int v6, int fd, int df_fd);
+/* Enclose every send on a socket, by any thread. Between these calls, its datagrams have this ECN field. */
+void core_lock_socket(core *, int v6, int df, int ecn);
+void core_unlock_socket(core *, int v6, int df);
 /* Datagrams that begin with this token in place of a peer's name go to Python as they are. */
 void core_set_token(core *, uint64_t token);
 /* Arriving frames whose payload exceeds this go to Python. Call it before core_run. */
@@ -87,6 +90,8 @@ void session_use_key(core *, session *);
 void session_forget_key(core *, session *);
 /* Call before session_listen if the peer marks flooded unicast (docs/protocol/relays.md). */
 void session_expect_flood_marks(session *);
+/* Call before session_listen if the peer passes congestion marks on (RFC 6040's normal mode). */
+void session_enable_ecn(session *);
 void session_listen(core *, session *);
 void session_set_remote(core *, session *, int v6, const uint8_t *address, int port, uint32_t scope);
 void session_set_source(core *, session *, int v6, const uint8_t *address);

@@ -27,12 +27,16 @@ core *core_new(uint64_t ourself)
     pthread_rwlockattr_init(&attributes);
     pthread_rwlockattr_setkind_np(&attributes, PTHREAD_RWLOCK_PREFER_WRITER_NONRECURSIVE_NP);
     pthread_rwlock_init(&c->lock, &attributes);
+    for (int i = 0; i < 4; i++) {
+        c->udp[i / 2][i % 2].fd = -1;
+        pthread_rwlock_init(&c->udp[i / 2][i % 2].lock, &attributes);
+    }
     pthread_rwlockattr_destroy(&attributes);
     randombytes_buf(c->hash_key, sizeof c->hash_key);
     c->ourself = ourself;
     c->bridge_mtu = UNKNOWN_MTU;
     c->udp_gso = true;
-    c->tap = c->udp[0][0] = c->udp[0][1] = c->udp[1][0] = c->udp[1][1] = -1;
+    c->tap = -1;
     c->wake_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
     c->loop_fd = eventfd(0, EFD_NONBLOCK | EFD_CLOEXEC);
     bool ok = c->wake_fd >= 0 && c->loop_fd >= 0;
@@ -61,6 +65,8 @@ void core_free(core *c)
         close(c->wake_fd);
     if (c->loop_fd >= 0)
         close(c->loop_fd);
+    for (int i = 0; i < 4; i++)
+        pthread_rwlock_destroy(&c->udp[i / 2][i % 2].lock);
     pthread_rwlock_destroy(&c->lock);
     free(c);
 }
@@ -87,8 +93,12 @@ void core_set_sockets(core *c, int v6, int fd, int df_fd)
     setsockopt(df_fd, level, option, &with_df, sizeof with_df);
     if (setsockopt(fd, IPPROTO_UDP, UDP_GRO, &on, sizeof on) | setsockopt(df_fd, IPPROTO_UDP, UDP_GRO, &on, sizeof on))
         c->counts[NO_RECEIVE_OFFLOAD] = 1;
-    c->udp[v6 ? 1 : 0][0] = fd;
-    c->udp[v6 ? 1 : 0][1] = df_fd;
+    for (int df = 0; df < 2; df++) {
+        udp_socket *udp = &c->udp[v6 ? 1 : 0][df];
+        socklen_t size = sizeof udp->priority;
+        udp->fd = df ? df_fd : fd;
+        getsockopt(udp->fd, SOL_SOCKET, SO_PRIORITY, &udp->priority, &size);
+    }
 }
 
 void core_set_token(core *c, uint64_t token) { __atomic_store_n(&c->token, token, __ATOMIC_RELAXED); }

@@ -23,6 +23,7 @@
  * Locking. One rwlock protects the table and the sessions. Python changes them under the write lock. A loop holds the
  * read lock for one batch, flushes its outbox, and keeps no pointer beyond that. Each of the three sending threads has
  * its own outbox and rings; what several threads write under the read lock (counters, sequence numbers) is atomic.
+ * Each socket has an inner rwlock for its ECN option (ecn.c), which senders share unless they have to change it.
  */
 #pragma once
 
@@ -101,6 +102,7 @@ struct session {
     bool encrypted, aegis, outbound, listening;
     /* The peer marks flooded unicast, so its other unicast frames cannot be copies. */
     bool marks_floods;
+    bool uses_ecn;
     uint32_t header_size;
     /* While `rekeying`, `other_keys` are accepted too: first the next keys, then the previous ones. */
     session_keys keys, other_keys;
@@ -174,12 +176,28 @@ bool cipher_open(const session *, const session_keys *, const uint8_t *datagram,
 bool aegis_works(void);
 bool aegis_open(const uint8_t key[32], const uint8_t *datagram, uint32_t size, uint8_t *plain);
 
+/* --- ecn.c --- */
+
+enum { NOT_ECT, ECT_1, ECT_0, CE, ECN_MASK = 3 };
+
+/* A socket, with the current values of its options. */
+typedef struct {
+    int fd, ecn, priority;
+    pthread_rwlock_t lock;
+} udp_socket;
+
+/* The ECN field of a frame's IP packet. Other frames, and those with a VLAN tag, count as NOT_ECT. */
+int ecn_read(const uint8_t *frame, uint32_t size);
+/* Pass the outer header's ECT_1 or CE on to a frame. Returns false if that must be dropped (RFC 6040, section 4.2). */
+bool ecn_apply_mark(uint8_t *frame, uint32_t size, int mark);
+
 /* --- send.c --- */
 
-/* The datagrams of one session and one send path (DF or not): finished ones in a row, then the one being filled. */
+/* The datagrams of one session and one send path (DF or not): finished ones in a row, then the one being filled.
+ * All their frames have the same outer `ecn`. */
 typedef struct {
     session *to;
-    int df;
+    int df, ecn;
     uint32_t start, end, frames, count;
     uint32_t sizes[MAX_SEGMENTS];
     uint8_t *buffer;
@@ -195,8 +213,9 @@ typedef struct {
 
 bool outbox_init(outbox *, core *, int index, ring *events);
 void outbox_free(outbox *);
-/* Reserve space for a frame of `size` bytes in a session's datagram; NULL if it cannot be sent. */
-uint8_t *outbox_reserve(outbox *, session *, uint64_t source, uint64_t destination, uint32_t size, int df);
+/* Reserve space for a frame of `size` bytes with the headers of `head`; NULL if it cannot be sent. */
+uint8_t *outbox_reserve(
+    outbox *, session *, uint64_t source, uint64_t destination, const uint8_t *head, uint32_t size, int df);
 /* Send a frame at once, in a datagram of its own. It counts as no activity. */
 void outbox_send_alone(
     outbox *, session *, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df);
@@ -290,7 +309,7 @@ struct core {
     int tap;
     uint32_t bridge_mtu;
     bool udp_gro, udp_gso;
-    int udp[2][2];
+    udp_socket udp[2][2];
     session *sessions;
     tables table;
     ring rings[RINGS];

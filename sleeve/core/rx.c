@@ -13,7 +13,8 @@
 #define BATCH_MESSAGES 16
 #define MESSAGE_BYTES 65536
 #define PLAINTEXT_BYTES (4u << 20)
-#define CONTROL_BYTES CMSG_SPACE(sizeof(int))
+/* For the size of GRO's segments, and the traffic class. */
+#define CONTROL_BYTES (2 * CMSG_SPACE(sizeof(int)))
 /* The minimum time between two reports about one session's bad datagrams. */
 #define REPORT_INTERVAL_NS UINT64_C(60000000000)
 /* The most probes of one session that are answered in a second; mesh/base/probing.py has the same. */
@@ -24,6 +25,8 @@ struct rx {
     outbox out;
     gro_table gro_table;
     uint64_t now;
+    /* The outer ECN field of the message being handled. GRO coalesces only datagrams with the same one. */
+    int ecn;
     uint32_t plain_used;
     uint8_t *plain, *buffers;
     struct mmsghdr messages[BATCH_MESSAGES];
@@ -157,7 +160,7 @@ static bool forward_frame(
         int df = hop && hop->has_remote ? choose_send_path(hop, frame, size, size) : -1;
         if (df < 0)
             return false;
-        uint8_t *buffer = outbox_reserve(&r->out, hop, source, destination, size, df);
+        uint8_t *buffer = outbox_reserve(&r->out, hop, source, destination, frame, size, df);
         if (buffer)
             memcpy(buffer, frame, size);
         counter_add(c->counts, CORE_RELAYED, 1);
@@ -172,7 +175,7 @@ static bool forward_frame(
         for (uint32_t i = 0; i < from->flood_count; i++) {
             session *hop = from->flood[i];
             int df = choose_send_path(hop, frame, size, size);
-            uint8_t *buffer = outbox_reserve(&r->out, hop, source, hop->peer, size, df);
+            uint8_t *buffer = outbox_reserve(&r->out, hop, source, hop->peer, frame, size, df);
             if (buffer)
                 memcpy(buffer, frame, size);
             counter_add(c->counts, CORE_FLOODED, 1);
@@ -247,6 +250,7 @@ static void handle_special_frame(
 static void handle_frames(rx *r, session *s, const struct sockaddr_storage *from, uint8_t *body, uint32_t size)
 {
     uint64_t frame_count = 0;
+    bool marked = s->uses_ecn && (r->ecn == ECT_1 || r->ecn == CE);
     while (size) {
         if (size < FRAME_HEADER) {
             report_bad_datagram(r, s, from, TRAILING_GARBAGE, size, 0);
@@ -260,8 +264,10 @@ static void handle_frames(rx *r, session *s, const struct sockaddr_storage *from
             break;
         }
         frame_count++;
-        /* A frame from us to ourselves is a looped probe. */
-        if (is_special(body, length) || (source == r->core->ourself && destination == source)) {
+        if (marked && !ecn_apply_mark(body, length, r->ecn)) {
+            counter_add(s->counts, MARKED_NOT_ECT, 1);
+        } else if (is_special(body, length) || (source == r->core->ourself && destination == source)) {
+            /* A frame from us to ourselves is a looped probe. */
             handle_special_frame(r, s, from, body - FRAME_HEADER, length);
         } else {
             note_activity(&r->out, s, FRAME_RECEIVED);
@@ -342,12 +348,18 @@ static void split_gro_message(rx *r, int i)
     struct msghdr *message = &r->messages[i].msg_hdr;
     uint8_t *data = r->iov[i].iov_base;
     uint32_t size = r->messages[i].msg_len, segment = size;
+    r->ecn = NOT_ECT;
     for (struct cmsghdr *at = CMSG_FIRSTHDR(message); at; at = CMSG_NXTHDR(message, at))
         if (at->cmsg_level == IPPROTO_UDP && at->cmsg_type == UDP_GRO) {
             int length;
             memcpy(&length, CMSG_DATA(at), sizeof length);
             if (length > 0 && (uint32_t)length < size)
                 segment = (uint32_t)length;
+        } else if (at->cmsg_level == IPPROTO_IP && at->cmsg_type == IP_TOS) {
+            r->ecn = *CMSG_DATA(at) & ECN_MASK;
+        } else if (at->cmsg_level == IPPROTO_IPV6 && at->cmsg_type == IPV6_TCLASS) {
+            memcpy(&r->ecn, CMSG_DATA(at), sizeof r->ecn);
+            r->ecn &= ECN_MASK;
         }
     if (size == 0)
         handle_datagram(r, &r->senders[i], data, 0);
@@ -399,8 +411,8 @@ int rx_sockets(const core *c, struct pollfd *into)
 {
     int number = 0;
     for (int i = 0; i < 4; i++)
-        if (c->udp[i / 2][i % 2] >= 0)
-            into[number++] = (struct pollfd){c->udp[i / 2][i % 2], POLLIN, POLLIN};
+        if (c->udp[i / 2][i % 2].fd >= 0)
+            into[number++] = (struct pollfd){c->udp[i / 2][i % 2].fd, POLLIN, POLLIN};
     return number;
 }
 

@@ -84,9 +84,10 @@ static int counter_for_errno(int error)
 }
 
 /* Send with one system call; `segment` is the GSO size (of all datagrams but the last), or 0. Returns 0 or errno. */
-static int send_message(outbox *out, session *s, int df, uint8_t *from, size_t size, uint16_t segment)
+static int send_message(outbox *out, const send_batch *batch, uint8_t *from, size_t size, uint16_t segment)
 {
-    int fd = out->core->udp[s->v6][df];
+    session *s = batch->to;
+    int fd = out->core->udp[s->v6][batch->df].fd;
     union {
         char bytes[CMSG_SPACE(sizeof(struct in6_pktinfo)) + CMSG_SPACE(sizeof(uint16_t))];
         struct cmsghdr align;
@@ -126,22 +127,26 @@ static int send_message(outbox *out, session *s, int df, uint8_t *from, size_t s
         message.msg_controllen = used;
     }
     for (int tries = 0;; tries++) {
-        if (sendmsg(fd, &message, MSG_DONTWAIT) >= 0)
-            return 0;
+        core_lock_socket(out->core, s->v6, batch->df, batch->ecn);
+        int error = sendmsg(fd, &message, MSG_DONTWAIT) < 0 ? errno : 0;
+        core_unlock_socket(out->core, s->v6, batch->df);
+        if (error != EAGAIN || tries == 3)
+            return error;
         /* The device is busy. A short wait pushes back into the TAP's queue, the right place to drop frames. */
         struct pollfd writable = {fd, POLLOUT, 0};
-        if (errno != EAGAIN || tries == 3 || poll(&writable, 1, WAIT_MS) < 0)
+        if (poll(&writable, 1, WAIT_MS) < 0)
             return errno;
     }
 }
 
 /* Send one datagram. If its source address is no longer ours, the kernel chooses another. */
-static int send_datagram(outbox *out, session *s, int df, uint8_t *from, size_t size)
+static int send_datagram(outbox *out, const send_batch *batch, uint8_t *from, size_t size)
 {
-    int error = send_message(out, s, df, from, size, 0);
+    session *s = batch->to;
+    int error = send_message(out, batch, from, size, 0);
     if ((error == EINVAL || error == ENETUNREACH || error == EADDRNOTAVAIL) && s->has_source) {
         __atomic_store_n(&s->has_source, false, __ATOMIC_RELAXED);
-        int retry_error = send_message(out, s, df, from, size, 0);
+        int retry_error = send_message(out, batch, from, size, 0);
         if (retry_error)
             __atomic_store_n(&s->has_source, true, __ATOMIC_RELAXED);
         return retry_error;
@@ -188,7 +193,7 @@ static bool batch_send(outbox *out, send_batch *batch)
         number = count_gso_segments(batch, at, &bytes);
         int error = EIO;
         if (number > 1 && out->core->udp_gso) {
-            error = send_message(out, s, batch->df, from, bytes, (uint16_t)batch->sizes[at]);
+            error = send_message(out, batch, from, bytes, (uint16_t)batch->sizes[at]);
             if (error == EIO || error == ENOPROTOOPT || error == EOPNOTSUPP) {
                 /* The device cannot compute checksums, or the kernel does not know UDP_SEGMENT. */
                 out->core->udp_gso = false;
@@ -202,7 +207,7 @@ static bool batch_send(outbox *out, send_batch *batch)
             /* Send them singly, which also shows the error of each. */
             uint8_t *datagram = from;
             for (uint32_t i = at; i < at + number; datagram += batch->sizes[i], i++) {
-                error = send_datagram(out, s, batch->df, datagram, batch->sizes[i]);
+                error = send_datagram(out, batch, datagram, batch->sizes[i]);
                 if (error) {
                     report_send_error(out, s, error);
                     all_sent = false;
@@ -257,7 +262,8 @@ static send_batch *find_batch(outbox *out, session *s, int df)
     return batch;
 }
 
-static uint8_t *reserve_frame(outbox *out, session *s, uint64_t source, uint64_t destination, uint32_t size, int df)
+static uint8_t *reserve_frame(
+    outbox *out, session *s, uint64_t source, uint64_t destination, uint32_t size, int df, int ecn)
 {
     uint32_t needed = FRAME_HEADER + size;
     if (s->header_size + needed > MAX_PAYLOAD) {
@@ -269,6 +275,10 @@ static uint8_t *reserve_frame(outbox *out, session *s, uint64_t source, uint64_t
         return NULL;
     }
     send_batch *batch = find_batch(out, s, df);
+    if (batch->ecn != ecn) {
+        batch_flush(out, batch);
+        batch->ecn = ecn;
+    }
     if (batch->frames && (batch->end - batch->start + needed > s->max_payload || batch->frames >= MAX_FRAMES))
         finish_datagram(batch);
     if (batch->frames == 0 && (batch->count == MAX_SEGMENTS || batch->end + s->header_size + needed > MAX_PAYLOAD))
@@ -291,10 +301,11 @@ static uint8_t *reserve_frame(outbox *out, session *s, uint64_t source, uint64_t
     return at + FRAME_HEADER;
 }
 
-uint8_t *outbox_reserve(outbox *out, session *s, uint64_t source, uint64_t destination, uint32_t size, int df)
+uint8_t *outbox_reserve(
+    outbox *out, session *s, uint64_t source, uint64_t destination, const uint8_t *head, uint32_t size, int df)
 {
     note_activity(out, s, FRAME_SENT);
-    return reserve_frame(out, s, source, destination, size, df);
+    return reserve_frame(out, s, source, destination, size, df, s->uses_ecn ? ecn_read(head, size) : NOT_ECT);
 }
 
 void outbox_send_alone(
@@ -302,7 +313,7 @@ void outbox_send_alone(
 {
     if (s->has_remote)
         batch_flush(out, find_batch(out, s, df));
-    uint8_t *to = reserve_frame(out, s, source, destination, size, df);
+    uint8_t *to = reserve_frame(out, s, source, destination, size, df, NOT_ECT);
     if (to) {
         memcpy(to, frame, size);
         send_batch *batch = find_batch(out, s, df);
@@ -338,7 +349,7 @@ void session_send(
     core *c, session *s, uint64_t source, uint64_t destination, const uint8_t *frame, uint32_t size, int df)
 {
     pthread_rwlock_rdlock(&c->lock);
-    uint8_t *to = outbox_reserve(&c->python, s, source, destination, size, df);
+    uint8_t *to = outbox_reserve(&c->python, s, source, destination, frame, size, df);
     if (to)
         memcpy(to, frame, size);
     pthread_rwlock_unlock(&c->lock);

@@ -327,6 +327,8 @@ void session_close(core *c, session *s)
 
 void session_expect_flood_marks(session *s) { s->marks_floods = true; }
 
+void session_enable_ecn(session *s) { s->uses_ecn = true; }
+
 void session_listen(core *c, session *s)
 {
     pthread_rwlock_wrlock(&c->lock);

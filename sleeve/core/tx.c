@@ -62,7 +62,7 @@ static void send_segments(tx *t, const gso_frame *gso, session *hop, uint64_t de
 {
     for (uint32_t segment = 0; segment < gso->count; segment++) {
         uint32_t size = gso_segment_size(gso, segment);
-        uint8_t *buffer = outbox_reserve(&t->out, hop, t->core->ourself, destination, size, df);
+        uint8_t *buffer = outbox_reserve(&t->out, hop, t->core->ourself, destination, gso->frame, size, df);
         if (buffer)
             gso_write_segment(gso, segment, buffer);
     }

@@ -39,8 +39,8 @@ def read_outer_marks(mesh: Mesh, flow: Flow, host: int) -> set[tuple[int, ...]]:
     return {tuple(_NAMES.get(field, field) for field in mark["concat"]) for mark in marks}
 
 
-@pytest.mark.parametrize(("path", "ecn"), [("fastdp", ECT_0), ("sleeve", NOT_ECT)])
-def test_outer_header_has_the_dscp_of_the_flag_and_is_ecn_capable_only_on_fastdp(path: str, ecn: int) -> None:
+@pytest.mark.parametrize("path", ["fastdp", "sleeve"])
+def test_outer_header_has_the_dscp_of_the_flag_and_the_ecn_field_of_the_packet(path: str) -> None:
     with cluster(ipam=RANGE, fastdp=path == "fastdp") as testbed, contextlib.ExitStack() as sockets:
         mesh = Mesh(testbed, sockets)
         for host, flags in ((1, ("--dscp", str(EF))), (2, ())):
@@ -60,8 +60,8 @@ def test_outer_header_has_the_dscp_of_the_flag_and_is_ecn_capable_only_on_fastdp
 
         if path == "fastdp":
             wait_until("the flow is cached", is_cached, TIMEOUT_S)
-        assert read_outer_marks(mesh, flow, 1) == {(EF, ecn)}
-        assert read_outer_marks(mesh, flow, 2) == {(0, ecn)}
+        assert read_outer_marks(mesh, flow, 1) == {(EF, ECT_0)}
+        assert read_outer_marks(mesh, flow, 2) == {(0, ECT_0)}
 
 
 def test_rule_sets_the_dscp_of_an_ipv6_header_and_keeps_its_ecn_field() -> None:

@@ -5,7 +5,7 @@
 
 Three whole nodes (`tests.sleeve.stacks`: Python frame by frame, the C extension, Python with GRO) get the same
 datagrams from peers and foreign addresses, and the same frames from the TAP, with or without offloads. Their counters
-must agree, and so must the frames on the bridge and at each neighbour, in send path and in the order of each flow.
+must agree, and so must the frames on the bridge and at each neighbour, in send path, ECN and the order of each flow.
 The input depends only on the seed.
 """
 
@@ -85,7 +85,7 @@ class Differ:
             flags=random.choice((0x10, 0x18, 0x11, 0x02, 0x50, 0x90, 0x30)),
             options=random.choice((b"", b"", b"\1\1\x08\x0a" + bytes(8), b"\1" * 40)),
             ports=(random.choice((1000, 1001)), 2000),
-            tos=random.choice((0, 0, 3)),
+            tos=random.choice((0, 0, 1, 2, 3)),
             vlan=random.choice((b"", b"", b"", b"\x81\0\0\7")),
         )
 
@@ -183,8 +183,10 @@ class Differ:
             self.earlier = [*self.earlier[-20:], (peer, datagram)]
         # An encrypted datagram would be accepted, and might overtake earlier ones on the other socket.
         foreign = self.stacks.NEIGHBOURS[peer] is None and random.random() < 0.05
+        ecn = random.choice((0, 0, 0, 1, 2, 3))
         for stack in self.all():
             neighbour = stack.neighbours[peer]
+            neighbour.set_ecn(ecn)
             (neighbour.foreign_sock if foreign else neighbour.sock).sendto(datagram, neighbour.to)
 
     def step_rekeying(self) -> None:

@@ -10,6 +10,7 @@ from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
 from mesh.overlay.frames import split_run
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
+from sleeve.ecn import ECN_FEATURE
 from sleeve.path import PacketPath
 from sleeve.python_path import PythonPath
 from tests.namespaces import namespace, run, within
@@ -140,8 +141,8 @@ def join(one: Node, two: Node, addresses: tuple[tuple[str, int], tuple[str, int]
     """Connect them: `one` dialed. Nothing is confirmed yet."""
     one.peer, two.peer = two, one
     first, second = addresses
-    outbound = ConnectionParams(PeerName(2), "two", UID, key, first, second, True, {})
-    inbound = ConnectionParams(PeerName(1), "one", UID, key, second, (first[0], 40000), False, {})
+    outbound = ConnectionParams(PeerName(2), "two", UID, key, first, second, True, {ECN_FEATURE: "1"})
+    inbound = ConnectionParams(PeerName(1), "one", UID, key, second, (first[0], 40000), False, {ECN_FEATURE: "1"})
     one.link = one.path.prepare(outbound, one)
     two.link = two.path.prepare(inbound, two)
 

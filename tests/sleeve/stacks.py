@@ -31,13 +31,16 @@ OURSELF = PeerName(0x1)
 NEIGHBOURS = {2: bytes(range(32)), 3: None, 6: bytes(range(1, 33))}
 # The neighbour that marks flooded unicast.
 MARKING = 6
+# The neighbour that does not announce ECN.
+WITHOUT_ECN = 6
 HOPS = {2: 2, 3: 3, 4: 3, 5: 3, 6: 6}
 FLOODS = {1: [2, 3, 6], 2: [3], 3: [2, 6], 4: [], 5: [6], 6: []}
 LOCAL, LOCAL2, REMOTE, FAR, UNKNOWN_MAC = (bytes((2, 0, 0, 0, 0, n)) for n in (1, 2, 3, 4, 5))
 OWNERS = {REMOTE: 2, FAR: 4}
 MTU = 1400
 
-Sent = tuple[int, bool, int, int, bytes]
+# The neighbour, DF, the source and destination peer, the frame, and the outer ECN field.
+Sent = tuple[int, bool, int, int, bytes, int]
 
 
 class Loop:
@@ -124,6 +127,7 @@ class Neighbour:
         self.name = name
         self.sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 << 20)
+        self.sock.setsockopt(socket.IPPROTO_IP, socket.IP_RECVTOS, 1)
         self.sock.bind(("127.0.0.1", 0))
         # Sends with the neighbour's name from another address.
         self.foreign_sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -134,6 +138,14 @@ class Neighbour:
 
     def send(self, body: bytes, df: bool = True) -> None:
         self.send_raw(self.session.seal(body, df))
+
+    def set_ecn(self, ecn: int) -> None:
+        self.sock.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, ecn)
+
+    def receive(self) -> tuple[bytes, int]:
+        """A datagram, and the traffic class of its header."""
+        datagram, ((_, _, tos),), _, _ = self.sock.recvmsg(65536, socket.CMSG_SPACE(1))
+        return datagram, tos[0]
 
     def send_raw(self, datagram: bytes) -> None:
         self.sock.sendto(datagram, self.to)
@@ -148,13 +160,13 @@ class Neighbour:
         datagrams = 0
         with contextlib.suppress(BlockingIOError):
             while True:
-                datagram = self.sock.recv(65536)
+                datagram, ecn = self.receive()
                 datagrams += 1
                 df = self.session.encrypted and bool(datagram[6] & 0x80)
                 body = self.session.open(datagram)
                 assert datagram[:6] == b"\0\0\0\0\0\1"
                 assert body is not None
-                frames += [(self.name, df, source, to, frame) for source, to, frame in decode_frames(body)]
+                frames += [(self.name, df, source, to, frame, ecn) for source, to, frame in decode_frames(body)]
         return frames, datagrams
 
 
@@ -234,6 +246,7 @@ class Stack:
         neighbour = self.neighbours[name] = Neighbour(name, key, ours)
         there = neighbour.sock.getsockname()
         features = {"Overlays": "sleeve", **({"FloodMark": "1"} if name == MARKING else {})}
+        features |= {} if name == WITHOUT_ECN else {"SleeveECN": "1"}
         params = ConnectionParams(PeerName(name), "", 7, key, ("127.0.0.1", 1), there, True, features)
         connection = switch.prepare_connection(params, IgnoredEvents())
         connection.confirm()
@@ -277,7 +290,7 @@ class Stack:
     def counts(self) -> Counter[str]:
         """The counters that both packet paths keep in the same way."""
         shared = ("replayed", "malformed", "frames-in", "datagrams-in", "bytes-in", "too-big-for-datagram")
-        shared += ("foreign-address",)
+        shared += ("foreign-address", "marked-not-ect")
         total: Counter[str] = Counter()
         for link in self.data_path.links():
             total.update({name: number for name, number in link.counts.items() if name in shared})

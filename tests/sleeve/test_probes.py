@@ -8,6 +8,7 @@ import pytest
 from mesh.base.names import PeerName
 from mesh.base.probing import MAX_REPLIES, Activity, ProbeKind, encode_looped_probe
 from sleeve.datagram import frame_header
+from sleeve.ecn import NOT_ECT
 from sleeve.probes import encode_probe
 from tests.sleeve.nodes import NO_CORE
 from tests.sleeve.offload import Vnet
@@ -40,7 +41,7 @@ def test_probe_is_answered_and_is_no_activity(stack):
     prober, events = attach_events(stack, ENCRYPTED)
     stack.neighbours[ENCRYPTED].send(pack(ENCRYPTED, OURSELF, REQUEST))
     stack.settle()
-    assert stack.read_sent() == [(ENCRYPTED, True, OURSELF, ENCRYPTED, REPLY)]
+    assert stack.read_sent() == [(ENCRYPTED, True, OURSELF, ENCRYPTED, REPLY, NOT_ECT)]
     assert (events.mock_calls, prober.take_activity()) == ([], Activity())
     assert not stack.path.counts["core-to-python"]
 

@@ -38,7 +38,7 @@ def step(stack: Stack) -> None:
 def numbers(stack: Stack, *, v6: bool = False) -> list[tuple[int, int]]:
     """(port, number) of what arrived at the neighbours, in the order of each."""
     at = 54 if v6 else 34
-    sent = [frame for *_, frame in stack.read_sent()]
+    sent = [frame for *_, frame, _ in stack.read_sent()]
     return [(int.from_bytes(f[at : at + 2], "big"), int.from_bytes(f[at + 8 : at + 12], "big")) for f in sent]
 
 
