@@ -276,7 +276,7 @@ class Router:
         for connection in list(self.all_connections()):
             if connection.local[0] in lost:
                 if connection.active:
-                    self.connection_maker.on_local_address_lost(connection)
+                    self.connection_maker.book.on_local_address_lost(connection)
                 connection.close(errors.AddressGoneError(f"this host no longer has the address {connection.local[0]}"))
         self.connection_maker.redial_lost_peers()
 
@@ -286,7 +286,7 @@ class Router:
             # A second connection to an address is only worth having if it is encrypted, or replaces a stalled one.
             others = (other for other in self.connections.values() if other.remote == remote)
             optional = all(map(self.failover.is_stalled, others))
-        replaced = self.connection_maker.lost_connection(address_text(remote)) if attempt else LostConnection()
+        replaced = self.connection_maker.book.lost_connection(address_text(remote)) if attempt else LostConnection()
         features = {**self.overlay.features(), **(PUNCHED_FEATURES if punched else {})}
         passwords = self.choose_passwords(address_text(remote), attempt) if attempt else self.passwords
         return self._handshakes.create(remote[0], attempt, passwords, features, replaced, optional=optional)
@@ -312,7 +312,7 @@ class Router:
         admission.check_identity(connection, self.topology.ourself)
         name = connection.name
         entry = self.topology.get(name)
-        if entry is None and connection.outbound and not self.connection_maker.is_direct(connection.address):
+        if entry is None and connection.outbound and not self.connection_maker.book.is_direct(connection.address):
             raise MeshError(f"Found unknown remote name: {connection.label} at {connection.address}")
         restarted = entry is not None and entry.uid not in (0, features.uid)
         reachable = name in self.routes.unicast_all
@@ -348,14 +348,14 @@ class Router:
 
     def _check_room(self, connection: Connection, *, restarted: bool) -> None:
         existing = self.connections.get(connection.name)
-        replaced = self.connection_maker.lost_connection(connection.address)
+        replaced = self.connection_maker.book.lost_connection(connection.address)
         if existing is not None and connection.outbound and existing.uid == replaced.uid:
             existing.close(MeshError(replaced.reason))
         elif existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
             stalled = self.failover.is_stalled(existing)
             admission.check_duplicate(connection, existing, self.topology.ourself, stalled=stalled)
         # The route to a returning peer may be stale: its other links may have failed too, and not yet timed out.
-        returning = restarted or self.connection_maker.was_neighbour(connection)
+        returning = restarted or self.connection_maker.book.was_neighbour(connection)
         relayed = not returning and connection.name in self.routes.unicast_all
         admission.check_room(connection, len(self.connections), self.config, self._limits, relayed=relayed)
 
@@ -397,7 +397,7 @@ class Router:
             self.refusals[RefusalReason.MESSAGES_REFUSED] += malformed
             self.refusals[RefusalReason.SLOW_PEERS] += isinstance(error, errors.SlowPeerError)
             del self.connections[name]
-            self.connection_maker.on_disconnected(connection)
+            self.connection_maker.book.on_disconnected(connection)
             self._channels.on_closed(connection)
             self.failover.on_closed(connection)
             self.topology.delete_link(name)

@@ -210,8 +210,8 @@ class Failover:
         if connection.punched or not (connection.outbound or (config.discovery and not link.peer_detects)):
             return
         address = connection.address if connection.outbound else with_port(connection.address, config.port)
-        self._maker.on_disconnected(connection)
-        for alternative in self._maker.list_alternatives(address):
+        self._maker.book.on_disconnected(connection)
+        for alternative in self._maker.book.list_alternatives(address):
             self._redials[alternative] = link, self._scheduler.now() + self._timing.dial_timeout
             self._maker.dial_again(alternative)
 

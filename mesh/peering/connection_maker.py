@@ -1,4 +1,4 @@
-"""Decides which addresses to dial, and when: those of direct peers, which the operator gave, and discovered ones.
+"""Decides when to dial the addresses of the address book, and follows each attempt to its outcome.
 
 The name of the peer that answered at an address is remembered, so a router does not dial a peer to which it already has
 a connection in either direction. A silent address is retried at once when another router reaches it. With
@@ -18,9 +18,9 @@ from mesh.base.names import PeerName, host_of
 from mesh.base.status import ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
 from mesh.base.underlay import is_public_ipv6
-from mesh.peering.direct_peers import DirectPeer, find_alternatives
-from mesh.peering.discovery import Discovery, with_port
-from mesh.peering.lost_connections import LostConnection
+from mesh.peering.address_book import AddressBook
+from mesh.peering.direct_peers import DirectPeer
+from mesh.peering.discovery import Discovery
 from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
@@ -35,25 +35,8 @@ class ConnectionMaker:
         scheduler, timing = context.scheduler, context.timing
         self._dial = dial
         self._discovery = Discovery(router, context)
-        self._direct_peers: dict[str, DirectPeer] = {}
-        # For a name with several addresses: all of them, by each one.
-        self._alternatives: dict[str, tuple[str, ...]] = {}
+        self.book = AddressBook(router, self._discovery, context)
         self._targets: dict[str, Target] = {}
-        # The result of the last search: addresses to dial, with the seconds to wait for an inbound connection first.
-        self._addresses: dict[str, float] = {}
-        self._discovered: set[str] = set()
-        # The address on a common LAN that NAT traversal has verified for a peer, with the wait before it is dialled.
-        self._verified: dict[PeerName, tuple[str, float]] = {}
-        self._verified_before: set[str] = set()
-        # Addresses of the last search that are dialled whatever the degree: redialled, verified and punched peers.
-        self._beyond_degree: set[str] = set()
-        # Those that are dialled only to replace a punched link. Their failures are expected, and not shown.
-        self._unreported: set[str] = set()
-        # Addresses given with a port. A peer that connected to us from such a host may listen on another port.
-        self._with_explicit_port: set[str] = set()
-        # Addresses of peers that were lost because this host lost an address, and when that happened.
-        self._redials: dict[str, tuple[PeerName, float]] = {}
-        self._lost: dict[str, LostConnection] = {}
         self._search_needed = True
         self._next_search = 0.0
         self._evaluation = CoalescedCall(
@@ -77,9 +60,9 @@ class ConnectionMaker:
     def add_direct_peers(self, peers: Iterable[DirectPeer], *, replace: bool = False) -> None:
         """Dial these peers; with `replace` no others. A peer that waits for its next attempt is dialled now."""
         if replace:
-            self._direct_peers.clear()
+            self.book.direct_peers.clear()
         for peer in peers:
-            self._direct_peers[peer.given] = peer
+            self.book.direct_peers[peer.given] = peer
             for target in filter(None, map(self._targets.get, peer.addresses)):
                 if target.state is not TargetState.ATTEMPTING:
                     target.retry_now(self._scheduler.now())
@@ -89,29 +72,29 @@ class ConnectionMaker:
     def remove_direct_peers(self, peers: Iterable[str]) -> None:
         """Stop dialling these peers; existing connections stay."""
         for peer in peers:
-            self._direct_peers.pop(peer, None)
+            self.book.direct_peers.pop(peer, None)
         self._next_search = 0.0
         self.request_search()
 
     @property
     def direct_addresses(self) -> set[str]:
         """The resolved addresses of the direct peers, as `ip:port`."""
-        return {address for peer in self._direct_peers.values() for address in peer.addresses}
+        return self.book.direct_addresses
 
     @property
     def direct_peers(self) -> tuple[str, ...]:
         """The direct peers as the operator gave them."""
-        return tuple(self._direct_peers)
+        return tuple(self.book.direct_peers)
 
     def find_direct_peers(self, address: str) -> list[str]:
         """The direct peers, as the operator gave them, that have resolved to this address."""
-        return [peer.given for peer in self._direct_peers.values() if address in peer.addresses]
+        return [peer.given for peer in self.book.direct_peers.values() if address in peer.addresses]
 
     def find_direct_address(self, name: PeerName) -> str:
         """The direct address at which this peer has answered, even if it is now connected at another; or empty."""
         addresses = [target.address for target in self._targets.values() if target.name == name]
         if (connection := self._router.connections.get(name)) is not None:
-            addresses.insert(0, self._listening_address(connection))
+            addresses.insert(0, self.book.find_listening_address(connection))
         return next(filter(self.find_direct_peers, addresses), "")
 
     def list_errors(self) -> dict[str, str]:
@@ -123,34 +106,27 @@ class ConnectionMaker:
         """The direct peers whose last attempt has failed, or whose connection has stalled."""
         failed = {address for address, target in self._targets.items() if target.last_error is not None}
         stalled = {connection.address for connection in self._router.connections.values() if is_stalled(connection)}
-        peers = self._direct_peers.values()
+        peers = self.book.direct_peers.values()
         return [peer for peer in peers if failed.issuperset(peer.addresses) or stalled.intersection(peer.addresses)]
-
-    def list_alternatives(self, address: str) -> tuple[str, ...]:
-        """This address, and the others of the same name."""
-        return self._alternatives.get(address, (address,))
 
     def count_quorum_peers(self) -> int:
         """The number of direct peers that the default quorum counts: not ourselves, and none that is never retried."""
         return sum(
             any(target is None or target.try_after is not None for target in map(self._targets.get, peer.addresses))
-            for peer in self._direct_peers.values()
+            for peer in self.book.direct_peers.values()
         )
 
-    def is_direct(self, address: str) -> bool:
-        """Whether an address belongs to a direct or redialled peer. Only there a peer of unknown name is accepted."""
-        return address in self._redials or any(address in peer.addresses for peer in self._direct_peers.values())
+    # --- calls from NAT traversal ---
 
     def add_verified_address(self, name: PeerName, address: str, *, await_inbound: bool) -> None:
         """Dial an address at which this peer has answered a connectivity check, whenever it has no TCP connection."""
-        self._verified[name] = address, self._timing.inbound_wait.base if await_inbound else 0.0
+        self.book.verified[name] = address, self._timing.inbound_wait.base if await_inbound else 0.0
         self._next_search = 0.0
         self.request_search()
 
     def replace_connection(self, connection: Connection, address: str) -> None:
         """Dial an address at which a neighbour has answered without NAT. Its connection stays if that fails."""
-        lost = LostConnection(connection.uid, 0, self._scheduler.now() + self._timing.attempt_timeout)
-        self._lost[address] = lost._replace(reason="replaced by a connection without NAT")
+        self.book.expect_replacement(connection, address)
         self._dial(address, 1)
 
     def list_firewalled_peers(self) -> set[PeerName]:
@@ -161,50 +137,7 @@ class ConnectionMaker:
 
     def forget_earlier_addresses(self, name: PeerName) -> None:
         """Stop dialling the peer where it was verified or lost, since either host may have moved to another network."""
-        was_redialled = self._cancel_redials(name)
-        if self._verified.pop(name, None) or was_redialled:
-            self.request_search()
-
-    # --- lost connections ---
-
-    def lost_connection(self, address: str) -> LostConnection:
-        """The last connection to the peer at this address; its uid is 0 if there was none."""
-        return next(filter(None, map(self._lost.get, self.list_alternatives(address))), LostConnection())
-
-    def was_neighbour(self, connection: Connection) -> bool:
-        """Whether a connection to this peer's address has recently left the mesh."""
-        return self.lost_connection(self._listening_address(connection)).expires_at > self._scheduler.now()
-
-    def on_disconnected(self, connection: Connection) -> None:
-        """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost."""
-        if connection.punched:
-            return
-        expires_at = self._scheduler.now() + self._timing.lost_connection_memory
-        self._lost[self._listening_address(connection)] = LostConnection.describe(connection, expires_at)
-
-    def on_local_address_lost(self, connection: Connection) -> None:
-        """Plan to redial the peer of this connection, which does not know this host's new address."""
-        if not connection.punched and (connection.outbound or self._config.discovery):
-            self._redials[self._listening_address(connection)] = connection.name, self._scheduler.now()
-
-    def redial_lost_peers(self) -> None:
-        """After an address change, dial the peers that were lost with an old address."""
-        if self._redials:
-            self._retry_waiting(self._redials)
-            self.request_search()
-
-    def _cancel_redials(self, name: PeerName) -> bool:
-        """Stop redialling a peer, and return whether it was being redialled."""
-        addresses = [address for address, (peer, _) in self._redials.items() if peer == name]
-        for address in addresses:
-            del self._redials[address]
-        return bool(addresses)
-
-    def _cancel_failed_redial(self, address: str) -> None:
-        """Leave a peer to discovery if it is in the mesh but not at its last address: it may have moved too."""
-        name, lost_at = self._redials.get(address, (None, inf))
-        if name in self._router.routes.unicast_all and self._scheduler.now() - lost_at >= self._timing.redial_grace:
-            del self._redials[address]
+        if self.book.forget_peer(name):
             self.request_search()
 
     # --- changes of passwords ---
@@ -227,19 +160,18 @@ class ConnectionMaker:
         connection = None if target is None or target.name is None else self._router.connections.get(target.name)
         return connection is not None and self._target_of(connection) is target
 
-    def _has_tcp_connection(self, name: PeerName) -> bool:
-        connection = self._router.connections.get(name)
-        return connection is not None and not connection.punched
-
-    def _listening_address(self, connection: Connection) -> str:
-        return connection.address if connection.outbound else with_port(connection.address, self._config.port)
-
     # --- events ---
 
     def request_search(self) -> None:
         """Search for addresses soon, because the topology, the connections or the direct peers changed."""
         self._search_needed = True
         self._evaluate_soon()
+
+    def redial_lost_peers(self) -> None:
+        """After an address change, dial the peers that were lost with an old address."""
+        if self.book.redials:
+            self._retry_waiting(self.book.redials)
+            self.request_search()
 
     def on_identified(self, connection: Connection) -> None:
         """Remember which peer answered at the address that was dialled."""
@@ -250,10 +182,7 @@ class ConnectionMaker:
                 target.silent_since, target.quiet, target.failures = None, False, 0
 
     def on_connected(self, connection: Connection) -> None:
-        self._redials.pop(connection.address, None)
-        self._cancel_redials(connection.name)
-        for address in self.list_alternatives(self._listening_address(connection)):
-            self._lost.pop(address, None)
+        self.book.on_connected(connection)
         if (target := self._target_of(connection)) is not None:
             target.state = TargetState.CONNECTED
             target.connected_at = self._scheduler.now()
@@ -266,7 +195,8 @@ class ConnectionMaker:
         """An address did not answer, or this host lost the attempt's source address."""
         if self._is_connected(address):
             return
-        self._cancel_failed_redial(address)
+        if self.book.cancel_failed_redial(address):
+            self.request_search()
         target = self._targets.get(address)
         if target is not None and target.silent_since is None and is_public_ipv6(host_of(address)):
             self.on_unreached()
@@ -274,7 +204,7 @@ class ConnectionMaker:
         self._log.log(level, "->[%s] error during connection attempt: %s", address, error)
         if target is not None:
             target.last_error = str(error)
-            if address in self._unreported:
+            if address in self.book.unreported:
                 target.back_off(self._scheduler.now(), self._timing, self._rng)
             else:
                 target.retry_silent(self._scheduler.now(), self._timing, self._rng, self._waiting_targets)
@@ -312,7 +242,9 @@ class ConnectionMaker:
         return self._targets.get(connection.address) if connection.outbound and not connection.punched else None
 
     def _choose_log_level(self, target: Target) -> int:
-        return logging.DEBUG if target.quiet or target.is_spare or target.address in self._unreported else logging.INFO
+        return (
+            logging.DEBUG if target.quiet or target.is_spare or target.address in self.book.unreported else logging.INFO
+        )
 
     def _retry_waiting(self, addresses: Iterable[str]) -> None:
         for target in filter(None, map(self._targets.get, addresses)):
@@ -332,20 +264,20 @@ class ConnectionMaker:
         self._peer_count = len(self._topology)
         self._search_addresses(now)
         self._end_overdue_attempts(now)
-        for address in self._targets.keys() - self._addresses.keys():
+        for address in self._targets.keys() - self.book.addresses.keys():
             if self._targets[address].state is not TargetState.ATTEMPTING:
                 del self._targets[address]
-        for address in sorted(self._addresses.keys() - self._targets.keys()):
-            wait = self._addresses[address]
+        for address in sorted(self.book.addresses.keys() - self._targets.keys()):
+            wait = self.book.addresses[address]
             self._targets[address] = Target(address, now + wait, awaits_inbound=wait > 0)
         idle = [target for target in self._targets.values() if target.state is not TargetState.ATTEMPTING]
         due = self._stagger_alternatives(list(self._update_states(idle, now)), now)
         if self._config.mesh_degree is None:
             self._dial_due(due)
         else:
-            self._dial_due([target for target in due if target.address in self._beyond_degree])
-            attempting = self._targets.keys() - {target.address for target in idle} - self._beyond_degree
-            due = [target for target in due if target.address not in self._beyond_degree]
+            self._dial_due([target for target in due if target.address in self.book.beyond_degree])
+            attempting = self._targets.keys() - {target.address for target in idle} - self.book.beyond_degree
+            due = [target for target in due if target.address not in self.book.beyond_degree]
             self._dial_up_to_degree(due, now, len(attempting))
         self._set_timer(now)
 
@@ -363,46 +295,13 @@ class ConnectionMaker:
         if self._config.mesh_degree is None:
             if not self._search_needed:
                 return
-            if now < self._next_search and not self._redials:
+            if now < self._next_search and not self.book.redials:
                 self._evaluation.request(self._next_search - now)
                 return
         self._search_needed = False
         self._next_search = now + self._timing.search_interval.for_peers(len(self._topology))
         self._next_search += self._router.congestion_delay() / 2
-        direct_peers = self._direct_peers.values()
-        self._with_explicit_port = {
-            address for peer in direct_peers if peer.explicit_port for address in peer.addresses
-        }
-        self._alternatives = find_alternatives(direct_peers)
-        oldest = now - self._timing.lost_connection_memory
-        self._redials = {address: row for address, row in self._redials.items() if row[1] > oldest}
-        self._lost = {address: lost for address, lost in self._lost.items() if lost.expires_at > now}
-        discovered = self._discovery.discover(self._targets) if self._config.discovery else {}
-        if self._config.mesh_degree is None:
-            # Another router now reaches these addresses, so they may answer us too.
-            self._retry_waiting(discovered.keys() - self._discovered)
-        self._discovered = set(discovered)
-        self._addresses = discovered | dict.fromkeys((*self.direct_addresses, *self._redials), 0.0)
-        # Until its timeout, a peer that is not redialled keeps a half-open connection and counts it as a neighbour.
-        timed_out = now - self._timing.read_timeout
-        self._beyond_degree = {address for address, (_, lost_at) in self._redials.items() if lost_at > timed_out}
-        if self._config.discovery:
-            self._add_traversal_addresses()
-
-    def _add_traversal_addresses(self) -> None:
-        self._verified = {name: entry for name, entry in self._verified.items() if self._topology.knows(name)}
-        verified = dict(entry for name, entry in self._verified.items() if not self._has_tcp_connection(name))
-        punched = self._discovery.discover_punched()
-        self._beyond_degree.update(verified, punched)
-        replacing = {address for name, (address, _) in self._verified.items() if name in self._router.connections}
-        unreported = {*punched, *(replacing & verified.keys())} - self._addresses.keys()
-        # A peer that has lost its punched link must not wait for the end of a long backoff.
-        self._retry_waiting(self._unreported - unreported)
-        self._unreported = unreported
-        # A host of another site may have had the same private address.
-        self._retry_waiting(address for address in verified.keys() - self._verified_before if not verified[address])
-        self._verified_before = set(verified)
-        self._addresses = dict.fromkeys(punched, 0.0) | self._addresses | verified
+        self._retry_waiting(self.book.search_addresses(self._targets))
 
     def _update_states(self, targets: list[Target], now: float) -> Iterator[Target]:
         """Derive the state of each target from the connections, and yield those that are due."""
@@ -413,12 +312,12 @@ class ConnectionMaker:
 
         def is_served(address: str) -> bool:
             target = self._targets.get(address)
-            is_inbound = address not in self._with_explicit_port and host_of(address) in inbound_hosts
+            is_inbound = address not in self.book.with_explicit_port and host_of(address) in inbound_hosts
             return is_inbound or address in dialled or (target is not None and target.name in neighbours)
 
         for target in targets:
             # A name may stand for several hosts, which meet at its first address. That one is therefore never given up.
-            first, *others = self.list_alternatives(target.address)
+            first, *others = self.book.list_alternatives(target.address)
             target.is_spare = bool(others) and any(map(is_served, (first, *others)))
             if target.address in connected:
                 target.state = TargetState.CONNECTED
@@ -439,9 +338,9 @@ class ConnectionMaker:
         """Postpone the later addresses of a name while an earlier one has its head start, and return the others."""
         delay = self._timing.next_address_delay
         # From the last address to the first, since postponing one ends its head start.
-        named = (target for target in due if target.address in self._alternatives)
-        for target in sorted(named, key=lambda target: -self._alternatives[target.address].index(target.address)):
-            addresses = self._alternatives[target.address]
+        named = (target for target in due if target.address in self.book.alternatives)
+        for target in sorted(named, key=lambda target: -self.book.alternatives[target.address].index(target.address)):
+            addresses = self.book.alternatives[target.address]
             earlier = filter(None, map(self._targets.get, addresses[: addresses.index(target.address)]))
             if any(other.has_head_start(now, delay) for other in earlier):
                 target.try_after = now + delay
@@ -472,14 +371,14 @@ class ConnectionMaker:
                 self._dial_target(target)
                 missing -= 1
                 probes -= 1
-            elif reachable and (target.address not in chosen or self.is_direct(target.address)):
+            elif reachable and (target.address not in chosen or self.book.is_direct(target.address)):
                 # A relay serves this peer, so no further attempt would replace the outdated error.
                 target.last_error = None
 
     def _dial_target(self, target: Target) -> None:
         limit, now = self._config.conn_limit, self._scheduler.now()
         # A connection that replaces a punched link takes its place within the limit.
-        if limit and sum(1 for _ in self._router.all_connections()) - (target.address in self._unreported) >= limit:
+        if limit and sum(1 for _ in self._router.all_connections()) - (target.address in self.book.unreported) >= limit:
             target.last_error, target.quiet = f"Connection limit reached ({limit})", False
             target.back_off(now, self._timing, self._rng)
             return
@@ -496,7 +395,7 @@ class ConnectionMaker:
     def _find_objection(self, address: str) -> str:
         """The operator's own peers are dialled wherever they are. Other peers may have listed any text."""
         with contextlib.suppress(ValueError):
-            return "" if self.is_direct(address) else self._router.underlay.find_objection(host_of(address))
+            return "" if self.book.is_direct(address) else self._router.underlay.find_objection(host_of(address))
         return ""
 
     # --- timers ---
@@ -538,5 +437,5 @@ class ConnectionMaker:
 
     def status_rows(self, format_time: Callable[[float], str]) -> Iterator[ConnectionRow]:
         """The status rows of targets that are not connected."""
-        reported = (target for address, target in sorted(self._targets.items()) if address not in self._unreported)
+        reported = (target for address, target in sorted(self._targets.items()) if address not in self.book.unreported)
         return filter(None, (target.describe(format_time) for target in reported))

@@ -96,10 +96,10 @@ def test_encrypted_connection_is_not_dialled_again_for_encryption() -> None:
 @pytest.mark.parametrize(("ended_by_peer", "bound"), [(False, 1 << 50), (True, 0)])
 def test_redial_needs_a_lower_uid_only_if_the_peer_may_hold_the_connection(ended_by_peer: bool, bound: int) -> None:
     maker = Network().add(1).router.connection_maker
-    maker.on_disconnected(
+    maker.book.on_disconnected(
         Mock(uid=1 << 50, punched=False, ended_by_peer=ended_by_peer, outbound=True, address=address_of(2))
     )
-    assert maker.lost_connection(address_of(2)).uid_bound == bound
+    assert maker.book.lost_connection(address_of(2)).uid_bound == bound
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,157 @@
+"""Decides which addresses are worth dialling; `connection_maker` decides when. Sans-IO.
+
+They are those of direct peers, which the operator gave, of discovered peers, of peers that NAT traversal has verified
+or punched, and of peers that were lost with an address of this host. The book also remembers the last connection at an
+address, which the next one replaces. Source: docs/protocol/handshake.md, "Connection maker".
+"""
+
+from collections.abc import Mapping
+from math import inf
+
+from mesh.base.context import Context
+from mesh.base.names import PeerName
+from mesh.peering.direct_peers import DirectPeer, find_alternatives
+from mesh.peering.discovery import Discovery, with_port
+from mesh.peering.lost_connections import LostConnection
+from mesh.peering.targets import Target
+from mesh.session.connection import Connection
+from mesh.topology.local_router import LocalRouter
+
+
+class AddressBook:
+    """The addresses (`ip:port`) of one router's peers. A change reaches `addresses` at the next search."""
+
+    def __init__(self, router: LocalRouter, discovery: Discovery, context: Context) -> None:
+        self._router, self._topology, self._config = router, router.topology, router.config
+        self._scheduler, self._timing = context.scheduler, context.timing
+        self._discovery = discovery
+        self.direct_peers: dict[str, DirectPeer] = {}
+        # For a name with several addresses: all of them, by each one.
+        self.alternatives: dict[str, tuple[str, ...]] = {}
+        # The result of the last search: addresses to dial, with the seconds to wait for an inbound connection first.
+        self.addresses: dict[str, float] = {}
+        self._discovered: set[str] = set()
+        # The address on a common LAN that NAT traversal has verified for a peer, with the wait before it is dialled.
+        self.verified: dict[PeerName, tuple[str, float]] = {}
+        self._verified_before: set[str] = set()
+        # Addresses of the last search that are dialled whatever the degree: redialled, verified and punched peers.
+        self.beyond_degree: set[str] = set()
+        # Those that are dialled only to replace a punched link. Their failures are expected, and not shown.
+        self.unreported: set[str] = set()
+        # Addresses given with a port. A peer that connected to us from such a host may listen on another port.
+        self.with_explicit_port: set[str] = set()
+        # Addresses of peers that were lost because this host lost an address, and when that happened.
+        self.redials: dict[str, tuple[PeerName, float]] = {}
+        self._lost: dict[str, LostConnection] = {}
+
+    @property
+    def direct_addresses(self) -> set[str]:
+        return {address for peer in self.direct_peers.values() for address in peer.addresses}
+
+    def list_alternatives(self, address: str) -> tuple[str, ...]:
+        """This address, and the others of the same name."""
+        return self.alternatives.get(address, (address,))
+
+    def is_direct(self, address: str) -> bool:
+        """Whether an address belongs to a direct or redialled peer. Only there a peer of unknown name is accepted."""
+        return address in self.redials or any(address in peer.addresses for peer in self.direct_peers.values())
+
+    def find_listening_address(self, connection: Connection) -> str:
+        return connection.address if connection.outbound else with_port(connection.address, self._config.port)
+
+    # --- lost connections ---
+
+    def lost_connection(self, address: str) -> LostConnection:
+        """The last connection to the peer at this address; its uid is 0 if there was none."""
+        return next(filter(None, map(self._lost.get, self.list_alternatives(address))), LostConnection())
+
+    def was_neighbour(self, connection: Connection) -> bool:
+        """Whether a connection to this peer's address has recently left the mesh."""
+        return self.lost_connection(self.find_listening_address(connection)).expires_at > self._scheduler.now()
+
+    def on_disconnected(self, connection: Connection) -> None:
+        """Remember a connection that left the mesh. The peer may not learn of that, since a reset can be lost."""
+        if connection.punched:
+            return
+        expires_at = self._scheduler.now() + self._timing.lost_connection_memory
+        self._lost[self.find_listening_address(connection)] = LostConnection.describe(connection, expires_at)
+
+    def on_local_address_lost(self, connection: Connection) -> None:
+        """Plan to redial the peer of this connection, which does not know this host's new address."""
+        if not connection.punched and (connection.outbound or self._config.discovery):
+            self.redials[self.find_listening_address(connection)] = connection.name, self._scheduler.now()
+
+    def expect_replacement(self, connection: Connection, address: str) -> None:
+        """Let the next connection to this address replace one that passes NAT."""
+        lost = LostConnection(connection.uid, 0, self._scheduler.now() + self._timing.attempt_timeout)
+        self._lost[address] = lost._replace(reason="replaced by a connection without NAT")
+
+    def on_connected(self, connection: Connection) -> None:
+        self.redials.pop(connection.address, None)
+        self._cancel_redials(connection.name)
+        for address in self.list_alternatives(self.find_listening_address(connection)):
+            self._lost.pop(address, None)
+
+    def forget_peer(self, name: PeerName) -> bool:
+        """Forget where a peer was verified or lost, and return whether there was such an address."""
+        was_redialled = self._cancel_redials(name)
+        return self.verified.pop(name, None) is not None or was_redialled
+
+    def cancel_failed_redial(self, address: str) -> bool:
+        """Leave a peer to discovery, and return True, if it is in the mesh but not here: it may have moved too."""
+        name, lost_at = self.redials.get(address, (None, inf))
+        if name in self._router.routes.unicast_all and self._scheduler.now() - lost_at >= self._timing.redial_grace:
+            del self.redials[address]
+            return True
+        return False
+
+    def _cancel_redials(self, name: PeerName) -> bool:
+        """Stop redialling a peer, and return whether it was being redialled."""
+        addresses = [address for address, (peer, _) in self.redials.items() if peer == name]
+        for address in addresses:
+            del self.redials[address]
+        return bool(addresses)
+
+    # --- the search ---
+
+    def search_addresses(self, targets: Mapping[str, Target]) -> set[str]:
+        """Collect the addresses to dial. Return those whose backoff should end, since they may answer now."""
+        now = self._scheduler.now()
+        direct_peers = self.direct_peers.values()
+        self.with_explicit_port = {address for peer in direct_peers if peer.explicit_port for address in peer.addresses}
+        self.alternatives = find_alternatives(direct_peers)
+        oldest = now - self._timing.lost_connection_memory
+        self.redials = {address: row for address, row in self.redials.items() if row[1] > oldest}
+        self._lost = {address: lost for address, lost in self._lost.items() if lost.expires_at > now}
+        discovered = self._discovery.discover(targets) if self._config.discovery else {}
+        # Another router now reaches these addresses, so they may answer us too.
+        promising = discovered.keys() - self._discovered if self._config.mesh_degree is None else set()
+        self._discovered = set(discovered)
+        self.addresses = discovered | dict.fromkeys((*self.direct_addresses, *self.redials), 0.0)
+        # Until its timeout, a peer that is not redialled keeps a half-open connection and counts it as a neighbour.
+        timed_out = now - self._timing.read_timeout
+        self.beyond_degree = {address for address, (_, lost_at) in self.redials.items() if lost_at > timed_out}
+        if self._config.discovery:
+            promising |= self._add_traversal_addresses()
+        return promising
+
+    def _add_traversal_addresses(self) -> set[str]:
+        """Add the addresses of verified and punched peers. Return those whose backoff should end."""
+        self.verified = {name: entry for name, entry in self.verified.items() if self._topology.knows(name)}
+        verified = dict(entry for name, entry in self.verified.items() if not self._has_tcp_connection(name))
+        punched = self._discovery.discover_punched()
+        self.beyond_degree.update(verified, punched)
+        replacing = {address for name, (address, _) in self.verified.items() if name in self._router.connections}
+        unreported = {*punched, *(replacing & verified.keys())} - self.addresses.keys()
+        # A peer that has lost its punched link must not wait for the end of a long backoff.
+        promising = self.unreported - unreported
+        self.unreported = unreported
+        # A host of another site may have had the same private address.
+        promising.update(address for address in verified.keys() - self._verified_before if not verified[address])
+        self._verified_before = set(verified)
+        self.addresses = dict.fromkeys(punched, 0.0) | self.addresses | verified
+        return promising
+
+    def _has_tcp_connection(self, name: PeerName) -> bool:
+        connection = self._router.connections.get(name)
+        return connection is not None and not connection.punched
