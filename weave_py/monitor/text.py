@@ -19,7 +19,7 @@ def build_document(nodes: Mapping[PeerName, Node], ourself: PeerName, now: float
     return {
         "Self": format_peer_name(ourself),
         "Summary": summarize_mesh(nodes, links),
-        "Nodes": [_describe_node(node, now) for node in sort_nodes(nodes)],
+        "Nodes": [_describe_node(node, nodes, now) for node in sort_nodes(nodes)],
         "Links": [
             {
                 "One": format_peer_name(link.one.name),
@@ -43,7 +43,7 @@ def build_document(nodes: Mapping[PeerName, Node], ourself: PeerName, now: float
     }
 
 
-def _describe_node(node: Node, now: float) -> dict[str, Any]:
+def _describe_node(node: Node, nodes: Mapping[PeerName, Node], now: float) -> dict[str, Any]:
     version, kernel, started, machine = node.read_field("about", "", "", 0, "")
     cidr, owned, used, ipam_problem = node.read_field("space", "", 0, 0, "")
     behind_nat, public_address = node.read_field("nat", 0, "")
@@ -75,8 +75,13 @@ def _describe_node(node: Node, now: float) -> dict[str, Any]:
             }
             for problem in node.problems
         ],
-        "Links": len(node.links),
+        "Links": _count_links(node, nodes),
     }
+
+
+def _count_links(node: Node, nodes: Mapping[PeerName, Node]) -> int:
+    """A link to a silent node is not shown, although the topology still lists it."""
+    return sum(peer not in nodes or not nodes[peer].gone for peer in node.links)
 
 
 def sort_nodes(nodes: Mapping[PeerName, Node]) -> list[Node]:
@@ -115,7 +120,7 @@ def format_overview(nodes: Mapping[PeerName, Node], now: float) -> str:
         space = f"{used} of {owned}" if owned else "-"
         up = format_duration(now + node.skew - float(started)) if started else "-"
         state = "gone" if node.gone else STATES[node.health] if reports else "tells nothing"
-        rows.append((node.label, state, str(len(node.links)),
+        rows.append((node.label, state, str(_count_links(node, nodes)),
                      str(pods) if reports else "-", space, str(version) or "-", str(kernel) or "-", up))  # fmt: skip
     text = [summarize_mesh(nodes, links), "", *format_table(rows)]
     for node in sort_nodes(nodes):

@@ -65,6 +65,7 @@ def test_host_that_reaches_nobody_is_broken_and_does_not_blame_the_others(on_kub
     feed.update(monitor.list_shown_nodes(), [], 0.0)
     isolate(mesh, LAPTOP)
     assert summarize(monitor).startswith("1 node, 0 links")
+    assert not any(node["Links"] for node in build_document(monitor.list_shown_nodes(), LAPTOP, 0.0)["Nodes"])
     assert list_problems(monitor) == [(LAPTOP, CUT_OFF.what)]
     rows = feed.update(monitor.list_shown_nodes(), [], 0.0)["nodes"]
     assert [(row["health"], row["ways"].strip()) for row in rows if not row["gone"]] == [(Health.BROKEN, "")]
