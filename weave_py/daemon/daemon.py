@@ -16,8 +16,8 @@ from weave_py.status.metrics import Family
 # The report's established order, which differs from the start order. Sections that are not listed come last.
 SECTION_ORDER = (
     *("Ready", "Version", "VersionCheck", "Router", "IPAM", "DNS", "Exposure", "Agreement", "Multicast", "Bindings"),
-    *("State", "HTTP", "Problems", "Log", "Findings", "Bridge", "Remarks", "Listener", "CNI", "Plugin", "Cluster"),
-    *("ClusterSet", "FlowCache", "RouteExport", "Silent", "CutOff"),
+    *("State", "HTTP", "Problems", "Log", "Findings", "Bridge", "Remarks", "Listener", "RawSocketGuard", "CNI"),
+    *("Plugin", "Cluster", "ClusterSet", "FlowCache", "RouteExport", "Silent", "CutOff"),
 )
 T = TypeVar("T")
 
