@@ -17,6 +17,7 @@ import statistics
 import subprocess
 import sys
 import time
+import urllib.request
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -58,6 +59,7 @@ class Contender:
     namespace: str
     router: Router | None = None
     environment: Mapping[str, str] = field(default_factory=dict)
+    api_url: str = ""
 
     def call(self, command: str, number: int, pod: str) -> tuple[float, float, float]:
         """Call the plugin. Returns the wall time, the plugin's CPU time and the router's, in milliseconds."""
@@ -189,7 +191,7 @@ def _run_policy_node(lab: Cluster, number: int, checkout: Path, objects: Path) -
             "the node is ready", lambda: router.is_responding() and bool(read_status(npc_socket).get("ready")), 60
         )
         environment = {"WEAVE_CNI_SOCKET": socket, "WEAVE_CNI_SPOOL": str(directory / "cni")}
-        yield Contender(str(checkout), plugin, _WEAVE, host.namespace, environment=environment)
+        yield Contender(str(checkout), plugin, _WEAVE, host.namespace, environment=environment, api_url=url)
 
 
 def _call_for_pod(node: Contender, command: str, number: int, sandbox: str) -> float:
@@ -197,6 +199,14 @@ def _call_for_pod(node: Contender, command: str, number: int, sandbox: str) -> f
     arguments = f"IgnoreUnknown=1;K8S_POD_NAMESPACE=bench;K8S_POD_NAME=pod-{number};K8S_POD_UID=uid-{number}"
     with enter_namespace(node.namespace):
         return replace(node, environment={**node.environment, "CNI_ARGS": arguments}).call(command, number, sandbox)[0]
+
+
+def _delete_pod(node: Contender, number: int, sandbox: str) -> None:
+    """Delete the sandbox and then the Pod, so that the node keeps its number of pods."""
+    _call_for_pod(node, "DEL", number, sandbox)
+    request = urllib.request.Request(f"{node.api_url}/api/v1/namespaces/bench/pods/pod-{number}", method="DELETE")
+    with enter_namespace(node.namespace):
+        urllib.request.urlopen(request).close()
 
 
 def _compare_checkouts(other: Path, pods: int, calls: int) -> Table:
@@ -214,7 +224,7 @@ def _compare_checkouts(other: Path, pods: int, calls: int) -> Table:
                 with namespace() as sandbox:
                     time.sleep(_SETTLE_S)
                     times.append(_call_for_pod(node, "ADD", number, sandbox))
-                    _call_for_pod(node, "DEL", number, sandbox)
+                    _delete_pod(node, number, sandbox)
     ours, theirs = map(statistics.median, timings)
     row = (f"CNI ADD with weave-npc and {pods} pods, median of {calls}, ms", ours, theirs, f"{ours / theirs:.3f}")
     return Table("cni-policy", ("measurement", "this checkout", str(other), "ratio"), [row])
