@@ -13,13 +13,18 @@ import json
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
+from linux.files import open_private
 from weave_py.npc.kernel.ports import Port, is_port_id, list_port_ids
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, PodAddresses, PodKey
 from weave_py.npc.state_files import choose_file_mode
+
+# The rows of all pods are written whenever one starts.
+_CACHED_ROWS = 1024
 
 
 @dataclass(slots=True, eq=False)
@@ -39,7 +44,7 @@ class AdmittedPod:
     port_names: dict[str, str] = field(default_factory=dict)
 
     def all_addresses(self) -> tuple[bytes, ...]:
-        return tuple(address for addresses in self.addresses.values() for address in addresses)
+        return sum(self.addresses.values(), ())
 
 
 class AdmittedPods:
@@ -61,14 +66,15 @@ class AdmittedPods:
         packed = tuple(addresses)
         taken = set(packed)
         self._checked.discard(interface)
-        for pod in self._pods:
-            if uid and (pod.key, pod.uid, pod.addresses.get(interface)) == (key, uid, packed):
+        # Without a UID, a later sandbox may belong to another pod of this name, so it gets its own record.
+        records = [pod for pod in self._pods if uid and pod.uid == uid and pod.key == key]
+        for pod in records:
+            if pod.addresses.get(interface) == packed:
                 return pod
         for pod in self._pods:
-            for stale in [name for name, held in pod.addresses.items() if not taken.isdisjoint(held)]:
-                del pod.addresses[stale]
-        # Without a UID, a later sandbox may belong to another pod of this name, so it gets its own record.
-        admitted = next((pod for pod in self._pods if uid and (pod.key, pod.uid) == (key, uid)), None)
+            if not taken.isdisjoint(pod.all_addresses()):
+                pod.addresses = {name: held for name, held in pod.addresses.items() if taken.isdisjoint(held)}
+        admitted = records[0] if records else None
         if admitted is None:
             self._pods.append(admitted := AdmittedPod(key, uid))
         admitted.addresses[interface] = packed
@@ -153,12 +159,13 @@ class AdmittedPods:
         if self._path is None or not self.changed:
             self.changed = False
             return
+        rows = (_encode_row(pod.key, pod.uid, pod.is_bound, *pod.addresses.items()) for pod in self._pods)
         temporary = self._path.with_suffix(".new")
         try:
             temporary.unlink(missing_ok=True)
-            temporary.touch(0o600)
-            temporary.chmod(choose_file_mode())
-            temporary.write_text(json.dumps(list(map(_format_row, self._pods))))
+            with open(temporary, "xb", opener=open_private) as file:
+                os.fchmod(file.fileno(), choose_file_mode())
+                file.write(b"[%b]" % b", ".join(rows))
             # No fsync: the content has no meaning after a reboot.
             os.replace(temporary, self._path)
         except OSError:
@@ -167,9 +174,11 @@ class AdmittedPods:
         self.changed = False
 
 
-def _format_row(pod: AdmittedPod) -> dict[str, object]:
-    addresses = {interface: list(map(bytes.hex, packed)) for interface, packed in pod.addresses.items()}
-    return {"namespace": pod.key[0], "name": pod.key[1], "uid": pod.uid, "addresses": addresses, "bound": pod.is_bound}
+@lru_cache(_CACHED_ROWS)
+def _encode_row(key: PodKey, uid: str, is_bound: bool, *interfaces: tuple[str, tuple[bytes, ...]]) -> bytes:
+    addresses = {interface: list(map(bytes.hex, packed)) for interface, packed in interfaces}
+    row = {"namespace": key[0], "name": key[1], "uid": uid, "addresses": addresses, "bound": is_bound}
+    return json.dumps(row).encode()
 
 
 def _parse_row(row: dict[str, Any]) -> AdmittedPod:

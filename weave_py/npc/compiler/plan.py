@@ -12,6 +12,7 @@ The class chain jumps to the chain of each policy and then drops. The tiers of c
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import NamedTuple
 
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import PortRange
@@ -322,8 +323,7 @@ class VerdictMap:
     chains: dict[bytes, str] = field(default_factory=dict)
 
 
-@dataclass(frozen=True, slots=True)
-class PodPort:
+class PodPort(NamedTuple):
     """A filtered pod's port on the bridge. `tag` is the tc priority of its copies of group traffic, or 0 (`groups`).
 
     `siblings` are the pod's addresses on its other interfaces, which it accepts on this one too.

@@ -189,7 +189,8 @@ def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collecti
 
 @lru_cache(_CACHED_ADDRESSES)
 def _encode_broadcasts(port: PodPort) -> tuple[Member, ...]:
-    return tuple(Member(nf.encode_ifname(port.name) + address) for address in list_broadcast_addresses(port))
+    name = nf.encode_ifname(port.name)
+    return tuple(Member(name + address) for address in list_broadcast_addresses(port))
 
 
 @lru_cache(_CACHED_ADDRESSES)
