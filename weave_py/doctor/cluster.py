@@ -79,5 +79,5 @@ def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
     if (guard := host.sections.get("RawSocketGuard")) and guard["Problem"]:
         yield warning(
             f"pods with hostNetwork and CAP_NET_RAW can have frames encrypted: {guard['Problem']}",
-            'drop NET_RAW from such pods, or meet the requirements in docs/security.md, "Pods on the host\'s network"',
+            "drop NET_RAW from such pods, or meet the requirements that docs/security.md lists for them",
         )
