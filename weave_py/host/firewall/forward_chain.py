@@ -42,6 +42,7 @@ _VERSIONS = {Family.IP: 4, Family.IP6: 6}
 _NEVER_PASSED = ("KUBE-", "DOCKER-USER")
 # These have rules for each Service, so they can be long, and never decide on other traffic.
 _SERVICE_CHAINS = ("KUBE-SERVICES", "KUBE-EXTERNAL-SERVICES", "KUBE-PROXY-FIREWALL")
+_UFW_REJECT_CHAINS = ("ufw-reject-forward", "ufw6-reject-forward")
 _UNREADABLE = f"unable to read the {CHAIN} chain"
 _ATTEMPTS = 3
 
@@ -122,12 +123,12 @@ class _Chain(NamedTuple):
 def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node: bool = False) -> bool:
     """Put the rules, in this order, into each foreign FORWARD chain; return whether any was missing or misplaced.
 
-    A chain is changed atomically. `ipv6` includes the chains of ip6tables, and `is_node` means Kubernetes. Raises
-    HostError.
+    A chain is changed atomically. `ipv6` means that this host routes IPv6; the bridge carries it between containers
+    in any case. `is_node` means Kubernetes. Raises HostError.
     """
     written = False
     for family, version in _VERSIONS.items():
-        of_family = [rule for rule in accepts if rule.version in (0, version)] if version == 4 or ipv6 else []
+        of_family = [rule for rule in accepts if rule.version in (0, version) and (version == 4 or ipv6 or rule.within)]
         if _has_nft_chain(family):
             written |= _ensure_nft_rules(of_family, family, is_node)
         if (program := _find_active_legacy_program(family)) is not None:
@@ -188,11 +189,16 @@ def _list_preceding(chain: _Chain) -> list[Entry]:
 def _describe_closing_rule(chain: _Chain, program: str, bridge: str) -> Iterator[str]:
     """Describe the rule that lets no new connection reach ours, unless another one exempts the bridge."""
     preceding = _list_preceding(chain)
-    if (index := chain.create_model(bridge).find_dropping_all(preceding)) is None:
+    if (index := chain.create_model(bridge).find_dropping_all(preceding, chain.policy)) is None:
         return
     number = index + 1
     subject = f"rule {number} of {program}'s {CHAIN} chain drops all new connections, also those of containers"
-    if number == len(preceding) and all(rule.verdict is Verdict.DROP for rule in preceding[-1]):
+    is_plain = all(rule.verdict is Verdict.DROP and not rule.excepts_interface for rule in preceding[index])
+    if any(rule.jump in _UFW_REJECT_CHAINS for rule in preceding[index]):
+        # A rule that is added with iptables would last only until the next boot.
+        commands = " && ".join(f"ufw route allow {direction} on {bridge}" for direction in ("in", "out"))
+        yield f"{subject}: accept theirs before it, with {commands}"
+    elif number == len(preceding) and is_plain:
         yield f"{subject}: make it the chain's policy, with {program} -P {CHAIN} DROP && {program} -D {CHAIN} {number}"
     else:
         commands = " && ".join(f"{program} -I {CHAIN} {number} {match} {bridge} -j ACCEPT" for match in ("-i", "-o"))

@@ -13,7 +13,7 @@ from functools import cache
 from itertools import product
 from typing import NamedTuple
 
-from weave_py.host.packet_rules.model import NEW, Rule, Traffic, Verdict
+from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
 
 # One rule of the kernel. That with a verdict map has a `Rule` for each key.
 Entry = Sequence[Rule]
@@ -44,8 +44,9 @@ class ForwardRules:
         They include the rules directly before that only log what is about to be dropped, or choose how to reject it.
         A chain that lets exceptions return is a list of permitted traffic, and closes only if no other rule follows.
         """
-        index = next((at for at, entry in enumerate(entries) if self._closes(entry, fully=True)), len(entries))
-        while index:
+        closing = (at for at, entry in enumerate(entries) if self._closes(entry, fully=True))
+        index = next((at for at in closing if self._may_precede(entries[at], policy)), len(entries))
+        while index and self._may_precede(entries[index - 1], policy):
             entry, is_closed = entries[index - 1], index < len(entries)
             is_prelude = all(
                 ((rule.logs and rule.verdict is Verdict.CONTINUE) or (rule.rejects and is_closed))
@@ -67,12 +68,12 @@ class ForwardRules:
             undecided = {sample for sample in undecided if verdicts[sample] is Verdict.CONTINUE}
         return None
 
-    def find_dropping_all(self, entries: Sequence[Entry]) -> int | None:
+    def find_dropping_all(self, entries: Sequence[Entry], policy: Verdict) -> int | None:
         """Return the index of the closing rule that drops containers' traffic, unless a rule exempts the bridge."""
         bridged = self._unrelated._replace(protocol=socket.IPPROTO_TCP, input=self._bridge, output=self._bridge)
         for index, entry in enumerate(entries):
-            verdict = self._evaluate(entry, bridged).usual
-            if verdict in (Verdict.ACCEPT, Verdict.RETURN) or any(map(self._exempts_bridge, self._walk(entry, set()))):
+            verdict = self._find_verdict(entry, bridged, policy)
+            if verdict is Verdict.ACCEPT or any(map(self._exempts_bridge, self._walk(entry, set()))):
                 break
             if verdict is Verdict.DROP and self._closes(entry, fully=False):
                 return index
@@ -105,6 +106,26 @@ class ForwardRules:
             usual in (Verdict.DROP, Verdict.RETURN) and not (fully and Verdict.CONTINUE in possible)
             for usual, possible in results
         )
+
+    def _may_precede(self, entry: Entry, policy: Verdict) -> bool:
+        """Return whether accept rules may go before an entry that closes the chain.
+
+        They may not if it confines traffic to an interface, as a VPN's kill switch does. Nor may they if it usually
+        accepts the bridge's traffic itself, since they would only disable its exceptions.
+        """
+        for rule in self._walk(entry, set()):
+            if rule.excepts_interface and self._closes([rule], fully=False) and rule.verdict is not Verdict.RETURN:
+                return False
+        return any(
+            self._find_verdict(entry, sample._replace(state=state), policy) is not Verdict.ACCEPT
+            for protocol, state in product(_PROTOCOLS, (NEW, ESTABLISHED))
+            for sample in self._list_samples(protocol)[:-1]
+        )
+
+    def _find_verdict(self, entry: Entry, traffic: Traffic, policy: Verdict) -> Verdict:
+        """Return the usual verdict of an entry of the base chain, where RETURN means the policy."""
+        verdict = self._evaluate(entry, traffic).usual
+        return policy if verdict is Verdict.RETURN else verdict
 
     def _exempts_bridge(self, rule: Rule) -> bool:
         leaving = self._unrelated._replace(input=self._bridge)

@@ -54,7 +54,8 @@ class Rule:
     """`per_packet` names what it tests or does for each packet. `alters` packets or marks; `counts` or logs them.
 
     It `remembers` if it writes what other rules can read, such as a set of banned addresses. With `tests_link`, it
-    depends on a MAC address or a bridge port.
+    depends on a MAC address or a bridge port. It `excepts_interface` if it matches all interfaces but some, as
+    `! -o wg0` does; loopback, which forwards nothing, does not count.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Rule:
     rejects: bool = False
     may_untrack: bool = False
     tests_link: bool = False
+    excepts_interface: bool = False
 
     def require(self, attribute: str, test: Callable[..., bool]) -> None:
         """Add a condition on a field of `Traffic`."""

@@ -222,6 +222,8 @@ class _RuleParser:
 
     def _add_cmp(self, options: Attributes) -> None:
         compare, value = _COMPARISONS[decode_be(options[2])], _read_value(options[3])
+        if compare is operator.ne and self._field in ("input", "output"):
+            self.rule.excepts_interface |= not value.startswith(b"lo\0")
         self._finish_test(lambda register: compare(register[: len(value)], value))
 
     def _add_range(self, options: Attributes) -> None:
@@ -237,6 +239,7 @@ class _RuleParser:
             self._finish_test(None)
         else:
             keys, inverted = {entry.key for entry in entries}, bool(decode_be(options.get(5)))
+            self.rule.excepts_interface |= inverted and self._field in ("input", "output")
             self._finish_test(lambda register: (register in keys) != inverted)
         self._field = ""
 

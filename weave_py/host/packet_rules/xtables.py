@@ -179,6 +179,7 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             number = int(name) if name.isdecimal() else _PROTOCOLS.get(name)
             rule.require("protocol", lambda protocol: (protocol == number) != inverted)
         case "-i" | "-o", [pattern]:
+            rule.excepts_interface |= inverted and pattern != "lo"
             is_named = partial(_is_named, pattern)
             rule.require("input" if option == "-i" else "output", lambda name: is_named(name) != inverted)
         case "-s" | "-d", [text] if text.partition("/")[2].isdecimal():

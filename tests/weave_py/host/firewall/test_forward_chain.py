@@ -6,7 +6,7 @@ from tests.namespaces import namespace, run, within
 from tests.weave_py.host.iptables import iptables, works
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.firewall import find_dropping_forward_chains
-from weave_py.host.firewall.forward_chain import AcceptRule, ensure_accepts
+from weave_py.host.firewall.forward_chain import AcceptRule, describe_blocking_chains, ensure_accepts
 
 ACCEPTS = [AcceptRule("in", "weave", enters=True), AcceptRule("out", "weave", leaves=True)]
 CHAINS = {
@@ -17,6 +17,9 @@ CHAINS = {
     "ZONES": ["-i weave -g TRUSTED", "-i + -g PUBLIC"],
     "PERMITTED": ["-p tcp --dport 80 -j RETURN", "-j DROP"],
     "MIXED": ["-p tcp --dport 25 -j DROP", "-j REJECT"],
+    "NO-MAIL": ["-p tcp --dport 25 -j DROP"],
+    "PODS": ["-j NO-MAIL", "-i weave -j ACCEPT", "-o weave -j ACCEPT", "-j DROP"],
+    "VPN": ["! -o wg0 -j REJECT"],
     "DOCKER-USER": ["-j DROP"],
 }
 NO_MAIL = "-p tcp --dport 25 -j DROP"
@@ -98,6 +101,8 @@ def test_doctor_names_a_rule_that_cuts_off_pods_and_its_remedy_works(node):
         (["-i weave -o weave -j DROP"], ["between"]),
         (["-p tcp ! --syn -m state --state NEW -j DROP"], []),
         (["-o eth0 -j REJECT"], ["to the outside"]),
+        (["! -o wg0 -j REJECT"], ["between", "to the outside", "replies"]),
+        (["-j VPN"], ["between", "to the outside", "replies"]),
         (["-i eth0 -j DROP"], ["replies"]),
         (["-d {pods} -j DROP"], ["between", "replies"]),
         (["-p udp -j DROP"], ["between", "to the outside", "replies"]),
@@ -115,3 +120,28 @@ def test_doctor_names_a_closing_rule_that_contains_other_drops(node):
     assert node.write_chain(["-j MIXED"]) == [0, 1]
     (finding,) = node.list_findings()
     assert finding.what.startswith("rule 3 of ") and "not that of pods" in finding.what
+
+
+def test_closing_rule_that_admits_pods_keeps_its_exceptions(node):
+    for policy, rule in (("DROP", "-j PODS"), ("ACCEPT", "-g NO-MAIL")):
+        node.change(f"-P FORWARD {policy}")
+        assert node.write_chain([rule]) == [1, 2], rule
+        assert node.list_findings() == [], rule
+
+
+def test_closing_rule_of_a_host_is_named_with_a_remedy_that_suits_it(node):
+    for rule, remedy in (
+        ("-g NO-MAIL", "-I FORWARD 1 -o weave -j ACCEPT"),
+        ("! -o wg0 -j REJECT", "-I FORWARD 1 -o weave -j ACCEPT"),
+        ("-j ufw-reject-forward", "ufw route allow out on weave"),
+    ):
+        node.write_chain([rule])
+        within(node.host, lambda: ensure_accepts(ACCEPTS, ipv6=True))
+        (line,) = within(node.host, lambda: describe_blocking_chains("weave", (), ipv6=True))
+        assert line.endswith(remedy)
+
+
+def test_containers_reach_each_other_in_both_families_on_a_host_that_routes_no_ipv6(node):
+    within(node.host, lambda: ensure_accepts([AcceptRule("between", "weave", within=True), *ACCEPTS]))
+    listing = run("ip", "netns", "exec", node.host, node.program, "-S", "FORWARD")
+    assert "weave: between" in listing and ("weave: out" in listing) == ("6" not in node.program)
