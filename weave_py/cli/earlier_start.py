@@ -3,17 +3,20 @@
 import contextlib
 import os
 import re
+from datetime import datetime
 from pathlib import Path
 
 from weave_py.cli.client import CliError, build_path, call_router
 from weave_py.cli.timing import TIMING
 from weave_py.config.flags import FlagError, Flags
-from weave_py.store.last_start import StartRecord, describe_flags
+from weave_py.store.last_start import Encryption, StartRecord, describe_flags, read_record
 from weave_py.store.store import default_prefix
 
 # Two lines that those releases log at each start.
 _START_LINES = re.compile(
-    r"^INFO: \S+ \S+ (?:Command line options: map\[(?P<options>.*)\]|Communication between peers (?P<mode>.*))$", re.M
+    r"^INFO: (?P<time>\S+ \S+) "
+    r"(?:Command line options: map\[(?P<options>.*)\]|Communication between peers (?P<mode>.*))$",
+    re.M,
 )
 
 
@@ -23,8 +26,23 @@ def find_earlier_start(prefix: str, address: str, log_path: Path) -> StartRecord
         return None
     with contextlib.suppress(CliError, FlagError, OSError, ValueError):
         return _query_router(prefix, address)
-    with contextlib.suppress(FlagError, OSError):
+    with contextlib.suppress(FlagError, OSError, ValueError):
         return _search_log(prefix, log_path)
+    return None
+
+
+def find_unrecorded_encryption(prefix: str, log_path: Path) -> StartRecord | None:
+    """Return the state's last start if the log shows that it was encrypted, and the record does not.
+
+    After a rollback the record is outdated. So is the log, if a later router logged elsewhere. Each router writes the
+    lock file before it logs its encryption, which tells the last start from those before it.
+    """
+    record = read_record(prefix)
+    if os.path.exists(f"{prefix}data.sqlite") and (record is None or record.encryption is not Encryption.ON):
+        with contextlib.suppress(FlagError, OSError, ValueError):
+            logged = _search_log(prefix, log_path, since=os.path.getmtime(f"{prefix}data.lock"))
+            if logged is not None and logged.encryption is Encryption.ON:
+                return logged
     return None
 
 
@@ -37,13 +55,17 @@ def _query_router(prefix: str, address: str) -> StartRecord:
     return describe_flags(Flags(words[program + 1 :]), has_password=is_encrypted)
 
 
-def _search_log(prefix: str, log_path: Path) -> StartRecord | None:
+def _search_log(prefix: str, log_path: Path, since: float = 0) -> StartRecord | None:
     files = filter(os.path.isfile, (Path(f"{log_path}.1"), log_path))
     flags, record = Flags([]), None
     for line in _START_LINES.finditer("".join(file.read_text(errors="replace") for file in files)):
         if line["mode"] is None:
             options = re.findall(r"([\w-]+):(.*?)(?: (?=[\w-]+:)|$)", line["options"])
             flags = Flags([f"--{name}={value}" for name, value in options])
-        elif (flags.db_prefix or default_prefix()) == prefix:
+        elif (flags.db_prefix or default_prefix()) == prefix and _parse_time(line["time"]) >= since:
             record = describe_flags(flags, has_password=line["mode"] != "is unencrypted.")
     return record
+
+
+def _parse_time(text: str) -> float:
+    return datetime.fromisoformat(text.replace("/", "-")).timestamp()

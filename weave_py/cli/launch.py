@@ -130,16 +130,20 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
 
 def _load_previous_start(db_prefix: str, address: str, log_path: Path) -> "StartRecord | None":
     """Return the record of the previous start. That of an earlier release is written now, for the router to read."""
-    from weave_py.cli.earlier_start import find_earlier_start
+    from weave_py.cli.earlier_start import find_earlier_start, find_unrecorded_encryption
     from weave_py.store.last_start import read_record, write_record
 
     record = read_record(db_prefix)
-    if record is None and (record := find_earlier_start(db_prefix, address, log_path)) is not None:
+    if record is None:
+        earlier = find_earlier_start(db_prefix, address, log_path)
+    else:
+        earlier = find_unrecorded_encryption(db_prefix, log_path)
+    if earlier is not None:
         try:
-            write_record(db_prefix, record)
+            write_record(db_prefix, earlier)
         except OSError as error:
             print(f"WARNING: {_explain_write_error(error)}. The previous settings are not checked.", file=sys.stderr)
-    return record
+    return earlier or record
 
 
 def _print_differences(previous: "StartRecord | None", db_prefix: str) -> None:

@@ -188,7 +188,7 @@ def _list_mistakes(assignment: Statement, value: str, earlier: Mapping[str, str]
     if name not in _KNOWN_NAMES and not _PROCESS_VARIABLE.fullmatch(name):
         yield f"sets an unknown variable: check its name, or use a flag in {FLAGS_VARIABLE}"
     if name == Flags.password.variable:
-        is_expansion = bool(re.fullmatch(r"\$[A-Za-z_]+", value)) and "'" not in assignment.text
+        is_expansion = bool(re.fullmatch(r"\$(?:[A-Za-z_]+|[A-Z_][A-Z0-9_]*)", value)) and "'" not in assignment.text
     else:
         is_expansion = any(map(_EXPANSION.match, _split_words(value)))
     if is_expansion and not _explain_unreadable(assignment, value, earlier):

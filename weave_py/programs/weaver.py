@@ -3,6 +3,10 @@
 import gc
 import os
 import sys
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from weave_py.config.settings import Settings
 
 
 def main() -> None:
@@ -24,6 +28,19 @@ def _apply_host_config(arguments: list[str]) -> list[str]:
     for remark in config.check_password(Flags(arguments), os.environ):
         configure_logging("info").warning("%s", remark)
     return arguments
+
+
+def _check_encryption(settings: "Settings", prefix: str) -> None:
+    """Raise SettingsError if the password was lost. The unit may follow a `weave launch` of an earlier release."""
+    from weave_py.store.last_start import check_encryption, read_record
+
+    previous = read_record(prefix)
+    if settings.host_config and not settings.passwords:
+        from weave_py.cli.earlier_start import find_unrecorded_encryption
+        from weave_py.cli.launch import find_default_log
+
+        previous = find_unrecorded_encryption(prefix, find_default_log()) or previous
+    check_encryption(settings, prefix, previous)
 
 
 def _run_command(arguments: list[str]) -> int:
@@ -72,7 +89,7 @@ def _run_command(arguments: list[str]) -> int:
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
     from weave_py.daemon import process
-    from weave_py.store import last_start, startup
+    from weave_py.store import startup
     from weave_py.store.store import default_prefix
 
     gc.freeze()
@@ -87,7 +104,7 @@ def _run_command(arguments: list[str]) -> int:
     prefix = settings.db_prefix or default_prefix()
     try:
         # This comes before a running router is stopped.
-        last_start.check_encryption(settings, prefix)
+        _check_encryption(settings, prefix)
     except SettingsError as error:
         log.critical("%s", error)
         return 1

@@ -62,11 +62,10 @@ def list_differences(previous: StartRecord, current: StartRecord) -> Iterator[st
         yield f"the list of peers was {previous.peers or 'empty'} and is now {current.peers or 'empty'}"
 
 
-def check_encryption(settings: Settings, prefix: str) -> None:
+def check_encryption(settings: Settings, prefix: str, previous: StartRecord | None) -> None:
     """Raise SettingsError if the router would open an encrypted mesh's state to peers without the password."""
     if settings.passwords or settings.password_optional:
         return
-    previous = read_record(prefix)
     if previous is not None and previous.encryption is Encryption.ON:
         source = previous.flags.get(Flags.password_file.name)
         remedy = f"give {Flags.password_file.name} {source}" if source else f"set {Flags.password.variable}"

@@ -12,6 +12,8 @@ from lab.router import wait_until
 from tests.namespaces import run
 from tests.releases import require_release
 from weave_py.cli.launch_flags import RouterCommand
+from weave_py.config.settings import Settings, SettingsError
+from weave_py.programs.weaver import _check_encryption
 
 OPEN = "open to unencrypted peers on a public address"
 
@@ -98,6 +100,31 @@ def test_upgrade_knows_the_settings_of_an_earlier_release(site, commit, flag):
     assert code == 0 and "WARNING: --conn-limit was 7 and is now 200.\n" in errors
     site.weave("stop")
     assert site.launch("--resume", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD])
+def test_unit_keeps_the_encryption_of_an_earlier_releases_last_launch(site, commit, monkeypatch):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(commit)))
+    settings, prefix = Settings(["--host-config"], {}), f"{site.directory}/weave"
+    monkeypatch.setenv("WEAVE_LOG_DIR", f"{site.directory}/log")
+    assert site.launch(WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+    site.weave("stop")
+    with pytest.raises(SettingsError, match="belongs to an encrypted mesh"):
+        _check_encryption(settings, prefix)
+    assert site.launch(WEAVE_LOG_DIR=f"{site.directory}/journal", **earlier)[0] == 0
+    _check_encryption(settings, prefix)
+
+
+@pytest.mark.slow
+def test_password_that_was_set_during_a_rollback_is_kept(site):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FAST_PATH_BUILD)))
+    assert site.launch()[0] == 0
+    site.weave("stop")
+    assert site.launch(WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+    assert "belongs to an encrypted mesh" in site.launch("--replace")[2]
+    assert site.launch("--replace", "--password-optional", WEAVE_PASSWORD="s3cret")[0] == 0
+    assert site.launch("--replace")[0] == 0
 
 
 def test_doctor_warns_of_an_unencrypted_router_on_a_public_address(site):

@@ -75,6 +75,7 @@ def test_password_is_read_as_systemd_reads_it(read, typed, value):
         ("WEAVE_NICKNAME=s3cret", "unknown variable"),
         ('PEERS="$s3cret a"', "not expanded"),
         ("WEAVE_PASSWORD=$PASSWORD", "not expanded"),
+        ("WEAVE_PASSWORD=$K8S_PASSWORD", "not expanded"),
         ("WEAVE_PASSWORD=s3cret # mine", "part of the value"),
         ('WEAVE_PASSWORD="s3cret" # mine', "part of the value"),
     ],
