@@ -267,7 +267,7 @@ class LocalContainers(Component):
         *,
         is_complete: bool,
     ) -> None:
-        interfaces = [(container.ident, container.cidrs) for container in attached]
+        interfaces = [(container.ident, container.cidrs + container.bridge_cidrs) for container in attached]
         # `scan_bridge` has the pods of this bridge already, from their ports.
         interfaces += [(port.ident, (port.cidr,)) for port in endpoints if isinstance(port, DockerPort) and port.cidr]
         in_use = _index_addresses(interfaces)

@@ -34,8 +34,8 @@ class AttachedContainer(NamedTuple):
     """A container on the bridge, or this host itself (then `port` is the bridge).
 
     `namespace` is a path, `pid` a visible process in it, and `cidrs` are `ip/prefix`. Path and MAC address are empty
-    for a pod whose namespace is not visible. `bridged`: the interface is a port of a bridge inside the container.
-    `pod` is the NAMESPACE/NAME of a Kubernetes pod.
+    for a pod whose namespace is not visible. `bridged`: the interface is a port of a bridge inside the container,
+    which has `bridge_cidrs`. `pod` is the NAMESPACE/NAME of a Kubernetes pod.
     """
 
     ident: str
@@ -47,6 +47,7 @@ class AttachedContainer(NamedTuple):
     cidrs: tuple[str, ...]
     bridged: bool = False
     pod: str = ""
+    bridge_cidrs: tuple[str, ...] = ()
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -181,22 +182,25 @@ def _scan_namespace(
         peers = netns.run_in_namespace(file.fileno(), lambda: list(_read_veth_peers(ports)))
     ident, pid = _identify_container(namespace, proc), min(namespace.pids, default=None)
     attached = []
-    for port, link, cidrs, bridged in peers:
+    for port, link, cidrs, bridge_cidrs in peers:
         pod = parse_pod_alias(port.alias)
         name = ident if pod is None else pod.ident
-        container = AttachedContainer(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs), bridged)
+        container = AttachedContainer(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs))
+        if bridge_cidrs is not None:
+            container = container._replace(bridged=True, bridge_cidrs=tuple(bridge_cidrs))
         attached.append(container._replace(pod=parse_pod_name(port.altnames)))
     return attached
 
 
-def _read_veth_peers(ports: Iterable[Link]) -> Iterator[tuple[Link, Link, list[str], bool]]:
-    """In the container: yield each port with its peer, the peer's addresses, and whether the peer is bridged."""
+def _read_veth_peers(ports: Iterable[Link]) -> Iterator[tuple[Link, Link, list[str], list[str] | None]]:
+    """In the container: yield each port with its peer, the peer's addresses, and those of its bridge, if any."""
     with Rtnetlink() as guest:
         for port in ports:
             if port.peer is not None and (link := guest.get_link_by_index(port.peer)):
                 master = None if link.master is None else guest.get_link_by_index(link.master)
                 bridged = master is not None and master.kind in ("bridge", "openvswitch")
-                yield port, link, guest.list_addresses(link.index), bridged
+                bridge_cidrs = guest.list_addresses(master.index) if master and bridged else None
+                yield port, link, guest.list_addresses(link.index), bridge_cidrs
 
 
 def _read_container_id(pid: int, proc: str) -> str:

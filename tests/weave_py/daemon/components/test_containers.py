@@ -7,7 +7,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from lab.net import run_ip
 from mesh.base.names import PeerName
+from tests.namespaces import namespace, within
 from tests.weave_py.ipam.hub import hub
 from weave_py.daemon.components import containers
 from weave_py.daemon.components.vacancies import Vacancies
@@ -183,3 +185,16 @@ async def test_address_that_has_moved_to_another_host_keeps_its_connections():
         assert published == []
         await ipam.delete("ended")
         assert list(vacancies._table.own()) == [ended.packed]
+
+
+async def test_address_on_a_bridge_in_the_container_is_in_use(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        first = await host.ipam.allocate("reserved")
+        cidr = str(first._replace(addr=first.addr + 1))
+        with namespace() as outer, namespace() as inner:
+            run_ip(
+                outer, "link add weave type bridge", f"link add port master weave type veth peer ethwe netns {inner}"
+            )
+            run_ip(inner, "link add br0 type bridge", "link set ethwe master br0", f"address add {cidr} dev br0")
+            host.attached += within(outer, lambda: discovery.list_containers("weave"))
+        assert (await host.scan(3))[inner] == [cidr]
