@@ -188,6 +188,9 @@ class Failover:
         elif state is LinkState.SILENT:
             self.counts["silent"] += 1
             connection.log(f"link is silent: {link.explain_silence()}")
+            if link.is_stalled:
+                # Only the other links show whether the peer has failed, or our uplink.
+                self._check_all_links()
         else:
             connection.log("link works again")
         self.revision += 1
@@ -201,8 +204,11 @@ class Failover:
         self._router.request_routes()
         self._gossip.announce_withdrawal()
         # Links often fail together, and the routes would otherwise try one after the other.
-        for other in self._links:
-            self.check_link(other)
+        self._check_all_links()
+
+    def _check_all_links(self) -> None:
+        for name in self._links:
+            self.check_link(name)
 
     def redial(self, link: MonitoredLink) -> None:
         """Dial beside a stalled connection: a gateway may have lost its state, or the peer's TCP backs off for long."""

@@ -7,11 +7,13 @@ its own uplink is the likely cause.
 
 from collections import deque
 from collections.abc import Callable, Collection
+from math import inf
 
 from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.peer_paths import find_peer_path, list_stalled_neighbours
 from mesh.router import Router
 from mesh.topology.peers import Topology
+from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import Fields
 
 
@@ -45,6 +47,9 @@ class SilentPeers:
         self._read_fields = read_fields
         # The peers from which this host was cut off. They are kept after their connections have timed out.
         self._lost: set[PeerName] = set()
+        # When each neighbour was first seen stalled, and when some neighbour was last seen not to be silent.
+        self._stalled_at: dict[PeerName, float] = {}
+        self._reached_at = -inf
 
     def list_names(self) -> set[PeerName]:
         router = self._router
@@ -60,16 +65,19 @@ class SilentPeers:
         path = None if name in self._router.connections else find_peer_path(self._router, name)
         return path.address if path is not None and path.address in maker.direct_addresses else ""
 
-    def check_cut_off(self, absent: Collection[PeerName]) -> bool:
+    def check_cut_off(self, absent: Collection[PeerName], now: float) -> bool:
         """Return whether this host is cut off. Call it regularly, with the peers that have left and own addresses.
 
         That state lasts until a peer answers, or none of the lost ones is known any longer.
         """
         router = self._router
-        silent = self.list_names() if list_stalled_neighbours(router) else set()
+        self._stalled_at = {name: self._stalled_at.get(name, now) for name in list_stalled_neighbours(router)}
+        silent = self.list_names() if self._stalled_at else set()
+        # A link that another one has outlasted says nothing about this host's uplink.
+        together = [name for name in silent if self._reached_at - self._stalled_at.get(name, inf) < TIMING.stall_spread]
         if router.connections.keys() - silent:
-            self._lost = set()
+            self._lost, self._reached_at = set(), now
         # A single peer that was not given may be a laptop that sleeps.
-        elif len(silent) > 1 or any(map(self.find_given_address, silent)):
+        elif len(together) > 1 or any(map(self.find_given_address, silent)):
             self._lost |= silent
         return any(name in silent or name in absent for name in self._lost)

@@ -28,6 +28,8 @@ class Timing(NamedTuple):
     echo_delay: float = 0.4
     # Packet loss is averaged over at least this time.
     loss_window: float = 60.0
+    # Links that fail together are all found stalled within this time.
+    stall_spread: float = 10.0
     # Peers that appear within this time after the start were there before, so they cause no "joined" event.
     startup: float = 60.0
     # For a peer or weave-npc to answer a query.

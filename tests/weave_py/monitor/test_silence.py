@@ -7,6 +7,7 @@ import pytest
 from bench.view import add_monitor
 from mesh.base.names import PeerName, format_peer_name
 from tests.mesh.failover.probed import SLEEVE, ProbedMesh
+from tests.mesh.faults import Shape
 from tests.mesh.nat.test_traversal import start_vpc
 from tests.weave_py.status.paths import BEHIND_NAT, ESTABLISHED, FAILED, make_path, make_report
 from weave_py.doctor.check import CheckedHost
@@ -82,6 +83,25 @@ def test_idle_host_finds_itself_cut_off_by_missed_heartbeats():
     for peer in (OFFICE, LAPTOP):
         mesh.find_path(HUB, peer, SLEEVE).on_heartbeat_missed()
     assert mesh.clock.run(5, monitor.check_cut_off)
+
+
+def test_hub_is_not_cut_off_when_its_peers_go_to_sleep_one_after_the_other():
+    mesh, monitors = start_mesh()
+    mesh.nodes[HUB].router.connection_maker.add_direct_peers([], replace=True)
+    isolate(mesh, LAPTOP)
+    mesh.clock.run(5)
+    isolate(mesh, OFFICE)
+    assert len(monitors[HUB].report_silent_peers()) == 2 and not list_problems(monitors[HUB])
+
+
+def test_stalled_link_has_the_idle_ones_probed_so_that_they_stall_together():
+    mesh = ProbedMesh(Shape.CHAIN)
+    monitor = add_monitor(mesh, mesh.nodes[2])
+    mesh.nodes[2].router.connection_maker.add_direct_peers([], replace=True)
+    mesh.stream(2, 1)
+    mesh.clock.run(60)
+    isolate(mesh, 2)
+    assert monitor.check_cut_off()
 
 
 def test_host_stays_cut_off_after_the_timeouts_while_a_lost_peer_owns_addresses():

@@ -202,7 +202,7 @@ class MeshMonitor:
 
     def check_cut_off(self) -> bool:
         """Whether all peers have fallen silent together, and none has answered since."""
-        return self._silent.check_cut_off(self.collector.unreachable)
+        return self._silent.check_cut_off(self.collector.unreachable, self._clock())
 
     def _read_fields(self, name: PeerName) -> Fields:
         state = self.store.others.get(name)
