@@ -80,6 +80,7 @@ class MeshService:
         self._started = self._loop.time()
         self._listener: socket.socket | None = None
         self._tasks: set[asyncio.Task[None]] = set()
+        self._resolving: set[str] = set()
         self._address_check = CoalescedCall(LoopScheduler(self._loop), timing.address_settle, self._check_addresses)
         self._unflushed_streams: list[TcpStream] = []
         limits = _limit_to_descriptors(limits)
@@ -137,17 +138,12 @@ class MeshService:
         self.router.connection_maker.add_direct_peers(resolved, replace=replace)
         return errors
 
-    async def resolve_unreached_peers(self) -> None:
-        """Look up the names of direct peers that do not answer. If that fails, the previous address stays."""
-        maker = self.router.connection_maker
-        peers = maker.list_unreached_peers(self.router.failover.is_stalled)
-        results = await asyncio.gather(*(self._resolve_peer(peer.given) for peer in peers))
-        for peer, result in zip(peers, results, strict=True):
-            if isinstance(result, str) or peer.given not in maker.direct_peers:
-                continue
-            if set(result.addresses) != set(peer.addresses):
-                self._log.info("%s now resolves to %s", peer.given, ", ".join(result.addresses))
-                maker.add_direct_peers([result])
+    def resolve_unreached_peers(self) -> None:
+        """Start a look-up for each direct peer that does not answer. A slow one delays no other."""
+        for peer in self.router.connection_maker.list_unreached_peers(self.router.failover.is_stalled):
+            if peer.given not in self._resolving:
+                self._resolving.add(peer.given)
+                self._start_task(self._update_addresses(peer), f"resolving {peer.given}")
 
     def forget(self, peers: Sequence[str]) -> None:
         """Stop dialling these direct peers."""
@@ -199,6 +195,19 @@ class MeshService:
         return f"{date}.{int(at % 1 * 1e9):09d} +0000 UTC m={when - self._started:+.9f}"
 
     # --- resolving and dialling ---
+
+    async def _update_addresses(self, peer: DirectPeer) -> None:
+        """Resolve a direct peer again. If that fails, its previous addresses stay."""
+        try:
+            result = await self._resolve_peer(peer.given)
+        finally:
+            self._resolving.remove(peer.given)
+        maker = self.router.connection_maker
+        if isinstance(result, str) or peer.given not in maker.direct_peers:
+            return
+        if set(result.addresses) != set(peer.addresses):
+            self._log.info("%s now resolves to %s", peer.given, ", ".join(result.addresses))
+            maker.add_direct_peers([result])
 
     async def _resolve_peer(self, peer: str) -> DirectPeer | str:
         split = split_peer(peer)

@@ -29,7 +29,7 @@ class Timing(NamedTuple):
 
     # --- mesh ---
     resolve_retry: Backoff = Backoff(5.0, 60.0)  # for the names of direct peers
-    resolve_again: float = 10.0  # for the name of a direct peer that does not answer
+    resolve_again: float = 5.0  # for the name of a direct peer that does not answer
     store_retry: float = 5.0  # for the list of direct peers
     min_clock_step: float = 2.0  # a smaller change of the wall clock counts as drift
 

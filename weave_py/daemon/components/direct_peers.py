@@ -65,7 +65,7 @@ class DirectPeers(Component):
             if all(map(_parse_ip, [*self._service.router.connection_maker.direct_peers, *self._unresolved])):
                 await self._list_changed.wait()
             await asyncio.sleep(TIMING.resolve_again)
-            await self._service.resolve_unreached_peers()
+            self._service.resolve_unreached_peers()
 
     async def _resolve_new_peers(self) -> None:
         for attempt in itertools.count(1):

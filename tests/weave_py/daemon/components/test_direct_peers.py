@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from mesh.base.config import MeshConfig
+from mesh.base.timing import TIMING
 from mesh.tcp import MeshService
 from tests.mesh.sim import Clock, SimOverlay
 from weave_py.daemon.components import direct_peers
@@ -70,3 +71,39 @@ async def test_name_of_a_peer_that_does_not_answer_is_resolved_again(
             running.cancel()
             await asyncio.wait([running])
             await service.stop()
+
+
+async def test_stalled_lookup_delays_no_other_name_and_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(direct_peers, "TIMING", direct_peers.TIMING._replace(resolve_again=0.01))
+    log, lookups, repeated = logging.getLogger("peers"), list[str](), asyncio.Event()
+
+    async def resolve(host: str, *_: object, **__: object) -> list[tuple[Any, ...]]:
+        lookups.append(host)
+        if host == "stalled.example" and lookups.count(host) > 1:
+            await asyncio.Event().wait()
+        if lookups.count(host) > 3:
+            repeated.set()
+        return [(0, 0, 0, "", ("127.0.0.2", 0))]
+
+    monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", resolve)
+    config = MeshConfig(name=1, nickname="one", host="127.0.0.1", port=0)
+    service = MeshService(config, uid=1, rng=Random(1), log=log, timing=TIMING._replace(resolve_timeout=600))
+    service.attach_overlay(SimOverlay(Clock(), 0.0))
+    store: Any = SimpleNamespace(set_direct_peers=lambda peers: None)
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.2", 0))
+        names = [f"{host}.example:{refusing.getsockname()[1]}" for host in ("stalled", "hub")]
+        await service.start()
+        running = asyncio.create_task(direct_peers.DirectPeers(names, service, store, log).run())
+        try:
+            await asyncio.wait_for(repeated.wait(), 30)
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+            await service.stop()
+    assert lookups.count("stalled.example") == 2
+
+
+def test_dormant_host_follows_a_name_within_15_seconds() -> None:
+    stalled_after = 2 * TIMING.nat_probe + TIMING.silence + TIMING.queue_allowance
+    assert stalled_after + direct_peers.TIMING.resolve_again < 15

@@ -238,7 +238,7 @@ class Members(Component):
                 service.forget(obsolete)
             # Each by itself, so that a slow look-up delays no other address.
             await asyncio.gather(*(add_address(address) for address in self._dialled if address not in resolved))
-            await service.resolve_unreached_peers()
+            service.resolve_unreached_peers()
             await _wait_at_most(self._addresses_changed.wait(), TIMING.resolve_interval)
 
 
