@@ -71,8 +71,11 @@ class SilentPeers:
         That state lasts until a peer answers, or none of the lost ones is known any longer.
         """
         router = self._router
-        self._stalled_at = {name: self._stalled_at.get(name, now) for name in list_stalled_neighbours(router)}
-        silent = self.list_names() if self._stalled_at else set()
+        stalled = dict.fromkeys(list_stalled_neighbours(router), now)
+        silent = self.list_names() if stalled or self._stalled_at else set()
+        # A peer stays silent after our connection has timed out, while another one lists a link to it.
+        kept = {name: at for name, at in self._stalled_at.items() if name in stalled or name in silent}
+        self._stalled_at = stalled | kept
         # A link that another one has outlasted says nothing about this host's uplink.
         together = [name for name in silent if self._reached_at - self._stalled_at.get(name, inf) < TIMING.stall_spread]
         if router.connections.keys() - silent:

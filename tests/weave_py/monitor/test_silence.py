@@ -92,6 +92,7 @@ def test_hub_is_not_cut_off_when_its_peers_go_to_sleep_one_after_the_other():
     mesh.clock.run(5)
     isolate(mesh, OFFICE)
     assert len(monitors[HUB].report_silent_peers()) == 2 and not list_problems(monitors[HUB])
+    assert not mesh.clock.run(90, monitors[HUB].check_cut_off), "nor while their connections time out"
 
 
 def test_stalled_link_has_the_idle_ones_probed_so_that_they_stall_together():
