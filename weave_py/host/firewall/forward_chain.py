@@ -13,6 +13,7 @@ policy, and ours go directly before it, but never before a jump to `DOCKER-USER`
 
 import contextlib
 import errno
+import re
 from collections.abc import Callable, Iterator, Sequence
 from ipaddress import ip_interface
 from itertools import pairwise
@@ -36,6 +37,10 @@ from weave_py.host.programs import IPTABLES, WAIT_FOR_LOCK, find_legacy_iptables
 
 TABLE, CHAIN = "filter", "FORWARD"
 COMMENT_PREFIX = "weave: "
+# The comments of all releases. An operator's comment may begin with the prefix too.
+_OWN_COMMENT = re.compile(
+    rf"{COMMENT_PREFIX}(?:(?:between|from|answers to) containers|what network policy let pass|to [0-9a-f.:]+/\d+)"
+)
 LEGACY_TABLES = Path("/proc/thread-self/net/ip_tables_names")
 _LEGACY_TABLES6 = Path("/proc/thread-self/net/ip6_tables_names")
 _VERSIONS = {Family.IP: 4, Family.IP6: 6}
@@ -105,7 +110,13 @@ class _InstalledRule(NamedTuple):
 
     @property
     def is_ours(self) -> bool:
-        return self.comment.startswith(COMMENT_PREFIX)
+        return bool(_OWN_COMMENT.fullmatch(self.comment)) and all(part.verdict is Verdict.ACCEPT for part in self.entry)
+
+    def implements(self, accept: AcceptRule, version: int) -> bool:
+        """The comment alone does not show that, since it does not name the bridge."""
+        sample = Traffic(version, input=accept.bridge, output=OTHER_INTERFACE if accept.leaves else accept.bridge)
+        results = (condition(sample) for part in self.entry for condition in part.conditions)
+        return self.comment == accept.comment and False not in results
 
 
 class _Chain(NamedTuple):
@@ -146,9 +157,12 @@ def _count_following(chain: _Chain, accepts: Sequence[AcceptRule], is_node: bool
     return len(rest) - chain.create_model(accepts[0].bridge).find_closing([rule.entry for rule in rest], chain.policy)
 
 
-def _are_in_place(accepts: Sequence[AcceptRule], rules: Sequence[_InstalledRule], following: int) -> bool:
-    found = [(at, rule.comment) for at, rule in enumerate(rules) if rule.is_ours]
-    return found == list(enumerate((rule.comment for rule in accepts), len(rules) - following - len(accepts)))
+def _are_in_place(accepts: Sequence[AcceptRule], chain: _Chain, following: int) -> bool:
+    found = [at for at, rule in enumerate(chain.rules) if rule.is_ours]
+    end = len(chain.rules) - following
+    return found == list(range(end - len(accepts), end)) and all(
+        chain.rules[at].implements(accept, chain.version) for at, accept in zip(found, accepts, strict=True)
+    )
 
 
 def describe_blocking_chains(
@@ -254,7 +268,7 @@ def _ensure_nft_rules(accepts: Sequence[AcceptRule], family: Family, is_node: bo
     for attempt in range(_ATTEMPTS):
         with _open_nft_chain(family) as chain:
             following = _count_following(chain, accepts, is_node)
-        if _are_in_place(accepts, chain.rules, following):
+        if _are_in_place(accepts, chain, following):
             return False
         preceding = [rule for rule in chain.rules if not rule.is_ours][:-following] if following else []
         after, first = preceding[-1].handle if preceding else None, bool(following) and not preceding
@@ -320,7 +334,7 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Fa
     for attempt in range(_ATTEMPTS):
         with _open_legacy_chain(program, family) as chain:
             following = _count_following(chain, accepts, is_node)
-        if _are_in_place(accepts, chain.rules, following):
+        if _are_in_place(accepts, chain, following):
             return False
         commands = [["-D", *rule.arguments[1:]] for rule in chain.rules if rule.is_ours]
         preceding = len(chain.rules) - len(commands) - following

@@ -113,9 +113,9 @@ class ForwardRules:
         They may not if it confines traffic to an interface, as a VPN's kill switch does. Nor may they if it usually
         accepts the bridge's traffic itself, since they would only disable its exceptions.
         """
-        for rule in self._walk(entry, set()):
-            if rule.excepts_interface and self._closes([rule], fully=False) and rule.verdict is not Verdict.RETURN:
-                return False
+        confining = (rule for rule in self._walk(entry, set()) if rule.excepts_interface and self._is_general(rule))
+        if any(self.find_dropping([[rule]], self._unrelated) is not None for rule in confining):
+            return False
         return any(
             self._find_verdict(entry, sample._replace(state=state), policy) is not Verdict.ACCEPT
             for protocol, state in product(_PROTOCOLS, (NEW, ESTABLISHED))

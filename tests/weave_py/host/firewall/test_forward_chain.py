@@ -8,7 +8,10 @@ from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.firewall import find_dropping_forward_chains
 from weave_py.host.firewall.forward_chain import AcceptRule, describe_blocking_chains, ensure_accepts
 
-ACCEPTS = [AcceptRule("in", "weave", enters=True), AcceptRule("out", "weave", leaves=True)]
+ACCEPTS = [
+    AcceptRule("what network policy let pass", "weave", enters=True),
+    AcceptRule("from containers", "weave", leaves=True),
+]
 CHAINS = {
     "EMPTY": [],
     "ufw-reject-forward": ["-j REJECT"],
@@ -102,6 +105,8 @@ def test_doctor_names_a_rule_that_cuts_off_pods_and_its_remedy_works(node):
         (["-p tcp ! --syn -m state --state NEW -j DROP"], []),
         (["-o eth0 -j REJECT"], ["to the outside"]),
         (["! -o wg0 -j REJECT"], ["between", "to the outside", "replies"]),
+        (["! -o wg0 -g PUBLIC"], ["between", "to the outside", "replies"]),
+        (["! -o wg0 -p tcp -j REJECT"], ["between", "to the outside", "replies"]),
         (["-j VPN"], ["between", "to the outside", "replies"]),
         (["-i eth0 -j DROP"], ["replies"]),
         (["-d {pods} -j DROP"], ["between", "replies"]),
@@ -142,6 +147,20 @@ def test_closing_rule_of_a_host_is_named_with_a_remedy_that_suits_it(node):
 
 
 def test_containers_reach_each_other_in_both_families_on_a_host_that_routes_no_ipv6(node):
-    within(node.host, lambda: ensure_accepts([AcceptRule("between", "weave", within=True), *ACCEPTS]))
+    within(node.host, lambda: ensure_accepts([AcceptRule("between containers", "weave", within=True), *ACCEPTS]))
     listing = run("ip", "netns", "exec", node.host, node.program, "-S", "FORWARD")
-    assert "weave: between" in listing and ("weave: out" in listing) == ("6" not in node.program)
+    assert "weave: between" in listing and ("weave: from" in listing) == ("6" not in node.program)
+
+
+def test_rule_of_the_operator_stays_whatever_its_comment(node):
+    for comment, target in (("weave: no mail", "DROP"), ("weave: web", "ACCEPT"), ("weave: from containers", "DROP")):
+        rule = ("FORWARD", "-i", "weave", "-m", "comment", "--comment", comment, "-j", target)
+        run("ip", "netns", "exec", node.host, node.program, "-A", *rule)
+        assert node.ensure() and not node.ensure()
+        run("ip", "netns", "exec", node.host, node.program, "-C", *rule)
+
+
+def test_accepts_follow_a_change_of_the_bridge(node):
+    node.ensure()
+    accepts = [accept._replace(bridge="other") for accept in ACCEPTS]
+    assert [within(node.host, lambda: ensure_accepts(accepts, ipv6=True)) for _ in range(2)] == [True, False]
