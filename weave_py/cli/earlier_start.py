@@ -21,11 +21,19 @@ _START_LINES = re.compile(
 
 
 def find_earlier_start(prefix: str, address: str, log_path: Path) -> StartRecord | None:
-    """Ask the router that runs on this state, or else read the log. Returns None if neither tells."""
+    """Return a start that the record lacks, from the router that runs on this state or else from the log.
+
+    A record can be from before a rollback, so an encrypted start overrides it.
+    """
     if not os.path.exists(f"{prefix}data.sqlite"):
         return None
-    with contextlib.suppress(CliError, FlagError, OSError, ValueError):
-        return _query_router(prefix, address)
+    record = read_record(prefix)
+    if record is None or record.encryption is Encryption.OFF:
+        with contextlib.suppress(CliError, FlagError, OSError, ValueError):
+            running = _query_router(prefix, address)
+            return running if record is None or running.encryption is Encryption.ON else None
+    if record is not None:
+        return find_unrecorded_encryption(prefix, log_path)
     with contextlib.suppress(FlagError, OSError, ValueError):
         return _search_log(prefix, log_path)
     return None
@@ -60,11 +68,24 @@ def _search_log(prefix: str, log_path: Path, since: float = 0) -> StartRecord | 
     flags, record = Flags([]), None
     for line in _START_LINES.finditer("".join(file.read_text(errors="replace") for file in files)):
         if line["mode"] is None:
-            options = re.findall(r"([\w-]+):(.*?)(?: (?=[\w-]+:)|$)", line["options"])
-            flags = Flags([f"--{name}={value}" for name, value in options])
+            flags = _parse_options(line["options"])
         elif (flags.db_prefix or default_prefix()) == prefix and _parse_time(line["time"]) >= since:
             record = describe_flags(flags, has_password=line["mode"] != "is unencrypted.")
     return record
+
+
+def _parse_options(text: str) -> Flags:
+    """The log does not quote values, so a word that is no valid `flag:value` continues the value before it."""
+    arguments: list[str] = []
+    for word in text.split(" "):
+        argument = "--" + word.replace(":", "=", 1)
+        with contextlib.suppress(FlagError):
+            if ":" in word:
+                arguments += Flags([argument]).arguments
+                continue
+        if arguments:
+            arguments[-1] += f" {word}"
+    return Flags(arguments)
 
 
 def _parse_time(text: str) -> float:

@@ -73,7 +73,8 @@ def launch(
             raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
         _check_route_overlap(command)
         _check_export_table(flags)
-        return _start_router(flags, command.environment, Path(log_file or find_default_log()), replacing=is_running)
+        log_path = Path(log_file or command.log_file or find_default_log())
+        return _start_router(flags, command.environment, log_path, replacing=is_running)
 
 
 def _lock_run_dir() -> IO[bytes]:
@@ -98,6 +99,12 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     address, previous_pid = flags.http_address, _read_router_pid()
     db_prefix = flags.db_prefix or default_prefix()
     previous_start = _load_previous_start(db_prefix, address, log_path)
+    is_deliberate = (
+        flags.password or flags.password_file or flags.password_optional or environment.get("WEAVE_PASSWORD")
+    )
+    if previous_start is None and not is_deliberate and os.path.exists(f"{db_prefix}data.sqlite"):
+        remedy = "if it had one, launch again with --replace and the password"
+        print(f"WARNING: no password is given, and the previous start is unknown: {remedy}.", file=sys.stderr)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
     else:
@@ -134,10 +141,9 @@ def _load_previous_start(db_prefix: str, address: str, log_path: Path) -> "Start
     from weave_py.store.last_start import read_record, write_record
 
     record = read_record(db_prefix)
-    if record is None:
-        earlier = find_earlier_start(db_prefix, address, log_path)
-    else:
-        earlier = find_unrecorded_encryption(db_prefix, log_path)
+    earlier = find_earlier_start(db_prefix, address, log_path)
+    if earlier is None and log_path != find_default_log():
+        earlier = find_unrecorded_encryption(db_prefix, find_default_log())
     if earlier is not None:
         try:
             write_record(db_prefix, earlier)
@@ -327,14 +333,24 @@ def _terminate_process(pid: int) -> None:
 
 
 def find_db_prefix() -> str:
-    """The path prefix of the running router's state file, or the default if no router runs."""
-    from weave_py.store.store import default_prefix
-
+    """The path prefix of the running router's state file, or else of the host's configuration, or the default."""
     try:
         path = call_router("GET", build_path("report", format="{{.State.Path}}"), timeout=TIMING.probe_timeout)
     except CliError:
-        return default_prefix()
+        return _read_configured_prefix()
     return path.removesuffix("data.sqlite")
+
+
+def _read_configured_prefix() -> str:
+    from weave_py.config.flags import FlagError, Flags
+    from weave_py.config.host_config import ConfigError, read_host_config
+    from weave_py.store.store import default_prefix
+
+    # Other users than root may not read the file, and a mistake in it must not prevent a diagnosis.
+    with contextlib.suppress(ConfigError, FlagError):
+        if prefix := Flags(read_host_config(os.environ).list_arguments({})).db_prefix:
+            return os.path.join("/", prefix)
+    return default_prefix()
 
 
 def _is_unit_active() -> bool:

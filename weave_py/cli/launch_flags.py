@@ -5,14 +5,13 @@ A later source overrides an earlier one: the defaults, the host's configuration,
 
 import contextlib
 import os
-import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from weave_py.cli.client import CliError
-from weave_py.config.flags import FLAGS, FlagError, Flags
-from weave_py.config.host_config import FLAGS_VARIABLE, ConfigError, HostConfig, read_host_config
+from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, FlagError, Flags
+from weave_py.config.host_config import FLAGS_VARIABLE, ConfigError, HostConfig, read_host_config, rename_old_flag
 from weave_py.config.settings import Settings, SettingsError
 
 _PROGRAM = "weave launch"
@@ -25,21 +24,22 @@ _TRANSLATED = [flag for flag in FLAGS if flag.variable and flag not in (Flags.pa
 class RouterCommand:
     """The `flags` and the `environment` of a router, validated as it will do. Raises CliError.
 
-    `chosen` has the flags that the user gave, on the command line or in the configuration.
+    `chosen` has the flags that the user gave, on the command line or in the configuration. `log_file` is the
+    configured log, or empty.
     """
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str], socket_path: Path) -> None:
         with _report_config_error():
             config = read_host_config(environment)
         configured = _parse_flags(config.list_arguments({}), f"{_PROGRAM}: {config.path}")
-        # `--iprange` is the name of `--ipalloc-range` before Weave Net 1.1.
-        given = _parse_flags([re.sub(r"^--iprange(?==|\Z)", "--ipalloc-range", word) for word in arguments], _PROGRAM)
+        given = _parse_flags(list(map(rename_old_flag, arguments)), _PROGRAM)
         _drop_overridden(configured, given, environment)
         for flag, suffix in _PATH_FLAGS.items():
             if path := given.texts.get(flag):
                 given.texts[flag] = _resolve_path(path, suffix)
         given.texts.pop(Flags.host_config, None)
         self.chosen = configured.texts.keys() | given.texts.keys()
+        self.log_file = config.find_log_file(environment)
         self.environment = {**environment, **config.select_unset(environment)}
         if _overrides_password(given, environment):
             self.environment[Flags.password.variable] = environment[Flags.password.variable]
@@ -84,7 +84,9 @@ def _print_remarks(config: HostConfig, configured: Flags, of_file: list[str]) ->
 
 
 def _drop_overridden(configured: Flags, given: Flags, environment: Mapping[str, str]) -> None:
-    """Remove the configured settings that a later source replaces by another means than the same flag."""
+    """Remove the configured settings that a later source replaces."""
+    for flag in given.texts.keys() & CUMULATIVE_FLAGS:
+        configured.texts.pop(flag, None)
     if given.operands or given.resume:
         configured.operands.clear()
         configured.texts.pop(Flags.resume, None)

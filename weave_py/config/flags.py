@@ -227,6 +227,8 @@ GROUPS: Mapping[str, tuple[Flag[Any], ...]] = {
     "State and host": HostFlags.list_flags(),
 }
 FLAGS = tuple(flag for group in GROUPS.values() for flag in group)
+# The lists of a repeated flag add up. Of the flags that Weave Net or 0.2.0 had, the last value counts.
+CUMULATIVE_FLAGS = frozenset((MeshFlags.excluded_underlay, FrameFlags.route_from))
 
 
 class FlagError(Exception):
@@ -258,7 +260,8 @@ class Flags(MeshFlags, FrameFlags, AddressFlags, DnsFlags, ApiFlags, DockerFlags
                     self.operands.append(text)
                 else:
                     _check_syntax(flag, text)
-                    self.texts[flag] = text
+                    earlier = self.texts.get(flag) if flag in CUMULATIVE_FLAGS else ""
+                    self.texts[flag] = f"{earlier},{text}" if earlier and text else text
         except MissingValueError as error:
             raise FlagError(f"flag needs an argument: {error.option_name}", str(error)) from None
 

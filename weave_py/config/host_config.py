@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
-from itertools import pairwise
+from itertools import islice, pairwise
 from pathlib import Path
 
 from weave_py.config.environment_file import Statement, scan_statements, split_words
@@ -27,6 +27,8 @@ _TAKES_VALUE = {name for flag in FLAGS if flag.value for name in (flag.name, fla
 _UNIT_FLAGS = f"{Flags.ipalloc_range.name} {Flags.ipalloc_range.launch_default}"
 # A switch of Weave Net's `weave launch` that has no effect.
 _IGNORED_FLAG = "--no-restart"
+# These apply to `weave launch` only: the unit logs to the journal.
+_LOG_FLAG, _LOG_VARIABLE = "--log-file", "WEAVE_LOG_DIR"
 _LISTS = (FLAGS_VARIABLE, PEERS_VARIABLE)
 _KNOWN_NAMES = {*_LISTS, *(flag.variable for flag in FLAGS), *(variable.name for variable in VARIABLES)}
 _PROCESS_VARIABLE = re.compile(r"PATH|HOME|TZ|TMPDIR|LANG|(?:LC_|LD_|PYTHON)[A-Z_]+|(?i:[a-z]+_proxy)")
@@ -80,7 +82,13 @@ class HostConfig:
         known = self.spellings | {(FLAGS_VARIABLE, _strip_syntax(_UNIT_FLAGS))}
         overrides = {name: text for name, text in environment.items() if (name, _strip_syntax(text)) not in known}
         lists = {**environment, **self.variables, **overrides}
-        return [word for name in _LISTS for word in _split_words(lists.get(name, ""))]
+        return [word for name in _LISTS for word in _extract_log_file(lists.get(name, ""))[1]]
+
+    def find_log_file(self, environment: Mapping[str, str]) -> str:
+        """Return the configured log of `weave launch`; empty without one, or if the environment overrides it."""
+        directory = self.variables.get(_LOG_VARIABLE)
+        path = _extract_log_file(self.variables.get(FLAGS_VARIABLE, ""))[0] or (directory and f"{directory}/weaver.log")
+        return os.path.join("/", path) if path and not environment.get(_LOG_VARIABLE) else ""
 
     def check_password(self, flags: Flags, environment: Mapping[str, str]) -> list[str]:
         """Compare the router's final flags and environment with the file, and return remarks. Raises ConfigError."""
@@ -110,6 +118,23 @@ def read_host_config(environment: Mapping[str, str]) -> HostConfig:
         for statement in scan_statements(_read_text(path)):
             _add_statement(config, statement)
     return config
+
+
+def rename_old_flag(word: str) -> str:
+    """`--iprange` is the name of `--ipalloc-range` before Weave Net 1.1."""
+    return re.sub(r"^--iprange(?==|\Z)", Flags.ipalloc_range.name, word)
+
+
+def _extract_log_file(text: str) -> tuple[str, list[str]]:
+    """Return the value of `--log-file` in a list, and the arguments for the router."""
+    path, arguments, words = "", [], iter(_split_words(text))
+    for word in map(rename_old_flag, words):
+        name, has_value, value = word.partition("=")
+        if name == _LOG_FLAG:
+            path = value if has_value else next(words, "")
+        else:
+            arguments += [word, *islice(words, word in _TAKES_VALUE)]
+    return path, arguments
 
 
 def _read_text(path: str) -> str:
@@ -151,6 +176,8 @@ def _explain_unreadable(statement: Statement, value: str, earlier: Mapping[str, 
     """Return why it is unknown what a statement is meant to set; empty if that is known."""
     if not (statement.name or _NO_OPERATION.fullmatch(statement.text) or _exports_variables(statement.text, earlier)):
         return f'is ignored: write NAME=value, and flags as {FLAGS_VARIABLE}="..." with no " in its comments'
+    if statement.name in _LISTS and value.startswith("("):
+        return "is a shell's array, which is not read as one: write quotes in place of the parentheses"
     words = pairwise(["", *_split_words(value)]) if statement.name in _LISTS else ()
     if any(_EXPANSION.match(word) for previous, word in words if previous not in _TAKES_VALUE and word[:1] != "-"):
         return "has a $ or `, which is not expanded: write the flags and peers themselves"
@@ -164,7 +191,8 @@ def _mentions_password(assignment: Statement) -> bool:
     words = re.findall("[a-z]+", _WITHOUT_PASSWORD.sub("", assignment.text).lower())
     # A stray character splits the word in two.
     candidates = [*words, *map("".join, pairwise(words))]
-    is_spelt = any("passw" in word for word in words) or get_close_matches("password", candidates, cutoff=0.8)
+    has_stem = any(re.search("passw(?:[dor]|$)", word) for word in words)
+    is_spelt = has_stem or get_close_matches("password", candidates, cutoff=0.8)
     return bool(is_spelt or _PASSWORD_SYNONYMS.intersection(assignment.name.lower().split("_")))
 
 

@@ -11,6 +11,7 @@ from lab.releases import EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD, list_build_v
 from lab.router import wait_until
 from tests.namespaces import run
 from tests.releases import require_release
+from weave_py.cli.launch import find_db_prefix
 from weave_py.cli.launch_flags import RouterCommand
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.programs.weaver import _check_encryption
@@ -92,7 +93,7 @@ def test_launch_prints_every_setting_that_differs(site):
 @pytest.mark.parametrize("commit", [EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD])
 def test_upgrade_knows_the_settings_of_an_earlier_release(site, commit, flag):
     earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(commit)))
-    assert site.launch("--conn-limit=7", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+    assert site.launch("--conn-limit=7", "--nickname=hub rack:3", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
     if flag == "--resume":
         site.weave("stop")
     assert "belongs to an encrypted mesh" in site.launch(flag)[2]
@@ -144,3 +145,23 @@ def test_password_file_is_found_in_the_current_directory(site, tmp_path, monkeyp
     (tmp_path / "pw").write_text("s3cret")
     monkeypatch.chdir(tmp_path)
     assert site.launch("--password-file", "pw")[::2] == (0, "") and read_status(site)[0]
+
+
+@pytest.mark.slow
+def test_earlier_release_that_logs_no_start_does_not_lose_its_password_silently(site):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FAST_PATH_BUILD)))
+    assert site.launch("--log-level=warning", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+    site.weave("stop")
+    assert "the previous start is unknown" in site.launch()[2]
+    site.weave("stop")
+    assert site.launch("--log-level=warning", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
+    assert "belongs to an encrypted mesh" in site.launch("--replace")[2]
+
+
+def test_configured_log_and_state_are_used(site, tmp_path, monkeypatch):
+    (tmp_path / "config").write_text(f"WEAVE_FLAGS=--db-prefix {tmp_path}/weave --log-file {tmp_path}/own.log")
+    monkeypatch.setenv("WEAVE_CONFIG", str(tmp_path / "config"))
+    assert site.launch(WEAVE_LOG_DIR="")[0] == 0 and (tmp_path / "own.log").read_text()
+    site.weave("stop")
+    monkeypatch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "run/weaver.sock"))
+    assert find_db_prefix() == f"{tmp_path}/weave"

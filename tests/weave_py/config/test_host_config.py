@@ -72,6 +72,7 @@ def test_password_is_read_as_systemd_reads_it(read, typed, value):
         ("--nickname=s3cret", "is ignored"),
         ('WEAVE_PASSWORD="s3cret', "never closed"),
         ('PEERS="a\nDOCKER_BRIDGE="s3cret"', "another assignment"),
+        ("PEERS=(a s3cret)", "array"),
         ("WEAVE_NICKNAME=s3cret", "unknown variable"),
         ('PEERS="$s3cret a"', "not expanded"),
         ("WEAVE_PASSWORD=$PASSWORD", "not expanded"),
@@ -154,7 +155,7 @@ def test_comment_does_not_swallow_the_lines_that_continue_it(read, value):
     [
         "#WEAVE_PASSWORD=a\n; --password a",
         'WEAVE_PASSWORD=""\nexport WEAVE_PASSWORD',
-        "PEERS=a\nPEERS=passwords.example.org:7783 compass passport",
+        "PEERS=a\nPEERS=passwords.example.org:7783 compass passport passwall",
         'WEAVE_FLAGS="--nickname password-vault --password= --password-optional=false"',
         "set -a\nCHECKPOINT_DISABLE=1\nWEAVE_VERSION=2.8.1\nPATH=$PATH:/opt",
         "WEAVE_FLAGS=--nickname $HOSTNAME",
@@ -250,3 +251,19 @@ def test_missing_or_binary_file_is_refused(read, tmp_path):
         read_host_config({"WEAVE_CONFIG": str(tmp_path / "none")})
     with pytest.raises(ConfigError, match="save it as UTF-8"):
         read(b"P\0E\0")
+
+
+def test_options_of_launch_are_accepted(read):
+    config = read("WEAVE_FLAGS=--log-file /a --iprange 10.9.0.0/16 --password --log-file\nWEAVE_LOG_DIR=/b")
+    assert config.list_arguments({}) == ["--ipalloc-range", "10.9.0.0/16", "--password", "--log-file"]
+    assert (config.find_log_file({}), config.find_log_file({"WEAVE_LOG_DIR": "/c"})) == ("/a", "")
+    assert read("WEAVE_LOG_DIR=/b").find_log_file({}) == "/b/weaver.log"
+
+
+@pytest.mark.parametrize("flag", [Flags.route_from, Flags.excluded_underlay])
+def test_repeated_lists_add_up_within_one_source(tmp_path, flag):
+    def compose(*arguments):
+        return RouterCommand(arguments, {"WEAVE_CONFIG": str(tmp_path / "weave")}, tmp_path).flags.texts[flag]
+
+    (tmp_path / "weave").write_text(f"WEAVE_FLAGS={flag.name} 10.1.0.0/16 {flag.name} 10.2.0.0/16")
+    assert (compose(), compose(flag.name, "10.3.0.0/16")) == ("10.1.0.0/16,10.2.0.0/16", "10.3.0.0/16")
