@@ -223,12 +223,14 @@ def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[s
     """Describe the rules before ours that cut off all pods, and the drops behind ours that pods never meet."""
     model, preceding = chain.create_model(bridge), _list_preceding(chain)
     for kind, match, samples in _list_pod_traffic(bridge, chain.version):
-        index, *others = {model.find_dropping(preceding, sample) for sample in samples}
-        if index is not None and not others:
-            yield (
-                f"rule {index + 1} of {program}'s {CHAIN} chain drops {kind}: unless that is intended, "
-                f"accept them before it, with {program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
-            )
+        for verb, find in (("drops", model.find_dropping), ("may drop", model.find_likely_dropping)):
+            index, *others = {find(preceding, sample) for sample in samples}
+            if index is not None and not others:
+                yield (
+                    f"rule {index + 1} of {program}'s {CHAIN} chain {verb} {kind}: unless that is intended, "
+                    f"accept them before it, with {program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
+                )
+                break
     behind = max((number for number, rule in enumerate(chain.rules, 1) if rule.is_ours), default=len(chain.rules))
     for number, rule in enumerate(chain.rules[behind:], behind + 1):
         if any(model.list_particular_drops(rule.entry)):

@@ -9,11 +9,12 @@ them or leaves them to the policy, itself or in the chains that it jumps to.
 
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from functools import cache
 from itertools import product
 from typing import NamedTuple
 
-from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
+from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict, exclude_unknown
 
 # One rule of the kernel. That with a verdict map has a `Rule` for each key.
 Entry = Sequence[Rule]
@@ -67,6 +68,11 @@ class ForwardRules:
                 return index
             undecided = {sample for sample in undecided if verdicts[sample] is Verdict.CONTINUE}
         return None
+
+    def find_likely_dropping(self, entries: Sequence[Entry], traffic: Traffic) -> int | None:
+        """Like `find_dropping`, for traffic that has none of the marks, sets and the like that rules exclude."""
+        model = ForwardRules(lambda name: _omit_exclusions(self._read_chain(name)), traffic.version, self._bridge)
+        return model.find_dropping(list(map(_omit_exclusions, entries)), traffic)
 
     def find_dropping_all(self, entries: Sequence[Entry], policy: Verdict) -> int | None:
         """Return the index of the closing rule that drops containers' traffic, unless a rule exempts the bridge."""
@@ -165,6 +171,12 @@ class ForwardRules:
             return verdict if verdict in (Verdict.ACCEPT, Verdict.DROP) else rule.verdict
 
         return _Result(resume(self._results[key].usual), frozenset(map(resume, self._results[key].possible)))
+
+
+def _omit_exclusions(rules: Sequence[Rule]) -> list[Rule]:
+    return [
+        replace(rule, conditions=[test for test in rule.conditions if test is not exclude_unknown]) for rule in rules
+    ]
 
 
 def _match(rule: Rule, traffic: Traffic) -> bool | None:

@@ -42,6 +42,10 @@ class Traffic(NamedTuple):
 Condition = Callable[[Traffic], bool | None]
 
 
+def exclude_unknown(_: Traffic) -> None:
+    """An inverted condition that cannot be decided, such as `! --mark 1`. Most flows are likely to meet it."""
+
+
 class Verdict(Enum):
     CONTINUE = auto()
     RETURN = auto()
@@ -76,9 +80,9 @@ class Rule:
         """Add a condition on a field of `Traffic`."""
         self.conditions.append(lambda traffic: None if (value := getattr(traffic, attribute)) is None else test(value))
 
-    def require_unknown(self) -> None:
+    def require_unknown(self, *, inverted: bool = False) -> None:
         """Add a condition on something else that the packets of a flow share."""
-        self.conditions.append(lambda _: None)
+        self.conditions.append(exclude_unknown if inverted else lambda _: None)
 
     def require_flags(self, test: Callable[[int], bool]) -> None:
         """Add a condition on the flags of TCP."""

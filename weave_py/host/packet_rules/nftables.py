@@ -130,7 +130,7 @@ class _RuleParser:
         self._field, self._mask, self._xor, self._loads = field, b"", b"", self._loads + 1
         self.rule.per_packet = self.rule.per_packet or per_packet
 
-    def _require(self, rule: Rule, test: Callable[[bytes], bool] | None) -> None:
+    def _require(self, rule: Rule, test: Callable[[bytes], bool] | None, *, inverted: bool = False) -> None:
         field, mask, xor = self._field, self._mask, self._xor
 
         def test_value(value: object) -> bool:
@@ -141,7 +141,7 @@ class _RuleParser:
 
         if test is None or not field or self._loads > 1:
             rule.per_packet = rule.per_packet or ("TCP flags" if field == _FLAGS else "")
-            rule.require_unknown()
+            rule.require_unknown(inverted=inverted)
         elif field == _FLAGS:
             rule.require_flags(test_value)
         else:
@@ -151,8 +151,8 @@ class _RuleParser:
         """Return whether the tests so far rule out all these kinds of traffic."""
         return all(any(condition(traffic) is False for condition in self.rule.conditions) for traffic in kinds)
 
-    def _finish_test(self, test: Callable[[bytes], bool] | None) -> None:
-        self._require(self.rule, test)
+    def _finish_test(self, test: Callable[[bytes], bool] | None, *, inverted: bool = False) -> None:
+        self._require(self.rule, test, inverted=inverted)
         self._loads = 0
 
     def expand_map(self, name: str) -> Iterator[Rule]:
@@ -224,7 +224,7 @@ class _RuleParser:
         compare, value = _COMPARISONS[decode_be(options[2])], _read_value(options[3])
         if compare is operator.ne and self._field in ("input", "output"):
             self.rule.excepts_interface |= not value.startswith(b"lo\0")
-        self._finish_test(lambda register: compare(register[: len(value)], value))
+        self._finish_test(lambda register: compare(register[: len(value)], value), inverted=compare is operator.ne)
 
     def _add_range(self, options: Attributes) -> None:
         inverted, first, last = bool(decode_be(options[2])), _read_value(options[3]), _read_value(options[4])
@@ -235,10 +235,11 @@ class _RuleParser:
         self._add_element_state(self._sets.read_expressions(name))
         # A named set may be large, and rules can change it without a new generation.
         entries = self._sets.list_entries(name) if self._field and name.startswith("__set") else None
+        inverted = bool(decode_be(options.get(5)))
         if entries is None or any(entry.is_interval for entry in entries):
-            self._finish_test(None)
+            self._finish_test(None, inverted=inverted)
         else:
-            keys, inverted = {entry.key for entry in entries}, bool(decode_be(options.get(5)))
+            keys = {entry.key for entry in entries}
             self.rule.excepts_interface |= inverted and self._field in ("input", "output")
             self._finish_test(lambda register: (register in keys) != inverted)
         self._field = ""

@@ -6,6 +6,7 @@ Source: iptables-extensions(8), linux/netfilter/xt_conntrack.h, xt_tcpudp.h and 
 import re
 import socket
 import struct
+import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
 from ipaddress import ip_address, ip_network
@@ -44,6 +45,15 @@ _INVERTS_PORT, _INVERTS_FLAGS = 2, 4
 _MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
 # struct xt_set_info_match_v4: the operators that compare an element's packets and bytes.
 _SET_COUNTERS = struct.Struct("=16xB15xB")
+# The field and the bits by which the struct of a match says that it is inverted.
+_INVERSIONS = {
+    "addrtype": (slice(4, 8), 3),
+    "connmark": (slice(8, 9), 1),
+    "conntrack": (slice(148, 150), 0xFFFF),
+    "mark": (slice(8, 9), 1),
+    "physdev": (slice(64, 65), 0xFF),
+    "set": (slice(3, 4), 1),
+}
 _ALL_PORTS = (0, 0xFFFF)
 _FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
 _STATES = {"INVALID": INVALID, "ESTABLISHED": ESTABLISHED, "NEW": NEW, "UNTRACKED": UNTRACKED}
@@ -113,7 +123,9 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
             return _require_ports(rule, [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))], inverted)
     elif name == "set" and len(options) >= _SET_COUNTERS.size and any(_SET_COUNTERS.unpack_from(options)):
         rule.per_packet = "the counters of a set"
-    return None if name in ("comment", "limit") else rule.require_unknown()
+    field, mask = _INVERSIONS.get(name, (slice(0, 0), 0))
+    is_inverted = bool(int.from_bytes(options[field], sys.byteorder) & mask)
+    return None if name in ("comment", "limit") else rule.require_unknown(inverted=is_inverted)
 
 
 # --- iptables-legacy ---
@@ -199,7 +211,7 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
         case "--comment" | "--limit" | "--limit-burst", _:
             pass
         case _:
-            rule.require_unknown()
+            rule.require_unknown(inverted=inverted)
 
 
 def _is_named(pattern: str, name: str) -> bool:

@@ -164,3 +164,17 @@ def test_accepts_follow_a_change_of_the_bridge(node):
     node.ensure()
     accepts = [accept._replace(bridge="other") for accept in ACCEPTS]
     assert [within(node.host, lambda: ensure_accepts(accepts, ipv6=True)) for _ in range(2)] == [True, False]
+
+
+def test_doctor_names_a_drop_of_everything_but_what_it_cannot_decide(node):
+    for match in (
+        "physdev %s --physdev-is-bridged",
+        "mark %s --mark 1",
+        "connmark %s --mark 1",
+        "conntrack %s --ctstate DNAT",
+        "addrtype %s --dst-type LOCAL",
+    ):
+        node.write_chain([f"-m {match % ''} -j REJECT", f"-m {match % '!'} {NO_MAIL}"])
+        assert node.list_findings() == [], match
+        assert node.write_chain([f"-m {match % '!'} -j REJECT"]) == [1, 2]
+        assert any("may drop pods' connections" in finding.what for finding in node.list_findings()), match
