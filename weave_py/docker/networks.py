@@ -8,17 +8,17 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from ipaddress import IPv6Network, ip_address, ip_network
+from ipaddress import IPv6Network, ip_address, ip_interface, ip_network
 from typing import TYPE_CHECKING, Any
 
-from weave_py.docker.engine import Engine, EngineError
+from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError
 from weave_py.docker.errors import PluginError
 from weave_py.docker.interfaces import NetworkStore
 from weave_py.docker.options import MULTICAST, NetworkOptions, escape_text, parse_options
 from weave_py.docker.plugin import DRIVERS, MESH_DRIVER
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 from weave_py.docker.timing import TIMING
-from weave_py.ipam.interfaces import IpamError
+from weave_py.ipam.interfaces import Address, IpamError
 
 if TYPE_CHECKING:
     from weave_py.docker.report_types import DockerNetworksReport
@@ -29,7 +29,10 @@ _Network = Mapping[str, Any]
 
 
 class NetworkReconciler:
-    """`subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`."""
+    """`subnet` is the default subnet. `prefix` returns the IPv6 prefix, which may appear later if `prefix_pending`.
+
+    `confirm_holders` gets the mesh's addresses in networks of other drivers, which no scan of the bridge finds.
+    """
 
     def __init__(
         self,
@@ -40,6 +43,7 @@ class NetworkReconciler:
         *,
         prefix: Callable[[], IPv6Network | None] = lambda: None,
         prefix_pending: bool = False,
+        confirm_holders: Callable[[Mapping[str, Sequence[Address]]], None] = lambda holders: None,
     ) -> None:
         self._subnet = subnet
         self._reservations = reservations
@@ -47,6 +51,7 @@ class NetworkReconciler:
         self._log = log
         self._prefix = prefix
         self._prefix_pending = prefix_pending
+        self._confirm_holders = confirm_holders
         self._changed = asyncio.Event()
         self._networks: Sequence[_Network] = ()
         self._inspected: set[str] = set()
@@ -65,11 +70,7 @@ class NetworkReconciler:
         return {
             "NetworkRefusal": self._refusal,
             "NetworkLacksIPv6": lacks_ipv6 and self._prefix() is not None,
-            "NetworksOfOtherDrivers": [
-                escape_text(str(network.get("Name")))
-                for network in self._networks
-                if _uses_mesh_addresses(network) and network.get("Driver") not in DRIVERS
-            ],
+            "NetworksOfOtherDrivers": [escape_text(str(network.get("Name"))) for network in self._list_foreign()],
         }
 
     async def run(self, engine: Engine) -> None:
@@ -86,7 +87,20 @@ class NetworkReconciler:
             await self._ensure_default(engine)
             await self._log_ignored_options()
             converged = await self._reserve_addresses() and not self._refusal
-            await self._await_change(None if converged else TIMING.network_retry)
+            await self._confirm_foreign_endpoints(engine)
+            retry = None if converged else TIMING.network_retry
+            await self._await_change(TIMING.foreign_poll if self._list_foreign() else retry)
+
+    def _list_foreign(self) -> list[_Network]:
+        return [net for net in self._networks if _uses_mesh_addresses(net) and net.get("Driver") not in DRIVERS]
+
+    async def _confirm_foreign_endpoints(self, engine: Engine) -> None:
+        for network in self._list_foreign():
+            with contextlib.suppress(ObjectNotFoundError):
+                ident = str(network.get("Id"))
+                endpoints = ((await engine.inspect_network(ident)).get("Containers") or {}).values()
+                cidrs = (endpoint.get("IPv4Address") for endpoint in endpoints)
+                self._confirm_holders({ident: [ip_interface(cidr).ip for cidr in cidrs if cidr]})
 
     async def _await_change(self, timeout: float | None) -> None:
         with contextlib.suppress(TimeoutError):

@@ -18,6 +18,7 @@ class Timing(NamedTuple):
 
     recreate_delay: float = 5.0  # lets an operator who removed the network `weave` create it with other options
     network_retry: float = 30.0  # after the engine refused the network, and while another host has a reserved address
+    foreign_poll: float = 5.0  # for the endpoints of other network drivers; well below IPAM's delay of a release
     prefix_poll: float = 0.5  # for the IPv6 prefix, while the network lacks it
 
     reconnect: Backoff = Backoff(1.0, 4.0)  # short, because a restarted engine's containers have no names meanwhile

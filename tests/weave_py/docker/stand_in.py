@@ -101,7 +101,8 @@ class StandIn:
             return 200, {}
         if not rest:
             return 200, self.networks
-        known = {"containers": self.containers, "images": self.images}.get(kind, {})
+        networks = {network["Id"]: network for network in self.networks}
+        known = {"containers": self.containers, "images": self.images, "networks": networks}.get(kind, {})
         return (200, known[ident]) if ident in known else (404, {"message": f"no such object: {ident}"})
 
 

@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
-from ipaddress import IPv6Network
+from ipaddress import IPv4Address, IPv6Network
 
 import pytest
 import uvloop
@@ -30,16 +30,16 @@ PREFIX = IPv6Network("fd12::/64")
 
 @pytest.fixture
 async def engine(tmp_path, monkeypatch):
-    timing = networks.TIMING._replace(recreate_delay=0.01, network_retry=0.01, prefix_poll=0.01)
+    timing = networks.TIMING._replace(recreate_delay=0.01, network_retry=0.01, prefix_poll=0.01, foreign_poll=0.01)
     monkeypatch.setattr(networks, "TIMING", timing)
     async with stand_in(tmp_path) as made:
         yield made
 
 
 @contextlib.asynccontextmanager
-async def keeping(engine, **ipv6):
+async def keeping(engine, **options):
     async with plugin() as (made, ipam):
-        keeper = NetworkReconciler("10.32.0.0/12", made.ipam.reservations, FakeNetworkStore(), LOG, **ipv6)
+        keeper = NetworkReconciler("10.32.0.0/12", made.ipam.reservations, FakeNetworkStore(), LOG, **options)
         watcher = ContainerWatcher(
             engine.path, None, None, LOG, connected=[keeper.run], networks_changed=keeper.request_reconcile
         )
@@ -124,6 +124,13 @@ async def test_mesh_addresses_on_another_driver_are_a_finding(engine):
     engine.networks.append(network("mixed", driver="bridge"))
     async with keeping(engine) as (keeper, _):
         await until(lambda: "network mixed has the mesh's IPAM driver" in findings(keeper))
+
+
+async def test_mesh_addresses_on_another_driver_are_confirmed_repeatedly(engine):
+    endpoints, confirmed = {"web": {"IPv4Address": "10.40.0.5/24"}, "other": {"IPv4Address": ""}}, []
+    engine.networks.append({**network("mixed", driver="bridge"), "Containers": endpoints})
+    async with keeping(engine, confirm_holders=confirmed.append):
+        await until(lambda: confirmed.count({"mixed": [IPv4Address("10.40.0.5")]}) > 5)
 
 
 async def test_options_that_an_old_network_ignores_are_logged(engine, caplog):

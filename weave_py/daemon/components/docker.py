@@ -135,6 +135,7 @@ class DockerPlugin(Component):
                 log,
                 prefix=lambda: families().prefix,
                 prefix_pending=family_config.automatic,
+                confirm_holders=ipam.confirm_holders,
             )
         if ipam is not None and config.attach != "none":
             attacher = Attacher(ipam, bridge, log, attach_all=config.attach == "all", families=families)
