@@ -62,7 +62,7 @@ T = TypeVar("T")
 class CniService:
     """Handles CNI calls. `addresses` is None without IPAM, and `policy` is None without network policy.
 
-    `calls` counts the calls by command and outcome (`ok`, `failed`).
+    `calls` counts the calls by command and outcome (`ok`, `failed`). `on_attached` gets the holder of each new port.
     """
 
     def __init__(
@@ -76,6 +76,7 @@ class CniService:
         policy: PodPolicy | None = None,
         families: Callable[[], Families] = Families,
         previous_owners: PreviousOwners | None = None,
+        on_attached: Callable[[str], None] = lambda ident: None,
     ) -> None:
         self._bridge = bridge
         self._addresses = addresses
@@ -86,6 +87,7 @@ class CniService:
         self._policy = policy
         self._families = families
         self._previous_owners = previous_owners
+        self._on_attached = on_attached
         self._workers = ThreadPoolExecutor(_THREADS, "cni")
         self._locks = ContainerLocks()
         self._macs = MacClaims(filters)
@@ -252,6 +254,7 @@ class CniService:
                 await self._run_in_thread(pod.detach_pod, netns_fd, network.bridge, port.container, port.interface)
                 await self._filters.reconcile_filters()
             raise
+        self._on_attached(port.ident)
         if name := read_pod_name(request.getenv("ARGS")):
             self._name_port_later(interfaces[1].name, name)
         reported_routes = dual_stack.select_routes(network.routes) if network.routes else routes

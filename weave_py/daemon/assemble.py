@@ -169,6 +169,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     journal = Journal(EventTable(store.file) if settings.events else None, log)
     monitor = MeshMonitor(sources, journal, log)
     core = Core(router, store, peers, exposure, readiness, allocator, names, passwords, monitor, journal)
+    containers = LocalContainers(bridge, settings.proc_path, store, ipam, names, log, is_node=plan.is_node)
     pods, restorers = None, [*datapaths.restorers, raw_sockets.restore_programs]
     if settings.socket_path:
         from weave_py.daemon.components.pods import Pods
@@ -180,6 +181,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
             vacancies,
             exposure,
             bindings.find_mac_owner,
+            containers.watch_cni_port,
             api.create_control_server,
             log,
         )
@@ -196,7 +198,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         ipam or WithoutIpam(datapaths.drop_peer),
         bound,
         dns,
-        LocalContainers(bridge, settings.proc_path, store, ipam, names, log, is_node=plan.is_node),
+        containers,
         route_export,
         bindings,
         vacancies,

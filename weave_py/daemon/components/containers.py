@@ -10,7 +10,7 @@ move the interface into its container. An address that is in use without a lease
 record names it: a floating address comes back, and nobody would register its name again. Until its next host has
 claimed it, `bound_addresses` keeps it from being allocated.
 
-A lease of CNI ends by DEL, which podman never sends after a reboot. So it also ends once its port, having been seen, is
+A lease of CNI ends by DEL, which podman never sends after a reboot. So it also ends once the port that ADD made is
 gone. On Kubernetes it does not: the kubelet always sends DEL, and until then the cluster lists the pod's address.
 """
 
@@ -84,7 +84,7 @@ class LocalContainers(Component):
         self._unused: set[str] = set()
         # For each address that is in use without a lease, the number of scans that have found it so.
         self._unleased: dict[Address, int] = {}
-        # For each CNI lease whose port was seen, the number of scans that have missed it since; and the stored holders.
+        # For each CNI lease that has had a port, the number of scans that have missed it since; and the stored holders.
         self._cni_misses: dict[str, int] = {}
         self._stored_cni: set[str] = set()
 
@@ -108,6 +108,12 @@ class LocalContainers(Component):
     async def run(self) -> None:
         await asyncio.sleep(TIMING.startup_deferral)
         await repeat(self._scan_containers, lambda: TIMING.container_scan, self._log)
+
+    def watch_cni_port(self, ident: str) -> None:
+        """Record that a lease has got its port, which may be gone before the next scan."""
+        if not self._is_node:
+            self._cni_misses[ident] = 0
+            self._store_cni_holders()
 
     async def _adopt_containers(self) -> None:
         ipam, dns = self._ipam, self._dns
@@ -216,6 +222,9 @@ class LocalContainers(Component):
             if misses >= _CNI_RELEASE_SCANS:
                 self._log.info("Releasing the addresses of %s: its interface is gone, and no CNI DEL came", ident)
                 ipam.container_destroyed(ident)
+        self._store_cni_holders()
+
+    def _store_cni_holders(self) -> None:
         if self._cni_misses.keys() != self._stored_cni:
             # On a full disk the next scan tries again, and a lease that is not stored here only stays longer.
             with contextlib.suppress(StoreError):

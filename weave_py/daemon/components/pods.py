@@ -43,6 +43,7 @@ class Pods(Component):
         vacancies: Vacancies | None,
         exposure: Exposure,
         find_mac_owner: Callable[[bytes], str],
+        on_attached: Callable[[str], None],
         create_http_server: Callable[[], HttpServer],
         log: logging.Logger,
     ) -> None:
@@ -56,7 +57,16 @@ class Pods(Component):
         spool = Spool(Path(state_file).absolute().parent / DIRECTORY)
         policy = PolicyClient() if settings.expect_npc else None
         self._service = CniService(
-            exposure.bridge, ipam, self._choose_gateway, spool, log, self.filters, policy, exposure.families, vacancies
+            exposure.bridge,
+            ipam,
+            self._choose_gateway,
+            spool,
+            log,
+            self.filters,
+            policy,
+            exposure.families,
+            vacancies,
+            on_attached,
         )
         self._servers: tuple[CniServer, HttpServer] | None = None
 

@@ -198,3 +198,11 @@ async def test_address_on_a_bridge_in_the_container_is_in_use(tmp_path, monkeypa
             run_ip(inner, "link add br0 type bridge", "link set ethwe master br0", f"address add {cidr} dev br0")
             host.attached += within(outer, lambda: discovery.list_containers("weave"))
         assert (await host.scan(3))[inner] == [cidr]
+
+
+async def test_cni_lease_ends_although_no_scan_has_seen_its_port(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        await host.ipam.allocate("brief")
+        host.component.watch_cni_port("brief")
+        await host.start()
+        assert await host.scan(4) == {}
