@@ -1,5 +1,7 @@
 """An exposed host obeys its operator's rules, and routes into an encrypted mesh only for the named networks."""
 
+import asyncio
+import logging
 import socket
 from contextlib import closing
 from ipaddress import IPv4Interface
@@ -10,10 +12,15 @@ from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
+from tests.weave_py.docker.stand_in import running, until
 from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
 from weave_py.config.settings import Settings
 from weave_py.daemon.assemble import plan_rules
+from weave_py.daemon.components import exposure
 from weave_py.host.containers.attach import attach
+from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.host.firewall.rules import has_rules
+from weave_py.store.store import Store
 
 GATEWAY, MACHINE, CONTAINER = "192.168.1.1", "192.168.1.9", "10.32.0.9"
 REFUSED = "of other machines into the mesh"
@@ -122,3 +129,19 @@ def test_rule_of_the_operator_applies_whoever_wrote_last(laptop, program):
     iptables(laptop.host, program, "-A", "FORWARD", "-s", MACHINE, "-j", "DROP")
     wait_until("our rules are last again", lambda: "weave: " in list_rules()[-1], 60)
     assert not pings(laptop.machine, CONTAINER)
+
+
+def test_flushed_rules_of_an_encrypted_mesh_return_before_the_periodic_check(tmp_path, monkeypatch):
+    async def flush_rules():
+        plan = FirewallPlan("weave", mesh_port=6783, route_from=())
+        component = exposure.Exposure(plan, store, logging.getLogger("test"))
+        await component.load()
+        async with running(component.run()):
+            await asyncio.sleep(0)
+            run(*inside(host, "nft", "flush", "ruleset"))
+            await until(has_rules)
+
+    monkeypatch.setattr(exposure, "until_aligned_tick", lambda interval, now: 3600)
+    with namespace() as host, closing(Store(f"{tmp_path}/weave")) as store:
+        run("ip", "-n", host, "link", "add", "weave", "type", "bridge")
+        within(host, lambda: asyncio.run(flush_rules()))

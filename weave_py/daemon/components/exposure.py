@@ -33,7 +33,7 @@ from weave_py.host.bridge.device import pin_mac
 from weave_py.host.changes import HostChanges
 from weave_py.host.firewall import forward_chain
 from weave_py.host.firewall.plan import DockerBridge, FirewallPlan
-from weave_py.host.firewall.rules import Firewall, is_unexposed
+from weave_py.host.firewall.rules import TABLE, Firewall, is_unexposed
 from weave_py.host.firewall.underlay_bridges import Underlay
 from weave_py.http.messages import Request, Response, Routes
 from weave_py.ipam.inet6 import Families
@@ -154,7 +154,8 @@ class Exposure(Component):
         """Check the rules at intervals, if the host or the peers have changed.
 
         A change of Docker's address is applied at once, since the engine then starts its containers. So is one of
-        iptables-nft, since an appended rule has no effect until ours have moved behind it.
+        iptables-nft, since an appended rule has no effect until ours have moved behind it, and one of our own table if
+        that keeps other machines out of the mesh.
         """
         wake, addresses = asyncio.Event(), Session(socket.NETLINK_ROUTE)
 
@@ -167,6 +168,8 @@ class Exposure(Component):
             # A kernel without nftables is reported when the rules are written.
             with contextlib.suppress(OSError):
                 sessions.append(stack.enter_context(watch_tables(forward_chain.TABLE)))
+                if self._rules.plan.route_from is not None:
+                    sessions.append(stack.enter_context(watch_tables(TABLE)))
             for session in sessions:
                 stack.enter_context(watch_readable(session.fileno(), partial(on_notification, session)))
             changes = stack.enter_context(contextlib.closing(HostChanges()))
