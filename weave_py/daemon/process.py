@@ -24,7 +24,7 @@ from mesh.base.names import peer_label
 from mesh.fwmark import set_mark
 from mesh.tcp import split_peer
 from weave_py import __version__
-from weave_py.config.settings import Settings
+from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.assemble import Core, Prepared, assemble, plan_rules
 from weave_py.daemon.component import Component
 from weave_py.daemon.datapaths import encryption
@@ -36,7 +36,14 @@ from weave_py.host.bridge.tap import lock_host
 from weave_py.host.firewall.rules import Firewall
 from weave_py.log import format_options_line
 from weave_py.store.passwords import PasswordFile
-from weave_py.store.startup import choose_peer_name, choose_peers, discard_previous_range, open_store, record_start
+from weave_py.store.startup import (
+    check_unrecorded_encryption,
+    choose_peer_name,
+    choose_peers,
+    discard_previous_range,
+    open_store,
+    record_start,
+)
 from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
@@ -69,6 +76,9 @@ def run_router(
             if isinstance(problem, str):
                 raise StartError(problem)
         store = store or open_store(settings, log)
+        # On Kubernetes, the DaemonSet and the Secret decide about encryption.
+        if create_cluster is None:
+            check_unrecorded_encryption(settings, store)
         tap = lock_host() if tap is None else tap
         docker_listeners = _listen_for_docker(settings)
         name = choose_peer_name(settings, store, log)
@@ -86,13 +96,12 @@ def run_router(
             log.warning("%s", remark)
         peers = choose_peers(settings, store, log)
         await_port(settings.host, settings.port)
-        # On Kubernetes, the DaemonSet and the Secret decide about encryption.
         if create_cluster is None:
             record_start(settings, store, log)
         passwords = passwords or PasswordFile(store.path, settings.passwords)
         prepared = Prepared(name, store, passwords, peers, host, docker_listeners, create_cluster)
         uvloop.run(_run_daemon(settings, prepared, log))
-    except (HostError, StoreError, StartError) as error:
+    except (HostError, SettingsError, StoreError, StartError) as error:
         log.critical("%s", error)
     except Exception:
         log.critical("unexpected error", exc_info=True)

@@ -3,10 +3,11 @@
 The record is a file beside the state, because it must be read while the router that is being replaced locks the state.
 """
 
+import contextlib
 import hashlib
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
@@ -14,6 +15,7 @@ from typing import NamedTuple
 from linux.files import rename_durably, write_new
 from weave_py.config.flags import FLAGS, Flags
 from weave_py.config.settings import Settings, SettingsError
+from weave_py.store.events import StoredEvent
 
 # These say how one start goes, not how the router runs. The password is recorded as a digest.
 _UNRECORDED = (Flags.resume, Flags.host_config, Flags.password, Flags.print_peer_name, Flags.version, Flags.help)
@@ -73,6 +75,22 @@ def check_encryption(settings: Settings, prefix: str, previous: StartRecord | No
             f"{prefix}data.sqlite belongs to an encrypted mesh, but no password is given: {remedy}, "
             f"or {Flags.password_optional.name} once to turn encryption off"
         )
+
+
+def had_encrypted_link(events: Sequence[StoredEvent], *, only_last_run: bool) -> bool:
+    """Return whether a link was encrypted in the router's last run, or else in the last one that had links."""
+    had_links = False
+    for event in reversed(events):
+        if event.kind == "start" and (had_links or only_last_run):
+            break
+        if event.kind in ("link", "path", "mtu"):
+            # Events have no checksums.
+            with contextlib.suppress(ValueError, TypeError):
+                _state, _path, _reason, _mtu, cipher, *_ = json.loads(event.after or event.before)
+                if cipher:
+                    return True
+                had_links = True
+    return False
 
 
 def read_record(prefix: str) -> StartRecord | None:

@@ -17,6 +17,7 @@ from weave_py.host.bridge.expose import list_bridge_addresses, remove_address
 from weave_py.host.identity import derive_peer_name
 from weave_py.ipam import wire
 from weave_py.store import last_start
+from weave_py.store.events import MAX_EVENTS, EventTable
 from weave_py.store.store import Store, StoreError, default_prefix
 
 
@@ -103,6 +104,22 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
         for address in list_bridge_addresses(settings.bridge):
             if bounds.contains(int(address.ip)) and remove_address(settings.bridge, address):
                 log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
+
+
+def check_unrecorded_encryption(settings: Settings, store: Store) -> None:
+    """Raise SettingsError if the password was lost after a release that left no record of its start, but events."""
+    prefix = store.path.removesuffix("data.sqlite")
+    record = last_start.read_record(prefix)
+    is_settled = record is not None and (record.encryption is not last_start.Encryption.OFF or not settings.events)
+    if settings.passwords or is_settled:
+        return
+    try:
+        events = EventTable(store.file).read(0, MAX_EVENTS)
+    except StoreError:
+        # The journal reports a damaged table, which must not keep a router from starting.
+        return
+    if last_start.had_encrypted_link(events, only_last_run=record is not None):
+        last_start.check_encryption(settings, prefix, last_start.StartRecord({}, last_start.Encryption.ON))
 
 
 def record_start(settings: Settings, store: Store, log: logging.Logger) -> None:

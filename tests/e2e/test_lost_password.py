@@ -1,0 +1,26 @@
+"""The state of an earlier release shows that its mesh was encrypted, also without a log."""
+
+import pytest
+
+from lab.releases import FAST_PATH_BUILD, FINAL_BUILD
+from lab.router import wait_until
+from tests.clusters import cluster
+from tests.e2e.test_upgrade import count_stored_events
+from tests.releases import require_release
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [FAST_PATH_BUILD, FINAL_BUILD])
+@pytest.mark.parametrize("is_rollback", [False, True], ids=["upgrade", "after a rollback"])
+def test_router_whose_links_were_encrypted_needs_a_flag_to_start_without_a_password(commit, is_rollback):
+    with cluster() as testbed:
+        if is_rollback:
+            testbed.start(1, []).stop()
+        testbed.start(2, [], password="secret")
+        earlier = testbed.start(1, [2], password="secret", build=require_release(commit))
+        wait_until("the link has a stored event", lambda: "link up" in str(count_stored_events(earlier)), 60)
+        earlier.stop()
+        refused = testbed.start(1, [2], wait=False)
+        assert refused.process.wait(120) == 1 and "belongs to an encrypted mesh" in refused.log
+        testbed.start(1, [2], "--password-optional").stop()
+        assert not testbed.start(1, [2]).report()["Router"]["Encryption"]
