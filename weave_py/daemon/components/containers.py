@@ -4,8 +4,8 @@ A DNS record never outlives its address. Whatever ends a lease, IPAM commits tha
 stored records, and `IpamComponent.remove_names` withdraws them from the mesh before the address can get a new holder.
 The scan of containers removes records earlier than that, and also those of addresses without a lease.
 
-An address is in use as long as a container has it, or a port of Docker or CNI names it: a runtime may take minutes to
-move the interface into its container. An address that is in use without a lease, such as one of keepalived, is
+An address is in use as long as the bridge or a container has it, or a port of Docker or CNI names it: a runtime may
+take minutes to move the interface into its container. One that is in use without a lease, such as keepalived's, is
 *adopted*. Nobody will release that lease, so it ends when the container no longer has the address, unless a DNS
 record names it: a floating address comes back, and nobody would register its name again. Until its next host has
 claimed it, `bound_addresses` keeps it from being allocated.
@@ -175,8 +175,8 @@ class LocalContainers(Component):
         unleased: dict[Address, _Claim] = {}
         for ident, texts in in_use if ipam.ready else ():
             for cidr in map(Cidr.parse, ring_cidrs(texts, ipam.universe)[:_MAX_ADOPTED_PER_INTERFACE]):
-                if ident != EXPOSED and ipam.universe.contains(cidr.addr) and cidr.addr not in leased:
-                    unleased.setdefault(cidr.addr, (ident, cidr, ident not in owned))
+                if ipam.universe.contains(cidr.addr) and cidr.addr not in leased:
+                    unleased.setdefault(cidr.addr, (ident, cidr, ident != EXPOSED and ident not in owned))
         self._unleased = {address: self._unleased.get(address, -1) + 1 for address in unleased}
         claims = [
             (ident, cidr, is_container)
@@ -190,9 +190,7 @@ class LocalContainers(Component):
 
     def _submit_claims(self, ipam: Ipam, claims: Sequence[_Claim], stale: _Leases) -> None:
         leased = _list_leased(ipam) - {address for _, address in stale}
-        self._adopted |= {
-            str(cidr.addr): ident for ident, cidr, _ in claims if ident != EXPOSED and cidr.addr not in leased
-        }
+        self._adopted |= {str(cidr.addr): ident for ident, cidr, _ in claims if cidr.addr not in leased}
         self._store_adopted()
         ipam.claim_addresses_in_use(claims, stale)
 

@@ -165,6 +165,16 @@ async def test_cni_lease_ends_after_a_reboot_without_del_except_on_kubernetes(is
         assert list(await host.scan()) == ["gone", "running", "reserved"][not is_node :]
 
 
+async def test_address_that_was_added_to_the_bridge_is_leased_while_it_is_there(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        exposed = await host.ipam.allocate("weave:expose")
+        added = exposed._replace(addr=exposed.addr + 1)
+        host.attached.append(make_container("weave:expose", exposed, added))
+        assert await host.scan() == {"weave:expose": [str(exposed), str(added)]}
+        host.attached[-1] = make_container("weave:expose", exposed)
+        assert await host.scan(2) == {"weave:expose": [str(exposed)]}
+
+
 async def test_pod_of_kubernetes_gets_no_lease_for_an_address_that_it_added(tmp_path, monkeypatch):
     async with scanned_host(tmp_path, monkeypatch) as host:
         await host.start(is_node=True)
