@@ -52,6 +52,8 @@ class NetworkReconciler:
         self._prefix = prefix
         self._prefix_pending = prefix_pending
         self._confirm_holders = confirm_holders
+        self._foreign_addresses: dict[str, list[Address]] = {}
+        self._has_foreign = asyncio.Event()
         self._changed = asyncio.Event()
         self._networks: Sequence[_Network] = ()
         self._inspected: set[str] = set()
@@ -87,20 +89,31 @@ class NetworkReconciler:
             await self._ensure_default(engine)
             await self._log_ignored_options()
             converged = await self._reserve_addresses() and not self._refusal
-            await self._confirm_foreign_endpoints(engine)
+            await self._read_foreign_endpoints(engine)
             retry = None if converged else TIMING.network_retry
             await self._await_change(TIMING.foreign_poll if self._list_foreign() else retry)
 
     def _list_foreign(self) -> list[_Network]:
         return [net for net in self._networks if _uses_mesh_addresses(net) and net.get("Driver") not in DRIVERS]
 
-    async def _confirm_foreign_endpoints(self, engine: Engine) -> None:
+    async def keep_foreign_addresses(self) -> None:
+        """Confirm the last known endpoints of other drivers until cancelled. They may outlive the engine."""
+        await self._has_foreign.wait()
+        while True:
+            self._confirm_holders(self._foreign_addresses)
+            await asyncio.sleep(TIMING.foreign_poll)
+
+    async def _read_foreign_endpoints(self, engine: Engine) -> None:
+        addresses: dict[str, list[Address]] = {}
         for network in self._list_foreign():
             with contextlib.suppress(ObjectNotFoundError):
                 ident = str(network.get("Id"))
                 endpoints = ((await engine.inspect_network(ident)).get("Containers") or {}).values()
                 cidrs = (endpoint.get("IPv4Address") for endpoint in endpoints)
-                self._confirm_holders({ident: [ip_interface(cidr).ip for cidr in cidrs if cidr]})
+                addresses[ident] = [ip_interface(cidr).ip for cidr in cidrs if cidr]
+        self._foreign_addresses = addresses
+        if addresses:
+            self._has_foreign.set()
 
     async def _await_change(self, timeout: float | None) -> None:
         with contextlib.suppress(TimeoutError):

@@ -57,7 +57,7 @@ def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
     for name in section.get("NetworksOfOtherDrivers") or ():
         yield warning(
             f"Docker's network {name} has the mesh's IPAM driver and another network driver: "
-            "while the engine does not answer, the router frees its containers' addresses",
+            "a router that starts while the engine does not answer frees its containers' addresses",
             "create it again with -d weavemesh, or without --ipam-driver",
             key=f"docker-driver {name}",
         )

@@ -126,11 +126,15 @@ async def test_mesh_addresses_on_another_driver_are_a_finding(engine):
         await until(lambda: "network mixed has the mesh's IPAM driver" in findings(keeper))
 
 
-async def test_mesh_addresses_on_another_driver_are_confirmed_repeatedly(engine):
+async def test_mesh_addresses_on_another_driver_stay_confirmed_without_the_engine(engine):
     endpoints, confirmed = {"web": {"IPv4Address": "10.40.0.5/24"}, "other": {"IPv4Address": ""}}, []
     engine.networks.append({**network("mixed", driver="bridge"), "Containers": endpoints})
-    async with keeping(engine, confirm_holders=confirmed.append):
-        await until(lambda: confirmed.count({"mixed": [IPv4Address("10.40.0.5")]}) > 5)
+    async with keeping(engine, confirm_holders=confirmed.append) as (keeper, *_):
+        task = asyncio.create_task(keeper.keep_foreign_addresses())
+        await until(lambda: confirmed)
+    confirmed.clear()
+    await until(lambda: confirmed.count({"mixed": [IPv4Address("10.40.0.5")]}) > 5)
+    task.cancel()
 
 
 async def test_options_that_an_old_network_ignores_are_logged(engine, caplog):

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from dns.service import NameService
 from linux.errors import HostError
 from weave_py.config.settings import DockerSettings
-from weave_py.daemon.component import Component, Detail
+from weave_py.daemon.component import Component, Detail, Tasks
 from weave_py.daemon.timing import TIMING
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.endpoint import KernelEndpoints
@@ -158,6 +158,10 @@ class DockerPlugin(Component):
             # From Python 3.13 on, a server of `create_unix_server` removes its socket at the end, even systemd's.
             server.add_listener(await asyncio.get_running_loop().create_server(server, sock=listener))
         self._log.info("Listening for Docker's engine on %s", ", ".join(self._listeners.sockets))
+
+    def list_tasks(self) -> Tasks:
+        leases = {} if self._keeper is None else {"docker-leases": self._keeper.keep_foreign_addresses}
+        return {self.name: self.run, **leases}
 
     async def run(self) -> None:
         if self._watcher.path:
