@@ -22,7 +22,7 @@ from tests.cgroups import create_cgroup, enter_cgroup
 from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, fastdp
 from tests.namespaces import within
-from tests.weave_py.npc.frames import get_mac, make_datagram
+from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 
 NODE, PLAIN_HOST = 1, 2
 BROADCAST = b"\xff" * 6
@@ -46,11 +46,11 @@ class Mesh:
     def get_host(self, number):
         return self.testbed.underlay.host(number).namespace
 
-    def delivers(self, number, send, interface, mac=None, *, sender=None):
+    def delivers(self, number, send, interface, mac=None, *, sender=None, port=PORT):
         """Whether a datagram with the source of a host's container reaches the other container before a later ping."""
         other, payload = 3 - number, os.urandom(16)
         macs = (mac or get_mac(self.containers[other], "ethwe")) + get_mac(self.get_host(number), "weave")
-        frame = macs + make_datagram(f"10.32.0.{number}", f"10.32.0.{other}", payload * 40)
+        frame = macs + make_datagram(f"10.32.0.{number}", f"10.32.0.{other}", payload * 40, port)
         with socket_in(self.containers[other], socket.SOCK_RAW, socket.AF_PACKET) as receiver:
             receiver.bind(("ethwe", _ETH_P_ALL))
             try:
@@ -74,11 +74,11 @@ class Mesh:
 
 
 @contextlib.contextmanager
-def start_mesh(kind):
+def start_mesh(kind, *node_flags):
     with create_cgroup() as cgroup, cluster(fastdp=True) as testbed:
         testbed.start(PLAIN_HOST, [], *_FLAGS[kind], "--route-from=0.0.0.0/0", password="secret")
         with enter_cgroup(cgroup):
-            testbed.start(NODE, [PLAIN_HOST], *_FLAGS[kind], "--expect-npc", password="secret")
+            testbed.start(NODE, [PLAIN_HOST], *_FLAGS[kind], *node_flags, "--expect-npc", password="secret")
         testbed.await_links({1: {2}, 2: {1}})
         containers = {number: testbed.container(number) for number in (1, 2)}
         for number in containers:
@@ -132,6 +132,15 @@ def test_tap_devices_pass_no_such_frame_to_the_router(mesh, send):
 def test_source_of_a_pod_is_not_routed_from_the_loopback_interface(mesh):
     mesh.await_delivery(PLAIN_HOST, raw_senders.send_plainly, "lo", bytes(6))
     assert not mesh.delivers(NODE, raw_senders.send_plainly, "lo", bytes(6))
+
+
+def test_untracked_port_is_not_routed_from_the_loopback_interface_either():
+    through_lo = (raw_senders.send_plainly, "lo", bytes(6))
+    with start_mesh("VXLAN", "--no-masq-to=198.51.100.0/24") as mesh:
+        list_rules = partial(run, *inside(mesh.get_host(NODE), "nft", "list chain inet weave prerouting"))
+        wait_until("VXLAN is untracked", lambda: "notrack" in list_rules(), TIMEOUT_S)
+        mesh.await_delivery(PLAIN_HOST, *through_lo, port=6784)
+        assert not mesh.delivers(NODE, *through_lo, port=6784)
 
 
 def test_source_of_a_pod_is_not_routed_from_the_underlay(mesh):

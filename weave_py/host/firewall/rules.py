@@ -110,10 +110,11 @@ def _build_notrack(plan: FirewallPlan, between_hosts: nf.Expression) -> Iterator
 
 def _build_prerouting(plan: FirewallPlan) -> Iterator[PlannedRule]:
     off_bridge = nf.in_interface(plan.bridge, negate=True)
-    yield from _build_notrack(plan, off_bridge)
     yield from _refuse_flooded_unicast(plan)
     for net in _list_confined_networks(plan):
         yield PlannedRule(f"{net} off the bridge", (off_bridge, nf.ip_source(net), nf.jump(OFF_BRIDGE)))
+    # This comes last, since it gives a packet the state by which OFF_BRIDGE recognises the host's own.
+    yield from _build_notrack(plan, off_bridge)
 
 
 def _list_confined_networks(plan: FirewallPlan) -> list[str]:
