@@ -42,6 +42,7 @@ from fastdp.offload_maps import (
 from lab.net import inside, run
 from linux.bpf import syscall, tc, tcx
 from linux.errors import HostError
+from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Rtnetlink
 from tests.conntrack import TIME_WAIT, read_states
 from tests.fastdp.offload_lab import (
@@ -69,7 +70,7 @@ from tests.fastdp.offload_lab import (
     underlay_mac,
 )
 from tests.namespaces import within
-from weave_py.daemon.datapaths.restorers import restore_sleeve_tap
+from weave_py.daemon.datapaths.restorers import restore_control_tap, restore_sleeve_tap
 from weave_py.host.bridge.cached_ports import remove_flow_cache
 from weave_py.host.repair import BridgeSpec
 from weave_py.host.vxlan.external import remove_vxlans
@@ -657,11 +658,20 @@ def restart_router(node):
     node.start()
 
 
-def recreate_tap(node):
+def recreate_tap(node, guards=()):
     run("ip", "-n", node.namespace, "link", "del", "vethwe-sleeve")
     shape = BridgeSpec("weave", "", MTU, flood_port=PORT)
-    repairs = restore_sleeve_tap(Mock(), shape, Mock(), node, node.kernel.sleeve_ifindex)
+    repairs = restore_sleeve_tap(Mock(), shape, Mock(), node, node.kernel.sleeve_ifindex, guards)
     assert within(node.namespace, lambda: list(repairs)) == ["vethwe-sleeve was gone"]
+
+
+def test_new_taps_get_their_filters_before_they_are_up(lab):
+    node, were_up = lab.nodes[1], []
+    recreate_tap(node, [lambda: were_up.append(get_link("vethwe-sleeve").up)])
+    run("ip", "-n", node.namespace, "link", "del", "vethwe-ctl")
+    repairs = restore_control_tap(Mock(kernel=node.kernel), [lambda: were_up.append(get_link("vethwe-ctl").up)])
+    assert within(node.namespace, lambda: list(repairs)) == ["vethwe-ctl was gone"]
+    assert were_up == [False, False]
 
 
 @pytest.mark.parametrize("replace_tap", [restart_router, recreate_tap])

@@ -164,6 +164,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     api = HttpApi(backend, daemon.add_routes, readiness, policy, settings, log)
     list_members = dict if ipam is None else ipam.list_owners
     raw_sockets = RawSocketGuard(settings, prepared.host, exposure, log, is_node=plan.is_node)
+    datapaths.tap_guards.append(raw_sockets.restore_programs)
     followers = (datapaths.set_passwords, raw_sockets.set_passwords)
     passwords = Passwords(router, prepared.passwords, settings, followers, list_members)
     journal = Journal(EventTable(store.file) if settings.events else None, log)

@@ -54,6 +54,7 @@ class DataPaths:
         self._tap = tap
         # The functions that repair the data paths' kernel objects, for `BridgeWatch`.
         self.restorers = context.restorers
+        self.tap_guards = context.tap_guards
         # Called when a peer has left the topology.
         self.on_peer_gone: Callable[[PeerName], None] = lambda name: None
         # Called when sleeve has learned a neighbour's address.
@@ -223,9 +224,11 @@ def build_datapaths(
         raise UdpBindError(*error.args) from error
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    context = BuildContext(loop, settings, host, service.router, packets, [], [], log, service)
+    context = BuildContext(loop, settings, host, service.router, packets, [], [], [], log, service)
     tap, tap_index = packets.open_port(host.tap), socket.if_nametoindex(TAP_NAME)
-    context.restorers.append(partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host, tap_index))
+    context.restorers.append(
+        partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host, tap_index, context.tap_guards)
+    )
     paths = [path for build in builders if (path := build(context)) is not None]
     return DataPaths(paths, context, service, tap)
 

@@ -20,7 +20,7 @@ from mesh.tcp import LoopScheduler, MeshService
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
 from weave_py.config.settings import Settings
-from weave_py.daemon.datapaths.restorers import Restorer, restore_control_tap
+from weave_py.daemon.datapaths.restorers import Restorer, TapGuard, restore_control_tap
 from weave_py.daemon.datapaths.setup import HostDatapath, read_underlay_options
 from weave_py.daemon.datapaths.tcp_streams import TcpStreams
 from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
@@ -30,7 +30,7 @@ class BuildContext(NamedTuple):
     """What a builder may use.
 
     It appends to `restorers` the functions that repair its kernel objects, and to `binding_readers` those that want the
-    mesh's bindings, which are created later.
+    mesh's bindings, which are created later. So are the `tap_guards`.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -40,6 +40,7 @@ class BuildContext(NamedTuple):
     packets: PacketPath
     restorers: list[Restorer]
     binding_readers: list[Callable[[BindingTable], None]]
+    tap_guards: list[TapGuard]
     log: logging.Logger
     service: MeshService
 
@@ -57,7 +58,7 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
         context.loop, context.topology, kernel, port=settings.port, mtu=host.mtu, encryption=host.encryption,
         log=context.log, tx_backend=tx_backend, underlay=read_underlay_options(settings),
     )  # fmt: skip
-    restore_tap = partial(restore_control_tap, path)
+    restore_tap = partial(restore_control_tap, path, context.tap_guards)
     context.restorers.extend(
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)
     )

@@ -13,10 +13,17 @@ from weave_py.host.repair import BridgeSpec
 
 # A restorer runs in a thread. It repairs kernel objects, and returns a description of each fault that it repaired.
 Restorer = Callable[[], Iterable[str]]
+# A TAP guard gives a new TAP device its filters. It runs while the device is down, so that no frame precedes them.
+TapGuard = Callable[[], object]
 
 
 def restore_sleeve_tap(
-    loop: asyncio.AbstractEventLoop, shape: BridgeSpec, port: SleevePort, host: HostDatapath, index: int
+    loop: asyncio.AbstractEventLoop,
+    shape: BridgeSpec,
+    port: SleevePort,
+    host: HostDatapath,
+    index: int,
+    guards: Iterable[TapGuard],
 ) -> Iterator[str]:
     if not interface_exists(index):
         loop.call_soon_threadsafe(port.pause)
@@ -25,10 +32,12 @@ def restore_sleeve_tap(
         yield f"{tap.TAP_NAME} was gone"
         if host.kernel is not None:
             host.kernel.offload.protect_new_tap(index)
+        for guard in guards:
+            guard()
         tap.join_bridge(shape.bridge, shape.mtu, flood_unknown=shape.flood_port is None)
 
 
-def restore_control_tap(path: EbpfDataPath) -> Iterator[str]:
+def restore_control_tap(path: EbpfDataPath, guards: Iterable[TapGuard]) -> Iterator[str]:
     loop, kernel = path.loop, path.kernel
     link = get_link_by_index(kernel.control_ifindex)
     if link is None:
@@ -36,6 +45,8 @@ def restore_control_tap(path: EbpfDataPath) -> Iterator[str]:
         loop.call_soon_threadsafe(loop.remove_reader, kernel.control_fd)
         tap.recreate_device(kernel.control_fd, tap.CONTROL_NAME, kernel.control_ifindex)
         loop.call_soon_threadsafe(loop.add_reader, kernel.control_fd, path.read_upcalls)
+        for guard in guards:
+            guard()
     if link is None or not link.up:
         tap.configure_control(MAX_TAP_MTU)
         yield f"{tap.CONTROL_NAME} was {'gone' if link is None else 'down'}"
