@@ -105,7 +105,9 @@ class EbpfDataPath(VxlanDataPath):
 
     def _find_tx_ifindex(self, forwarder: Forwarder, vni: int) -> int:
         tunnel = forwarder.describe_tunnel(vni) if isinstance(forwarder, FastForwarder) else None
-        return 0 if tunnel is None else self.tx_devices.find_ifindex(tunnel)
+        if tunnel is None or (self._ipsec is not None and self._ipsec.protects(tunnel.remote)):
+            return 0
+        return self.tx_devices.find_ifindex(tunnel)
 
     # --- the interface of a data path ---
 
@@ -149,6 +151,8 @@ class EbpfDataPath(VxlanDataPath):
         selector = Selector(params.local_address[0], params.remote_address[0], port)
         if key is None:
             return None
+        # The entry of an earlier, unencrypted link may still be in use, and ESP refuses its device's packets.
+        self.table.avoid_tx_devices(pack_host(selector.remote))
         supports_udp = params.features.get(UDP_FEATURE) == "1"
         return EspSession(self._ipsec, selector, key, key, self.ourself, params.remote, supports_udp)
 

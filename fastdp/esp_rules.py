@@ -32,8 +32,8 @@ _IS_ESP = nf.udp_payload_starts_with(b"\0")
 _REDIRECT_CHAIN, _AFTER_FIREWALLS = "esp_in_udp", 10000
 _SOCKET_CHAIN, _BEFORE_MANGLE = "from_sockets", -300
 _NAT_CHAIN, _SENDER_CHAIN, _AFTER_NAT = "after_nat", "senders", 200
-# The names of our VXLAN devices: in external mode, and the prefixes of per-peer and transmit devices.
-_EXTERNAL_DEVICE, _DEVICE_PREFIXES = "vxlan-{}", ("vethwe-w", "vxlan-p")
+# Only this kind of VXLAN device checks who wrote a frame. A transmit device may remain from an unencrypted link.
+_EXTERNAL_DEVICE = "vxlan-{}"
 
 
 def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mapping[int, int]) -> None:
@@ -62,8 +62,7 @@ def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mappi
 def _add_sender_checks(change: Transaction, ports: Collection[int]) -> None:
     """Sockets are checked before other programs' rules can set a priority, and forwarded packets after source NAT."""
     from_socket = nf.has_socket() + nf.has_no_input()
-    devices = [nf.in_interface_prefix(prefix) for prefix in _DEVICE_PREFIXES]
-    devices += [nf.in_interface(_EXTERNAL_DEVICE.format(port)) for port in sorted(ports)]
+    devices = [nf.in_interface(_EXTERNAL_DEVICE.format(port)) for port in sorted(ports)]
     change.add_chain(_SENDER_CHAIN)
     for sender in (*devices, from_socket):
         change.add_rule(_SENDER_CHAIN, sender, nf.accept())

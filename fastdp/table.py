@@ -207,6 +207,10 @@ class KernelTable:
         self._clear_tx_devices(lambda route: route.tx_ifindex not in ifindexes)
         self.on_outdated()
 
+    def avoid_tx_devices(self, next_hop: bytes) -> None:
+        """Take the transmit devices to a host out of the present entries."""
+        self._clear_tx_devices(lambda route: route.next_hop == next_hop)
+
     def list_used_tx_ifindexes(self) -> Collection[int]:
         """Return the transmit devices that entries refer to."""
         return {route.tx_ifindex for route in self._routes.values()}

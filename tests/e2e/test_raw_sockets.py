@@ -13,9 +13,10 @@ from functools import partial
 
 import pytest
 
+from fastdp.codec import make_vni
 from fastdp.ipsec import find_esp_problem
 from lab.net import inside, run
-from lab.router import socket_in, wait_until, weave
+from lab.router import peer_name, socket_in, wait_until, weave
 from lab.traffic import ping, send_tcp_stream
 from tests import raw_senders
 from tests.cgroups import create_cgroup, enter_cgroup
@@ -23,12 +24,14 @@ from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, fastdp
 from tests.namespaces import within
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
+from weave_py.host.vxlan import transmit
 
 NODE, PLAIN_HOST = 1, 2
 BROADCAST = b"\xff" * 6
 # Emulated machines are slow.
 TIMEOUT_S = 60.0
 _NO_ESP = find_esp_problem()
+_NEEDS_ESP = pytest.mark.skipif(bool(_NO_ESP), reason=f"no ESP: {_NO_ESP}")
 _ETH_P_ALL = 3
 # A kernel without ESP runs the same programs for a trusted subnet.
 _FLAGS = {"sleeve": ["--no-fastdp"], "VXLAN": ["--trusted-subnets=0.0.0.0/0", "--flow-cache=off"], "ESP": []}
@@ -90,14 +93,7 @@ def start_mesh(kind, *node_flags):
         yield Mesh(testbed, containers, "vethwe-sleeve" if kind == "sleeve" else "vxlan-6784")
 
 
-@pytest.fixture(
-    scope="module",
-    params=[
-        "sleeve",
-        "VXLAN",
-        pytest.param("ESP", marks=pytest.mark.skipif(bool(_NO_ESP), reason=f"no ESP: {_NO_ESP}")),
-    ],
-)
+@pytest.fixture(scope="module", params=["sleeve", "VXLAN", pytest.param("ESP", marks=_NEEDS_ESP)])
 def mesh(request):
     with start_mesh(request.param) as made:
         yield made
@@ -192,6 +188,19 @@ def test_guard_outlives_the_router_is_repaired_and_is_removed_from_a_plain_host(
         testbed.start(NODE, [PLAIN_HOST], *_FLAGS["VXLAN"], password="secret")
         mesh.await_delivery(*flood)
         assert "bridge weave" not in run(*inside(node, "nft", "list tables"))
+
+
+@_NEEDS_ESP
+def test_transmit_device_of_an_earlier_unencrypted_link_has_nothing_encrypted():
+    with start_mesh("ESP") as mesh:
+        testbed, peers = mesh.testbed, mesh.testbed.routers[NODE].report()["Router"]["Peers"]
+        short_ids = {peer["Name"]: peer["ShortID"] for peer in peers}
+        vni = make_vni(short_ids[peer_name(NODE)], short_ids[peer_name(PLAIN_HOST)])
+        target = transmit.TunnelTarget(testbed.address(NODE), testbed.address(PLAIN_HOST), 6784, vni)
+        within(mesh.get_host(NODE), lambda: transmit.create_device(0, "left", target, transmit.find_free_port(), 1376))
+        run("ip", "-n", mesh.get_host(NODE), "link", "set", "vethwe-w0", "up")
+        assert not mesh.delivers(NODE, raw_senders.send_plainly, "vethwe-w0")
+        assert "packets 0 " not in run(*inside(mesh.get_host(NODE), "nft", "list chain inet weave_esp senders"))
 
 
 def test_node_without_ebpf_keeps_its_network_and_has_a_finding():
