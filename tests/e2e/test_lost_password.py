@@ -22,5 +22,5 @@ def test_router_whose_links_were_encrypted_needs_a_flag_to_start_without_a_passw
         earlier.stop()
         refused = testbed.start(1, [2], wait=False)
         assert refused.process.wait(120) == 1 and "belongs to an encrypted mesh" in refused.log
-        testbed.start(1, [2], "--password-optional").stop()
+        testbed.start(1, [2], "--password-optional", "--no-events").stop()
         assert not testbed.start(1, [2]).report()["Router"]["Encryption"]

@@ -61,9 +61,14 @@ class EventTable:
 
     def read(self, since: float, most: int) -> list[StoredEvent]:
         """Return the newest events after a time, the oldest first. Raises StoreError."""
+        return self._select_events("WHERE at >= ? ORDER BY at DESC, number DESC LIMIT ?", since, most)[::-1]
+
+    def read_all(self) -> list[StoredEvent]:
+        """Return the events in the order in which they were stored, whatever the clock did. Raises StoreError."""
+        return self._select_events("ORDER BY number")
+
+    def _select_events(self, clauses: str, *values: float) -> list[StoredEvent]:
         if not self._file.query_unlocked("SELECT 1 FROM sqlite_master WHERE name = 'events'"):
             return []
-        query = (
-            "SELECT at, kind, peer, text, before, after FROM events WHERE at >= ? ORDER BY at DESC, number DESC LIMIT ?"
-        )
-        return [StoredEvent(*row) for row in reversed(self._file.query_unlocked(query, since, most))]
+        query = f"SELECT at, kind, peer, text, before, after FROM events {clauses}"
+        return [StoredEvent(*row) for row in self._file.query_unlocked(query, *values)]

@@ -6,6 +6,7 @@ Without its state a router would allocate used addresses again, so it does not s
 import contextlib
 import logging
 import os
+import time
 from collections.abc import Sequence
 from ipaddress import IPv4Interface
 
@@ -17,7 +18,7 @@ from weave_py.host.bridge.expose import list_bridge_addresses, remove_address
 from weave_py.host.identity import derive_peer_name
 from weave_py.ipam import wire
 from weave_py.store import last_start
-from weave_py.store.events import MAX_EVENTS, EventTable
+from weave_py.store.events import EventTable, StoredEvent
 from weave_py.store.store import Store, StoreError, default_prefix
 
 
@@ -108,18 +109,17 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
 
 def check_unrecorded_encryption(settings: Settings, store: Store) -> None:
     """Raise SettingsError if the password was lost after a release that left no record of its start, but events."""
-    prefix = store.path.removesuffix("data.sqlite")
+    if settings.passwords:
+        return
+    prefix, table, now = store.path.removesuffix("data.sqlite"), EventTable(store.file), time.time()
     record = last_start.read_record(prefix)
-    is_settled = record is not None and (record.encryption is not last_start.Encryption.OFF or not settings.events)
-    if settings.passwords or is_settled:
-        return
-    try:
-        events = EventTable(store.file).read(0, MAX_EVENTS)
-    except StoreError:
-        # The journal reports a damaged table, which must not keep a router from starting.
-        return
-    if last_start.had_encrypted_link(events, only_last_run=record is not None):
-        last_start.check_encryption(settings, prefix, last_start.StartRecord({}, last_start.Encryption.ON))
+    # The journal reports a table that is damaged or cannot grow.
+    with contextlib.suppress(StoreError):
+        if last_start.had_encrypted_link(table.read_all(), only_last_run=record is not None):
+            if record is None or record.encryption is last_start.Encryption.OFF:
+                last_start.check_encryption(settings, prefix, last_start.StartRecord({}, last_start.Encryption.ON))
+            # This run may store no event of its own, and the next one must not find the same links.
+            table.add([StoredEvent(now, "start", "", "encryption was turned off")], now, force=True)
 
 
 def record_start(settings: Settings, store: Store, log: logging.Logger) -> None:
