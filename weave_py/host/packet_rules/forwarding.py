@@ -49,11 +49,7 @@ class ForwardRules:
         index = next((at for at in closing if self._may_precede(entries[at], policy)), len(entries))
         while index and self._may_precede(entries[index - 1], policy):
             entry, is_closed = entries[index - 1], index < len(entries)
-            is_prelude = all(
-                ((rule.logs and rule.verdict is Verdict.CONTINUE) or (rule.rejects and is_closed))
-                and self._is_general(rule)
-                for rule in entry
-            )
+            is_prelude = self._is_prelude(entry, is_closed=is_closed)
             if not (self._closes(entry, fully=False) or (is_prelude and (is_closed or policy is Verdict.DROP))):
                 break
             index -= 1
@@ -103,6 +99,15 @@ class ForwardRules:
         return rule.per_packet in ("", "limit") and any(
             all(condition(sample) for condition in rule.conditions for sample in self._list_samples(protocol))
             for protocol in _PROTOCOLS
+        )
+
+    def _is_prelude(self, entry: Entry, *, is_closed: bool) -> bool:
+        """Return whether an entry only logs, or rejects before a closing rule, itself or in the chains below it."""
+        rules = list(self._walk(entry, set()))
+        return all(map(self._is_general, rules)) and all(
+            (rule.logs and rule.verdict is Verdict.CONTINUE)
+            or (is_closed and (rule.rejects or (rule.jump and self._read_chain(rule.jump))))
+            for rule in rules
         )
 
     def _closes(self, entry: Entry, *, fully: bool) -> bool:

@@ -86,6 +86,8 @@ def test_accepts_follow_the_operators_rules_and_precede_the_closing_ones(node):
         ["-j PERMITTED"],
         ["-m state --state NEW,INVALID -m comment --comment end -j DROP"],
         ["-j ufw-reject-forward", "-j EMPTY"],
+        ["-m limit --limit 5/s -j ufw-reject-forward", "-j DROP"],
+        ["-p tcp -j ufw-reject-forward", "-j DROP"],
         ["-j ZONES", "-m conntrack --ctstate INVALID -j DROP", "-j REJECT"],
         ["-m limit --limit 3/min -j LOG", "-p tcp -j REJECT --reject-with tcp-reset", "-p udp -j REJECT", "-j DROP"],
     ):
