@@ -170,7 +170,16 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     journal = Journal(EventTable(store.file) if settings.events else None, log)
     monitor = MeshMonitor(sources, journal, log)
     core = Core(router, store, peers, exposure, readiness, allocator, names, passwords, monitor, journal)
-    containers = LocalContainers(bridge, settings.proc_path, store, ipam, names, log, is_node=plan.is_node)
+    containers = LocalContainers(
+        bridge,
+        settings.proc_path,
+        store,
+        ipam,
+        names,
+        log,
+        is_node=plan.is_node,
+        list_own_addresses=exposure.list_addresses,
+    )
     pods, restorers = None, [*datapaths.restorers, raw_sockets.restore_programs]
     if settings.socket_path:
         from weave_py.daemon.components.pods import Pods

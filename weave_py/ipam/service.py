@@ -77,6 +77,8 @@ class Ipam:
         self.on_commit: Callable[[Collection[Address]], None] = lambda vacated: None
         # Set before `start`. Free addresses that containers are using are not allocated.
         self.is_bound: IsBound = lambda address, requester: False
+        # Returns the holder, if any, that gives up an address when this identifier claims it.
+        self.find_yielding_holder: Callable[[str, Address], str | None] = lambda ident, address: None
         self._ourself = name
         self._peer_removed = peer_removed
         self._released = released
@@ -192,6 +194,7 @@ class Ipam:
     ) -> None:
         """Claim this address durably; waits for its owner like `allocate`. Raises IpamError, Unavailable."""
         operation = operations.Claim(ident, cidr, is_container, lenient=no_error_on_unknown)
+        operation.evicts = self.find_yielding_holder(ident, cidr.addr)
         await self._run_operation(operation, self._allocator.claim, timeout)
 
     async def wait_for_ring(self, *, timeout: float | None = None) -> None:

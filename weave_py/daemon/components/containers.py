@@ -8,7 +8,8 @@ An address is in use as long as the bridge or a container has it, or a port of D
 take minutes to move the interface into its container. One that is in use without a lease, such as keepalived's, is
 *adopted*. Nobody will release that lease, so it ends when the container no longer has the address, unless a DNS
 record names it: a floating address comes back, and nobody would register its name again. Until its next host has
-claimed it, `bound_addresses` keeps it from being allocated.
+claimed it, `bound_addresses` keeps it from being allocated. What another program adds to the bridge is leased
+anonymously, so that it does not become the host's own address, which the router would restore after it has moved.
 
 A lease of CNI ends by DEL, which podman never sends after a reboot. So it also ends once the port that ADD made is
 gone. On Kubernetes it does not: the kubelet always sends DEL, and until then the cluster lists the pod's address.
@@ -18,8 +19,8 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections.abc import Collection, Iterable, Mapping, Sequence, Set
-from ipaddress import IPv6Address, ip_address, ip_interface
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from ipaddress import IPv4Interface, IPv6Address, IPv6Interface, ip_address, ip_interface
 from typing import TYPE_CHECKING
 
 from linux.errors import HostError
@@ -53,7 +54,10 @@ _CNI_RELEASE_SCANS = 4
 
 
 class LocalContainers(Component):
-    """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes."""
+    """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes.
+
+    `list_own_addresses` returns those that the router keeps on the bridge.
+    """
 
     name = "containers"
 
@@ -67,7 +71,9 @@ class LocalContainers(Component):
         log: logging.Logger,
         *,
         is_node: bool = False,
+        list_own_addresses: Callable[[], Iterable[IPv4Interface | IPv6Interface]] = tuple,
     ) -> None:
+        self._list_own_addresses = list_own_addresses
         self._is_node = is_node
         self._bridge = bridge
         self._proc = proc
@@ -96,6 +102,7 @@ class LocalContainers(Component):
                 await self._dns.start(None)
             if self._ipam is not None:
                 await self._ipam.restore_ring()
+                self._ipam.service.find_yielding_holder = self._find_yielding_holder
                 self._stored_adopted = self._store.adopted_addresses()
                 self._adopted = dict(self._stored_adopted)
                 self._stored_cni = self._store.cni_holders()
@@ -158,9 +165,10 @@ class LocalContainers(Component):
             for line in list_lease_mismatches(self._store.owned(), attached):
                 self._log.warning("Taken over: %s", line)
         claims = [
-            (container.ident, Cidr.parse(text), container.ident != EXPOSED)
+            (container.ident, cidr, container.ident != EXPOSED)
             for container in attached
-            for text in ring_cidrs(container.cidrs, ipam.universe)
+            for cidr in map(Cidr.parse, ring_cidrs(container.cidrs, ipam.universe))
+            if container.ident != EXPOSED or str(cidr.addr) not in self._adopted.values()
         ]
         if claims:
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))
@@ -172,11 +180,13 @@ class LocalContainers(Component):
         `leased` is from before the scan, so that an address that was released during the scan is not claimed again.
         """
         leased, owned = leased | _list_leased(ipam), ipam.owned()
+        own = {address.ip for address in self._list_own_addresses()}
         unleased: dict[Address, _Claim] = {}
         for ident, texts in in_use if ipam.ready else ():
             for cidr in map(Cidr.parse, ring_cidrs(texts, ipam.universe)[:_MAX_ADOPTED_PER_INTERFACE]):
                 if ipam.universe.contains(cidr.addr) and cidr.addr not in leased:
-                    unleased.setdefault(cidr.addr, (ident, cidr, ident != EXPOSED and ident not in owned))
+                    holder = str(cidr.addr) if ident == EXPOSED and cidr.addr not in own else ident
+                    unleased.setdefault(cidr.addr, (holder, cidr, ident != EXPOSED and ident not in owned))
         self._unleased = {address: self._unleased.get(address, -1) + 1 for address in unleased}
         claims = [
             (ident, cidr, is_container)
@@ -184,9 +194,16 @@ class LocalContainers(Component):
             if self._unleased[cidr.addr] % _CLAIM_RETRY_SCANS == 0 and not ipam.is_claimed(ident, cidr.addr)
         ]
         for ident, cidr, _ in claims:
-            self._log.info("Claiming %s: %s has it without a lease", cidr, ident)
+            self._log.info("Claiming %s: %s has it without a lease", cidr, self._name_holder(ident, str(cidr.addr)))
         if claims:
             self._submit_claims(ipam, claims, ())
+
+    def _find_yielding_holder(self, ident: str, address: Address) -> str | None:
+        """Let `weave expose` take over an address that another program has added to the bridge."""
+        return str(address) if ident == EXPOSED and str(address) in self._adopted.values() else None
+
+    def _name_holder(self, ident: str, address: str) -> str:
+        return f"bridge {self._bridge}" if ident == address else ident
 
     def _submit_claims(self, ipam: Ipam, claims: Sequence[_Claim], stale: _Leases) -> None:
         leased = _list_leased(ipam) - {address for _, address in stale}
@@ -203,9 +220,9 @@ class LocalContainers(Component):
         self._adopted = {
             text: ident for text, ident in self._adopted.items() if ipam.is_claimed(ident, ip_address(text))
         }
-        self._unused = {text for text, ident in self._adopted.items() if ident in live and text not in in_use}
+        self._unused = {text for text, ident in self._adopted.items() if ident in live or ident == text} - in_use
         for text in self._unused & missed_before:
-            self._log.info("Releasing %s: %s no longer has it", text, self._adopted[text])
+            self._log.info("Releasing %s: %s no longer has it", text, self._name_holder(self._adopted[text], text))
             ipam.withdraw_claim(self._adopted[text], ip_address(text))
         self._store_adopted()
 

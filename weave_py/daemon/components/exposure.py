@@ -256,7 +256,9 @@ class Exposure(Component):
 
     def _restore_addresses(self) -> None:
         stored = {IPv4Interface(row.cidr): row.masquerade for row in self._store.exposed()}
-        present = host_expose.list_bridge_addresses(self.bridge)
+        # An adopted address that is its own holder was added by another program, which may remove it again.
+        foreign = self._store.adopted_addresses().values()
+        present = [cidr for cidr in host_expose.list_bridge_addresses(self.bridge) if str(cidr.ip) not in foreign]
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
         self.inherited = tuple(address for address in exposed if address not in stored)

@@ -170,7 +170,7 @@ async def test_address_that_was_added_to_the_bridge_is_leased_while_it_is_there(
         exposed = await host.ipam.allocate("weave:expose")
         added = exposed._replace(addr=exposed.addr + 1)
         host.attached.append(make_container("weave:expose", exposed, added))
-        assert await host.scan() == {"weave:expose": [str(exposed), str(added)]}
+        assert await host.scan() == {"weave:expose": [str(exposed)], str(added.addr): [str(added)]}
         host.attached[-1] = make_container("weave:expose", exposed)
         assert await host.scan(2) == {"weave:expose": [str(exposed)]}
 
