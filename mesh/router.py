@@ -23,7 +23,7 @@ from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing
 from mesh.base.underlay import Underlay
 from mesh.failover.links import Failover
-from mesh.gossip.channels import Channels, GossipChannel
+from mesh.gossip.channels import Channels, GossipChannel, RevisionReader
 from mesh.handshakes import HandshakeFactory
 from mesh.nat.traversal import NatTraversal
 from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
@@ -166,6 +166,10 @@ class Router:
     def set_state_listener(self, listener: Callable[[PeerName, str, bytes], None]) -> None:
         """Have `listener(neighbour, channel, message)` called after a neighbour's own state was merged."""
         self._channels.listener = listener
+
+    def set_revision_reader(self, reader: RevisionReader) -> None:
+        """Let periodic gossip through NAT omit the state that a neighbour has already."""
+        self._channels.read_agreed_revision = reader
 
     # --- look-ups ---
 
@@ -490,7 +494,7 @@ class Router:
 
     def _gossip_periodically(self) -> None:
         self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
-        self._channels.gossip_periodically()
+        self._channels.gossip_periodically(is_metered=self.nat.crosses_nat)
 
     # --- status ---
 

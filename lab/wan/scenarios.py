@@ -182,6 +182,7 @@ def measure_idle_traffic(wan: Wan, hosts: int, *, settle: float, watch: float) -
     """Return the IP bytes a second that an idle host sends and receives. Only one of the hosts, the hub, is public."""
     hub = wan.add_host("hub")
     host, *others = (wan.add_host(f"host{number}", Nat.PORT_PRESERVING) for number in range(1, hosts))
+    wan.has_services = True
     wan.start_star([hub])
     for other in others:
         wan.await_way(host, other, "direct", timeout=_START_LIMIT_S)

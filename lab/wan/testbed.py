@@ -17,6 +17,7 @@ from lab.wan.network import Network, SiteHost
 from lab.wan.probes import Flow, Pinger, Trace, trace_flows
 
 PASSWORD = "a password for the lab"
+_RANGE = "10.48.0.0/12"
 _TIMEOUT_S = 60.0
 _numbers = itertools.count(1)
 
@@ -39,6 +40,8 @@ class Wan(Network):
         self._fastdp = fastdp
         # The program that each host starts, by the host's name.
         self.programs: defaultdict[str, Program] = defaultdict(Program)
+        # Whether routers have an address range and DNS, as after `weave launch`, and containers have names.
+        self.has_services = False
         self.routers: dict[SiteHost, Router] = {}
         # The namespace that has each host's overlay address.
         self.containers: dict[SiteHost, str] = {}
@@ -60,7 +63,8 @@ class Wan(Network):
             foreign=program.foreign,
             build=program.build,
             password=self._password,
-            dns=dns,
+            ipam=_RANGE if self.has_services else "",
+            dns=dns or self.has_services,
             fastdp=self._fastdp and program.foreign is None,
             nickname=host.name,
         )
@@ -89,13 +93,24 @@ class Wan(Network):
         """Start all routers, attach containers, and connect each router to the hubs. Returns the time of the latter."""
         self.programs.update({host.name: program for host, program in (programs or {}).items()})
         for host in self.hosts:
-            self.start(host, (), *flags, wait=False)
+            # Routers start without peers, so each would otherwise create a ring of its own.
+            quorum = [f"--ipalloc-init=consensus={len(self.hosts)}"] if self.has_services else []
+            self.start(host, (), *flags, *quorum, wait=False)
         for host in self.hosts:
             self.attach(host)
         connected = time.monotonic()
         for host in self.hosts:
             self.connect(host, hubs[: hubs.index(host)] if host in hubs else hubs)
+        if self.has_services:
+            for host in self.hosts:
+                self._name_container(host)
         return connected
+
+    def _name_container(self, host: SiteHost) -> None:
+        """Give a host's container an address from the range, and a name."""
+        router, container = self.routers[host], self.containers[host]
+        router.weave("attach", container)
+        router.weave("dns-add", container, "-h", f"{host.name}.weave.local")
 
     def connect(self, host: SiteHost, peers: Sequence[SiteHost]) -> None:
         """Give a router more peers, as `weave connect` does."""

@@ -28,6 +28,10 @@ from mesh.topology.local_router import LocalRouter
 # Its messages are never sent on an unencrypted connection or accepted from one, whoever their origin and destination.
 PASSWORDS_CHANNEL = "passwords"
 
+# Gets a neighbour's name, a channel, and the messages with its state. Returns None unless the neighbour's digest agrees
+# with ours; else a value that changes with the state, also with those parts that the digest omits.
+RevisionReader = Callable[[PeerName, str, Sequence[bytes]], object]
+
 
 class GossipChannel:
     """The sending side of one channel (`mesh.base.interfaces.Gossip`)."""
@@ -67,6 +71,9 @@ class Channels:
         # Called with each neighbour's own state: the neighbour's name, the channel, the message. Neighbours that
         # support digests never send their full topology.
         self.listener: Callable[[PeerName, str, bytes], None] | None = None
+        self.read_agreed_revision: RevisionReader = lambda neighbour, channel, state: None
+        # The revisions that periodic gossip has last sent, by channel.
+        self._sent_revisions: dict[Connection, dict[str, object]] = {}
         self._gossipers: dict[str, Gossiper] = {}
         self._digest_channels: list[str] = []
         self._surrogates: dict[str, Surrogate] = {}
@@ -174,16 +181,27 @@ class Channels:
             connection.outbox.add_gossip(name, message)
             self._flush_soon(connection)
 
-    def gossip_periodically(self) -> None:
-        """Anti-entropy: send every channel's full state to random neighbours."""
+    def gossip_periodically(self, is_metered: Callable[[PeerName], bool]) -> None:
+        """Anti-entropy: send every channel's full state to random neighbours.
+
+        A metered link carries each revision only once, for as long as the neighbour's digest agrees.
+        """
         with isolate_channel(TOPOLOGY_CHANNEL, self._log):
             self._topology_gossip.gossip_periodically()
         for name in self._gossipers:
-            if name in self._digest_channels or not self._encode_state(name):
+            if name in self._digest_channels or not (state := self._encode_state(name)):
                 continue
             for connection in self._random_neighbours(None):
+                if is_metered(connection.name) and not self._claim_revision(connection, name, state):
+                    continue
                 connection.outbox.add_full_state(name)
                 self._flush_soon(connection)
+
+    def _claim_revision(self, connection: Connection, name: str, state: Sequence[bytes]) -> bool:
+        """Whether the neighbour may lack this state. If True, the caller must send it."""
+        sent = self._sent_revisions.setdefault(connection, {})
+        previous, sent[name] = sent.get(name), self.read_agreed_revision(connection.name, name, state)
+        return previous is None or previous != sent[name]
 
     def send_state(self, name: str, peer: PeerName) -> None:
         """Send a channel's full state to a peer, or to the next hop towards it. Does nothing without a route."""
@@ -218,6 +236,7 @@ class Channels:
     def on_closed(self, connection: Connection) -> None:
         self._waiting.discard(connection)
         self._outdated.discard(connection)
+        self._sent_revisions.pop(connection, None)
         self._topology_gossip.on_closed(connection)
 
     def flush(self, connection: Connection) -> None:

@@ -276,6 +276,11 @@ class Agreement:
                     return name, subjects
         return None
 
+    def is_confirmed(self, name: PeerName, subject: str, digest: SubjectDigest | None) -> bool:
+        """Whether the peer's last record has this digest. A sample does not count: it may never be renewed."""
+        peer = self._peers.get(name)
+        return peer is not None and not peer.sampled_at and (subject, digest) in peer.digests.items()
+
     # --- receiving ---
 
     def on_record(self, name: PeerName, record: DigestRecord, now: float, echo: int = 0) -> None:

@@ -7,7 +7,7 @@ a hundred bytes. Weave Net 2.8 relays them and stores none. Source: docs/protoco
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from dns.gossip_wire import CHANNEL_V4, CHANNEL_V6
@@ -20,6 +20,7 @@ from mesh.topology.gossip import TOPOLOGY_CHANNEL
 from weave_py.daemon.component import Component, Detail, OpenChannel
 from weave_py.daemon.timing import TIMING
 from weave_py.ipam.service import CHANNEL as IPAM_CHANNEL
+from weave_py.ipam.wire import decode_state
 from weave_py.status import agreement
 from weave_py.status.agreement import CHANNEL, Agreement, DigestRecord, SubjectDigest
 
@@ -32,6 +33,7 @@ Reader = Callable[[bytes], SubjectDigest | None]
 _PEERS_PER_ALERT_SECOND = 25
 # The channels whose whole state repairs a subject.
 _REPAIR_CHANNELS = {"ring": (IPAM_CHANNEL,), "names": (CHANNEL_V4, CHANNEL_V6)}
+_SUBJECTS_BY_CHANNEL = {channel: subject for subject, channels in _REPAIR_CHANNELS.items() for channel in channels}
 
 
 class AntiEntropy(Component):
@@ -50,6 +52,7 @@ class AntiEntropy(Component):
             read_digests=digests, list_peers=self._list_peers, uid=topology.ourself.uid, readers=readers
         )
         router.set_state_listener(self.gossip.on_neighbour_gossip)
+        router.set_revision_reader(self.gossip.read_agreed_revision)
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._channel = open_channel(CHANNEL, self.gossip)
@@ -219,6 +222,16 @@ class AgreementGossip:
             if digest is not None:
                 self._agreement.set_own_digests(self._read_digests(), now)
                 self._agreement.store_sample(name, subject, digest, now)
+
+    def read_agreed_revision(self, name: PeerName, channel: str, state: Sequence[bytes]) -> object:
+        """Identify our state of a channel, if the neighbour's agrees (`mesh.gossip.channels.RevisionReader`)."""
+        if (subject := _SUBJECTS_BY_CHANNEL.get(channel)) is None:
+            return None
+        digest = self._read_digests().get(subject)
+        if not self._agreement.is_confirmed(name, subject, digest):
+            return None
+        # The ring's digest omits versions, free counts and the consensus before the first ring. Gossip spreads them.
+        return decode_state(state[0])._replace(now=0) if channel == IPAM_CHANNEL else digest
 
     # --- output ---
 
