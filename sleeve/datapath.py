@@ -75,7 +75,14 @@ class SleeveForwarder:
         self.mtu = PathMtu(headers + self.channel.overhead + FRAME_OVERHEAD + ETHERNET_HEADER, headers)
         self._peer_limit = _find_peer_limit(params.features, path.mtu)
         remote = params.remote_address if params.outbound or params.punched else None
-        self.link = SleeveLink(self, params.connection_uid, self.mtu, remote, pinned=params.punched)
+        self.link = SleeveLink(
+            self,
+            params.connection_uid,
+            self.mtu,
+            remote,
+            pinned=params.punched,
+            tests_ecn=ECN_FEATURE in params.features,
+        )
         if remote is not None:
             self.channel.set_remote(remote)
         ends, peer_detects = (path.ourself, self.peer), has_failover(params.features)
@@ -83,7 +90,7 @@ class SleeveForwarder:
         self._link_timer = LinkTimer(path.loop, self.link, self._apply_link_state, TIMING.round_deadline)
         # The path's limits, as last passed to the channel.
         self._limits: tuple[int, int, bool] | None = None
-        self._stopped = False
+        self._stopped = self._copies_ecn = False
         self._old_key_timer: asyncio.TimerHandle | None = None
         self._sealed_before = 0
         # The channel's `bytes-out` at the last round, plus the special frames since then.
@@ -320,7 +327,7 @@ class SleeveForwarder:
         self.link.on_heartbeat_round(now)
         if self.link.misses_heartbeat(now):
             self._prober.on_heartbeat_missed()
-        self._link_timer.arm()
+        self._apply_link_state()
         sent = self.channel.counts.get("bytes-out", 0)
         in_use, self._bytes_accounted = sent - self._bytes_accounted > MIN_MTU, sent
         return in_use
@@ -376,6 +383,9 @@ class SleeveForwarder:
             self._limits = limits
             self._path.revision += 1
             self.channel.set_limits(*limits)
+        if self.link.ecn.is_valid != self._copies_ecn:
+            self._copies_ecn = self.link.ecn.is_valid
+            self.channel.copy_ecn(self._copies_ecn)
         if self._oversize and not self.mtu.probing:
             self._release_oversize()
         self._link_timer.arm()

@@ -15,6 +15,28 @@ MARKS = (ECT_1, CE)
 _FIELD_AT, _IPV6_SHIFT = ETHERNET_HEADER + 1, 4
 _CHECKSUM = slice(ETHERNET_HEADER + 10, ETHERNET_HEADER + 12)
 _MIN_IPV4_FRAME = ETHERNET_HEADER + 20
+# ECN tests are MTU tests of reserved sizes, each of which is sent with its own outer field.
+_TEST_SIZES = {11: ECT_1, 12: ECT_0, 13: CE}
+ECN_TESTS = {bytes(ETHERNET_HEADER + size): ecn for size, ecn in _TEST_SIZES.items()}
+
+
+class EcnValidation:
+    """Whether a path has recently passed every value of the field. Some underlays drop only ECN-capable packets."""
+
+    def __init__(self) -> None:
+        self.is_valid = False
+        self._acknowledged: set[int] = set()
+
+    def on_acknowledged(self, size: int) -> None:
+        """The peer has received an MTU test of this size."""
+        if size in _TEST_SIZES:
+            self._acknowledged.add(size)
+            self.is_valid |= self._acknowledged == _TEST_SIZES.keys()
+
+    def end_round(self) -> None:
+        """Keep the result only if this round's tests have renewed it."""
+        self.is_valid = self._acknowledged == _TEST_SIZES.keys()
+        self._acknowledged.clear()
 
 
 def read_ecn(frame: bytes) -> int:
@@ -28,7 +50,7 @@ def apply_mark(frame: bytes, mark: int) -> bytes | None:
     """Return a frame whose outer header had one of `MARKS`, or None if it must be dropped (RFC 6040, section 4.2)."""
     inner = read_ecn(frame)
     if inner == NOT_ECT:
-        return None if mark == CE else frame
+        return None if mark == CE and frame not in ECN_TESTS else frame
     if inner in (mark, CE):
         return frame
     marked = bytearray(frame)

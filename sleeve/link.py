@@ -19,6 +19,7 @@ from typing import Protocol
 
 from mesh.base.timers import HoldTimer
 from mesh.overlay.frames import ETHERNET_HEADER
+from sleeve.ecn import ECN_TESTS, EcnValidation
 from sleeve.pmtu import PathMtu
 from sleeve.timing import TIMING
 
@@ -77,8 +78,17 @@ class SleeveLink:
     """
 
     def __init__(
-        self, effects: LinkEffects, connection_uid: int, path: PathMtu, remote: Address | None, *, pinned: bool = False
+        self,
+        effects: LinkEffects,
+        connection_uid: int,
+        path: PathMtu,
+        remote: Address | None,
+        *,
+        pinned: bool = False,
+        tests_ecn: bool = False,
     ) -> None:
+        self.ecn = EcnValidation()
+        self._ecn_due = self._tests_ecn = tests_ecn
         self.pinned = pinned
         self._probe_wait = 0.0
         self._effects = effects
@@ -135,13 +145,14 @@ class SleeveLink:
         elif tag == ControlTag.FRAGMENTED:
             self.fragments_pass = True
         elif tag == ControlTag.MTU_VERIFIED and len(payload) >= 2:
-            self.path.on_acknowledged(int.from_bytes(payload[:2], "big"), now)
+            size = int.from_bytes(payload[:2], "big")
+            self.ecn.on_acknowledged(size)
+            self.path.on_acknowledged(size, now)
             self._report_mtu()
 
     def move(self, remote: Address, now: float) -> None:
         """Send to a new address of the peer, which has been verified."""
-        self.remote = remote
-        self._effects.set_remote(remote)
+        self._change_remote(remote)
         self.check_mtu(now)
 
     def read_kernel_mtus(self, now: float) -> None:
@@ -151,10 +162,11 @@ class SleeveLink:
             self.path.set_kernel_mtus(*mtus, now)
 
     def check_mtu(self, now: float) -> None:
-        """Confirm the path MTU, and probe for a larger one."""
+        """Confirm the path MTU, and probe for a larger one. The first check of a round also tests ECN."""
         if self.established and not self.on_hold:
             self.read_kernel_mtus(now)
             self.path.check(now)
+            self._test_ecn()
 
     def on_frame_fragmented(self, now: float) -> None:
         """A frame had to be fragmented here. Test whether the underlay delivers fragments, so that it can do that.
@@ -168,6 +180,8 @@ class SleeveLink:
         """The data path's round: send a heartbeat unless the link's own timer does, and account for the peer's."""
         if self._heartbeat_at is None and self.remote is not None:
             self._effects.send_special(self.heartbeat, df=True)
+        self.ecn.end_round()
+        self._ecn_due = self._tests_ecn
         self._poll_heartbeat_age(now)
 
     def next_timer(self) -> float | None:
@@ -203,13 +217,23 @@ class SleeveLink:
 
     # --- reactions ---
 
+    def _change_remote(self, remote: Address) -> None:
+        self.remote = remote
+        self.ecn, self._ecn_due = EcnValidation(), self._tests_ecn
+        self._effects.set_remote(remote)
+
+    def _test_ecn(self) -> None:
+        if self._ecn_due:
+            self._ecn_due = False
+            for frame in ECN_TESTS:
+                self._effects.send_special(frame, df=True)
+
     def _on_heartbeat(self, frame: bytes, source: Address, now: float) -> None:
         if frame != self.heartbeat or (self.pinned and source != self.remote):
             return
         known, moved = self.remote is not None, source != self.remote
         if moved:
-            self.remote = source
-            self._effects.set_remote(source)
+            self._change_remote(source)
         if not known and self._confirmed_at < inf:
             self._send_timed_heartbeat(now)
         # The C extension may have recorded this heartbeat's time already, so `_received_at` cannot replace the flag.

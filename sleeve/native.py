@@ -150,6 +150,10 @@ class NativeChannel:
             with contextlib.suppress(OSError):
                 lib.session_set_source(self._path.core, self.session, v6, _pack_address(self._local)[0])
 
+    def copy_ecn(self, copies: bool) -> None:
+        if self.session is not None:
+            lib.session_copy_ecn(self._path.core, self.session, copies)
+
     def set_limits(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
         if self.session is not None:
             lib.session_set_limits(self._path.core, self.session, max_payload, mtu, fragments_pass)

@@ -68,6 +68,9 @@ class PacketChannel(Protocol):
         The source is the connection's local address: a multihomed host must answer from the one that the peer knows.
         """
 
+    def copy_ecn(self, copies: bool) -> None:
+        """Set whether frames give their ECN field to the outer header. At first they do not."""
+
     def set_limits(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
         """Set the path's limits: bytes of a datagram with several frames, and bytes of inner IP packet.
 
@@ -78,7 +81,7 @@ class PacketChannel(Protocol):
         """Queue a frame for the send path with DF, or the one without."""
 
     def send_alone(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
-        """Send a frame at once, in a datagram of its own."""
+        """Send a frame at once, in a datagram of its own. That is Not-ECT, except for `sleeve.ecn.ECN_TESTS`."""
 
     def accept_new_key(self, key: bytes) -> None:
         """Begin rekeying: also accept datagrams that are encrypted with this session key."""

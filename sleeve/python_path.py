@@ -28,7 +28,7 @@ from sleeve.datagram import (
     decode_frames,
     frame_header,
 )
-from sleeve.ecn import ECN_FEATURE, MARKS, NOT_ECT, apply_mark, read_ecn
+from sleeve.ecn import ECN_FEATURE, ECN_TESTS, MARKS, NOT_ECT, apply_mark, read_ecn
 from sleeve.link import HEARTBEAT_SIZE, Address, build_heartbeat
 from sleeve.path import SECRETBOX, ChannelEvents
 from sleeve.pmtu import UNKNOWN_PAYLOAD
@@ -72,6 +72,7 @@ class PythonChannel:
         self._local = params.local_address[0]
         self._peer = peer
         self._uses_ecn = ECN_FEATURE in params.features
+        self._copies_ecn = False
         self.wire_name = peer_name_to_bytes(peer)
         self.counts: Counter[str] = Counter()
         self.encrypted = session.encrypted
@@ -102,6 +103,9 @@ class PythonChannel:
         self._remote = remote
         self._socket = self._path.socket_for(remote[0])
         self._source = None if self._socket is None else self._socket.prepare_source(self._local)
+
+    def copy_ecn(self, copies: bool) -> None:
+        self._copies_ecn = copies
 
     def set_limits(self, max_payload: int, mtu: int, fragments_pass: bool) -> None:
         self._max_payload = max_payload
@@ -156,7 +160,7 @@ class PythonChannel:
             self.counts["too-big-for-datagram"] += sum(len(single) > max_frame for single in frames)
             frames = [single for single in frames if len(single) <= max_frame]
         queue = self._queues[df]
-        if self._uses_ecn and (ecn := read_ecn(frame)) != queue.ecn:
+        if (ecn := read_ecn(frame) if self._copies_ecn else NOT_ECT) != queue.ecn:
             # A send error can release oversize frames into this queue.
             while queue.frames or queue.batch:
                 self._flush_queue(queue, df)
@@ -182,7 +186,7 @@ class PythonChannel:
         if self._closed:
             return
         datagram = self._session.seal(frame_header(source, destination, len(frame)) + frame, df)
-        if self._send_datagrams([datagram], df, NOT_ECT) and self._send_error is not None:
+        if self._send_datagrams([datagram], df, ECN_TESTS.get(frame, NOT_ECT)) and self._send_error is not None:
             self._send_error = None
             self._events.on_send_status(None)
 

@@ -92,6 +92,8 @@ void session_forget_key(core *, session *);
 void session_expect_flood_marks(session *);
 /* Call before session_listen if the peer passes congestion marks on (RFC 6040's normal mode). */
 void session_enable_ecn(session *);
+/* Whether frames give their ECN field to the outer header. */
+void session_copy_ecn(core *, session *, int copies);
 void session_listen(core *, session *);
 void session_set_remote(core *, session *, int v6, const uint8_t *address, int port, uint32_t scope);
 void session_set_source(core *, session *, int v6, const uint8_t *address);

@@ -102,7 +102,8 @@ struct session {
     bool encrypted, aegis, outbound, listening;
     /* The peer marks flooded unicast, so its other unicast frames cannot be copies. */
     bool marks_floods;
-    bool uses_ecn;
+    /* Whether the outer ECN field is applied to arriving frames, and copied from leaving ones. */
+    bool uses_ecn, copies_ecn;
     uint32_t header_size;
     /* While `rekeying`, `other_keys` are accepted too: first the next keys, then the previous ones. */
     session_keys keys, other_keys;
@@ -188,6 +189,8 @@ typedef struct {
 
 /* The ECN field of a frame's IP packet. Other frames, and those with a VLAN tag, count as NOT_ECT. */
 int ecn_read(const uint8_t *frame, uint32_t size);
+/* The outer field of an ECN test, and NOT_ECT for any other frame. */
+int ecn_read_test(const uint8_t *frame, uint32_t size);
 /* Pass the outer header's ECT_1 or CE on to a frame. Returns false if that must be dropped (RFC 6040, section 4.2). */
 bool ecn_apply_mark(uint8_t *frame, uint32_t size, int mark);
 

@@ -11,6 +11,8 @@
 #define FIELD_AT (ETHERNET + 1)
 #define IPV6_SHIFT 4
 #define CHECKSUM_AT (ETHERNET + 10)
+/* The size of an ECN test is this plus its outer field. */
+#define TEST_BASE (ETHERNET + 10)
 
 int ecn_read(const uint8_t *frame, uint32_t size)
 {
@@ -21,11 +23,18 @@ int ecn_read(const uint8_t *frame, uint32_t size)
     return NOT_ECT;
 }
 
+int ecn_read_test(const uint8_t *frame, uint32_t size)
+{
+    static const uint8_t zeros[TEST_BASE + CE];
+    bool is_test = size > TEST_BASE && size <= sizeof zeros && memcmp(frame, zeros, size) == 0;
+    return is_test ? (int)(size - TEST_BASE) : NOT_ECT;
+}
+
 bool ecn_apply_mark(uint8_t *frame, uint32_t size, int mark)
 {
     int inner = ecn_read(frame, size);
     if (inner == NOT_ECT)
-        return mark != CE;
+        return mark != CE || ecn_read_test(frame, size) != NOT_ECT;
     if (inner == mark || inner == CE)
         return true;
     if (get16(frame + 12) == ETH_P_IPV6) {

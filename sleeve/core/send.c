@@ -305,7 +305,7 @@ uint8_t *outbox_reserve(
     outbox *out, session *s, uint64_t source, uint64_t destination, const uint8_t *head, uint32_t size, int df)
 {
     note_activity(out, s, FRAME_SENT);
-    return reserve_frame(out, s, source, destination, size, df, s->uses_ecn ? ecn_read(head, size) : NOT_ECT);
+    return reserve_frame(out, s, source, destination, size, df, s->copies_ecn ? ecn_read(head, size) : NOT_ECT);
 }
 
 void outbox_send_alone(
@@ -313,7 +313,7 @@ void outbox_send_alone(
 {
     if (s->has_remote)
         batch_flush(out, find_batch(out, s, df));
-    uint8_t *to = reserve_frame(out, s, source, destination, size, df, NOT_ECT);
+    uint8_t *to = reserve_frame(out, s, source, destination, size, df, ecn_read_test(frame, size));
     if (to) {
         memcpy(to, frame, size);
         send_batch *batch = find_batch(out, s, df);

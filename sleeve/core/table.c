@@ -329,6 +329,13 @@ void session_expect_flood_marks(session *s) { s->marks_floods = true; }
 
 void session_enable_ecn(session *s) { s->uses_ecn = true; }
 
+void session_copy_ecn(core *c, session *s, int copies)
+{
+    pthread_rwlock_wrlock(&c->lock);
+    s->copies_ecn = copies;
+    pthread_rwlock_unlock(&c->lock);
+}
+
 void session_listen(core *c, session *s)
 {
     pthread_rwlock_wrlock(&c->lock);

@@ -54,12 +54,17 @@ def test_outer_header_has_the_dscp_of_the_flag_and_the_ecn_field_of_the_packet(p
         for end in (flow.client, flow.server):
             end.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, AF11 << 2 | ECT_0)
 
+        def copies_ecn() -> bool:
+            return {ecn for host in (1, 2) for _, ecn in read_outer_marks(mesh, flow, host)} == {ECT_0}
+
         def is_cached() -> bool:
             flow.echo(20)
             return all(mesh.report(host)["Counts"].get("hits") for host in (1, 2))
 
         if path == "fastdp":
             wait_until("the flow is cached", is_cached, TIMEOUT_S)
+        else:
+            wait_until("ECN is validated", copies_ecn, 3 * TIMEOUT_S)
         assert read_outer_marks(mesh, flow, 1) == {(EF, ECT_0)}
         assert read_outer_marks(mesh, flow, 2) == {(0, ECT_0)}
 

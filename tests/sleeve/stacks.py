@@ -255,6 +255,7 @@ class Stack:
         forwarder.mtu.mtu = MTU
         forwarder.mtu.max_payload = MTU + 58
         forwarder.link.fragments_pass = fragments_pass
+        forwarder.link.ecn.is_valid = name != WITHOUT_ECN
         forwarder._apply_link_state()
 
     def settle(self) -> None:

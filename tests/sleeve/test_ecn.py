@@ -9,7 +9,7 @@ from mesh.base.config import ROUTER_PRIORITY
 from sleeve.datagram import frame_header
 from sleeve.ecn import CE, ECT_0, ECT_1, NOT_ECT, read_ecn
 from tests.namespaces import run
-from tests.sleeve.nodes import NO_CORE, play, until
+from tests.sleeve.nodes import NO_CORE, play, until, up
 from tests.sleeve.offload import Packet, Vnet
 from tests.sleeve.stacks import FAR, LOCAL, REMOTE, WITHOUT_ECN, Stack
 
@@ -40,6 +40,10 @@ def stack(packets):
 
 def build_frame(ecn, destination=LOCAL, source=REMOTE, size=100, **fields):
     return Packet(destination, source, bytes(size), tos=EF | ecn, udp=True, **fields).to_bytes()
+
+
+def stop_rounds(node):
+    node.path._round_timer.cancel()
 
 
 def receive(stack, source, destination, frames, outer):
@@ -106,6 +110,8 @@ def test_congested_underlay_marks_batches_and_fragments_which_keep_the_routers_p
                 ip6 ecn ect0 @nh,0,16 set 0x6030
             }}
         }}""")  # fmt: skip
+        stop_rounds(one)
+        await until(lambda: one.forwarder.link.ecn.is_valid)
         for size, ecn in product((1300, 8000), (ECT_0, NOT_ECT)):
             two.frames.clear()
             for _ in range(10):
@@ -114,3 +120,38 @@ def test_congested_underlay_marks_batches_and_fragments_which_keep_the_routers_p
             assert {read_ecn(frame) for _, _, frame in two.frames} == {CE if ecn else NOT_ECT}
 
     play(scenario, (packets, packets), family=family)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("dropped", [ECT_0, ECT_1, CE])
+def test_underlay_that_drops_one_value_gets_only_not_ect_while_it_does(packets, dropped):
+    async def scenario(one, two):
+        async def run_round():
+            one.forwarder.send_round_heartbeat(one.path.loop.time())
+            one.forwarder.check_mtu(one.path.loop.time())
+            # The MTU is confirmed after the ECN tests.
+            await until(lambda: not one.forwarder.mtu.probing)
+
+        async def deliver_frame():
+            two.frames.clear()
+            one.forwarder.channel.send(1, 2, build_frame(dropped), True)
+            await until(lambda: two.frames)
+
+        rule = f"table ip t {{ chain c {{ type filter hook input priority 0; ip ecn {dropped} drop; }}; }}"
+        run("nft", rule)
+        stop_rounds(one)
+        for node in (one, two):
+            node.forwarder.confirm()
+        await until(lambda: up(one) and up(two))
+        await deliver_frame()
+
+        run("nft", "delete table ip t")
+        await run_round()
+        await until(lambda: one.forwarder.link.ecn.is_valid)
+
+        run("nft", rule)
+        await run_round()
+        await run_round()
+        await deliver_frame()
+
+    play(scenario, (packets, packets), wait=False)
