@@ -125,18 +125,27 @@ class TcpFallback:
         # Sending may close a connection, which changes `forwarders`.
         for forwarder in list(forwarders.values()):
             if forwarder.active:
+                # The receiving end of a dormant link notices a failure late, which would delay a failover.
+                if not self._is_only_link(forwarder.peer):
+                    forwarder.wake()
                 forwarder.send_keepalive()
             forwarder.set_requested(forwarder.peer in needed)
         # Others would mistake a silent link for a way as long as the routes use it.
         announced = needed | {peer for peer in due if self._router.routes.has_link(self._router.ourself, peer)}
         links = {peer: link.working for peer, link in forwarders.items() if link.active or peer in announced}
-        self._announce_links(links, now)
+        # No other link competes with a dormant one, so nobody needs to know of it.
+        self._announce_links({peer: works for peer, works in links.items() if not forwarders[peer].is_dormant}, now)
         if links or any(at > horizon for at in self._due_at.values()):
             self._tick.request()
         elif self._due_at:
             self._tick.request(TIMING.idle_tick)
 
     # --- the decision ---
+
+    def _is_only_link(self, peer: PeerName) -> bool:
+        """Whether one end of the link to this neighbour has no other."""
+        entry = self._router.topology.get(peer)
+        return len(self._router.connections) == 1 or (entry is not None and len(entry.links) == 1)
 
     def _lacks_udp(self, peer: PeerName) -> bool:
         connection = self._router.connections.get(peer)

@@ -28,6 +28,10 @@ _NAMES = 2 * NAME_SIZE
 _STALL_INTERVALS = 4
 # It is reported only after this many, which outlast the queue of a saturated uplink.
 _DEAD_INTERVALS = 20
+# An end is idle after this many intervals without a frame. A link whose ends are both idle is dormant.
+_IDLE_INTERVALS = 240
+# The intervals between two keep-alives on a dormant link.
+_DORMANT_INTERVALS = 16
 
 
 class ControlTag(IntEnum):
@@ -42,6 +46,7 @@ class StateFlag(IntFlag):
 
     REQUEST = 1
     ACCEPT = 2
+    IDLE = 4
 
 
 class FrameMessage(NamedTuple):
@@ -90,7 +95,7 @@ class TcpForwarder:
         self.cipher = "" if params.session_key is None else "xsalsa20-poly1305"
         self.requested = self.active = False
         self._peer_state = StateFlag(0)
-        self._silent_intervals = 0
+        self._silent_intervals = self._idle_intervals = 0
         self._frames_in = self._frames_out = self._bytes_in = self._bytes_out = 0
 
     @property
@@ -100,12 +105,25 @@ class TcpForwarder:
     @property
     def working(self) -> bool:
         """Whether it is active, and the peer's keep-alives arrive."""
-        return self.active and self._silent_intervals <= _STALL_INTERVALS
+        return self.active and self._overdue_intervals <= _STALL_INTERVALS
 
     @property
     def is_dead(self) -> bool:
         """Whether it is active, and nothing has arrived for seconds."""
-        return self.active and self._silent_intervals > _DEAD_INTERVALS
+        return self.active and self._overdue_intervals > _DEAD_INTERVALS
+
+    @property
+    def _is_idle(self) -> bool:
+        return self._idle_intervals >= _IDLE_INTERVALS
+
+    @property
+    def is_dormant(self) -> bool:
+        """Whether both ends have agreed on rare keep-alives."""
+        return self._is_idle and StateFlag.IDLE in self._peer_state
+
+    @property
+    def _overdue_intervals(self) -> int:
+        return max(0, self._silent_intervals - _DORMANT_INTERVALS * self.is_dormant)
 
     # --- calls from the fallback ---
 
@@ -123,7 +141,14 @@ class TcpForwarder:
     def send_keepalive(self) -> None:
         """Repeat our state. Silence is counted in these calls, so a stopped router does not find its peers stalled."""
         self._silent_intervals += 1
-        self._send_state()
+        self._idle_intervals += 1
+        # The first idle interval always sends, so the peer knows of a pause before it begins.
+        if not self.is_dormant or (self._idle_intervals - _IDLE_INTERVALS) % _DORMANT_INTERVALS == 0:
+            self._send_state()
+
+    def wake(self) -> None:
+        """Return to frequent keep-alives. The pause that the peer was allowed does not count as silence."""
+        self._silent_intervals, self._idle_intervals = self._overdue_intervals, 0
 
     # --- calls from the data path selection ---
 
@@ -135,7 +160,7 @@ class TcpForwarder:
         if tag == ControlTag.FRAME:
             self._receive_frame(payload)
         elif tag == ControlTag.STATE and payload:
-            before, self._peer_state = self._peer_state, StateFlag(payload[0] & (StateFlag.REQUEST | StateFlag.ACCEPT))
+            before, self._peer_state = self._peer_state, StateFlag(payload[0] & sum(StateFlag))
             if StateFlag.REQUEST in before ^ self._peer_state:
                 self._send_state()
             self._update_active()
@@ -144,6 +169,7 @@ class TcpForwarder:
         return self.active
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
+        self.wake()
         for single in split_run(frame):
             if len(single) > MAX_FRAME:
                 self._path.counts["too-big"] += 1
@@ -183,20 +209,21 @@ class TcpForwarder:
         except ProtocolError:
             self._path.counts["malformed"] += 1
             return
+        self.wake()
         self._frames_in += 1
         self._bytes_in += len(payload)
         self._path.sink.on_received(*message, self.peer)
 
     def _send_state(self) -> None:
         state = StateFlag.REQUEST * self.requested | StateFlag.ACCEPT * (StateFlag.REQUEST in self._peer_state)
-        self._events.send_control(ControlTag.STATE, bytes((state,)))
+        self._events.send_control(ControlTag.STATE, bytes((state | StateFlag.IDLE * self._is_idle,)))
 
     def _update_active(self) -> None:
         # Waiting for the peer's acceptance keeps a link that passes nothing at all from counting as working.
         active = StateFlag.REQUEST in self._peer_state or (self.requested and StateFlag.ACCEPT in self._peer_state)
         if active == self.active:
             return
-        self.active, self._silent_intervals = active, 0
+        self.active, self._silent_intervals, self._idle_intervals = active, 0, 0
         self._path.revision += 1
         if active:
             self._path.counts["activations"] += 1

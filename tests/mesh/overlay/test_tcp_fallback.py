@@ -6,6 +6,7 @@ from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName, parse_peer_name
 from mesh.overlay.peer_paths import PathKind, list_peer_paths, list_stalled_neighbours
 from mesh.overlay.tcp_fallback import MAX_ANNOUNCED, decode_announcement, encode_announcement
+from tests.mesh.hosts import BROADCAST, mac_of
 from tests.mesh.overlay.sites import Sites
 from tests.vectors import vectors
 
@@ -47,6 +48,50 @@ def test_link_over_tcp_is_reported_as_stalled_when_its_keepalives_have_long_ende
     for seconds, stalled in ((3, [[], []]), (4, [[2], [1]])):
         sites.clock.run(seconds)
         assert [list_stalled_neighbours(host.router) for host in sites.nodes.values()] == stalled
+
+
+def start_dormant_pair():
+    sites = Sites(2)
+    sites.block_udp([1], [2])
+    sites.clock.run(5)
+    links = [link for host in sites.nodes.values() for link in host.tcp.links()]
+    assert keep_working(sites, links, 70) and all(link.is_dormant for link in links)
+    return sites, links
+
+
+def keep_working(sites, links, seconds):
+    return not sites.clock.run(seconds, lambda: not all(link.working for link in links), 0.01)
+
+
+def test_idle_link_sends_few_messages_and_wakes_without_a_stall():
+    sites, links = start_dormant_pair()
+    before = sites.messages
+    assert keep_working(sites, links, 60) and sites.messages - before < 50
+    sites.nodes[1].frames.on_captured(BROADCAST + mac_of(1) + bytes(48))
+    assert keep_working(sites, links, 5) and not any(link.is_dormant for link in links)
+    assert sites.nodes[2].delivered
+
+
+def test_dormant_link_that_fails_is_reported():
+    sites, links = start_dormant_pair()
+    sites.tcp_drops |= sites.udp_drops
+    assert sites.clock.run(10, lambda: all(link.is_dead for link in links))
+
+
+def test_peer_that_never_announces_idleness_keeps_its_frequent_keepalives():
+    sites, links = start_dormant_pair()
+    for _ in range(3):
+        links[0].wake()
+        assert keep_working(sites, links, 30) and not links[1].is_dormant
+
+
+@pytest.mark.parametrize("idle_s", [80, 82])
+def test_idle_link_with_an_alternative_fails_over_within_two_seconds(idle_s):
+    sites = Sites(3)
+    sites.block_udp([3], [1, 2])
+    sites.clock.run(idle_s)
+    sites.tcp_drops |= {(1, 3), (3, 1)}
+    assert sites.clock.run(2, lambda: (2, 3) in sites.list_tcp_links())
 
 
 def test_udp_that_fails_in_one_direction_falls_back_to_tcp():
