@@ -486,7 +486,7 @@ class Router:
         self._schedule_heartbeats()
         for connection in list(self.connections.values()):
             connection.send_heartbeat()
-        self._channels.send_digests()
+        self._channels.send_digests(is_metered=self.nat.crosses_nat)
 
     def _schedule_heartbeats(self) -> None:
         wait = until_aligned_tick(self._timing.heartbeat, self._scheduler.now() - self._phase)

@@ -8,6 +8,7 @@ Source: docs/protocol/gossip.md, "Channels".
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Protocol, runtime_checkable
 
 from mesh.base.context import Context
 from mesh.base.counters import RefusalReason
@@ -31,6 +32,13 @@ PASSWORDS_CHANNEL = "passwords"
 # Gets a neighbour's name, a channel, and the messages with its state. Returns None unless the neighbour's digest agrees
 # with ours; else a value that changes with the state, also with those parts that the digest omits.
 RevisionReader = Callable[[PeerName, str, Sequence[bytes]], object]
+
+
+@runtime_checkable
+class DigestGossiper(Protocol):
+    """A gossiper whose state is a digest, and that compares those of its neighbours itself."""
+
+    def agrees_with(self, neighbour: PeerName) -> bool: ...
 
 
 class GossipChannel:
@@ -200,7 +208,11 @@ class Channels:
     def _claim_revision(self, connection: Connection, name: str, state: Sequence[bytes]) -> bool:
         """Whether the neighbour may lack this state. If True, the caller must send it."""
         sent = self._sent_revisions.setdefault(connection, {})
-        previous, sent[name] = sent.get(name), self.read_agreed_revision(connection.name, name, state)
+        previous, gossiper = sent.get(name), self._gossipers[name]
+        if isinstance(gossiper, DigestGossiper):
+            sent[name] = state if gossiper.agrees_with(connection.name) else None
+        else:
+            sent[name] = self.read_agreed_revision(connection.name, name, state)
         return previous is None or previous != sent[name]
 
     def send_state(self, name: str, peer: PeerName) -> None:
@@ -210,12 +222,13 @@ class Channels:
             connection.outbox.add_full_state(name)
             self._flush_soon(connection)
 
-    def send_digests(self) -> None:
+    def send_digests(self, is_metered: Callable[[PeerName], bool]) -> None:
         """Send the digests of the topology and of channels to the same neighbours. Called with each heartbeat."""
         self.membership.on_heartbeat()
         for connection in self._topology_gossip.send_digests():
             for name in self._digest_channels:
-                connection.outbox.add_full_state(name)
+                if not is_metered(connection.name) or self._claim_revision(connection, name, self._encode_state(name)):
+                    connection.outbox.add_full_state(name)
             self.flush(connection)
 
     def send_full_state(self, connection: Connection) -> None:

@@ -164,6 +164,8 @@ class Replica(Generic[Content]):
         self._ourself = membership.ourself
         self._versions: dict[PeerName, Version] = {}
         self._digest = 0
+        # The peers whose last digest equals our current one.
+        self._agreeing: set[PeerName] = set()
         # Newer versions that are known to exist.
         self._missing: dict[PeerName, Version] = {}
         # The reasons for requests: peers that hold a missing version, with its origin; the digests that differed.
@@ -213,9 +215,14 @@ class Replica(Generic[Content]):
     def on_gossip(self, message: bytes) -> None:
         digest = self._decode_message(self._ourself, message)
         # A relay that does not use the channel passes a digest on, also back to its sender.
-        if isinstance(digest, VersionDigest) and digest.sender != self._ourself and digest.value != self._digest:
+        if not isinstance(digest, VersionDigest) or digest.sender == self._ourself:
+            return
+        if digest.value != self._digest:
+            self._agreeing.discard(digest.sender)
             self._differing[digest.sender] = digest.value
             self._next_request.request(self._membership.convergence_time)
+        elif self._membership.incarnation_of(digest.sender) is not None:
+            self._agreeing.add(digest.sender)
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         match self._decode_message(sender, message):
@@ -297,11 +304,13 @@ class Replica(Generic[Content]):
             del self._missing[version.origin]
 
     def _remove_version(self, origin: PeerName) -> None:
+        self._agreeing.clear()
         if origin in self._versions:
             self._digest = (self._digest - _hash_version(self._versions.pop(origin))) & _MASK
 
     def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
         if ended:
+            self._agreeing.difference_update(ended)
             # All copies are checked, since an incarnation may have come and gone between two calls.
             self._drop_ended_incarnations()
         if appeared:
@@ -321,6 +330,10 @@ class Replica(Generic[Content]):
 
     def gossip(self) -> bytes:
         return self._codec.encode(VersionDigest(self._ourself, self._digest))
+
+    def agrees_with(self, neighbour: PeerName) -> bool:
+        """Whether the neighbour has shown that it holds our versions (`mesh.gossip.channels.DigestGossiper`)."""
+        return neighbour in self._agreeing
 
     def _send_digest(self) -> None:
         self.channel.send_to_neighbours(self.gossip())

@@ -195,6 +195,14 @@ def test_saturated_link_is_not_given_up() -> None:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(("hosts", "limit_mb"), [(3, 20), (7, 50)])
+def test_idle_host_with_addresses_and_names_keeps_its_daily_volume(hosts: int, limit_mb: int) -> None:
+    with create_wan() as wan:
+        assert scenarios.measure_idle_traffic(wan, hosts, settle=180, watch=180) * 86400 <= limit_mb * 1e6
+
+
+@pytest.mark.long
 def test_idle_host_stays_reachable_behind_a_gateway_with_short_timeouts() -> None:
     with create_wan() as wan:
         hub, host = wan.add_host("hub"), wan.add_host("host", Nat.SYMMETRIC)

@@ -9,6 +9,7 @@ from mesh.base.names import PeerName
 from mesh.gossip import replication
 from mesh.gossip.membership import REPLICATION_EXTENSION
 from mesh.gossip.replication import Replica
+from mesh.nat.traversal import NatTraversal
 from mesh.overlay import bindings_wire
 from mesh.overlay.bindings import BindingTable
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast
@@ -146,7 +147,9 @@ def full(count):
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.parametrize("links", [chain(6), star(6), full(6)], ids=["chain", "star", "full"])
 @pytest.mark.parametrize("downgrades", [0.0, 0.4])
-def test_state_converges_after_loss_restarts_and_downgrades(monkeypatch, seed, links, downgrades):
+@pytest.mark.parametrize("nat", [False, True])
+def test_state_converges_after_loss_restarts_and_downgrades(monkeypatch, seed, links, downgrades, nat):
+    monkeypatch.setattr(NatTraversal, "crosses_nat", lambda self, name: nat)
     mesh = Mesh(monkeypatch, links, seed=seed)
     for _ in range(4):
         mesh.loss = mesh.rng.choice((0.3, 1.0))
@@ -298,3 +301,20 @@ def test_large_response_is_split(monkeypatch):
     replica.on_unicast(PeerName(2), b"\1\2")
     assert max(map(len, sent)) <= 200
     assert sum(len(bindings_wire.BindingCodec().decode(1, message).updates) for message in sent) == 6
+
+
+def test_digests_through_nat_pause_while_they_agree_and_resume_after_a_lost_update(monkeypatch):
+    monkeypatch.setattr(NatTraversal, "crosses_nat", lambda self, name: True)
+    mesh = Mesh(monkeypatch, chain(3))
+    mesh.change_all()
+    mesh.run(120)
+    before = mesh.messages
+    mesh.run(300)
+    assert mesh.messages == before
+    mesh.loss = 1.0
+    mesh.hosts[1].change(mesh.rng)
+    mesh.run(100)
+    assert not mesh.converged()
+    mesh.loss = 0.0
+    mesh.run(REPAIR_S)
+    assert mesh.converged()

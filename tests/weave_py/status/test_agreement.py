@@ -14,8 +14,8 @@ from mesh.base.names import PeerName
 from tests.weave_py.status import captures
 from weave_py.daemon.components import agreement as agreement_gossip
 from weave_py.daemon.components.agreement import AgreementGossip
-from weave_py.ipam.ranges import Subnet
-from weave_py.ipam.ring import Ring, TokenEntry
+from weave_py.ipam.ranges import Range, Subnet
+from weave_py.ipam.ring import Ring, RingCopy, TokenEntry
 from weave_py.ipam.wire import IpamState, encode_state
 from weave_py.status.agreement import (
     SUBJECTS,
@@ -388,3 +388,24 @@ def test_large_mesh_announces_only_the_outcome_of_a_change() -> None:
         made.set_own_digests({"topology": SubjectDigest(now, 300)}, now)
         assert not made.claim_broadcast(now)
     assert made.claim_broadcast(2060.0)
+
+
+def test_revision_needs_an_agreeing_record_and_covers_what_the_rings_digest_omits() -> None:
+    ours, channel = {"ring": SubjectDigest(1, 1), "names": SubjectDigest(2, 1)}, agreement_gossip.IPAM_CHANNEL
+    readers = {channel: ("ring", lambda message: ours["ring"])}
+    user = AgreementGossip(read_digests=lambda: ours, list_peers=lambda: OTHERS, uid=1, readers=readers)
+
+    def read_ring(now: int = 1, free: int = 9) -> object:
+        ring = RingCopy(Range(0, 256), TWO, (TokenEntry(0, TWO, 1, free),), ())
+        return user.read_agreed_revision(TWO, channel, [encode_state(IpamState(now, ring=ring))])
+
+    assert read_ring() is None
+    # Weave Net 2.8 is known only by its gossip.
+    user.on_neighbour_gossip(TWO, channel, b"")
+    assert read_ring() is None
+    user.on_broadcast(TWO, encode_record(DigestRecord(2, 1, ours)))
+    assert read_ring() == read_ring(now=2) != read_ring(free=8)
+    assert user.read_agreed_revision(TWO, "nameserver", [b""]) is not None
+    assert user.read_agreed_revision(TWO, "other", [b""]) is None
+    user.on_broadcast(TWO, encode_record(DigestRecord(2, 1, {"ring": SubjectDigest(3, 1)})))
+    assert read_ring() is user.read_agreed_revision(TWO, "nameserver", [b""]) is None
