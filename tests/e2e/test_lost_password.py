@@ -24,3 +24,35 @@ def test_router_whose_links_were_encrypted_needs_a_flag_to_start_without_a_passw
         assert refused.process.wait(120) == 1 and "belongs to an encrypted mesh" in refused.log
         testbed.start(1, [2], "--password-optional", "--no-events").stop()
         assert not testbed.start(1, [2]).report()["Router"]["Encryption"]
+
+
+def store_encrypted_link(testbed, build):
+    peer = testbed.start(2, [], password="secret")
+    earlier = testbed.start(1, [2], password="secret", build=build)
+    wait_until("the link has a stored event", lambda: "link up" in str(count_stored_events(earlier)), 60)
+    earlier.stop()
+    peer.stop()
+
+
+@pytest.mark.slow
+def test_encrypted_links_after_a_rollback_count_although_the_last_run_had_none():
+    with cluster() as testbed:
+        testbed.start(1, []).stop()
+        store_encrypted_link(testbed, build := require_release(FINAL_BUILD))
+        alone = testbed.start(1, [], password="secret", build=build)
+        wait_until(
+            "its start is stored", lambda: count_stored_events(alone)["start", "", "router 0.1.0 started"] == 2, 60
+        )
+        alone.stop()
+        refused = testbed.start(1, [], wait=False)
+        assert refused.process.wait(120) == 1 and "belongs to an encrypted mesh" in refused.log
+
+
+@pytest.mark.slow
+def test_unencrypted_router_that_stores_no_events_is_replaced_whatever_the_older_ones_say():
+    with cluster() as testbed:
+        store_encrypted_link(testbed, build := require_release(FINAL_BUILD))
+        router = testbed.start(1, [], "--no-events", build=build)
+        router.launch([], "--replace", "--no-events")
+        router.process.wait(120)
+        assert not router.report()["Router"]["Encryption"]

@@ -8,7 +8,7 @@ the disk has space, so an important commit waits for at most one write of events
 import os
 import time
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from weave_py.store.file import StateFile, StoreError
 from weave_py.store.timing import TIMING
@@ -61,14 +61,21 @@ class EventTable:
 
     def read(self, since: float, most: int) -> list[StoredEvent]:
         """Return the newest events after a time, the oldest first. Raises StoreError."""
-        return self._select_events("WHERE at >= ? ORDER BY at DESC, number DESC LIMIT ?", since, most)[::-1]
+        query = (
+            "SELECT at, kind, peer, text, before, after FROM events WHERE at >= ? ORDER BY at DESC, number DESC LIMIT ?"
+        )
+        return [StoredEvent(*row) for row in reversed(self._query(query, since, most))]
 
-    def read_all(self) -> list[StoredEvent]:
-        """Return the events in the order in which they were stored, whatever the clock did. Raises StoreError."""
-        return self._select_events("ORDER BY number")
+    def read_after(self, number: int) -> list[StoredEvent]:
+        """Return the events after that with this number, as they were stored, whatever the clock. Raises StoreError."""
+        query = "SELECT at, kind, peer, text, before, after FROM events WHERE number > ? ORDER BY number"
+        return [StoredEvent(*row) for row in self._query(query, number)]
 
-    def _select_events(self, clauses: str, *values: float) -> list[StoredEvent]:
-        if not self._file.query_unlocked("SELECT 1 FROM sqlite_master WHERE name = 'events'"):
-            return []
-        query = f"SELECT at, kind, peer, text, before, after FROM events {clauses}"
-        return [StoredEvent(*row) for row in self._file.query_unlocked(query, *values)]
+    def read_last_number(self) -> int:
+        """Return the number of the event that was stored last, or 0. Raises StoreError."""
+        rows = self._query("SELECT number FROM events ORDER BY number DESC LIMIT 1")
+        return int(rows[0][0]) if rows else 0
+
+    def _query(self, query: str, *values: float) -> Sequence[Sequence[Any]]:
+        exists = self._file.query_unlocked("SELECT 1 FROM sqlite_master WHERE name = 'events'")
+        return self._file.query_unlocked(query, *values) if exists else []

@@ -28,12 +28,16 @@ class Encryption(StrEnum):
 
 
 class StartRecord(NamedTuple):
-    """`flags` has the given values by the flag's name. `password` is a digest. None stands for an unknown value."""
+    """`flags` has the given values by the flag's name. `password` is a digest. None stands for an unknown value.
+
+    `last_event` is the number of the last stored event before a start without a password.
+    """
 
     flags: Mapping[str, str]
     encryption: Encryption
     peers: str | None = None
     password: str | None = None
+    last_event: int | None = None
 
 
 def describe_flags(flags: Flags, *, has_password: bool) -> StartRecord:
@@ -102,7 +106,9 @@ def read_record(prefix: str) -> StartRecord | None:
         return None
     try:
         fields = json.loads(_get_path(prefix).read_bytes())
-        return StartRecord(dict(fields["flags"]), Encryption(fields["encryption"]), fields["peers"], fields["password"])
+        flags, encryption = dict(fields["flags"]), Encryption(fields["encryption"])
+        last_event = None if fields.get("last_event") is None else int(fields["last_event"])
+        return StartRecord(flags, encryption, fields["peers"], fields["password"], last_event)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError):

@@ -6,7 +6,6 @@ Without its state a router would allocate used addresses again, so it does not s
 import contextlib
 import logging
 import os
-import time
 from collections.abc import Sequence
 from ipaddress import IPv4Interface
 
@@ -18,7 +17,7 @@ from weave_py.host.bridge.expose import list_bridge_addresses, remove_address
 from weave_py.host.identity import derive_peer_name
 from weave_py.ipam import wire
 from weave_py.store import last_start
-from weave_py.store.events import EventTable, StoredEvent
+from weave_py.store.events import EventTable
 from weave_py.store.store import Store, StoreError, default_prefix
 
 
@@ -109,17 +108,21 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
 
 def check_unrecorded_encryption(settings: Settings, store: Store) -> None:
     """Raise SettingsError if the password was lost after a release that left no record of its start, but events."""
-    if settings.passwords:
-        return
-    prefix, table, now = store.path.removesuffix("data.sqlite"), EventTable(store.file), time.time()
+    prefix = store.path.removesuffix("data.sqlite")
     record = last_start.read_record(prefix)
-    # The journal reports a table that is damaged or cannot grow.
-    with contextlib.suppress(StoreError):
-        if last_start.had_encrypted_link(table.read_all(), only_last_run=record is not None):
-            if record is None or record.encryption is last_start.Encryption.OFF:
-                last_start.check_encryption(settings, prefix, last_start.StartRecord({}, last_start.Encryption.ON))
-            # This run may store no event of its own, and the next one must not find the same links.
-            table.add([StoredEvent(now, "start", "", "encryption was turned off")], now, force=True)
+    if settings.passwords or (record is not None and record.encryption is not last_start.Encryption.OFF):
+        return
+    # A record that was taken from an earlier release does not say which events precede its start.
+    is_undated = record is not None and record.last_event is None
+    if record is not None and is_undated and Settings.events.name in record.flags:
+        return
+    try:
+        events = EventTable(store.file).read_after((record.last_event or 0) if record else 0)
+    except StoreError:
+        # The journal reports a damaged table, which must not keep a router from starting.
+        return
+    if last_start.had_encrypted_link(events, only_last_run=is_undated):
+        last_start.check_encryption(settings, prefix, last_start.StartRecord({}, last_start.Encryption.ON))
 
 
 def record_start(settings: Settings, store: Store, log: logging.Logger) -> None:
@@ -127,6 +130,9 @@ def record_start(settings: Settings, store: Store, log: logging.Logger) -> None:
     prefix = store.path.removesuffix("data.sqlite")
     previous = last_start.read_record(prefix)
     current = last_start.describe_start(settings, previous)
+    if not settings.passwords:
+        with contextlib.suppress(StoreError):
+            current = current._replace(last_event=EventTable(store.file).read_last_number())
     for line in last_start.list_differences(previous or current, current):
         log.info("Changed since the previous start: %s", line)
     if current != previous:
