@@ -35,6 +35,8 @@ _CHAINS = {Direction.INGRESS: "ingress", Direction.EGRESS: "egress"}
 _BEFORE_CONNTRACK = -300
 # The chain for packets from pods to this node runs after IPVS, which takes those for Services away before.
 TO_NODE, _AFTER_IPVS = "to-node", 101
+# For POSTROUTING. The source alone proves nothing: Linux routes IPv6 packets that arrive with one of its own addresses.
+ACCEPT_OWN_NODE = plan.Rule((plan.NotRouted(), plan.FromOwnNode()), (plan.Accept(),), "own node")
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +133,7 @@ def _make_first_rules(hook: plan.Hook, link_local: Iterable[tuple[plan.Match, ..
     accept = (plan.Accept(),)
     yield plan.Rule((plan.Established(),), accept)
     if hook is plan.Hook.POSTROUTING:
-        yield plan.Rule((plan.FromOwnNode(),), accept, "own node")
+        yield ACCEPT_OWN_NODE
     yield plan.Rule((plan.Icmp6Types(ND_TYPES, ND_HOP_LIMIT),), accept, "neighbour discovery")
     yield plan.Rule((plan.Icmp6Types(MLD_TYPES, MLD_HOP_LIMIT), plan.ToNetwork(MULTICAST[1])), accept, "MLD")
     for matches in link_local:

@@ -209,6 +209,8 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
             return nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED)
         case plan.FromOwnNode():
             return nf.from_this_host()
+        case plan.NotRouted():
+            return nf.has_no_input()
         case plan.InInterface(name):
             return nf.in_interface(name)
         case plan.OutInterface(name):

@@ -5,7 +5,7 @@ pass, so that the kubelet can still end the pod.
 """
 
 from weave_py.npc.compiler import plan
-from weave_py.npc.compiler.base_chains import OWN_ADDRESS, Options
+from weave_py.npc.compiler.base_chains import ACCEPT_OWN_NODE, OWN_ADDRESS, Options
 from weave_py.npc.compiler.plan import Base, Chain, ElementSet, Hook, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS
@@ -33,7 +33,7 @@ def _add_objects(editor: PlanEditor, options: Options) -> None:
         editor.add_set(ElementSet(name, ADDRESS_KEYS[size], comment="sandboxes without a running Pod"))
     editor.add_counter(ORPHANED)
     accept = (plan.Accept(),)
-    own_node = [Rule((plan.FromOwnNode(),), accept, "own node")] if options.hook is Hook.POSTROUTING else []
+    own_node = [ACCEPT_OWN_NODE] if options.hook is Hook.POSTROUTING else []
     forwarded = (*own_node, *_make_drops(Direction.EGRESS), *_make_drops(Direction.INGRESS))
     editor.put_chain(Chain(ORPHANED, forwarded, Base(options.hook, _PRIORITIES[options.hook])))
     to_node = (Rule((plan.Established(),), accept), *_make_drops(Direction.EGRESS))

@@ -77,6 +77,11 @@ class FromOwnNode:
 
 
 @dataclass(frozen=True, slots=True)
+class NotRouted:
+    """`iif 0` at POSTROUTING: the node has sent or bridged the packet. Before Linux 5.5, all packets match."""
+
+
+@dataclass(frozen=True, slots=True)
 class InInterface:
     """`iifname NAME`."""
 
@@ -167,7 +172,7 @@ class TrackedToNetwork:
 
 _GroupMatch = HasPriority | New | Untracked | TrackedToNetwork
 _HeaderMatch = Icmp6Types | ToNetwork | FromNetwork | InSet | PortsIn | IpProtocol
-Match = Established | FromOwnNode | InInterface | OutInterface | _HeaderMatch | _GroupMatch
+Match = Established | FromOwnNode | NotRouted | InInterface | OutInterface | _HeaderMatch | _GroupMatch
 
 
 # --- actions ---

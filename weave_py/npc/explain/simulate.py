@@ -77,7 +77,7 @@ def _evaluate_match(plan: Plan, match: Match, connection: Connection, learned: L
             return True
         case nft.IpProtocol(number):
             return connection.protocol == number
-        case nft.New():
+        case nft.New() | nft.NotRouted():
             return True
         case nft.Established() | nft.Untracked() | nft.FromOwnNode() | nft.HasPriority() | nft.TrackedToNetwork():
             # The packet is new, has no address of this node as its source, and is not one port's copy of group traffic.
