@@ -139,6 +139,16 @@ def test_untracked_port_is_not_routed_from_the_loopback_interface_either():
         assert not mesh.delivers(NODE, *through_lo, port=6784)
 
 
+def test_network_without_masquerading_is_not_routed_from_the_loopback_interface_either():
+    with start_mesh("sleeve") as mesh:
+        node = mesh.testbed.underlay.host(NODE)
+        weave(node, "hide", "10.32.1.1/12")
+        weave(node, "expose", "--without-masquerade", "10.32.1.1/12")
+        from_underlay = (raw_senders.send_plainly, "eth0", get_mac(node.namespace))
+        mesh.await_delivery(NODE, *from_underlay, sender=mesh.get_host(PLAIN_HOST))
+        assert not mesh.delivers(NODE, raw_senders.send_plainly, "lo", bytes(6))
+
+
 def test_source_of_a_pod_is_not_routed_from_the_underlay(mesh):
     node, host = mesh.get_host(NODE), mesh.get_host(PLAIN_HOST)
     mesh.await_delivery(PLAIN_HOST, raw_senders.send_plainly, "eth0", get_mac(host), sender=node)

@@ -118,8 +118,8 @@ def _build_prerouting(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 
 def _list_confined_networks(plan: FirewallPlan) -> list[str]:
-    """Return the networks that are a valid source only on the bridge, since they leave it masqueraded."""
-    networks = (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))
+    """Return the networks whose packets are checked if they arrive on another interface than the bridge."""
+    networks = (*plan.list_networks(), *plan.list_networks6())
     return list(map(str, networks)) if plan.is_encrypted_node else []
 
 
@@ -134,6 +134,10 @@ def _filter_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:
     # A load balancer in one of these networks may return a pod's packet unchanged.
     if plan.no_masq_to:
         return
+    masqueraded = set(map(str, (*plan.list_masqueraded(), *plan.list_networks6(masqueraded=True))))
+    for net in _list_confined_networks(plan):
+        if net not in masqueraded:
+            yield PlannedRule(f"{net} is routed", (nf.ip_source(net), nf.return_to_caller()))
     # The underlay may use a part of the pods' range, which then has a route of its own.
     refuse_forged = (nf.source_behind(plan.bridge), *refuse)
     for bridge in plan.underlay.bridges:
