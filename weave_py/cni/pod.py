@@ -27,7 +27,7 @@ class VethSettings:
     """The settings of a new veth pair. `mtu` is in bytes, or None for the bridge's MTU.
 
     `on_own_bridge`: the bridge is the router's. On any other, the port's ingress qdisc is left to chained plugins.
-    `exclusive`: an interface that exists with another container ID or address is refused.
+    `exclusive`: an interface that exists with another container ID, address or namespace is refused.
     """
 
     bridge: str
@@ -146,6 +146,17 @@ def detach_pod(netns_fd: int | None, bridge: str, container: str, interface: str
         with contextlib.suppress(OSError), Rtnetlink() as host:
             host.delete_link(port.index)
     return addresses, warnings
+
+
+def is_foreign_interface(netns_fd: int, container: str, interface: str) -> bool:
+    """Whether the interface in this namespace was attached for another container ID."""
+    try:
+        link = netns.run_in_namespace(netns_fd, lambda: get_link(interface))
+        port = None if link is None or link.peer is None else get_link_by_index(link.peer)
+    except (HostError, OSError):
+        return False
+    alias = None if port is None else parse_pod_alias(port.alias)
+    return alias is not None and alias.container != container
 
 
 def _find_ports(bridge: str, container: str, interface: str) -> Iterator[Link]:

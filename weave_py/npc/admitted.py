@@ -91,6 +91,10 @@ class AdmittedPods:
                 return True
         return False
 
+    def is_bound(self, interface: str) -> bool:
+        """Whether a port belongs to a pod whose Pod has been seen on this node."""
+        return is_port_id(interface) and any(pod.is_bound and interface in pod.addresses for pod in self._pods)
+
     def list_interfaces(self) -> set[str]:
         return {interface for pod in self._pods for interface in pod.addresses}
 

@@ -185,6 +185,11 @@ class Controller:
         A pod may have several interfaces in the overlay; the addresses of all of them count.
         """
         key = namespace, name
+        if self._admitted.is_bound(interface):
+            # A repeated ADD that fails must leave the running sandbox its rules.
+            await self._all_listed.wait()
+            if self.model.find_pod(key, uid) is None:
+                return False
         admitted = self._admitted.add_interface(key, uid, interface, addresses)
         if ports.is_port_id(interface):
             try:

@@ -105,6 +105,7 @@ def test_second_add_leaves_a_pod_its_address_and_rules(place: Place) -> None:
             ("a1", pod, elsewhere, ""),
             ("a1", pod, CONFLIST, f"{POD};IP=10.32.7.7"),
             ("a1", empty, elsewhere, POD),
+            ("a1", empty, CONFLIST, POD),
             ("a2", pod, CONFLIST, POD),
         ):
             refused = place.plugin.call("ADD", container, sandbox, configuration=configuration, arguments=arguments)
@@ -113,3 +114,21 @@ def test_second_add_leaves_a_pod_its_address_and_rules(place: Place) -> None:
             assert [one["addresses"] for one in place.daemon.ask({"ask": "pods"})["answer"]] == [[to]]
         assert address(place.plugin.add("a1", pod, arguments=POD)) == to
         assert not place.reaches(other, to, False)
+
+
+def test_del_after_a_refused_add_leaves_another_containers_interface(place: Place) -> None:
+    with namespace() as pod:
+        to = address(place.plugin.add("a1", pod))
+        assert place.plugin.call("ADD", "a2", pod).status
+        place.plugin.delete("a2", pod)
+        assert f"inet {to}/" in run("ip", "-n", pod, "address")
+
+
+def test_repeated_add_for_an_unknown_pod_opens_no_address(place: Place) -> None:
+    place.daemon.start()
+    with namespace() as pod, namespace() as other:
+        place.plugin.add("b1", other)
+        to = address(place.plugin.add("a1", pod, arguments=POD))
+        for arguments in (POD.replace("=db", "=unknown"), f"{POD}another"):
+            assert "no known pod" in place.plugin.call("ADD", "a1", pod, arguments=arguments).document["msg"]
+            assert not place.reaches(other, to, False)

@@ -80,7 +80,7 @@ def attach(
     `mtu` defaults to the bridge's. `identity` names the port on the host, and defaults to that of the target. `alias`
     is stored with the port. `mac` is the address of a new interface, by default a random one. `filter_at_port`
     moves the multicast filter out of the container if possible, which takes the port's clsact qdisc. With `exclusive`,
-    an interface that was attached with another alias or address is refused. Raises HostError.
+    an interface that was attached with another alias, address or namespace is refused. Raises HostError.
     """
     all_routes = [*routes, Route(IPv4Network(multicast_filter.MULTICAST_RANGE))] if multicast_route else routes
     with (
@@ -237,6 +237,8 @@ class _VethSetup(NamedTuple):
             if self._is_unfinished(guest, existing, peer_name):
                 self.host.delete_link(existing.index)
                 return name
+            if self.exclusive and existing.alias == self.alias:
+                raise HostError(f"interface {self.interface} is already attached in another namespace: delete it first")
         raise HostError(f"no free name for a port of {self.identity}: too many links begin with vethwepl")
 
     def _is_unfinished(self, guest: Rtnetlink, port: Link, temporary_name: str) -> bool:
