@@ -171,6 +171,10 @@ def test_pod_that_spoofs_its_nodes_address_is_dropped(place: Site, node: Node, t
         assert count_received(victim, partial(call, attacker, NODE, target, port)) == 0
         assert count_received(victim, partial(call, host, NODE, target, port)) > 0
         run("ip", "netns", "exec", host, "nft", "delete chain inet weave_npc forged")
+        if target == SERVICE:
+            # Unlike a bridged packet, this one has an input interface, so the ingress rules judge it too.
+            assert count_received(victim, partial(call, attacker, NODE, target, port)) == 0
+            run("ip", "netns", "exec", host, "nft", "flush chain inet weave_npc ingress")
         assert count_received(victim, partial(call, attacker, NODE, target, port)) > 0, (
             "he does not come so far in any case"
         )
