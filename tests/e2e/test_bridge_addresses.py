@@ -21,3 +21,16 @@ def test_floating_address_is_exposed_only_by_name():
         assert router.weave("expose").strip() != FLOATING
         assert FLOATING not in str(router.report()["Exposure"]) and FLOATING in router.get("/ip")
         assert router.weave("expose", f"{FLOATING}/12").strip() == FLOATING
+
+
+@pytest.mark.slow
+def test_floating_address_that_arrived_while_no_router_ran_is_not_restored():
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [])
+        own, command = router.weave("expose").strip(), ("ip", "-n", router.host.namespace, "-4", "address")
+        router.stop()
+        run(*command, "add", f"{FLOATING}/12", "dev", "weave")
+        router = testbed.start(1, [])
+        run(*command, "flush", "dev", "weave")
+        wait_until("the bridge is repaired", lambda: f"address {own}/12 was gone" in router.log, 60)
+        assert FLOATING not in run(*command, "show", "dev", "weave")

@@ -78,6 +78,8 @@ class Exposure(Component):
         self.failure = ""
         # Addresses that were on the bridge before the router started and were not exposed through it.
         self.inherited: tuple[IPv4Interface, ...] = ()
+        # Those of them in a network in which the host has a stored address. They may move, so they are not restored.
+        self._floating: frozenset[IPv4Interface] = frozenset()
         # IPAM replaces this, since the IPv6 prefix may depend on the ring.
         self.families: Callable[[], Families] = Families
 
@@ -103,7 +105,8 @@ class Exposure(Component):
     def list_addresses(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
         """Return all addresses that the bridge should have."""
         dns = [] if self.dns_address is None else [self.dns_address]
-        return tuple(dict.fromkeys([*self.exposed, *dns, *(self._rules.plan.exposed6 or {})]))
+        own = [address for address in self.exposed if address not in self._floating]
+        return tuple(dict.fromkeys([*own, *dns, *(self._rules.plan.exposed6 or {})]))
 
     def add_routes(self, routes: Routes) -> None:
         """Weave Net's command line removes an address by itself. This router owns the rules, so it needs DELETE."""
@@ -262,6 +265,8 @@ class Exposure(Component):
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
         self.inherited = tuple(address for address in exposed if address not in stored)
+        networks = {address.network for address in (*stored, dns) if address is not None}
+        self._floating = frozenset(address for address in self.inherited if address.network in networks)
         exposed6 = exposure6.find_inherited(self.bridge, exposed)
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
         plan = self._rules.plan._replace(
@@ -371,6 +376,7 @@ class Exposure(Component):
             else:
                 self._store.set_exposed(cidr, previous.masquerade)
             raise
+        self._floating -= {address}
 
     def _hide_address(self, address: IPv4Interface) -> None:
         self._store.remove_exposed(str(address))
