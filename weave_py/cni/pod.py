@@ -135,7 +135,8 @@ def detach_pod(netns_fd: int | None, bridge: str, container: str, interface: str
     """
     addresses: list[str] = []
     warnings: list[str] = []
-    if netns_fd is not None:
+    # A runtime also sends DEL after an ADD that was refused because the interface exists.
+    if netns_fd is not None and not _is_foreign_interface(netns_fd, container, interface):
         try:
             if not netns.run_in_namespace(netns_fd, lambda: link_exists(interface)):
                 warnings.append(f'error removing interface "{interface}": Link not found')
@@ -148,7 +149,7 @@ def detach_pod(netns_fd: int | None, bridge: str, container: str, interface: str
     return addresses, warnings
 
 
-def is_foreign_interface(netns_fd: int, container: str, interface: str) -> bool:
+def _is_foreign_interface(netns_fd: int, container: str, interface: str) -> bool:
     """Whether the interface in this namespace was attached for another container ID."""
     try:
         link = netns.run_in_namespace(netns_fd, lambda: get_link(interface))

@@ -97,11 +97,6 @@ class Releaser:
             except OSError as error:
                 self._log.error("[cni] unable to spool a release, so DEL waits until it is complete: %s", error)
                 deferred = False
-        elif netns_fd is not None and await self._run_in_thread(
-            pod.is_foreign_interface, netns_fd, container, interface
-        ):
-            # A runtime also sends DEL after an ADD that was refused because the interface exists.
-            netns_fd = None
         if not deferred:
             async with self._locks.hold(container):
                 return ShimResponse(warnings=tuple(await self._remove_attachment(request, netns_fd)))

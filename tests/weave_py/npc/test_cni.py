@@ -116,11 +116,15 @@ def test_second_add_leaves_a_pod_its_address_and_rules(place: Place) -> None:
         assert not place.reaches(other, to, False)
 
 
-def test_del_after_a_refused_add_leaves_another_containers_interface(place: Place) -> None:
-    with namespace() as pod:
+@pytest.mark.parametrize("has_address", [False, True])
+def test_del_after_a_refused_add_leaves_another_containers_interface(place: Place, has_address: bool) -> None:
+    with namespace() as pod, namespace() as other:
         to = address(place.plugin.add("a1", pod))
+        if has_address:
+            place.plugin.add("a2", other)
         assert place.plugin.call("ADD", "a2", pod).status
         place.plugin.delete("a2", pod)
+        wait_until("the release is complete", lambda: "a2" not in place.made.routers[1].list_allocations(), 60)
         assert f"inet {to}/" in run("ip", "-n", pod, "address")
 
 
