@@ -366,6 +366,20 @@ def test_orphan_closes_only_its_own_port(place: Site) -> None:
             run(*inside(place.hosts["n1"], "nft", "--check", "-f", "-"), stdin=saved)
 
 
+@pytest.mark.parametrize("hook", [Hook.FORWARD, Hook.POSTROUTING])
+def test_node_and_orphan_resolve_each_other(place: Site, hook: Hook) -> None:
+    host = place.hosts["n1"]
+    with enforce(place, hook=hook) as (node, _, model):
+        model.orphaned = frozenset(ip_address(address).packed for address in DB)
+        node.follow(model.take_dirty())
+        for asking in (host, place.pods[DB[1]]):
+            run("ip", "-n", asking, "-6", "neighbour", "flush", "all")
+            with socket_in(host, socket.SOCK_STREAM, socket.AF_INET6) as client:
+                client.settimeout(30)
+                with pytest.raises(ConnectionRefusedError):
+                    client.connect((DB[1], PORT))
+
+
 def test_saved_ruleset_judges_group_traffic_alike(place: Site) -> None:
     deny = cluster_policy("in", ingress("Deny", namespace("ops")), subject=_ONLY_DB)
     with enforce(place, _ISOLATE, deny):

@@ -10,6 +10,7 @@ from weave_py.npc.compiler.plan import Base, Chain, ElementSet, Hook, InSet, Rul
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS
 from weave_py.npc.model.traffic import Direction
+from weave_py.npc.model.verdict import ND_HOP_LIMIT, ND_TYPES
 
 # The name of the counter, of the base chain for forwarded packets, and of the policy in the log of drops.
 ORPHANED = "orphaned"
@@ -33,10 +34,13 @@ def _add_objects(editor: PlanEditor, options: Options) -> None:
         editor.add_set(ElementSet(name, ADDRESS_KEYS[size], comment="sandboxes without a running Pod"))
     editor.add_counter(ORPHANED)
     accept = (plan.Accept(),)
-    own_node = [ACCEPT_OWN_NODE] if options.hook is Hook.POSTROUTING else []
+    is_discovery = plan.Icmp6Types(ND_TYPES, ND_HOP_LIMIT)
+    # The kernel's own neighbour discovery has an input interface. Its hop limit shows that it was not routed.
+    own_discovery = Rule((is_discovery, plan.FromOwnNode()), accept)
+    own_node = [ACCEPT_OWN_NODE, own_discovery] if options.hook is Hook.POSTROUTING else []
     forwarded = (*own_node, *_make_drops(Direction.EGRESS), *_make_drops(Direction.INGRESS))
     editor.put_chain(Chain(ORPHANED, forwarded, Base(options.hook, _PRIORITIES[options.hook])))
-    to_node = (Rule((plan.Established(),), accept), *_make_drops(Direction.EGRESS))
+    to_node = (Rule((plan.Established(),), accept), Rule((is_discovery,), accept), *_make_drops(Direction.EGRESS))
     editor.put_chain(Chain(_TO_NODE, to_node, Base(Hook.INPUT, _PRIORITIES[Hook.INPUT])))
 
 
