@@ -24,13 +24,15 @@ def test_floating_address_is_exposed_only_by_name():
 
 
 @pytest.mark.slow
-def test_floating_address_that_arrived_while_no_router_ran_is_not_restored():
+@pytest.mark.parametrize("network", ["net:default", "10.64.0.1/24"])
+def test_floating_address_that_arrived_while_no_router_ran_is_not_restored(network):
     with cluster(ipam=RANGE) as testbed:
         router = testbed.start(1, [])
-        own, command = router.weave("expose").strip(), ("ip", "-n", router.host.namespace, "-4", "address")
+        own, command = router.weave("expose", network).strip(), ("ip", "-n", router.host.namespace, "-4", "address")
         router.stop()
         run(*command, "add", f"{FLOATING}/12", "dev", "weave")
+        testbed.start(1, []).stop()
         router = testbed.start(1, [])
         run(*command, "flush", "dev", "weave")
-        wait_until("the bridge is repaired", lambda: f"address {own}/12 was gone" in router.log, 60)
+        wait_until("the bridge is repaired", lambda: f"Repaired bridge weave: address {own}/" in router.log, 60)
         assert FLOATING not in run(*command, "show", "dev", "weave")

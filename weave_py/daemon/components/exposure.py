@@ -31,6 +31,7 @@ from weave_py.daemon.waiting import wait_for_event, watch_readable
 from weave_py.host.bridge import expose as host_expose
 from weave_py.host.bridge.device import pin_mac
 from weave_py.host.changes import HostChanges
+from weave_py.host.containers.discovery import EXPOSED
 from weave_py.host.firewall import forward_chain
 from weave_py.host.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.host.firewall.rules import TABLE, Firewall, is_unexposed
@@ -78,7 +79,7 @@ class Exposure(Component):
         self.failure = ""
         # Addresses that were on the bridge before the router started and were not exposed through it.
         self.inherited: tuple[IPv4Interface, ...] = ()
-        # Those of them in a network in which the host has a stored address. They may move, so they are not restored.
+        # Those of them that nobody has requested for this host. They may move, so they are not restored.
         self._floating: frozenset[IPv4Interface] = frozenset()
         # IPAM replaces this, since the IPv6 prefix may depend on the ring.
         self.families: Callable[[], Families] = Families
@@ -257,6 +258,12 @@ class Exposure(Component):
                 self._log.info("The mesh's ports are open to peer %s on bridge %s", peer.address, peer.bridge)
         return underlay
 
+    def _list_requested(self) -> set[IPv4Interface]:
+        """Return the host's leases that were not merely adopted. Weave Net has stored only these of an exposed host."""
+        lease, adopted = self._store.owned().get(EXPOSED), self._store.adopted_addresses()
+        leased = (IPv4Interface(cidr) for cidr in (lease.cidrs if lease else ()) if ":" not in cidr)
+        return {address for address in leased if str(address.ip) not in adopted}
+
     def _restore_addresses(self) -> None:
         stored = {IPv4Interface(row.cidr): row.masquerade for row in self._store.exposed()}
         # An adopted address that is its own holder was added by another program, which may remove it again.
@@ -265,8 +272,7 @@ class Exposure(Component):
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
         self.inherited = tuple(address for address in exposed if address not in stored)
-        networks = {address.network for address in (*stored, dns) if address is not None}
-        self._floating = frozenset(address for address in self.inherited if address.network in networks)
+        self._floating = frozenset(self.inherited) - self._list_requested()
         exposed6 = exposure6.find_inherited(self.bridge, exposed)
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
         plan = self._rules.plan._replace(
