@@ -19,6 +19,7 @@ from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Ve
 # One rule of the kernel. That with a verdict map has a `Rule` for each key.
 Entry = Sequence[Rule]
 _PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
+_PRELUDE_PROTOCOLS = (*_PROTOCOLS, socket.IPPROTO_ICMP, socket.IPPROTO_ICMPV6)
 # No interface can have this name.
 OTHER_INTERFACE = "/"
 
@@ -94,19 +95,23 @@ class ForwardRules:
         directions = product((self._bridge, OTHER_INTERFACE), repeat=2)
         return [self._unrelated._replace(protocol=protocol, input=one, output=other) for one, other in directions]
 
-    def _is_general(self, rule: Rule) -> bool:
+    def _is_general(self, rule: Rule, protocols: Sequence[int] = _PROTOCOLS) -> bool:
         """Return whether a rule selects new connections by nothing but their protocol or rate."""
         return rule.per_packet in ("", "limit") and any(
             all(condition(sample) for condition in rule.conditions for sample in self._list_samples(protocol))
-            for protocol in _PROTOCOLS
+            for protocol in protocols
         )
 
     def _is_prelude(self, entry: Entry, *, is_closed: bool) -> bool:
         """Return whether an entry only logs, or rejects before a closing rule, itself or in the chains below it."""
         rules = list(self._walk(entry, set()))
-        return all(map(self._is_general, rules)) and all(
+        # Such a rate limit only chooses the drops that are logged.
+        is_sample = all(rule.per_packet == "limit" and rule.jump for rule in entry) and any(rule.logs for rule in rules)
+        return all(self._is_general(rule, _PRELUDE_PROTOCOLS) for rule in rules) and all(
             (rule.logs and rule.verdict is Verdict.CONTINUE)
-            or (is_closed and (rule.rejects or (rule.jump and self._read_chain(rule.jump))))
+            or (rule.jump and self._read_chain(rule.jump) and (is_closed or rule.verdict is Verdict.CONTINUE))
+            or (is_closed and rule.rejects)
+            or (is_sample and rule.verdict is Verdict.DROP)
             for rule in rules
         )
 

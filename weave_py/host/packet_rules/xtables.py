@@ -58,6 +58,7 @@ _ALL_PORTS = (0, 0xFFFF)
 _FLAG_BITS = {"FIN": 1, "SYN": 2, "RST": 4, "PSH": 8, "ACK": 16, "URG": 32, "ALL": 63, "NONE": 0}
 _STATES = {"INVALID": INVALID, "ESTABLISHED": ESTABLISHED, "NEW": NEW, "UNTRACKED": UNTRACKED}
 _PROTOCOLS = {"tcp": socket.IPPROTO_TCP, "udp": socket.IPPROTO_UDP}
+_PROTOCOL_NUMBERS = _PROTOCOLS | {"icmp": socket.IPPROTO_ICMP, "ipv6-icmp": socket.IPPROTO_ICMPV6}
 # A quoted string can contain line breaks.
 _WORD = re.compile(r'"(?:\\.|[^"\\])*"(?=\s)|\S+|\n', re.DOTALL)
 
@@ -188,7 +189,7 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
         case "-m", [name]:
             _add_match(rule, name)
         case "-p", [name]:
-            number = int(name) if name.isdecimal() else _PROTOCOLS.get(name)
+            number = int(name) if name.isdecimal() else _PROTOCOL_NUMBERS.get(name)
             rule.require("protocol", lambda protocol: (protocol == number) != inverted)
         case "-i" | "-o", [pattern]:
             rule.excepts_interface |= inverted and pattern != "lo"

@@ -13,6 +13,8 @@ ACCEPTS = [
     AcceptRule("from containers", "weave", leaves=True),
 ]
 CHAINS = {
+    "ONLY-LOG": ["-j LOG"],
+    "LOG-AND-DROP": ["-j LOG", "-j DROP"],
     "EMPTY": [],
     "ufw-reject-forward": ["-j REJECT"],
     "TRUSTED": ["-j ACCEPT"],
@@ -88,6 +90,9 @@ def test_accepts_follow_the_operators_rules_and_precede_the_closing_ones(node):
         ["-j ufw-reject-forward", "-j EMPTY"],
         ["-m limit --limit 5/s -j ufw-reject-forward", "-j DROP"],
         ["-p tcp -j ufw-reject-forward", "-j DROP"],
+        ["-p tcp -j REJECT", "-p udp -j REJECT", "-p icmp -j REJECT", "-j DROP"],
+        ["-m limit --limit 5/s -j LOG-AND-DROP", "-j DROP"],
+        ["-j ONLY-LOG"],
         ["-j ZONES", "-m conntrack --ctstate INVALID -j DROP", "-j REJECT"],
         ["-m limit --limit 3/min -j LOG", "-p tcp -j REJECT --reject-with tcp-reset", "-p udp -j REJECT", "-j DROP"],
     ):
