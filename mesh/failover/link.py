@@ -139,6 +139,11 @@ class MonitoredLink:
         else:
             self._relay_confirmed_at = self._scheduler.now()
 
+    def on_keepalives_missed(self) -> None:
+        """The detector suspects only UDP paths, so a link over TCP needs this echo to count as stalled."""
+        if self._echo_returned_at < inf:
+            self._send_direct_echo()
+
     def _send_direct_echo(self) -> None:
         # TCP retransmits an echo that is not acknowledged.
         if self._echo_returned_at < inf or self.connection.is_acknowledged(self._echo_end):

@@ -153,6 +153,11 @@ class Failover:
         if (link := self._links.get(name)) is not None:
             link.set_tcp_carrier(carries)
 
+    def on_keepalives_missed(self, name: PeerName) -> None:
+        """Check a control connection that carries the frames, and on which nothing has arrived for seconds."""
+        if (link := self._links.get(name)) is not None:
+            link.on_keepalives_missed()
+
     def is_redial_obsolete(self, address: str) -> bool:
         """Whether the stream that has just been opened was to replace a connection that has recovered since."""
         link, deadline = self._redials.pop(address, (None, 0.0))

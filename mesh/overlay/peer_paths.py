@@ -60,7 +60,7 @@ def list_stalled_neighbours(router: Router) -> list[PeerName]:
 
 
 def _has_dead_tcp_path(connection: Connection) -> bool:
-    """Failover sends no echoes on a link whose frames go over TCP, which has keep-alives instead."""
+    """Whether the link's frames go over TCP, and the peer's keep-alives have ended."""
     forwarder = connection.overlay.forwarder if isinstance(connection.overlay, DataPathConnection) else None
     return isinstance(forwarder, TcpForwarder) and forwarder.is_dead
 

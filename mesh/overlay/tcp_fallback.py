@@ -129,6 +129,8 @@ class TcpFallback:
                 if not self._is_only_link(forwarder.peer):
                     forwarder.wake()
                 forwarder.send_keepalive()
+            if forwarder.is_dead:
+                self._router.failover.on_keepalives_missed(forwarder.peer)
             forwarder.set_requested(forwarder.peer in needed)
         # Others would mistake a silent link for a way as long as the routes use it.
         announced = needed | {peer for peer in due if self._router.routes.has_link(self._router.ourself, peer)}

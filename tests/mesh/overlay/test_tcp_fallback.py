@@ -50,6 +50,21 @@ def test_link_over_tcp_is_reported_as_stalled_when_its_keepalives_have_long_ende
         assert [list_stalled_neighbours(host.router) for host in sites.nodes.values()] == stalled
 
 
+@pytest.mark.parametrize("udp_s", [0, 5], ids=["never had UDP", "had UDP"])
+@pytest.mark.parametrize("idle_s", [10, 200], ids=["awake", "dormant"])
+def test_link_over_tcp_is_replaced_when_its_stream_hangs(udp_s, idle_s):
+    sites = Sites(2)
+    sites.clock.run(udp_s)
+    sites.block_udp([1], [2])
+    assert sites.await_frames(5)
+    sites.clock.run(idle_s)
+    # The stream stays stalled afterwards, as behind a gateway that has lost its state.
+    sites.tcp_drops |= sites.udp_drops
+    sites.clock.run(4.5)
+    sites.tcp_drops.clear()
+    assert sites.await_frames(10) and sites.keep_frames(10)
+
+
 def start_dormant_pair():
     sites = Sites(2)
     sites.block_udp([1], [2])
