@@ -378,6 +378,10 @@ def test_node_and_orphan_resolve_each_other(place: Site, hook: Hook) -> None:
                 client.settimeout(30)
                 with pytest.raises(ConnectionRefusedError):
                     client.connect((DB[1], PORT))
+        # The node's probe of a known neighbour is unicast, and needs its link-local address.
+        wait_until("DAD is over", lambda: not run("ip", "-n", host, "-6", "address", "show", BRIDGE, "tentative"), 30)
+        run("ip", "-n", host, "neighbour", "change", DB[1], "dev", BRIDGE, "nud", "probe")
+        wait_until("the orphan answers", lambda: "REACHABLE" in run("ip", "-n", host, "neighbour", "show", DB[1]), 30)
 
 
 def test_saved_ruleset_judges_group_traffic_alike(place: Site) -> None:
