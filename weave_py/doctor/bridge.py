@@ -30,9 +30,12 @@ def find_missing_objects(host: CheckedHost) -> Iterator[Finding]:
         return
     exposure, present = host.sections.get("Exposure"), list_addresses(link.index)
     expected = [*(row["Address"] for row in exposure["Addresses"]), exposure["NamesAddress"]] if exposure else []
+    # An address that a start found may be another program's, which the router does not restore.
+    found = set(exposure.get("Found", ())) - {exposure["NamesAddress"]} if exposure else set()
     for address in dict.fromkeys(expected):
         if address and address not in present:
-            yield error(f"bridge {host.bridge} lacks its address {address}", remedy)
+            choice = f"if it has moved to another host: weave hide {address}; otherwise: weave expose {address}"
+            yield error(f"bridge {host.bridge} lacks its address {address}", choice if address in found else remedy)
     if get_link(TAP_NAME) is None and not any(TAP_NAME in failure for failure in failures):
         yield error(f"the router's port {TAP_NAME} was removed", remedy)
 

@@ -472,6 +472,15 @@ def test_suspect_setting_is_reported() -> None:
     assert found(report(Remarks=[remark])) == [("warning", "settings", remark)]
 
 
+def test_missing_address_that_a_start_found_is_left_to_the_operator() -> None:
+    address = "10.32.0.77/12"
+    exposure = {"Addresses": [{"Address": address, "Masquerade": True}], "NamesAddress": "", "Found": [address]}
+    with namespace() as place:
+        run("ip", "-n", place, "link", "add", "weave", "type", "bridge")
+        finding = within(place, lambda: next(bridge.find_missing_objects(CheckedHost(report(Exposure=exposure)))))
+    assert f"weave hide {address}" in finding.remedy
+
+
 def test_missing_bridge_objects_and_repeated_repairs_are_reported() -> None:
     exposure = {"Addresses": [{"Address": "10.32.0.1/12", "Masquerade": True}], "NamesAddress": "10.32.0.1/12"}
     repairs = [{"Time": format_time(time.time() - age), "What": "the bridge was down"} for age in (9000, 3, 2, 1)]
