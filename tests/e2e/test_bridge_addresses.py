@@ -33,6 +33,8 @@ def test_floating_address_that_arrived_while_no_router_ran_is_not_restored(netwo
         run(*command, "add", f"{FLOATING}/12", "dev", "weave")
         testbed.start(1, []).stop()
         router = testbed.start(1, [])
+        assert FLOATING not in str(router.report()["Exposure"]) and router.weave("expose").strip() != FLOATING
+        wait_until("the address is reserved", lambda: FLOATING in router.get("/ip"), 60)
         run(*command, "flush", "dev", "weave")
         wait_until("the bridge is repaired", lambda: f"Repaired bridge weave: address {own}/" in router.log, 60)
         assert FLOATING not in run(*command, "show", "dev", "weave")

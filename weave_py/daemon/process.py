@@ -37,6 +37,7 @@ from weave_py.host.firewall.rules import Firewall
 from weave_py.log import format_options_line
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.startup import (
+    adopt_foreign_addresses,
     check_unrecorded_encryption,
     choose_peer_name,
     choose_peers,
@@ -81,6 +82,7 @@ def run_router(
             check_unrecorded_encryption(settings, store)
         tap = lock_host() if tap is None else tap
         docker_listeners = _listen_for_docker(settings)
+        adopt_foreign_addresses(settings, store)
         name = choose_peer_name(settings, store, log)
         discard_previous_range(settings, store, log)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)

@@ -7,13 +7,15 @@ import contextlib
 import logging
 import os
 from collections.abc import Sequence
-from ipaddress import IPv4Interface
+from ipaddress import IPv4Interface, ip_interface
 
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.gob import GobError
 from weave_py.config.settings import Settings
 from weave_py.host.bridge.device import get_bridge_mac
 from weave_py.host.bridge.expose import list_bridge_addresses, remove_address
+from weave_py.host.containers.discovery import EXPOSED
+from weave_py.host.firewall import rules
 from weave_py.host.identity import derive_peer_name
 from weave_py.ipam import wire
 from weave_py.store import last_start
@@ -104,6 +106,32 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
         for address in list_bridge_addresses(settings.bridge):
             if bounds.contains(int(address.ip)) and remove_address(settings.bridge, address):
                 log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
+
+
+def adopt_foreign_addresses(settings: Settings, store: Store) -> None:
+    """Note the addresses that another program has added to the bridge while no router ran, such as keepalived's.
+
+    An address that the state lacks may also be the host's own, if the state is new or an old copy. The previous
+    router's rules then show a network in which the state has no address of the host. Raises StoreError, HostError.
+    """
+    universe = settings.ipalloc_range
+    if universe is None or store.peer_name() is None or store.lost is not None or store.imported is not None:
+        return
+    lease, adopted = store.owned().get(EXPOSED), store.adopted_addresses()
+    own = [ip_interface(cidr) for cidr in (*(lease.cidrs if lease else ()), *(row.cidr for row in store.exposed()))]
+
+    def is_foreign(address: IPv4Interface) -> bool:
+        if not universe.contains(address.ip) or any(address.ip == known.ip for known in own):
+            return False
+        if any(address.network == known.network and known in present for known in own):
+            return True
+        return not (rules.is_masqueraded(address.network) or rules.is_unexposed(address.network))
+
+    present = list_bridge_addresses(settings.bridge)
+    if foreign := {str(address.ip) for address in filter(is_foreign, present)} - adopted.keys():
+        # On a full disk, the router must still start.
+        with contextlib.suppress(StoreError):
+            store.set_adopted_addresses(adopted | {address: address for address in foreign})
 
 
 def check_unrecorded_encryption(settings: Settings, store: Store) -> None:

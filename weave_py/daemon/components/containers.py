@@ -165,10 +165,13 @@ class LocalContainers(Component):
             for line in list_lease_mismatches(self._store.owned(), attached):
                 self._log.warning("Taken over: %s", line)
         claims = [
-            (container.ident, cidr, container.ident != EXPOSED)
+            (
+                self._find_yielding_holder(container.ident, cidr.addr) or container.ident,
+                cidr,
+                container.ident != EXPOSED,
+            )
             for container in attached
             for cidr in map(Cidr.parse, ring_cidrs(container.cidrs, ipam.universe))
-            if container.ident != EXPOSED or str(cidr.addr) not in self._adopted.values()
         ]
         if claims:
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))

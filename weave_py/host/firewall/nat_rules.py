@@ -12,6 +12,8 @@ from linux.nft import expressions as nf
 from weave_py.host.firewall.plan import FirewallPlan, PlannedRule
 
 LOCAL, LOCAL6 = "local", "local6"
+# The comment of the rule that masquerades a network.
+MASQUERADED = "{} out"
 MULTICAST_RANGES = {4: "224.0.0.0/4", 6: "ff00::/8"}
 # The sources that every pod may use besides its own addresses. The kernel never masquerades 0.0.0.0.
 ON_LINK_SOURCES = ("fe80::/10", "::/128")
@@ -52,4 +54,6 @@ def build_nat(plan: FirewallPlan) -> Iterator[PlannedRule]:
             (nf.ip_source(net), nf.ip_destination(MULTICAST_RANGES[version]), nf.return_to_caller()),
         )
         yield PlannedRule(f"{net} in", (nf.ip_destination(net), nf.ip_source(net, negate=True), nf.masquerade()))
-        yield PlannedRule(f"{net} out", (nf.ip_source(net), nf.ip_destination(net, negate=True), nf.masquerade()))
+        yield PlannedRule(
+            MASQUERADED.format(net), (nf.ip_source(net), nf.ip_destination(net, negate=True), nf.masquerade())
+        )

@@ -460,8 +460,17 @@ class Firewall:
 
 def is_unexposed(network: IPv4Network) -> bool:
     """Return whether the installed rules allow this network nothing but DNS queries. Raises HostError."""
+    return _has_rule(INPUT, _UNEXPOSED.format(network))
+
+
+def is_masqueraded(network: IPv4Network) -> bool:
+    """Return whether the installed rules masquerade this network. Raises HostError."""
+    return _has_rule(NAT, nat_rules.MASQUERADED.format(network))
+
+
+def _has_rule(chain: str, comment: str) -> bool:
     try:
-        return any(rule.comment == _UNEXPOSED.format(network) for rule in readback.list_rules(TABLE, INPUT))
+        return any(rule.comment == comment for rule in readback.list_rules(TABLE, chain))
     except (NftError, OSError) as error:
         raise HostError(f"unable to read the firewall rules: {error}") from error
 
