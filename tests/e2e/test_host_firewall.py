@@ -145,3 +145,13 @@ def test_flushed_rules_of_an_encrypted_mesh_return_before_the_periodic_check(tmp
     with namespace() as host, closing(Store(f"{tmp_path}/weave")) as store:
         run("ip", "-n", host, "link", "add", "weave", "type", "bridge")
         within(host, lambda: asyncio.run(flush_rules()))
+
+
+def test_address_of_another_program_does_not_open_an_encrypted_mesh(laptop):
+    laptop.start(password="s3cret")
+    address = laptop.router.weave("hide").strip()
+    run("ip", "-n", laptop.host, "address", "add", f"{address}/12", "dev", "weave")
+    wait_until("the mesh is closed", lambda: not pings(laptop.machine, CONTAINER), 60)
+    laptop.start(password="s3cret")
+    laptop.await_refusal()
+    await_ping(laptop.container, MACHINE)

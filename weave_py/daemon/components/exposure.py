@@ -177,7 +177,7 @@ class Exposure(Component):
             for session in sessions:
                 stack.enter_context(watch_readable(session.fileno(), partial(on_notification, session)))
             changes = stack.enter_context(contextlib.closing(HostChanges()))
-            if self.docker_bridge:
+            if self.docker_bridge or self._rules.plan.route_from is not None:
                 addresses.subscribe(RTNLGRP_IPV4_IFADDR)
             if self._find_docker_bridge() != self._rules.plan.docker:
                 wake.set()
@@ -230,7 +230,7 @@ class Exposure(Component):
         return plan.vxlan_port is not None and not plan.tracking and conntrack.is_active()
 
     def _adapt_rules(self) -> None:
-        """Change the rules if the underlay or Docker's bridge has changed, or connection tracking has begun."""
+        """Change the rules if the underlay or a bridge's addresses have changed, or conntrack has begun."""
         underlay = self._scan_underlay()
         if underlay != self._rules.plan.underlay:
             self._rules.update_plan(underlay=underlay)
@@ -240,6 +240,8 @@ class Exposure(Component):
                 # Containers cache this MAC address, which otherwise changes with the bridge's ports.
                 pin_mac(docker.name)
             self._rules.update_plan(docker=docker)
+        if (has_foreign := _has_foreign_address(self._rules.plan)) != self._rules.plan.has_foreign_address:
+            self._rules.update_plan(has_foreign_address=has_foreign)
         if not self._rules.plan.tracking and conntrack.is_active():
             self._rules.update_plan(tracking=True)
 
@@ -279,7 +281,9 @@ class Exposure(Component):
             exposed=exposed, exposed6=exposed6, dns_only=dns, aliases=aliases, tracking=conntrack.is_active()
         )
         # The first rules already have the underlay's exceptions, so that a restart does not interrupt it.
-        self._rules = Firewall(plan._replace(underlay=self._scan_underlay()))
+        self._rules = Firewall(
+            plan._replace(underlay=self._scan_underlay(), has_foreign_address=_has_foreign_address(plan))
+        )
         try:
             self._rules.apply()
             self._adapt_rules()
@@ -403,6 +407,14 @@ class Exposure(Component):
             host_expose.add_address(self.bridge, address)
         if previous is not None and previous not in (address, *self.exposed):
             host_expose.remove_address(self.bridge, previous)
+
+
+def _has_foreign_address(plan: FirewallPlan) -> bool:
+    """Return whether the bridge has an address that the plan lacks; False if the host routes for every machine."""
+    if plan.route_from is None:
+        return False
+    present = {*host_expose.list_bridge_addresses(plan.bridge), *host_expose.list_bridge_addresses6(plan.bridge)}
+    return not present <= {plan.dns_only, *(plan.exposed or {}), *(plan.exposed6 or {})}
 
 
 def _parse_cidr(cidr: str) -> IPv4Interface:

@@ -58,11 +58,13 @@ class FirewallPlan(NamedTuple):
     # A node with a password also distrusts its underlay and `lo`, to which such processes can write.
     is_encrypted_node: bool = False
     dscp: int = 0
+    # Another program's address on the bridge gives this host a route into the overlay too.
+    has_foreign_address: bool = False
 
     @property
     def restricts_routing(self) -> bool:
-        """Whether `route_from` has rules. They need conntrack, so there are none until an address is exposed."""
-        return self.route_from is not None and bool(self.exposed or self.exposed6)
+        """Whether `route_from` has rules. They need conntrack, so there are none while the host cannot route."""
+        return self.route_from is not None and bool(self.exposed or self.exposed6 or self.has_foreign_address)
 
     def list_networks(self) -> tuple[IPv4Network, ...]:
         """Return the exposed networks, in order and without duplicates."""

@@ -47,8 +47,8 @@ CHANGES = {
 }
 
 
-# `is_node` changes no rule of our own table.
-@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"is_node"}))
+# `is_node` changes no rule of our own table, nor does `has_foreign_address` on an exposed host.
+@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"is_node", "has_foreign_address"}))
 def test_outdated_rules_are_replaced(field):
     firewall = Firewall(PLAN)
     with namespace() as host:
