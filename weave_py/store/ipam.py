@@ -61,9 +61,20 @@ class IpamJournal:
         released = self._with_derived(change.released)
         packed = b"".join(sorted(address.packed for address in change.released if address.version == 4))
         try:
+            allocations |= dict.fromkeys(self._select_foreign(change))
             releases = (self._store.last_releases() + packed)[-REMEMBERED_RELEASES * _IPV4.size :] if packed else None
             self._store.commit_addresses(
                 change.ring, allocations, rejoins=change.rejoins, released=released, last_releases=releases
             )
         except StoreError as error:
             raise JournalError(str(error)) from error
+
+    def _select_foreign(self, change: JournalChange) -> set[str]:
+        """Return the holders of other programs' addresses on the bridge. Raises StoreError.
+
+        Each start claims these again, so they are not stored: after a rollback, an earlier release would remove an
+        address from the bridge that is leased to another holder than the host.
+        """
+        leases = ((ident, lease.cidrs) for ident, lease in change.owned.items() if lease is not None)
+        anonymous = {ident for ident, cidrs in leases if [str(cidr.addr) for cidr in cidrs] == [ident]}
+        return anonymous and anonymous.intersection(self._store.adopted_addresses().values())

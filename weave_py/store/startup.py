@@ -128,10 +128,13 @@ def adopt_foreign_addresses(settings: Settings, store: Store) -> None:
         return not (rules.is_masqueraded(address.network) or rules.is_unexposed(address.network))
 
     present = list_bridge_addresses(settings.bridge)
-    if foreign := {str(address.ip) for address in filter(is_foreign, present)} - adopted.keys():
+    holders = {str(address.ip): str(address.ip) for address in filter(is_foreign, present)} | adopted
+    # During a rollback, an earlier release makes all of the bridge's addresses the host's own.
+    own_ips = {str(known.ip) for known in own}
+    if (holders := {text: holder for text, holder in holders.items() if holder not in own_ips}) != adopted:
         # On a full disk, the router must still start.
         with contextlib.suppress(StoreError):
-            store.set_adopted_addresses(adopted | {address: address for address in foreign})
+            store.set_adopted_addresses(holders)
 
 
 def check_unrecorded_encryption(settings: Settings, store: Store) -> None:
