@@ -155,3 +155,12 @@ def test_address_of_another_program_does_not_open_an_encrypted_mesh(laptop):
     laptop.start(password="s3cret")
     laptop.await_refusal()
     await_ping(laptop.container, MACHINE)
+
+
+def test_encrypted_mesh_is_closed_before_the_router_sees_a_way_into_it(laptop):
+    laptop.start(password="s3cret")
+    address = laptop.router.weave("hide").strip()
+    laptop.router.stop()
+    run("ip", "-n", laptop.host, "address", "add", f"{address}/12", "dev", "weave")
+    await_ping(laptop.host, CONTAINER), await_ping(laptop.host, MACHINE)
+    assert not pings(laptop.machine, CONTAINER)

@@ -227,7 +227,7 @@ class Exposure(Component):
 
     def _has_conntrack_begun(self) -> bool:
         plan = self._rules.plan
-        return plan.vxlan_port is not None and not plan.tracking and conntrack.is_active()
+        return (plan.vxlan_port is not None or plan.restricts_routing) and not plan.tracking and conntrack.is_active()
 
     def _adapt_rules(self) -> None:
         """Change the rules if the underlay or a bridge's addresses have changed, or conntrack has begun."""

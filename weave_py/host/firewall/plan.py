@@ -63,8 +63,13 @@ class FirewallPlan(NamedTuple):
 
     @property
     def restricts_routing(self) -> bool:
-        """Whether `route_from` has rules. They need conntrack, so there are none while the host cannot route."""
-        return self.route_from is not None and bool(self.exposed or self.exposed6 or self.has_foreign_address)
+        """Whether `route_from` has rules. They exist before the host can route, since any program may add a route."""
+        return self.route_from is not None
+
+    @property
+    def tracks_routed(self) -> bool:
+        """Whether those rules pass replies. That starts conntrack, which a host without an address is spared."""
+        return bool(self.tracking or self.exposed or self.exposed6 or self.has_foreign_address)
 
     def list_networks(self) -> tuple[IPv4Network, ...]:
         """Return the exposed networks, in order and without duplicates."""

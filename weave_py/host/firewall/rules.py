@@ -11,7 +11,7 @@ a frame because of the host that it comes from, and with source NAT a container 
 the kind of the input interface, so it covers bridges that do not exist yet; `weave_py.host.firewall.underlay_bridges`
 finds the exceptions. `weave_py.host.firewall.tunnel_guard` closes the peers' ports to this host's processes.
 
-In an encrypted mesh, an exposed host routes into the overlay only for the networks that its operator has named, since
+In an encrypted mesh, a host routes into the overlay only for the networks that its operator has named, since
 their machines need no password.
 """
 
@@ -304,9 +304,10 @@ def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:
     if not plan.restricts_routing:
         return
     refuse = (nf.named_counter(_ROUTING_COUNTER), nf.drop())
-    known = nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED)
-    yield PlannedRule("known connections", (known, nf.return_to_caller()))
-    yield PlannedRule("forwarded ports", (nf.ct_has_dnat(), nf.return_to_caller()))
+    if plan.tracks_routed:
+        known = nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED)
+        yield PlannedRule("known connections", (known, nf.return_to_caller()))
+        yield PlannedRule("forwarded ports", (nf.ct_has_dnat(), nf.return_to_caller()))
     for net in map(str, plan.route_from or ()):
         yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
     for bridge in plan.underlay.bridges:
