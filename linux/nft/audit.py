@@ -14,7 +14,7 @@ from functools import lru_cache
 from itertools import filterfalse
 
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes, split_attributes, string
-from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET
+from linux.nft.readback import GETCHAIN, GETELEMENT, GETOBJ, GETRULE, GETSET, is_dormant
 from linux.nft.ruleset import DELTABLE, NEWCHAIN, NEWELEMENT, NEWOBJ, NEWRULE, NEWSET, SET_DYNAMIC, Family
 from linux.nft.wire import NftError, NftMessage, NftSession
 
@@ -33,7 +33,7 @@ NormalExpression = tuple[str, object]
 
 @dataclass(slots=True)
 class TableContents:
-    """A table in a form that can be compared; `missing` if it does not exist.
+    """A table in a form that can be compared; `missing` if it does not exist or is dormant.
 
     Chains map to hook, priority, policy and type (empty without a hook); sets map to flags, key type and key size.
     """
@@ -78,6 +78,8 @@ def read_table(
     channel: NftSession, table: str, family: Family = Family.INET, *, as_empty: Callable[[str], bool] | None = None
 ) -> TableContents:
     """Read a table from the kernel. The sets whose names `as_empty` selects count as empty. Raises NftError."""
+    if is_dormant(table, family, channel):
+        return TableContents(missing=True)
     selector = string(1, table)
 
     def dump_objects(kind: int, body: bytes, plural: str) -> list[Attributes]:

@@ -17,6 +17,7 @@ from linux.nft.wire import NftError, NftSession, dump
 
 GETTABLE, GETCHAIN, GETRULE, GETSET, GETELEMENT, GETOBJ = 1, 4, 7, 10, 13, 19
 _USERDATA_COMMENT = 0
+_TABLE_DORMANT = 0x1
 _VERDICTS = {0: "drop", 1: "accept", -5: "return"}
 # The `payload` expression that loads the destination port: base (transport header), offset and size.
 _DESTINATION_PORT = [2, 2, 2]
@@ -81,6 +82,12 @@ def list_tables(family: Family = Family.INET, channel: NftSession | None = None)
     """Return the names of a family's tables, in the namespace of `channel` or of the calling thread."""
     dump_objects = dump if channel is None else channel.dump
     return tuple(decode_string(table[1]) for table in dump_objects(GETTABLE, family, b"", "the tables"))
+
+
+def is_dormant(table: str, family: Family = Family.INET, channel: NftSession | None = None) -> bool:
+    """Return whether a table has the flag `dormant`, with which no packet passes its chains."""
+    tables = (dump if channel is None else channel.dump)(GETTABLE, family, b"", "the tables")
+    return any(decode_string(found[1]) == table and decode_be(found.get(2)) & _TABLE_DORMANT for found in tables)
 
 
 def has_bridge_tables() -> bool:

@@ -112,6 +112,10 @@ class Transaction:
         """Create the table unless it exists; only a new table gets the comment."""
         self._add_message(NEWTABLE, NLM_F_CREATE, encode_comment(6, comment), self._describe_object("table"))
 
+    def wake_table(self) -> None:
+        """Clear the flag `dormant`. The kernel refuses that in a transaction that also changes base chains."""
+        self._add_message(NEWTABLE, NLM_F_CREATE, be32(2, 0), self._describe_object("table"))
+
     def delete_table(self) -> None:
         """Delete the table if it exists."""
         self.ensure_table()

@@ -85,6 +85,26 @@ def test_encrypted_mesh_is_open_only_to_the_named_networks(laptop):
     assert REFUSED not in laptop.router.weave("doctor", check=False)
 
 
+def test_flow_ends_when_its_network_is_no_longer_named(laptop):
+    def open_socket(place):
+        return within(place, lambda: socket.socket(type=socket.SOCK_DGRAM))
+
+    def is_refused():
+        client.sendto(b"request", (CONTAINER, 7))
+        return laptop.router.report()["Exposure"]["NotRouted"]
+
+    laptop.start("--route-from=192.168.1.0/24", password="s3cret")
+    await_ping(laptop.machine, CONTAINER)
+    with open_socket(laptop.container) as server, open_socket(laptop.machine) as client:
+        server.settimeout(60), client.settimeout(60)
+        server.bind((CONTAINER, 7))
+        assert not is_refused()
+        server.sendto(*server.recvfrom(16))
+        assert client.recv(16) == b"request"
+        laptop.start(password="s3cret")
+        wait_until("the flow is refused", is_refused, 20)
+
+
 def test_forwarded_port_reaches_an_encrypted_mesh(laptop):
     laptop.start(password="s3cret")
     chain = "chain ports { type nat hook prerouting priority dstnat; tcp dport 80 dnat to " + CONTAINER + "; }"

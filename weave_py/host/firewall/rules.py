@@ -305,8 +305,9 @@ def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:
         return
     refuse = (nf.named_counter(_ROUTING_COUNTER), nf.drop())
     if plan.tracks_routed:
-        known = nf.ct_state(nf.ConntrackState.ESTABLISHED | nf.ConntrackState.RELATED)
-        yield PlannedRule("known connections", (known, nf.return_to_caller()))
+        # Not every established packet: a connection from a network must end when that is no longer named.
+        yield PlannedRule("replies", (nf.ct_is_reply(), nf.return_to_caller()))
+        yield PlannedRule("related packets", (nf.ct_state(nf.ConntrackState.RELATED), nf.return_to_caller()))
         yield PlannedRule("forwarded ports", (nf.ct_has_dnat(), nf.return_to_caller()))
     for net in map(str, plan.route_from or ()):
         yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
@@ -331,6 +332,9 @@ def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 
 def _write_table(plan: FirewallPlan) -> None:
+    if readback.is_dormant(TABLE):
+        with Transaction(TABLE) as change:
+            change.wake_table()
     with Transaction(TABLE) as change:
         change.ensure_table()
         if plan.mesh_port is not None:
@@ -377,7 +381,9 @@ def _encode_mesh_ports(port: int) -> list[Member]:
 
 
 def _find_drifted_chains(plan: FirewallPlan) -> tuple[str, ...]:
-    """Return the chains whose rules in the kernel differ from the plan."""
+    """Return the chains whose rules in the kernel differ from the plan, or the table if none is in force."""
+    if readback.is_dormant(TABLE):
+        return (f"table inet {TABLE}",)
     planned = {name: [rule.comment for rule in rules] for name, rules in build_chains(plan).items()}
     return tuple(
         f"chain inet {TABLE} {name}"

@@ -61,3 +61,14 @@ def test_outdated_rules_are_replaced(field):
         assert within(host, firewall.restore_missing)
         assert run(*list_ruleset) == current
         assert not within(host, firewall.restore_missing)
+
+
+@pytest.mark.parametrize("repair", [Firewall.apply, Firewall.restore_missing])
+def test_dormant_table_is_woken(repair):
+    firewall = Firewall(PLAN)
+    with namespace() as host:
+        within(host, firewall.apply)
+        run(*inside(host, "nft", "add table inet weave { flags dormant; }"))
+        within(host, lambda: repair(firewall))
+        assert "dormant" not in run(*inside(host, "nft", "list", "ruleset"))
+        assert not within(host, firewall.restore_missing)
