@@ -4,11 +4,11 @@ An accept in our own table does not overrule that chain. So our rules go into `f
 iptables-nft over netlink, in a form that iptables can still list and change, and for legacy iptables with its programs.
 A comment marks each of them. No other rule is touched, and no chain is created.
 
-They are the last rules of the chain, so they replace its policy and no rule of anybody else. A *closing rule*, one that
-drops every new connection, then stops containers too, and is reported.
+They are the last rules of the chain, so they replace its policy and no rule of anybody else. A rule that drops every
+new connection then stops containers too, and is reported.
 
-Images of Kubernetes nodes have closing rules of many forms in place of a policy. There such a rule counts as the
-policy, and ours go directly before it, but never before a jump to `DOCKER-USER` or to a chain of kube-proxy.
+Images of Kubernetes nodes have a closing rule (see `packet_rules.forwarding`) in place of a policy. There ours go
+directly before it, but never before a jump to `DOCKER-USER` or to a chain of kube-proxy.
 """
 
 import contextlib
@@ -107,6 +107,7 @@ class _InstalledRule(NamedTuple):
     entry: Entry
     handle: int = 0
     arguments: Sequence[str] = ()
+    expressions: Sequence[str] = ()
 
     @property
     def is_ours(self) -> bool:
@@ -116,7 +117,8 @@ class _InstalledRule(NamedTuple):
         """The comment alone does not show that, since it does not name the bridge."""
         sample = Traffic(version, input=accept.bridge, output=OTHER_INTERFACE if accept.leaves else accept.bridge)
         results = (condition(sample) for part in self.entry for condition in part.conditions)
-        return self.comment == accept.comment and False not in results
+        # Saved and reloaded by nft, our conntrack match becomes `ct`, for which iptables refuses the whole table.
+        return self.comment == accept.comment and False not in results and "ct" not in self.expressions
 
 
 class _Chain(NamedTuple):
@@ -128,7 +130,9 @@ class _Chain(NamedTuple):
     read_chain: Callable[[str], Sequence[Rule]]
 
     def create_model(self, bridge: str) -> ForwardRules:
-        return ForwardRules(lambda name: () if name in _SERVICE_CHAINS else self.read_chain(name), self.version, bridge)
+        return ForwardRules(
+            lambda name: () if name in _SERVICE_CHAINS else self.read_chain(name), self.version, bridge, self.policy
+        )
 
 
 def ensure_accepts(accepts: Sequence[AcceptRule], *, ipv6: bool = False, is_node: bool = False) -> bool:
@@ -154,7 +158,7 @@ def _count_following(chain: _Chain, accepts: Sequence[AcceptRule], is_node: bool
     foreign = [rule for rule in chain.rules if not rule.is_ours]
     jumps = (at for at, rule in enumerate(foreign, 1) for part in rule.entry if part.jump.startswith(_NEVER_PASSED))
     rest = foreign[max(jumps, default=0) :]
-    return len(rest) - chain.create_model(accepts[0].bridge).find_closing([rule.entry for rule in rest], chain.policy)
+    return len(rest) - chain.create_model(accepts[0].bridge).find_closing([rule.entry for rule in rest])
 
 
 def _are_in_place(accepts: Sequence[AcceptRule], chain: _Chain, following: int) -> bool:
@@ -203,7 +207,7 @@ def _list_preceding(chain: _Chain) -> list[Entry]:
 def _describe_closing_rule(chain: _Chain, program: str, bridge: str) -> Iterator[str]:
     """Describe the rule that lets no new connection reach ours, unless another one exempts the bridge."""
     preceding = _list_preceding(chain)
-    if (index := chain.create_model(bridge).find_dropping_all(preceding, chain.policy)) is None:
+    if (index := chain.create_model(bridge).find_dropping_all(preceding)) is None:
         return
     number = index + 1
     subject = f"rule {number} of {program}'s {CHAIN} chain drops all new connections, also those of containers"
@@ -223,21 +227,19 @@ def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[s
     """Describe the rules before ours that cut off all pods, and the drops behind ours that pods never meet."""
     model, preceding = chain.create_model(bridge), _list_preceding(chain)
     for kind, match, samples in _list_pod_traffic(bridge, chain.version):
-        for verb, find in (("drops", model.find_dropping), ("may drop", model.find_likely_dropping)):
-            index, *others = {find(preceding, sample) for sample in samples}
-            if index is not None and not others:
-                yield (
-                    f"rule {index + 1} of {program}'s {CHAIN} chain {verb} {kind}: unless that is intended, "
-                    f"accept them before it, with {program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
-                )
-                break
+        index, *others = {model.find_dropping(preceding, sample) for sample in samples}
+        if index is not None and not others:
+            yield (
+                f"rule {index + 1} of {program}'s {CHAIN} chain drops {kind}: unless that is intended, "
+                f"accept them before it, with {program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
+            )
     behind = max((number for number, rule in enumerate(chain.rules, 1) if rule.is_ours), default=len(chain.rules))
     for number, rule in enumerate(chain.rules[behind:], behind + 1):
-        if any(model.list_particular_drops(rule.entry)):
+        if model.drops_selectively(rule.entry):
             yield (
-                f"rule {number} of {program}'s {CHAIN} chain drops particular traffic, but not that of pods, "
+                f"rule {number} of {program}'s {CHAIN} chain drops some traffic, but not that of pods, "
                 "since it is or follows the closing rule: "
-                f"put what is meant for pods into {CHAIN} itself, before rule {behind + 1}"
+                f"replace it by rules before rule {behind + 1} that name their interfaces, such as -i {bridge} for pods"
             )
 
 
@@ -296,7 +298,10 @@ def _open_nft_chain(family: Family) -> Iterator[_Chain]:
     with as_host_error(_UNREADABLE, *PARSER_ERRORS), NftSession() as session:
         listed, table = readback.list_rules(TABLE, CHAIN, family), NftTable(session, family, TABLE)
         entries = table.read_by_handle(CHAIN)
-        rules = [_InstalledRule(rule.comment, entries.get(rule.handle, ()), rule.handle) for rule in listed]
+        rules = [
+            _InstalledRule(rule.comment, entries.get(rule.handle, ()), rule.handle, expressions=rule.expressions)
+            for rule in listed
+        ]
         drops = (family, TABLE, CHAIN, Hook.FORWARD, ChainPolicy.DROP) in readback.list_base_chains(Hook.FORWARD)
         yield _Chain(_VERSIONS[family], rules, Verdict.DROP if drops else Verdict.ACCEPT, table.read_chain)
 

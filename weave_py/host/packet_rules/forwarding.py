@@ -1,195 +1,141 @@
-"""Finds the rules of a FORWARD chain that close it, and those that drop a whole kind of traffic. Sans-IO.
+"""Finds the rule that closes a FORWARD chain, and those that drop a whole kind of traffic. Sans-IO.
 
-Rules are judged by what they do to sample traffic, so their spelling does not matter. A rule with a condition that the
-sample leaves open, such as a port, is an exception: the *usual* verdict is that on packets which meet no exception.
-
-A *closing rule* stands for a policy: it applies to new connections of any interface and address, and usually drops
-them or leaves them to the policy, itself or in the chains that it jumps to.
+Rules are judged by what they do to *ordinary* packets, so their spelling does not matter. Such a packet has no address,
+port, mark or other property that a rule names, and exceeds no rate. The *closing rule* is the first that drops ordinary
+packets of containers and those of an unrelated interface alike. It stands for the chain's policy.
 """
 
-import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
 from functools import cache
 from itertools import product
-from typing import NamedTuple
+from socket import IPPROTO_ICMPV6, IPPROTO_TCP, IPPROTO_UDP
 
-from weave_py.host.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict, exclude_unknown
+from weave_py.host.packet_rules.model import ESTABLISHED, NEW, RATE_LIMITS, Exclusion, Rule, Traffic, Verdict
 
 # One rule of the kernel. That with a verdict map has a `Rule` for each key.
 Entry = Sequence[Rule]
-_PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_UDP)
-_PRELUDE_PROTOCOLS = (*_PROTOCOLS, socket.IPPROTO_ICMP, socket.IPPROTO_ICMPV6)
-# No interface can have this name.
-OTHER_INTERFACE = "/"
-
-
-class _Result(NamedTuple):
-    """The `usual` verdict of some rules, and all `possible` ones. CONTINUE means that none of them decides."""
-
-    usual: Verdict
-    possible: frozenset[Verdict]
+# IPv6 needs ICMP to find a neighbour.
+_PROTOCOLS = {4: (IPPROTO_TCP, IPPROTO_UDP), 6: (IPPROTO_TCP, IPPROTO_UDP, IPPROTO_ICMPV6)}
+# No interface can have these names. The second stands for whichever a rule exempts, as a VPN's kill switch does.
+OTHER_INTERFACE, _EXEMPT_INTERFACE = "/", "//"
 
 
 class ForwardRules:
     """Evaluates the rules of one table for an IP version. `read_chain` returns those of a chain that is jumped to."""
 
-    def __init__(self, read_chain: Callable[[str], Sequence[Rule]], version: int, bridge: str) -> None:
-        self._read_chain = cache(read_chain)
-        self._bridge = bridge
-        self._unrelated = Traffic(version, None, NEW, input=OTHER_INTERFACE, output=OTHER_INTERFACE)
-        self._results: dict[tuple[str, Traffic], _Result] = {}
+    def __init__(self, read_chain: Callable[[str], Sequence[Rule]], version: int, bridge: str, policy: Verdict) -> None:
+        self._read_chain = cache(lambda name: read_chain(name) if name else ())
+        self._evaluate_chain = cache(lambda name, traffic: self._evaluate(self._read_chain(name), traffic))
+        self._bridge, self._policy = bridge, policy
+        self._new = Traffic(version, state=NEW, input=OTHER_INTERFACE, output=OTHER_INTERFACE)
+        directions = ((bridge, bridge), (bridge, OTHER_INTERFACE), (OTHER_INTERFACE, bridge))
+        self._ordinary = [
+            Traffic(version, protocol, state, input=one, output=other)
+            for protocol, state, (one, other) in product(_PROTOCOLS[version], (NEW, ESTABLISHED), directions)
+        ]
 
-    def find_closing(self, entries: Sequence[Entry], policy: Verdict) -> int:
-        """Return the index at which the chain's closing rules begin, or the number of entries.
-
-        They include the rules directly before that only log what is about to be dropped, or choose how to reject it.
-        A chain that lets exceptions return is a list of permitted traffic, and closes only if no other rule follows.
-        """
-        closing = (at for at, entry in enumerate(entries) if self._closes(entry, fully=True))
-        index = next((at for at in closing if self._may_precede(entries[at], policy)), len(entries))
-        while index and self._may_precede(entries[index - 1], policy):
-            entry, is_closed = entries[index - 1], index < len(entries)
-            is_prelude = self._is_prelude(entry, is_closed=is_closed)
-            if not (self._closes(entry, fully=False) or (is_prelude and (is_closed or policy is Verdict.DROP))):
-                break
-            index -= 1
-        return index
+    def find_closing(self, entries: Sequence[Entry]) -> int:
+        """Return the index of the closing rule or the number of entries, less the rules that log what is dropped."""
+        for index, dropped in self._trace_drops(entries, self._ordinary):
+            # Other protocols reach a rule that drops everything, even if all ordinary packets were accepted before.
+            samples = (*dropped, *(self._ordinary if self._drops_all(entries[index], self._bridge) else ()))
+            if any(self._drops_on(entries[index], sample, _EXEMPT_INTERFACE) for sample in samples):
+                return self._find_final_logging(entries[:index])
+        return self._find_final_logging(entries) if self._policy is Verdict.DROP else len(entries)
 
     def find_dropping(self, entries: Sequence[Entry], traffic: Traffic) -> int | None:
-        """Return the index of the first entry that usually drops this traffic's TCP or its UDP."""
-        undecided = {traffic._replace(protocol=protocol) for protocol in _PROTOCOLS}
-        for index, entry in enumerate(entries):
-            verdicts = {sample: self._evaluate(entry, sample).usual for sample in undecided}
-            if Verdict.DROP in verdicts.values():
-                return index
-            undecided = {sample for sample in undecided if verdicts[sample] is Verdict.CONTINUE}
-        return None
+        """Return the index of the first entry that drops ordinary packets of this traffic."""
+        samples = [traffic._replace(protocol=protocol) for protocol in _PROTOCOLS[traffic.version]]
+        return next((index for index, dropped in self._trace_drops(entries, samples) if dropped), None)
 
-    def find_likely_dropping(self, entries: Sequence[Entry], traffic: Traffic) -> int | None:
-        """Like `find_dropping`, for traffic that has none of the marks, sets and the like that rules exclude."""
-        model = ForwardRules(lambda name: _omit_exclusions(self._read_chain(name)), traffic.version, self._bridge)
-        return model.find_dropping(list(map(_omit_exclusions, entries)), traffic)
-
-    def find_dropping_all(self, entries: Sequence[Entry], policy: Verdict) -> int | None:
-        """Return the index of the closing rule that drops containers' traffic, unless a rule exempts the bridge."""
-        bridged = self._unrelated._replace(protocol=socket.IPPROTO_TCP, input=self._bridge, output=self._bridge)
-        for index, entry in enumerate(entries):
-            verdict = self._find_verdict(entry, bridged, policy)
-            if verdict is Verdict.ACCEPT or any(map(self._exempts_bridge, self._walk(entry, set()))):
+    def find_dropping_all(self, entries: Sequence[Entry]) -> int | None:
+        """Return the index of the entry that drops everybody's new connections, unless a rule exempts the bridge."""
+        for index, dropped in self._trace_drops(entries, self._ordinary):
+            if any(map(self._exempts_bridge, self._walk(entries[index], set()))):
                 break
-            if verdict is Verdict.DROP and self._closes(entry, fully=False):
+            if dropped and all(self._drops_all(entries[index], name) for name in (self._bridge, OTHER_INTERFACE)):
                 return index
         return None
 
-    def list_particular_drops(self, entry: Entry) -> Iterator[Rule]:
-        """Yield the rules in and below an entry that drop only some new connections, maybe those of containers."""
-        samples = [sample for protocol in _PROTOCOLS for sample in self._list_samples(protocol)[:-1]]
-        for rule in self._walk(entry, set()):
-            may_match = any(_match(rule, sample) is not False for sample in samples)
-            if rule.verdict is Verdict.DROP and may_match and not self._is_general(rule):
-                yield rule
-
-    def _list_samples(self, protocol: int) -> list[Traffic]:
-        """Return new connections in each direction; the last one does not touch the bridge."""
-        directions = product((self._bridge, OTHER_INTERFACE), repeat=2)
-        return [self._unrelated._replace(protocol=protocol, input=one, output=other) for one, other in directions]
-
-    def _is_general(self, rule: Rule, protocols: Sequence[int] = _PROTOCOLS) -> bool:
-        """Return whether a rule selects new connections by nothing but their protocol or rate."""
-        return rule.per_packet in ("", "limit") and any(
-            all(condition(sample) for condition in rule.conditions for sample in self._list_samples(protocol))
-            for protocol in protocols
+    def drops_selectively(self, entry: Entry) -> bool:
+        """Return whether an entry may drop new connections of containers, and unlike a policy has a condition."""
+        rules = [
+            rule
+            for rule in self._walk(entry, set())
+            if self._may_drop([rule]) or (rule.verdict is Verdict.RETURN and not rule.jump)
+        ]
+        is_unconditional = all(not rule.excepts_interface and not rule.per_packet for rule in rules) and all(
+            condition(self._new) for rule in rules for condition in rule.conditions
         )
+        return self._may_drop(entry) and not is_unconditional
 
-    def _is_prelude(self, entry: Entry, *, is_closed: bool) -> bool:
-        """Return whether an entry only logs, or rejects before a closing rule, itself or in the chains below it."""
-        rules = list(self._walk(entry, set()))
-        # Such a rate limit only chooses the drops that are logged.
-        is_sample = all(rule.per_packet == "limit" and rule.jump for rule in entry) and any(rule.logs for rule in rules)
-        return all(self._is_general(rule, _PRELUDE_PROTOCOLS) for rule in rules) and all(
-            (rule.logs and rule.verdict is Verdict.CONTINUE)
-            or (rule.jump and self._read_chain(rule.jump) and (is_closed or rule.verdict is Verdict.CONTINUE))
-            or (is_closed and rule.rejects)
-            or (is_sample and rule.verdict is Verdict.DROP)
-            for rule in rules
-        )
+    def _may_drop(self, entry: Entry) -> bool:
+        return any(rule.verdict is Verdict.DROP for rule in self._walk(entry, set()))
 
-    def _closes(self, entry: Entry, *, fully: bool) -> bool:
-        general = list(filter(self._is_general, entry))
-        results = (self._evaluate(general, self._unrelated._replace(protocol=protocol)) for protocol in _PROTOCOLS)
-        return all(
-            usual in (Verdict.DROP, Verdict.RETURN) and not (fully and Verdict.CONTINUE in possible)
-            for usual, possible in results
-        )
-
-    def _may_precede(self, entry: Entry, policy: Verdict) -> bool:
-        """Return whether accept rules may go before an entry that closes the chain.
-
-        They may not if it confines traffic to an interface, as a VPN's kill switch does. Nor may they if it usually
-        accepts the bridge's traffic itself, since they would only disable its exceptions.
-        """
-        confining = (rule for rule in self._walk(entry, set()) if rule.excepts_interface and self._is_general(rule))
-        if any(self.find_dropping([[rule]], self._unrelated) is not None for rule in confining):
-            return False
-        return any(
-            self._find_verdict(entry, sample._replace(state=state), policy) is not Verdict.ACCEPT
-            for protocol, state in product(_PROTOCOLS, (NEW, ESTABLISHED))
-            for sample in self._list_samples(protocol)[:-1]
-        )
-
-    def _find_verdict(self, entry: Entry, traffic: Traffic, policy: Verdict) -> Verdict:
-        """Return the usual verdict of an entry of the base chain, where RETURN means the policy."""
-        verdict = self._evaluate(entry, traffic).usual
-        return policy if verdict is Verdict.RETURN else verdict
+    def _find_final_logging(self, entries: Sequence[Entry]) -> int:
+        """Return where the last entries begin that only log: they would report containers' packets as dropped."""
+        start = len(entries)
+        for index in reversed(range(start)):
+            rules = list(self._walk(entries[index], set()))
+            decides = any(rule.alters or rule.verdict in (Verdict.ACCEPT, Verdict.DROP) for rule in rules)
+            unrelated = [self._new._replace(protocol=protocol) for protocol in _PROTOCOLS[self._new.version]]
+            if decides or not any(_matches(rule, sample) for rule in entries[index] for sample in unrelated):
+                break
+            if any(rule.logs and _matches(rule, sample) for rule in rules for sample in unrelated):
+                start = index
+        return start
 
     def _exempts_bridge(self, rule: Rule) -> bool:
-        leaving = self._unrelated._replace(input=self._bridge)
-        names_bridge = any(condition(leaving) and not condition(self._unrelated) for condition in rule.conditions)
+        leaving = self._new._replace(input=self._bridge)
+        names_bridge = any(condition(leaving) and not condition(self._new) for condition in rule.conditions)
         return names_bridge and (bool(rule.jump) or rule.verdict in (Verdict.ACCEPT, Verdict.RETURN))
 
     def _walk(self, rules: Iterable[Rule], seen: set[str]) -> Iterator[Rule]:
+        """Yield the rules, and those below them, that any new connection of a container may match."""
+        sides = self._new._replace(input=self._bridge, output=None), self._new._replace(input=None, output=self._bridge)
         for rule in rules:
-            yield rule
-            if rule.jump and rule.jump not in seen:
-                seen.add(rule.jump)
-                yield from self._walk(self._read_chain(rule.jump), seen)
+            if any(all(condition(side) is not False for condition in rule.conditions) for side in sides):
+                yield rule
+                if rule.jump not in seen:
+                    seen.add(rule.jump)
+                    yield from self._walk(self._read_chain(rule.jump), seen)
 
-    def _evaluate(self, rules: Iterable[Rule], traffic: Traffic) -> _Result:
-        usual, possible = Verdict.CONTINUE, set[Verdict]()
+    def _trace_drops(self, entries: Sequence[Entry], samples: list[Traffic]) -> Iterator[tuple[int, list[Traffic]]]:
+        """Yield the index of each entry, with the samples that it drops and that no earlier one accepts."""
+        for index, entry in enumerate(entries):
+            verdicts = {sample: self._find_verdict(entry, sample) for sample in samples}
+            yield index, [sample for sample in samples if verdicts[sample] is Verdict.DROP]
+            samples = [sample for sample in samples if verdicts[sample] is not Verdict.ACCEPT]
+
+    def _drops_all(self, entry: Entry, interface: str) -> bool:
+        samples = (self._new._replace(protocol=protocol) for protocol in (IPPROTO_TCP, IPPROTO_UDP))
+        return all(self._drops_on(entry, sample, interface) for sample in samples)
+
+    def _drops_on(self, entry: Entry, traffic: Traffic, interface: str) -> bool:
+        return self._find_verdict(entry, traffic._replace(input=interface, output=interface)) is Verdict.DROP
+
+    def _find_verdict(self, entry: Entry, traffic: Traffic) -> Verdict:
+        """Return the verdict of an entry of the base chain, where RETURN means the policy."""
+        verdict = self._evaluate(entry, traffic)
+        return self._policy if verdict is Verdict.RETURN else verdict
+
+    def _evaluate(self, rules: Iterable[Rule], traffic: Traffic) -> Verdict:
         for rule in rules:
-            if (matches := _match(rule, traffic)) is False:
-                continue
-            result = self._apply(rule, traffic)
-            possible |= result.possible - {Verdict.CONTINUE}
-            if matches and usual is Verdict.CONTINUE:
-                usual = result.usual
-            if matches and Verdict.CONTINUE not in result.possible:
-                return _Result(usual, frozenset(possible))
-        return _Result(usual, frozenset({*possible, Verdict.CONTINUE}))
-
-    def _apply(self, rule: Rule, traffic: Traffic) -> _Result:
-        """Return the result of a rule that matches. Its own verdict applies to what comes back from its jump."""
-        key = rule.jump, traffic
-        if key not in self._results:
-            # The kernel refuses loops, but a ruleset can change while it is read.
-            self._results[key] = self._evaluate((), traffic)
-            if rule.jump:
-                self._results[key] = self._evaluate(self._read_chain(rule.jump), traffic)
-
-        def resume(verdict: Verdict) -> Verdict:
-            return verdict if verdict in (Verdict.ACCEPT, Verdict.DROP) else rule.verdict
-
-        return _Result(resume(self._results[key].usual), frozenset(map(resume, self._results[key].possible)))
+            if _matches(rule, traffic):
+                inner = self._evaluate_chain(rule.jump, traffic)
+                verdict = inner if inner in (Verdict.ACCEPT, Verdict.DROP) else rule.verdict
+                if verdict is not Verdict.CONTINUE:
+                    return verdict
+        return Verdict.CONTINUE
 
 
-def _omit_exclusions(rules: Sequence[Rule]) -> list[Rule]:
-    return [
-        replace(rule, conditions=[test for test in rule.conditions if test is not exclude_unknown]) for rule in rules
-    ]
-
-
-def _match(rule: Rule, traffic: Traffic) -> bool | None:
-    """Return whether traffic matches a rule, or None if a part of it may."""
-    results = {condition(traffic) for condition in rule.conditions}
-    return False if False in results else None if None in results or rule.per_packet else True
+def _matches(rule: Rule, traffic: Traffic) -> bool:
+    """Return whether an ordinary packet matches. It meets exclusions, but we rely on no accept that has one."""
+    is_decided = rule.per_packet in ("", *RATE_LIMITS) or (rule.per_packet == "TCP flags" and traffic.state == NEW)
+    if not is_decided or (rule.excepts_interface and traffic.input == _EXEMPT_INTERFACE):
+        return False
+    may_assume = rule.verdict is not Verdict.ACCEPT
+    return all(
+        (may_assume and isinstance(condition, Exclusion)) if (result := condition(traffic)) is None else result
+        for condition in rule.conditions
+    )

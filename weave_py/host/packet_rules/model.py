@@ -20,7 +20,7 @@ _CACHED_FLAGS = tuple(sum(flags, 0x10) for flags in product((0, 0x01), (0, 0x08)
 _SYN, _SYN_ACK = 0x02, 0x12
 
 # A rule that logs at such a rate wants only samples.
-_SAMPLERS = ("limit", "hashlimit")
+RATE_LIMITS = ("limit", "hashlimit")
 
 
 class Traffic(NamedTuple):
@@ -42,8 +42,14 @@ class Traffic(NamedTuple):
 Condition = Callable[[Traffic], bool | None]
 
 
-def exclude_unknown(_: Traffic) -> None:
-    """An inverted condition that cannot be decided, such as `! --mark 1`. Most flows are likely to meet it."""
+@dataclass(frozen=True, slots=True)
+class Exclusion:
+    """An inverted condition, such as `! --mark 1`. Where it cannot be decided, most flows are likely to meet it."""
+
+    condition: Condition
+
+    def __call__(self, traffic: Traffic) -> bool | None:
+        return self.condition(traffic)
 
 
 class Verdict(Enum):
@@ -71,18 +77,21 @@ class Rule:
     remembers: bool = False
     counts: bool = False
     logs: bool = False
-    rejects: bool = False
     may_untrack: bool = False
     tests_link: bool = False
     excepts_interface: bool = False
 
-    def require(self, attribute: str, test: Callable[..., bool]) -> None:
-        """Add a condition on a field of `Traffic`."""
-        self.conditions.append(lambda traffic: None if (value := getattr(traffic, attribute)) is None else test(value))
+    def require(self, attribute: str, test: Callable[..., bool], *, inverted: bool = False) -> None:
+        """Add a condition on a field of `Traffic`. `inverted` says that the test excludes the values that it names."""
+
+        def condition(traffic: Traffic) -> bool | None:
+            return None if (value := getattr(traffic, attribute)) is None else test(value)
+
+        self.conditions.append(Exclusion(condition) if inverted else condition)
 
     def require_unknown(self, *, inverted: bool = False) -> None:
         """Add a condition on something else that the packets of a flow share."""
-        self.conditions.append(exclude_unknown if inverted else lambda _: None)
+        self.conditions.append(Exclusion(lambda _: None) if inverted else lambda _: None)
 
     def require_flags(self, test: Callable[[int], bool]) -> None:
         """Add a condition on the flags of TCP."""
@@ -184,12 +193,12 @@ def _walk_rules(rules: Iterable[Rule], walk_chain: Callable[[str], _Outcome], tr
             outcome.may_accept = True
             outcome.counting |= pending
             pending.clear()
-        if rule.per_packet not in _SAMPLERS:
+        if rule.per_packet not in RATE_LIMITS:
             pending |= inner.pending
         if has_effect or rule.verdict is Verdict.RETURN or (rule.remembers and rule.per_packet):
             if rule.per_packet:
                 outcome.judging.add(f"{rule.name} ({rule.per_packet})")
-        elif rule.counts and not rule.jump and rule.per_packet not in _SAMPLERS:
+        elif rule.counts and not rule.jump and rule.per_packet not in RATE_LIMITS:
             pending.add(rule.name)
         if rule.verdict is Verdict.RETURN and inner.may_return:
             outcome.may_return = True

@@ -60,7 +60,7 @@ _FLOW_TESTS = frozenset(("connlimit",))
 _FLOW_ACTIONS = frozenset(("notrack", "tproxy"))
 _OBSERVERS = frozenset(("counter", "log", "last"))
 # Any other expression may have an effect of its own.
-_PER_PACKET_TESTS = frozenset(("limit", "quota", "numgen"))
+_PER_PACKET_TESTS = frozenset(("quota", "numgen"))
 
 
 class Sets(Protocol):
@@ -117,7 +117,7 @@ class _RuleParser:
             rule.counts = True
             rule.logs |= kind == "log"
         elif kind == "reject":
-            rule.verdict, rule.rejects = Verdict.DROP, True
+            rule.verdict = Verdict.DROP
         elif kind in _FLOW_ACTIONS:
             rule.alters = True
             rule.may_untrack |= kind == "notrack"
@@ -145,7 +145,7 @@ class _RuleParser:
         elif field == _FLAGS:
             rule.require_flags(test_value)
         else:
-            rule.require("version" if field == "ethertype" else field, test_value)
+            rule.require("version" if field == "ethertype" else field, test_value, inverted=inverted)
 
     def _excludes(self, *kinds: Traffic) -> bool:
         """Return whether the tests so far rule out all these kinds of traffic."""
@@ -209,6 +209,12 @@ class _RuleParser:
             is_shared = offset + size <= {_LINK_LAYER: _ETHERNET_HEADER, _TRANSPORT: _PORTS}.get(base, 0)
         self._load(field, "" if field or is_shared else "a header field or the payload")
 
+    def _add_limit(self, options: Attributes) -> None:
+        self.rule.per_packet = self.rule.per_packet or "limit"
+        # The only flag means `rate over`.
+        if decode_be(options.get(5)):
+            self.rule.require_unknown()
+
     def _add_exthdr(self, options: Attributes) -> None:
         # Packets with IP options or extension headers are never cached.
         self.rule.alters |= 1 not in options
@@ -224,11 +230,13 @@ class _RuleParser:
         compare, value = _COMPARISONS[decode_be(options[2])], _read_value(options[3])
         if compare is operator.ne and self._field in ("input", "output"):
             self.rule.excepts_interface |= not value.startswith(b"lo\0")
-        self._finish_test(lambda register: compare(register[: len(value)], value), inverted=compare is operator.ne)
+        # A difference from zero selects a flag.
+        inverted = compare is operator.ne and any(value)
+        self._finish_test(lambda register: compare(register[: len(value)], value), inverted=inverted)
 
     def _add_range(self, options: Attributes) -> None:
         inverted, first, last = bool(decode_be(options[2])), _read_value(options[3]), _read_value(options[4])
-        self._finish_test(lambda register: (first <= register <= last) != inverted)
+        self._finish_test(lambda register: (first <= register <= last) != inverted, inverted=inverted)
 
     def _add_lookup(self, options: Attributes) -> None:
         name = decode_string(options[1])
@@ -241,7 +249,7 @@ class _RuleParser:
         else:
             keys = {entry.key for entry in entries}
             self.rule.excepts_interface |= inverted and self._field in ("input", "output")
-            self._finish_test(lambda register: (register in keys) != inverted)
+            self._finish_test(lambda register: (register in keys) != inverted, inverted=inverted)
         self._field = ""
 
     def _add_immediate(self, options: Attributes) -> None:

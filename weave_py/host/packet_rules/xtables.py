@@ -45,11 +45,14 @@ _INVERTS_PORT, _INVERTS_FLAGS = 2, 4
 _MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
 # struct xt_set_info_match_v4: the operators that compare an element's packets and bytes.
 _SET_COUNTERS = struct.Struct("=16xB15xB")
+# struct xt_hashlimit_mtinfo2 and 3: the mode, and its bit for `--hashlimit-above`.
+_HASHLIMIT, _HASHLIMIT_ABOVE = struct.Struct("=272xI"), 1 << 4
 # The field and the bits by which the struct of a match says that it is inverted.
 _INVERSIONS = {
     "addrtype": (slice(4, 8), 3),
     "connmark": (slice(8, 9), 1),
     "conntrack": (slice(148, 150), 0xFFFF),
+    "iprange": (slice(64, 65), 0x30),
     "mark": (slice(8, 9), 1),
     "physdev": (slice(64, 65), 0xFF),
     "set": (slice(3, 4), 1),
@@ -67,7 +70,7 @@ def add_target(rule: Rule, name: str) -> None:
     if name in _COUNTING_TARGETS:
         rule.counts = rule.logs = True
     elif name in _VERDICTS:
-        rule.verdict, rule.rejects = _VERDICTS[name], name == "REJECT"
+        rule.verdict = _VERDICTS[name]
     else:
         rule.alters, rule.may_untrack = True, name in ("CT", "NOTRACK")
         if name not in _FLOW_TARGETS:
@@ -86,7 +89,9 @@ def _add_match(rule: Rule, name: str) -> None:
 
 def _require_ports(rule: Rule, ranges: Sequence[Sequence[int]], inverted: bool) -> None:
     if ranges != [_ALL_PORTS]:
-        rule.require("port", lambda port: any(span[0] <= port <= span[-1] for span in ranges) != inverted)
+        rule.require(
+            "port", lambda port: any(span[0] <= port <= span[-1] for span in ranges) != inverted, inverted=inverted
+        )
 
 
 def _require_flags(rule: Rule, mask: int, value: int, inverted: bool) -> None:
@@ -124,6 +129,8 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
             return _require_ports(rule, [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))], inverted)
     elif name == "set" and len(options) >= _SET_COUNTERS.size and any(_SET_COUNTERS.unpack_from(options)):
         rule.per_packet = "the counters of a set"
+    elif name == "hashlimit" and len(options) >= _HASHLIMIT.size:
+        return rule.require_unknown() if _HASHLIMIT.unpack_from(options)[0] & _HASHLIMIT_ABOVE else None
     field, mask = _INVERSIONS.get(name, (slice(0, 0), 0))
     is_inverted = bool(int.from_bytes(options[field], sys.byteorder) & mask)
     return None if name in ("comment", "limit") else rule.require_unknown(inverted=is_inverted)
@@ -197,7 +204,8 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             rule.require("input" if option == "-i" else "output", lambda name: is_named(name) != inverted)
         case "-s" | "-d", [text] if text.partition("/")[2].isdecimal():
             field = "source" if option == "-s" else "destination"
-            rule.require(field, lambda packed: (ip_address(packed) in ip_network(text, strict=False)) != inverted)
+            network = ip_network(text, strict=False)
+            rule.require(field, lambda packed: (ip_address(packed) in network) != inverted, inverted=inverted)
         case "--ctstate" | "--state", [names] if "NAT" not in names:
             _require_states(rule, sum(_STATES.get(name, 0) for name in names.split(",")), inverted)
         case "--dport" | "--dports", [ports] if ports.replace(",", "").replace(":", "").isdecimal():
@@ -209,7 +217,7 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             rule.per_packet = "a TCP option"
         case _ if option.startswith(("--packets-", "--bytes-")):
             rule.per_packet = "the counters of a set"
-        case "--comment" | "--limit" | "--limit-burst", _:
+        case _ if option.startswith(("--comment", "--limit", "--hashlimit")) and option != "--hashlimit-above":
             pass
         case _:
             rule.require_unknown(inverted=inverted)

@@ -3,7 +3,8 @@
 import pytest
 
 from tests.namespaces import namespace, run, within
-from tests.weave_py.host.iptables import iptables, works
+from tests.weave_py.host.firewall.forward_rulesets import NAMED, OURS, RULESETS
+from tests.weave_py.host.iptables import iptables, restore, works
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.firewall import find_dropping_forward_chains
 from weave_py.host.firewall.forward_chain import AcceptRule, describe_blocking_chains, ensure_accepts
@@ -20,7 +21,6 @@ CHAINS = {
     "TRUSTED": ["-j ACCEPT"],
     "PUBLIC": ["-j EMPTY", "-p tcp --dport 22 -j ACCEPT", "-j REJECT"],
     "ZONES": ["-i weave -g TRUSTED", "-i + -g PUBLIC"],
-    "PERMITTED": ["-p tcp --dport 80 -j RETURN", "-j DROP"],
     "MIXED": ["-p tcp --dport 25 -j DROP", "-j REJECT"],
     "NO-MAIL": ["-p tcp --dport 25 -j DROP"],
     "PODS": ["-j NO-MAIL", "-i weave -j ACCEPT", "-o weave -j ACCEPT", "-j DROP"],
@@ -47,6 +47,9 @@ class Node:
         for rule in rules:
             self.change(f"-A FORWARD {rule}")
             self.ensure()
+        return self.list_places()
+
+    def list_places(self):
         assert not self.ensure()
         listing = run("ip", "netns", "exec", self.host, self.program, "-S", "FORWARD")
         return [index for index, line in enumerate(listing.splitlines()[1:]) if "weave: " in line]
@@ -81,20 +84,14 @@ def test_accepts_follow_the_operators_rules_and_precede_the_closing_ones(node):
         [],
         ["-j REJECT"],
         ["-j RETURN"],
-        ["-p tcp --syn -j REJECT", "-j DROP"],
         ["-g EMPTY"],
         ["-j LOG"],
         ["! -i lo -j DROP"],
-        ["-j PERMITTED"],
         ["-m state --state NEW,INVALID -m comment --comment end -j DROP"],
         ["-j ufw-reject-forward", "-j EMPTY"],
-        ["-m limit --limit 5/s -j ufw-reject-forward", "-j DROP"],
-        ["-p tcp -j ufw-reject-forward", "-j DROP"],
-        ["-p tcp -j REJECT", "-p udp -j REJECT", "-p icmp -j REJECT", "-j DROP"],
-        ["-m limit --limit 5/s -j LOG-AND-DROP", "-j DROP"],
         ["-j ONLY-LOG"],
         ["-j ZONES", "-m conntrack --ctstate INVALID -j DROP", "-j REJECT"],
-        ["-m limit --limit 3/min -j LOG", "-p tcp -j REJECT --reject-with tcp-reset", "-p udp -j REJECT", "-j DROP"],
+        ["-m limit --limit 3/min -j LOG", "-j LOG-AND-DROP"],
     ):
         assert node.write_chain([NO_MAIL, "-s {pod} -j REJECT", *closing]) == [2, 3], closing
         assert node.list_findings() == [], closing
@@ -117,9 +114,8 @@ def test_doctor_names_a_rule_that_cuts_off_pods_and_its_remedy_works(node):
         (["-j VPN"], ["between", "to the outside", "replies"]),
         (["-i eth0 -j DROP"], ["replies"]),
         (["-d {pods} -j DROP"], ["between", "replies"]),
-        (["-p udp -j DROP"], ["between", "to the outside", "replies"]),
+        (["-i weave -p udp -j DROP"], ["between", "to the outside"]),
         (["-j DOCKER-USER"], ["between", "to the outside", "replies"]),
-        (["-j PERMITTED", NO_MAIL], ["between", "to the outside", "replies"]),
     ):
         assert node.write_chain([*rules, "-j REJECT"])[0] == len(rules), rules
         for finding, kind in zip(node.list_findings(), kinds, strict=True):
@@ -173,15 +169,43 @@ def test_accepts_follow_a_change_of_the_bridge(node):
     assert [within(node.host, lambda: ensure_accepts(accepts, ipv6=True)) for _ in range(2)] == [True, False]
 
 
-def test_doctor_names_a_drop_of_everything_but_what_it_cannot_decide(node):
+def test_selection_applies_to_pods_and_exclusion_closes_the_chain(node):
     for match in (
-        "physdev %s --physdev-is-bridged",
-        "mark %s --mark 1",
-        "connmark %s --mark 1",
-        "conntrack %s --ctstate DNAT",
-        "addrtype %s --dst-type LOCAL",
+        "-m physdev %s --physdev-is-bridged",
+        "-m mark %s --mark 1",
+        "-m connmark %s --mark 1",
+        "-m conntrack %s --ctstate DNAT",
+        "-m addrtype %s --dst-type LOCAL",
+        "-m iprange %s --src-range {pod}-{pod}",
+        "%s -s {pod}",
+        "-p tcp %s --dport 25",
     ):
-        node.write_chain([f"-m {match % ''} -j REJECT", f"-m {match % '!'} {NO_MAIL}"])
-        assert node.list_findings() == [], match
-        assert node.write_chain([f"-m {match % '!'} -j REJECT"]) == [1, 2]
-        assert any("may drop pods' connections" in finding.what for finding in node.list_findings()), match
+        assert node.write_chain([f"{match % ''} -j REJECT", f"{match % '!'} -j REJECT"]) == [1, 2], match
+        (finding,) = node.list_findings()
+        assert finding.what.startswith("rule 4 of ") and "not that of pods" in finding.what
+
+
+def test_place_and_findings_in_real_rulesets(node):
+    for name, (policy, forward, chains) in RULESETS.items():
+        lines = [f":FORWARD {policy} [0:0]", *(f":{chain} - [0:0]" for chain in chains)]
+        for chain, rules in {"FORWARD": forward, **chains}.items():
+            lines += [f"-A {chain} {rule.removeprefix(NAMED)}" for rule in rules if rule != OURS]
+        network = "2001:db8::/64" if "6" in node.program else "192.0.2.0/24"
+        restore(node.host, node.program, "\n".join(["*filter", *lines, "COMMIT", ""]).replace("NETWORK", network))
+        assert node.ensure(), name
+        place = forward.index(OURS)
+        assert node.list_places() == [place, place + 1], name
+        named = {at + 1 + (at > place) for at, rule in enumerate(forward) if rule.startswith(NAMED)}
+        assert {int(finding.what.split()[1]) for finding in node.list_findings()} == named, name
+
+
+def test_iptables_reads_its_table_again_after_nft_has_reloaded_our_rules():
+    accepts = [*ACCEPTS, AcceptRule("answers to containers", "weave", enters=True, established=True)]
+    with namespace() as host:
+        iptables(host, "iptables-nft", "-P", "FORWARD", "DROP")
+        within(host, lambda: ensure_accepts(accepts))
+        before = iptables(host, "iptables-nft", "-S")
+        nft = ("ip", "netns", "exec", host, "nft")
+        run(*nft, f"flush ruleset\n{run(*nft, 'list', 'ruleset')}")
+        assert [within(host, lambda: ensure_accepts(accepts)) for _ in range(2)] == [True, False]
+        assert iptables(host, "iptables-nft", "-S") == before

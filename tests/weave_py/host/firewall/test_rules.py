@@ -444,7 +444,7 @@ def test_closing_rule_of_a_host_comes_first_and_is_named(host: str, any_program:
         ("-m conntrack --ctstate NEW -j REJECT", True),
         ("-m state ! --state ESTABLISHED,RELATED -m comment --comment all -j DROP", True),
         ("-m conntrack --ctstate INVALID -j DROP", False),
-        ("-p udp -j LOGDROP", False),
+        ("-i weave -p udp -j LOGDROP", False),
         ("-j RETURNS", False),
     ],
 )
