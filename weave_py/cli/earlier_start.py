@@ -1,15 +1,32 @@
-"""Finds out how a router of 0.2.0 or earlier was started, since those releases kept no record of it."""
+"""Finds out how the previous router on a state was started, for `weave launch` and `weaver`.
+
+Releases until 0.2.0 write no record, so it is missing after an upgrade, and may be outdated after a rollback. The first
+of these decides:
+
+1. a record of an encrypted start;
+2. the router that runs on the state, or else a log of its start;
+3. an encrypted link in the stored events, unless the record shows that encryption became optional or ended after it;
+4. any other record;
+5. stored passwords, unless the last links were unencrypted.
+
+Unencrypted links do not prove an unencrypted mesh, since those in a trusted subnet look the same.
+"""
 
 import contextlib
 import os
 import re
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 
 from weave_py.cli.client import CliError, build_path, call_router
 from weave_py.cli.timing import TIMING
 from weave_py.config.flags import FlagError, Flags
+from weave_py.config.passwords import PasswordError
+from weave_py.store.events import read_last_links
+from weave_py.store.file import query_read_only
 from weave_py.store.last_start import Encryption, StartRecord, describe_flags, read_record
+from weave_py.store.passwords import read_newest_password
 from weave_py.store.store import default_prefix
 
 # Two lines that those releases log at each start.
@@ -20,50 +37,50 @@ _START_LINES = re.compile(
 )
 
 
-def find_earlier_start(prefix: str, address: str, log_path: Path) -> StartRecord | None:
-    """Return a start that the record lacks, from the router that runs on this state or else from the log.
-
-    A record can be from before a rollback, so an encrypted start overrides it.
-    """
-    if not os.path.exists(f"{prefix}data.sqlite"):
-        return None
-    record = read_record(prefix)
-    if record is None or record.encryption is Encryption.OFF:
+def find_previous_start(prefix: str, *log_paths: Path) -> StartRecord | None:
+    """Return the last start of the state at this prefix; None if there is no state, or no evidence."""
+    state, record = f"{prefix}data.sqlite", read_record(prefix)
+    if not os.path.exists(state) or (record is not None and record.encryption is Encryption.ON):
+        return record
+    links = read_last_links(partial(query_read_only, state))
+    for observe in (partial(_query_router, prefix), *(partial(_search_log, prefix, path) for path in {*log_paths})):
         with contextlib.suppress(CliError, FlagError, OSError, ValueError):
-            running = _query_router(prefix, address)
-            return running if record is None or running.encryption is Encryption.ON else None
-    if record is not None:
-        return find_unrecorded_encryption(prefix, log_path)
-    with contextlib.suppress(FlagError, OSError, ValueError):
-        return _search_log(prefix, log_path)
-    return None
+            if observed := observe():
+                start = observed if record is None or observed.encryption is Encryption.ON else record
+                return start.dismiss_links(links)
+    if record is None:
+        is_encrypted = links.encrypted_at is not None if links.exist else _has_passwords(state)
+    else:
+        is_encrypted = record.encryption is Encryption.OFF and links.encrypted_at not in (None, record.dismissed_link)
+    return StartRecord({}, Encryption.ON) if is_encrypted else record
 
 
-def find_unrecorded_encryption(prefix: str, log_path: Path) -> StartRecord | None:
-    """Return the state's last start if the log shows that it was encrypted, and the record does not.
-
-    After a rollback the record is outdated. So is the log, if a later router logged elsewhere. Each router writes the
-    lock file before it logs its encryption, which tells the last start from those before it.
-    """
-    record = read_record(prefix)
-    if os.path.exists(f"{prefix}data.sqlite") and (record is None or record.encryption is not Encryption.ON):
-        with contextlib.suppress(FlagError, OSError, ValueError):
-            logged = _search_log(prefix, log_path, since=os.path.getmtime(f"{prefix}data.lock"))
-            if logged is not None and logged.encryption is Encryption.ON:
-                return logged
-    return None
+def _has_passwords(state: str) -> bool:
+    try:
+        return bool(read_newest_password(state))
+    except PasswordError:
+        return True
 
 
-def _query_router(prefix: str, address: str) -> StartRecord:
+def _query_router(prefix: str) -> StartRecord | None:
+    """Ask the router that has locked the state, at the address on its own command line."""
+    process = Path(f"/proc/{int(Path(f'{prefix}data.lock').read_text())}")
+    has_lock = os.path.realpath(f"{prefix}data.lock") in map(os.path.realpath, (process / "fd").iterdir())
+    if not has_lock or not (process / "ns/net").samefile("/proc/self/ns/net"):
+        return None
+    words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")[:-1]
+    flags = Flags(words[[word.endswith("weaver") for word in words].index(True) + 1 :])
+    # With --host-config the command line is incomplete, but such a router has written the record.
+    if flags.host_config or not flags.http_address:
+        return None
     path = build_path("report", format="{{.Router.Encryption}}")
-    is_encrypted = call_router("GET", path, address=address, timeout=TIMING.probe_timeout).strip() == "true"
-    pid = int(Path(f"{prefix}data.lock").read_text())
-    words = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes()).split("\0")[:-1]
-    program = [word.endswith("weaver") for word in words].index(True)
-    return describe_flags(Flags(words[program + 1 :]), has_password=is_encrypted)
+    answer = call_router("GET", path, address=flags.http_address, timeout=TIMING.probe_timeout)
+    return describe_flags(flags, has_password=answer.strip() != "false")
 
 
-def _search_log(prefix: str, log_path: Path, since: float = 0) -> StartRecord | None:
+def _search_log(prefix: str, log_path: Path) -> StartRecord | None:
+    """A later router may have logged elsewhere. Each one writes the lock file first, which dates the last start."""
+    since = os.path.getmtime(f"{prefix}data.lock")
     files = filter(os.path.isfile, (Path(f"{log_path}.1"), log_path))
     flags, record = Flags([]), None
     for line in _START_LINES.finditer("".join(file.read_text(errors="replace") for file in files)):

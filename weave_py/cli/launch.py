@@ -98,13 +98,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
 
     address, previous_pid = flags.http_address, _read_router_pid()
     db_prefix = flags.db_prefix or default_prefix()
-    previous_start = _load_previous_start(db_prefix, address, log_path)
-    is_deliberate = (
-        flags.password or flags.password_file or flags.password_optional or environment.get("WEAVE_PASSWORD")
-    )
-    if previous_start is None and not is_deliberate and os.path.exists(f"{db_prefix}data.sqlite"):
-        remedy = "if it had one, launch again with --replace and the password"
-        print(f"WARNING: no password is given, and the previous start is unknown: {remedy}.", file=sys.stderr)
+    previous_start = _check_previous_start(flags, environment, db_prefix, log_path)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
     else:
@@ -135,21 +129,27 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     return 0
 
 
-def _load_previous_start(db_prefix: str, address: str, log_path: Path) -> "StartRecord | None":
-    """Return the record of the previous start. That of an earlier release is written now, for the router to read."""
-    from weave_py.cli.earlier_start import find_earlier_start, find_unrecorded_encryption
-    from weave_py.store.last_start import read_record, write_record
+def _check_previous_start(
+    flags: "Flags", environment: Mapping[str, str], db_prefix: str, log_path: Path
+) -> "StartRecord | None":
+    """Return the previous start. Raises CliError if its password was lost."""
+    from weave_py.cli.earlier_start import find_previous_start
+    from weave_py.config.settings import SettingsError
+    from weave_py.store import last_start
 
-    record = read_record(db_prefix)
-    earlier = find_earlier_start(db_prefix, address, log_path)
-    if earlier is None and log_path != find_default_log():
-        earlier = find_unrecorded_encryption(db_prefix, find_default_log())
-    if earlier is not None:
-        try:
-            write_record(db_prefix, earlier)
-        except OSError as error:
-            print(f"WARNING: {_explain_write_error(error)}. The previous settings are not checked.", file=sys.stderr)
-    return earlier or record
+    previous = find_previous_start(db_prefix, log_path, find_default_log())
+    has_password = bool(flags.password or flags.password_file or environment.get("WEAVE_PASSWORD"))
+    try:
+        if not last_start.verify_encryption(flags, db_prefix, previous, has_password=has_password):
+            print(f"WARNING: {last_start.UNVERIFIED}: {last_start.UNVERIFIED_REMEDY}.", file=sys.stderr)
+        # Once this launch has opened the state, the log no longer counts as that of the last start.
+        if previous is not None and previous != last_start.read_record(db_prefix):
+            last_start.write_record(db_prefix, previous)
+    except SettingsError as error:
+        raise CliError(f"weave launch: {error}") from None
+    except OSError as error:
+        print(f"WARNING: {_explain_write_error(error)}. The previous settings are not recorded.", file=sys.stderr)
+    return previous
 
 
 def _print_differences(previous: "StartRecord | None", db_prefix: str) -> None:

@@ -38,7 +38,6 @@ from weave_py.log import format_options_line
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.startup import (
     adopt_foreign_addresses,
-    check_unrecorded_encryption,
     choose_peer_name,
     choose_peers,
     discard_previous_range,
@@ -62,11 +61,12 @@ def run_router(
     preloaded: LoadedPrograms | None = None,
     passwords: PasswordFile | None = None,
     tap: int | None = None,
+    is_unverified: bool = False,
 ) -> int:
     """Run a router, and exit the process when it stops. If it cannot start, log the reason and return the exit code.
 
     `store` and `passwords` are its state, if the caller has opened them. `preloaded` is the result of `preload`, and
-    `tap` that of `lock_host`.
+    `tap` that of `lock_host`. `is_unverified` goes into the `StartRecord`.
     """
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
     log.info("%s", format_options_line(dict(settings.given)))
@@ -77,9 +77,6 @@ def run_router(
             if isinstance(problem, str):
                 raise StartError(problem)
         store = store or open_store(settings, log)
-        # On Kubernetes, the DaemonSet and the Secret decide about encryption.
-        if create_cluster is None:
-            check_unrecorded_encryption(settings, store)
         tap = lock_host() if tap is None else tap
         docker_listeners = _listen_for_docker(settings)
         adopt_foreign_addresses(settings, store)
@@ -99,7 +96,7 @@ def run_router(
         peers = choose_peers(settings, store, log)
         await_port(settings.host, settings.port)
         if create_cluster is None:
-            record_start(settings, store, log)
+            record_start(settings, store, log, is_unverified=is_unverified)
         passwords = passwords or PasswordFile(store.path, settings.passwords)
         prepared = Prepared(name, store, passwords, peers, host, docker_listeners, create_cluster)
         uvloop.run(_run_daemon(settings, prepared, log))

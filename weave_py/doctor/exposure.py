@@ -7,13 +7,16 @@ from linux.netlink.links import get_link, list_addresses, list_host_addresses
 from mesh.base.underlay import is_public
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, abbreviate_names, pluralize, warning
+from weave_py.store.last_start import UNVERIFIED, UNVERIFIED_REMEDY, read_record
 
 
 def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
-    """The router accepts peers without a password on an address that the Internet may reach."""
+    """The router accepts peers without a password on an address that the Internet may reach, or perhaps by accident."""
     listener, router = host.sections.get("Listener"), host.sections["Router"]
     if listener is None or listener["RequiresPassword"]:
         return
+    if (start := read_record(host.prefix)) is not None and start.is_unverified:
+        yield warning(UNVERIFIED, f"{UNVERIFIED_REMEDY}; otherwise this ends with the next start")
     is_bound = listener["Host"] and not ip_address(listener["Host"]).is_unspecified
     addresses = {listener["Host"]} if is_bound else _list_underlay_addresses(host.bridge)
     if (nat := router.get("NAT")) and nat["BehindNAT"] and nat["AcceptsConnections"]:

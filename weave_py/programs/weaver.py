@@ -3,10 +3,6 @@
 import gc
 import os
 import sys
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from weave_py.config.settings import Settings
 
 
 def main() -> None:
@@ -28,19 +24,6 @@ def _apply_host_config(arguments: list[str]) -> list[str]:
     for remark in config.check_password(Flags(arguments), os.environ):
         configure_logging("info").warning("%s", remark)
     return arguments
-
-
-def _check_encryption(settings: "Settings", prefix: str) -> None:
-    """Raise SettingsError if the password was lost. The unit may follow a `weave launch` of an earlier release."""
-    from weave_py.store.last_start import check_encryption, read_record
-
-    previous = read_record(prefix)
-    if settings.host_config and not settings.passwords:
-        from weave_py.cli.earlier_start import find_unrecorded_encryption
-        from weave_py.cli.launch import find_default_log
-
-        previous = find_unrecorded_encryption(prefix, find_default_log()) or previous
-    check_encryption(settings, prefix, previous)
 
 
 def _run_command(arguments: list[str]) -> int:
@@ -88,8 +71,10 @@ def _run_command(arguments: list[str]) -> int:
     # Imported late, so that --help and errors in flags are shown at once.
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
+    from weave_py.cli.earlier_start import find_previous_start
+    from weave_py.cli.launch import find_default_log
     from weave_py.daemon import process
-    from weave_py.store import startup
+    from weave_py.store import last_start, startup
     from weave_py.store.store import default_prefix
 
     gc.freeze()
@@ -104,10 +89,13 @@ def _run_command(arguments: list[str]) -> int:
     prefix = settings.db_prefix or default_prefix()
     try:
         # This comes before a running router is stopped.
-        _check_encryption(settings, prefix)
+        previous = find_previous_start(prefix, find_default_log())
+        is_verified = last_start.verify_encryption(settings, prefix, previous, has_password=bool(settings.passwords))
     except SettingsError as error:
         log.critical("%s", error)
         return 1
+    if not is_verified:
+        log.warning("%s: %s", last_start.UNVERIFIED, last_start.UNVERIFIED_REMEDY)
     if os.environ.pop("WEAVE_REPLACE", ""):
         # Load everything first: once the previous router stops, other hosts are unreachable until peers reconnect.
         from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
@@ -116,11 +104,11 @@ def _run_command(arguments: list[str]) -> int:
         try:
             await_previous_router(prefix, log, terminate=True)
             with lock_weave_net_state(f"{prefix}data.db", log):
-                return process.run_router(settings, log, preloaded=preloaded)
+                return process.run_router(settings, log, preloaded=preloaded, is_unverified=not is_verified)
         except HostError as error:
             log.critical("%s", error)
             return 1
-    return process.run_router(settings, log)
+    return process.run_router(settings, log, is_unverified=not is_verified)
 
 
 if __name__ == "__main__":

@@ -5,9 +5,11 @@ checksums, so a damaged event never makes the file count as damaged. Events are 
 the disk has space, so an important commit waits for at most one write of events, and never lacks space because of them.
 """
 
+import contextlib
+import json
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from weave_py.store.file import StateFile, StoreError
@@ -66,16 +68,29 @@ class EventTable:
         )
         return [StoredEvent(*row) for row in reversed(self._query(query, since, most))]
 
-    def read_after(self, number: int) -> list[StoredEvent]:
-        """Return the events after that with this number, as they were stored, whatever the clock. Raises StoreError."""
-        query = "SELECT at, kind, peer, text, before, after FROM events WHERE number > ? ORDER BY number"
-        return [StoredEvent(*row) for row in self._query(query, number)]
-
-    def read_last_number(self) -> int:
-        """Return the number of the event that was stored last, or 0. Raises StoreError."""
-        rows = self._query("SELECT number FROM events ORDER BY number DESC LIMIT 1")
-        return int(rows[0][0]) if rows else 0
-
     def _query(self, query: str, *values: float) -> Sequence[Sequence[Any]]:
         exists = self._file.query_unlocked("SELECT 1 FROM sqlite_master WHERE name = 'events'")
         return self._file.query_unlocked(query, *values) if exists else []
+
+
+class LastLinks(NamedTuple):
+    """The links of the last run that had any. `encrypted_at` is the time of the last event of an encrypted one."""
+
+    exist: bool
+    encrypted_at: float | None = None
+
+
+def read_last_links(query: Callable[[str], Sequence[Sequence[Any]]]) -> LastLinks:
+    """Read the last links by a query of the state file. A table that is missing or damaged has none."""
+    exist = False
+    with contextlib.suppress(StoreError):
+        for at, kind, before, after in query("SELECT at, kind, before, after FROM events ORDER BY number DESC"):
+            if kind == "start" and exist:
+                break
+            if kind in ("link", "path", "mtu"):
+                with contextlib.suppress(ValueError, TypeError):
+                    _state, _path, _reason, _mtu, cipher, *_ = json.loads(after or before)
+                    exist = True
+                    if cipher:
+                        return LastLinks(exist, float(at))
+    return LastLinks(exist)

@@ -77,13 +77,7 @@ class StateFile:
 
     def query_unlocked(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
         """Run a slow query on a connection of its own, so that no other call waits for it."""
-        if self._index_in_memory:
-            return self.rows(query, *values)
-        try:
-            with contextlib.closing(_open_connection(self.path, "ro")) as connection:
-                return connection.execute(query, values).fetchall()
-        except _UNREADABLE as error:
-            raise StoreError(f"unable to read {self.path}: {_describe_error(error)}") from error
+        return self.rows(query, *values) if self._index_in_memory else query_read_only(self.path, query, *values)
 
     @contextlib.contextmanager
     def transaction(self) -> Iterator[sqlite3.Connection]:
@@ -230,6 +224,18 @@ class StateFile:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(f"{self.path}-shm")
         return name
+
+
+def query_read_only(path: str, query: str, *values: Any, mode: str = "ro") -> list[tuple[Any, ...]]:
+    """Query a state file without its lock, which a running router may hold. Raises StoreError."""
+    try:
+        with contextlib.closing(_open_connection(path, mode)) as connection:
+            return connection.execute(query, values).fetchall()
+    except _UNREADABLE as error:
+        if mode == "ro" and isinstance(error, sqlite3.Error) and _lacks_room_for_index(error):
+            # This needs no index, and sees the file as of its last checkpoint.
+            return query_read_only(path, query, *values, mode="ro&immutable=1")
+        raise StoreError(f"unable to read {path}: {_describe_error(error)}") from error
 
 
 def _protect_files(prefix: str) -> list[str]:

@@ -3,11 +3,10 @@
 The record is a file beside the state, because it must be read while the router that is being replaced locks the state.
 """
 
-import contextlib
 import hashlib
 import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from enum import StrEnum
 from pathlib import Path
 from typing import NamedTuple
@@ -15,10 +14,12 @@ from typing import NamedTuple
 from linux.files import rename_durably, write_new
 from weave_py.config.flags import FLAGS, Flags
 from weave_py.config.settings import Settings, SettingsError
-from weave_py.store.events import StoredEvent
+from weave_py.store.events import LastLinks
 
 # These say how one start goes, not how the router runs. The password is recorded as a digest.
 _UNRECORDED = (Flags.resume, Flags.host_config, Flags.password, Flags.print_peer_name, Flags.version, Flags.help)
+UNVERIFIED = "no password is given, and the previous start is unknown"
+UNVERIFIED_REMEDY = "if it had one, restart the router with that password"
 
 
 class Encryption(StrEnum):
@@ -30,14 +31,20 @@ class Encryption(StrEnum):
 class StartRecord(NamedTuple):
     """`flags` has the given values by the flag's name. `password` is a digest. None stands for an unknown value.
 
-    `last_event` is the number of the last stored event before a start without a password.
+    `dismissed_link` identifies, by its time, the last event of an encrypted link before a start without a password.
+    `is_unverified` means that this start had no password, and that the one before it is unknown.
     """
 
     flags: Mapping[str, str]
     encryption: Encryption
     peers: str | None = None
     password: str | None = None
-    last_event: int | None = None
+    dismissed_link: float | None = None
+    is_unverified: bool = False
+
+    def dismiss_links(self, links: LastLinks) -> "StartRecord":
+        """Return this record with a note that these links say nothing about its start, if that was unencrypted."""
+        return self._replace(dismissed_link=links.encrypted_at) if self.encryption is Encryption.OFF else self
 
 
 def describe_flags(flags: Flags, *, has_password: bool) -> StartRecord:
@@ -60,18 +67,23 @@ def list_differences(previous: StartRecord, current: StartRecord) -> Iterator[st
         yield f"encryption was {previous.encryption} and is now {current.encryption}"
     if previous.password and current.password and previous.password != current.password:
         yield "the password differs from that of the previous start"
-    for flag in FLAGS:
+    # Of a start that was inferred from the state, only the encryption is known.
+    for flag in FLAGS if previous != StartRecord({}, Encryption.ON) else ():
         old, new = (record.flags.get(flag.name, str(flag.default)) for record in (previous, current))
-        if old != new:
+        # `weave launch` and the unit add --detect-docker by themselves, which those of earlier releases did not.
+        if old != new and (flag is not Flags.detect_docker or flag.name in previous.flags):
+            # Such a default is a placeholder, as for the MTU.
+            if flag.default_text and flag.default == "0":
+                old, new = (record.flags.get(flag.name, "") for record in (previous, current))
             yield f"{flag.name} was {old or 'not set'} and is now {new or 'not set'}"
     if previous.peers is not None and current.peers is not None and previous.peers != current.peers:
         yield f"the list of peers was {previous.peers or 'empty'} and is now {current.peers or 'empty'}"
 
 
-def check_encryption(settings: Settings, prefix: str, previous: StartRecord | None) -> None:
-    """Raise SettingsError if the router would open an encrypted mesh's state to peers without the password."""
-    if settings.passwords or settings.password_optional:
-        return
+def verify_encryption(flags: Flags, prefix: str, previous: StartRecord | None, *, has_password: bool) -> bool:
+    """Raise SettingsError if a start would open an encrypted mesh by accident. Returns False if that is unknown."""
+    if has_password or flags.password_optional:
+        return True
     if previous is not None and previous.encryption is Encryption.ON:
         source = previous.flags.get(Flags.password_file.name)
         remedy = f"give {Flags.password_file.name} {source}" if source else f"set {Flags.password.variable}"
@@ -79,22 +91,7 @@ def check_encryption(settings: Settings, prefix: str, previous: StartRecord | No
             f"{prefix}data.sqlite belongs to an encrypted mesh, but no password is given: {remedy}, "
             f"or {Flags.password_optional.name} once to turn encryption off"
         )
-
-
-def had_encrypted_link(events: Sequence[StoredEvent], *, only_last_run: bool) -> bool:
-    """Return whether a link was encrypted in the router's last run, or else in the last one that had links."""
-    had_links = False
-    for event in reversed(events):
-        if event.kind == "start" and (had_links or only_last_run):
-            break
-        if event.kind in ("link", "path", "mtu"):
-            # Events have no checksums.
-            with contextlib.suppress(ValueError, TypeError):
-                _state, _path, _reason, _mtu, cipher, *_ = json.loads(event.after or event.before)
-                if cipher:
-                    return True
-                had_links = True
-    return False
+    return previous is not None or not os.path.exists(f"{prefix}data.sqlite")
 
 
 def read_record(prefix: str) -> StartRecord | None:
@@ -107,8 +104,8 @@ def read_record(prefix: str) -> StartRecord | None:
     try:
         fields = json.loads(_get_path(prefix).read_bytes())
         flags, encryption = dict(fields["flags"]), Encryption(fields["encryption"])
-        last_event = None if fields.get("last_event") is None else int(fields["last_event"])
-        return StartRecord(flags, encryption, fields["peers"], fields["password"], last_event)
+        dismissed_link, is_unverified = fields.get("dismissed_link"), bool(fields.get("is_unverified"))
+        return StartRecord(flags, encryption, fields["peers"], fields["password"], dismissed_link, is_unverified)
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError):

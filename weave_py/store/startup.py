@@ -9,6 +9,7 @@ import os
 from collections.abc import Sequence
 from ipaddress import IPv4Interface, ip_interface
 
+from linux.errors import HostError
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.gob import GobError
 from weave_py.config.settings import Settings
@@ -19,7 +20,7 @@ from weave_py.host.firewall import rules
 from weave_py.host.identity import derive_peer_name
 from weave_py.ipam import wire
 from weave_py.store import last_start
-from weave_py.store.events import EventTable
+from weave_py.store.events import read_last_links
 from weave_py.store.store import Store, StoreError, default_prefix
 
 
@@ -65,9 +66,12 @@ def choose_peer_name(settings: Settings, store: Store, log: logging.Logger) -> P
     stored = store.peer_name()
     if settings.name is not None:
         name = settings.name
+    elif stored is None:
+        name = _derive_name(settings)
     else:
-        derived = _derive_name(settings)
-        name = derived if stored is None else stored
+        name = derived = stored
+        with contextlib.suppress(HostError):
+            derived = _derive_name(settings)
         if name != derived:
             log.warning(
                 "keeping the peer name %s from the state in %s, though this host's would be %s; if it is a clone of "
@@ -137,33 +141,12 @@ def adopt_foreign_addresses(settings: Settings, store: Store) -> None:
             store.set_adopted_addresses(holders)
 
 
-def check_unrecorded_encryption(settings: Settings, store: Store) -> None:
-    """Raise SettingsError if the password was lost after a release that left no record of its start, but events."""
-    prefix = store.path.removesuffix("data.sqlite")
-    record = last_start.read_record(prefix)
-    if settings.passwords or (record is not None and record.encryption is not last_start.Encryption.OFF):
-        return
-    # A record that was taken from an earlier release does not say which events precede its start.
-    is_undated = record is not None and record.last_event is None
-    if record is not None and is_undated and Settings.events.name in record.flags:
-        return
-    try:
-        events = EventTable(store.file).read_after((record.last_event or 0) if record else 0)
-    except StoreError:
-        # The journal reports a damaged table, which must not keep a router from starting.
-        return
-    if last_start.had_encrypted_link(events, only_last_run=is_undated):
-        last_start.check_encryption(settings, prefix, last_start.StartRecord({}, last_start.Encryption.ON))
-
-
-def record_start(settings: Settings, store: Store, log: logging.Logger) -> None:
+def record_start(settings: Settings, store: Store, log: logging.Logger, *, is_unverified: bool) -> None:
     """Log the settings that differ from the previous start, and record them for the next."""
     prefix = store.path.removesuffix("data.sqlite")
     previous = last_start.read_record(prefix)
-    current = last_start.describe_start(settings, previous)
-    if not settings.passwords:
-        with contextlib.suppress(StoreError):
-            current = current._replace(last_event=EventTable(store.file).read_last_number())
+    current = last_start.describe_start(settings, previous)._replace(is_unverified=is_unverified)
+    current = current.dismiss_links(read_last_links(store.file.rows))
     for line in last_start.list_differences(previous or current, current):
         log.info("Changed since the previous start: %s", line)
     if current != previous:

@@ -11,10 +11,9 @@ from lab.releases import EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD, list_build_v
 from lab.router import wait_until
 from tests.namespaces import run
 from tests.releases import require_release
+from weave_py.cli.earlier_start import find_previous_start
 from weave_py.cli.launch import find_db_prefix
 from weave_py.cli.launch_flags import RouterCommand
-from weave_py.config.settings import Settings, SettingsError
-from weave_py.programs.weaver import _check_encryption
 
 OPEN = "open to unencrypted peers on a public address"
 
@@ -99,22 +98,25 @@ def test_upgrade_knows_the_settings_of_an_earlier_release(site, commit, flag):
     assert "belongs to an encrypted mesh" in site.launch(flag)[2]
     code, _, errors = site.launch(flag, WEAVE_PASSWORD="s3cret")
     assert code == 0 and "WARNING: --conn-limit was 7 and is now 200.\n" in errors
+    assert "--detect-docker" not in errors
     site.weave("stop")
     assert site.launch("--resume", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", [EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD])
-def test_unit_keeps_the_encryption_of_an_earlier_releases_last_launch(site, commit, monkeypatch):
+def test_unit_keeps_the_encryption_of_an_earlier_releases_last_launch(site, commit):
     earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(commit)))
-    settings, prefix = Settings(["--host-config"], {}), f"{site.directory}/weave"
-    monkeypatch.setenv("WEAVE_LOG_DIR", f"{site.directory}/log")
+    prefix, log = f"{site.directory}/weave", site.directory / "log/weaver.log"
     assert site.launch(WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
     site.weave("stop")
-    with pytest.raises(SettingsError, match="belongs to an encrypted mesh"):
-        _check_encryption(settings, prefix)
+    weaver = ["ip", "netns", "exec", site.host, sys.executable, "-m", "weave_py.programs.weaver", "--db-prefix", prefix]
+    environment = {**os.environ, "WEAVE_LOG_DIR": str(log.parent)}
+    refused = subprocess.run(weaver, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert "belongs to an encrypted mesh" in refused.stderr
     assert site.launch(WEAVE_LOG_DIR=f"{site.directory}/journal", **earlier)[0] == 0
-    _check_encryption(settings, prefix)
+    site.weave("stop")
+    assert find_previous_start(prefix, log) is None
 
 
 @pytest.mark.slow
@@ -153,6 +155,9 @@ def test_earlier_release_that_logs_no_start_does_not_lose_its_password_silently(
     assert site.launch("--log-level=warning", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
     site.weave("stop")
     assert "the previous start is unknown" in site.launch()[2]
+    assert "the previous start is unknown" in (site.directory / "log/weaver.log").read_text()
+    assert "the previous start is unknown" in site.weave("doctor")[1]
+    assert site.launch("--replace")[::2] == (0, "") and "the previous start" not in site.weave("doctor")[1]
     site.weave("stop")
     assert site.launch("--log-level=warning", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
     assert "belongs to an encrypted mesh" in site.launch("--replace")[2]

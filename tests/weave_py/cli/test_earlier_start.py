@@ -1,0 +1,75 @@
+"""What a start takes from the state of a stopped router."""
+
+import contextlib
+import json
+import logging
+
+import pytest
+
+from linux.errors import HostError
+from weave_py.cli.earlier_start import find_previous_start
+from weave_py.config.settings import Settings
+from weave_py.store import startup
+from weave_py.store.events import EventTable, StoredEvent
+from weave_py.store.last_start import Encryption, StartRecord, list_differences, read_record
+from weave_py.store.passwords import PasswordFile
+from weave_py.store.store import Store
+
+LOG = logging.getLogger(__name__)
+
+
+@pytest.fixture
+def store(tmp_path):
+    with contextlib.closing(Store(f"{tmp_path}/")) as opened:
+        yield opened
+
+
+def store_run(store, ciphers, at=100):
+    links = [StoredEvent(at, "link", "a", "", "", json.dumps(["up", "sleeve", "", 0, cipher])) for cipher in ciphers]
+    EventTable(store.file).add([StoredEvent(at, "start", "", ""), *links], at, force=True)
+
+
+@pytest.mark.parametrize(
+    ("runs", "has_passwords", "expected"),
+    [
+        ([], False, None),
+        ([], True, Encryption.ON),
+        ([["aes", ""], []], False, Encryption.ON),
+        ([["aes"], [""]], True, None),
+    ],
+)
+def test_locked_state_without_a_record_shows_its_encryption(store, tmp_path, runs, has_passwords, expected):
+    for ciphers in runs:
+        store_run(store, ciphers)
+    if has_passwords:
+        PasswordFile(store.path, [b"old"]).keep([b"new"])
+    start = find_previous_start(f"{tmp_path}/")
+    assert (start and start.encryption) == expected
+
+
+def test_record_of_an_unencrypted_start_holds_until_another_link_is_encrypted(store, tmp_path):
+    store_run(store, ["aes"])
+    startup.record_start(Settings([], {}), store, LOG, is_unverified=False)
+    record = read_record(f"{tmp_path}/")
+    store_run(store, [])
+    startup.record_start(Settings([], {}), store, LOG, is_unverified=False)
+    assert find_previous_start(f"{tmp_path}/") == record
+    # The clock has gone back.
+    store_run(store, ["aes"], at=50)
+    assert find_previous_start(f"{tmp_path}/").encryption is Encryption.ON
+
+
+def test_removed_mtu_is_described_as_not_set():
+    records = (StartRecord(flags, Encryption.OFF) for flags in ({"--mtu": "1300"}, {}))
+    assert list(list_differences(*records)) == ["--mtu was 1300 and is now not set"]
+
+
+def test_stored_name_needs_no_machine_id(store, monkeypatch):
+    def fail(settings):
+        raise HostError("no machine ID")
+
+    monkeypatch.setattr(startup, "_derive_name", fail)
+    with pytest.raises(HostError):
+        startup.choose_peer_name(Settings([], {}), store, LOG)
+    store.set_peer_name(7)
+    assert startup.choose_peer_name(Settings([], {}), store, LOG) == 7
