@@ -1,5 +1,8 @@
 """An address that another program, such as keepalived, adds to the bridge remains that program's."""
 
+import shutil
+from pathlib import Path
+
 import pytest
 
 from lab.net import run
@@ -38,3 +41,38 @@ def test_floating_address_that_arrived_while_no_router_ran_is_not_restored(netwo
         run(*command, "flush", "dev", "weave")
         wait_until("the bridge is repaired", lambda: f"Repaired bridge weave: address {own}/" in router.log, 60)
         assert FLOATING not in run(*command, "show", "dev", "weave")
+
+
+@pytest.mark.slow
+def test_old_state_without_rules_tells_own_addresses_from_foreign_ones(tmp_path):
+    with cluster(ipam=RANGE) as testbed:
+        router = testbed.start(1, [])
+        router.allocate("first")
+        state, namespace = Path(router.report()["State"]["Path"]), router.host.namespace
+        router.stop()
+        copies = [shutil.copy(path, tmp_path) for path in state.parent.glob(f"{state.name}*")]
+        router = testbed.start(1, [])
+        # The second address is a secondary one, which the kernel removes together with the first.
+        router.weave("expose", "10.40.0.1/24", "10.40.0.2/24")
+        router.weave("hide", "10.40.0.1/24")
+        router.stop()
+        for path in state.parent.glob(f"{state.name}*"):
+            path.unlink()
+        for copy in copies:
+            shutil.copy(copy, state.parent)
+        run("ip", "netns", "exec", namespace, "nft", "flush", "ruleset")
+        for cidr in ("10.40.0.77/24", "192.168.200.1/24"):
+            run("ip", "-n", namespace, "address", "add", cidr, "dev", "weave")
+        assert [row["Address"] for row in testbed.start(1, []).report()["Exposure"]["Addresses"]] == ["10.40.0.2/24"]
+
+
+@pytest.mark.slow
+def test_addresses_that_the_first_start_found_stay_exposed():
+    with cluster(ipam=RANGE) as testbed:
+        namespace, found = testbed.underlay.host(1).namespace, ["10.32.0.9/12", "192.168.200.1/24"]
+        run("ip", "-n", namespace, "link", "add", "weave", "type", "bridge")
+        for cidr in found:
+            run("ip", "-n", namespace, "address", "add", cidr, "dev", "weave")
+        testbed.start(1, []).stop()
+        run("ip", "netns", "exec", namespace, "nft", "flush", "ruleset")
+        assert testbed.start(1, []).report()["Exposure"]["Found"] == found

@@ -6,9 +6,9 @@ Optional components are imported late, so that a router without them starts fast
 import logging
 import random
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from ipaddress import ip_network
+from ipaddress import IPv4Address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -98,6 +98,7 @@ class Prepared(NamedTuple):
     host: HostDatapath
     docker_listeners: "Listeners | None"
     create_cluster: Callable[[Core], Component] | None
+    own_addresses: Mapping[IPv4Address, bool]
 
 
 def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Daemon:
@@ -117,7 +118,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         peers = DirectPeers(prepared.peers, service, store, log)
         underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
         plan = plan_rules(settings, is_node=prepared.create_cluster is not None)
-        exposure = Exposure(plan, store, log, settings.docker_bridge, peers.list_ips, underlay)
+        exposure = Exposure(plan, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.own_addresses)
         ipam = None
         if settings.ipalloc_range is not None:
             ipam = IpamComponent(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)
@@ -178,7 +179,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         names,
         log,
         is_node=plan.is_node,
-        list_own_addresses=exposure.list_addresses,
+        is_own_address=exposure.is_own,
     )
     pods, restorers = None, [*datapaths.restorers, raw_sockets.restore_programs]
     if settings.socket_path:

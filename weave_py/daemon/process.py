@@ -37,10 +37,10 @@ from weave_py.host.firewall.rules import Firewall
 from weave_py.log import format_options_line
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.startup import (
-    adopt_foreign_addresses,
     choose_peer_name,
     choose_peers,
     discard_previous_range,
+    find_own_addresses,
     open_store,
     record_start,
 )
@@ -79,7 +79,7 @@ def run_router(
         store = store or open_store(settings, log)
         tap = lock_host() if tap is None else tap
         docker_listeners = _listen_for_docker(settings)
-        adopt_foreign_addresses(settings, store)
+        own_addresses = find_own_addresses(settings, store)
         name = choose_peer_name(settings, store, log)
         discard_previous_range(settings, store, log)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)
@@ -98,7 +98,7 @@ def run_router(
         if create_cluster is None:
             record_start(settings, store, log, is_unverified=is_unverified)
         passwords = passwords or PasswordFile(store.path, settings.passwords)
-        prepared = Prepared(name, store, passwords, peers, host, docker_listeners, create_cluster)
+        prepared = Prepared(name, store, passwords, peers, host, docker_listeners, create_cluster, own_addresses)
         uvloop.run(_run_daemon(settings, prepared, log))
     except (HostError, SettingsError, StoreError, StartError) as error:
         log.critical("%s", error)

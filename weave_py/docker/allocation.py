@@ -1,6 +1,6 @@
 """Allocates the mesh's addresses to Docker's endpoints. The engine's requests do not identify the endpoint.
 
-An address is in use as long as a port of the bridge has it. From our response until the endpoint's port exists, it is
+An address is in use while the bridge or a port has it. From our response until the endpoint's port exists, it is
 pending. A restarted container gets its previous address if that is free. Docker 29 and later name the container in the
 request; with earlier engines, a request right after a release is assumed to be a restart.
 """
@@ -129,14 +129,14 @@ class EndpointAllocator:
     async def _claim_unused(self, pool: Pool, address: IPv4Address, container: str) -> None:
         while True:
             port = await asyncio.to_thread(self._endpoints.find_port, str(address))
+            for ident in self._list_holders(address):
+                if ident.startswith(_HOST_PREFIX):
+                    raise PluginError(f"address {address} is in use on this host, as {ident}: choose another --ip")
             if port is not None:
                 raise PluginError(f"address {address} is in use on this host, at {port}: choose another --ip")
             if self._pending_until.get(address, 0.0) <= _loop_time():
                 break
             await asyncio.sleep(TIMING.endpoint_poll)
-        for ident in self._list_holders(address):
-            if ident.startswith(_HOST_PREFIX):
-                raise PluginError(f"address {address} is in use on this host, as {ident}: choose another --ip")
         self._pending_until[address] = _loop_time() + TIMING.pending_address + TIMING.ipam_timeout
         try:
             # The interface of its previous owner no longer exists.

@@ -19,6 +19,7 @@ from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Route, Rtnetlink
 from linux.sysctl import disable_accept_ra
 from weave_py.docker.timing import TIMING
+from weave_py.host.bridge.expose import list_bridge_addresses
 from weave_py.host.containers import multicast_filter as multicast
 from weave_py.host.containers.discovery import list_containers
 from weave_py.host.containers.docker_port import DockerPort, derive_guest_name, derive_port_name, parse_docker_alias
@@ -76,7 +77,7 @@ class KernelEndpoints:
             _delete_link(host, f"vethwl{endpoint[:_LEGACY_ID_DIGITS]}")
 
     def find_port(self, address: str) -> str | None:
-        """Find the port that has an address, according to its alias or to its peer interface.
+        """Find the port that has an address, according to its alias or to its peer interface, or else the bridge.
 
         A previous router's pair that is in no container is removed instead, since the engine asks for its address.
         """
@@ -90,7 +91,7 @@ class KernelEndpoints:
         for container in list_containers(self._bridge, self._proc, lambda link: parse_docker_alias(link.alias) is None):
             if any(cidr.partition("/")[0] == address for cidr in container.cidrs):
                 return container.port
-        return None
+        return self._bridge if any(str(cidr.ip) == address for cidr in list_bridge_addresses(self._bridge)) else None
 
     def find_detached(self) -> dict[str, DockerPort | None]:
         """Find the ports on the bridge whose peer is not in a container, each with its endpoint if it names one."""

@@ -1,4 +1,4 @@
-"""Determines from the stored state how a router starts: its name and the peers to dial.
+"""Determines from the stored state how a router starts: its name, its addresses and the peers to dial.
 
 Without its state a router would allocate used addresses again, so it does not start if the state cannot be opened.
 """
@@ -7,14 +7,14 @@ import contextlib
 import logging
 import os
 from collections.abc import Sequence
-from ipaddress import IPv4Interface, ip_interface
+from ipaddress import IPv4Address, IPv4Interface
 
 from linux.errors import HostError
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.gob import GobError
 from weave_py.config.settings import Settings
 from weave_py.host.bridge.device import get_bridge_mac
-from weave_py.host.bridge.expose import list_bridge_addresses, remove_address
+from weave_py.host.bridge.expose import list_bridge_addresses, list_marked_addresses, remove_address
 from weave_py.host.containers.discovery import EXPOSED
 from weave_py.host.firewall import rules
 from weave_py.host.identity import derive_peer_name
@@ -112,33 +112,31 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
                 log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
 
 
-def adopt_foreign_addresses(settings: Settings, store: Store) -> None:
-    """Note the addresses that another program has added to the bridge while no router ran, such as keepalived's.
+def find_own_addresses(settings: Settings, store: Store) -> dict[IPv4Address, bool]:
+    """Return the host's own addresses, each with whether it is restored. Raises StoreError, HostError.
 
-    An address that the state lacks may also be the host's own, if the state is new or an old copy. The previous
-    router's rules then show a network in which the state has no address of the host. Raises StoreError, HostError.
+    Those that the state has as requested, or that have our mark, are restored. One that is only presumed to be the
+    host's stays exposed, but may move away. Any other address on the bridge is another program's, and only reserved.
     """
-    universe = settings.ipalloc_range
-    if universe is None or store.peer_name() is None or store.lost is not None or store.imported is not None:
-        return
     lease, adopted = store.owned().get(EXPOSED), store.adopted_addresses()
-    own = [ip_interface(cidr) for cidr in (*(lease.cidrs if lease else ()), *(row.cidr for row in store.exposed()))]
+    present, marked = list_bridge_addresses(settings.bridge), list_marked_addresses(settings.bridge)
+    leased = (IPv4Interface(cidr).ip for cidr in (lease.cidrs if lease else ()) if ":" not in cidr)
+    own = {ip: str(ip) not in adopted for ip in leased}
+    own |= {IPv4Interface(row.cidr).ip: True for row in store.exposed()}
+    own |= {address.ip: True for address in present if address in marked}
+    known_networks = {address.network for address in present if address.ip in own}
 
-    def is_foreign(address: IPv4Interface) -> bool:
-        if not universe.contains(address.ip) or any(address.ip == known.ip for known in own):
-            return False
-        if any(address.network == known.network and known in present for known in own):
+    def is_presumed_own(address: IPv4Interface) -> bool:
+        if holder := adopted.get(str(address.ip)):
+            return holder != str(address.ip)
+        # There are no leases to go by, and Weave Net may have exposed it.
+        if store.is_new or store.lost or store.imported or settings.ipalloc_range is None:
             return True
-        return not (rules.is_masqueraded(address.network) or rules.is_unexposed(address.network))
+        # The state may be an old copy, and earlier releases and kernels set no mark.
+        network = address.network
+        return network not in known_networks and (rules.is_masqueraded(network) or rules.is_unexposed(network))
 
-    present = list_bridge_addresses(settings.bridge)
-    holders = {str(address.ip): str(address.ip) for address in filter(is_foreign, present)} | adopted
-    # During a rollback, an earlier release makes all of the bridge's addresses the host's own.
-    own_ips = {str(known.ip) for known in own}
-    if (holders := {text: holder for text, holder in holders.items() if holder not in own_ips}) != adopted:
-        # On a full disk, the router must still start.
-        with contextlib.suppress(StoreError):
-            store.set_adopted_addresses(holders)
+    return own | {address.ip: False for address in present if address.ip not in own and is_presumed_own(address)}
 
 
 def record_start(settings: Settings, store: Store, log: logging.Logger, *, is_unverified: bool) -> None:

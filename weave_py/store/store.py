@@ -56,6 +56,7 @@ class Store:
 
     `imported` is the Weave Net file that this start imported, or None. `weave_net_wrote` is a Weave Net file that was
     written after the import, without a hand-back; it is then unknown which of the two files is current.
+    `is_new` means that no router had started on this state when it was opened.
     `lost` describes what happened to an unreadable file, or is None. Until it is cleared, used addresses may be unknown
     here. Methods may be called from any thread. Calls are serialized, and writes are durable on return.
     """
@@ -67,6 +68,7 @@ class Store:
         self.path = self.file.path
         try:
             self._import_after_hand_back()
+            self.is_new = self.peer_name() is None
             self.lost = self._read_text_fact(_LOST)
             fingerprint = self._read_text_fact(_WEAVE_NET)
             changed = fingerprint is not None and self._fingerprint_weave_net() not in ("", fingerprint)

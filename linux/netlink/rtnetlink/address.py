@@ -15,6 +15,8 @@ RTM_NEWADDR, RTM_DELADDR, _RTM_GETADDR = 20, 21, 22
 # Family, prefix length, flags, scope, index.
 IFADDRMSG = struct.Struct("=BBBBi")
 _IFA_ADDRESS, _IFA_LOCAL, IFA_LABEL, _IFA_BROADCAST, _IFA_FLAGS, _IFA_TARGET_NETNSID = 1, 2, 3, 4, 8, 10
+# Says who added an address. Kernels before 5.18 ignore it.
+_IFA_PROTO = 11
 _IFA_F_NODAD, _IFA_F_DEPRECATED, _IFA_F_TENTATIVE, _IFA_F_STABLE_PRIVACY = 0x02, 0x20, 0x40, 0x800
 RT_SCOPE_LINK = 253
 FAMILY_BY_VERSION = {4: socket.AF_INET, 6: socket.AF_INET6}
@@ -28,6 +30,7 @@ class AddressEntry(NamedTuple):
     prefixlen: int
     scope: int
     flags: int
+    protocol: int
 
     @property
     def cidr(self) -> Address:
@@ -75,9 +78,9 @@ class AddressRequests(Session):
         finally:
             self.set_option(NETLINK_GET_STRICT_CHK, 0)
 
-    def add_address(self, index: int, address: Address) -> bool:
+    def add_address(self, index: int, address: Address, protocol: int = 0) -> bool:
         """Add an address, without duplicate address detection; return whether it is new."""
-        payload = _encode_address(index, address)
+        payload = _encode_address(index, address) + attribute(_IFA_PROTO, bytes([protocol]))
         if address.version == 6:
             payload += u32(_IFA_FLAGS, _IFA_F_NODAD)
         elif address.network.prefixlen < 31:
@@ -93,15 +96,16 @@ class AddressRequests(Session):
 
         The kernel deletes the secondary addresses of a subnet together with its primary one, so they are added again.
         """
-        remaining = [cidr for cidr in self.list_addresses(index) if cidr not in cidrs]
+        remaining = [entry for entry in self.dump_addresses(index, None) if str(entry.cidr) not in cidrs]
         for cidr in cidrs:
             try:
                 self.execute(RTM_DELADDR, _encode_address(index, ip_interface(cidr)))
             except OSError as error:
                 if error.errno != errno.EADDRNOTAVAIL:
                     raise
-        for cidr in remaining:
-            self.add_address(index, ip_interface(cidr))
+        for entry in remaining:
+            if entry.scope != RT_SCOPE_LINK:
+                self.add_address(index, entry.cidr, entry.protocol)
 
 
 def _encode_address(index: int, address: Address) -> bytes:
@@ -116,4 +120,5 @@ def _parse_addresses(replies: Iterable[bytes]) -> Iterator[AddressEntry]:
         # On a point-to-point link, IFA_ADDRESS is the address of the other end.
         packed = attributes.get(_IFA_LOCAL) or attributes.get(_IFA_ADDRESS)
         if packed and family in (socket.AF_INET, socket.AF_INET6):
-            yield AddressEntry(index, packed, prefixlen, scope, flags | decode_u32(attributes.get(_IFA_FLAGS, b"")))
+            flags |= decode_u32(attributes.get(_IFA_FLAGS, b""))
+            yield AddressEntry(index, packed, prefixlen, scope, flags, attributes.get(_IFA_PROTO, b"\0")[0])

@@ -32,6 +32,8 @@ def test_port_of_an_address_is_found_by_alias_or_peer(tmp_path):
         run("ip", "-n", host, "link", "set", derive_guest_name(ENDPOINT), "netns", container)
         assert within(host, lambda: endpoints.find_port("10.32.0.5")) == derive_port_name(ENDPOINT)
         assert within(host, lambda: endpoints.find_port("10.32.0.6")) is None
+        run("ip", "-n", host, "address", "add", "10.32.0.77/12", "dev", "weave")
+        assert within(host, lambda: endpoints.find_port("10.32.0.77")) == "weave"
 
         made = within(host, lambda: attach(attached, [ip_interface("10.32.0.6/12")]))
         assert within(host, lambda: KernelEndpoints("weave").find_port("10.32.0.6")) == made.host_interface

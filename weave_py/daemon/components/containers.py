@@ -20,11 +20,11 @@ import contextlib
 import functools
 import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
-from ipaddress import IPv4Interface, IPv6Address, IPv6Interface, ip_address, ip_interface
+from ipaddress import IPv6Address, ip_address, ip_interface
 from typing import TYPE_CHECKING
 
 from linux.errors import HostError
-from weave_py.daemon.component import Component
+from weave_py.daemon.component import Component, Tasks
 from weave_py.daemon.components.ipam import IpamComponent
 from weave_py.daemon.components.stale_state import Record, find_stale_leases, find_stale_names
 from weave_py.daemon.errors import StartError
@@ -56,7 +56,7 @@ _CNI_RELEASE_SCANS = 4
 class LocalContainers(Component):
     """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes.
 
-    `list_own_addresses` returns those that the router keeps on the bridge.
+    `is_own_address` tells the host's addresses on the bridge from those of other programs.
     """
 
     name = "containers"
@@ -71,9 +71,9 @@ class LocalContainers(Component):
         log: logging.Logger,
         *,
         is_node: bool = False,
-        list_own_addresses: Callable[[], Iterable[IPv4Interface | IPv6Interface]] = tuple,
+        is_own_address: Callable[[Address], bool] = lambda address: False,
     ) -> None:
-        self._list_own_addresses = list_own_addresses
+        self._is_own_address = is_own_address
         self._is_node = is_node
         self._bridge = bridge
         self._proc = proc
@@ -93,6 +93,7 @@ class LocalContainers(Component):
         # For each CNI lease that has had a port, the number of scans that have missed it since; and the stored holders.
         self._cni_misses: dict[str, int] = {}
         self._stored_cni: set[str] = set()
+        self._cni_changed = asyncio.Event()
 
     async def load(self) -> None:
         """Load records and leases, and correct them before any peer or client sees them."""
@@ -116,11 +117,17 @@ class LocalContainers(Component):
         await asyncio.sleep(TIMING.startup_deferral)
         await repeat(self._scan_containers, lambda: TIMING.container_scan, self._log)
 
+    def list_tasks(self) -> Tasks:
+        return {self.name: self.run, "cni-holders": self._follow_cni_holders}
+
+    async def stop(self) -> None:
+        await self._store_cni_holders()
+
     def watch_cni_port(self, ident: str) -> None:
         """Record that a lease has got its port, which may be gone before the next scan."""
         if not self._is_node:
             self._cni_misses[ident] = 0
-            self._store_cni_holders()
+            self._cni_changed.set()
 
     async def _adopt_containers(self) -> None:
         ipam, dns = self._ipam, self._dns
@@ -165,13 +172,11 @@ class LocalContainers(Component):
             for line in list_lease_mismatches(self._store.owned(), attached):
                 self._log.warning("Taken over: %s", line)
         claims = [
-            (
-                self._find_yielding_holder(container.ident, cidr.addr) or container.ident,
-                cidr,
-                container.ident != EXPOSED,
-            )
+            (holder, cidr, container.ident != EXPOSED)
             for container in attached
             for cidr in map(Cidr.parse, ring_cidrs(container.cidrs, ipam.universe))
+            if (holder := self._choose_holder(container.ident, cidr.addr)) == container.ident
+            or ipam.universe.contains(cidr.addr)
         ]
         if claims:
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))
@@ -183,12 +188,11 @@ class LocalContainers(Component):
         `leased` is from before the scan, so that an address that was released during the scan is not claimed again.
         """
         leased, owned = leased | _list_leased(ipam), ipam.owned()
-        own = {address.ip for address in self._list_own_addresses()}
         unleased: dict[Address, _Claim] = {}
         for ident, texts in in_use if ipam.ready else ():
             for cidr in map(Cidr.parse, ring_cidrs(texts, ipam.universe)[:_MAX_ADOPTED_PER_INTERFACE]):
                 if ipam.universe.contains(cidr.addr) and cidr.addr not in leased:
-                    holder = str(cidr.addr) if ident == EXPOSED and cidr.addr not in own else ident
+                    holder = self._choose_holder(ident, cidr.addr)
                     unleased.setdefault(cidr.addr, (holder, cidr, ident != EXPOSED and ident not in owned))
         self._unleased = {address: self._unleased.get(address, -1) + 1 for address in unleased}
         claims = [
@@ -200,6 +204,10 @@ class LocalContainers(Component):
             self._log.info("Claiming %s: %s has it without a lease", cidr, self._name_holder(ident, str(cidr.addr)))
         if claims:
             self._submit_claims(ipam, claims, ())
+
+    def _choose_holder(self, ident: str, address: Address) -> str:
+        """Another program's address on the bridge is its own holder."""
+        return str(address) if ident == EXPOSED and not self._is_own_address(address) else ident
 
     def _find_yielding_holder(self, ident: str, address: Address) -> str | None:
         """Let `weave expose` take over an address that another program has added to the bridge."""
@@ -240,14 +248,20 @@ class LocalContainers(Component):
             if misses >= _CNI_RELEASE_SCANS:
                 self._log.info("Releasing the addresses of %s: its interface is gone, and no CNI DEL came", ident)
                 ipam.container_destroyed(ident)
-        self._store_cni_holders()
+        self._cni_changed.set()
 
-    def _store_cni_holders(self) -> None:
-        if self._cni_misses.keys() != self._stored_cni:
+    async def _follow_cni_holders(self) -> None:
+        while True:
+            await self._cni_changed.wait()
+            self._cni_changed.clear()
+            await self._store_cni_holders()
+
+    async def _store_cni_holders(self) -> None:
+        if (holders := set(self._cni_misses)) != self._stored_cni:
             # On a full disk the next scan tries again, and a lease that is not stored here only stays longer.
             with contextlib.suppress(StoreError):
-                self._store.set_cni_holders(self._cni_misses)
-                self._stored_cni = set(self._cni_misses)
+                await asyncio.to_thread(self._store.set_cni_holders, holders)
+                self._stored_cni = holders
 
     def _store_adopted(self) -> None:
         """Store the adopted addresses, which the next start could not tell from others. Each scan tries again."""

@@ -11,9 +11,9 @@ import contextlib
 import logging
 import socket
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
-from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network, ip_network
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network, ip_network
 
 from linux.errors import HostError
 from linux.netlink import conntrack
@@ -31,7 +31,6 @@ from weave_py.daemon.waiting import wait_for_event, watch_readable
 from weave_py.host.bridge import expose as host_expose
 from weave_py.host.bridge.device import pin_mac
 from weave_py.host.changes import HostChanges
-from weave_py.host.containers.discovery import EXPOSED
 from weave_py.host.firewall import forward_chain
 from weave_py.host.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.host.firewall.rules import TABLE, Firewall, is_unexposed
@@ -48,6 +47,7 @@ class Exposure(Component):
     """The exposed addresses. Changes are made one at a time, and raise ExposeError.
 
     The rules follow `docker_bridge`, and the bridges that `find_underlay` finds for the addresses of `list_peers`.
+    `own_addresses` is the result of `store.startup.find_own_addresses`.
     """
 
     name = "packet-rules"
@@ -60,6 +60,7 @@ class Exposure(Component):
         docker_bridge: str = "",
         list_peers: Callable[[], Collection[str]] = frozenset,
         find_underlay: Callable[[Collection[str]], Underlay] = lambda peers: Underlay(),
+        own_addresses: Mapping[IPv4Address, bool] | None = None,
     ) -> None:
         self.bridge = plan.bridge
         self.docker_bridge = docker_bridge
@@ -79,8 +80,8 @@ class Exposure(Component):
         self.failure = ""
         # Addresses that were on the bridge before the router started and were not exposed through it.
         self.inherited: tuple[IPv4Interface, ...] = ()
-        # Those of them that nobody has requested for this host. They may move, so they are not restored.
-        self._floating: frozenset[IPv4Interface] = frozenset()
+        # Whether to restore each own address that the start found. After `load`, only the inherited ones are left.
+        self._found = dict(own_addresses or {})
         # IPAM replaces this, since the IPv6 prefix may depend on the ring.
         self.families: Callable[[], Families] = Families
 
@@ -106,8 +107,12 @@ class Exposure(Component):
     def list_addresses(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
         """Return all addresses that the bridge should have."""
         dns = [] if self.dns_address is None else [self.dns_address]
-        own = [address for address in self.exposed if address not in self._floating]
+        own = [address for address in self.exposed if self._found.get(address.ip, True)]
         return tuple(dict.fromkeys([*own, *dns, *(self._rules.plan.exposed6 or {})]))
+
+    def is_own(self, ip: IPv4Address | IPv6Address) -> bool:
+        """Return whether an address on the bridge is this host's, and not another program's. Valid before `load`."""
+        return ip in self._found or any(ip == address.ip for address in self.list_addresses())
 
     def add_routes(self, routes: Routes) -> None:
         """Weave Net's command line removes an address by itself. This router owns the rules, so it needs DELETE."""
@@ -260,21 +265,12 @@ class Exposure(Component):
                 self._log.info("The mesh's ports are open to peer %s on bridge %s", peer.address, peer.bridge)
         return underlay
 
-    def _list_requested(self) -> set[IPv4Interface]:
-        """Return the host's leases that were not merely adopted. Weave Net has stored only these of an exposed host."""
-        lease, adopted = self._store.owned().get(EXPOSED), self._store.adopted_addresses()
-        leased = (IPv4Interface(cidr) for cidr in (lease.cidrs if lease else ()) if ":" not in cidr)
-        return {address for address in leased if str(address.ip) not in adopted}
-
     def _restore_addresses(self) -> None:
         stored = {IPv4Interface(row.cidr): row.masquerade for row in self._store.exposed()}
-        # An adopted address that is its own holder was added by another program, which may remove it again.
-        foreign = self._store.adopted_addresses().values()
-        present = [cidr for cidr in host_expose.list_bridge_addresses(self.bridge) if str(cidr.ip) not in foreign]
+        present = [cidr for cidr in host_expose.list_bridge_addresses(self.bridge) if cidr.ip in self._found]
         dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
         exposed = {address: True for address in present if address != dns} | stored
         self.inherited = tuple(address for address in exposed if address not in stored)
-        self._floating = frozenset(self.inherited) - self._list_requested()
         exposed6 = exposure6.find_inherited(self.bridge, exposed)
         aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
         plan = self._rules.plan._replace(
@@ -284,6 +280,7 @@ class Exposure(Component):
         self._rules = Firewall(
             plan._replace(underlay=self._scan_underlay(), has_foreign_address=_has_foreign_address(plan))
         )
+        self._found = {address.ip: self._found[address.ip] for address in self.inherited}
         try:
             self._rules.apply()
             self._adapt_rules()
@@ -386,7 +383,7 @@ class Exposure(Component):
             else:
                 self._store.set_exposed(cidr, previous.masquerade)
             raise
-        self._floating -= {address}
+        self._found.pop(address.ip, None)
 
     def _hide_address(self, address: IPv4Interface) -> None:
         self._store.remove_exposed(str(address))
@@ -395,6 +392,7 @@ class Exposure(Component):
             self._rules.update_plan(exposed={other: nat for other, nat in exposed if other != address})
         else:
             host_expose.hide_address(self._rules, address)
+        self._found.pop(address.ip, None)
 
     def _replace_dns_address(self, address: IPv4Interface | None) -> None:
         previous = self._load_dns_address()

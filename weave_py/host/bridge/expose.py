@@ -11,6 +11,9 @@ from weave_py.host import inet6
 from weave_py.host.containers.gratuitous_arp import announce_addresses
 from weave_py.host.firewall.rules import Firewall
 
+# The kernel keeps this mark with each address that we add, whatever happens to the state and the rules.
+_PROTOCOL = 87
+
 
 def expose_address(rules: Firewall, address: IPv4Interface, masquerade: bool) -> None:
     """Add an address to the bridge unless it is there, optionally with NAT for its network. Raises HostError."""
@@ -46,6 +49,14 @@ def list_bridge_addresses6(bridge: str) -> tuple[IPv6Interface, ...]:
     return tuple(IPv6Interface(cidr) for cidr in _list_addresses(bridge) if ":" in cidr)
 
 
+def list_marked_addresses(bridge: str) -> set[Address]:
+    """Return the bridge's addresses that have the mark of `add_address`."""
+    with Rtnetlink() as host:
+        link = host.get_link(bridge)
+        entries = () if link is None else host.dump_addresses(link.index, None)
+        return {entry.cidr for entry in entries if entry.protocol == _PROTOCOL}
+
+
 def _list_addresses(bridge: str) -> list[str]:
     with Rtnetlink() as host:
         link = host.get_link(bridge)
@@ -67,7 +78,7 @@ def add_address(bridge: str, address: Address) -> None:
             raise HostError(f"bridge {bridge} does not exist: is the router running?")
         if isinstance(address, IPv6Interface):
             inet6.prepare_interface(bridge)
-        host.add_address(link.index, address)
+        host.add_address(link.index, address, _PROTOCOL)
         announce_addresses(bridge, link.mac, [address])
 
 

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import logging
+import queue
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -83,6 +85,8 @@ async def scanned_host(tmp_path, monkeypatch):
         pass
 
     async def start(**options):
+        if hasattr(host, "component"):
+            await host.component.stop()
         ipam_component = SimpleNamespace(service=host.ipam, restore_ring=restore_ring, remove_names=list)
         log = logging.getLogger("test")
         host.component = containers.LocalContainers("weave", "/proc", store, ipam_component, None, log, **options)
@@ -216,3 +220,13 @@ async def test_cni_lease_ends_although_no_scan_has_seen_its_port(tmp_path, monke
         host.component.watch_cni_port("brief")
         await host.start()
         assert await host.scan(4) == {}
+
+
+async def test_cni_holder_is_stored_at_once_and_off_the_event_loop(tmp_path, monkeypatch):
+    threads = queue.Queue()
+    monkeypatch.setattr(Store, "set_cni_holders", lambda store, idents: threads.put(threading.current_thread()))
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        task = asyncio.create_task(host.component.list_tasks()["cni-holders"]())
+        host.component.watch_cni_port("brief")
+        assert await asyncio.to_thread(threads.get, timeout=60) is not threading.current_thread()
+        task.cancel()

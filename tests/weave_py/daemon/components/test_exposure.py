@@ -19,12 +19,14 @@ from lab.router import wait_until
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.host.views import addresses, ruleset
+from weave_py.config.settings import Settings
 from weave_py.daemon.component import Detail
 from weave_py.daemon.components.exposure import Exposure
 from weave_py.daemon.errors import ExposeError
 from weave_py.host.bridge.device import ensure_bridge
 from weave_py.host.bridge.expose import add_address
 from weave_py.host.firewall.plan import FirewallPlan
+from weave_py.store.startup import find_own_addresses
 from weave_py.store.store import Store
 
 START = 60.0
@@ -181,7 +183,8 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
             for path in tmp_path.glob("weave*"):
                 path.unlink()
         store = Store(str(tmp_path / "weave"))
-        exposure = Exposure(FirewallPlan("weave"), store, logging.getLogger("test"))
+        own = find_own_addresses(Settings(["--ipalloc-range=10.32.0.0/12"], {}), store)
+        exposure = Exposure(FirewallPlan("weave"), store, logging.getLogger("test"), own_addresses=own)
         await exposure.load()
         if "serve" in steps:
             await exposure.set_dns_address("10.32.0.9/12")
