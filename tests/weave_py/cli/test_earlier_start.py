@@ -3,10 +3,12 @@
 import contextlib
 import json
 import logging
+import shutil
 
 import pytest
 
 from linux.errors import HostError
+from tests.disks import fill, small_disk
 from weave_py.cli.earlier_start import find_previous_start
 from weave_py.config.settings import Settings
 from weave_py.store import startup
@@ -73,3 +75,12 @@ def test_stored_name_needs_no_machine_id(store, monkeypatch):
         startup.choose_peer_name(Settings([], {}), store, LOG)
     store.set_peer_name(7)
     assert startup.choose_peer_name(Settings([], {}), store, LOG) == 7
+
+
+def test_encrypted_link_is_found_on_a_full_disk(tmp_path):
+    with contextlib.closing(Store(f"{tmp_path}/")) as store:
+        store_run(store, ["aes"])
+    with small_disk(tmp_path / "disk") as disk:
+        shutil.copy(store.path, disk)
+        fill(disk / "ballast")
+        assert find_previous_start(f"{disk}/").encryption is Encryption.ON
