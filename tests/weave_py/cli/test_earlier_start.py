@@ -77,6 +77,7 @@ def test_stored_name_needs_no_machine_id(store, monkeypatch):
     assert startup.choose_peer_name(Settings([], {}), store, LOG) == 7
 
 
+@pytest.mark.root
 def test_encrypted_link_is_found_on_a_full_disk(tmp_path):
     with contextlib.closing(Store(f"{tmp_path}/")) as store:
         store_run(store, ["aes"])
