@@ -7,6 +7,8 @@ run where the kernel has no ip_vs; `script/test-guest tests/weave_py/npc/test_ip
 
 import contextlib
 import errno
+import logging
+import select
 import socket
 import subprocess
 from collections import Counter
@@ -25,6 +27,8 @@ from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.populated import populated
 from tests.weave_py.npc.probing import count_received
 from tests.weave_py.npc.site import BRIDGE, Probe, Site
+from weave_py.daemon.components.vacancies import delete_connections
+from weave_py.host.conntrack_entries import delete_entries
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.kernel.bridge import IPVS_DEVICE
@@ -74,7 +78,11 @@ def place() -> Iterator[Site]:
         run("ip", "-n", host, "link", "add", IPVS_DEVICE, "type", "dummy")
         run("ip", "-n", host, "addr", "add", f"{SERVICE}/32", "dev", IPVS_DEVICE)
         # Connection tracking as kube-proxy wants it; and the kernel's own distrust of forged sources is switched off.
-        sysctls = ("net.ipv4.vs.conntrack=1", f"net.ipv4.conf.{BRIDGE}.accept_local=1")
+        sysctls = (
+            "net.ipv4.vs.conntrack=1",
+            "net.ipv4.vs.expire_nodest_conn=1",
+            f"net.ipv4.conf.{BRIDGE}.accept_local=1",
+        )
         run("ip", "netns", "exec", host, "sysctl", "-qw", *sysctls)
         run("ip", "netns", "exec", host, "nft", "-f", "-", stdin=_LOOP)
         run("ip", "-n", host, "link", "set", made.ports[SERVER], "type", "bridge_slave", "hairpin", "on")
@@ -180,6 +188,46 @@ def test_pod_that_spoofs_its_nodes_address_is_dropped(place: Site, node: Node, t
         )
     finally:
         run("ip", "-n", attacker, "addr", "del", f"{NODE}/32", "dev", "lo")
+
+
+def set_weight(weight: int) -> None:
+    with IPVS() as kernel:
+        service = IPVSService(addr=SERVICE, port=80, protocol=int(socket.IPPROTO_TCP), sched_name="rr")
+        kernel.dest(
+            "set", service=service, dest=IPVSDest(addr=SERVER, port=5432, fwd_method=_MASQUERADE, weight=weight)
+        )
+
+
+def test_connection_to_a_former_endpoint_ends_when_its_address_is_released(place: Site) -> None:
+    """The server's socket stays, to show what the next owner of its address would get."""
+    released = {socket.inet_aton(SERVER)}
+    release = partial(delete_connections, released, set(), logging.getLogger(__name__))
+    listen, connect = (
+        partial(socket.create_server, (SERVER, 5432)),
+        partial(socket.create_connection, (SERVICE, 80), 60),
+    )
+    with (
+        run_in_namespace(f"/run/netns/{place.pods[SERVER]}", listen) as listener,
+        run_in_namespace(f"/run/netns/{place.pods[FRIEND]}", connect) as client,
+        listener.accept()[0] as server,
+    ):
+        place.on_host("n1", release)
+        client.sendall(b"a listed endpoint is left to kube-proxy")
+        assert select.select([server], [], [], 60)[0] and server.recv(99)
+        place.on_host("n1", partial(set_weight, 0))
+        try:
+            place.on_host("n1", partial(delete_entries, released, set()))
+            client.sendall(b"IPVS needs no conntrack entry")
+            assert select.select([server], [], [], 60)[0] and server.recv(99)
+            place.on_host("n1", release)
+            client.sendall(b"for the previous owner")
+            with pytest.raises(ConnectionResetError):
+                client.recv(1)
+            assert not select.select([server], [], [], 0)[0]
+            table = run("ip", "netns", "exec", place.hosts["n1"], "cat", "/proc/net/ip_vs")
+            assert "0A200103:1538 Masq 0 0 0" in " ".join(table.split()), "kube-proxy finds what it has left"
+        finally:
+            place.on_host("n1", partial(set_weight, 1))
 
 
 def call(namespace: str, source: str, target: str, port: int) -> None:

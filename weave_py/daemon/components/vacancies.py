@@ -6,6 +6,8 @@ therefore replicates its *vacancies*: the addresses that it has released recentl
     a vacancy begins    all entries of the address are deleted
     a vacancy ends      those are deleted that DNAT leads to it, since a Service's rules outlive their endpoint
 
+Both events also expire the connections that kube-proxy's IPVS still leads to the address as a former endpoint.
+
 A router that was away finds the vacancies when it returns. Bindings cannot serve here, since they also end with their
 router or with a link, while the container's connections go on. Source: docs/protocol/extensions.md, "Vacancies".
 """
@@ -26,6 +28,7 @@ from weave_py.daemon.component import Component, OpenChannel, Tasks
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event
 from weave_py.host.conntrack_entries import delete_entries
+from weave_py.host.ipvs_entries import expire_connections
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.service import Ipam
@@ -42,6 +45,18 @@ class _Vacancy(NamedTuple):
 
     serial: bytes
     since: float
+
+
+def delete_connections(begun: set[bytes], ended: set[bytes], log: logging.Logger) -> None:
+    """Delete what IPVS and conntrack have of addresses whose vacancy has begun or ended. Blocks. Raises OSError."""
+    addresses = begun | ended
+    # IPVS comes first, since its connections would create conntrack entries again.
+    for kept in expire_connections(addresses):
+        log.warning(
+            "IPVS keeps connections to the released address %s: expiring them needs Linux 5.9 and expire_nodest_conn=1",
+            ip_address(kept.address),
+        )
+    log.debug("deleted %d conntrack entries of %d addresses", delete_entries(begun, ended), len(addresses))
 
 
 class Vacancies(Component):
@@ -161,8 +176,7 @@ class Vacancies(Component):
             self._deleting = begun | ended
             try:
                 if self._deleting:
-                    count = await asyncio.to_thread(delete_entries, self._add_ipv6(begun), self._add_ipv6(ended))
-                    self._log.debug("deleted %d conntrack entries of %d addresses", count, len(self._deleting))
+                    await asyncio.to_thread(delete_connections, self._add_ipv6(begun), self._add_ipv6(ended), self._log)
             except BaseException:
                 self._begun |= begun
                 self._ended |= ended
