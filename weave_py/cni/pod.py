@@ -160,6 +160,16 @@ def _is_foreign_interface(netns_fd: int, container: str, interface: str) -> bool
     return alias is not None and alias.container != container
 
 
+def has_port(bridge: str, container: str, interface: str) -> bool:
+    return any(_find_ports(bridge, container, interface))
+
+
+def is_in_other_network(bridge: str, container: str, interface: str, network: str) -> bool:
+    """Whether a container's interface was attached for a network with another name."""
+    aliases = (parse_pod_alias(port.alias) for port in _find_ports(bridge, container, interface))
+    return any(alias is not None and not alias.belongs_to(network) for alias in aliases)
+
+
 def _find_ports(bridge: str, container: str, interface: str) -> Iterator[Link]:
     for port in list_bridge_ports(bridge):
         if (alias := parse_pod_alias(port.alias)) is not None:

@@ -90,7 +90,6 @@ class Releaser:
         deferred = request.role is ShimRole.NET and (
             derive_owner_id(container, interface) in owned or container in owned
         )
-        netns_fd = request.netns_fd
         if deferred:
             try:
                 await self._run_in_thread(self._spool.store, request)
@@ -99,8 +98,8 @@ class Releaser:
                 deferred = False
         if not deferred:
             async with self._locks.hold(container):
-                return ShimResponse(warnings=tuple(await self._remove_attachment(request, netns_fd)))
-        netns_fd = None if netns_fd is None else os.dup(netns_fd)
+                return ShimResponse(warnings=tuple(await self._remove_attachment(request, request.netns_fd)))
+        netns_fd = None if request.netns_fd is None else os.dup(request.netns_fd)
         task = asyncio.get_running_loop().create_task(self._release_in_background(request, netns_fd))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

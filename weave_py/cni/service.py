@@ -4,13 +4,16 @@ Calls for one container are serialized. An ADD that fails, or whose caller has d
 
 Network policy knows an interface by the container ID and the addresses of its ADD. A later ADD with others would leave
 the first addresses without rules, and give new ones to a running pod before they have any. With a policy it is refused.
+
+A runtime sends DEL after a refused ADD, which must leave another network's interface of that name. Any other DEL counts
+whatever network it names, since the configuration may have been renamed while the pod ran.
 """
 
 import asyncio
 import contextlib
 import logging
 import re
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -48,6 +51,7 @@ _THREADS = 8
 _GATEWAY_POD_PREFIX = "kube-system/weave-gateway-"
 # This many distinct warnings are logged, each once. The runtime gets all of them.
 _MAX_LOGGED_WARNINGS = 64
+_MAX_REFUSED_ADDS = 1024
 _ATTACHMENT = ("CONTAINERID", "NETNS", "IFNAME")
 _REQUIRED_VARIABLES = {"ADD": _ATTACHMENT, "CHECK": _ATTACHMENT, "DEL": ("CONTAINERID", "IFNAME"), "": ("COMMAND",)}
 _COMMANDS = frozenset(("ADD", "DEL", "CHECK", "STATUS", "GC"))
@@ -93,6 +97,7 @@ class CniService:
         self._macs = MacClaims(filters)
         self.calls: Counter[tuple[str, str]] = Counter()
         self._logged_warnings: set[str] = set()
+        self._refused_adds: deque[tuple[str, str, str]] = deque(maxlen=_MAX_REFUSED_ADDS)
         self._releaser: Releaser | None = None
         if addresses is not None:
             self._releaser = Releaser(bridge, addresses, spool, self._run_in_thread, self._locks, log, filters)
@@ -127,7 +132,12 @@ class CniService:
                 raise CniError(f"required env variables missing: {', '.join(missing)}", INVALID_VARIABLE)
             _check_names(request)
             version, document = decode_config(request.configuration)
-            return await self._dispatch_command(request, version, document)
+            try:
+                return await self._dispatch_command(request, version, document)
+            except CniError:
+                if request.getenv("COMMAND") == "ADD":
+                    self._refused_adds.append(_identify_attachment(request, document))
+                raise
         except CniError as error:
             return ShimResponse(render_error(version, error), warnings, 1)
         except Exception:
@@ -140,7 +150,7 @@ class CniService:
         command, arguments = request.getenv("COMMAND"), request.getenv("ARGS")
         if command == "DEL":
             # The configuration is not validated, because a pod whose ADD was refused must be deletable too.
-            return await self._handle_del(request)
+            return await self._handle_del(request, _identify_attachment(request, document))
         creates_interface = request.role is ShimRole.NET
         fields = document if creates_interface else select_ipam_fields(document)
         network = parse_config(version, fields, arguments, self._bridge)
@@ -163,9 +173,15 @@ class CniService:
             await self._releaser.collect_garbage(network)
         return ShimResponse()
 
-    async def _handle_del(self, request: ShimRequest) -> ShimResponse:
+    async def _handle_del(self, request: ShimRequest, attachment: tuple[str, str, str]) -> ShimResponse:
         if self._releaser is None:
             raise CniError(_IPAM_DISABLED)
+        if attachment in self._refused_adds and await self._run_in_thread(
+            pod.is_in_other_network, self._bridge, *attachment
+        ):
+            return ShimResponse(
+                warnings=(f"interface {request.getenv('IFNAME')} belongs to another network, and stays",)
+            )
         response = await self._releaser.delete(request)
         if self._policy is not None:
             await self._policy.report_removal(_identify_pod(request))
@@ -204,7 +220,15 @@ class CniService:
             if is_new:
                 with contextlib.suppress(IpamError):
                     await addresses.free(ident, cidr.addr)
+            if not existing and request.role is ShimRole.NET:
+                await self._withdraw_announcement(request, network.bridge)
             raise
+
+    async def _withdraw_announcement(self, request: ShimRequest, bridge: str) -> None:
+        """Have the rules of a failed ADD removed, unless they are those of an interface that exists."""
+        names = request.getenv("CONTAINERID"), request.getenv("IFNAME")
+        if self._policy is not None and not await self._run_in_thread(pod.has_port, bridge, *names):
+            await self._policy.report_removal(_identify_pod(request))
 
     async def _clear_address(self, cidr: Cidr) -> None:
         try:
@@ -343,6 +367,11 @@ def _require_netns(request: ShimRequest) -> int:
         path, reason = request.getenv("NETNS"), request.netns_error or "no descriptor was sent"
         raise CniError(f'error accessing namespace "{path}": {reason} (CNI_NETNS)', INVALID_VARIABLE)
     return request.netns_fd
+
+
+def _identify_attachment(request: ShimRequest, document: dict[str, Any]) -> tuple[str, str, str]:
+    """Return the container, the interface and the network's name, also for an invalid configuration."""
+    return request.getenv("CONTAINERID"), request.getenv("IFNAME"), str(document.get("name") or "")
 
 
 def _identify_pod(request: ShimRequest) -> dict[str, str]:

@@ -128,6 +128,31 @@ def test_del_after_a_refused_add_leaves_another_containers_interface(place: Plac
         assert f"inet {to}/" in run("ip", "-n", pod, "address")
 
 
+def test_del_after_a_refused_add_leaves_another_networks_interface(place: Place) -> None:
+    place.daemon.start()
+    second = {**CONFLIST, "name": "second"}
+    with namespace() as pod:
+        to = address(place.plugin.add("a1", pod, arguments=POD))
+        assert place.plugin.call("ADD", "a1", pod, configuration=second, arguments=POD).status
+        assert not place.plugin.call("DEL", "a1", pod, configuration=second, arguments=POD).status
+        assert [one["addresses"] for one in place.daemon.ask({"ask": "pods"})["answer"]] == [[to]]
+        assert f"inet {to}/" in run("ip", "-n", pod, "address")
+        place.plugin.call("DEL", "a1", pod, configuration={**CONFLIST, "name": "renamed"}, arguments=POD)
+        wait_until("the release is complete", lambda: "a1" not in place.made.routers[1].list_allocations(), 60)
+
+
+def test_refused_add_leaves_its_pod_no_address(place: Place) -> None:
+    document = {"namespace": "shop", "name": "web", "labels": {}, "ips": [], "node": "n1", "ports": []}
+    web = api_pod({**document, "hostNetwork": False, "phase": "Pending"}, "2026-02-01T00:00:00Z")
+    web["metadata"]["uid"] = "u1"
+    place.server.objects.put("pods", web)
+    place.daemon.start()
+    with namespace() as pod:
+        to = address(place.plugin.add("a1", pod, arguments=POD))
+        assert place.plugin.call("ADD", "a2", pod, arguments=POD.replace("=db", "=web") + "u1").status
+        assert [one["addresses"] for one in place.daemon.ask({"ask": "pods"})["answer"]] == [[to], []]
+
+
 def test_repeated_add_for_an_unknown_pod_opens_no_address(place: Place) -> None:
     place.daemon.start()
     with namespace() as pod, namespace() as other:
