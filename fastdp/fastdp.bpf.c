@@ -14,6 +14,7 @@
 //                   pass a flood on along the tree of the peer that captured it, and deliver it
 //   bypass          on a container's port: forward known unicast without the bridge; ingress_bypass is the reverse
 //   refuse          on a transmit device (fastdp/transmit_devices.py): drop whatever arrives
+//   weave_transmit  on its egress, while senders are checked: drop what a packet socket writes to it
 //
 // Loops are prevented in two ways. A frame is flooded or relayed only if it comes from our parent in its source's tree
 // (reverse path forwarding, RPF), and each relay decrements the outer TTL.
@@ -64,9 +65,9 @@ INLINE int send_cached(struct __sk_buff *skb, struct cpu *cpu)
 }
 
 // Sends a frame that we captured to the next hop towards its peer.
-INLINE int send_unicast(struct __sk_buff *skb, struct cpu *cpu, const struct peer *route, __u32 vni)
+INLINE int send_unicast(struct __sk_buff *skb, struct cpu *cpu, const struct peer *route, __u32 vni, int needs_key)
 {
-    if (route->tx_ifindex) {
+    if (route->tx_ifindex && !needs_key) {
         cache_store(&cpu->out, route->tx_ifindex, route->link);
         return send_cached(skb, cpu);
     }
@@ -158,14 +159,16 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
     // The flow cache drops its copies itself, except while its filter is missing from this device.
     if (skb->tc_index == RENEWAL)
         return TC_ACT_SHOT;
-    if (is_injected(skb) && refuses_injected_frames())
+    // Transmit devices then send nothing for this host's sockets; see senders.bpf.c.
+    int needs_key = is_of_host(skb) && refuses_injected_frames();
+    if (needs_key && is_injected(skb))
         return drop(REFUSED);
     struct cpu *cpu = this_cpu();
     if (!cpu)
         return TC_ACT_OK;
     if (read_macs(skb, &destination, &source))
         return drop(MALFORMED);
-    if (cache_hit(&cpu->out, destination, source, skb->ingress_ifindex, 0))
+    if (!needs_key && cache_hit(&cpu->out, destination, source, skb->ingress_ifindex, 0))
         return send_cached(skb, cpu);
     struct config *settings = get_config();
     if (!settings)
@@ -195,7 +198,7 @@ SECTION("egress") int frame_out(struct __sk_buff *skb)
             }
             if (route->kind != FAST)
                 return drop(NO_ROUTE);
-            return send_unicast(skb, cpu, route, ourself | peer << 12);
+            return send_unicast(skb, cpu, route, ourself | peer << 12, needs_key);
         }
         if (map_lookup(&locals, &destination))
             return drop(LOCAL);
@@ -416,7 +419,12 @@ SECTION("bypass") int frame_past(struct __sk_buff *skb)
     }
     __u32 peer = entry->peer;
     struct peer *route = map_lookup(&peers, &peer);
-    return route && route->kind == FAST ? send_unicast(skb, cpu, route, settings->ourself | peer << 12) : TC_ACT_OK;
+    return route && route->kind == FAST ? send_unicast(skb, cpu, route, settings->ourself | peer << 12, 0) : TC_ACT_OK;
+}
+
+SECTION("weave_transmit") int frame_to_transmit(struct __sk_buff *skb)
+{
+    return is_injected(skb) && refuses_injected_frames() ? drop(REFUSED) : TC_ACT_UNSPEC;
 }
 
 // Drops everything that arrives at a transmit device, since its UDP port is open to any sender.

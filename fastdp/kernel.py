@@ -16,7 +16,7 @@ from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
 from fastdp.maps import KEY, OFFLOAD_LAYOUT, LinkCounters, ProgramConfig, slice_traffic, unpack_counts, unpack_learned
 from fastdp.offload import OFFLOAD_MAPS, Offload
-from fastdp.offload_filters import FILTER_NAME
+from fastdp.offload_filters import FILTER_NAME, ensure_program
 from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
 from linux.bpf.loader import LoadedObject, check_bpf_support, load_object, open_program_maps
@@ -25,7 +25,7 @@ from linux.netlink.links import get_link_by_index, interface_exists, interface_n
 from linux.netlink.rtnetlink import Rtnetlink
 
 _OBJECT, _PLAIN_OBJECT = "fastdp.bpf.o", "fastdp-plain.bpf.o"
-_REFUSE, _BYPASS, _INGRESS_BYPASS = "refuse", "bypass", "ingress_bypass"
+_REFUSE, _BYPASS, _INGRESS_BYPASS, _TRANSMIT = "refuse", "bypass", "ingress_bypass", "weave_transmit"
 
 
 def _set_link_up(index: int) -> None:
@@ -55,7 +55,7 @@ class LoadedPrograms:
     """The programs, verified but not attached, with the `existing` maps that fit. Raises BpfError, ObjectError."""
 
     def __init__(self, existing: Mapping[str, BpfMap]) -> None:
-        self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE), existing)
+        self.forwarding, self.maps = load_programs((*tc.PARENTS, _REFUSE, _TRANSMIT), existing)
         for name, unused in existing.items():
             if self.maps.get(name) is not unused:
                 unused.close()
@@ -102,6 +102,7 @@ class AttachedPrograms:
             self._bypass: int | None = None
             self._bypass_ports: set[int] = set()
             self._tx_devices: set[int] = set()
+            self._checks_senders = False
             self.maps = self.loaded.maps
             self.offload = Offload(self.maps, offload_maps, self._list_devices)
             # The device of the router's own UDP port, which is the bridge's flooding port.
@@ -165,11 +166,16 @@ class AttachedPrograms:
         """Make a transmit device drop all incoming packets, and set it up. Raises KernelError."""
         with translate_errors():
             tc.attach(index, {"ingress": self._refuse})
+            self._guard_tx_device(index)
             try:
                 _set_link_up(index)
             except OSError as error:
                 raise KernelError(f"it cannot be set up: {error.strerror}") from error
             self._tx_devices.add(index)
+
+    def _guard_tx_device(self, index: int) -> None:
+        if self._checks_senders:
+            ensure_program(index, "egress", self.loaded.forwarding[_TRANSMIT])
 
     def check_devices(self) -> tuple[()]:
         """Raise KernelError if `recreate_device` has failed. As a restorer, it repairs nothing."""
@@ -242,8 +248,15 @@ class AttachedPrograms:
             self._bypass_ports.add(index)
 
     def set_injection_check(self, *, enabled: bool) -> None:
-        """Set whether the VXLAN devices drop what senders.bpf.c finds injected. Raises BpfError."""
+        """Set whether the VXLAN and transmit devices drop what senders.bpf.c finds injected. Raises OSError."""
         self.maps["checks_senders"].set(KEY.pack(0), KEY.pack(enabled))
+        self._checks_senders = enabled
+        for index in tuple(self._tx_devices):
+            try:
+                self._guard_tx_device(index)
+            except OSError:
+                if interface_exists(index):
+                    raise
 
     def list_bypass_ports(self) -> list[str]:
         """Return the bridge ports whose containers bypass the bridge."""

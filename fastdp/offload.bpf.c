@@ -18,6 +18,7 @@
 // so their packets always meet IPsec. Without the daemon, all packets return to the full path within seconds.
 #include "include/checksum_offload.h"
 #include "include/direct_routing.h"
+#include "include/senders.h"
 #include "include/vxlan.h"
 
 // fastdp/offload_maps.py has the same flags.
@@ -257,7 +258,8 @@ SECTION("tunnel_out") int packet_to_tunnel(struct __sk_buff *skb)
     struct context context;
     struct packet packet;
     __u32 tag = take_tag(skb);
-    if (READ_CONTEXT(skb, tc_index) == HAS_KEY || !is_untagged(skb) || !load_context(&context) ||
+    // fastdp.bpf.c decides on injected frames.
+    if (READ_CONTEXT(skb, tc_index) == HAS_KEY || is_injected(skb) || !is_untagged(skb) || !load_context(&context) ||
         !parse_packet(skb, 0, 0, &packet))
         return drop_if_copy(skb, tag);
     __u32 peer = NO_SHORT;

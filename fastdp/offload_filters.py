@@ -21,19 +21,6 @@ _OLDER_LINK_IN, _OLDER_HOST_IN = "underlay_in", "weave_host_in"
 _OWN_PROGRAMS = frozenset((PORT_IN, PORT_OUT, PLAIN_IN, SINK, LINK_IN, LINK_OUT, _OLDER_HOST_IN))
 
 
-def _ensure_filter(index: int, direction: str, program: int, priority: int) -> bool:
-    """Attach a program, in place of an earlier one of ours. Return False if it was there already."""
-    present = [entry for entry in tc.list_filters(index, direction) if entry.priority == priority]
-    if any(entry.name != FILTER_NAME for entry in present):
-        raise tc.AttachError(errno.EEXIST, f"another tc filter has priority {priority} at its {direction}")
-    if present and present[0].program_id == get_program_info(program).id:
-        return False
-    if direction == "egress":
-        tc.ensure_clsact(index)
-    tc.attach(index, {direction: program}, priority, FILTER_NAME)
-    return True
-
-
 def ensure_program(index: int, direction: str, program: int) -> bool:
     """Attach a program in place of our others, with tcx if possible. Return False if it was there already.
 
@@ -42,7 +29,7 @@ def ensure_program(index: int, direction: str, program: int) -> bool:
     anti-spoofing filter has accepted its port and source addresses, and checks them again at each renewal.
     """
     if not tcx.is_usable(index, program):
-        return _ensure_filter(index, direction, program, PRIORITIES[direction])
+        return tc.ensure_filter(index, direction, program, PRIORITIES[direction], FILTER_NAME)
     changed = tcx.ensure_program(index, program, direction)
     for name in _list_own_programs(index, direction) if changed else ():
         if name != get_program_info(program).name:

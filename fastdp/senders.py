@@ -1,9 +1,8 @@
-"""Installs and removes the programs of senders.bpf.c, and the table `bridge weave` that completes them.
+"""Installs and removes the programs of senders.bpf.c, and the packet rules that complete them.
 
 All of it outlives the router. Source: tuntap.rst and nf_tables.h of Linux.
 """
 
-import errno
 import fcntl
 import socket
 import struct
@@ -13,17 +12,17 @@ from pathlib import Path
 from linux.bpf import tc, tcx
 from linux.bpf.elf import parse_object
 from linux.bpf.loader import SOCKET_FILTER, load_object
-from linux.bpf.syscall import get_program_info
 from linux.netlink.links import get_link
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import Family, Hook, Transaction
 
-_TABLE, _CHAIN = "weave", "output"
-# After other programs' rules that set a priority.
-_CHAIN_PRIORITY = 10000
+# In the family `bridge` the table is ours. In `inet` it is the firewall's, which leaves our chain alone.
+_TABLE, _TRANSMIT_CHAIN = "weave", "transmit_devices"
+# Other programs' rules may set a priority, so ours read one before them, and write one after them.
+_FIRST, _LAST = -300, 10000
 _LABEL, _TAP_FILTER = "weave_label", "weave_tap"
-_INJECTED = 0x7E210000
+_INJECTED, _OF_HOST = 0x7E210000, 0x7E220000
 _TUNSETFILTEREBPF, _NO_PROGRAM = 0x800454E1, -1
 
 
@@ -37,18 +36,14 @@ class SenderPrograms:
         self._tap_filter = load_object(content, SOCKET_FILTER, maps, (_TAP_FILTER,)).programs[_TAP_FILTER]
         self.own_sockets = maps["own_sockets"]
 
-    def label_bridge(self, bridge: str, flood_ports: Sequence[str]) -> None:
+    def label_bridge(self, bridge: str, flood_ports: Sequence[str], to_vxlan: nf.Expression) -> None:
         """Label what is written to the bridge. `flood_ports` take its floods to peers. Raises NftError, OSError."""
         self._attach_label(bridge)
-        rules = {f"past tc, to {port}": nf.out_interface(port) for port in flood_ports}
-        if [rule.comment for rule in readback.list_rules(_TABLE, _CHAIN, Family.BRIDGE)] == list(rules):
-            return
-        with Transaction(_TABLE, Family.BRIDGE) as change:
-            change.replace_table()
-            change.add_chain(_CHAIN, Hook.OUTPUT, _CHAIN_PRIORITY)
-            is_unchecked = nf.packet_type(socket.PACKET_HOST)
-            for comment, to_port in rules.items():
-                change.add_rule(_CHAIN, is_unchecked, to_port, nf.set_priority(_INJECTED), comment=comment)
+        is_unchecked, label = nf.packet_type(socket.PACKET_HOST), nf.set_priority(_INJECTED)
+        output = {f"past tc, to {port}": is_unchecked + nf.out_interface(port) + label for port in flood_ports}
+        forward = {"of this host's sockets": nf.has_socket() + to_vxlan + nf.set_priority(_OF_HOST)}
+        _ensure_chain(Family.BRIDGE, "output", Hook.OUTPUT, _LAST, output)
+        _ensure_chain(Family.BRIDGE, "forward", Hook.FORWARD, _LAST, forward)
 
     def filter_taps(self, taps: Mapping[str, int]) -> None:
         """Drop injected frames at TAP devices, given by name and descriptor. Raises OSError."""
@@ -63,13 +58,29 @@ class SenderPrograms:
         if tcx.is_usable(link.index, self._label):
             tcx.ensure_first_program(link.index, self._label, "egress")
             return True
-        first = [entry for entry in tc.list_filters(link.index, "egress") if entry.priority == tc.FIRST_PRIORITY]
-        if any(entry.name != _LABEL for entry in first):
-            raise tc.AttachError(errno.EEXIST, f"another tc filter has priority 1 at the egress of {interface}")
-        if not first or first[0].program_id != get_program_info(self._label).id:
-            tc.ensure_clsact(link.index)
-            tc.attach(link.index, {"egress": self._label}, tc.FIRST_PRIORITY, _LABEL)
+        try:
+            tc.ensure_filter(link.index, "egress", self._label, tc.FIRST_PRIORITY, _LABEL)
+        except tc.AttachError as error:
+            raise tc.AttachError(error.errno, f"{interface}: {error.strerror}") from error
         return True
+
+
+def drop_outer_packets(match: nf.Expression) -> None:
+    """Drop the packets that transmit devices make for this host's sockets. Raises NftError, OSError."""
+    rules = {"of sockets, by a transmit device": match + nf.counter() + nf.drop()}
+    _ensure_chain(Family.INET, _TRANSMIT_CHAIN, Hook.POSTROUTING, _FIRST, rules)
+
+
+def _ensure_chain(family: Family, name: str, hook: Hook, priority: int, rules: Mapping[str, nf.Expression]) -> None:
+    """Write a base chain, unless its rules have these comments."""
+    if [rule.comment for rule in readback.list_rules(_TABLE, name, family)] == list(rules):
+        return
+    with Transaction(_TABLE, family) as change:
+        change.ensure_table()
+        change.add_chain(name, hook, priority)
+        change.flush_chain(name)
+        for comment, rule in rules.items():
+            change.add_rule(name, rule, comment=comment)
 
 
 def remove_tap_filter(descriptor: int) -> None:
@@ -78,8 +89,11 @@ def remove_tap_filter(descriptor: int) -> None:
 
 
 def remove_labels(bridge: str) -> list[str]:
-    """Undo `label_bridge`, and return the name of the table if there was one. Raises NftError, OSError."""
+    """Undo `drop_outer_packets` and `label_bridge`, and return the removed table. Raises NftError, OSError."""
     removed = []
+    if readback.list_rules(_TABLE, _TRANSMIT_CHAIN):
+        with Transaction(_TABLE) as change:
+            change.delete_chain(_TRANSMIT_CHAIN)
     if _TABLE in readback.list_tables(Family.BRIDGE):
         with Transaction(_TABLE, Family.BRIDGE) as change:
             change.delete_table()

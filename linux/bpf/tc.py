@@ -12,6 +12,7 @@ import struct
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from linux.bpf.syscall import get_program_info
 from linux.netlink import codec
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.rtnetlink.events import RTM_DELQDISC, RTM_DELTFILTER
@@ -74,6 +75,19 @@ def attach(index: int, programs: Mapping[str, int], priority: int = FIRST_PRIORI
                 netlink.execute(_RTM_NEWTFILTER, payload, codec.NLM_F_CREATE | codec.NLM_F_REPLACE)
     except OSError as error:
         raise AttachError(error.errno, error.strerror) from error
+
+
+def ensure_filter(index: int, direction: str, program: int, priority: int, name: str) -> bool:
+    """Attach a program, in place of a filter with this name but of no other. Return False if it was there already."""
+    present = [entry for entry in list_filters(index, direction) if entry.priority == priority]
+    if any(entry.name != name for entry in present):
+        raise AttachError(errno.EEXIST, f"another tc filter has priority {priority} at its {direction}")
+    if present and present[0].program_id == get_program_info(program).id:
+        return False
+    if direction == "egress":
+        ensure_clsact(index)
+    attach(index, {direction: program}, priority, name)
+    return True
 
 
 def _dump_filters(index: int, direction: str) -> list[bytes]:

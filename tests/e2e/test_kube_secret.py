@@ -72,9 +72,8 @@ def test_secret_turns_encryption_on_rotates_it_and_never_turns_it_off(kube: Kube
         rules = run(*inside(testbed.underlay.host(1).namespace, "nft", "list", "ruleset"))
         return ["table bridge weave " in rules, "ICMPv4 type 5" in rules]
 
-    assert not any(list_guards())
+    assert all(list_guards())
     write_secret(kube, "hunter-one\n")
-    wait_until("raw sockets are guarded", lambda: all(list_guards()), TIMEOUT_S)
     for number in (1, 2):
         await_event(kube, node(number), "EncryptionEnabled")
     report = first.report()["Router"]

@@ -1,4 +1,4 @@
-"""A pod with `hostNetwork` and CAP_NET_RAW has no frame encrypted. The cases with ESP need `script/test-guest`.
+"""A pod with `hostNetwork` and CAP_NET_RAW has no frame encapsulated. The cases with ESP need `script/test-guest`.
 
 Host 1 is a node. Host 2 is a plain host, which has no guard, and so shows that the same frames would arrive.
 """
@@ -35,6 +35,8 @@ _NEEDS_ESP = pytest.mark.skipif(bool(_NO_ESP), reason=f"no ESP: {_NO_ESP}")
 _ETH_P_ALL = 3
 # A kernel without ESP runs the same programs for a trusted subnet.
 _FLAGS = {"sleeve": ["--no-fastdp"], "VXLAN": ["--trusted-subnets=0.0.0.0/0", "--flow-cache=off"], "ESP": []}
+_WITHOUT_PASSWORD = {"flow cache": ["--flow-cache=on"], "direct": ["--flow-cache=on", "--direct-routing=auto"]}
+_FLAGS |= _WITHOUT_PASSWORD
 _NEEDS_XDP = pytest.mark.skipif(not raw_senders.has_xdp_sockets(), reason="no XDP sockets")
 THROUGH_TC = [raw_senders.send_plainly, raw_senders.send_in_segments]
 SENDERS = [*THROUGH_TC, raw_senders.send_past_qdisc, pytest.param(raw_senders.send_by_xdp, marks=_NEEDS_XDP)]
@@ -49,10 +51,10 @@ class Mesh:
     def get_host(self, number):
         return self.testbed.underlay.host(number).namespace
 
-    def delivers(self, number, send, interface, mac=None, *, sender=None, port=PORT):
+    def delivers(self, number, send, interface, mac=None, *, sender=None, source=None, port=PORT):
         """Whether a datagram with the source of a host's container reaches the other container before a later ping."""
         other, payload = 3 - number, os.urandom(16)
-        macs = (mac or get_mac(self.containers[other], "ethwe")) + get_mac(self.get_host(number), "weave")
+        macs = (mac or get_mac(self.containers[other], "ethwe")) + (source or get_mac(self.get_host(number), "weave"))
         frame = macs + make_datagram(f"10.32.0.{number}", f"10.32.0.{other}", payload * 40, port)
         with socket_in(self.containers[other], socket.SOCK_RAW, socket.AF_PACKET) as receiver:
             receiver.bind(("ethwe", _ETH_P_ALL))
@@ -78,10 +80,11 @@ class Mesh:
 
 @contextlib.contextmanager
 def start_mesh(kind, *node_flags):
+    secret = {} if kind in _WITHOUT_PASSWORD else {"password": "secret"}
     with create_cgroup() as cgroup, cluster(fastdp=True) as testbed:
-        testbed.start(PLAIN_HOST, [], *_FLAGS[kind], "--route-from=0.0.0.0/0", password="secret")
+        testbed.start(PLAIN_HOST, [], *_FLAGS[kind], "--route-from=0.0.0.0/0", **secret)
         with enter_cgroup(cgroup):
-            testbed.start(NODE, [PLAIN_HOST], *_FLAGS[kind], *node_flags, "--expect-npc", password="secret")
+            testbed.start(NODE, [PLAIN_HOST], *_FLAGS[kind], *node_flags, "--expect-npc", **secret)
         testbed.await_links({1: {2}, 2: {1}})
         containers = {number: testbed.container(number) for number in (1, 2)}
         for number in containers:
@@ -93,7 +96,7 @@ def start_mesh(kind, *node_flags):
         yield Mesh(testbed, containers, "vethwe-sleeve" if kind == "sleeve" else "vxlan-6784")
 
 
-@pytest.fixture(scope="module", params=["sleeve", "VXLAN", pytest.param("ESP", marks=_NEEDS_ESP)])
+@pytest.fixture(scope="module", params=["sleeve", "VXLAN", "direct", pytest.param("ESP", marks=_NEEDS_ESP)])
 def mesh(request):
     with start_mesh(request.param) as made:
         yield made
@@ -128,6 +131,56 @@ def test_tap_devices_pass_no_such_frame_to_the_router(mesh, send):
 def test_source_of_a_pod_is_not_routed_from_the_loopback_interface(mesh):
     mesh.await_delivery(PLAIN_HOST, raw_senders.send_plainly, "lo", bytes(6))
     assert not mesh.delivers(NODE, raw_senders.send_plainly, "lo", bytes(6))
+
+
+@pytest.fixture(scope="module")
+def open_mesh():
+    with start_mesh("flow cache") as made:
+        for host in map(made.get_host, (1, 2)):
+            list_links = partial(run, "ip", "-n", host, "link", "show", "up")
+            wait_until("a transmit device", lambda list_links=list_links: "vethwe-w0" in list_links(), TIMEOUT_S)
+        yield made
+
+
+@pytest.mark.parametrize("send", SENDERS)
+def test_frame_that_is_written_to_a_transmit_device_is_dropped(open_mesh, send):
+    def count_drops():
+        rules = run(*inside(open_mesh.get_host(NODE), "nft", "list chain inet weave transmit_devices"))
+        return int(rules.partition("packets ")[2].split()[0]) + open_mesh.count_drops(open_mesh.tunnel)
+
+    if send is not raw_senders.send_by_xdp:
+        open_mesh.await_delivery(PLAIN_HOST, send, "vethwe-w0")
+    before = count_drops()
+    assert not open_mesh.delivers(NODE, send, "vethwe-w0")
+    assert count_drops() > before
+
+
+def test_node_still_sends_through_a_port_of_the_bridge(open_mesh):
+    node, container = open_mesh.get_host(NODE), open_mesh.containers[PLAIN_HOST]
+    run("ip", "-n", node, "link", "add", "joined", "up", "master", "weave", "type", "veth", "peer", "name", "near")
+    run("ip", "-n", node, "link", "set", "near", "up")
+    run("ip", "-n", node, "address", "add", "198.51.100.1/24", "dev", "near")
+    run("ip", "-n", container, "address", "add", "198.51.100.2/24", "dev", "ethwe")
+    send_tcp_stream(node, container, "198.51.100.2", 300_000)
+
+
+@pytest.mark.parametrize("kind", _WITHOUT_PASSWORD)
+def test_fast_path_serves_a_pod_but_no_frame_that_imitates_it(kind):
+    with start_mesh(kind) as mesh:
+
+        def is_offloaded():
+            send_tcp_stream(mesh.containers[NODE], mesh.containers[PLAIN_HOST], "10.32.0.2", 300_000)
+            is_direct = any(link["Sent"] for link in fastdp(mesh.testbed, NODE)["DirectRouting"] or ())
+            hits = mesh.testbed.routers[NODE].report()["FlowCache"]["Counts"]["hits"]
+            return is_direct if kind == "direct" else hits
+
+        wait_until("the fast path is used", is_offloaded, TIMEOUT_S)
+        assert not mesh.testbed.routers[NODE].report()["FlowCache"]["JudgingRules"]
+        for interface in ("weave", mesh.tunnel):
+            is_offloaded()
+            assert not mesh.delivers(
+                NODE, raw_senders.send_plainly, interface, source=get_mac(mesh.containers[NODE], "ethwe")
+            )
 
 
 def test_untracked_port_is_not_routed_from_the_loopback_interface_either():
@@ -213,12 +266,14 @@ def test_transmit_device_of_an_earlier_unencrypted_link_has_nothing_encrypted():
         assert "packets 0 " not in run(*inside(mesh.get_host(NODE), "nft", "list chain inet weave_esp senders"))
 
 
-def test_node_without_ebpf_keeps_its_network_and_has_a_finding():
+@pytest.mark.parametrize("secret", [{"password": "secret"}, {}], ids=["encrypted", "open"])
+def test_node_without_ebpf_keeps_its_network_and_has_a_finding_if_encrypted(secret):
     with cluster() as testbed:
-        testbed.start(PLAIN_HOST, [], password="secret")
-        router = testbed.start(NODE, [PLAIN_HOST], "--expect-npc", password="secret", without=NO_BPF)
+        testbed.start(PLAIN_HOST, [], **secret)
+        router = testbed.start(NODE, [PLAIN_HOST], "--expect-npc", without=NO_BPF, **secret)
         testbed.container(PLAIN_HOST)
         router.weave("expose", "10.32.1.1/12")
         wait_until("the node sends", lambda: ping(testbed.underlay.host(NODE).namespace, "10.32.0.2"), TIMEOUT_S)
         findings = weave(testbed.underlay.host(NODE), "doctor", check=False)
-        assert "CAP_NET_RAW can have frames encrypted" in findings
+        assert ("CAP_NET_RAW can have frames encrypted" in findings) == bool(secret)
+        assert router.report()["RawSocketGuard"]["Problem"]

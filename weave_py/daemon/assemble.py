@@ -164,10 +164,9 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     backend = ApiBackend(peers, overview, daemon.report, daemon.metrics)
     api = HttpApi(backend, daemon.add_routes, readiness, policy, settings, log)
     list_members = dict if ipam is None else ipam.list_owners
-    raw_sockets = RawSocketGuard(settings, prepared.host, exposure, log, is_node=plan.is_node)
+    raw_sockets = RawSocketGuard(settings, prepared.host, log, is_node=plan.is_node)
     datapaths.tap_guards.append(raw_sockets.restore_programs)
-    followers = (datapaths.set_passwords, raw_sockets.set_passwords)
-    passwords = Passwords(router, prepared.passwords, settings, followers, list_members)
+    passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
     journal = Journal(EventTable(store.file) if settings.events else None, log)
     monitor = MeshMonitor(sources, journal, log)
     core = Core(router, store, peers, exposure, readiness, allocator, names, passwords, monitor, journal)
@@ -247,8 +246,8 @@ def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
         vxlan_port=settings.port + 1 if settings.fastdp else None,
         route_from=None if routes_for_all else tuple(dict.fromkeys((*settings.route_from, *settings.no_masq_to))),
         is_node=is_node,
-        distrusts_net_raw=settings.expect_npc or bool(settings.passwords),
-        is_encrypted_node=is_node and bool(settings.passwords),
+        distrusts_net_raw=is_node or bool(settings.passwords),
+        is_encrypted_node=is_node,
         dscp=settings.dscp,
     )
 

@@ -75,8 +75,11 @@ def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
-    """The kernel cannot tell the router's sockets from those of a pod with `hostNetwork`."""
-    if (guard := host.sections.get("RawSocketGuard")) and guard["Problem"]:
+    """The kernel cannot tell the router's sockets from those of a pod with `hostNetwork`.
+
+    Without a password that is no finding, since such a pod can write the tunnel's packets to the underlay.
+    """
+    if (guard := host.sections.get("RawSocketGuard")) and guard["Problem"] and host.sections["Router"]["Encryption"]:
         yield warning(
             f"pods with hostNetwork and CAP_NET_RAW can have frames encrypted: {guard['Problem']}",
             "drop NET_RAW from such pods, or meet the requirements that docs/security.md lists for them",

@@ -391,7 +391,7 @@ class ListenerReport(TypedDict):
 
 
 class RawSocketGuardReport(TypedDict):
-    Problem: str  # why pods on the host's network can have frames encrypted; empty if they cannot
+    Problem: str  # why pods on the host's network can have frames encapsulated; empty if they cannot
 
 
 class Report(TypedDict, total=False):
@@ -415,7 +415,7 @@ class Report(TypedDict, total=False):
     Bridge: BridgeReport
     Remarks: list[str]  # settings that are valid but probably a mistake
     Listener: ListenerReport
-    RawSocketGuard: RawSocketGuardReport  # only on a node with a password
+    RawSocketGuard: RawSocketGuardReport  # only on a node
     CNI: CniReport
     Plugin: PluginReport
     Cluster: ClusterReport

@@ -445,11 +445,11 @@ def test_table_follows_the_pods_and_is_audited_reloaded_and_removed(place: Site)
         nft("-f", "-", stdin=saved)
         assert find_tagged(place, NEAR[0], FRONT[0], TAGS) == set(TAGS)
         assert find_tagged(place, NEAR[0], DB[0], TAGS) == set()
-    assert not nft("list", "tables", "bridge")
+    assert "weave_npc" not in nft("list", "tables", "bridge")
     with enforce(place, _ISOLATE) as (node, objects, model):
         objects.delete("NetworkPolicy", "shop", "front")
         node.follow(model.take_dirty())
-        assert not nft("list", "tables", "bridge")
+        assert "weave_npc" not in nft("list", "tables", "bridge")
 
 
 def test_daemon_reports_tagged_frames_and_restores_the_table(place: Site) -> None:

@@ -15,23 +15,19 @@ from weave_py.store.passwords import PasswordFile
 
 
 class Passwords(Component):
-    """`followers` are called with the valid passwords. `list_members` includes unreachable peers."""
+    """`set_passwords` is called with the valid passwords. `list_members` includes unreachable peers."""
 
     def __init__(
         self,
         router: Router,
         stored: PasswordFile,
         settings: Settings,
-        followers: Sequence[Callable[[Sequence[bytes]], None]],
+        set_passwords: Callable[[Sequence[bytes]], None],
         list_members: Callable[[], Mapping[PeerName, str]],
     ) -> None:
-        def call_followers(passwords: Sequence[bytes]) -> None:
-            for set_passwords in followers:
-                set_passwords(passwords)
-
         def change_passwords(passwords: Sequence[bytes]) -> None:
             stored.keep(passwords)
-            call_followers(passwords)
+            set_passwords(passwords)
             if not router.passwords:
                 settings.set_passwords(tuple(passwords))
                 router.config = replace(router.config, min_protocol_version=settings.min_protocol_version)
@@ -42,7 +38,7 @@ class Passwords(Component):
         self.remarks = settings.remarks
         self._host = settings.host
         self.rotation = PasswordRotation(router, change_passwords, os.urandom, list_members)
-        call_followers(router.passwords)
+        set_passwords(router.passwords)
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self.rotation.start(open_channel(PasswordRotation.CHANNEL, self.rotation))

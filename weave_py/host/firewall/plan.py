@@ -31,7 +31,7 @@ class FirewallPlan(NamedTuple):
     port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
     networks that route to containers, so that packets to them keep their source address. `aliases`: the address ranges
     of joined Kubernetes clusters. `route_from`: the networks whose machines this host routes into the overlay; None for
-    all. `is_node`: the host is a node of Kubernetes. `distrusts_net_raw`: network policy or a password is in force, so
+    all. `is_node`: the host is a node of Kubernetes. `distrusts_net_raw`: it is a node or has a password, so
     that the IP sockets of processes with CAP_NET_RAW are checked too. `dscp`: that of the tunnel's outer headers.
     """
 
@@ -55,7 +55,7 @@ class FirewallPlan(NamedTuple):
     route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
     is_node: bool = False
     distrusts_net_raw: bool = False
-    # A node with a password also distrusts its underlay and `lo`, to which such processes can write.
+    # Every node, with or without a password, also distrusts its underlay and `lo`, to which such processes can write.
     is_encrypted_node: bool = False
     dscp: int = 0
     # Another program's address on the bridge gives this host a route into the overlay too.

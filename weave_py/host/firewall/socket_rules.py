@@ -19,6 +19,8 @@ _DEVICE_PREFIX = "vethwe-"
 _PORT_PREFIX = "vethw"
 # The tag of a packet to a peer that belongs to another socket than the router's.
 _FOREIGN_PRIORITY = 0x7E200000
+# After a rollback nothing has that tag, so a rule with this match may stay.
+HAS_FOREIGN_TAG = nf.priority(_FOREIGN_PRIORITY)
 ICMP_REDIRECT = 5
 # The ICMP messages that change a pod's next hop, by IP version: redirects and neighbour discovery (RFC 4861).
 _NEXT_HOP_MESSAGES = ((4, ICMP_REDIRECT), *((6, kind) for kind in range(133, 138)))
@@ -79,7 +81,7 @@ def filter_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
     refuse = (nf.counter(), nf.drop())
     if any(_filter_routed_sockets(plan)):
         yield PlannedRule("of sockets", (nf.has_no_input(), nf.has_socket(), nf.jump(ROUTED_SOCKETS)))
-    yield PlannedRule("VXLAN of other sockets", (nf.priority(_FOREIGN_PRIORITY), nf.has_no_input(), *refuse))
+    yield PlannedRule("VXLAN of other sockets", (HAS_FOREIGN_TAG, nf.has_no_input(), *refuse))
     yield PlannedRule("into our VXLAN devices", (tunnel_guard.INTO_VXLAN_DEVICE, *refuse))
     yield PlannedRule(f"into {_DEVICE_PREFIX}*", (nf.out_interface_prefix(_DEVICE_PREFIX), *refuse))
 
