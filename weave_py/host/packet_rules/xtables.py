@@ -220,7 +220,9 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
         case _ if option.startswith(("--comment", "--limit", "--hashlimit")) and option != "--hashlimit-above":
             pass
         case _:
-            rule.require_unknown(inverted=inverted)
+            # To exclude the usual segment sizes or the mark 0 is to select a few packets.
+            names_usual = option == "--mss" or any(value.partition("/")[0] == "0x0" for value in values)
+            rule.require_unknown(inverted=inverted and not names_usual)
 
 
 def _is_named(pattern: str, name: str) -> bool:

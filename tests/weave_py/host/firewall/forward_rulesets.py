@@ -57,6 +57,8 @@ RULESETS = {
     "log chain that returns": ("ACCEPT", [OURS, "-j note", "-j DROP"], {"note": [f"{LIMIT} -j LOG", "-j RETURN"]}),
     "SYN limiter": ("DROP", [f"-p tcp --syn {LIMIT} -j ACCEPT", "-p tcp --syn -j DROP", OURS], {}),
     "SYN limiter in a chain": ("DROP", ["-p tcp --syn -j flood", OURS], {"flood": [f"{LIMIT} -j RETURN", "-j DROP"]}),
+    "unusual MSS": ("DROP", ["-p tcp -m tcpmss ! --mss 536:65535 -j DROP", OURS], {}),
+    "any mark": ("DROP", ["-m mark ! --mark 0 -j DROP", OURS], {}),
     "permitted ports": ("ACCEPT", [OURS, NAMED + "-j ports"], {"ports": ["-p tcp --dport 80 -j RETURN", "-j DROP"]}),
     "permitted protocols": ("ACCEPT", ["-p tcp -j ACCEPT", "-p udp -j ACCEPT", OURS, "-j DROP"], {}),
     "accept that may exclude pods": ("ACCEPT", ["! -s NETWORK -j ACCEPT", OURS, NAMED + "-p tcp -j DROP"], {}),
