@@ -112,6 +112,7 @@ def list_base_chains(hook: Hook) -> tuple[BaseChain, ...]:
         for family in (Family.INET, Family.IP, Family.IP6)
         for chain in dump(GETCHAIN, family, b"", f"the chains of family {family.name.lower()}")
         if 4 in chain and decode_be(parse_attributes(chain[4])[1]) == hook
+        if not is_dormant(decode_string(chain[1]), family)
     )
 
 

@@ -17,6 +17,8 @@ from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
 from weave_py.config.settings import Settings
 from weave_py.daemon.assemble import plan_rules
 from weave_py.daemon.components import exposure
+from weave_py.doctor.check import CheckedHost
+from weave_py.doctor.firewall import find_dropping_forward_chains
 from weave_py.host.containers.attach import attach
 from weave_py.host.firewall.plan import FirewallPlan
 from weave_py.host.firewall.rules import has_rules
@@ -112,6 +114,39 @@ def test_forwarded_port_reaches_an_encrypted_mesh(laptop):
     with closing(within(laptop.container, lambda: socket.create_server(("", 80)))):
         within(laptop.machine, lambda: socket.create_connection((GATEWAY, 80), timeout=60)).close()
     assert laptop.router.report()["Exposure"]["NotRouted"] == 0
+
+
+def test_doctor_opens_a_native_chain_only_if_it_blocks_and_keeps_its_rules_in_force(laptop):
+    def list_findings():
+        return within(laptop.host, lambda: list(find_dropping_forward_chains(CheckedHost(report={}))))
+
+    forbidden = "192.168.1.10"
+    run("ip", "-n", laptop.machine, "addr", "add", f"{forbidden}/24", "dev", "eth0")
+    laptop.start()
+    await_ping(laptop.container, forbidden)
+    for policy, ending, fixable in (
+        ("drop", "counter", [True]),
+        ("drop", "log", [True]),
+        ("drop", "iifname weave counter", [True]),
+        ("drop", "reject; iifname weave accept", [False]),
+        ("accept", "counter drop", [False]),
+        ("drop", f"ip saddr {RANGE} accept", []),
+        ("drop", 'iifname "weav*" accept', []),
+        ("drop", "iifname @trusted accept", []),
+    ):
+        rules = f"policy {policy}; ip daddr {forbidden} drop; ct state established accept; {ending}"
+        chain = f"chain through {{ type filter hook forward priority 0; {rules}; }}"
+        trusted = "set trusted { type ifname; elements = { weave }; }"
+        run(*inside(laptop.host, "nft", f"table inet mine {{ {trusted}; {chain}; }}"))
+        findings = list_findings()
+        assert [finding.fix is not None for finding in findings] == fixable, ending
+        for finding in findings:
+            run(*inside(laptop.host, "sh", "-c", finding.remedy.rpartition(", with ")[2]))
+        await_ping(laptop.container, MACHINE)
+        assert not pings(laptop.container, forbidden) and not list_findings(), ending
+        run(*inside(laptop.host, "nft", "flush table inet mine; add table inet mine { flags dormant; }"))
+        assert not list_findings()
+        run(*inside(laptop.host, "nft", "delete table inet mine"))
 
 
 def test_lan_behind_a_bridge_is_refused_unlike_local_containers(laptop):

@@ -28,7 +28,7 @@ def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
     ipv6 = bool(host.sections.get("IPAM", {}).get("Range6"))
     try:
         is_node = "Cluster" in host.sections or POLICY_TABLE in readback.list_tables()
-        lines = describe_blocking_chains(host.bridge, (TABLE,), ipv6=ipv6, is_node=is_node)
+        lines = describe_blocking_chains(host.bridge, (TABLE, POLICY_TABLE), ipv6=ipv6, is_node=is_node)
     except NftError:
         # The kernel has no nftables, which the feature probe reports.
         return

@@ -1,4 +1,4 @@
-"""Inspects other programs' nftables chains that have the policy drop, and estimates whether our packets pass them.
+"""Inspects other programs' nftables chains that drop by default, and estimates whether our packets pass them.
 
 Administrators write such chains into /etc/nftables.conf. A condition that is not understood counts as matching only if
 the rule also names the bridge, the port or a source address.
@@ -11,6 +11,7 @@ from linux.nft.readback import BaseChain, RuleSummary
 from linux.nft.ruleset import ChainPolicy, Family, Hook
 
 _NON_JUMP_VERDICTS = ("", "accept", "drop", "return")
+_STATEMENTS = frozenset(("counter", "log", "reject", "immediate"))
 
 
 def list_dropping_chains(hook: Hook) -> Iterator[BaseChain]:
@@ -26,8 +27,22 @@ def format_chain(chain: BaseChain) -> str:
     return f"{chain.family.name.lower()} {chain.table} {chain.name}"
 
 
-def accepts_bridge_traffic(chain: BaseChain, bridge: str, port: int = 0) -> bool:
-    """Return whether a rule accepts packets from the bridge; with `port`, at least those to this port."""
+def drops_by_default(chain: BaseChain) -> bool:
+    """Return whether the chain's policy drops packets, or one of its rules does without a condition."""
+    return chain.policy is ChainPolicy.DROP or any(
+        (rule.verdict == "drop" or "reject" in rule.expressions) and _STATEMENTS.issuperset(rule.expressions)
+        for rule in readback.list_rules(chain.table, chain.name, chain.family)
+    )
+
+
+def has_bridge_in_set(chain: BaseChain, bridge: str) -> bool:
+    """Return whether a rule that may accept packets finds the bridge in a set of input interfaces."""
+    rules = (rule for rule in _walk_rules(chain) if rule.verdict not in ("drop", "return") and not _has_port(rule))
+    return any(_set_contains(chain, rule, "in ", bridge.encode()) for rule in rules)
+
+
+def accepts_bridge_traffic(chain: BaseChain, bridge: str, port: int) -> bool:
+    """Return whether a rule accepts packets from the bridge to this port."""
     return any(_accepts_from_bridge(chain, rule, bridge, port) for rule in _walk_rules(chain))
 
 
@@ -63,11 +78,7 @@ def _accepts_from_bridge(chain: BaseChain, rule: RuleSummary, bridge: str, port:
     if names_bridge:
         return not _has_port(rule) or _matches_port(chain, rule, port)
     names_other_interface = bool(rule.interfaces) or any(field == "in " for field, _ in rule.sets)
-    return (
-        not names_other_interface
-        and bool(port)
-        and (_matches_port(chain, rule, port) or (rule.source and not _has_port(rule)))
-    )
+    return not names_other_interface and (_matches_port(chain, rule, port) or (rule.source and not _has_port(rule)))
 
 
 def _has_port(rule: RuleSummary) -> bool:

@@ -40,22 +40,43 @@ class ForwardRules:
             # Other protocols reach a rule that drops everything, even if all ordinary packets were accepted before.
             samples = (*dropped, *(self._ordinary if self._drops_all(entries[index], self._bridge) else ()))
             if any(self._drops_on(entries[index], sample, _EXEMPT_INTERFACE) for sample in samples):
-                return self._find_final_logging(entries[:index])
-        return self._find_final_logging(entries) if self._policy is Verdict.DROP else len(entries)
+                return self.find_final_logging(entries[:index])
+        return self.find_final_logging(entries) if self._policy is Verdict.DROP else len(entries)
 
     def find_dropping(self, entries: Sequence[Entry], traffic: Traffic) -> int | None:
         """Return the index of the first entry that drops ordinary packets of this traffic."""
         samples = [traffic._replace(protocol=protocol) for protocol in _PROTOCOLS[traffic.version]]
         return next((index for index, dropped in self._trace_drops(entries, samples) if dropped), None)
 
-    def find_dropping_all(self, entries: Sequence[Entry]) -> int | None:
-        """Return the index of the entry that drops everybody's new connections, unless a rule exempts the bridge."""
-        for index, dropped in self._trace_drops(entries, self._ordinary):
+    def find_dropping_all(self, entries: Sequence[Entry], source: bytes | None) -> int | None:
+        """Return the index of the entry that drops everybody's new connections, unless a rule exempts containers.
+
+        `source` is an address of their network.
+        """
+        general = ForwardRules(
+            lambda name: self._omit_exclusions(self._read_chain(name)), self._new.version, self._bridge, self._policy
+        )
+        samples = [
+            self._new._replace(protocol=protocol, input=self._bridge, output=output, source=source)
+            for protocol, output in product((IPPROTO_TCP, IPPROTO_UDP), (self._bridge, OTHER_INTERFACE))
+        ]
+        for index, dropped in self._trace_drops(entries, samples):
             if any(map(self._exempts_bridge, self._walk(entries[index], set()))):
                 break
-            if dropped and all(self._drops_all(entries[index], name) for name in (self._bridge, OTHER_INTERFACE)):
+            entry = self._omit_exclusions(entries[index])
+            if dropped and all(general._drops_all(entry, name) for name in (self._bridge, OTHER_INTERFACE)):
                 return index
         return None
+
+    def _omit_exclusions(self, rules: Iterable[Rule]) -> list[Rule]:
+        """Omit the rules that spare certain addresses, ports or marks, except for a VPN's kill switch."""
+        sample = self._new._replace(protocol=IPPROTO_TCP)
+        return [
+            rule
+            for rule in rules
+            if rule.excepts_interface
+            or not any(isinstance(test, Exclusion) and test(sample) is None for test in rule.conditions)
+        ]
 
     def drops_selectively(self, entry: Entry) -> bool:
         """Return whether an entry may drop new connections of containers, and unlike a policy has a condition."""
@@ -72,7 +93,7 @@ class ForwardRules:
     def _may_drop(self, entry: Entry) -> bool:
         return any(rule.verdict is Verdict.DROP for rule in self._walk(entry, set()))
 
-    def _find_final_logging(self, entries: Sequence[Entry]) -> int:
+    def find_final_logging(self, entries: Sequence[Entry]) -> int:
         """Return where the last entries begin that only log: they would report containers' packets as dropped."""
         start = len(entries)
         for index in reversed(range(start)):

@@ -149,6 +149,13 @@ def test_closing_rule_of_a_host_is_named_with_a_remedy_that_suits_it(node):
         assert line.endswith(remedy)
 
 
+def test_host_whose_rules_spare_some_addresses_gets_no_advice_to_delete_them(node):
+    for rules in (["! -s {pods} -j DROP"], ["! -d {pods} -j REJECT"], ["-s {pods} -j ACCEPT", "-j REJECT"]):
+        node.write_chain(rules)
+        within(node.host, lambda: ensure_accepts(ACCEPTS, ipv6=True))
+        assert within(node.host, lambda: describe_blocking_chains("weave", (), ipv6=True)) == [], rules
+
+
 def test_containers_reach_each_other_in_both_families_on_a_host_that_routes_no_ipv6(node):
     within(node.host, lambda: ensure_accepts([AcceptRule("between containers", "weave", within=True), *ACCEPTS]))
     listing = run("ip", "netns", "exec", node.host, node.program, "-S", "FORWARD")

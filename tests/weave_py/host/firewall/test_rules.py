@@ -492,7 +492,7 @@ def test_other_dropping_chains_are_named(host: str) -> None:
     run("ip", "netns", "exec", host, "nft", "add", "table", "inet", "theirs")
     run("ip", "netns", "exec", host, "nft", "add", "chain", "inet", "theirs", "through", chain)
     (line,) = within(host, rules.describe_blocking_chains)
-    remedy = "nft insert rule inet theirs through iifname weave accept && "
+    remedy = "nft add rule inet theirs through iifname weave accept && "
     assert line.startswith(f"chain inet theirs through drops containers' packets: {remedy}")
 
 
