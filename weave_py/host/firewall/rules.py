@@ -27,6 +27,7 @@ from linux.nft.elements import Key, Member, encode_key
 from linux.nft.ruleset import ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall import forward_chain, nat_rules, router_cgroup, socket_rules, tunnel_guard
+from weave_py.host.firewall.dormant_tables import wake_own_tables
 from weave_py.host.firewall.forward_chain import AcceptRule
 from weave_py.host.firewall.plan import FirewallPlan, PlannedRule
 
@@ -332,9 +333,6 @@ def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
 
 
 def _write_table(plan: FirewallPlan) -> None:
-    if readback.is_dormant(TABLE):
-        with Transaction(TABLE) as change:
-            change.wake_table()
     with Transaction(TABLE) as change:
         change.ensure_table()
         if plan.mesh_port is not None:
@@ -381,9 +379,7 @@ def _encode_mesh_ports(port: int) -> list[Member]:
 
 
 def _find_drifted_chains(plan: FirewallPlan) -> tuple[str, ...]:
-    """Return the chains whose rules in the kernel differ from the plan, or the table if none is in force."""
-    if readback.is_dormant(TABLE):
-        return (f"table inet {TABLE}",)
+    """Return the chains whose rules in the kernel differ from the plan."""
     planned = {name: [rule.comment for rule in rules] for name, rules in build_chains(plan).items()}
     return tuple(
         f"chain inet {TABLE} {name}"
@@ -430,7 +426,7 @@ class Firewall:
         """Restore missing rules, and return the names of their chains. Raises HostError."""
         with self._lock:
             try:
-                missing = _find_drifted_chains(self.plan)
+                missing = wake_own_tables() + _find_drifted_chains(self.plan)
                 if missing:
                     _write_table(self.plan)
                     self._unrouted_before = min(self._unrouted_before, _read_counter(_ROUTING_COUNTER))
@@ -459,6 +455,7 @@ class Firewall:
 
     def _apply_plan(self, plan: FirewallPlan) -> None:
         try:
+            wake_own_tables()
             _write_table(plan)
             _ensure_accepts(plan)
         except (NftError, OSError) as error:

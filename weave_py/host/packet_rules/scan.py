@@ -163,7 +163,7 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
         for chain in session.dump(readback.GETCHAIN, family, b"", "the chains"):
             table = decode_string(chain[1])
             # A chain of the type nat sees only the first packet of a flow.
-            if 4 in chain and decode_string(chain.get(7, b"")) != "nat" and not _is_own_table(family, table):
+            if 4 in chain and decode_string(chain.get(7, b"")) != "nat" and not is_own_table(family, table):
                 policy = Verdict.ACCEPT if decode_be(chain.get(5)) else Verdict.DROP
                 hook = parse_attributes(chain[4])
                 entries[family, table][decode_be(hook[1])][decode_string(chain[3])] = policy
@@ -177,7 +177,7 @@ def _list_nft_tables(session: NftSession) -> Iterator[_Table]:
         yield _Table(family, hooks, read_chain, early[family, table], stateless[family, table])
 
 
-def _is_own_table(family: int, name: str) -> bool:
+def is_own_table(family: int, name: str) -> bool:
     return name in OWN_TABLES if family == Family.INET else family == BRIDGE and name in ("weave", "weave_npc")
 
 

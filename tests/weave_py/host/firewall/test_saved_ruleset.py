@@ -64,11 +64,13 @@ def test_outdated_rules_are_replaced(field):
 
 
 @pytest.mark.parametrize("repair", [Firewall.apply, Firewall.restore_missing])
-def test_dormant_table_is_woken(repair):
+def test_only_our_dormant_tables_are_woken(repair):
     firewall = Firewall(PLAN)
     with namespace() as host:
         within(host, firewall.apply)
-        run(*inside(host, "nft", "add table inet weave { flags dormant; }"))
+        for table in ("inet weave", "inet weave_esp", "inet weave_flow_cache", "bridge weave", "inet weave_custom"):
+            run(*inside(host, "nft", f"add table {table} {{ flags dormant; }}"))
         within(host, lambda: repair(firewall))
-        assert "dormant" not in run(*inside(host, "nft", "list", "ruleset"))
+        assert run(*inside(host, "nft", "list ruleset")).count("dormant") == 1
+        assert "dormant" in run(*inside(host, "nft", "list table inet weave_custom"))
         assert not within(host, firewall.restore_missing)
