@@ -43,6 +43,7 @@ from weave_py.store.startup import (
     find_own_addresses,
     open_store,
     record_start,
+    store_presumed_addresses,
 )
 from weave_py.store.store import Store, StoreError
 
@@ -80,6 +81,7 @@ def run_router(
         tap = lock_host() if tap is None else tap
         docker_listeners = _listen_for_docker(settings)
         own_addresses = find_own_addresses(settings, store)
+        store_presumed_addresses(store, own_addresses)
         name = choose_peer_name(settings, store, log)
         discard_previous_range(settings, store, log)
         host = datapath_setup.prepare_host_datapath(settings, name, tap, log, preloaded)

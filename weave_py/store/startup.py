@@ -6,7 +6,7 @@ Without its state a router would allocate used addresses again, so it does not s
 import contextlib
 import logging
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Interface
 
 from linux.errors import HostError
@@ -128,7 +128,7 @@ def find_own_addresses(settings: Settings, store: Store) -> dict[IPv4Address, bo
 
     def is_presumed_own(address: IPv4Interface) -> bool:
         if holder := adopted.get(str(address.ip)):
-            return holder != str(address.ip)
+            return holder == EXPOSED
         # There are no leases to go by, and Weave Net may have exposed it.
         if store.is_new or store.lost or store.imported or settings.ipalloc_range is None:
             return True
@@ -137,6 +137,13 @@ def find_own_addresses(settings: Settings, store: Store) -> dict[IPv4Address, bo
         return network not in known_networks and (rules.is_masqueraded(network) or rules.is_unexposed(network))
 
     return own | {address.ip: False for address in present if address.ip not in own and is_presumed_own(address)}
+
+
+def store_presumed_addresses(store: Store, own: Mapping[IPv4Address, bool]) -> None:
+    """Store what only a first start presumes, since it may fail before it has leased anything. Raises StoreError."""
+    presumed = {str(ip): EXPOSED for ip, is_restored in own.items() if not is_restored}
+    if presumed and (store.is_new or store.imported):
+        store.set_adopted_addresses(store.adopted_addresses() | presumed)
 
 
 def record_start(settings: Settings, store: Store, log: logging.Logger, *, is_unverified: bool) -> None:

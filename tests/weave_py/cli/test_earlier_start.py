@@ -4,6 +4,7 @@ import contextlib
 import json
 import logging
 import shutil
+from ipaddress import IPv4Interface
 
 import pytest
 
@@ -85,3 +86,10 @@ def test_encrypted_link_is_found_on_a_full_disk(tmp_path):
         shutil.copy(store.path, disk)
         fill(disk / "ballast")
         assert find_previous_start(f"{disk}/").encryption is Encryption.ON
+
+
+def test_floating_address_that_moved_from_a_container_to_the_bridge_is_not_the_hosts(store, monkeypatch):
+    monkeypatch.setattr(startup, "list_bridge_addresses", lambda bridge: [IPv4Interface("10.32.0.77/12")])
+    monkeypatch.setattr(startup, "list_marked_addresses", lambda bridge: set())
+    store.set_adopted_addresses({"10.32.0.77": "container"})
+    assert startup.find_own_addresses(Settings([], {}), store) == {}

@@ -170,3 +170,11 @@ def test_configured_log_and_state_are_used(site, tmp_path, monkeypatch):
     site.weave("stop")
     monkeypatch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "run/weaver.sock"))
     assert find_db_prefix() == f"{tmp_path}/weave"
+
+
+def test_address_stays_exposed_although_the_first_launch_failed(site):
+    run("ip", "-n", site.host, "link", "add", "weave", "type", "bridge")
+    run("ip", "-n", site.host, "address", "add", "10.32.0.9/12", "dev", "weave")
+    assert "cannot assign requested address" in site.launch("--host=192.0.2.200")[2]
+    assert site.launch()[0] == 0
+    assert json.loads(site.weave("report")[1])["Exposure"]["Found"] == ["10.32.0.9/12"]
