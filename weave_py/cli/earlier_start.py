@@ -86,9 +86,13 @@ def _search_log(prefix: str, log_path: Path) -> StartRecord | None:
     for line in _START_LINES.finditer("".join(file.read_text(errors="replace") for file in files)):
         if line["mode"] is None:
             flags = _parse_options(line["options"])
-        elif (flags.db_prefix or default_prefix()) == prefix and _parse_time(line["time"]) >= since:
+        elif _uses_prefix(flags, prefix) and _parse_time(line["time"]) >= since:
             record = describe_flags(flags, has_password=line["mode"] != "is unencrypted.")
     return record
+
+
+def _uses_prefix(flags: Flags, prefix: str) -> bool:
+    return os.path.join("/", flags.db_prefix or default_prefix()) == os.path.join("/", prefix)
 
 
 def _parse_options(text: str) -> Flags:

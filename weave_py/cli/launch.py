@@ -97,7 +97,8 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     from weave_py.store.store import default_prefix
 
     address, previous_pid = flags.http_address, _read_router_pid()
-    db_prefix = flags.db_prefix or default_prefix()
+    # The router runs in `/`.
+    db_prefix = os.path.join("/", flags.db_prefix or default_prefix())
     previous_start = _check_previous_start(flags, environment, db_prefix, log_path)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"

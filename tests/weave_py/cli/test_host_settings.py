@@ -178,3 +178,13 @@ def test_address_stays_exposed_although_the_first_launch_failed(site):
     assert "cannot assign requested address" in site.launch("--host=192.0.2.200")[2]
     assert site.launch()[0] == 0
     assert json.loads(site.weave("report")[1])["Exposure"]["Found"] == ["10.32.0.9/12"]
+
+
+@pytest.mark.slow
+def test_launch_finds_the_state_at_a_relative_prefix(site):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FINAL_BUILD)))
+    prefix = f"--db-prefix={site.directory.relative_to('/')}/weave"
+    assert site.launch(prefix, "--conn-limit=7", **earlier)[0] == 0
+    site.weave("stop")
+    assert "--conn-limit was 7" in site.launch(prefix)[2]
+    assert site.launch(prefix, "--replace")[::2] == (0, "")
