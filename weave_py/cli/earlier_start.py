@@ -15,6 +15,7 @@ Unencrypted links do not prove an unencrypted mesh, since those in a trusted sub
 import contextlib
 import os
 import re
+from collections.abc import Callable
 from datetime import datetime
 from functools import partial
 from pathlib import Path
@@ -40,19 +41,31 @@ _START_LINES = re.compile(
 def find_previous_start(prefix: str, *log_paths: Path) -> StartRecord | None:
     """Return the last start of the state at this prefix; None if there is no state, or no evidence."""
     state, record = f"{prefix}data.sqlite", read_record(prefix)
-    if not os.path.exists(state) or (record is not None and record.encryption is Encryption.ON):
+    if not os.path.exists(state):
+        return None
+    running = _observe(partial(_query_router, prefix))
+    if record is not None and running is not None:
+        record = record._replace(flags=running.flags)
+    if record is not None and record.encryption is Encryption.ON:
         return record
     links = read_last_links(partial(query_read_only, state))
-    for observe in (partial(_query_router, prefix), *(partial(_search_log, prefix, path) for path in {*log_paths})):
-        with contextlib.suppress(CliError, FlagError, OSError, ValueError):
-            if observed := observe():
-                start = observed if record is None or observed.encryption is Encryption.ON else record
-                return start.dismiss_links(links)
+    if observed := running or _observe(*(partial(_search_log, prefix, path) for path in {*log_paths})):
+        start = observed if record is None or observed.encryption is Encryption.ON else record
+        return start.dismiss_links(links)
     if record is None:
         is_encrypted = links.encrypted_at is not None if links.exist else _has_passwords(state)
     else:
         is_encrypted = record.encryption is Encryption.OFF and links.encrypted_at not in (None, record.dismissed_link)
     return StartRecord({}, Encryption.ON) if is_encrypted else record
+
+
+def _observe(*sources: Callable[[], StartRecord | None]) -> StartRecord | None:
+    """Return the start from the first source that can be read and shows one."""
+    for source in sources:
+        with contextlib.suppress(CliError, FlagError, OSError, ValueError):
+            if start := source():
+                return start
+    return None
 
 
 def _has_passwords(state: str) -> bool:

@@ -188,3 +188,13 @@ def test_launch_finds_the_state_at_a_relative_prefix(site):
     site.weave("stop")
     assert "--conn-limit was 7" in site.launch(prefix)[2]
     assert site.launch(prefix, "--replace")[::2] == (0, "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("password", ["", "s3cret"])
+def test_replace_names_a_flag_that_was_set_during_a_rollback(site, password):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FINAL_BUILD)))
+    assert site.launch(WEAVE_PASSWORD=password)[0] == 0
+    site.weave("stop")
+    assert site.launch("--conn-limit=7", WEAVE_PASSWORD=password, **earlier)[0] == 0
+    assert site.launch("--replace", WEAVE_PASSWORD=password)[2] == "WARNING: --conn-limit was 7 and is now 200.\n"
