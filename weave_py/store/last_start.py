@@ -91,7 +91,8 @@ def verify_encryption(flags: Flags, prefix: str, previous: StartRecord | None, *
             f"{prefix}data.sqlite belongs to an encrypted mesh, but no password is given: {remedy}, "
             f"or {Flags.password_optional.name} once to turn encryption off"
         )
-    return previous is not None or not os.path.exists(f"{prefix}data.sqlite")
+    # The second is Weave Net's state, which this start would import.
+    return previous is not None or not any(os.path.exists(prefix + name) for name in ("data.sqlite", "data.db"))
 
 
 def read_record(prefix: str) -> StartRecord | None:

@@ -14,7 +14,7 @@ from weave_py.cli.earlier_start import find_previous_start
 from weave_py.config.settings import Settings
 from weave_py.store import startup
 from weave_py.store.events import EventTable, StoredEvent
-from weave_py.store.last_start import Encryption, StartRecord, list_differences, read_record
+from weave_py.store.last_start import Encryption, StartRecord, list_differences, read_record, verify_encryption
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store
 
@@ -93,3 +93,9 @@ def test_floating_address_that_moved_from_a_container_to_the_bridge_is_not_the_h
     monkeypatch.setattr(startup, "list_marked_addresses", lambda bridge: set())
     store.set_adopted_addresses({"10.32.0.77": "container"})
     assert startup.find_own_addresses(Settings([], {}), store) == {}
+
+
+def test_encryption_of_weave_nets_state_is_unknown(tmp_path):
+    assert verify_encryption(Settings([], {}), f"{tmp_path}/", None, has_password=False)
+    (tmp_path / "data.db").touch()
+    assert not verify_encryption(Settings([], {}), f"{tmp_path}/", None, has_password=False)
