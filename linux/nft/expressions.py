@@ -48,7 +48,7 @@ _REGISTER_SIZE, _FIRST_QUARTER = 16, 8
 COUNTER_OBJECT, CT_HELPER_OBJECT = 1, 3
 _CT_STATE, _CT_DIRECTION, _CT_STATUS = 0, 1, 2
 _CT_SOURCE = {4: 19, 6: 21}
-_IPS_CONFIRMED, _IPS_DST_NAT = 1 << 3, 1 << 5
+_IPS_EXPECTED, _IPS_CONFIRMED, _IPS_DST_NAT = 1 << 0, 1 << 3, 1 << 5
 _CT_REPLY = 1
 _QUEUE_BYPASS = 1
 # struct xt_NFQ_info_v3: the first queue, the number of queues, and flags.
@@ -363,6 +363,11 @@ def ct_is_reply() -> Expression:
 def ct_is_unconfirmed() -> Expression:
     """Packets that would create their conntrack entry."""
     return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_CONFIRMED)) + _compare_register(_pack_native(0))
+
+
+def ct_is_expected() -> Expression:
+    """Packets of a connection that a helper has announced. Its state is `related` only until the first reply."""
+    return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_EXPECTED)) + _compare_register(bytes(4), negate=True)
 
 
 def ct_has_dnat() -> Expression:

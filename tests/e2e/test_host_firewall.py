@@ -107,6 +107,28 @@ def test_flow_ends_when_its_network_is_no_longer_named(laptop):
         wait_until("the flow is refused", is_refused, 20)
 
 
+def test_active_ftp_of_a_container_works_without_masquerading(laptop):
+    laptop.start(password="s3cret")
+    laptop.router.weave("hide")
+    address = laptop.router.weave("expose", "--without-masquerade").strip()
+    run("ip", "-n", laptop.container, "route", "replace", "default", "via", address)
+    helper = 'ct helper ftp { type "ftp" protocol tcp; }'
+    chain = 'chain assign { type filter hook prerouting priority 0; tcp dport 21 ct helper set "ftp"; }'
+    run(*inside(laptop.host, "nft", f"table ip mine {{ {helper}; {chain}; }}"))
+    with (
+        within(laptop.machine, lambda: socket.create_server(("", 21))) as control,
+        within(laptop.container, lambda: socket.create_server(("", 20 * 256))) as data,
+        within(laptop.container, lambda: socket.create_connection((MACHINE, 21), timeout=60)) as client,
+        control.accept()[0] as server,
+    ):
+        server.settimeout(60), data.settimeout(60)
+        for command in (b"USER a\r\n", b"PORT 10,32,0,9,20,0\r\n"):
+            client.send(command)
+            assert server.recv(64) == command
+        with within(laptop.machine, lambda: socket.create_connection((CONTAINER, 20 * 256), timeout=60)):
+            data.accept()[0].close()
+
+
 def test_forwarded_port_reaches_an_encrypted_mesh(laptop):
     laptop.start(password="s3cret")
     chain = "chain ports { type nat hook prerouting priority dstnat; tcp dport 80 dnat to " + CONTAINER + "; }"

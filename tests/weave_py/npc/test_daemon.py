@@ -110,7 +110,8 @@ def _is_judged(place: Site, allowed: bool) -> bool:
 
 
 def test_foreign_edits_of_the_table_are_repaired(place: Site, both: list[Daemon]) -> None:
-    for command in ("delete table inet weave_npc", "flush chain inet weave_npc ingress", "flush ruleset"):
+    dormant = "add table inet weave_npc { flags dormant; }"
+    for command in ("delete table inet weave_npc", dormant, "flush chain inet weave_npc ingress", "flush ruleset"):
         nft(place, command)
         wait_until("it is repaired", lambda: both[0].ask({"ask": "check"})["answer"] == [] and not judged(place)[1], 10)
         assert judged(place) == (True, False)

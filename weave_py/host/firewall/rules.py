@@ -309,6 +309,7 @@ def _filter_routed(plan: FirewallPlan) -> Iterator[PlannedRule]:
         # Not every established packet: a connection from a network must end when that is no longer named.
         yield PlannedRule("replies", (nf.ct_is_reply(), nf.return_to_caller()))
         yield PlannedRule("related packets", (nf.ct_state(nf.ConntrackState.RELATED), nf.return_to_caller()))
+        yield PlannedRule("related connections", (nf.ct_is_expected(), nf.return_to_caller()))
         yield PlannedRule("forwarded ports", (nf.ct_has_dnat(), nf.return_to_caller()))
     for net in map(str, plan.route_from or ()):
         yield PlannedRule(f"from {net}", (nf.ip_source(net), nf.return_to_caller()))
