@@ -96,6 +96,11 @@ def _match_peer(hook: Hook, version: int) -> nf.Expression:
     return nf.in_set((_PEER_FIELDS[hook][version],), _PEERS[version])
 
 
+def has_rules() -> bool:
+    """Whether cleartext is still dropped. A flushed table exists, but is empty. Raises NftError, OSError."""
+    return all(readback.list_rules(TABLE, hook.name.lower()) for hook in _PEER_FIELDS)
+
+
 def count_cleartext_drops() -> dict[str, int]:
     """Return the numbers of cleartext packets that were dropped since the rules were last written."""
     try:

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from fastdp import esp, udp
 from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
-from fastdp.esp_rules import TABLE, write_rules
+from fastdp.esp_rules import TABLE, has_rules, write_rules
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmError, XfrmPolicy, XfrmState
 from linux.nft import readback
@@ -279,7 +279,7 @@ class Ipsec:
                 missing = [policy for policy in self._list_policies() if policy not in installed]
                 for policy in missing:
                     self.xfrm.set_policy(policy)
-                flushed = TABLE not in readback.list_tables()
+                flushed = not has_rules()
                 if flushed:
                     self._write_rules()
         except IpsecError as error:

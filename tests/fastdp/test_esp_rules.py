@@ -8,7 +8,7 @@ import pytest
 
 from fastdp import esp
 from fastdp.codec import encode_packet
-from fastdp.esp_rules import count_cleartext_drops, write_rules
+from fastdp.esp_rules import count_cleartext_drops, has_rules, write_rules
 from fastdp.udp import ESP_PORTS, open_esp_socket
 from tests.namespaces import namespace, run, within
 
@@ -79,3 +79,12 @@ def test_socket_for_esp_takes_the_first_free_port(version: int) -> None:
         assert sock.getsockname()[1] == ESP_PORTS[-1] and sock.getsockopt(socket.IPPROTO_UDP, _UDP_ENCAP) == _ESPINUDP
         with pytest.raises(OSError, match="UDP ports 61784 to 61791 are in use"):
             within(name, lambda: open_esp_socket(version))
+
+
+@pytest.mark.parametrize("damage", ["flush ruleset", "flush table inet weave_esp", "flush chain inet weave_esp output"])
+def test_removed_rules_are_noticed(damage: str) -> None:
+    with namespace() as host:
+        within(host, lambda: write_rules({6784}, (), {}))
+        assert within(host, has_rules)
+        run("ip", "netns", "exec", host, "nft", damage)
+        assert not within(host, has_rules)
