@@ -16,6 +16,7 @@ from weave_py.doctor.finding import Finding, error, warning
 from weave_py.doctor.timing import TIMING
 from weave_py.host.firewall import foreign_filters
 from weave_py.host.firewall.forward_chain import describe_blocking_chains
+from weave_py.host.firewall.remedies import Drop, find_input_drop
 from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.host.firewall.underlay_bridges import OpenReason
 
@@ -65,19 +66,21 @@ def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
 
 def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     """ufw, or rules of iptables, drop containers' DNS queries."""
-    dropping = [chain for chain in readback.list_base_chains(Hook.INPUT) if chain.policy is ChainPolicy.DROP]
-    if all((chain.family, chain.table, chain.name) != (Family.IP, "filter", "INPUT") for chain in dropping):
+    by_name = {foreign_filters.format_chain(chain): chain for chain in readback.list_base_chains(Hook.INPUT)}
+    chain = by_name.get("ip filter INPUT")
+    if chain is None or (host.report is not None and not host.sections.get("DNS")):
         return
+    what = f"drops containers' DNS queries to this host on {host.bridge}"
     chains = [name for name in readback.list_chains("filter", Family.IP) if name == "INPUT" or name.endswith("-input")]
-    if any(_matches_bridge(host.bridge, "filter", chain, Family.IP) for chain in chains):
-        return
     if "ufw-user-input" in chains:
-        culprit, commands = "ufw", [f"ufw allow in on {host.bridge} to any port 53"]
-    else:
-        culprit = "chain ip filter INPUT"
-        commands = [f"iptables -I INPUT -i {host.bridge} -p {name} --dport 53 -j ACCEPT" for name in ("udp", "tcp")]
-    what = f"{culprit} drops containers' DNS queries to this host on {host.bridge}"
-    yield error(what, " && ".join(commands), fix=partial(_run_commands, *commands))
+        names_bridge = any(_matches_bridge(host.bridge, "filter", name, Family.IP) for name in chains)
+        if chain.policy is ChainPolicy.DROP and not names_bridge:
+            command = f"ufw allow in on {host.bridge} to any port 53"
+            yield error(f"ufw {what}", command, fix=partial(_run_commands, command))
+    elif drop := _find_dns_drop(chain, host.bridge):
+        remedy = drop.format_iptables_remedy(*(f"-i {host.bridge} -p {name} --dport 53" for name in ("udp", "tcp")))
+        fix = partial(_run_commands, *remedy.split(" && ")) if drop.is_policy else None
+        yield error(f"chain ip filter INPUT {what}", remedy, fix=fix)
 
 
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
@@ -85,18 +88,19 @@ def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
     unproven = host.report is not None and not _has_inbound(host)
     for chain in foreign_filters.list_dropping_chains(Hook.INPUT):
         name = foreign_filters.format_chain(chain)
-        if host.sections.get("DNS") and not foreign_filters.accepts_bridge_traffic(chain, host.bridge, _DNS_PORT):
-            command = f"nft insert rule {name} iifname {host.bridge} meta l4proto {{ tcp, udp }} th dport 53 accept"
+        if host.sections.get("DNS") and (drop := _find_dns_drop(chain, host.bridge)):
+            remedy = drop.format_nft_remedy(f"iifname {host.bridge} meta l4proto {{ tcp, udp }} th dport 53")
             yield error(
                 f"chain {name} drops containers' DNS queries to this host",
-                f"{_PERSIST}: {command}",
-                fix=partial(_run_commands, command),
+                f"{_PERSIST}: {remedy}",
+                fix=partial(_run_commands, remedy) if drop.is_policy else None,
             )
-        if unproven and not foreign_filters.accepts_peer_traffic(chain, host.bridge, host.port):
-            ports = (f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
+        may_block = unproven and not foreign_filters.accepts_peer_traffic(chain, host.bridge, host.port)
+        if may_block and (drop := find_input_drop(chain, host.bridge, host.port, from_bridge=False)):
+            remedy = drop.format_nft_remedy(f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
             yield warning(
                 f"chain {name} blocks the routers of other hosts: TCP port {host.port} is closed",
-                f"{_PERSIST}: {' && '.join(f'nft insert rule {name} {port} accept' for port in ports)}",
+                f"{_PERSIST}: {remedy}",
             )
 
 
@@ -114,6 +118,13 @@ def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
         _rule_admits(host, rule) for rule in rules
     ):
         yield warning(f"ufw {what}", f"ufw allow {host.port}/tcp && ufw allow {udp_ports.format(':')}")
+
+
+def _find_dns_drop(chain: readback.BaseChain, bridge: str) -> Drop | None:
+    """Return what drops containers' queries, unless a rule seems meant for them, for example through a named set."""
+    if foreign_filters.accepts_bridge_traffic(chain, bridge, _DNS_PORT):
+        return None
+    return find_input_drop(chain, bridge, _DNS_PORT, from_bridge=True)
 
 
 def _has_inbound(host: CheckedHost) -> bool:

@@ -15,10 +15,11 @@ _STATEMENTS = frozenset(("counter", "log", "reject", "immediate"))
 
 
 def list_dropping_chains(hook: Hook) -> Iterator[BaseChain]:
-    """Yield the chains at a hook that drop IPv4 packets by default, except that of iptables (see `forward_chain`)."""
+    """Yield the chains at a hook that drop IPv4 packets by default, except those of iptables and firewalld."""
     for chain in readback.list_base_chains(hook):
         is_iptables = chain.family is Family.IP and chain.table == "filter" and chain.name == hook.name
-        if chain.policy is ChainPolicy.DROP and chain.family is not Family.IP6 and not is_iptables:
+        has_own_check = is_iptables or chain.table == "firewalld"
+        if chain.family is not Family.IP6 and not has_own_check and drops_by_default(chain):
             yield chain
 
 
@@ -42,14 +43,14 @@ def has_bridge_in_set(chain: BaseChain, bridge: str) -> bool:
 
 
 def accepts_bridge_traffic(chain: BaseChain, bridge: str, port: int) -> bool:
-    """Return whether a rule accepts packets from the bridge to this port."""
+    """Return whether a rule accepts packets from the bridge to this port, by naming either of them."""
     return any(_accepts_from_bridge(chain, rule, bridge, port) for rule in _walk_rules(chain))
 
 
 def accepts_peer_traffic(chain: BaseChain, bridge: str, port: int) -> bool:
     """Return whether a rule accepts packets to this port from other hosts, which do not arrive on the bridge."""
     for rule in _walk_rules(chain):
-        if f"in {bridge}" in rule.interfaces:
+        if f"in {bridge}" in rule.interfaces or "reject" in rule.expressions:
             continue
         if rule.verdict != "drop" and (_matches_port(chain, rule, port) or (rule.source and not _has_port(rule))):
             return True
@@ -72,13 +73,13 @@ def _walk_rules(chain: BaseChain) -> Iterator[RuleSummary]:
 
 
 def _accepts_from_bridge(chain: BaseChain, rule: RuleSummary, bridge: str, port: int) -> bool:
-    if rule.verdict in ("drop", "return"):
+    if rule.verdict in ("", "drop", "return"):
         return False
     names_bridge = f"in {bridge}" in rule.interfaces or _set_contains(chain, rule, "in ", bridge.encode())
     if names_bridge:
         return not _has_port(rule) or _matches_port(chain, rule, port)
     names_other_interface = bool(rule.interfaces) or any(field == "in " for field, _ in rule.sets)
-    return not names_other_interface and (_matches_port(chain, rule, port) or (rule.source and not _has_port(rule)))
+    return not names_other_interface and not rule.source and _matches_port(chain, rule, port)
 
 
 def _has_port(rule: RuleSummary) -> bool:

@@ -15,19 +15,18 @@ import contextlib
 import errno
 import re
 from collections.abc import Callable, Iterator, Sequence
-from ipaddress import ip_interface
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 from linux.errors import HostError, as_host_error
 from linux.iptables import measure_table
-from linux.netlink.links import get_link, list_addresses
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.host.firewall import foreign_filters
+from weave_py.host.firewall.remedies import find_forward_drop, list_range_ends
 from weave_py.host.firewall.underlay_bridges import find_default_interface
 from weave_py.host.packet_rules import xtables
 from weave_py.host.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules
@@ -199,22 +198,9 @@ def _describe_native_chain(chain: readback.BaseChain, bridge: str) -> Iterator[s
     """Describe a chain of nftables that drops containers' packets. The remedy leaves its other rules in force."""
     if not foreign_filters.drops_by_default(chain) or foreign_filters.has_bridge_in_set(chain, bridge):
         return
-    version = _VERSIONS.get(chain.family, 4)
-    policy = Verdict.DROP if chain.policy is ChainPolicy.DROP else Verdict.ACCEPT
-    with as_host_error(_UNREADABLE, *PARSER_ERRORS), NftSession() as session:
-        table = NftTable(session, chain.family, chain.table)
-        by_handle, model = table.read_by_handle(chain.name), ForwardRules(table.read_chain, version, bridge, policy)
-        handles, entries = list(by_handle), [*by_handle.values(), [Rule("the policy", verdict=policy)]]
-        if (index := model.find_dropping_all(entries, _list_range_ends(bridge, version)[0])) is None:
-            return
-        place = model.find_final_logging(entries[:index])
-    name = foreign_filters.format_chain(chain)
-    command = f"nft insert rule {name} position {handles[place]}" if place < len(handles) else f"nft add rule {name}"
-    remedy = " && ".join(f"{command} {match} {bridge} accept" for match in ("iifname", "oifname"))
-    if index < len(handles):
-        # `weave doctor --fix` runs only bare commands: it may replace a policy, but not overrule a rule.
-        remedy = f"accept them before the rule with handle {handles[index]}, with {remedy}"
-    yield f"chain {name} drops containers' packets: {remedy}"
+    if drop := find_forward_drop(chain, bridge, _VERSIONS.get(chain.family, 4)):
+        remedy = drop.format_nft_remedy(f"iifname {bridge}", f"oifname {bridge}")
+        yield f"chain {foreign_filters.format_chain(chain)} drops containers' packets: {remedy}"
 
 
 def _list_preceding(chain: _Chain) -> list[Entry]:
@@ -226,7 +212,7 @@ def _list_preceding(chain: _Chain) -> list[Entry]:
 def _describe_closing_rule(chain: _Chain, program: str, bridge: str) -> Iterator[str]:
     """Describe the rule that lets no new connection reach ours, unless another one exempts the bridge."""
     model, preceding = chain.create_model(bridge), _list_preceding(chain)
-    if (index := model.find_dropping_all(preceding, _list_range_ends(bridge, chain.version)[0])) is None:
+    if (index := model.find_dropping_all(preceding, list_range_ends(bridge, chain.version)[0])) is None:
         return
     number = index + 1
     subject = f"rule {number} of {program}'s {CHAIN} chain drops all new connections, also those of containers"
@@ -262,16 +248,9 @@ def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[s
             )
 
 
-def _list_range_ends(bridge: str, version: int) -> Sequence[bytes | None]:
-    """Return the first and last address of each network of the bridge; a single None if it has none."""
-    link = get_link(bridge)
-    networks = [ip_interface(text).network for text in (list_addresses(link.index) if link else ())]
-    return [network[end].packed for network in networks if network.version == version for end in (0, -1)] or [None]
-
-
 def _list_pod_traffic(bridge: str, version: int) -> Iterator[tuple[str, str, list[Traffic]]]:
     """Yield each kind of pods' traffic, with its match for iptables, and samples from both ends of the range."""
-    pods = _list_range_ends(bridge, version)
+    pods = list_range_ends(bridge, version)
     between = [Traffic(version, None, NEW, input=bridge, output=bridge, source=pod, destination=pod) for pod in pods]
     uplink = find_default_interface(version) or OTHER_INTERFACE
     leaving = [sample._replace(output=uplink, destination=None) for sample in between]

@@ -1,12 +1,13 @@
 """Filters as administrators write them into /etc/nftables.conf: what they accept, and commands that open them."""
 
+import socket
 from collections.abc import Iterator
 
 import pytest
 
 from linux.nft.ruleset import Hook
 from tests.namespaces import namespace, run, within
-from tests.weave_py.host.iptables import needs
+from tests.weave_py.host.iptables import NATIVE, iptables, needs, works
 from weave_py.doctor import firewall
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding
@@ -28,6 +29,7 @@ table inet filter {{
     }}
 }}
 """
+SERVER, CLIENT, BANNED = "10.32.0.1", "10.32.0.2", "10.32.0.3"
 REPORT = {"DNS": {"Domain": "weave.local."}, "Router": {"Connections": []}}
 
 
@@ -62,7 +64,7 @@ def found(host: str) -> list[Finding]:
         ("udp dport { 50-60, 6000-7000 } accept; tcp dport { 50-60, 6000-7000 } accept", True, True),
         ("tcp dport { 54-60, 6784-7000 } accept", False, False),
         ("tcp dport 6783 accept", False, True),
-        ("ip saddr 10.0.0.0/8 accept", True, True),
+        ("ip saddr 192.0.2.0/24 accept", False, True),
         ("iifname eth0 accept", False, True),
         ("iifname eth0 tcp dport 22 accept", False, False),
         ("iifname weave jump lan", True, False),
@@ -87,7 +89,7 @@ def test_doctor_remedies_open_a_foreign_filter(host: str, by_command: bool) -> N
         run("ip", "netns", "exec", host, "sh", "-c", names.remedy.partition(": ")[2])
     else:
         assert names.fix is not None
-        assert within(host, names.fix).startswith("nft insert rule inet filter input iifname weave")
+        assert within(host, names.fix).startswith("nft add rule inet filter input iifname weave")
     assert found(host) == [routers]
     run("ip", "netns", "exec", host, "sh", "-c", routers.remedy.partition(": ")[2])
     assert found(host) == []
@@ -104,3 +106,80 @@ def test_foreign_forward_chain_that_drops_is_reported(host: str, by_command: boo
         assert finding.fix is not None
         assert within(host, finding.fix) == finding.remedy
     assert within(host, lambda: [*firewall.find_dropping_forward_chains(CheckedHost())]) == []
+
+
+@pytest.fixture
+def container(host: str) -> Iterator[str]:
+    with namespace() as name:
+        for place, command in (
+            (host, f"link add port up master weave type veth peer name eth0 netns {name}"),
+            (host, f"addr add {SERVER}/12 dev weave"),
+            (host, "link set weave up"),
+            (name, f"addr add {CLIENT}/12 dev eth0"),
+            (name, f"addr add {BANNED}/12 dev eth0"),
+            (name, "link set eth0 up"),
+        ):
+            run("ip", "-n", place, *command.split())
+        yield name
+
+
+def find_first_admitted(host: str, container: str, port: int) -> str:
+    """Send from the banned address, then from the other, and return the source of the first datagram to arrive."""
+    with within(host, lambda: socket.socket(type=socket.SOCK_DGRAM)) as server:
+        server.bind((SERVER, port))
+        server.settimeout(20)
+        for source in (BANNED, CLIENT):
+            with within(container, lambda: socket.socket(type=socket.SOCK_DGRAM)) as client:
+                client.bind((source, 0))
+                client.sendto(b"query", (SERVER, port))
+        return server.recvfrom(16)[1][0]
+
+
+@pytest.mark.parametrize(
+    ("ban", "policy", "ending", "is_fixable"),
+    [
+        ("drop", "drop", "counter", True),
+        ("drop", "drop", "log", True),
+        ("drop", "drop", "reject", False),
+        ("drop", "accept", "drop", False),
+        ("reject", "drop", "counter", True),
+    ],
+)
+def test_remedies_for_an_input_chain_keep_its_rules_in_force(host, container, ban, policy, ending, is_fixable):
+    rules = f"type filter hook input priority 0; policy {policy}; ip saddr {BANNED} {ban}; {ending}"
+    run("ip", "netns", "exec", host, "nft", f"table inet mine {{ chain input {{ {rules}; }}; }}")
+    names, routers = found(host)
+    for finding, port in ((names, 53), (routers, 6783)):
+        run("ip", "netns", "exec", host, "sh", "-c", finding.remedy[finding.remedy.index("nft ") :])
+        assert find_first_admitted(host, container, port) == CLIENT
+    assert (names.fix is not None) is is_fixable and not found(host)
+
+
+@pytest.mark.parametrize(
+    ("policy", "ending", "fixable"),
+    [
+        ("DROP", "-j LOG", [True]),
+        ("DROP", "-i weave -p tcp --dport 22 -j ACCEPT", [True]),
+        ("DROP", "-s 192.0.2.0/24 -j ACCEPT", [True]),
+        ("DROP", "-j REJECT", [False]),
+        ("ACCEPT", "-j REJECT", [False]),
+        ("DROP", "-s 10.32.0.0/12 -j ACCEPT", []),
+        ("DROP", "-p udp --dport 53 -j ACCEPT", []),
+        ("DROP", f"-i weave -d {SERVER} -j ACCEPT", []),
+        ("ACCEPT", "-j LOG", []),
+    ],
+)
+def test_dns_remedy_for_iptables_keeps_its_rules_in_force(host, container, policy, ending, fixable):
+    def list_findings(report):
+        return within(host, lambda: [*firewall.find_dropped_dns(CheckedHost(report))])
+
+    works(host, NATIVE)
+    for rule in (f"-P INPUT {policy}", f"-A INPUT -s {BANNED} -j REJECT", f"-A INPUT {ending}"):
+        iptables(host, NATIVE, *rule.split())
+    findings, without_dns = list_findings(REPORT), list_findings({"Router": {}})
+    assert [finding.fix is not None for finding in findings] == fixable
+    for finding in findings:
+        commands = finding.remedy.rpartition(", with ")[2].replace("iptables ", f"{NATIVE} ")
+        run("ip", "netns", "exec", host, "sh", "-c", commands)
+    assert find_first_admitted(host, container, 53) == CLIENT
+    assert not list_findings(REPORT) and not without_dns
