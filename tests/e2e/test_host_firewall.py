@@ -154,6 +154,8 @@ def test_doctor_opens_a_native_chain_only_if_it_blocks_and_keeps_its_rules_in_fo
         ("accept", "counter drop", [False]),
         ("drop", f"ip saddr {RANGE} accept", []),
         ("drop", 'iifname "weav*" accept', []),
+        ("drop", "iif weave accept", []),
+        ("drop", "iif weave oif lan accept", []),
         ("drop", "iifname @trusted accept", []),
     ):
         rules = f"policy {policy}; ip daddr {forbidden} drop; ct state established accept; {ending}"

@@ -43,7 +43,7 @@ def has_bridge_in_set(chain: BaseChain, bridge: str) -> bool:
 
 
 def accepts_bridge_traffic(chain: BaseChain, bridge: str, port: int) -> bool:
-    """Return whether a rule accepts packets from the bridge to this port, by naming either of them."""
+    """Return whether a rule accepts packets from the bridge to this port."""
     return any(_accepts_from_bridge(chain, rule, bridge, port) for rule in _walk_rules(chain))
 
 
@@ -79,7 +79,10 @@ def _accepts_from_bridge(chain: BaseChain, rule: RuleSummary, bridge: str, port:
     if names_bridge:
         return not _has_port(rule) or _matches_port(chain, rule, port)
     names_other_interface = bool(rule.interfaces) or any(field == "in " for field, _ in rule.sets)
-    return not names_other_interface and not rule.source and _matches_port(chain, rule, port)
+    # `remedies` evaluates a plain source address. A set of them may hold the containers'.
+    if names_other_interface or (rule.source and "lookup" not in rule.expressions):
+        return False
+    return _matches_port(chain, rule, port) or (rule.source and not _has_port(rule))
 
 
 def _has_port(rule: RuleSummary) -> bool:

@@ -190,17 +190,20 @@ def describe_blocking_chains(
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
         # firewalld has a check of its own, and discards rules that others add.
         if not handled and chain.table not in (*own_tables, "firewalld") and (ipv6 or chain.family is not Family.IP6):
-            problems += _describe_native_chain(chain, bridge)
+            problems += _describe_native_chain(chain, bridge, ipv6)
     return problems
 
 
-def _describe_native_chain(chain: readback.BaseChain, bridge: str) -> Iterator[str]:
+def _describe_native_chain(chain: readback.BaseChain, bridge: str, ipv6: bool) -> Iterator[str]:
     """Describe a chain of nftables that drops containers' packets. The remedy leaves its other rules in force."""
     if not foreign_filters.drops_by_default(chain) or foreign_filters.has_bridge_in_set(chain, bridge):
         return
     if drop := find_forward_drop(chain, bridge, _VERSIONS.get(chain.family, 4)):
         remedy = drop.format_nft_remedy(f"iifname {bridge}", f"oifname {bridge}")
         yield f"chain {foreign_filters.format_chain(chain)} drops containers' packets: {remedy}"
+    elif ipv6 and chain.family is Family.INET and (drop := find_forward_drop(chain, bridge, 6)):
+        remedy = drop.format_nft_remedy(*(f"meta nfproto ipv6 {match} {bridge}" for match in ("iifname", "oifname")))
+        yield f"chain {foreign_filters.format_chain(chain)} drops containers' IPv6 packets: {remedy}"
 
 
 def _list_preceding(chain: _Chain) -> list[Entry]:

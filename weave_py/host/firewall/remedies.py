@@ -16,43 +16,42 @@ from weave_py.host.packet_rules.nft_table import PARSER_ERRORS, NftTable
 
 
 class Drop(NamedTuple):
-    """The rule at `index` drops packets, and accepts belong before that at `place`. The policy follows `handles`."""
+    """The rule at `cause` drops packets, and accepts belong before that at `place`. The policy follows `handles`."""
 
     chain: BaseChain
     handles: Sequence[int]
-    index: int
+    cause: int
     place: int
 
     @property
     def is_policy(self) -> bool:
         """`weave doctor --fix` may replace a policy, but not overrule a rule."""
-        return self.index == len(self.handles)
+        return self.cause == len(self.handles)
 
     def format_nft_remedy(self, *matches: str) -> str:
         name, later = format_chain(self.chain), self.handles[self.place :]
         command = f"nft insert rule {name} position {later[0]}" if later else f"nft add rule {name}"
-        advice = "" if self.is_policy else f"accept them before the rule with handle {self.handles[self.index]}, with "
+        advice = "" if self.is_policy else f"accept them before the rule with handle {self.handles[self.cause]}, with "
         return advice + " && ".join(f"{command} {match} accept" for match in matches)
 
     def format_iptables_remedy(self, *matches: str) -> str:
         name = self.chain.name
         command = f"iptables -I {name} {self.place + 1}" if self.place < len(self.handles) else f"iptables -A {name}"
-        advice = "" if self.is_policy else f"accept them before rule {self.index + 1}, with "
+        advice = "" if self.is_policy else f"accept them before rule {self.cause + 1}, with "
         return advice + " && ".join(f"{command} {match} -j ACCEPT" for match in matches)
 
 
 def find_forward_drop(chain: BaseChain, bridge: str, version: int) -> Drop | None:
     """Return what drops everybody's new connections, unless a rule exempts containers."""
-    source = list_range_ends(bridge, version)[0]
-    return _find_drop(chain, bridge, version, lambda model, entries: model.find_dropping_all(entries, source))
+    source, index = list_range_ends(bridge, version)[0], _find_link_index(bridge)
+    return _find_drop(chain, bridge, version, lambda model, entries: model.find_dropping_all(entries, source, index))
 
 
 def find_input_drop(chain: BaseChain, bridge: str, port: int, *, from_bridge: bool) -> Drop | None:
     """Return what closes a port to all containers or to other hosts, in a chain that drops IPv4 by default."""
     traffic = Traffic(4, state=NEW, port=port, input=OTHER_INTERFACE, output="")
     if from_bridge:
-        link = get_link(bridge)
-        traffic = traffic._replace(input=bridge, input_index=link.index if link else None)
+        traffic = traffic._replace(input=bridge, input_index=_find_link_index(bridge))
     sources = list_range_ends(bridge, 4) if from_bridge else [None]
 
     def find_index(model: ForwardRules, entries: Sequence[Entry]) -> int | None:
@@ -70,6 +69,10 @@ def list_range_ends(bridge: str, version: int) -> Sequence[bytes | None]:
     link = get_link(bridge)
     networks = [ip_interface(text).network for text in (list_addresses(link.index) if link else ())]
     return [network[end].packed for network in networks if network.version == version for end in (0, -1)] or [None]
+
+
+def _find_link_index(name: str) -> int | None:
+    return link.index if (link := get_link(name)) else None
 
 
 def _find_drop(

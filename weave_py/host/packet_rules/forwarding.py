@@ -48,20 +48,23 @@ class ForwardRules:
         samples = [traffic._replace(protocol=protocol) for protocol in _PROTOCOLS[traffic.version]]
         return next((index for index, dropped in self._trace_drops(entries, samples) if dropped), None)
 
-    def find_dropping_all(self, entries: Sequence[Entry], source: bytes | None) -> int | None:
+    def find_dropping_all(
+        self, entries: Sequence[Entry], source: bytes | None, bridge_index: int | None = None
+    ) -> int | None:
         """Return the index of the entry that drops everybody's new connections, unless a rule exempts containers.
 
-        `source` is an address of their network.
+        `source` is an address of their network. Only nftables can name the bridge by its index.
         """
         general = ForwardRules(
             lambda name: self._omit_exclusions(self._read_chain(name)), self._new.version, self._bridge, self._policy
         )
+        leaving = self._new._replace(input=self._bridge, input_index=bridge_index)
         samples = [
-            self._new._replace(protocol=protocol, input=self._bridge, output=output, source=source)
+            leaving._replace(protocol=protocol, output=output, source=source)
             for protocol, output in product((IPPROTO_TCP, IPPROTO_UDP), (self._bridge, OTHER_INTERFACE))
         ]
         for index, dropped in self._trace_drops(entries, samples):
-            if any(map(self._exempts_bridge, self._walk(entries[index], set()))):
+            if any(self._exempts_bridge(rule, leaving) for rule in self._walk(entries[index], set())):
                 break
             entry = self._omit_exclusions(entries[index])
             if dropped and all(general._drops_all(entry, name) for name in (self._bridge, OTHER_INTERFACE)):
@@ -106,8 +109,7 @@ class ForwardRules:
                 start = index
         return start
 
-    def _exempts_bridge(self, rule: Rule) -> bool:
-        leaving = self._new._replace(input=self._bridge)
+    def _exempts_bridge(self, rule: Rule, leaving: Traffic) -> bool:
         names_bridge = any(condition(leaving) and not condition(self._new) for condition in rule.conditions)
         return names_bridge and (bool(rule.jump) or rule.verdict in (Verdict.ACCEPT, Verdict.RETURN))
 

@@ -65,6 +65,7 @@ def found(host: str) -> list[Finding]:
         ("tcp dport { 54-60, 6784-7000 } accept", False, False),
         ("tcp dport 6783 accept", False, True),
         ("ip saddr 192.0.2.0/24 accept", False, True),
+        ("ip saddr { 10.0.0.0/8, 192.0.2.0/24 } accept", True, True),
         ("iifname eth0 accept", False, True),
         ("iifname eth0 tcp dport 22 accept", False, False),
         ("iifname weave jump lan", True, False),
@@ -183,3 +184,16 @@ def test_dns_remedy_for_iptables_keeps_its_rules_in_force(host, container, polic
         run("ip", "netns", "exec", host, "sh", "-c", commands)
     assert find_first_admitted(host, container, 53) == CLIENT
     assert not list_findings(REPORT) and not without_dns
+
+
+def test_forward_chain_that_admits_only_ipv4_is_reported_if_containers_have_ipv6(host, container):
+    def list_findings(range6):
+        checked = CheckedHost({"IPAM": {"Range6": range6}})
+        return within(host, lambda: [*firewall.find_dropping_forward_chains(checked)])
+
+    rules = "type filter hook forward priority 0; policy drop; ip saddr 10.32.0.0/12 accept"
+    run("ip", "netns", "exec", host, "nft", f"table inet mine {{ chain forward {{ {rules}; }}; }}")
+    assert not list_findings("")
+    (finding,) = list_findings("fd12::/64")
+    assert within(host, finding.fix).count("meta nfproto ipv6") == 2
+    assert not list_findings("fd12::/64")
