@@ -26,7 +26,7 @@ from weave_py.config.flags import FlagError, Flags
 from weave_py.config.passwords import PasswordError
 from weave_py.store.events import read_last_links
 from weave_py.store.file import query_read_only
-from weave_py.store.last_start import Encryption, StartRecord, describe_flags, read_record
+from weave_py.store.last_start import Encryption, StartRecord, describe_flags, is_record_current, read_record
 from weave_py.store.passwords import read_newest_password
 from weave_py.store.store import default_prefix
 
@@ -44,12 +44,14 @@ def find_previous_start(prefix: str, *log_paths: Path) -> StartRecord | None:
     if not os.path.exists(state):
         return None
     running = _observe(partial(_query_router, prefix))
-    if record is not None and running is not None:
-        record = record._replace(flags=running.flags)
+    observed = running or _observe(*(partial(_search_log, prefix, path) for path in {*log_paths}))
+    # The log is less exact than a record of the same start.
+    if record is not None and observed is not None and (running or not is_record_current(prefix)):
+        record = record._replace(flags=observed.flags)
     if record is not None and record.encryption is Encryption.ON:
         return record
     links = read_last_links(partial(query_read_only, state))
-    if observed := running or _observe(*(partial(_search_log, prefix, path) for path in {*log_paths})):
+    if observed is not None:
         start = observed if record is None or observed.encryption is Encryption.ON else record
         return start.dismiss_links(links)
     if record is None:

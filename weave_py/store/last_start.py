@@ -121,5 +121,18 @@ def write_record(prefix: str, record: StartRecord) -> None:
     rename_durably(temporary, _get_path(prefix))
 
 
+def renew_record(prefix: str) -> None:
+    """Note that the record also describes the present start. Needs no room on the disk. Raises OSError."""
+    os.utime(_get_path(prefix))
+
+
+def is_record_current(prefix: str) -> bool:
+    """Return whether nothing has opened the state since the record was written or renewed."""
+    try:
+        return os.path.getmtime(_get_path(prefix)) >= os.path.getmtime(f"{prefix}data.lock")
+    except OSError:
+        return False
+
+
 def _get_path(prefix: str) -> Path:
     return Path(f"{prefix}data.sqlite.settings")

@@ -154,11 +154,13 @@ def record_start(settings: Settings, store: Store, log: logging.Logger, *, is_un
     current = current.dismiss_links(read_last_links(store.file.rows))
     for line in last_start.list_differences(previous or current, current):
         log.info("Changed since the previous start: %s", line)
-    if current != previous:
-        try:
+    try:
+        if current == previous:
+            last_start.renew_record(prefix)
+        else:
             last_start.write_record(prefix, current)
-        except OSError as error:
-            log.error("unable to record the settings beside %s: %s", store.path, error.strerror)
+    except OSError as error:
+        log.error("unable to record the settings beside %s: %s", store.path, error.strerror)
 
 
 def choose_peers(settings: Settings, store: Store, log: logging.Logger) -> Sequence[str]:
