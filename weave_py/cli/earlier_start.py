@@ -13,6 +13,7 @@ Unencrypted links do not prove an unencrypted mesh, since those in a trusted sub
 """
 
 import contextlib
+import fcntl
 import os
 import re
 from collections.abc import Callable
@@ -61,6 +62,24 @@ def find_previous_start(prefix: str, *log_paths: Path) -> StartRecord | None:
     return StartRecord({}, Encryption.ON) if is_encrypted else record
 
 
+def is_locked(path: str) -> bool:
+    """Return whether a router has locked a file exclusively: ours its `data.lock`, or Weave Net its `data.db`."""
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def find_encrypted_weave_net(prefix: str, address: str) -> StartRecord | None:
+    """Return an encrypted start if Weave Net runs on the state at this prefix, and its API at `address` shows one."""
+    with contextlib.suppress(CliError):
+        if address and is_locked(f"{prefix}data.db") and _query_encryption(address):
+            return StartRecord({}, Encryption.ON)
+    return None
+
+
 def _observe(*sources: Callable[[], StartRecord | None]) -> StartRecord | None:
     """Return the start from the first source that can be read and shows one."""
     for source in sources:
@@ -88,9 +107,12 @@ def _query_router(prefix: str) -> StartRecord | None:
     # With --host-config the command line is incomplete, but such a router has written the record.
     if flags.host_config or not flags.http_address:
         return None
+    return describe_flags(flags, has_password=_query_encryption(flags.http_address))
+
+
+def _query_encryption(address: str) -> bool:
     path = build_path("report", format="{{.Router.Encryption}}")
-    answer = call_router("GET", path, address=flags.http_address, timeout=TIMING.probe_timeout)
-    return describe_flags(flags, has_password=answer.strip() != "false")
+    return call_router("GET", path, address=address, timeout=TIMING.probe_timeout).strip() != "false"
 
 
 def _search_log(prefix: str, log_path: Path) -> StartRecord | None:

@@ -99,6 +99,8 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     address, previous_pid = flags.http_address, _read_router_pid()
     # The router runs in `/`.
     db_prefix = os.path.join("/", flags.db_prefix or default_prefix())
+    if replacing:
+        _check_replaceable(db_prefix, address)
     previous_start = _check_previous_start(flags, environment, db_prefix, log_path)
     if replacing:
         environment["WEAVE_REPLACE"] = "1"
@@ -128,6 +130,20 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
     print(process.pid, flush=True)
     print_hint(f"The router runs with this pid and logs to {log_path}. Next: 'weave status', 'weave attach <target>'.")
     return 0
+
+
+def _check_replaceable(db_prefix: str, address: str) -> None:
+    """Raise CliError unless the running router has locked this state, since that is how the new one finds it."""
+    from weave_py.cli.earlier_start import find_encrypted_weave_net, is_locked
+
+    if is_locked(f"{db_prefix}data.db"):
+        password = " with its password" if find_encrypted_weave_net(db_prefix, address) else ""
+        raise CliError(f"weave launch: --replace cannot stop Weave Net: stop it, then launch{password}")
+    if not is_locked(f"{db_prefix}data.lock"):
+        raise CliError(
+            f"weave launch: the running router does not use {db_prefix}data.sqlite: "
+            "give its --db-prefix, or stop it first"
+        )
 
 
 def _check_previous_start(

@@ -71,7 +71,7 @@ def _run_command(arguments: list[str]) -> int:
     # Imported late, so that --help and errors in flags are shown at once.
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
-    from weave_py.cli.earlier_start import find_previous_start
+    from weave_py.cli.earlier_start import find_encrypted_weave_net, find_previous_start
     from weave_py.cli.launch import find_default_log
     from weave_py.daemon import process
     from weave_py.store import last_start, startup
@@ -89,7 +89,8 @@ def _run_command(arguments: list[str]) -> int:
     prefix = settings.db_prefix or default_prefix()
     try:
         # This comes before a running router is stopped.
-        previous = find_previous_start(prefix, find_default_log())
+        weave_net = find_encrypted_weave_net(prefix, settings.http_address)
+        previous = weave_net or find_previous_start(prefix, find_default_log())
         is_verified = last_start.verify_encryption(settings, prefix, previous, has_password=bool(settings.passwords))
     except SettingsError as error:
         log.critical("%s", error)

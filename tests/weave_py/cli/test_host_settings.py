@@ -192,9 +192,29 @@ def test_launch_finds_the_state_at_a_relative_prefix(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("password", ["", "s3cret"])
-def test_replace_names_a_flag_that_was_set_during_a_rollback(site, password):
+@pytest.mark.parametrize("flag", ["--replace", "--resume"])
+def test_launch_names_a_flag_that_was_set_during_a_rollback(site, flag, password):
     earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FINAL_BUILD)))
     assert site.launch(WEAVE_PASSWORD=password)[0] == 0
     site.weave("stop")
     assert site.launch("--conn-limit=7", WEAVE_PASSWORD=password, **earlier)[0] == 0
-    assert site.launch("--replace", WEAVE_PASSWORD=password)[2] == "WARNING: --conn-limit was 7 and is now 200.\n"
+    if flag == "--resume":
+        site.weave("stop")
+    assert site.launch(flag, WEAVE_PASSWORD=password)[2] == "WARNING: --conn-limit was 7 and is now 200.\n"
+
+
+def test_replace_with_another_state_leaves_the_running_router_alone(site):
+    pid = int(site.launch(WEAVE_PASSWORD="s3cret")[1])
+    code, _, errors = site.launch("--replace", f"--db-prefix={site.directory}/other")
+    pid_file = site.directory / "run/weaver.pid"
+    recorded = int(pid_file.read_text())
+    # The fixture must be able to stop the router in any case.
+    pid_file.write_text(str(pid))
+    assert (code, recorded) == (1, pid) and "--db-prefix" in errors
+    assert not list(site.directory.glob("other*"))
+
+
+def test_value_that_is_ambiguous_in_the_log_is_no_difference(site):
+    for _ in range(3):
+        assert site.launch("--nickname=hub port:3")[::2] == (0, "")
+        site.weave("stop")
