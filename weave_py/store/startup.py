@@ -5,7 +5,6 @@ Without its state a router would allocate used addresses again, so it does not s
 
 import contextlib
 import logging
-import os
 from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address, IPv4Interface
 
@@ -21,7 +20,7 @@ from weave_py.host.identity import derive_peer_name
 from weave_py.ipam import wire
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
-from weave_py.store.store import Store, StoreError, default_prefix
+from weave_py.store.store import Store, default_prefix, read_peer_name
 
 
 def open_store(settings: Settings, log: logging.Logger) -> Store:
@@ -42,14 +41,7 @@ def predict_peer_name(settings: Settings) -> PeerName:
     """Return the peer name under which a router would start here. Raises HostError."""
     if settings.name is not None:
         return settings.name
-    prefix = settings.db_prefix or default_prefix()
-    stored = None
-    # A running router has locked its state, but then the bridge has the name.
-    with contextlib.suppress(StoreError):
-        if os.path.exists(f"{prefix}data.sqlite") or os.path.exists(f"{prefix}data.db"):
-            store = Store(prefix)
-            stored = store.peer_name()
-            store.close()
+    stored = read_peer_name(settings.db_prefix or default_prefix())
     return _derive_name(settings) if stored is None else stored
 
 

@@ -5,6 +5,7 @@ its content. If our own file was damaged, the new one records the loss. `file.py
 the tables, and `ipam.py` stores the ring and the addresses.
 """
 
+import contextlib
 import json
 import os
 import sqlite3
@@ -15,10 +16,10 @@ from typing import NamedTuple
 from dns.interfaces import STATIC_CONTAINER
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.store import weave_net
-from weave_py.store.file import StateFile, StoreError
+from weave_py.store.file import StateFile, StoreError, query_read_only
 from weave_py.store.schema import LATEST, Value, checksum, migrate
 
-__all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "default_prefix"]
+__all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "default_prefix", "read_peer_name"]
 
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
@@ -49,6 +50,18 @@ class StoredExposure(NamedTuple):
 def default_prefix() -> str:
     """The default of `--db-prefix`: Weave Net's in a container image, else the host's state directory."""
     return str(_IMAGE_PREFIX if _IMAGE_PREFIX.parent.is_dir() else _HOST_PREFIX)
+
+
+def read_peer_name(prefix: str) -> PeerName | None:
+    """Return the stored name, if it is readable. Opening a `Store` would import, migrate, and look like a start."""
+    path, query = f"{prefix}data.sqlite", "SELECT name, value FROM facts WHERE name IN (?, ?)"
+    name = None
+    with contextlib.suppress(StoreError, weave_net.WeaveNetError):
+        facts = dict(query_read_only(path, query, _PEER_NAME, _HANDED_BACK)) if os.path.exists(path) else None
+        name = facts and facts.get(_PEER_NAME)
+        if facts is None or _HANDED_BACK in facts:
+            name = weave_net.read(f"{prefix}data.db").peer_name
+    return PeerName(name) if isinstance(name, int) else None
 
 
 class Store:

@@ -12,7 +12,7 @@ from linux.errors import HostError
 from tests.disks import fill, small_disk
 from weave_py.cli.earlier_start import find_previous_start
 from weave_py.config.settings import Settings
-from weave_py.store import startup
+from weave_py.store import startup, weave_net
 from weave_py.store.events import EventTable, StoredEvent
 from weave_py.store.last_start import Encryption, StartRecord, list_differences, read_record, verify_encryption
 from weave_py.store.passwords import PasswordFile
@@ -99,3 +99,16 @@ def test_encryption_of_weave_nets_state_is_unknown(tmp_path):
     assert verify_encryption(Settings([], {}), f"{tmp_path}/", None, has_password=False)
     (tmp_path / "data.db").touch()
     assert not verify_encryption(Settings([], {}), f"{tmp_path}/", None, has_password=False)
+
+
+@pytest.mark.parametrize("is_imported", [False, True])
+def test_predicting_the_peer_name_does_not_count_as_a_start(store, tmp_path, is_imported):
+    prefix, lock = f"{tmp_path}/old", tmp_path / "olddata.lock"
+    store.set_peer_name(7)
+    weave_net.write(f"{prefix}data.db", store.weave_net_state())
+    if is_imported:
+        with contextlib.closing(Store(prefix)) as imported:
+            imported.set_peer_name(8)
+        lock.unlink()
+    assert startup.predict_peer_name(Settings([f"--db-prefix={prefix}"], {})) == (8 if is_imported else 7)
+    assert not lock.exists()
