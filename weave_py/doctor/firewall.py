@@ -9,12 +9,12 @@ from functools import partial
 
 from linux.errors import HostError
 from linux.nft import readback
-from linux.nft.ruleset import ChainPolicy, Family, Hook
+from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError
 from weave_py.doctor.check import CheckedHost
 from weave_py.doctor.finding import Finding, error, warning
 from weave_py.doctor.timing import TIMING
-from weave_py.host.firewall import foreign_filters
+from weave_py.host.firewall import foreign_filters, ufw
 from weave_py.host.firewall.forward_chain import describe_blocking_chains
 from weave_py.host.firewall.remedies import Drop, find_input_drop
 from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
@@ -22,6 +22,7 @@ from weave_py.host.firewall.underlay_bridges import OpenReason
 
 _DNS_PORT = 53
 _PERSIST = "add the rule to /etc/nftables.conf as well"
+_DELETE_UFW_RULE = "unless that is intended, find the rule with ufw status numbered, and run ufw delete NUMBER"
 
 
 def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
@@ -71,12 +72,13 @@ def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     if chain is None or (host.report is not None and not host.sections.get("DNS")):
         return
     what = f"drops containers' DNS queries to this host on {host.bridge}"
-    chains = [name for name in readback.list_chains("filter", Family.IP) if name == "INPUT" or name.endswith("-input")]
-    if "ufw-user-input" in chains:
-        names_bridge = any(_matches_bridge(host.bridge, "filter", name, Family.IP) for name in chains)
-        if chain.policy is ChainPolicy.DROP and not names_bridge:
+    if ufw.is_active():
+        obstacle = ufw.find_container_obstacle(host.bridge, _DNS_PORT)
+        if obstacle is ufw.Obstacle.POLICY:
             command = f"ufw allow in on {host.bridge} to any port 53"
             yield error(f"ufw {what}", command, fix=partial(_run_commands, command))
+        elif obstacle:
+            yield error(f"ufw {what}", _DELETE_UFW_RULE)
     elif drop := _find_dns_drop(chain, host.bridge):
         remedy = drop.format_iptables_remedy(*(f"-i {host.bridge} -p {name} --dport 53" for name in ("udp", "tcp")))
         fix = partial(_run_commands, *remedy.split(" && ")) if drop.is_policy else None
@@ -113,11 +115,9 @@ def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
     if "firewalld" in readback.list_tables(Family.INET) and not _firewalld_admits(host):
         add = f"--add-port={host.port}/tcp --add-port={udp_ports.format('-')}"
         yield warning(f"firewalld {what}", f"firewall-cmd {add} && firewall-cmd --permanent {add}")
-    rules = readback.list_rules("filter", "ufw-user-input", Family.IP)
-    if "ufw-user-input" in readback.list_chains("filter", Family.IP) and not any(
-        _rule_admits(host, rule) for rule in rules
-    ):
-        yield warning(f"ufw {what}", f"ufw allow {host.port}/tcp && ufw allow {udp_ports.format(':')}")
+    if ufw.is_active() and (obstacle := ufw.find_peer_obstacle(host.bridge, host.port)):
+        allow = f"ufw allow {host.port}/tcp && ufw allow {udp_ports.format(':')}"
+        yield warning(f"ufw {what}", allow if obstacle is ufw.Obstacle.POLICY else _DELETE_UFW_RULE)
 
 
 def _find_dns_drop(chain: readback.BaseChain, bridge: str) -> Drop | None:

@@ -391,6 +391,7 @@ def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None
 
         works(place, NATIVE)
         assert found() == []
+        iptables(place, NATIVE, "-P", "INPUT", "DROP")
         iptables(place, NATIVE, "-N", "ufw-user-input")
         iptables(place, NATIVE, *["-A", "ufw-user-input", "-p", "tcp", "--dport", "22", "-j", "ACCEPT"])
         assert found() == ["ufw allow 6783/tcp && ufw allow 6783:6784/udp"]
