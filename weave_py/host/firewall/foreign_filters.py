@@ -48,9 +48,9 @@ def accepts_bridge_traffic(chain: BaseChain, bridge: str, port: int) -> bool:
 
 
 def accepts_peer_traffic(chain: BaseChain, bridge: str, port: int) -> bool:
-    """Return whether a rule accepts packets to this port from other hosts, which do not arrive on the bridge."""
+    """Return whether a rule accepts packets to this port from other hosts, which use neither the bridge nor `lo`."""
     for rule in _walk_rules(chain):
-        if f"in {bridge}" in rule.interfaces or "reject" in rule.expressions:
+        if {f"in {bridge}", "in lo"}.intersection(rule.interfaces) or "reject" in rule.expressions:
             continue
         if rule.verdict != "drop" and (_matches_port(chain, rule, port) or (rule.source and not _has_port(rule))):
             return True

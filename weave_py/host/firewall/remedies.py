@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from ipaddress import ip_interface
+from socket import PACKET_HOST
 from typing import NamedTuple
 
 from linux.errors import as_host_error
@@ -49,7 +50,7 @@ def find_forward_drop(chain: BaseChain, bridge: str, version: int) -> Drop | Non
 
 def find_input_drop(chain: BaseChain, bridge: str, port: int, *, from_bridge: bool) -> Drop | None:
     """Return what closes a port to all containers or to other hosts, in a chain that drops IPv4 by default."""
-    traffic = Traffic(4, state=NEW, port=port, input=OTHER_INTERFACE, output="")
+    traffic = Traffic(4, state=NEW, port=port, input=OTHER_INTERFACE, output="", packet_type=PACKET_HOST)
     if from_bridge:
         traffic = traffic._replace(input=bridge, input_index=_find_link_index(bridge))
     sources = list_range_ends(bridge, 4) if from_bridge else [None]

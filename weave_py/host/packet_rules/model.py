@@ -36,6 +36,7 @@ class Traffic(NamedTuple):
     output_index: int | None = None
     source: bytes | None = None
     destination: bytes | None = None
+    packet_type: int | None = None
 
 
 # Returns whether traffic matches, or None if some of its flows may.

@@ -17,7 +17,7 @@ from weave_py.host.packet_rules.model import Rule, Traffic, Verdict
 _FLAGS = "flags"
 _META_FIELDS = {
     1: "ethertype", 4: "input_index", 5: "output_index", 6: "input", 7: "output", 15: "version",
-    16: "protocol",
+    16: "protocol", 19: "packet_type",
 }  # fmt: skip
 _PER_PACKET_META = {0: "length", 20: "cpu", 24: "random"}
 # A checkpoint also has another priority and packet type.
@@ -38,7 +38,7 @@ _ENCODERS: dict[str, Callable[..., bytes]] = {
     "ethertype": {4: b"\x08\x00", 6: b"\x86\xdd"}.__getitem__,
     "version": {4: b"\x02", 6: b"\x0a"}.__getitem__,
     **dict.fromkeys(("input_index", "output_index"), lambda index: index.to_bytes(4, sys.byteorder)),
-    "protocol": lambda number: bytes((number,)),
+    **dict.fromkeys(("protocol", "packet_type"), lambda number: bytes((number,))),
     "state": lambda state: state.to_bytes(4, sys.byteorder),
     "port": lambda port: port.to_bytes(2, "big"),
     **dict.fromkeys(("input", "output"), lambda name: name.encode().ljust(16, b"\0")),
