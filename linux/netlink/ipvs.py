@@ -1,4 +1,4 @@
-"""Lists, deletes and adds the TCP destinations of IPVS that are draining: they have the weight 0, and connections.
+"""Lists, deletes and adds the TCP destinations of IPVS that are draining: they have the weight 0.
 
 All functions raise OSError. Source: linux/ip_vs.h, linux/genetlink.h.
 """
@@ -31,22 +31,22 @@ class Destination(NamedTuple):
     port: int
 
 
-def list_draining() -> list[Destination]:
-    """The list is empty if the kernel has no IPVS."""
+def list_draining() -> dict[Destination, int]:
+    """Return the number of connections of each. The result is empty if the kernel has no IPVS."""
     try:
         with open(_TABLE) as table:
-            return list(parse_draining(table))
+            return dict(parse_draining(table))
     except FileNotFoundError:
-        return []
+        return {}
 
 
-def parse_draining(lines: Iterable[str]) -> Iterator[Destination]:
+def parse_draining(lines: Iterable[str]) -> Iterator[tuple[Destination, int]]:
     service = ""
     for kind, endpoint, *fields in map(str.split, lines):
         if kind != "->":
             service = endpoint if kind == "TCP" else ""
-        elif service and fields[:2] == ["Masq", "0"] and any(map(int, fields[2:])):
-            yield Destination(*_parse_endpoint(service), *_parse_endpoint(endpoint))
+        elif service and fields[:2] == ["Masq", "0"]:
+            yield Destination(*_parse_endpoint(service), *_parse_endpoint(endpoint)), sum(map(int, fields[2:]))
 
 
 def _parse_endpoint(text: str) -> tuple[bytes, int]:

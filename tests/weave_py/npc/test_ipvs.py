@@ -8,6 +8,7 @@ run where the kernel has no ip_vs; `script/test-guest tests/weave_py/npc/test_ip
 import contextlib
 import errno
 import logging
+import math
 import select
 import socket
 import subprocess
@@ -20,6 +21,7 @@ from pyroute2.ipvs import IPVS, IPVSDest, IPVSService
 from pyroute2.netlink.exceptions import NetlinkError
 
 from lab.net import run
+from linux.netlink import ipvs
 from linux.netns import run_in_namespace
 from tests.weave_py.npc.cases import CASES, Cluster, policy
 from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, namespace
@@ -29,6 +31,7 @@ from tests.weave_py.npc.probing import count_received
 from tests.weave_py.npc.site import BRIDGE, Probe, Site
 from weave_py.daemon.components.vacancies import delete_connections
 from weave_py.host.conntrack_entries import delete_entries
+from weave_py.host.ipvs_entries import FormerEndpoints
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.kernel.bridge import IPVS_DEVICE
@@ -201,7 +204,8 @@ def set_weight(weight: int) -> None:
 def test_connection_to_a_former_endpoint_ends_when_its_address_is_released(place: Site) -> None:
     """The server's socket stays, to show what the next owner of its address would get."""
     released = {socket.inet_aton(SERVER)}
-    release = partial(delete_connections, released, set(), logging.getLogger(__name__))
+    endpoints = FormerEndpoints()
+    release = partial(delete_connections, released, set(), endpoints, logging.getLogger(__name__))
     listen, connect = (
         partial(socket.create_server, (SERVER, 5432)),
         partial(socket.create_connection, (SERVICE, 80), 60),
@@ -226,6 +230,10 @@ def test_connection_to_a_former_endpoint_ends_when_its_address_is_released(place
             assert not select.select([server], [], [], 0)[0]
             table = run("ip", "netns", "exec", place.hosts["n1"], "cat", "/proc/net/ip_vs")
             assert "0A200103:1538 Masq 0 0 0" in " ".join(table.split()), "kube-proxy finds what it has left"
+            (destination,) = endpoints.restored
+            place.on_host("n1", partial(endpoints.delete_abandoned, math.inf))
+            assert not place.on_host("n1", ipvs.list_draining)
+            place.on_host("n1", partial(ipvs.add_draining, destination))
         finally:
             place.on_host("n1", partial(set_weight, 1))
 

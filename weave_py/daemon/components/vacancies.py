@@ -28,7 +28,7 @@ from weave_py.daemon.component import Component, OpenChannel, Tasks
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event
 from weave_py.host.conntrack_entries import delete_entries
-from weave_py.host.ipvs_entries import expire_connections
+from weave_py.host.ipvs_entries import FormerEndpoints
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.service import Ipam
@@ -47,11 +47,11 @@ class _Vacancy(NamedTuple):
     since: float
 
 
-def delete_connections(begun: set[bytes], ended: set[bytes], log: logging.Logger) -> None:
+def delete_connections(begun: set[bytes], ended: set[bytes], endpoints: FormerEndpoints, log: logging.Logger) -> None:
     """Delete what IPVS and conntrack have of addresses whose vacancy has begun or ended. Blocks. Raises OSError."""
     addresses = begun | ended
     # IPVS comes first, since its connections would create conntrack entries again.
-    for kept in expire_connections(addresses):
+    for kept in endpoints.expire_connections(addresses):
         log.warning(
             "IPVS keeps connections to the released address %s: expiring them needs Linux 5.9 and expire_nodest_conn=1",
             ip_address(kept.address),
@@ -86,6 +86,7 @@ class Vacancies(Component):
         self._deleting: set[bytes] = set()
         self._deletion_lock = asyncio.Lock()
         self._deletion_due, self._reused, self._has_own = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._endpoints, self._has_restored = FormerEndpoints(), asyncio.Event()
         ipam.on_commit = self._update_own
 
     def open_channels(self, open_channel: OpenChannel) -> None:
@@ -97,7 +98,11 @@ class Vacancies(Component):
         self._update_own(released[-MAX_VACANCIES:])
 
     def list_tasks(self) -> Tasks:
-        return {"vacancies": self._expire_own, "conntrack-deletion": self._run_deletions}
+        return {
+            "vacancies": self._expire_own,
+            "conntrack-deletion": self._run_deletions,
+            "ipvs-check": self._check_ipvs,
+        }
 
     async def clear_address(self, address: Address) -> None:
         """Delete now what a recent owner has left on this host, before a new one uses the address. Raises OSError."""
@@ -176,7 +181,8 @@ class Vacancies(Component):
             self._deleting = begun | ended
             try:
                 if self._deleting:
-                    await asyncio.to_thread(delete_connections, self._add_ipv6(begun), self._add_ipv6(ended), self._log)
+                    addresses = self._add_ipv6(begun), self._add_ipv6(ended)
+                    await asyncio.to_thread(delete_connections, *addresses, self._endpoints, self._log)
             except BaseException:
                 self._begun |= begun
                 self._ended |= ended
@@ -184,6 +190,20 @@ class Vacancies(Component):
                 raise
             finally:
                 self._deleting = set()
+                if self._endpoints.restored:
+                    self._has_restored.set()
+
+    async def _check_ipvs(self) -> None:
+        while True:
+            await self._has_restored.wait()
+            await asyncio.sleep(TIMING.ipvs_check)
+            async with self._deletion_lock:
+                try:
+                    await asyncio.to_thread(self._endpoints.delete_abandoned, time.monotonic())
+                except OSError as error:
+                    self._log.warning("unable to delete the IPVS destinations of released addresses: %s", error)
+                if not self._endpoints.restored:
+                    self._has_restored.clear()
 
     def _add_ipv6(self, addresses: set[bytes]) -> set[bytes]:
         """The ring's addresses, with those that are derived from them."""
