@@ -37,6 +37,10 @@ _START_LINES = re.compile(
     r"(?:Command line options: map\[(?P<options>.*)\]|Communication between peers (?P<mode>.*))$",
     re.M,
 )
+_LINE_TIME = re.compile(r"^[A-Z]{4}: (\d{4}/\d\d/\d\d \d\d:\d\d:\d\d)", re.M)
+_ZONE_STEP, _MAX_ZONE_OFFSET = 15 * 60, 26 * 3600
+# The seconds from a log's last time to its last write: a router's final line has no time.
+_MAX_WRITE_DELAY = 10
 
 
 def find_previous_start(prefix: str, *log_paths: Path) -> StartRecord | None:
@@ -118,14 +122,28 @@ def _query_encryption(address: str) -> bool:
 def _search_log(prefix: str, log_path: Path) -> StartRecord | None:
     """A later router may have logged elsewhere. Each one writes the lock file first, which dates the last start."""
     since = os.path.getmtime(f"{prefix}data.lock")
-    files = filter(os.path.isfile, (Path(f"{log_path}.1"), log_path))
     flags, record = Flags([]), None
-    for line in _START_LINES.finditer("".join(file.read_text(errors="replace") for file in files)):
-        if line["mode"] is None:
-            flags = _parse_options(line["options"])
-        elif _uses_prefix(flags, prefix) and _parse_time(line["time"]) >= since:
-            record = describe_flags(flags, has_password=line["mode"] != "is unencrypted.")
+    for file in filter(os.path.isfile, (Path(f"{log_path}.1"), log_path)):
+        text = file.read_text(errors="replace")
+        offset = _infer_zone_offset(text, os.path.getmtime(file))
+        for line in _START_LINES.finditer(text):
+            if line["mode"] is None:
+                flags = _parse_options(line["options"])
+            elif _uses_prefix(flags, prefix):
+                start = describe_flags(flags, has_password=line["mode"] != "is unencrypted.")
+                record = start if _parse_time(line["time"]) + offset >= since else None
     return record
+
+
+def _infer_zone_offset(log: str, modified_at: float) -> int:
+    """Return the seconds by which the time zone of a log is behind the present one, judged by its last line.
+
+    A difference that no two zones have means that something else has modified the file, and counts as 0.
+    """
+    times = _LINE_TIME.findall(log)
+    difference = modified_at - _parse_time(times[-1]) if times else 0
+    offset = round(difference / _ZONE_STEP) * _ZONE_STEP
+    return offset if abs(offset) <= _MAX_ZONE_OFFSET and abs(difference - offset) <= _MAX_WRITE_DELAY else 0
 
 
 def _uses_prefix(flags: Flags, prefix: str) -> bool:
