@@ -147,7 +147,8 @@ def _infer_zone_offset(log: str, modified_at: float) -> int:
 
 
 def _uses_prefix(flags: Flags, prefix: str) -> bool:
-    return os.path.join("/", flags.db_prefix or default_prefix()) == os.path.join("/", prefix)
+    logged, wanted = (Path("/", f"{each}data.sqlite") for each in (flags.db_prefix or default_prefix(), prefix))
+    return os.path.realpath(logged) == os.path.realpath(wanted)
 
 
 def _parse_options(text: str) -> Flags:

@@ -139,3 +139,10 @@ def write_log(path, shown_time, modified_at):
         f"{head} Communication between peers via untrusted networks is encrypted.\n*** exiting\n"
     )
     os.utime(path, (modified_at, modified_at))
+
+
+def test_log_is_matched_to_the_state_through_a_symbolic_link(store, tmp_path):
+    started_at = os.path.getmtime(tmp_path / "data.lock") + 1
+    write_log(tmp_path / "log", started_at, modified_at=started_at)
+    (tmp_path / "link").symlink_to(tmp_path)
+    assert find_previous_start(f"{tmp_path}/link/", tmp_path / "log").encryption is Encryption.ON
