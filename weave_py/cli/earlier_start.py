@@ -29,7 +29,7 @@ from weave_py.store.events import read_last_links
 from weave_py.store.file import query_read_only
 from weave_py.store.last_start import Encryption, StartRecord, describe_flags, is_record_current, read_record
 from weave_py.store.passwords import read_newest_password
-from weave_py.store.store import default_prefix
+from weave_py.store.store import StoreError, default_prefix, read_direct_peers
 
 # Two lines that those releases log at each start.
 _START_LINES = re.compile(
@@ -57,6 +57,7 @@ def find_previous_start(prefix: str, *log_paths: Path) -> StartRecord | None:
         return record
     links = read_last_links(partial(query_read_only, state))
     if observed is not None:
+        observed = observed._replace(peers=_describe_peers(prefix))
         start = observed if record is None or observed.encryption is Encryption.ON else record
         return start.dismiss_links(links)
     if record is None:
@@ -91,6 +92,13 @@ def _observe(*sources: Callable[[], StartRecord | None]) -> StartRecord | None:
             if start := source():
                 return start
     return None
+
+
+def _describe_peers(prefix: str) -> str | None:
+    try:
+        return " ".join(sorted(read_direct_peers(prefix)))
+    except StoreError:
+        return None
 
 
 def _has_passwords(state: str) -> bool:

@@ -64,6 +64,11 @@ def read_peer_name(prefix: str) -> PeerName | None:
     return PeerName(name) if isinstance(name, int) else None
 
 
+def read_direct_peers(prefix: str) -> list[str]:
+    """Return the stored peers, in any order, without opening a `Store`. Raises StoreError."""
+    return [str(row[0]) for row in query_read_only(f"{prefix}data.sqlite", "SELECT peer FROM direct_peers")]
+
+
 class Store:
     """The state at `prefix` + `data.sqlite`, created if missing. All methods raise StoreError.
 

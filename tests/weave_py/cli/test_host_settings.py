@@ -218,3 +218,15 @@ def test_value_that_is_ambiguous_in_the_log_is_no_difference(site):
     for _ in range(3):
         assert site.launch("--nickname=hub port:3")[::2] == (0, "")
         site.weave("stop")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", [EARLY_BUILD, FINAL_BUILD, FAST_PATH_BUILD])
+@pytest.mark.parametrize("keeps_peers", [False, True])
+def test_upgrade_names_the_peers_that_it_drops(site, commit, keeps_peers):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(commit)))
+    peers = ("127.0.0.9:9", "127.0.0.8")
+    assert site.launch(*peers, **earlier)[0] == 0
+    site.weave("stop")
+    warning = "" if keeps_peers else "WARNING: the list of peers was 127.0.0.8 127.0.0.9:9 and is now empty.\n"
+    assert site.launch(*(peers if keeps_peers else ()))[::2] == (0, warning)
