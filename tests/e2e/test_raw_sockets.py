@@ -262,6 +262,9 @@ def test_transmit_device_of_an_earlier_unencrypted_link_has_nothing_encrypted():
         target = transmit.TunnelTarget(testbed.address(NODE), testbed.address(PLAIN_HOST), 6784, vni)
         within(mesh.get_host(NODE), lambda: transmit.create_device(0, "left", target, transmit.find_free_port(), 1376))
         run("ip", "-n", mesh.get_host(NODE), "link", "set", "vethwe-w0", "up")
+        # The guard's chain would drop the packet first. Without its tag, the packet reaches the rules of ESP.
+        untag = "table inet test { chain c { type filter hook output priority 0; meta priority 7e20:0 "
+        run(*inside(mesh.get_host(NODE), "nft", untag + "meta priority set 0; }; }"))
         assert not mesh.delivers(NODE, raw_senders.send_plainly, "vethwe-w0")
         assert "packets 0 " not in run(*inside(mesh.get_host(NODE), "nft", "list chain inet weave_esp senders"))
 
