@@ -1,4 +1,4 @@
-"""Lists, deletes and adds the TCP destinations of IPVS that are draining: they have the weight 0.
+"""Lists and deletes the TCP destinations of IPVS that are draining: they have the weight 0.
 
 All functions raise OSError. Source: linux/ip_vs.h, linux/genetlink.h.
 """
@@ -14,11 +14,9 @@ from linux.netlink.session import Session
 # Netlink would need one dump for each service.
 _TABLE = "/proc/thread-self/net/ip_vs"
 _NETLINK_GENERIC, _GENL_ID_CTRL, _CTRL_CMD_GETFAMILY, _FAMILY_ID, _FAMILY_NAME = 16, 16, 3, 1, 2
-_NEW_DEST, _DEL_DEST, _SERVICE, _DEST = 5, 7, 1, 2
+_DEL_DEST, _SERVICE, _DEST = 7, 1, 2
 _SERVICE_FAMILY, _SERVICE_PROTOCOL, _SERVICE_ADDRESS, _SERVICE_PORT = 1, 2, 3, 4
 _DEST_ADDRESS, _DEST_PORT = 1, 2
-# The forwarding method (0 is NAT), the weight, and both thresholds.
-_DEST_SETTINGS = (3, 4, 5, 6)
 _GENLMSGHDR, _U16 = struct.Struct("=BBxx"), struct.Struct("=H")
 
 
@@ -56,15 +54,6 @@ def _parse_endpoint(text: str) -> tuple[bytes, int]:
 
 def delete_destination(destination: Destination) -> None:
     """The error is ENOENT without the destination, and ESRCH without its service."""
-    _execute_command(_DEL_DEST, destination)
-
-
-def add_draining(destination: Destination) -> None:
-    """Add a destination with the weight 0. The error is EEXIST if it exists, and ESRCH without its service."""
-    _execute_command(_NEW_DEST, destination)
-
-
-def _execute_command(command: int, destination: Destination) -> None:
     family = socket.AF_INET if len(destination.service_address) == 4 else socket.AF_INET6
     service = codec.nested(
         _SERVICE,
@@ -77,11 +66,10 @@ def _execute_command(command: int, destination: Destination) -> None:
         _DEST,
         codec.attribute(_DEST_ADDRESS, destination.address.ljust(16, b"\0")),
         codec.be16(_DEST_PORT, destination.port),
-        *(codec.u32(setting, 0) for setting in _DEST_SETTINGS),
     )
     with Session(_NETLINK_GENERIC) as session:
         reply = session.query(
             _GENL_ID_CTRL, _GENLMSGHDR.pack(_CTRL_CMD_GETFAMILY, 1) + codec.string(_FAMILY_NAME, "IPVS")
         )
         (kind,) = _U16.unpack(codec.parse_attributes(reply, _GENLMSGHDR.size)[_FAMILY_ID])
-        session.execute(kind, _GENLMSGHDR.pack(command, 1) + service + server)
+        session.execute(kind, _GENLMSGHDR.pack(_DEL_DEST, 1) + service + server)

@@ -74,7 +74,6 @@ class Timing(NamedTuple):
     # --- released addresses ---
     vacancy: float = 600.0  # a router that returns within this time still deletes their conntrack entries
     vacancy_check: float = 60.0  # between expiries, each of which makes every host dump its conntrack table
-    ipvs_check: float = 15.0  # between searches for the destinations that kube-proxy has abandoned
 
     # --- flow cache ---
     flow_cache_settle: float = 0.1  # a container's start causes dozens of notifications; also a rate limit

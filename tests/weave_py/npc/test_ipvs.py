@@ -7,8 +7,6 @@ run where the kernel has no ip_vs; `script/test-guest tests/weave_py/npc/test_ip
 
 import contextlib
 import errno
-import logging
-import math
 import select
 import socket
 import subprocess
@@ -21,7 +19,6 @@ from pyroute2.ipvs import IPVS, IPVSDest, IPVSService
 from pyroute2.netlink.exceptions import NetlinkError
 
 from lab.net import run
-from linux.netlink import ipvs
 from linux.netns import run_in_namespace
 from tests.weave_py.npc.cases import CASES, Cluster, policy
 from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egress, namespace
@@ -31,7 +28,6 @@ from tests.weave_py.npc.probing import count_received
 from tests.weave_py.npc.site import BRIDGE, Probe, Site
 from weave_py.daemon.components.vacancies import delete_connections
 from weave_py.host.conntrack_entries import delete_entries
-from weave_py.host.ipvs_entries import FormerEndpoints
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.kernel.bridge import IPVS_DEVICE
@@ -193,19 +189,18 @@ def test_pod_that_spoofs_its_nodes_address_is_dropped(place: Site, node: Node, t
         run("ip", "-n", attacker, "addr", "del", f"{NODE}/32", "dev", "lo")
 
 
-def set_weight(weight: int) -> None:
+def set_weight(weight: int, command: str = "set") -> None:
     with IPVS() as kernel:
         service = IPVSService(addr=SERVICE, port=80, protocol=int(socket.IPPROTO_TCP), sched_name="rr")
         kernel.dest(
-            "set", service=service, dest=IPVSDest(addr=SERVER, port=5432, fwd_method=_MASQUERADE, weight=weight)
+            command, service=service, dest=IPVSDest(addr=SERVER, port=5432, fwd_method=_MASQUERADE, weight=weight)
         )
 
 
 def test_connection_to_a_former_endpoint_ends_when_its_address_is_released(place: Site) -> None:
     """The server's socket stays, to show what the next owner of its address would get."""
     released = {socket.inet_aton(SERVER)}
-    endpoints = FormerEndpoints()
-    release = partial(delete_connections, released, set(), endpoints, logging.getLogger(__name__))
+    release = partial(delete_connections, released, set())
     listen, connect = (
         partial(socket.create_server, (SERVER, 5432)),
         partial(socket.create_connection, (SERVICE, 80), 60),
@@ -228,14 +223,8 @@ def test_connection_to_a_former_endpoint_ends_when_its_address_is_released(place
             with pytest.raises(ConnectionResetError):
                 client.recv(1)
             assert not select.select([server], [], [], 0)[0]
-            table = run("ip", "netns", "exec", place.hosts["n1"], "cat", "/proc/net/ip_vs")
-            assert "0A200103:1538 Masq 0 0 0" in " ".join(table.split()), "kube-proxy finds what it has left"
-            (destination,) = endpoints.restored
-            place.on_host("n1", partial(endpoints.delete_abandoned, math.inf))
-            assert not place.on_host("n1", ipvs.list_draining)
-            place.on_host("n1", partial(ipvs.add_draining, destination))
         finally:
-            place.on_host("n1", partial(set_weight, 1))
+            place.on_host("n1", partial(set_weight, 1, "add"))
 
 
 def call(namespace: str, source: str, target: str, port: int) -> None:

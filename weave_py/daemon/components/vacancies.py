@@ -6,7 +6,7 @@ therefore replicates its *vacancies*: the addresses that it has released recentl
     a vacancy begins    all entries of the address are deleted
     a vacancy ends      those are deleted that DNAT leads to it, since a Service's rules outlive their endpoint
 
-Both events also expire the connections that kube-proxy's IPVS still leads to the address as a former endpoint.
+Both events also end the connections that kube-proxy's IPVS still leads to the address as a former endpoint.
 
 A router that was away finds the vacancies when it returns. Bindings cannot serve here, since they also end with their
 router or with a link, while the container's connections go on. Source: docs/protocol/extensions.md, "Vacancies".
@@ -28,7 +28,7 @@ from weave_py.daemon.component import Component, OpenChannel, Tasks
 from weave_py.daemon.timing import TIMING
 from weave_py.daemon.waiting import wait_for_event
 from weave_py.host.conntrack_entries import delete_entries
-from weave_py.host.ipvs_entries import FormerEndpoints
+from weave_py.host.ipvs_entries import delete_former_endpoints
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.service import Ipam
@@ -47,16 +47,14 @@ class _Vacancy(NamedTuple):
     since: float
 
 
-def delete_connections(begun: set[bytes], ended: set[bytes], endpoints: FormerEndpoints, log: logging.Logger) -> None:
-    """Delete what IPVS and conntrack have of addresses whose vacancy has begun or ended. Blocks. Raises OSError."""
-    addresses = begun | ended
+def delete_connections(begun: set[bytes], ended: set[bytes]) -> int:
+    """Clear addresses whose vacancy has begun or ended, and count their conntrack entries. Blocks. Raises OSError."""
     # IPVS comes first, since its connections would create conntrack entries again.
-    for kept in endpoints.expire_connections(addresses):
-        log.warning(
-            "IPVS keeps connections to the released address %s: expiring them needs Linux 5.9 and expire_nodest_conn=1",
-            ip_address(kept.address),
-        )
-    log.debug("deleted %d conntrack entries of %d addresses", delete_entries(begun, ended), len(addresses))
+    try:
+        delete_former_endpoints(begun | ended)
+    finally:
+        count = delete_entries(begun, ended)
+    return count
 
 
 class Vacancies(Component):
@@ -86,7 +84,6 @@ class Vacancies(Component):
         self._deleting: set[bytes] = set()
         self._deletion_lock = asyncio.Lock()
         self._deletion_due, self._reused, self._has_own = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        self._endpoints, self._has_restored = FormerEndpoints(), asyncio.Event()
         ipam.on_commit = self._update_own
 
     def open_channels(self, open_channel: OpenChannel) -> None:
@@ -98,11 +95,7 @@ class Vacancies(Component):
         self._update_own(released[-MAX_VACANCIES:])
 
     def list_tasks(self) -> Tasks:
-        return {
-            "vacancies": self._expire_own,
-            "conntrack-deletion": self._run_deletions,
-            "ipvs-check": self._check_ipvs,
-        }
+        return {"vacancies": self._expire_own, "conntrack-deletion": self._run_deletions}
 
     async def clear_address(self, address: Address) -> None:
         """Delete now what a recent owner has left on this host, before a new one uses the address. Raises OSError."""
@@ -181,8 +174,8 @@ class Vacancies(Component):
             self._deleting = begun | ended
             try:
                 if self._deleting:
-                    addresses = self._add_ipv6(begun), self._add_ipv6(ended)
-                    await asyncio.to_thread(delete_connections, *addresses, self._endpoints, self._log)
+                    count = await asyncio.to_thread(delete_connections, self._add_ipv6(begun), self._add_ipv6(ended))
+                    self._log.debug("deleted %d conntrack entries of %d addresses", count, len(self._deleting))
             except BaseException:
                 self._begun |= begun
                 self._ended |= ended
@@ -190,20 +183,6 @@ class Vacancies(Component):
                 raise
             finally:
                 self._deleting = set()
-                if self._endpoints.restored:
-                    self._has_restored.set()
-
-    async def _check_ipvs(self) -> None:
-        while True:
-            await self._has_restored.wait()
-            await asyncio.sleep(TIMING.ipvs_check)
-            async with self._deletion_lock:
-                try:
-                    await asyncio.to_thread(self._endpoints.delete_abandoned, time.monotonic())
-                except OSError as error:
-                    self._log.warning("unable to delete the IPVS destinations of released addresses: %s", error)
-                if not self._endpoints.restored:
-                    self._has_restored.clear()
 
     def _add_ipv6(self, addresses: set[bytes]) -> set[bytes]:
         """The ring's addresses, with those that are derived from them."""
