@@ -247,7 +247,6 @@ def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
         route_from=None if routes_for_all else tuple(dict.fromkeys((*settings.route_from, *settings.no_masq_to))),
         is_node=is_node,
         distrusts_net_raw=is_node or bool(settings.passwords),
-        is_encrypted_node=is_node,
         dscp=settings.dscp,
     )
 

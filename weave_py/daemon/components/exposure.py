@@ -349,14 +349,6 @@ class Exposure(Component):
 
         await self._apply_change("write the packet rules", replace_aliases)
 
-    async def add_encrypted_node_rules(self) -> None:
-        """Add the rules of a node with a password, which may have started without one."""
-        if not self._rules.plan.is_encrypted_node:
-            await self._apply_change(
-                "write the packet rules",
-                lambda: self._rules.update_plan(is_encrypted_node=True, distrusts_net_raw=True),
-            )
-
     async def sync_ipv6(self) -> None:
         """Give each exposed address its derived IPv6 address, as soon as the prefix is known."""
         families = self.families()

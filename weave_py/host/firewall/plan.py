@@ -53,10 +53,9 @@ class FirewallPlan(NamedTuple):
     no_masq_to: tuple[IPv4Network | IPv6Network, ...] = ()
     aliases: tuple[IPv4Network | IPv6Network, ...] = ()
     route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
+    # A node also distrusts its underlay and `lo`, to which processes with CAP_NET_RAW can write.
     is_node: bool = False
     distrusts_net_raw: bool = False
-    # Every node, with or without a password, also distrusts its underlay and `lo`, to which such processes can write.
-    is_encrypted_node: bool = False
     dscp: int = 0
     # Another program's address on the bridge gives this host a route into the overlay too.
     has_foreign_address: bool = False

@@ -121,7 +121,7 @@ def _build_prerouting(plan: FirewallPlan) -> Iterator[PlannedRule]:
 def _list_confined_networks(plan: FirewallPlan) -> list[str]:
     """Return the networks whose packets are checked if they arrive on another interface than the bridge."""
     networks = (*plan.list_networks(), *plan.list_networks6())
-    return list(map(str, networks)) if plan.is_encrypted_node else []
+    return list(map(str, networks)) if plan.is_node else []
 
 
 def _filter_pod_sources(plan: FirewallPlan) -> Iterator[PlannedRule]:

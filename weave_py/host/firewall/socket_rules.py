@@ -99,6 +99,6 @@ def _filter_routed_sockets(plan: FirewallPlan) -> Iterator[PlannedRule]:
         yield PlannedRule(f"another's address into {plan.bridge!a}", (nf.out_interface(plan.bridge), *refuse_forged))
         to_port = nf.out_interface_prefix(_PORT_PREFIX)
         yield PlannedRule(f"another's address into {_PORT_PREFIX}*", (to_port, *refuse_forged))
-    for version, kind in _NEXT_HOP_MESSAGES if plan.is_encrypted_node else ():
+    for version, kind in _NEXT_HOP_MESSAGES if plan.is_node else ():
         to_pods = (nf.icmp(version, kind), nf.out_interface(plan.bridge))
         yield PlannedRule(f"ICMPv{version} type {kind} into {plan.bridge!a}", (*to_pods, nf.counter(), nf.drop()))

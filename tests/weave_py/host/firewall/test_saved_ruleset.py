@@ -42,13 +42,13 @@ CHANGES = {
     "expect_npc": True,
     "dscp": 46,
     "distrusts_net_raw": True,
-    "is_encrypted_node": True,
+    "is_node": True,
     "route_from": (ip_network("192.168.1.0/24"),),
 }
 
 
-# `is_node` changes no rule of our own table, nor does `has_foreign_address` on an exposed host.
-@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"is_node", "has_foreign_address"}))
+# `has_foreign_address` changes no rule on an exposed host.
+@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"has_foreign_address"}))
 def test_outdated_rules_are_replaced(field):
     firewall = Firewall(PLAN)
     with namespace() as host:
