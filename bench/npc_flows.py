@@ -29,9 +29,9 @@ from bench.tunnels import read_cpu_seconds
 from lab.net import inside, run
 from lab.router import socket_in, wait_until
 from linux.netns import run_in_namespace
-from weave_py.npc import client
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages
 from weave_py.npc.flows.records import FlowRecord
+from weave_py.runtime import npc_client
 
 _NODE = "node-0"
 _CLIENTS = [IPv4Address("10.32.1.1") + number for number in range(50)]
@@ -154,7 +154,7 @@ def read_flows(path: str) -> list[FlowRecord]:
     flows = ClusterFlows()
     pages = NodePages(flows, _NODE, FlowQuery(3600, nonce=time.monotonic_ns()))
     while pages.query is not None:
-        pages.add_page(next(client.stream_responses(path, {"ask": "flows", **pages.query._asdict()}, 60))["answer"])
+        pages.add_page(next(npc_client.stream_responses(path, {"ask": "flows", **pages.query._asdict()}, 60))["answer"])
     return flows.list_records()
 
 

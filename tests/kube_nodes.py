@@ -48,7 +48,7 @@ def start_node(testbed: Cluster, number: int, *, wait: bool = True, **environmen
     inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "HOME", "LANG") if name in os.environ}
     with (router.directory / "weaver.log").open("ab") as log:
         router.process = subprocess.Popen(
-            [*inside(router.host.namespace), sys.executable, "-m", "weave_py.programs.kube.launch"],
+            [*inside(router.host.namespace), sys.executable, "-m", "weave_py.programs.kube"],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -18,9 +18,9 @@ from dns.upstream import UpstreamSockets
 from tests.dns.messages import make_query
 from tests.dns.names import serving
 from tests.mesh.test_broken_handshakes import ENDINGS, PATIENCE_S, break_off
-from weave_py.cli import client as cli
 from weave_py.cni import server as cni
 from weave_py.cni import wire
+from weave_py.console import client as cli
 from weave_py.docker import engine
 from weave_py.http import server as http
 from weave_py.http.messages import Response
@@ -28,8 +28,8 @@ from weave_py.http.request_policy import RequestPolicy
 from weave_py.kube import client as kube
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
-from weave_py.npc import client as npc_client
 from weave_py.npc import server as npc
+from weave_py.runtime import npc_client
 
 SHORT_S = 0.3
 LOG = logging.getLogger("test")

@@ -18,8 +18,8 @@ from tests.bird import BIRD_USER
 from weave_py import __version__
 from weave_py.cli import main
 from weave_py.config.settings import Settings
+from weave_py.kubernetes.environment import parse_environment
 from weave_py.npc.settings import parse_settings
-from weave_py.programs.kube.environment import parse_environment
 
 DEPLOY = Path(__file__).parents[1] / "deploy"
 CHART = DEPLOY / "helm/weave-net"

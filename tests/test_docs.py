@@ -8,10 +8,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.weave_py.daemon.api.control import Captured
+from tests.weave_py.daemon.control import Captured
 from weave_py.daemon import api
-from weave_py.daemon.api.server import StatusApi
-from weave_py.daemon.monitor import routes as monitor_routes
+from weave_py.daemon.routes import StatusApi
+from weave_py.monitor import routes as monitor_routes
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
@@ -78,7 +78,7 @@ def test_every_route_is_described() -> None:
 
 def test_every_metric_is_described() -> None:
     """Any module may define a metric, with `gauge` or `counter`; two modules also keep tables of metric names."""
-    tables = [(ROOT / name).read_text() for name in ("weave_py/status/metrics.py", "weave_py/npc/metrics.py")]
+    tables = [(ROOT / name).read_text() for name in ("weave_py/runtime/metrics.py", "weave_py/npc/metrics.py")]
     made = {name for text in tables for name in re.findall(r'"(weave(?:npc)?_[a-z0-9_]+)"', text)}
     made |= {name for path in SOURCES for name in re.findall(r'\b(?:gauge|counter)\(\s*"(\w+)"', path.read_text())}
     described = {name.removesuffix("_total") for name in re.findall(r"`(weave(?:npc)?_[a-z0-9_]+)`", API)}

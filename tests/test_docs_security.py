@@ -20,13 +20,13 @@ from mesh.session.handshake import MAX_HANDSHAKE_BYTES
 from mesh.session.messages import MAX_MESSAGE_BYTES
 from mesh.session.rekeying import KEY_PACKETS
 from weave_py import log
-from weave_py.daemon.monitor import routes, service
 from weave_py.docker.requested_cidrs import MAX_ADDRESSES
 from weave_py.http import messages as http
 from weave_py.http import request_policy as gate
 from weave_py.http import server as http_server
 from weave_py.ipam.merge import MAX_RING_ENTRIES
 from weave_py.ipam.wire import MAX_STATE_BYTES
+from weave_py.monitor import routes, service
 from weave_py.monitor.store import MAX_ALL_BYTES, MAX_ALL_FIELDS, MAX_BYTES
 from weave_py.monitor.timing import TIMING as MONITOR_TIMING
 from weave_py.npc.kernel import drops

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.weave_py.programs.kube import test_cluster_commands
+from tests.weave_py.clusters import test_cluster_commands
 from weave_py.kube.resource import BRIDGE_ADDRESSES, POD_ADDRESSES
 
 PLUGIN = Path(__file__).parents[1] / "deploy/kubectl-weave"

@@ -11,13 +11,13 @@ import yaml
 
 from tests.test_image import KUBECTL
 from tests.test_kubectl_weave import Plugin, plugin
+from tests.weave_py.clusters.test_cluster_commands import INSTALLATION, PODS, TOKEN, define_object, format_input
 from tests.weave_py.kube.test_corefile import BLOCK, CLUSTER, HAND_MADE, SPELLINGS
-from tests.weave_py.programs.kube.test_cluster_commands import INSTALLATION, PODS, TOKEN, define_object, format_input
-from weave_py.kube.corefile import Corefile
-from weave_py.programs.kube.check.manifest import MAX_NODES, build_manifest
-from weave_py.programs.kube.cluster_commands.changes import plan_change
-from weave_py.programs.kube.cluster_commands.request import parse_request
-from weave_py.programs.kube.plugin_input import PluginInput
+from weave_py.clusters.commands.changes import plan_change
+from weave_py.clusters.commands.request import parse_request
+from weave_py.kubernetes.check.manifest import MAX_NODES, build_manifest
+from weave_py.kubernetes.corefile import Corefile
+from weave_py.kubernetes.plugin_input import PluginInput
 
 __all__ = ["plugin"]
 

@@ -20,7 +20,7 @@
 #define TRACED_COPY 0x00100000          // repeats RENEWAL, which a foreign tc filter would overwrite
 #define SERIAL_MASK 0x000ffff0
 #define SERIAL_STEP 0x10
-#define FOR_CONNTRACK (TRACED | TRACED_COPY)  // no trace has the serial number 0; weave_py/host/conntrack_rules.py drops it
+#define FOR_CONNTRACK (TRACED | TRACED_COPY)  // no trace has the serial number 0; weave_py/flow_cache/conntrack_rules.py drops it
 
 // fastdp/offload_maps.py has the names of these counters, in the same order.
 enum offload_count {

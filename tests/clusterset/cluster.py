@@ -27,12 +27,12 @@ from tests.weave_py.cni.plugin import Plugin
 from tests.weave_py.kube.api_server import serving
 from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import Object, Resource
+from weave_py.clusters.gateway.manifest import Exposure, build_manifest
+from weave_py.clusters.gateway.ports import STATUS_PORT
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME
 from weave_py.clusters.secret import KEY_BYTES, SETTINGS_KEY, ClusterSettings, encode_settings
 from weave_py.clusters.state import ClusterSetStatus, read_status
 from weave_py.clusters.token import MESH_ID_BYTES, SECRET_BYTES
-from weave_py.programs.kube.gateway.manifest import Exposure, build_manifest
-from weave_py.programs.kube.gateway.ports import STATUS_PORT
 
 TIMEOUT_S = 60.0
 # The routers' IPv6 prefix, and the part of it that pods use.
@@ -288,7 +288,7 @@ class KubeCluster:
         """Start `weave-kube` with the token of a service account."""
         inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "HOME", "LANG") if name in os.environ}
         api = {"WEAVE_KUBE_API": self.api.url, "WEAVE_KUBE_TOKEN_FILE": str(self._directory / account)}
-        command = [*prefix, sys.executable, "-m", "weave_py.programs.kube.launch", *arguments]
+        command = [*prefix, sys.executable, "-m", "weave_py.programs.kube", *arguments]
         with log.open("ab") as output:
             process = subprocess.Popen(
                 command,

@@ -21,8 +21,8 @@ from lab.router import RANGE, wait_until
 from tests.clusters import Cluster, cluster
 from tests.cri.runtime import PLUGINS, pause_image
 from tests.weave_py.cni.plugin import CNI_SHIM
-from weave_py.cli.netavark import install_driver
 from weave_py.cni.conflist import render_configuration
+from weave_py.docker.netavark import install_driver
 
 MANUAL = Path(__file__).parents[2] / "docs/podman.md"
 _RELEASE = os.environ.get("WEAVE_TEST_PODMAN", "")

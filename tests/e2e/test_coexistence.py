@@ -6,9 +6,9 @@ from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
-from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
-from tests.weave_py.host.views import links
-from weave_py.host.vxlan import per_peer
+from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, works
+from tests.weave_py.bridge.views import links
+from weave_py.bridge.vxlan import per_peer
 
 DEVICES = (
     "datapath type bridge",

@@ -20,8 +20,8 @@ from tests.conntrack import read_timeouts
 from tests.e2e.cached_flows import SERVICE, TIMEOUT_S, Container, Flow, Mesh, cached_mesh, transfer
 from tests.namespaces import within
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
-from weave_py.host.containers.attach import detach
-from weave_py.host.hand_back import hand_back
+from weave_py.bridge.ports.attach import detach
+from weave_py.daemon.hand_back import hand_back
 from weave_py.npc.kernel import flows
 
 slow = pytest.mark.slow

@@ -12,16 +12,16 @@ from lab.net import inside, run
 from lab.router import RANGE, wait_until
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
+from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, works
 from tests.weave_py.docker.stand_in import running, until
-from tests.weave_py.host.iptables import LEGACY, NATIVE, iptables, works
+from weave_py.bridge import exposure
+from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.firewall.rules import has_rules
+from weave_py.bridge.ports.attach import attach
+from weave_py.bridge.problems.firewall import find_dropping_forward_chains
 from weave_py.config.settings import Settings
 from weave_py.daemon.assemble import plan_rules
-from weave_py.daemon.components import exposure
-from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.firewall import find_dropping_forward_chains
-from weave_py.host.containers.attach import attach
-from weave_py.host.firewall.plan import FirewallPlan
-from weave_py.host.firewall.rules import has_rules
+from weave_py.runtime.check import CheckedHost
 from weave_py.store.store import Store
 
 GATEWAY, MACHINE, CONTAINER = "192.168.1.1", "192.168.1.9", "10.32.0.9"

@@ -32,7 +32,7 @@ from tests.e2e.joined_nodes import (
     start_nodes,
 )
 from weave_py.cni.pod import list_pod_ports
-from weave_py.host.reset import reset_host
+from weave_py.daemon.reset import reset_host
 from weave_py.npc.flows.wire import decode_table
 
 

@@ -35,7 +35,7 @@ def reset_node(kube: Kube, root: Path) -> subprocess.CompletedProcess[str]:
         "WEAVE_KUBE_API": f"http://10.99.0.254:{PORT}",
         "WEAVE_KUBE_TOKEN_FILE": str(kube.token),
     }
-    command = inside(kube.testbed.underlay.host(1).namespace, sys.executable, "-m", "weave_py.programs.kube.launch")
+    command = inside(kube.testbed.underlay.host(1).namespace, sys.executable, "-m", "weave_py.programs.kube")
     return subprocess.run(
         [*command, "reset", "--timeout=0"], env=variables, capture_output=True, text=True, check=False
     )

@@ -12,11 +12,11 @@ from lab.router import wait_until
 from lab.traffic import ping
 from tests.clusters import cluster
 from tests.namespaces import namespace, within
-from weave_py.daemon.components.docker import StoredNetworks
+from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.ports.docker_port import derive_port_name
+from weave_py.docker.component import StoredNetworks
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.plugin import NetworkDriver
-from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.containers.docker_port import derive_port_name
 from weave_py.store.store import Store
 
 

@@ -24,7 +24,7 @@ from tests.clusters import Cluster, cluster
 from tests.e2e.fast_links import NO_BPF, all_fast, fastdp
 from tests.namespaces import within
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
-from weave_py.host.vxlan import transmit
+from weave_py.bridge.vxlan import transmit
 
 NODE, PLAIN_HOST = 1, 2
 BROADCAST = b"\xff" * 6

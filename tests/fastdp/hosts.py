@@ -28,10 +28,10 @@ from fastdp.maps import (
 from lab.net import Underlay, inside, run
 from lab.router import socket_in
 from tests.namespaces import within
-from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
-from weave_py.host.vxlan import transmit
-from weave_py.host.vxlan.external import ensure_vxlan
+from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
+from weave_py.bridge.vxlan import transmit
+from weave_py.bridge.vxlan.external import ensure_vxlan
 
 RELAY = "02:00:00:00:00:02"
 PORT = 6784

@@ -21,10 +21,10 @@ from lab.router import socket_in
 from linux.bpf.syscall import BpfMap
 from mesh.base.names import PeerName
 from tests.namespaces import within
-from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
-from weave_py.host.vxlan import transmit
-from weave_py.host.vxlan.external import ensure_vxlan
+from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
+from weave_py.bridge.vxlan import transmit
+from weave_py.bridge.vxlan.external import ensure_vxlan
 
 PORT, MTU, TOKEN = 6784, 1376, 0x0123456789ABCDEF
 PATIENCE_S = 60

@@ -23,14 +23,14 @@ from linux.netlink.links import get_link, list_bridge_ports
 from linux.netlink.rtnetlink import Rtnetlink
 from tests.fastdp.offload_lab import PACKET_VNET_HDR, SOL_PACKET, request_checksum
 from tests.namespaces import namespace, run, within
-from weave_py.cli import anti_spoofing as guards
-from weave_py.daemon.components.anti_spoofing import PodFilters
-from weave_py.daemon.components.filter_updates import FilterUpdates
-from weave_py.host.bridge import bypass
-from weave_py.host.bridge.address_monitor import InterfaceAddresses
-from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.containers.attach import attach
-from weave_py.host.containers.pod_port import PodPort
+from weave_py.bridge import bypass
+from weave_py.bridge.address_monitor import InterfaceAddresses
+from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.ports.attach import attach
+from weave_py.bridge.ports.pod_port import PodPort
+from weave_py.cni.anti_spoofing import PodFilters
+from weave_py.containers import filter_commands as guards
+from weave_py.containers.filter_updates import FilterUpdates
 
 OWN, OTHER = IPv4Address("10.32.0.9"), IPv4Address("10.32.0.10")
 ALL = b"\xff" * 6

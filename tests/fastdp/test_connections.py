@@ -27,9 +27,9 @@ from tests.fastdp.offload_lab import (
 )
 from tests.fastdp.test_offload import FORWARD, TCP, both_families, force_renewal, transfer
 from tests.namespaces import within
-from weave_py.daemon.components.flow_cache import list_tracked_connections
-from weave_py.host import conntrack_rules
-from weave_py.host.bridge.cached_ports import remove_flow_cache
+from weave_py.flow_cache import conntrack_rules
+from weave_py.flow_cache.cached_ports import remove_flow_cache
+from weave_py.flow_cache.component import list_tracked_connections
 
 # As kube-proxy sets them. Unacknowledged data has 300 s.
 TIMEOUTS = {ESTABLISHED: 86400, CLOSE_WAIT: 3600, CLOSE: 10}

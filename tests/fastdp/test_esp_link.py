@@ -19,8 +19,8 @@ from fastdp.ipsec import EspSession, IpsecError, Selector
 from fastdp.maps import KernelRoute, LinkCounters, PathKind
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import XfrmState
-from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.esp import find_blocked_esp
+from weave_py.links.problems.esp import find_blocked_esp
+from weave_py.runtime.check import CheckedHost
 
 PLAIN, IN_UDP = "plain", "in UDP"
 DELAY_S = 0.01

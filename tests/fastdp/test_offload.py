@@ -70,10 +70,10 @@ from tests.fastdp.offload_lab import (
     underlay_mac,
 )
 from tests.namespaces import within
-from weave_py.daemon.datapaths.restorers import restore_control_tap, restore_sleeve_tap
-from weave_py.host.bridge.cached_ports import remove_flow_cache
-from weave_py.host.repair import BridgeSpec
-from weave_py.host.vxlan.external import remove_vxlans
+from weave_py.bridge.repair import BridgeSpec
+from weave_py.bridge.vxlan.external import remove_vxlans
+from weave_py.flow_cache.cached_ports import remove_flow_cache
+from weave_py.links.datapaths.restorers import restore_control_tap, restore_sleeve_tap
 
 UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
 IP_MTU_DISCOVER, PMTU_DONT, PMTU_DO = 10, 0, 2

@@ -21,8 +21,8 @@ from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
 from tests.fastdp.hosts import LISTENS, OURSELF, THREE, Lab, unicast
 from tests.namespaces import namespace, within
-from weave_py.daemon.datapaths.transmit_devices import TransmitDevices
-from weave_py.host.vxlan import transmit
+from weave_py.bridge.vxlan import transmit
+from weave_py.links.datapaths.transmit_devices import TransmitDevices
 
 FAR = "02aa00000900"
 OWN = "02cc00000001"

@@ -25,9 +25,9 @@ from tests.weave_py.kube.certificate import self_signed
 from tests.weave_py.kube.nodes import node
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
-from weave_py.kube.reclaim import PeerRegistry
-from weave_py.kube.registry import RegistryEntry
+from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
+from weave_py.kubernetes.reclaim import PeerRegistry
+from weave_py.kubernetes.registry import RegistryEntry
 
 KUBE_UTILS = os.environ.get("WEAVE_NET_KUBE_UTILS", "")
 pytestmark = [

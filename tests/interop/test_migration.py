@@ -21,8 +21,8 @@ from tests.clusters import Attached, Cluster, cluster, mesh_links
 from tests.interop.state import owned, prefix, ring
 from tests.kube_nodes import await_ready, kubernetes, node, start_node
 from tests.rings import assert_unique_addresses, await_one_ring
+from tests.weave_py.bridge.iptables import works
 from tests.weave_py.cni.plugin import Plugin
-from tests.weave_py.host.iptables import works
 
 REAL = os.environ.get("WEAVE_NET_ROUTER", "")
 pytestmark = [

@@ -7,8 +7,8 @@ import pytest
 from lab.kubernetes.cluster import SYSTEM, Cluster
 from lab.kubernetes.product import DAEMONSET, await_network, install_manifest
 from lab.router import wait_until
-from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of
 from weave_py.kube.timing import TIMING
+from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
 
 
 @pytest.mark.long

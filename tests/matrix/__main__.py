@@ -32,7 +32,7 @@ _CORE = (
 )
 _START = (
     "tests/weave_py/cli/test_launch.py::test_launch_stop_and_reset",
-    "tests/weave_py/daemon/test_supervisor.py",
+    "tests/weave_py/runtime/test_supervisor.py",
     "tests/weave_py/docker/test_networks.py",
 )
 _WITH_ENGINE = ("engine", "compose", "options_engine", "unit")
@@ -194,12 +194,12 @@ ROWS = (
     Row(
         "iptables-nft",
         partial(program, "iptables-nft", "--version"),
-        ("tests/weave_py/host/firewall/test_rules.py", "-k", "not legacy"),
+        ("tests/weave_py/bridge/firewall/test_rules.py", "-k", "not legacy"),
     ),
     Row(
         "iptables-legacy",
         partial(program, "iptables-legacy", "--version"),
-        ("tests/weave_py/host/firewall/test_rules.py", "-k", "legacy"),
+        ("tests/weave_py/bridge/firewall/test_rules.py", "-k", "legacy"),
     ),
     *(
         Row(f"python-{version}", partial(python_version, version), (*_CORE, *_START), partial(environment, version))

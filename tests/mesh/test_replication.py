@@ -15,7 +15,7 @@ from mesh.overlay.bindings import BindingTable
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast
 from tests.mesh.overlay.fakes import mac
 from tests.mesh.sim import Network
-from weave_py.daemon.components import groups
+from weave_py.links import groups
 from weave_py.monitor import wire
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.store import StateStore

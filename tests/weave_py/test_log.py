@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.weave_py.status import captures
+from tests.weave_py.runtime import captures
 from weave_py.config.flags import Flags
 from weave_py.log import (
     FILE_VARIABLE,

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import BinaryIO
 
 from weave_py import __version__
-from weave_py.cli.client import JSON_TYPE, CliError, call_router
 from weave_py.cli.commands import COMMANDS
 from weave_py.cli.launch import SYSTEMD_RUN_DIR, UNIT, find_db_prefix, find_default_log
-from weave_py.cli.terminal import print_hint
-from weave_py.cli.timing import TIMING
+from weave_py.console.client import JSON_TYPE, CliError, call_router
+from weave_py.console.terminal import print_hint
+from weave_py.console.timing import TIMING
 
 _MAX_LOG_BYTES = 8 << 20
 _MAX_JOURNAL_LINES = 20_000
@@ -149,7 +149,7 @@ def _describe_host() -> str:
 def _query_policy_controller(query: str) -> str:
     import json
 
-    from weave_py.cli.npc_client import send_request
+    from weave_py.npc.commands.client import send_request
 
     return json.dumps(send_request({"ask": query}), indent=2)
 

@@ -35,7 +35,7 @@ class CommandOption(Option):
 
 
 class Command:
-    """A command. `function` is `module:function` in weave_py.cli; it gets the operands and returns the exit code.
+    """A command. `function` is `module:function` in weave_py; it gets the operands and returns the exit code.
 
     The number of operands follows from their synopsis: `[...]` is optional, and `...` repeats. `subcommands` has the
     valid first operands. With `passes_through`, unknown options and surplus operands go to the function unchecked.
@@ -71,7 +71,7 @@ _FQDN = CommandOption(
 # fmt: off
 _ROUTER = (
     Command(
-        "launch", "start the router in the background and wait until it answers", "launch:launch",
+        "launch", "start the router in the background and wait until it answers", "cli.launch:launch",
         "[--<router flag>=<value> ...] [<peer> ...]",
         options=(
             CommandOption("--log-file", "the router's log", "file", "/var/log/weave/weaver.log"),
@@ -87,7 +87,7 @@ _ROUTER = (
     ),
     Command(
         "stop", "stop the router; containers keep their addresses, and the kernel keeps forwarding",
-        "hand_back:stop",
+        "cli.hand_back:stop",
         options=(
             CommandOption("--hand-back", "prepare state and host for a rollback to Weave Net 2.8", keyword="rollback"),
             CommandOption("--db-prefix", f"with --hand-back: {_STATE_FILE}", "prefix"),
@@ -97,7 +97,7 @@ _ROUTER = (
     Command(
         "reset",
         "leave the mesh: give addresses to a peer, stop the router, remove bridge, interfaces, rules and state",
-        "reset:reset",
+        "cli.reset:reset",
         options=(
             CommandOption("--force", "clean up even if no router runs; then run 'weave rmpeer' on another host"),
             _DB_PREFIX,
@@ -106,7 +106,7 @@ _ROUTER = (
     ),
     Command(
         "hand-back", "convert a stopped router's state for Weave Net 2.8, or for an earlier release of weave_py",
-        "hand_back:convert_state",
+        "cli.hand_back:convert_state",
         options=(
             CommandOption("--db-prefix", _STATE_FILE, "prefix", "/var/lib/weave/weave"),
             CommandOption("--schema", "schema of the earlier release, which that release reports", "n",
@@ -114,16 +114,17 @@ _ROUTER = (
         ),
         examples=("weave hand-back --schema 1",),
     ),
-    Command("setup", "check that this host has what the router needs", "host:check_host", examples=("weave setup",)),
+    Command("setup", "check that this host has what the router needs",
+        "cli.host:check_host", examples=("weave setup",)),
     Command(
         "setup-systemd", "install the systemd units, their environment file, shell completion and the manual page",
-        "setup_systemd:setup_systemd",
+        "cli.setup_systemd:setup_systemd",
         options=(CommandOption("--remove", "stop the service and remove these files, except your settings"),),
         examples=("weave setup-systemd",),
         notes=("It starts nothing, and never overwrites the environment file. Run it again after an upgrade.",),
     ),
     Command(
-        "setup-cni", "install the CNI plugin and its configuration on this node", "cni:setup_cni",
+        "setup-cni", "install the CNI plugin and its configuration on this node", "cni.commands:setup_cni",
         options=(
             CommandOption("--replace", "disable configurations of other networks that the runtime would prefer"),
             CommandOption("--restore", "enable those again and remove ours; running pods keep their network"),
@@ -132,34 +133,35 @@ _ROUTER = (
         notes=("WEAVE_CNI_PLUGIN_DIR and WEAVE_CNI_CONF_DIR select other directories.",),
     ),
     Command(
-        "setup-podman", "install the network driver weave for podman with netavark", "netavark:setup_podman",
+        "setup-podman", "install the network driver weave for podman with netavark", "docker.netavark:setup_podman",
         examples=("weave setup-podman",),
         notes=("podman 4 with CNI needs 'weave setup-cni' instead.",),
     ),
     Command(
-        "setup-swarm", "let Docker Swarm services on this host use the mesh", "swarm:setup_swarm",
+        "setup-swarm", "let Docker Swarm services on this host use the mesh", "docker.commands:setup_swarm",
         options=(CommandOption("--remove", "remove the plugin again"),),
         examples=("weave setup-swarm",),
     ),
     Command(
-        "version", "print the version of the router, or of this command if no router runs", "status:show_version",
+        "version", "print the version of the router, or of this command if no router runs", "cli.status:show_version",
         examples=("weave version",),
     ),
 )
 _MESH = (
     Command(
-        "connect", "connect to more peers", "peers:connect_peers", "<peer> ...",
+        "connect", "connect to more peers", "cli.peers:connect_peers", "<peer> ...",
         options=(CommandOption("--replace", "forget the peers given before"),),
         examples=("weave connect 192.168.1.13",),
         passes_through=True,
     ),
     Command(
-        "forget", "stop connecting to these peers; existing connections stay", "peers:forget_peers", "<peer> ...",
+        "forget", "stop connecting to these peers; existing connections stay", "cli.peers:forget_peers", "<peer> ...",
         examples=("weave forget 192.168.1.13",),
         passes_through=True,
     ),
     Command(
-        "rmpeer", "take over the addresses of a host that is permanently gone", "peers:remove_peers", "<peer_id> ...",
+        "rmpeer", "take over the addresses of a host that is permanently gone",
+        "cli.peers:remove_peers", "<peer_id> ...",
         options=(
             CommandOption("--force", "even if the peer is reachable"),
             CommandOption("--strict", "exit with 1 if a peer had no addresses"),
@@ -169,7 +171,8 @@ _MESH = (
         notes=("Run it on one host only.",),
     ),
     Command(
-        "password", "rotate the password of the running mesh without losing a connection", "password:run_subcommand",
+        "password", "rotate the password of the running mesh without losing a connection",
+        "links.commands:run_subcommand",
         "[<subcommand> ...]",
         options=(
             CommandOption("--file", "the new password is the first line of this file", "file", "a random password",
@@ -189,15 +192,15 @@ _MESH = (
         examples=("weave password rotate", "weave password finish"),
         notes=("Exits with 1 while a peer lacks the newest password.",),
     ),
-    Command("prime", "wait until the router can allocate addresses", "peers:await_ring", examples=("weave prime",)),
+    Command("prime", "wait until the router can allocate addresses", "cli.peers:await_ring", examples=("weave prime",)),
     Command(
-        "rejoin", "discard this host's unused address ring and adopt that of its peers", "peers:rejoin_ring",
+        "rejoin", "discard this host's unused address ring and adopt that of its peers", "cli.peers:rejoin_ring",
         examples=("weave rejoin",),
     ),
 )
 _CONTAINERS = (
     Command(
-        "attach", "connect a container to the mesh and print its addresses", "addresses:attach",
+        "attach", "connect a container to the mesh and print its addresses", "containers.commands:attach",
         "[<addr> ...] <target>",
         options=(
             CommandOption("--without-dns", "do not register the container's host name"),
@@ -211,28 +214,31 @@ _CONTAINERS = (
         examples=("weave attach web", "weave attach net:10.40.1.0/24 10.32.0.5/12 web"),
     ),
     Command(
-        "detach", "remove addresses from a container, by default all", "addresses:detach", "[<addr> ...] <target>",
+        "detach", "remove addresses from a container, by default all",
+        "containers.commands:detach", "[<addr> ...] <target>",
         options=(_JSON,),
         examples=("weave detach web",),
     ),
     Command(
-        "ps", "list containers on the bridge: ID, MAC address, addresses", "addresses:list_containers",
+        "ps", "list containers on the bridge: ID, MAC address, addresses", "containers.commands:list_containers",
         "[<target> ...]",
         options=(_JSON,),
         examples=("weave ps",),
     ),
     Command(
-        "expose", "give this host an address in the overlay", "addresses:expose", "[<addr> ...]",
+        "expose", "give this host an address in the overlay", "containers.commands:expose", "[<addr> ...]",
         options=(_FQDN, CommandOption("--without-masquerade", "no NAT between the overlay and other networks"), _JSON),
         examples=("weave expose -h gateway.weave.local",),
     ),
     Command(
-        "hide", "remove this host's addresses in the overlay, by default all", "addresses:hide", "[<addr> ...]",
+        "hide", "remove this host's addresses in the overlay, by default all",
+        "containers.commands:hide", "[<addr> ...]",
         options=(_JSON,),
         examples=("weave hide",),
     ),
     Command(
-        "bgp-config", "print a configuration for BIRD that announces this host's containers by BGP", "bgp:print_config",
+        "bgp-config", "print a configuration for BIRD that announces this host's containers by BGP",
+        "bgp.commands:print_config",
         options=(
             CommandOption("--as", "this host's AS number; required", "n", keyword="local_as"),
             CommandOption("--peer", "a BGP router and its AS number; required, and can be repeated", "address=n",
@@ -243,47 +249,50 @@ _CONTAINERS = (
         examples=("weave bgp-config --as 64512 --peer 192.168.1.1=64513",),
     ),
     Command(
-        "attach-bridge", "connect another bridge to the mesh at layer 2", "host:attach_bridge", "[<bridge>]",
+        "attach-bridge", "connect another bridge to the mesh at layer 2", "cli.host:attach_bridge", "[<bridge>]",
         examples=("weave attach-bridge docker0",),
         notes=("Without an argument: docker0, or the bridge in DOCKER_BRIDGE.",),
         passes_through=True,
     ),
     Command(
-        "bridge-type", "print what kind of bridge this host has", "host:show_bridge_type",
+        "bridge-type", "print what kind of bridge this host has", "cli.host:show_bridge_type",
         options=(_JSON,),
         examples=("weave bridge-type",),
     ),
     Command(
-        "docker-bridge-ip", "print the address of Docker's bridge", "host:show_docker_bridge_ip",
+        "docker-bridge-ip", "print the address of Docker's bridge", "cli.host:show_docker_bridge_ip",
         examples=("weave docker-bridge-ip",),
     ),
 )
 _NAMES = (
     Command(
-        "dns-add", "register a DNS name for a container, or for addresses outside the mesh", "names:add_records",
+        "dns-add", "register a DNS name for a container, or for addresses outside the mesh",
+        "names.commands:add_records",
         "[<ip> ...] [<target>]",
         options=(_FQDN,),
         examples=("weave dns-add web -h www.weave.local", "weave dns-add 192.0.2.7 -h printer.weave.local"),
     ),
     Command(
-        "dns-remove", "remove DNS names that dns-add or attach registered", "names:remove_records",
+        "dns-remove", "remove DNS names that dns-add or attach registered", "names.commands:remove_records",
         "[<ip> ...] [<target>]",
         options=(CommandOption("-h", "only this name", "fqdn", keyword="fqdn"),),
         examples=("weave dns-remove 192.0.2.7 -h printer.weave.local",),
     ),
     Command(
-        "dns-lookup", "query the mesh's DNS server for the addresses of a name", "names:resolve_name", "<name>",
+        "dns-lookup", "query the mesh's DNS server for the addresses of a name",
+        "names.commands:resolve_name", "<name>",
         options=(_JSON,),
         examples=("weave dns-lookup web",),
     ),
     Command(
-        "dns-args", "print the Docker flags that make a container use the mesh's DNS server", "names:show_docker_flags",
+        "dns-args", "print the Docker flags that make a container use the mesh's DNS server",
+        "names.commands:show_docker_flags",
         examples=("docker run $(weave dns-args) -ti debian",),
     ),
 )
 _DIAGNOSIS = (
     Command(
-        "status", "show the router's status", "status:show_status", "[<subcommand> ...]",
+        "status", "show the router's status", "cli.status:show_status", "[<subcommand> ...]",
         options=(_JSON, CommandOption("--watch", "refresh it every second")),
         subcommands={
             "connections": "connections to other peers, and errors of failed ones",
@@ -301,7 +310,7 @@ _DIAGNOSIS = (
     ),
     Command(
         "events", "show what happened in the mesh: links, paths, peers, addresses, policy, findings",
-        "events:show_events",
+        "monitor.commands:show_events",
         options=(
             CommandOption("--since", "how far back", "duration", "24h"),
             CommandOption("--node", "only events of this node", "node", repeated=True, keyword="nodes"),
@@ -311,7 +320,8 @@ _DIAGNOSIS = (
         examples=("weave events --since 2h",),
     ),
     Command(
-        "ping", "test each data path to a node or pod, and show where it fails", "events:ping", "<node or pod>",
+        "ping", "test each data path to a node or pod, and show where it fails",
+        "monitor.commands:ping", "<node or pod>",
         options=(_JSON,),
         examples=("weave ping host2", "weave ping 10.32.0.5", "weave ping default/web"),
         notes=(
@@ -320,11 +330,11 @@ _DIAGNOSIS = (
         ),
     ),
     Command(
-        "ui", "print the URL of the web UI, and open it if there is a desktop", "events:open_web_ui",
+        "ui", "print the URL of the web UI, and open it if there is a desktop", "monitor.commands:open_web_ui",
         examples=("weave ui",),
     ),
     Command(
-        "doctor", "find problems of this host and of the mesh, with remedies", "doctor:diagnose",
+        "doctor", "find problems of this host and of the mesh, with remedies", "cli.doctor:diagnose",
         options=(
             CommandOption("--fix", "repair what is safe to repair, and report it"),
             _DB_PREFIX,
@@ -335,7 +345,7 @@ _DIAGNOSIS = (
         notes=("Exits with 1 if a problem remains.",),
     ),
     Command(
-        "report", "print the router's whole state as JSON, or render a template", "status:show_report",
+        "report", "print the router's whole state as JSON, or render a template", "cli.status:show_report",
         options=(
             CommandOption("-f", "a Go template", "template", aliases=["--format"], keyword="template"),
             CommandOption("--bundle", "write an archive for a bug report, without secrets"),
@@ -345,7 +355,7 @@ _DIAGNOSIS = (
         examples=("weave report -f '{{.Router.Name}}'", "weave report --bundle"),
     ),
     Command(
-        "npc", "show what network policy does and why, and who talks to whom", "npc:run_subcommand",
+        "npc", "show what network policy does and why, and who talks to whom", "npc.commands.policy:run_subcommand",
         "[<subcommand> ...]",
         options=(
             _JSON,
@@ -374,12 +384,12 @@ _DIAGNOSIS = (
         reads_stdin=True,
     ),
     Command(
-        "completion", "print the completion script of a shell", "completion:print_script", "<shell>",
+        "completion", "print the completion script of a shell", "cli.completion:print_script", "<shell>",
         subcommands={"bash": "for bash", "zsh": "for zsh", "fish": "for fish"},
         examples=("source <(weave completion bash)",),
     ),
     Command(
-        "help", "show this list, or the help of a command", "help:show_help", "[<command>]",
+        "help", "show this list, or the help of a command", "cli.help:show_help", "[<command>]",
         examples=("weave help attach",),
         passes_through=True,
     ),

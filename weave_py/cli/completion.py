@@ -3,8 +3,8 @@
 import sys
 from collections.abc import Callable, Iterable, Mapping
 
-from weave_py.cli.client import SynopsisError
 from weave_py.cli.commands import COMMANDS, Command
+from weave_py.console.client import SynopsisError
 
 # Shell commands that print the candidates for an operand.
 _CANDIDATE_COMMANDS: Mapping[str, str] = {

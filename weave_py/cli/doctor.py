@@ -3,13 +3,13 @@
 import os
 from pathlib import Path
 
-from weave_py.cli.bridge import find_bridge
-from weave_py.cli.client import CliError, SynopsisError, fetch_report, find_api_address
+from weave_py.bridge.find import find_bridge
 from weave_py.cli.launch import DEFAULT_PORT, find_db_prefix, has_router_died
-from weave_py.cli.terminal import print_hint, print_result
-from weave_py.cli.timing import TIMING
-from weave_py.doctor import examine
-from weave_py.doctor.check import CheckedHost
+from weave_py.console.client import CliError, SynopsisError, fetch_report, find_api_address
+from weave_py.console.terminal import print_hint, print_result
+from weave_py.console.timing import TIMING
+from weave_py.daemon import examine
+from weave_py.runtime.check import CheckedHost
 
 
 def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json: bool = False) -> int:

@@ -21,10 +21,10 @@ from datetime import datetime
 from functools import partial
 from pathlib import Path
 
-from weave_py.cli.client import CliError, build_path, call_router
-from weave_py.cli.timing import TIMING
 from weave_py.config.flags import FlagError, Flags
 from weave_py.config.passwords import PasswordError
+from weave_py.console.client import CliError, build_path, call_router
+from weave_py.console.timing import TIMING
 from weave_py.store.events import read_last_links
 from weave_py.store.file import query_read_only
 from weave_py.store.last_start import Encryption, StartRecord, describe_flags, is_record_current, read_record

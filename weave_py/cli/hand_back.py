@@ -4,10 +4,10 @@ import os
 import sys
 from collections.abc import Callable
 
+from weave_py.bridge.find import find_bridge
 from weave_py.cli import launch
-from weave_py.cli.addresses import run_as_root
-from weave_py.cli.bridge import find_bridge
-from weave_py.cli.client import CliError, SynopsisError
+from weave_py.console.client import CliError, SynopsisError
+from weave_py.containers.commands import run_as_root
 from weave_py.store.store import Store, StoreError, default_prefix
 
 # deploy/hand-back gives this prefix on every node, also on one that joins later and has no state.
@@ -19,7 +19,7 @@ def convert_state(*, db_prefix: str = "", schema: str = "") -> int:
 
     For Weave Net, it also prepares a host on which a stopped router has left its data path.
     """
-    from weave_py.host.hand_back import has_abandoned_data_path
+    from weave_py.daemon.hand_back import has_abandoned_data_path
 
     if schema and not schema.isdecimal():
         raise SynopsisError(f"--schema: expected a number, got {schema!r}")
@@ -79,8 +79,8 @@ def _begin_host_rollback() -> Callable[[], list[str]]:
 
     Containers on other hosts are unreachable from the router's stop until Weave Net runs.
     """
-    from weave_py.daemon.datapaths import encryption
-    from weave_py.host.hand_back import disable_container_offloads, hand_back
+    from weave_py.daemon.hand_back import disable_container_offloads, hand_back
+    from weave_py.links.datapaths import encryption
 
     bridge = find_bridge()
     completed = run_as_root(lambda: disable_container_offloads(bridge))

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 
 from weave_py.arguments.help import format_help, format_options, format_rows, print_help, suggest_spelling
 from weave_py.arguments.parser import Option, UsageError
-from weave_py.cli.client import SynopsisError
 from weave_py.cli.commands import COMMANDS, GROUPS, PLACEHOLDERS, Command
+from weave_py.console.client import SynopsisError
 
 # A usage error abbreviates more options than this as `[<option> ...]`.
 _MAX_USAGE_OPTIONS = 3

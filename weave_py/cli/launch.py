@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import IO, TYPE_CHECKING
 
 from linux.files import open_private
-from weave_py.cli.client import CliError, build_path, call_router, find_api_address, is_router_running
-from weave_py.cli.terminal import print_hint
-from weave_py.cli.timing import TIMING
 from weave_py.config.hide_argv import hide_argument
-from weave_py.host.router_process import is_router_process
+from weave_py.console.client import CliError, build_path, call_router, find_api_address, is_router_running
+from weave_py.console.terminal import print_hint
+from weave_py.console.timing import TIMING
 from weave_py.log import FILE_VARIABLE
+from weave_py.runtime.router_process import is_router_process
 
 if TYPE_CHECKING:
     from weave_py.cli.launch_flags import RouterCommand
@@ -182,8 +182,8 @@ def _print_blocking_chains(bridge: str) -> None:
     """Warn of other programs' rules that cut off containers. The router logs them, or why it cannot read them."""
     from linux.errors import HostError
     from linux.nft.wire import NftError
-    from weave_py.host.firewall.forward_chain import describe_blocking_chains
-    from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
+    from weave_py.bridge.firewall.forward_chain import describe_blocking_chains
+    from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 
     with contextlib.suppress(HostError, NftError, OSError):
         for line in describe_blocking_chains(bridge, (TABLE, POLICY_TABLE)):
@@ -217,7 +217,7 @@ def _check_export_table(flags: "Flags") -> None:
     if flags.export_routes is None:
         return
     from linux.errors import HostError
-    from weave_py.host.exported_routes import check_table
+    from weave_py.bgp.exported_routes import check_table
 
     try:
         check_table(flags.export_routes)

@@ -9,10 +9,10 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
-from weave_py.cli.client import CliError
 from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, FlagError, Flags
 from weave_py.config.host_config import FLAGS_VARIABLE, ConfigError, HostConfig, read_host_config, rename_old_flag
 from weave_py.config.settings import Settings, SettingsError
+from weave_py.console.client import CliError
 
 _PROGRAM = "weave launch"
 # The flags whose relative paths begin at the user's directory, each with the end of a name that shows that it exists.

@@ -12,8 +12,8 @@ import sys
 from collections.abc import Callable, Sequence
 
 from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
-from weave_py.cli.client import CliError, NoRouterError, SynopsisError, find_api_address
 from weave_py.cli.commands import COMMANDS, Command
+from weave_py.console.client import CliError, NoRouterError, SynopsisError, find_api_address
 
 _REMOVED_IN_2_0 = {"run", "start", "restart"}
 _REMOVED_IN_2_0 |= {f"{verb}-{part}" for verb in ("launch", "stop") for part in ("plugin", "proxy", "router")}
@@ -48,7 +48,7 @@ def run(arguments: list[str]) -> int:
         sys.stderr.write(format_usage_error(error, command, arguments if command else [name]))
         return 1
     except CliError as error:
-        from weave_py.cli.terminal import print_hint
+        from weave_py.console.terminal import print_hint
 
         if str(error):
             print(error, file=sys.stderr)
@@ -87,7 +87,7 @@ def parse_command(command: Command, arguments: Sequence[str]) -> tuple[list[str]
 def load_function(command: Command) -> Callable[..., int]:
     """Import the function that implements a command."""
     module, _, name = command.function.partition(":")
-    function: Callable[..., int] = getattr(importlib.import_module(f"weave_py.cli.{module}"), name)
+    function: Callable[..., int] = getattr(importlib.import_module(f"weave_py.{module}"), name)
     return function
 
 

@@ -9,20 +9,27 @@ from ipaddress import IPv4Interface, IPv6Interface, ip_interface
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from weave_py.bridge.expose import remove_address
+from weave_py.bridge.find import find_bridge
 from weave_py.cli import launch
-from weave_py.cli.addresses import run_as_root
-from weave_py.cli.bridge import find_bridge
-from weave_py.cli.client import CliError, NoRouterError, NotServedError, call_router, fetch_report, is_router_running
-from weave_py.cli.timing import TIMING
-from weave_py.daemon.datapaths import encryption
+from weave_py.console.client import (
+    CliError,
+    NoRouterError,
+    NotServedError,
+    call_router,
+    fetch_report,
+    is_router_running,
+)
+from weave_py.console.timing import TIMING
+from weave_py.containers.commands import run_as_root
+from weave_py.daemon.reset import reset_host
 from weave_py.daemon.state_files import remove_state_files
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.docker.networks import remove_default_network
-from weave_py.host.bridge.expose import remove_address
-from weave_py.host.reset import reset_host
+from weave_py.links.datapaths import encryption
 
 if TYPE_CHECKING:
-    from weave_py.status.report_types import Report
+    from weave_py.runtime.report_types import Report
 
 _WEAVE_NET_STATE_FILES = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/weavedata.db")
 

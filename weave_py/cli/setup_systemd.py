@@ -18,8 +18,8 @@ from pathlib import Path
 
 from linux.files import PRIVATE_FILE, write_atomically
 from weave_py.cli import completion, manual
-from weave_py.cli.client import CliError
 from weave_py.cli.launch import SYSTEMD_RUN_DIR, UNIT, run_systemctl
+from weave_py.console.client import CliError
 
 _TEMPLATES = Path(__file__).with_name("units")
 _TEMPLATE_PROGRAM = b"/opt/weave/bin/weaver"

@@ -4,9 +4,9 @@ import sys
 
 from weave_py import __version__
 from weave_py.arguments.parser import UsageError
-from weave_py.cli.client import JSON_TYPE, CliError, SynopsisError, build_path, call_router, fetch_report
 from weave_py.cli.commands import COMMANDS
-from weave_py.cli.timing import TIMING
+from weave_py.console.client import JSON_TYPE, CliError, SynopsisError, build_path, call_router, fetch_report
+from weave_py.console.timing import TIMING
 
 
 def show_version() -> int:
@@ -37,7 +37,7 @@ def show_status(subcommand: str = "", *nodes: str, as_json: bool = False, watch:
         return 0
     text = call_router("GET", path)
     if subcommand and sys.stdout.isatty():
-        from weave_py.cli.terminal import print_status_table
+        from weave_py.console.terminal import print_status_table
 
         if print_status_table(subcommand, fetch_report(), text):
             return 0
@@ -49,11 +49,11 @@ def _show_agreement(response: str, as_json: bool) -> int:
     """Show whether all peers have the same state. Returns 1 if there are lasting differences."""
     import json
 
-    from weave_py.status import agreement
-    from weave_py.status.report_types import AgreementReport
+    from weave_py.agreement import gossip
+    from weave_py.runtime.report_types import AgreementReport
 
     report: AgreementReport = json.loads(response)
-    sys.stdout.write(f"{response}\n" if as_json else agreement.format_agreement(report))
+    sys.stdout.write(f"{response}\n" if as_json else gossip.format_agreement(report))
     return 0 if report["Agreed"] else 1
 
 
@@ -81,7 +81,7 @@ def show_report(*, template: str | None = None, bundle: bool = False, output: st
 
 def _explain_template_error(template: str) -> str:
     """Render the template locally to find the field or function that failed, which the router does not report."""
-    from weave_py.status.template_exec import ExecutionError, render_template
+    from weave_py.runtime.template_exec import ExecutionError, render_template
 
     try:
         render_template(template, fetch_report())

@@ -8,9 +8,9 @@ import contextlib
 import sys
 import time
 
-from weave_py.cli.client import CliError, call_router
-from weave_py.cli.terminal import STATE_COLOURS
-from weave_py.cli.timing import TIMING
+from weave_py.console.client import CliError, call_router
+from weave_py.console.terminal import STATE_COLOURS
+from weave_py.console.timing import TIMING
 
 
 def watch_status(path: str) -> int:

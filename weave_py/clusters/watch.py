@@ -17,9 +17,9 @@ from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, Cluste
 from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError
-from weave_py.kube.peers import condition_of
 from weave_py.kube.resource import CONFIG_MAPS, PODS, Object
 from weave_py.kube.watch import Reflector, watch
+from weave_py.kubernetes.peers import condition_of
 
 if TYPE_CHECKING:
     from weave_py.clusters.state import ClusterSetStatus

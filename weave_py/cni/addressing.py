@@ -9,6 +9,7 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from mesh.base.names import peer_name_to_bytes
+from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.cni import dual_stack
 from weave_py.cni.annotations import IP, MAC, SUBNET, Annotations
 from weave_py.cni.config import NetworkConfig
@@ -17,7 +18,6 @@ from weave_py.cni.interfaces import AntiSpoofing
 from weave_py.cni.options import InterfaceOptions
 from weave_py.cni.placement import plan_placement
 from weave_py.cni.timing import TIMING
-from weave_py.host.containers.discovery import EXPOSED
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
 from weave_py.ipam.ranges import Range, Subnet

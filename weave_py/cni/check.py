@@ -4,11 +4,11 @@ from collections.abc import Callable, Mapping
 from ipaddress import ip_network
 from typing import Any
 
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE
 from weave_py.cni.config import NetworkConfig
 from weave_py.cni.errors import CniError
 from weave_py.cni.pod import InterfaceState
 from weave_py.cni.result import list_addresses, list_objects, select_ips
-from weave_py.host.containers.pod_port import FIRST_INTERFACE
 
 _DEFAULT_ROUTES = tuple(map(ip_network, ("0.0.0.0/0", "::/0")))
 

@@ -10,8 +10,8 @@ from ipaddress import AddressValueError, IPv4Address, ip_address, ip_interface, 
 from typing import Any, NamedTuple, NoReturn
 
 from linux.netlink.rtnetlink import Route
+from weave_py.bridge.ports.pod_port import format_pod_name
 from weave_py.cni import errors, fields
-from weave_py.host.containers.pod_port import format_pod_name
 
 VERSIONS = ("0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0")
 _DEFAULT_VERSION = VERSIONS[0]

@@ -1,6 +1,6 @@
 """Creates, inspects and removes a pod's veth pair. The functions block, so the service calls them in threads.
 
-The alias of the bridge port names the pod (`weave_py.host.containers.parse_pod_alias`), so the port can be found even
+The alias of the bridge port names the pod (`weave_py.bridge.ports.parse_pod_alias`), so the port can be found even
 when the pod's network namespace is gone. Ports that Weave Net created have no alias, and are found by their names.
 """
 
@@ -13,11 +13,11 @@ from linux.errors import HostError, describe_error
 from linux.netlink.iproute import limit_rate
 from linux.netlink.links import get_link, get_link_by_index, get_nsid, link_exists, list_bridge_ports
 from linux.netlink.rtnetlink import Address, Link, Route, Rtnetlink
+from weave_py.bridge.ports.attach import attach, check_mtu, detach
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name, parse_pod_alias
 from weave_py.cni.errors import INVALID_CONFIGURATION, INVALID_VARIABLE, TRY_AGAIN_LATER, CniError
 from weave_py.cni.options import BandwidthLimit
 from weave_py.cni.result import ResultInterface
-from weave_py.host.containers.attach import attach, check_mtu, detach
-from weave_py.host.containers.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name, parse_pod_alias
 
 _PORT_PREFIX = "vethwepl"
 

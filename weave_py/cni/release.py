@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from ipaddress import IPv4Interface
 from typing import ParamSpec, Protocol, TypeVar
 
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, derive_owner_id, derive_weave_net_port_name, parse_pod_name
 from weave_py.cni import pod
 from weave_py.cni.config import NetworkConfig, decode_config, read_pod_name
 from weave_py.cni.errors import INVALID_CONFIGURATION, TRY_AGAIN_LATER, CniError
@@ -23,12 +24,6 @@ from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.timing import TIMING
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
-from weave_py.host.containers.pod_port import (
-    FIRST_INTERFACE,
-    derive_owner_id,
-    derive_weave_net_port_name,
-    parse_pod_name,
-)
 from weave_py.ipam.interfaces import IpamError, Unavailable
 from weave_py.ipam.service import Ipam
 

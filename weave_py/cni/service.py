@@ -20,6 +20,8 @@ from functools import partial
 from ipaddress import IPv4Interface, ip_interface
 from typing import Any, ParamSpec, TypeVar
 
+from weave_py.bridge.ports.pod_names import name_port
+from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.cni import dual_stack, pod
 from weave_py.cni.addressing import MacClaims, obtain_address
 from weave_py.cni.check import check_addresses, check_interface
@@ -40,8 +42,6 @@ from weave_py.cni.result import AddResult, render_error, render_result
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.timing import TIMING
 from weave_py.cni.wire import ShimRequest, ShimResponse, ShimRole
-from weave_py.host.containers.pod_names import name_port
-from weave_py.host.containers.pod_port import PodPort
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.service import Ipam

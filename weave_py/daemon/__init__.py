@@ -1,1 +1,1 @@
-"""The router process: `process` prepares the host, `assemble` lists the components, and `daemon` runs them."""
+"""The router as a whole: `process` prepares the host, `assemble` lists the components, and `checks` the checks."""

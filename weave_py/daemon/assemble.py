@@ -17,60 +17,60 @@ from mesh.base.names import PeerName
 from mesh.router import Router
 from mesh.tcp import MeshService
 from mesh.topology.short_ids import default_short_id
+from weave_py.addresses.component import IpamComponent, WithoutIpam
+from weave_py.agreement.component import AntiEntropy
+from weave_py.bgp.component import RouteExport, WithoutRouteExport
+from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.firewall.underlay_bridges import find_underlay
+from weave_py.bridge.watch import BridgeWatch
 from weave_py.config.passwords import PasswordError
 from weave_py.config.settings import Settings, SettingsError
-from weave_py.daemon.api.readiness import Readiness
-from weave_py.daemon.api.ready import ReadinessProbe
-from weave_py.daemon.component import Component, Detail
-from weave_py.daemon.components.agreement import AntiEntropy
-from weave_py.daemon.components.bindings import Bindings
-from weave_py.daemon.components.bound_addresses import BoundAddresses
-from weave_py.daemon.components.bridge_watch import BridgeWatch
-from weave_py.daemon.components.containers import LocalContainers
-from weave_py.daemon.components.direct_peers import DirectPeers
-from weave_py.daemon.components.doctor import Doctor
-from weave_py.daemon.components.exposure import Exposure
-from weave_py.daemon.components.flow_cache import create_flow_cache
-from weave_py.daemon.components.forwarding import Forwarding
-from weave_py.daemon.components.groups import GroupGossip
-from weave_py.daemon.components.http import ApiBackend, HttpApi
-from weave_py.daemon.components.ipam import IpamComponent, WithoutIpam
-from weave_py.daemon.components.lifecycle import Lifecycle
-from weave_py.daemon.components.mesh import MeshComponent, explain_bind_error
-from weave_py.daemon.components.monitor import MonitorComponent
-from weave_py.daemon.components.passwords import Passwords
-from weave_py.daemon.components.raw_socket_guard import RawSocketGuard
-from weave_py.daemon.components.route_export import RouteExport, WithoutRouteExport
-from weave_py.daemon.components.tunnel_guard import TunnelGuard
-from weave_py.daemon.components.vacancies import Vacancies
-from weave_py.daemon.daemon import Daemon, merge_reports
-from weave_py.daemon.datapaths.assembly import UdpBindError, build_datapaths
-from weave_py.daemon.datapaths.setup import HostDatapath
-from weave_py.daemon.errors import StartError
-from weave_py.daemon.heap import Heap
-from weave_py.daemon.limits import list_host_names, raise_descriptor_limit
-from weave_py.daemon.monitor.collect import MonitorSources
-from weave_py.daemon.monitor.journal import Journal
-from weave_py.daemon.monitor.policy import PolicyPoller
-from weave_py.daemon.monitor.service import MeshMonitor
-from weave_py.daemon.supervisor import Supervisor
+from weave_py.containers.bindings import Bindings
+from weave_py.containers.bound_addresses import BoundAddresses
+from weave_py.containers.component import LocalContainers
+from weave_py.containers.vacancies import Vacancies
+from weave_py.daemon.doctor import Doctor
+from weave_py.daemon.http_api import ApiBackend, HttpApi
+from weave_py.daemon.lifecycle import Lifecycle
+from weave_py.daemon.readiness import Readiness
+from weave_py.daemon.ready import ReadinessProbe
 from weave_py.daemon.takeover import OldRulesCleanup
-from weave_py.doctor.check import CheckedHost
-from weave_py.host.firewall.plan import FirewallPlan
-from weave_py.host.firewall.underlay_bridges import find_underlay
-from weave_py.host.underlay import HostUnderlay
+from weave_py.flow_cache.component import create_flow_cache
 from weave_py.http.listeners import find_port_to_block
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
+from weave_py.links.component import MeshComponent, explain_bind_error
+from weave_py.links.datapaths.assembly import UdpBindError, build_datapaths
+from weave_py.links.datapaths.setup import HostDatapath
+from weave_py.links.direct_peers import DirectPeers
+from weave_py.links.forwarding import Forwarding
+from weave_py.links.groups import GroupGossip
+from weave_py.links.passwords import Passwords
+from weave_py.links.raw_socket_guard import RawSocketGuard
+from weave_py.links.tunnel_guard import TunnelGuard
+from weave_py.links.underlay import HostUnderlay
+from weave_py.monitor.collect import MonitorSources
+from weave_py.monitor.component import MonitorComponent
+from weave_py.monitor.journal import Journal
+from weave_py.monitor.policy import PolicyPoller
+from weave_py.monitor.service import MeshMonitor
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.component import Component, Detail
+from weave_py.runtime.daemon import Daemon, merge_reports
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.heap import Heap
+from weave_py.runtime.limits import list_host_names, raise_descriptor_limit
+from weave_py.runtime.supervisor import Supervisor
 from weave_py.store.events import EventTable
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store
 
 if TYPE_CHECKING:
     from dns.service import NameService
-    from weave_py.daemon.components.docker import DockerPlugin, Listeners
+    from weave_py.docker.component import DockerPlugin, Listeners
 
 
 class Core(NamedTuple):
@@ -132,7 +132,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     mesh = MeshComponent(service, peers, datapaths, supervisor.start_tasks, log)
     dns = None
     if settings.names is not None:
-        from weave_py.daemon.components.dns import DnsComponent
+        from weave_py.names.component import DnsComponent
 
         dns = DnsComponent(settings, router, store, exposure, ipam, log)
     allocator, names = None if ipam is None else ipam.service, None if dns is None else dns.service
@@ -182,7 +182,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     )
     pods, restorers = None, [*datapaths.restorers, raw_sockets.restore_programs]
     if settings.socket_path:
-        from weave_py.daemon.components.pods import Pods
+        from weave_py.cni.component import Pods
 
         pods = Pods(
             settings,
@@ -287,7 +287,7 @@ def _create_docker(
 ) -> "DockerPlugin | None":
     if settings.docker is None or listeners is None:
         return None
-    from weave_py.daemon.components.docker import DockerPlugin
+    from weave_py.docker.component import DockerPlugin
 
     return DockerPlugin(
         settings.docker,

@@ -24,19 +24,11 @@ from mesh.base.names import peer_label
 from mesh.fwmark import set_mark
 from mesh.tcp import split_peer
 from weave_py import __version__
+from weave_py.bridge.firewall.rules import Firewall
+from weave_py.bridge.tap import lock_host
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.assemble import Core, Prepared, assemble, plan_rules
-from weave_py.daemon.component import Component
-from weave_py.daemon.datapaths import encryption
-from weave_py.daemon.datapaths import setup as datapath_setup
-from weave_py.daemon.errors import StartError
-from weave_py.daemon.supervisor import Supervisor
-from weave_py.daemon.takeover import await_port
-from weave_py.host.bridge.tap import lock_host
-from weave_py.host.firewall.rules import Firewall
-from weave_py.log import format_options_line
-from weave_py.store.passwords import PasswordFile
-from weave_py.store.startup import (
+from weave_py.daemon.startup import (
     choose_peer_name,
     choose_peers,
     discard_previous_range,
@@ -45,10 +37,18 @@ from weave_py.store.startup import (
     record_start,
     store_presumed_addresses,
 )
+from weave_py.daemon.takeover import await_port
+from weave_py.links.datapaths import encryption
+from weave_py.links.datapaths import setup as datapath_setup
+from weave_py.log import format_options_line
+from weave_py.runtime.component import Component
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.supervisor import Supervisor
+from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
-    from weave_py.daemon.components.docker import Listeners
+    from weave_py.docker.component import Listeners
 
 # Python's default is 700. Few of a router's objects are in cycles, and a large mesh makes many.
 _OBJECTS_PER_COLLECTION = 5000
@@ -139,11 +139,11 @@ def preload(settings: Settings) -> LoadedPrograms | None:
     """Load the modules and eBPF programs that these settings need, while the previous router still forwards."""
     modules = ["sleeve.native", "shutil"]
     if settings.names is not None:
-        modules.append("weave_py.daemon.components.dns")
+        modules.append("weave_py.names.component")
     if settings.socket_path:
-        modules.append("weave_py.daemon.components.pods")
+        modules.append("weave_py.cni.component")
     if settings.docker is not None:
-        modules += ["weave_py.daemon.components.docker", "weave_py.daemon.components.dns_internal"]
+        modules += ["weave_py.docker.component", "weave_py.docker.dns_internal"]
     for name in modules:
         # Without a C compiler there is no `sleeve.native`.
         with contextlib.suppress(ImportError):
@@ -164,7 +164,7 @@ def _listen_for_docker(settings: Settings) -> "Listeners | None":
     """Open the plugin's sockets early, so that an engine that starts now waits and does not fail its containers."""
     if settings.docker is None:
         return None
-    from weave_py.daemon.components.docker import open_listeners
+    from weave_py.docker.component import open_listeners
 
     try:
         return open_listeners(settings.docker.sockets)

@@ -2,7 +2,7 @@
 
 A new router waits with everything loaded, so that containers are disconnected only until it has its connections. Weave
 Net's rules are removed once ours are in force. With network policy, they enforce it until weave-npc's rules replace
-them. Devices are taken over where they are created (`weave_py.host.bridge.device`, `weave_py.host.vxlan.external`), and
+them. Devices are taken over where they are created (`weave_py.bridge.device`, `weave_py.bridge.vxlan.external`), and
 state where it is opened.
 """
 
@@ -16,21 +16,18 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from ipaddress import ip_interface
+from collections.abc import Iterator
 
 from linux.errors import HostError
 from linux.netlink.links import list_bridge_ports
 from linux.nft import readback
 from linux.nft.wire import NftError
-from weave_py.daemon.component import Component
-from weave_py.daemon.timing import TIMING
-from weave_py.host.bridge.device import JOINT_PREFIXES
-from weave_py.host.containers.discovery import AttachedContainer
-from weave_py.host.firewall.iptables import exempt_from_masquerade, list_weave_net_chains, remove_weave_net_rules
-from weave_py.host.firewall.rules import POLICY_TABLE, TABLE
-from weave_py.host.router_process import is_router_process
-from weave_py.store.weave_net import OwnedCidrs
+from weave_py.bridge.device import JOINT_PREFIXES
+from weave_py.bridge.firewall.iptables import exempt_from_masquerade, list_weave_net_chains, remove_weave_net_rules
+from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
+from weave_py.runtime.component import Component
+from weave_py.runtime.router_process import is_router_process
+from weave_py.runtime.timing import TIMING
 
 
 class OldRulesCleanup(Component):
@@ -74,19 +71,6 @@ class OldRulesCleanup(Component):
             exempt_from_masquerade(self._bridge)
         self._log.info("Removed Weave Net's packet rules: %s", ", ".join(removed))
         return not list_weave_net_chains()
-
-
-def list_lease_mismatches(owned: Mapping[str, OwnedCidrs], attached: Iterable[AttachedContainer]) -> list[str]:
-    """Describe each address that is only in the stored leases, or only on this host.
-
-    Only addresses are compared, because a scan and the runtime have different names for a container.
-    """
-    leased = {ip_interface(cidr).ip: ident for ident, lease in owned.items() for cidr in lease.cidrs}
-    in_use = {ip_interface(cidr).ip: user.ident for user in attached for cidr in user.cidrs if ":" not in cidr}
-    return sorted(
-        [f"{ip} is in use here by {ident}, but had no holder" for ip, ident in in_use.items() if ip not in leased]
-        + [f"{ip} belongs to {ident}, which is not on this host" for ip, ident in leased.items() if ip not in in_use]
-    )
 
 
 def await_previous_router(

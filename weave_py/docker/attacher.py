@@ -10,10 +10,10 @@ from ipaddress import ip_interface
 from typing import Any
 
 from linux.errors import HostError
+from weave_py.bridge.ports.attach import Attachment, attach
 from weave_py.docker.engine import Engine, ObjectNotFoundError
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
 from weave_py.docker.timing import TIMING
-from weave_py.host.containers.attach import Attachment, attach
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.service import Ipam

@@ -18,12 +18,12 @@ from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Route, Rtnetlink
 from linux.sysctl import disable_accept_ra
+from weave_py.bridge.expose import list_bridge_addresses
+from weave_py.bridge.ports import multicast_filter as multicast
+from weave_py.bridge.ports.discovery import list_containers
+from weave_py.bridge.ports.docker_port import DockerPort, derive_guest_name, derive_port_name, parse_docker_alias
+from weave_py.bridge.ports.gratuitous_arp import announce_addresses
 from weave_py.docker.timing import TIMING
-from weave_py.host.bridge.expose import list_bridge_addresses
-from weave_py.host.containers import multicast_filter as multicast
-from weave_py.host.containers.discovery import list_containers
-from weave_py.host.containers.docker_port import DockerPort, derive_guest_name, derive_port_name, parse_docker_alias
-from weave_py.host.containers.gratuitous_arp import announce_addresses
 
 # Weave Net before 1.9 used fewer digits of the endpoint's identifier.
 _LEGACY_ID_DIGITS = 5

@@ -15,6 +15,8 @@ from typing import Any
 
 from linux.errors import HostError
 from linux.nft.wire import NftError
+from weave_py.bridge.ports.docker_port import derive_guest_name
+from weave_py.bridge.ports.multicast_filter import MULTICAST_RANGE
 from weave_py.docker.calls import decode_call, read_cidr, read_mac, read_object, read_objects, read_text
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.errors import PluginError
@@ -22,8 +24,6 @@ from weave_py.docker.interfaces import Document, NetworkStore
 from weave_py.docker.ipam_driver import GLOBAL_SPACE, LOCAL_SPACE, IpamDriver
 from weave_py.docker.options import FOREIGN_ADDRESSES, check_endpoint_options, escape_text, parse_options
 from weave_py.docker.timing import TIMING
-from weave_py.host.containers.docker_port import derive_guest_name
-from weave_py.host.containers.multicast_filter import MULTICAST_RANGE
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam

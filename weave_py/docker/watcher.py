@@ -15,11 +15,11 @@ from functools import partial
 from typing import Any
 
 from dns.registry import NameRegistry
+from weave_py.bridge.ports.docker_port import derive_port_name
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.events import EngineEvent
 from weave_py.docker.names import MAX_NAMES, ContainerRecord, derive_records, find_omitted_names
 from weave_py.docker.timing import TIMING
-from weave_py.host.containers.docker_port import derive_port_name
 from weave_py.ipam.service import Ipam
 
 # Each inspection takes a file descriptor.

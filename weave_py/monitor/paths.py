@@ -13,7 +13,7 @@ from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import UNREPORTED, Node, list_node_links
 from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.text import STATES, format_quantity, format_statistics
-from weave_py.status.text import explain_direct_routing
+from weave_py.runtime.status_text import explain_direct_routing
 
 _MAX_LISTED = 5
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from weave_py.host.containers.pod_port import MAX_POD_NAME
+from weave_py.bridge.ports.pod_port import MAX_POD_NAME
 from weave_py.monitor.mesh import Node
 from weave_py.monitor.store import select_fields
 

@@ -8,6 +8,7 @@ from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, Node, list_links
 from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.store import select_fields
+from weave_py.runtime.status_text import format_table
 
 _SHOWN_LINKS = 30
 STATES = {Health.WELL: "well", Health.POOR: "poor", Health.BROKEN: "broken"}
@@ -163,10 +164,3 @@ def format_duration(seconds: float) -> str:
         if seconds >= 2 * size:
             return f"{seconds // size:.0f} {unit}"
     return f"{max(0, seconds):.0f} s"
-
-
-def format_table(rows: Sequence[Sequence[str]]) -> list[str]:
-    """Align the columns. The last one is not padded."""
-    widths = [max(len(escape_unprintable(row[column])) for row in rows) for column in range(len(rows[0]) - 1)]
-    return ["  ".join([*(f"{cell:<{width}}" for cell, width in zip(map(escape_unprintable, row), widths, strict=False)),
-                       row[-1]]).rstrip() for row in rows]  # fmt: skip

@@ -43,7 +43,6 @@ class Timing(NamedTuple):
     # Between two polls of weave-npc.
     policy_poll: float = 15.0
     # The longest pause between two searches for the name of a container that has none, as all outside Kubernetes.
-    pod_name_retry: float = 60.0
     # Events are collected for so long, and then stored in one transaction.
     journal_flush: float = 5.0
     # Between two updates of the web UI, and between two keep-alives while there is no update.

@@ -14,7 +14,7 @@ from weave_py.npc.flows.history import FlowHistory
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.names.service import EVENTS, EgressNames
 from weave_py.npc.node import NodeMonitor
-from weave_py.npc.totals import MonotonicCounters
+from weave_py.runtime.totals import MonotonicCounters
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)

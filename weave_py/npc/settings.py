@@ -8,9 +8,9 @@ from ipaddress import ip_address, ip_network
 from weave_py.arguments.fields import ExpectedError, Flag, FlagSet, one_of
 from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
 from weave_py.kube import FROM_CLUSTER
-from weave_py.npc import SOCKET
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.names.addresses import MAX_LIFETIME_S
+from weave_py.runtime.npc_client import SOCKET
 
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error", "fatal", "panic")
 _IGNORED_FLAGS = ("max-list-size", "bridge-port-name", "use-legacy-netpol")

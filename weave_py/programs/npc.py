@@ -28,7 +28,7 @@ from linux.privileges import CAP_NET_ADMIN, become_user
 from weave_py import __version__
 from weave_py.arguments.parser import UsageError
 from weave_py.clusters.watch import GatewayWatch
-from weave_py.daemon.api.server import listen
+from weave_py.daemon.routes import listen
 from weave_py.http.messages import Request, Response, Routes
 from weave_py.http.server import HttpServer
 from weave_py.kube.client import KubeClient

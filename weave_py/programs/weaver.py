@@ -73,8 +73,8 @@ def _run_command(arguments: list[str]) -> int:
     from mesh.base.names import format_peer_name
     from weave_py.cli.earlier_start import find_encrypted_weave_net, find_previous_start
     from weave_py.cli.launch import find_default_log
-    from weave_py.daemon import process
-    from weave_py.store import last_start, startup
+    from weave_py.daemon import process, startup
+    from weave_py.store import last_start
     from weave_py.store.store import default_prefix
 
     gc.freeze()

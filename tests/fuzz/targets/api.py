@@ -4,8 +4,8 @@ from tests.fuzz.target import Target
 from weave_py.http.messages import HttpError, Request, Response, Routes
 from weave_py.http.parser import ParsedRequest, RequestParser
 from weave_py.http.request_policy import RequestPolicy
-from weave_py.status.template import TemplateError
-from weave_py.status.template_exec import ExecutionError, render_template
+from weave_py.runtime.template import TemplateError
+from weave_py.runtime.template_exec import ExecutionError, render_template
 
 _REPORT = {"Version": "1", "Router": {"Peers": [{"Name": "a", "UID": 5, "Connections": None}] * 3, "Name": "a"}}
 

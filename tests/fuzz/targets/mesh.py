@@ -14,8 +14,8 @@ from mesh.topology.peers import Topology
 from tests.fuzz.target import Target
 from tests.mesh.sim import Network
 from tests.vectors import load
-from weave_py.status.agreement import decode_record as decode_digests
-from weave_py.status.agreement import decode_unicast as decode_digests_query
+from weave_py.agreement.gossip import decode_record as decode_digests
+from weave_py.agreement.gossip import decode_unicast as decode_digests_query
 
 
 def _run_handshake(data: bytes, password: bool, version: int) -> None:

@@ -10,8 +10,7 @@ from mesh.overlay.bindings_wire import BindingCodec
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from tests.fuzz.target import Target
-from weave_py.daemon.monitor import journal
-from weave_py.monitor import paths, search, text, wire
+from weave_py.monitor import journal, paths, search, text, wire
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.live import UpdateFeed
 from weave_py.monitor.mesh import build_node

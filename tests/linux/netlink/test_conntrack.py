@@ -5,9 +5,9 @@ from ipaddress import IPv4Interface
 
 from linux.netlink.conntrack import delete_udp_entries
 from tests.namespaces import namespace, run, within
-from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.firewall.plan import FirewallPlan
-from weave_py.host.firewall.rules import Firewall
+from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.firewall.rules import Firewall
 
 
 def test_udp_conntrack_entries_of_one_port_are_deleted() -> None:

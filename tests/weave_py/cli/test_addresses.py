@@ -13,12 +13,12 @@ from pathlib import Path
 import pytest
 
 from tests.namespaces import namespace, run, within
+from tests.weave_py.bridge.views import addresses, links
 from tests.weave_py.cli.fake_router import FakeRouter, served
-from tests.weave_py.host.views import addresses, links
-from tests.weave_py.status import captures
-from weave_py.cli.client import CliError
-from weave_py.cli.names import _parse_addresses
-from weave_py.host.bridge.device import ensure_bridge
+from tests.weave_py.runtime import captures
+from weave_py.bridge.device import ensure_bridge
+from weave_py.console.client import CliError
+from weave_py.names.commands import _parse_addresses
 
 Result = tuple[int, str, str]
 

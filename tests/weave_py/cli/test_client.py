@@ -7,7 +7,7 @@ import pytest
 
 from tests.weave_py.cli.fake_router import FakeRouter, served
 from weave_py.cli import main
-from weave_py.cli.client import NotServedError, build_path, call_router
+from weave_py.console.client import NotServedError, build_path, call_router
 
 
 @pytest.fixture

@@ -2,8 +2,9 @@
 
 import pytest
 
-from weave_py.cli import events, main
-from weave_py.cli.timing import Timing
+from weave_py.cli import main
+from weave_py.console.timing import Timing
+from weave_py.monitor import commands as events
 
 
 def test_following_prints_each_event_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

@@ -12,11 +12,11 @@ import pytest
 
 from lab.router import wait_until
 from tests.namespaces import namespace, run
+from tests.weave_py.bridge.iptables import NATIVE, iptables, works
+from tests.weave_py.bridge.views import links, ruleset
 from tests.weave_py.cli.launch_site import Site
-from tests.weave_py.host.iptables import NATIVE, iptables, works
-from tests.weave_py.host.views import links, ruleset
 from weave_py.cli import launch, main
-from weave_py.cli.client import CliError
+from weave_py.console.client import CliError
 
 
 @pytest.mark.parametrize("uid", [0, 1000])

@@ -17,7 +17,7 @@ from lab.router import RANGE, Router, wait_until
 from lab.traffic import lookup
 from tests.clusters import cluster
 from tests.namespaces import namespace
-from weave_py.cli.podman_options import NetavarkError, Options, create_network, parse_attachment
+from weave_py.docker.podman_options import NetavarkError, Options, create_network, parse_attachment
 
 MANUAL = Path(__file__).parents[3] / "docs/podman.md"
 NETWORK = {"name": "net", "id": "1" * 64, "driver": "weave", "dns_enabled": True, "internal": False}

@@ -11,8 +11,8 @@ import pytest
 
 from lab.router import wait_until
 from tests.namespaces import namespace, run
-from tests.weave_py.host.views import addresses, ruleset
-from tests.weave_py.status import captures
+from tests.weave_py.bridge.views import addresses, ruleset
+from tests.weave_py.runtime import captures
 
 START = 120.0
 

@@ -11,8 +11,8 @@ import pytest
 
 from tests.disks import small_disk
 from weave_py.cli import setup_systemd
-from weave_py.cli.client import CliError
 from weave_py.cli.setup_systemd import install_files, remove_files
+from weave_py.console.client import CliError
 
 PROGRAM = Path("/opt/pipx/venvs/weave-py/bin/weaver")
 SERVICE, SETTINGS = "etc/systemd/system/weave.service", "etc/default/weave"

@@ -8,13 +8,13 @@ from mesh.peering.direct_peers import DirectPeer
 from tests.mesh.sim import Network, Node
 from weave_py.clusters.diagnosis import Diagnosis
 from weave_py.clusters.fields import Network as IpNetwork
+from weave_py.clusters.gateway.timing import MESH_TIMING
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.members import Roster
 from weave_py.clusters.members_channel import CHANNEL, TIMING, MembersChannel
 from weave_py.clusters.secret import ClusterSettings, StoredMembers
 from weave_py.clusters.state import ClusterStatus
 from weave_py.clusters.token import Token
-from weave_py.programs.kube.gateway.timing import MESH_TIMING
 
 DEFAULT_RANGE = "10.32.0.0/12"
 _EPOCH = 1_800_000_000

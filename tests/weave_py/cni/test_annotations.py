@@ -19,7 +19,7 @@ from tests.weave_py.kube.api_server import ApiServer
 from weave_py.cni.annotations import IP, MAC, SUBNET
 from weave_py.cni.fields import POD_ANNOTATIONS
 from weave_py.kube.config import ApiConfig
-from weave_py.programs.kube.port_names import name_existing_ports
+from weave_py.kubernetes.port_names import name_existing_ports
 
 
 def start_router(made: Cluster, node: int) -> None:

@@ -21,11 +21,11 @@ from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
 from tests.weave_py.cni.chaining import PLUGINS, run_plugin
 from tests.weave_py.cni.plugin import CONFLIST, Plugin
+from weave_py.addresses.problems import find_duplicate_addresses
 from weave_py.cni.annotations import ALLOWED_SOURCES
 from weave_py.cni.fields import POD_ANNOTATIONS
-from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.containers import find_spoofed_sources
-from weave_py.doctor.mesh import find_duplicate_addresses
+from weave_py.containers.problems import find_spoofed_sources
+from weave_py.runtime.check import CheckedHost
 
 
 @dataclass

@@ -4,6 +4,7 @@ import struct
 
 import pytest
 
+from weave_py.bridge.ports.pod_port import parse_pod_alias
 from weave_py.cni.annotations import Annotations
 from weave_py.cni.config import parse_config
 from weave_py.cni.errors import CniError
@@ -12,7 +13,6 @@ from weave_py.cni.fields import POD_ANNOTATIONS, read_list, read_number, read_te
 from weave_py.cni.options import BandwidthLimit, read_options
 from weave_py.cni.placement import Reservations, check_mac, plan_placement
 from weave_py.cni.wire import MAGIC, MAX_INPUT_BYTES, ShimProtocolError, ShimRole, parse_request_size
-from weave_py.host.containers.pod_port import parse_pod_alias
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ranges import Subnet
 

@@ -11,8 +11,7 @@ import pytest
 
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
-from weave_py.cli import netavark
-from weave_py.cli.cni import setup_cni
+from weave_py.cni.commands import setup_cni
 from weave_py.cni.conflist import render_configuration
 from weave_py.cni.directories import CniDirectories, find_cni_directories
 from weave_py.cni.install import (
@@ -23,8 +22,9 @@ from weave_py.cni.install import (
     install_all,
     restore_configurations,
 )
-from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.cni import find_cni_conflicts
+from weave_py.cni.problems import find_cni_conflicts
+from weave_py.docker import netavark
+from weave_py.runtime.check import CheckedHost
 
 OLD = """{
     "cniVersion": "0.3.0",

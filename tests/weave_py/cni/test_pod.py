@@ -4,9 +4,9 @@ import pytest
 
 from lab.net import NETNS
 from tests.namespaces import namespace, within
+from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.cni import pod
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
-from weave_py.host.containers.pod_port import PodPort
 
 
 def test_runtime_retries_while_the_bridge_is_being_restored() -> None:

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.vectors import ROOT
+from weave_py.bridge.ports.pod_port import PodPort, parse_pod_alias
 from weave_py.cni.config import decode_config, parse_config
 from weave_py.cni.errors import CniError
 from weave_py.cni.spool import Spool
@@ -22,7 +23,6 @@ from weave_py.cni.wire import (
     encode_request,
     hash_spool_name,
 )
-from weave_py.host.containers.pod_port import PodPort, parse_pod_alias
 
 WORDS = st.text(st.characters(codec="utf-8", exclude_characters="\0", exclude_categories=["Cs"]), max_size=20)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.weave_py.status.captures import API
+from tests.weave_py.runtime.captures import API
 from weave_py.config.flags import FlagError, Flags
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.log import format_options_line

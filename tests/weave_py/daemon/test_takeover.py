@@ -14,14 +14,15 @@ from linux.errors import HostError
 from linux.nft.ruleset import Transaction
 from tests.namespaces import namespace, run, within
 from tests.vectors import ROOT
-from tests.weave_py.host.iptables import iptables, restore, works
+from tests.weave_py.bridge.iptables import iptables, restore, works
+from weave_py.bridge.device import ensure_bridge, join_bridges
+from weave_py.bridge.firewall.iptables import list_weave_net_chains
+from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.firewall.rules import Firewall
+from weave_py.bridge.ports.discovery import AttachedContainer
+from weave_py.containers.stale_state import list_lease_mismatches
 from weave_py.daemon import takeover
-from weave_py.daemon.takeover import OldRulesCleanup, await_port, list_lease_mismatches, lock_weave_net_state
-from weave_py.host.bridge.device import ensure_bridge, join_bridges
-from weave_py.host.containers.discovery import AttachedContainer
-from weave_py.host.firewall.iptables import list_weave_net_chains
-from weave_py.host.firewall.plan import FirewallPlan
-from weave_py.host.firewall.rules import Firewall
+from weave_py.daemon.takeover import OldRulesCleanup, await_port, lock_weave_net_state
 from weave_py.store.weave_net import OwnedCidrs
 
 LOG = logging.getLogger("test")

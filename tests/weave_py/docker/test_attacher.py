@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.weave_py.docker.driver import LOG, plugin
 from tests.weave_py.docker.stand_in import identifier, stand_in, until
+from weave_py.bridge.ports.attach import Attachment
 from weave_py.docker.attacher import Attacher
 from weave_py.docker.engine import Engine
 from weave_py.docker.requested_cidrs import LABEL
-from weave_py.host.containers.attach import Attachment
 
 ATTACHED = Attachment("port", "ethwe", "", 1376, (), (), True)
 

@@ -10,15 +10,15 @@ import pytest
 
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
-from tests.weave_py.host.views import setting
-from weave_py.daemon.components import docker
+from tests.weave_py.bridge.views import setting
+from weave_py.bridge.device import ensure_bridge
+from weave_py.bridge.ports import discovery
+from weave_py.bridge.ports.attach import attach
+from weave_py.bridge.ports.docker_port import derive_guest_name, derive_port_name
+from weave_py.docker import component as docker
 from weave_py.docker import endpoint as endpoint_module
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.engine import EngineError, ObjectNotFoundError
-from weave_py.host.bridge.device import ensure_bridge
-from weave_py.host.containers import discovery
-from weave_py.host.containers.attach import attach
-from weave_py.host.containers.docker_port import derive_guest_name, derive_port_name
 
 ENDPOINT = "0123456789abcdef"
 

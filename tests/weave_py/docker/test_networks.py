@@ -13,16 +13,16 @@ from tests.weave_py.docker.driver import LOG, plugin
 from tests.weave_py.docker.engine import FakeNetworkStore
 from tests.weave_py.docker.stand_in import running, stand_in, until
 from weave_py.config.settings import DockerSettings
-from weave_py.daemon.components.docker import DockerPlugin, Listeners, StoredNetworks
 from weave_py.docker import networks
+from weave_py.docker import problems as doctor
+from weave_py.docker.component import DockerPlugin, Listeners, StoredNetworks
 from weave_py.docker.networks import NetworkReconciler
 from weave_py.docker.options import MTU, MULTICAST, NetworkOptions
 from weave_py.docker.watcher import ContainerWatcher
-from weave_py.doctor import docker as doctor
-from weave_py.doctor.check import CheckedHost
 from weave_py.http.listeners import open_unix_listener
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.ipam.inet6 import FamilyConfig
+from weave_py.runtime.check import CheckedHost
 from weave_py.store.store import Store
 
 PREFIX = IPv6Network("fd12::/64")

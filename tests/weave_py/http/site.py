@@ -5,8 +5,8 @@ import contextlib
 import re
 from collections.abc import AsyncIterator, Callable
 
-from tests.weave_py.daemon.api.control import LOG, free_port
-from weave_py.daemon.api import server
+from tests.weave_py.daemon.control import LOG, free_port
+from weave_py.daemon import routes as server
 from weave_py.http import request_policy as gate
 from weave_py.http.messages import Request, Response, Routes
 

@@ -12,7 +12,7 @@ import uvloop
 
 from mesh.base.timers import Backoff
 from tests.steps import count_steps
-from tests.weave_py.daemon.api.control import raw
+from tests.weave_py.daemon.control import raw
 from tests.weave_py.http.site import list_statuses, serve_site, wait_for
 from weave_py.http import request_policy as gate
 from weave_py.http import server as http_server

@@ -14,9 +14,9 @@ import pytest
 import uvloop
 
 from linux.netlink import sock_diag as socket_owner
-from tests.weave_py.daemon.api.control import LOG, Captured, free_port, raw
-from weave_py.cli.client import DEFAULT_ADDRESS, find_api_address
-from weave_py.daemon.api import server
+from tests.weave_py.daemon.control import LOG, Captured, free_port, raw
+from weave_py.console.client import DEFAULT_ADDRESS, find_api_address
+from weave_py.daemon import routes as server
 from weave_py.http import listeners
 from weave_py.http import server as http_server
 from weave_py.http.messages import ClientClass, ClientSource, Request, Response, Routes
@@ -133,7 +133,7 @@ def test_cli_uses_the_socket_that_identifies_root(tmp_path: Path, monkeypatch: p
 
 
 def test_the_limit_of_open_files_is_raised_at_the_start() -> None:
-    program = "import resource as r; from weave_py.daemon.limits import raise_descriptor_limit as up; "
+    program = "import resource as r; from weave_py.runtime.limits import raise_descriptor_limit as up; "
     program += "print(up(), r.getrlimit(r.RLIMIT_NOFILE)[0])"
     command = ["prlimit", "--nofile=256:2000", sys.executable, "-c", program]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)

@@ -18,14 +18,15 @@ from typing import Any
 import pytest
 
 from linux.netlink import sock_diag as socket_owner
-from tests.weave_py.daemon.api.control import LOG, free_port, raw
+from tests.weave_py.daemon.control import LOG, free_port, raw
 from tests.weave_py.http.site import Site, list_statuses, wait_for
-from weave_py.cli import client as cli
-from weave_py.cli.password import run_subcommand
-from weave_py.daemon.api import password, server
+from weave_py.console import client as cli
+from weave_py.daemon import routes as server
 from weave_py.http.clients import CpuAccount, MeteredCoroutine
 from weave_py.http.messages import ClientClass, ClientSource, Request, Response, Routes
 from weave_py.http.request_policy import RequestPolicy
+from weave_py.links import password_routes
+from weave_py.links.commands import run_subcommand
 
 pytestmark = pytest.mark.root
 NOBODY = 65534
@@ -92,7 +93,7 @@ class Rotation:
         self.queries = 0
         self.routes = Routes()
         router: Any = SimpleNamespace(passwords=[b"old"], topology=[1])
-        password.add_routes(self.routes, router, self)  # type: ignore[arg-type]
+        password_routes.add_routes(self.routes, router, self)  # type: ignore[arg-type]
 
     def query_peers(self) -> None:
         self.queries += 1
@@ -157,7 +158,7 @@ def test_password_commands_keep_the_address_of_another_router(name, expected, mo
 
 
 async def test_users_do_not_restart_the_query_for_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(password, "_ANSWER_TIMEOUT_S", 600)
+    monkeypatch.setattr(password_routes, "_ANSWER_TIMEOUT_S", 600)
     rotation = Rotation()
     async with serve_routes(rotation.routes, RequestPolicy()) as port:
         assert [await request_as(user, port, "GET /password") for user in (NOBODY, NOBODY, 0, NOBODY)] == [200] * 4

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.weave_py.ipam.hub import hub, until
-from weave_py.daemon.components.ipam import IpamComponent
+from weave_py.addresses.component import IpamComponent
 from weave_py.ipam.interfaces import Unavailable
 
 

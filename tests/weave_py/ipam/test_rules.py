@@ -24,7 +24,7 @@ from weave_py.ipam.ring import Ring, RingCopy, TokenEntry
 from weave_py.ipam.space import AddressSpace
 from weave_py.ipam.status import build_report, explain_wait
 from weave_py.ipam.wire import MessageKind
-from weave_py.status.text import describe_ipam_state
+from weave_py.runtime.status_text import describe_ipam_state
 
 LOG = logging.getLogger("rules")
 US, OTHER = PeerName(1), PeerName(2)

@@ -8,8 +8,8 @@ from lab.net import load_factor
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.nodes import node
 from weave_py.kube.errors import KubeError
-from weave_py.kube.node_status import DOWN, Problem
-from weave_py.kube.registry import RegistryEntry
+from weave_py.kubernetes.node_status import DOWN, Problem
+from weave_py.kubernetes.registry import RegistryEntry
 
 OWN, OTHER = RegistryEntry("00:00:00:00:00:01", "n1"), RegistryEntry("00:00:00:00:00:02", "n2")
 

@@ -7,8 +7,8 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import OWN, Router, put, until
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kube.membership import Membership
-from weave_py.kube.reclaim import PeerRegistry
+from weave_py.kubernetes.membership import Membership
+from weave_py.kubernetes.reclaim import PeerRegistry
 from weave_py.npc.model.objects import pack_address, parse_node
 
 

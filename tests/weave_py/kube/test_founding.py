@@ -9,8 +9,8 @@ from tests.effort import effort
 from tests.weave_py.ipam.world import UNIVERSE, World
 from tests.weave_py.kube.nodes import Direct, node
 from tests.weave_py.kube.objects import Objects
-from weave_py.kube.reclaim import PeerRegistry
-from weave_py.kube.registry import RegistryEntry
+from weave_py.kubernetes.reclaim import PeerRegistry
+from weave_py.kubernetes.registry import RegistryEntry
 
 
 class Nodes:

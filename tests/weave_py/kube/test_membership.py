@@ -12,13 +12,13 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import OTHER, OWN, Router, put, until
 from tests.weave_py.kube.nodes import node
 from tests.weave_py.kube.resources import StatusError
-from weave_py.kube.absent_routers import AbsentRouters
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kube.membership import Membership
-from weave_py.kube.node_status import AVAILABLE, patch_condition
-from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of, name_of
-from weave_py.kube.reclaim import PeerRegistry
+from weave_py.kubernetes.absent_routers import AbsentRouters
+from weave_py.kubernetes.membership import Membership
+from weave_py.kubernetes.node_status import AVAILABLE, patch_condition
+from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of, name_of
+from weave_py.kubernetes.reclaim import PeerRegistry
 
 
 @contextlib.asynccontextmanager

@@ -6,9 +6,18 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.nodes import node
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kube.node_status import DOWN, EXHAUSTED, STARTING, UP, Condition, NodeStatus, Problem, patch_condition
-from weave_py.kube.peers import NETWORK_UNAVAILABLE, condition_of, trim_node
 from weave_py.kube.resource import Object
+from weave_py.kubernetes.node_status import (
+    DOWN,
+    EXHAUSTED,
+    STARTING,
+    UP,
+    Condition,
+    NodeStatus,
+    Problem,
+    patch_condition,
+)
+from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of, trim_node
 
 
 def saying(status: str, reason: str) -> Object:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from weave_py.kube.peers import runs_router, trim_node
+from weave_py.kubernetes.peers import runs_router, trim_node
 
 
 @pytest.mark.parametrize(("system", "expected"), [("linux", True), ("windows", False)])

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.weave_py.kube.nodes import node
-from weave_py.kube.peers import DialTargets, address_of, peer_addresses, trim_node
 from weave_py.kube.resource import Object
+from weave_py.kubernetes.peers import DialTargets, address_of, peer_addresses, trim_node
 
 IN, EX = "InternalIP", "ExternalIP"
 

@@ -10,13 +10,13 @@ import pytest
 from tests.vectors import ROOT
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.nodes import node
-from weave_py.kube import registry
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
-from weave_py.kube.reclaim import PeerRegistry
-from weave_py.kube.registry import RegistryEntry, RingRecord
 from weave_py.kube.resource import Object
+from weave_py.kubernetes import registry
+from weave_py.kubernetes.reclaim import PeerRegistry
+from weave_py.kubernetes.registry import RegistryEntry, RingRecord
 
 A, B, D = (RegistryEntry(f"00:00:00:00:00:{n}", f"node-{m}") for n, m in (("01", "a"), ("0b", "b"), ("0d", "d")))
 

@@ -9,9 +9,9 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import OTHER, OWN, Router, put, until
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kube.membership import Membership
-from weave_py.kube.reclaim import PeerRegistry
 from weave_py.kube.resource import NAMESPACES, NETWORK_POLICIES, NODES, PODS, Object
+from weave_py.kubernetes.membership import Membership
+from weave_py.kubernetes.reclaim import PeerRegistry
 
 MANIFEST = Path(__file__).parents[3] / "deploy" / "weave-daemonset.yaml"
 

@@ -13,7 +13,7 @@ def create_secret(server: ApiServer, directory: Path, verb: str) -> subprocess.C
     server.allow("t", "job", [{"apiGroups": [""], "resources": ["secrets"], "verbs": [verb]}])
     (directory / "token").write_text("t")
     variables = {**os.environ, "WEAVE_KUBE_API": server.url, "WEAVE_KUBE_TOKEN_FILE": str(directory / "token")}
-    command = [sys.executable, "-m", "weave_py.programs.kube.launch", "secret", "create"]
+    command = [sys.executable, "-m", "weave_py.programs.kube", "secret", "create"]
     return subprocess.run(command, env=variables, capture_output=True, text=True, timeout=300, check=False)
 
 

@@ -16,12 +16,11 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.datapath_selection import TCP_REASON
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
-from weave_py.daemon.api import server
-from weave_py.daemon.monitor import routes
-from weave_py.daemon.monitor.readers import ReaderLimits
+from weave_py.daemon import routes as server
 from weave_py.http.messages import Routes
-from weave_py.monitor import wire
+from weave_py.monitor import routes, wire
 from weave_py.monitor.mesh import Node, build_node
+from weave_py.monitor.readers import ReaderLimits
 from weave_py.store.events import StoredEvent
 
 NO_FASTDP = "no fastdp: nothing is received on UDP port 6784: is it blocked, or the path MTU < 1450?"

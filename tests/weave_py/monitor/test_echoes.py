@@ -8,11 +8,11 @@ import pytest
 
 from mesh.base.names import PeerName
 from tests.weave_py.monitor.synthetic import RecordingChannel
-from weave_py.daemon.monitor.journal import Journal
-from weave_py.daemon.monitor.policy import PolicyPoller
-from weave_py.daemon.monitor.service import MeshMonitor
 from weave_py.monitor import wire
+from weave_py.monitor.journal import Journal
 from weave_py.monitor.node_state import NodeState
+from weave_py.monitor.policy import PolicyPoller
+from weave_py.monitor.service import MeshMonitor
 
 NAMES = [PeerName(number) for number in (1, 2, 3)]
 

@@ -12,10 +12,10 @@ import pytest
 from mesh.base.names import PeerName
 from tests.disks import fill, small_disk
 from tests.weave_py.monitor.synthetic import SyntheticMesh
-from weave_py.daemon.components.monitor import MonitorComponent
-from weave_py.daemon.monitor import journal as journal_module
-from weave_py.daemon.monitor.journal import Journal, merge_events, query_nodes
+from weave_py.monitor import journal as journal_module
 from weave_py.monitor.changes import diff_membership, diff_states
+from weave_py.monitor.component import MonitorComponent
+from weave_py.monitor.journal import Journal, merge_events, query_nodes
 from weave_py.store import events
 from weave_py.store.events import EventTable, StoredEvent
 from weave_py.store.schema import find_damage, read_schema_version

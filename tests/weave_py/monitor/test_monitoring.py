@@ -26,7 +26,7 @@ from tests.weave_py.monitor.browser import forwarded
 from tests.weave_py.npc.daemons import DENIED_CLIENT, Daemon, daemons, reaches
 from tests.weave_py.npc.daemons import cluster as api_server
 from tests.weave_py.npc.populated import populated
-from weave_py.daemon.monitor.policy import PolicyPoller
+from weave_py.monitor.policy import PolicyPoller
 
 MONITORING = Path(__file__).parents[3] / "deploy/helm/weave-net/files"
 RULES = MONITORING / "alerts.yaml"

@@ -6,9 +6,9 @@ from random import Random
 import pytest
 
 from mesh.gossip.replication import Update, Updates, Version
-from weave_py.daemon.monitor.collect import _cap_findings
 from weave_py.monitor import wire
 from weave_py.monitor.codec import MonitorCodec
+from weave_py.monitor.collect import _cap_findings
 from weave_py.monitor.store import MAX_FIELDS, StateStore
 
 

@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from tests.weave_py.monitor.synthetic import SyntheticMesh
-from weave_py.daemon.monitor.pods import PodNameCache, group_leases
-from weave_py.host.containers.pod_names import PortNames
-from weave_py.host.containers.pod_port import list_altnames, parse_pod_name
+from weave_py.bridge.ports.pod_names import PortNames
+from weave_py.bridge.ports.pod_port import list_altnames, parse_pod_name
+from weave_py.containers.leases import PodNameCache, group_leases
 from weave_py.ipam.interfaces import Cidr, Lease
 from weave_py.monitor import paths, search
 

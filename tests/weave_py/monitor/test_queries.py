@@ -16,13 +16,12 @@ import pytest
 
 from mesh.base.names import PeerName, format_peer_name
 from tests.weave_py.monitor.synthetic import RecordingChannel, SyntheticMesh
-from weave_py.daemon.monitor import ping, probe, readers, routes, service
-from weave_py.daemon.monitor.journal import Journal
-from weave_py.daemon.monitor.policy import PolicyPoller
 from weave_py.http.messages import ClientClass, ClientSource, HttpError, Request, Response, Routes
-from weave_py.monitor import wire
+from weave_py.monitor import ping, probe, readers, routes, service, wire
+from weave_py.monitor.journal import Journal
+from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.timing import TIMING
-from weave_py.status.report import to_json
+from weave_py.runtime.report import to_json
 from weave_py.store.events import StoredEvent
 
 ROOT, USER = ClientSource(ClientClass.ROOT), ClientSource(ClientClass.USER, "1000")

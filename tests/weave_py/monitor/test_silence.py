@@ -9,14 +9,15 @@ from mesh.base.names import PeerName, format_peer_name
 from tests.mesh.failover.probed import SLEEVE, ProbedMesh
 from tests.mesh.faults import Shape
 from tests.mesh.nat.test_traversal import start_vpc
-from tests.weave_py.status.paths import BEHIND_NAT, ESTABLISHED, FAILED, make_path, make_report
-from weave_py.doctor.check import CheckedHost
-from weave_py.doctor.finding import CUT_OFF
-from weave_py.doctor.mesh import find_failed_connections, find_one_sided_links, find_ring_problems
-from weave_py.doctor.paths import find_blocked_udp, find_lossy_links, find_nat_relays
+from tests.weave_py.runtime.paths import BEHIND_NAT, ESTABLISHED, FAILED, make_path, make_report
+from weave_py.addresses.problems import find_ring_problems
+from weave_py.links.problems.mesh import find_failed_connections, find_one_sided_links
+from weave_py.links.problems.paths import find_blocked_udp, find_lossy_links, find_nat_relays
 from weave_py.monitor.live import UpdateFeed
 from weave_py.monitor.mesh import Health
 from weave_py.monitor.text import build_document
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import CUT_OFF
 
 HUB, OFFICE, LAPTOP = 1, 2, 3
 SLEEPER = make_path("direct")["Peer"]

@@ -24,7 +24,7 @@ from typing import Any
 from lab.net import Underlay, load_factor, run
 from lab.net import inside as command_inside
 from linux.netns import run_in_namespace
-from weave_py.host.bridge.device import ensure_bridge
+from weave_py.bridge.device import ensure_bridge
 
 Document = dict[str, Any]
 BRIDGE = "weave"

@@ -15,7 +15,7 @@ from tests.weave_py.npc.cases import FIXTURES, api_pod
 from tests.weave_py.npc.cluster_policies import ALL_NODES, cluster_policy, egress, ingress, namespace, tcp
 from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon, cluster, daemons, nft, reaches
 from tests.weave_py.npc.site import Site
-from weave_py.cli import npc as cli
+from weave_py.npc.commands import policy as cli
 
 PLURAL = CLUSTER_POLICIES.plural
 

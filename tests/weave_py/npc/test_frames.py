@@ -36,7 +36,7 @@ from tests.weave_py.npc.frames import (
 )
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import BRIDGE, Probe, Site
-from weave_py.host.firewall.rules import remove_rules
+from weave_py.bridge.firewall.rules import remove_rules
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.model.cluster import Model

@@ -17,7 +17,7 @@ from linux.nft.readback import list_tables
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError
 from tests.namespaces import namespace, run, within
-from weave_py.host.bridge.device import ensure_bridge
+from weave_py.bridge.device import ensure_bridge
 from weave_py.npc.compiler.plan import (
     STAND_IN,
     Accept,

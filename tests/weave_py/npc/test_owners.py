@@ -26,7 +26,7 @@ from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egre
 from tests.weave_py.npc.daemons import Daemon
 from tests.weave_py.npc.frames import PORT, get_mac, make_datagram
 from tests.weave_py.npc.site import Probe, Site
-from weave_py.doctor.policy import find_unenforced_policy
+from weave_py.npc.problems import find_unenforced_policy
 
 Document = dict[str, Any]
 TIMEOUT_S = 60

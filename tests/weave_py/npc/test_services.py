@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from lab.net import run
-from tests.weave_py.host.iptables import NATIVE, works
+from tests.weave_py.bridge.iptables import NATIVE, works
 from tests.weave_py.npc.cases import CASES, Cluster, policy
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.populated import populated

@@ -20,16 +20,16 @@ def imported(program: str, modules: set[str]) -> set[str]:
 
 
 def test_router_imports_no_large_library() -> None:
-    assert imported("import weave_py.programs.weaver, weave_py.daemon.process, weave_py.store.startup", LATE) == set()
+    assert imported("import weave_py.programs.weaver, weave_py.daemon.process, weave_py.daemon.startup", LATE) == set()
 
 
 def test_doctor_checks_import_no_large_library() -> None:
     """The router repeats them for as long as it runs."""
-    assert imported("import weave_py.daemon.process, weave_py.doctor.checks", LATE) == set()
+    assert imported("import weave_py.daemon.process, weave_py.daemon.checks", LATE) == set()
 
 
 def test_dns_imports_neither_cffi_nor_a_large_library() -> None:
-    assert imported("import weave_py.daemon.components.dns", {*LATE, "cffi"}) == set()
+    assert imported("import weave_py.names.component", {*LATE, "cffi"}) == set()
 
 
 def test_status_command_imports_no_slow_module() -> None:
@@ -51,5 +51,5 @@ def test_start_and_restart_import_no_large_library(fast: bool, monkeypatch: pyte
             router.stop()
             found = set(re.findall(r"(?m)^import time: .*\| +(\S+)$", router.log[begun:]))
             begun = len(router.log)
-            assert "weave_py.daemon.daemon" in found
+            assert "weave_py.runtime.daemon" in found
             assert LATE & found == set()

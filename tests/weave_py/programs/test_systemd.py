@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.namespaces import namespace, within
+from weave_py.bridge.ports.attach import attach
 from weave_py.config.host_config import read_host_config
 from weave_py.config.settings import Settings
-from weave_py.host.containers.attach import attach
 from weave_py.systemd import notify, watchdog_interval
 
 UNIT = Path(__file__).parents[3] / "deploy/systemd/weave.service"
@@ -60,7 +60,7 @@ def test_router_works_with_the_capabilities_of_the_unit(notices: socket.socket, 
     (rights,) = values("CapabilityBoundingSet")
     kept = ",".join(f"+{name.removeprefix('CAP_').lower()}" for name in rights.split())
     limited = ["setpriv", "--no-new-privs", f"--bounding-set=-all,{kept}"]
-    script = "from weave_py.host.containers.discovery import *; print(*(c.ident for c in scan_bridge('weave')))"
+    script = "from weave_py.bridge.ports.discovery import *; print(*(c.ident for c in scan_bridge('weave')))"
     with namespace() as host, namespace() as container:
         inside = ["ip", "netns", "exec", host, *limited, sys.executable]
         flags = ["--name", "::1", "--no-dns", "--db-prefix", str(tmp_path / "weave")]

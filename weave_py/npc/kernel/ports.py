@@ -8,8 +8,8 @@ from ipaddress import ip_interface
 from typing import NamedTuple
 
 from linux.netlink.links import get_link, list_addresses, list_links
-from weave_py.host.containers.attach import propose_veth_names
-from weave_py.host.containers.pod_port import (
+from weave_py.bridge.ports.attach import propose_veth_names
+from weave_py.bridge.ports.pod_port import (
     FIRST_INTERFACE,
     MAX_POD_NAME,
     derive_weave_net_port_name,

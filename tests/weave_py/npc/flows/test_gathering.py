@@ -13,11 +13,11 @@ from mesh.base.names import PeerName
 from tests.weave_py.monitor.synthetic import SyntheticMesh
 from tests.weave_py.monitor.test_queries import REMOTES, USER, call
 from tests.weave_py.npc.flows.samples import NOW, make_model, make_page, make_record
-from weave_py.daemon.monitor import flows as route
-from weave_py.daemon.monitor.policy import PolicyPoller
 from weave_py.http.messages import HttpError
+from weave_py.monitor import flow_routes as route
 from weave_py.monitor import wire as view
 from weave_py.monitor.mesh import build_node
+from weave_py.monitor.policy import PolicyPoller
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, decode_cluster_flows
 from weave_py.npc.flows.history import Coverage, FlowHistory

@@ -12,7 +12,7 @@ from selenium.webdriver.support.select import Select
 from tests.weave_py.monitor.browser import AXE, Page, browser, needed
 from tests.weave_py.monitor.served import Served
 from tests.weave_py.npc.flows.samples import UDP, make_page, make_record
-from weave_py.daemon.monitor import routes
+from weave_py.monitor import routes
 from weave_py.npc.flows.records import ALIAS, Endpoint, EndpointKind
 
 # The router shows flows only to root.

@@ -1,0 +1,76 @@
+"""Administrators save the live ruleset in /etc/nftables.conf, so a reload brings back our rules of that day."""
+
+from ipaddress import ip_interface, ip_network
+
+import pytest
+
+from lab.net import inside, run
+from tests.namespaces import namespace, within
+from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
+from weave_py.bridge.firewall.rules import Firewall
+from weave_py.bridge.firewall.underlay_bridges import BridgedPeer, Underlay
+
+PLAN = FirewallPlan(
+    "weave",
+    control_port=6784,
+    mesh_port=6783,
+    vxlan_port=6784,
+    tracking=True,
+    route_from=(),
+    docker=DockerBridge("docker0", "172.17.0.1"),
+    no_masq_local=True,
+    dns_only=ip_interface("10.64.0.1/12"),
+    exposed={ip_interface("10.32.0.1/12"): True},
+    exposed6={ip_interface("fd12::a20:1/108"): True},
+)
+CHANGES = {
+    "local": (ip_network("10.40.0.0/13"),),
+    "local6": (ip_network("fd12::a28:0/109"),),
+    "dns_only": ip_interface("10.64.0.9/12"),
+    "control_port": 7000,
+    "mesh_port": 7000,
+    "vxlan_port": 7001,
+    "bridge": "br1",
+    "docker": DockerBridge("docker1", "172.17.0.1"),
+    "underlay": Underlay(peers=(BridgedPeer("br0", "192.0.2.2"),)),
+    "exposed": {ip_interface("10.32.0.1/12"): False},
+    "exposed6": {ip_interface("fd34::a20:1/108"): True},
+    "no_masq_local": False,
+    "no_masq_to": (ip_network("192.0.2.0/24"),),
+    "aliases": (ip_network("10.128.0.0/12"),),
+    "tracking": False,
+    "expect_npc": True,
+    "dscp": 46,
+    "distrusts_net_raw": True,
+    "is_node": True,
+    "route_from": (ip_network("192.168.1.0/24"),),
+}
+
+
+# `has_foreign_address` changes no rule on an exposed host.
+@pytest.mark.parametrize("field", sorted(set(FirewallPlan._fields) - {"has_foreign_address"}))
+def test_outdated_rules_are_replaced(field):
+    firewall = Firewall(PLAN)
+    with namespace() as host:
+        list_ruleset = inside(host, "nft", "list", "ruleset")
+        within(host, firewall.apply)
+        saved = run(*list_ruleset)
+        within(host, lambda: firewall.update_plan(**{field: CHANGES[field]}))
+        current = run(*list_ruleset)
+        run(*inside(host, "nft", "-f", "-"), stdin=f"flush ruleset\n{saved}")
+        assert within(host, firewall.restore_missing)
+        assert run(*list_ruleset) == current
+        assert not within(host, firewall.restore_missing)
+
+
+@pytest.mark.parametrize("repair", [Firewall.apply, Firewall.restore_missing])
+def test_only_our_dormant_tables_are_woken(repair):
+    firewall = Firewall(PLAN)
+    with namespace() as host:
+        within(host, firewall.apply)
+        for table in ("inet weave", "inet weave_esp", "inet weave_flow_cache", "bridge weave", "inet weave_custom"):
+            run(*inside(host, "nft", f"add table {table} {{ flags dormant; }}"))
+        within(host, lambda: repair(firewall))
+        assert run(*inside(host, "nft", "list ruleset")).count("dormant") == 1
+        assert "dormant" in run(*inside(host, "nft", "list table inet weave_custom"))
+        assert not within(host, firewall.restore_missing)

@@ -1,0 +1,148 @@
+"""The membership component on loopback, with a stand-in API server for each cluster."""
+
+import asyncio
+import contextlib
+import logging
+import os
+import socket
+from collections.abc import AsyncIterator, Callable
+from dataclasses import dataclass, replace
+from ipaddress import IPv4Address
+from random import Random
+
+import pytest
+
+from mesh.base.config import MeshConfig
+from mesh.tcp import LoopScheduler, MeshService
+from tests.mesh.sim import SimOverlay
+from tests.weave_py.clusters.simulation import parse_networks
+from tests.weave_py.clusters.test_aliases import define_node
+from tests.weave_py.kube.api_server import ApiServer
+from weave_py.clusters.gateway.context import GatewayContext, GatewayPod
+from weave_py.clusters.gateway.members import Members, read_identity
+from weave_py.clusters.gateway.timing import MESH_TIMING
+from weave_py.clusters.keys import ClusterKey
+from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
+from weave_py.clusters.secret import ClusterSettings, encode_settings, read_members
+from weave_py.clusters.state import ClusterSetStatus, Exports, read_status
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
+from weave_py.runtime.errors import StartError
+
+METADATA = {"name": OBJECT_NAME, "namespace": NAMESPACE}
+PODS = parse_networks("10.32.0.0/12")
+LOG = logging.getLogger("test-gateway")
+
+
+@dataclass
+class Site:
+    """A cluster's API server and settings, and the aliases that its gateway has last set."""
+
+    api: ApiServer
+    settings: ClusterSettings
+    port: int
+    routed: object = None
+
+    def write_settings(self, **changes: object) -> None:
+        self.settings = replace(self.settings, revision=self.settings.revision + 1, **changes)  # type: ignore[arg-type]
+        secret = next(iter(self.api.objects.all("secrets")), {"metadata": METADATA, "data": {}})
+        self.api.objects.put(
+            "secrets", secret | {"data": secret["data"] | {"settings": encode_settings(self.settings)}}
+        )
+
+    async def await_status(self, check: Callable[[ClusterSetStatus], object]) -> ClusterSetStatus:
+        async with asyncio.timeout(60):
+            while not (
+                (status := read_status(self.api.objects.get("configmaps", OBJECT_NAME, NAMESPACE))) and check(status)
+            ):
+                await asyncio.sleep(0.02)
+        return status
+
+    @contextlib.asynccontextmanager
+    async def run_gateway(self, pod_name: str = "gateway") -> AsyncIterator[Members]:
+        secret = self.api.objects.get("secrets", OBJECT_NAME, NAMESPACE)
+        config = MeshConfig(*read_identity(secret), host="127.0.0.1", port=self.port, discovery=False)
+        service = MeshService(config, uid=Random().getrandbits(63), rng=Random(), log=LOG, timing=MESH_TIMING)
+        service.attach_overlay(SimOverlay(LoopScheduler(asyncio.get_running_loop()), 0.001))
+        pod = GatewayPod(pod_name, "n1", (IPv4Address("10.32.0.5"),), PODS, 1376)
+
+        def set_aliases(own: object, others: object) -> None:
+            self.routed = own, others
+
+        async with KubeClient(ApiConfig(self.api.url)) as client, asyncio.TaskGroup() as group:
+            members = Members(GatewayContext(client, NAMESPACE, LOG, pod, secret, service, set_aliases))
+            members.count_exports = lambda: {"west": (1, 2)}
+            members.open_channels(service.router.open_channel)
+            await service.start()
+            await members.start()
+            tasks = [group.create_task(run()) for run in members.list_tasks().values()]  # type: ignore[arg-type, var-annotated]
+            try:
+                yield members
+            finally:
+                for task in tasks:
+                    task.cancel()
+                await service.stop()
+
+
+@contextlib.asynccontextmanager
+async def create_site(name: str, **settings: object) -> AsyncIterator[Site]:
+    # The bound socket keeps the port from other tests, and the gateway can still listen on it.
+    with socket.socket() as reservation:
+        reservation.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        reservation.bind(("127.0.0.1", 0))
+        async with ApiServer() as api:
+            site = Site(
+                api, ClusterSettings(name, os.urandom(32), bytes(8), b"s" * 32, PODS), reservation.getsockname()[1]
+            )
+            site.write_settings(**settings)
+            api.objects.put("configmaps", {"metadata": METADATA})
+            yield site
+
+
+async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG)
+    async with (
+        create_site("west") as west,
+        create_site("east", inviter="west", inviter_addresses=(f"127.0.0.1:{west.port}",)) as east,
+        east.run_gateway(),
+    ):
+        await east.await_status(lambda status: status.local.problem and status.local.problem.code == "closed-port")
+        west.api.objects.put("nodes", define_node("n1", "127.0.0.1"))
+        west.write_settings(node_port=west.port)
+        async with west.run_gateway() as members:
+            status = await east.await_status(lambda status: status.others and status.others[0].state == "connected")
+            assert (status.others[0].exports, status.local.problem) == (Exports(1, 2), None)
+            await west.await_status(lambda status: status.others and status.others[0].state == "connected")
+            west.write_settings()
+            await west.await_status(lambda status: status.revision == west.settings.revision)
+            routed = west.routed
+            assert routed == (parse_networks("248.0.0.0/12"), {members.view.others[0].gateway: status.local.aliases})
+
+        west.routed = None
+        async with west.run_gateway("successor"):
+            assert west.routed == routed
+            await west.await_status(
+                lambda status: status.gateway_pod == "successor" and status.others[0].state == "connected"
+            )
+            west.write_settings(removed=(ClusterKey(east.settings.private_key).public,))
+            assert (await west.await_status(lambda status: status.revision == west.settings.revision)).others == ()
+            stored = read_members(west.api.objects.get("secrets", OBJECT_NAME, NAMESPACE))
+            assert stored is not None and stored.secret != west.settings.secret
+            await east.await_status(lambda status: status.local.state == "removed")
+            assert east.routed == ((), {})
+    assert "east: removed" in caplog.text
+    assert not any(text in caplog.text for text in ("s" * 32, "c3Nzc3Nz", stored.secret.hex()))
+
+
+async def test_config_map_is_restored_and_a_failed_write_repeated() -> None:
+    async with create_site("west") as west:
+        west.api.fail(503, method="PATCH", times=3)
+        async with west.run_gateway():
+            status = await west.await_status(lambda status: status.revision == west.settings.revision)
+            west.api.objects.put("configmaps", {"metadata": METADATA})
+            assert await west.await_status(bool) == status
+
+
+def test_damaged_secret_gets_one_line() -> None:
+    with pytest.raises(StartError, match="has no key 'settings'; 'kubectl weave cluster leave'"):
+        read_identity({"data": {}})

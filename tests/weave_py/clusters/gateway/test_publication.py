@@ -1,0 +1,74 @@
+"""The active gateway keeps its Service's endpoint and its Deployment's image up to date."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import AsyncIterator, Callable
+from ipaddress import ip_address
+
+from tests.weave_py.kube.api_server import ApiServer
+from weave_py.clusters.gateway.context import GatewayPod, ReplicaContext
+from weave_py.clusters.gateway.publication import Publication
+from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
+from weave_py.kube.resource import Object
+
+POD = GatewayPod("gateway", "node1", (ip_address("10.32.0.2"),), (), 1376)
+SLICE = f"{GATEWAY_NAME}-ipv4"
+
+
+def define_workload(name: str, container: str, image: str) -> Object:
+    template = {"spec": {"containers": [{"name": container, "image": image}]}}
+    return {"metadata": {"name": name, "namespace": NAMESPACE}, "spec": {"template": template}}
+
+
+@contextlib.asynccontextmanager
+async def publish() -> AsyncIterator[ApiServer]:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        server.objects.put("deployments", define_workload(GATEWAY_NAME, "gateway", "weave:1"))
+        component = Publication(ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD))
+        tasks = [asyncio.ensure_future(run()) for run in component.list_tasks().values()]
+        try:
+            await await_condition(lambda: server.watching == len(tasks))
+            yield server
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.wait(tasks)
+
+
+async def await_condition(holds: Callable[[], object]) -> None:
+    for _ in range(6000):
+        if holds():
+            return
+        await asyncio.sleep(0.01)
+    raise AssertionError("timed out")
+
+
+async def test_endpoint_is_restored_after_a_previous_gateway_wrote_it_or_the_slice_was_deleted() -> None:
+    async with publish() as server:
+        objects = server.objects
+
+        def is_published() -> bool:
+            endpoints = [endpoint for found in objects.all("endpointslices") for endpoint in found["endpoints"]]
+            return [(each["addresses"], each["nodeName"]) for each in endpoints] == [(["10.32.0.2"], "node1")]
+
+        assert is_published()
+        stale = {"endpoints": [{"addresses": ["10.32.0.3"], "nodeName": "node2"}]}
+        objects.put("endpointslices", objects.get("endpointslices", SLICE, NAMESPACE) | stale)
+        await await_condition(is_published)
+        objects.remove("endpointslices", SLICE, NAMESPACE)
+        await await_condition(is_published)
+
+
+async def test_deployment_gets_the_latest_image_although_an_earlier_one_is_still_being_written() -> None:
+    async with publish() as server:
+        server.hang(method="PATCH", path="deployments")
+        server.objects.put("daemonsets", define_workload("weave-net", "weave", "weave:2"))
+        await await_condition(lambda: server.hanging)
+        server.objects.put("daemonsets", define_workload("weave-net", "weave", "weave:3"))
+        wanted = define_workload(GATEWAY_NAME, "gateway", "weave:3")["spec"]
+        await await_condition(lambda: server.objects.get("deployments", GATEWAY_NAME, NAMESPACE)["spec"] == wanted)
+        patches = [asked for asked in server.requests if asked.resource == "deployments"]
+        assert len(patches) == 2

@@ -1,0 +1,262 @@
+"""The steps of `kubectl weave cluster`, on the Secrets of simulated gateways."""
+
+import io
+import json
+import os
+from dataclasses import replace
+
+import pytest
+import yaml
+
+from tests.kube_nodes import MANIFEST
+from tests.weave_py.clusters.simulation import Cluster, Clusters, parse_networks
+from tests.weave_py.clusters.test_aliases import define_node
+from tests.weave_py.kube.api_server import serving
+from weave_py.arguments.parser import UsageError
+from weave_py.clusters.commands.changes import Plan, build_token, plan_change
+from weave_py.clusters.commands.outcome import judge_status
+from weave_py.clusters.commands.request import parse_request
+from weave_py.clusters.names import ClusterError
+from weave_py.clusters.secret import ClusterSettings, encode_members, encode_settings, read_settings
+from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, Exports, Problem, State, encode_status
+from weave_py.clusters.token import Token, decode_token, encode_token
+from weave_py.kube.resource import Object
+from weave_py.kubernetes.plugin import run_plugin_step
+
+PODS = parse_networks("10.32.0.0/12")
+TOKEN = encode_token(Token(b"another!", bytes(range(32)), "west", ("192.0.2.7:30783",)))
+INSTALLATION = [
+    next(item for item in yaml.safe_load_all(MANIFEST.read_text()) if item["kind"] == "DaemonSet"),
+    define_node("n1", "192.168.1.11"),
+    {"kind": "Service", "metadata": {"name": "kubernetes"}, "spec": {"clusterIP": "10.96.0.1"}},
+]
+SETTINGS = ClusterSettings("east", bytes(32), bytes(8), bytes(32), PODS, inviter="west", revision=2)
+EAST = ClusterStatus("east", State.MEMBER, parse_networks("248.16.0.0/12"), Exports(1, 2))
+WEST = ClusterStatus("west", State.CONNECTED, parse_networks("248.0.0.0/12 fd01::/108"))
+STATUS = ClusterSetStatus(EAST, (WEST,), "gateway-1", revision=2)
+
+
+def format_input(line: str, *objects: Object) -> str:
+    return "".join(f"{part}\0" for part in (json.dumps({"items": objects}), *line.split(" ")))
+
+
+def plan(line: str, *objects: Object) -> Plan | None:
+    return plan_change(parse_request(format_input(line, *INSTALLATION, *objects)), lambda: PODS, os.urandom)
+
+
+def plan_settings(line: str, *objects: Object) -> ClusterSettings:
+    planned = plan(line, *objects)
+    assert planned is not None and planned.is_complete
+    return read_settings(planned.objects[0])
+
+
+def define_object(kind: str, **keys: str) -> Object:
+    return {"kind": kind, "metadata": {"name": "weave-clusters", "resourceVersion": "7"}, "data": keys}
+
+
+def export_secret(cluster: Cluster) -> Object:
+    stored = cluster.channel.build_stored()
+    return define_object("Secret", settings=encode_settings(cluster.settings), members=encode_members(stored))
+
+
+def define_service(kind: str = "NodePort", **ingress: str) -> Object:
+    spec = {"type": kind, "ports": [{"port": 7783, "nodePort": 31000}]}
+    status = {"loadBalancer": {"ingress": [ingress] if ingress else []}}
+    return {"kind": "Service", "metadata": {"name": "weave-gateway"}, "spec": spec, "status": status}
+
+
+def run_step(step: str, text: str, monkeypatch: pytest.MonkeyPatch) -> int:
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(text.encode())))
+    return run_plugin_step(["cluster", step])
+
+
+@pytest.fixture(scope="module")
+def mesh() -> dict[str, Cluster]:
+    """Two members, one refused cluster with a member's name, and one that was removed."""
+    world = Clusters()
+    west, east, removed = world.start_star("west", "east", "old")
+    west.remove(removed)
+    world.run(2)
+    refused = world.add("east", west.invite())
+    world.run(2)
+    return {"west": west, "east": east, "refused": refused, "removed": removed}
+
+
+def test_first_invitation_waits_for_the_node_port_and_keeps_its_identity() -> None:
+    first = plan("invite --name west")
+    assert first is not None and not first.is_complete
+    secret = define_object("Secret", **first.objects[0]["data"])
+    settings, created = plan_settings("invite --name west", secret, define_service()), read_settings(secret)
+    assert settings == replace(created, addresses=("192.168.1.11:31000",), node_port=31000, revision=2)
+    assert settings.networks == parse_networks("10.96.0.0/12 192.168.1.0/24")
+    assert created.secret != plan_settings("invite --name west", define_service()).secret
+
+
+@pytest.mark.parametrize(
+    ("options", "service", "addresses"),
+    [
+        ("--address gw.example.org --address=192.0.2.1:443", define_service(), "gw.example.org:31000 192.0.2.1:443"),
+        ("--load-balancer", define_service("LoadBalancer", hostname="lb.example.org"), "lb.example.org:7783"),
+    ],
+)
+def test_given_addresses_replace_those_of_nodes_and_stay(options: str, service: Object, addresses: str) -> None:
+    settings = plan_settings(f"invite --name west {options}", service)
+    again = plan_settings("invite", service, define_object("Secret", settings=encode_settings(settings)))
+    assert (again.addresses, again.node_port) == (tuple(addresses.split()), 0)
+
+
+def test_token_has_the_current_secret_of_the_same_mesh(mesh: dict[str, Cluster]) -> None:
+    west = mesh["west"]
+    text, explanation = build_token(parse_request(format_input("invite", export_secret(west), define_service())))
+    assert decode_token(text) == Token(west.settings.mesh_id, west.roster.secret, "west", (west.address,))
+    assert west.roster.secret != west.settings.secret and "port 31000 of every node" in explanation
+
+
+def test_join_opens_no_port_and_puts_the_token_only_into_the_secret() -> None:
+    foreign = {"kind": "CustomResourceDefinition", "metadata": {"name": "serviceexports.multicluster.x-k8s.io"}}
+    planned = plan(f"join --name east {TOKEN[:30]} {TOKEN[30:]} --alias 10.64.0.0/12", foreign)
+    assert planned is not None
+    secret, *others = planned.objects
+    settings = read_settings(secret)
+    assert (settings.secret, settings.inviter_addresses) == (bytes(range(32)), ("192.0.2.7:30783",))
+    assert settings.aliases == parse_networks("10.64.0.0/12")
+    names = {
+        kind: [item["metadata"]["name"] for item in others if item["kind"] == kind]
+        for kind in ("Service", foreign["kind"])
+    }
+    assert list(names.values()) == [["weave-clusterset-dns"], ["serviceimports.multicluster.x-k8s.io"]]
+    assert not any(
+        text in json.dumps([secret["metadata"], others]) for text in (TOKEN[7:40], secret["data"]["settings"])
+    )
+
+
+def test_member_keeps_its_identity_with_a_new_token_and_others_start_over(mesh: dict[str, Cluster]) -> None:
+    token = encode_token(Token(mesh["west"].settings.mesh_id, bytes(32), "west", ("192.0.2.9:1",)))
+    settings = plan_settings(f"join {token}", export_secret(mesh["east"]))
+    assert settings.private_key == mesh["east"].settings.private_key
+    assert (settings.inviter_addresses, settings.token_revision) == (("192.0.2.9:1",), settings.revision)
+    for name in "refused", "removed":
+        assert plan(f"join --name north {token}", export_secret(mesh[name])) is None
+
+
+def test_remove_names_the_member_or_else_the_refused_cluster_of_our_name(mesh: dict[str, Cluster]) -> None:
+    assert plan_settings("remove east", export_secret(mesh["west"])).removed == (mesh["removed"].key, mesh["east"].key)
+    assert plan_settings("remove east", export_secret(mesh["east"])).removed == (mesh["refused"].key,)
+
+
+def test_leave_changes_only_the_version_of_the_secret_that_was_read(mesh: dict[str, Cluster]) -> None:
+    planned = plan("leave", export_secret(mesh["east"]))
+    assert planned is not None
+    (secret,) = planned.objects
+    assert read_settings(secret).is_leaving
+    assert (secret["metadata"]["resourceVersion"], list(secret["data"])) == ("7", ["settings"])
+
+
+@pytest.mark.parametrize(
+    ("cluster", "line", "message"),
+    [
+        ("", "invite", "needs --name"),
+        ("", "invite --name West", "invalid cluster name 'West'"),
+        ("", f"invite --name {TOKEN}", "invalid cluster name"),
+        ("", f"invite --name a --alias {TOKEN}", "invalid alias"),
+        ("", f"invite --name a {TOKEN}", "cluster invite does not take"),
+        ("", "invite --name a --port 70000", "--port: expected a port number"),
+        ("", "invite --name a --address http://b", "invalid address"),
+        ("", "invite --name a " + " ".join(f"--address=h{number}" for number in range(9)), "at most 8 addresses"),
+        ("", "invite --name a --alias 10.64.0.0/16", "differs in size from the pod range 10.32.0.0/12: give a /12"),
+        ("", "invite --name a --alias 10.64.0.0/12,10.80.0.0/12", "no IPv4 pod range is left"),
+        ("", "invite --name a --alias fd00::/108", "no IPv6 pod range is left"),
+        ("", "invite --name a --alias 127.0.0.0/12", "cannot be routed"),
+        ("", "invite --name a --alias 10.96.0.0/12", "overlaps the network of Services or nodes 10.96.0.0/12"),
+        ("", "join --name a", "usage: kubectl weave cluster join"),
+        ("", f"join --name a --address b {TOKEN}", "does not take '--address'"),
+        ("", f"join --name west {TOKEN}", "the name west is taken by the inviting cluster"),
+        ("", "remove a", "has joined no other"),
+        ("refused", f"join --name a {TOKEN[:-9]}", "the token is truncated"),
+        ("refused", "invite", "only a member can invite"),
+        ("removed", "remove west", "only a member can remove"),
+        ("east", f"join {TOKEN}", "a member of another mesh"),
+        ("east", "invite --name north", "this cluster has the name east"),
+        ("east", "invite --alias 10.64.0.0/12", "cannot be changed"),
+        ("west", "remove west", "use 'kubectl weave cluster leave'"),
+        ("west", "remove north", "there is no cluster north; the other clusters are: east"),
+    ],
+)
+def test_bad_command_gets_one_line_without_the_token(
+    mesh: dict[str, Cluster], cluster: str, line: str, message: str
+) -> None:
+    with pytest.raises((ClusterError, UsageError)) as error:
+        plan(line, *([export_secret(mesh[cluster])] if cluster else []))
+    assert message in str(error.value) and TOKEN[24:30] not in str(error.value)
+
+
+def test_damaged_secret_names_the_way_out() -> None:
+    with pytest.raises(ClusterError, match="is not a JSON object; 'kubectl weave cluster leave' deletes"):
+        plan("invite", define_object("Secret", settings="eA=="))
+
+
+def test_join_in_the_inviting_cluster_itself_is_refused() -> None:
+    west = Clusters().add("west")
+    with pytest.raises(ClusterError, match="run join in the other one"):
+        plan(f"join --name east {encode_token(west.invite())}", export_secret(west))
+
+
+@pytest.mark.parametrize(
+    ("line", "status", "text", "is_final"),
+    [
+        ("invite", None, "no gateway has acted", False),
+        ("remove north", replace(STATUS, revision=1), "no gateway has acted", False),
+        ("join t", replace(STATUS, others=(replace(WEST, state=State.UNREACHABLE),)), "is not up yet", False),
+        ("join t", replace(STATUS, local=replace(EAST, problem=Problem("wrong-token", "why", "do"))), "why: do", True),
+    ],
+)
+def test_command_fails_at_a_lasting_problem_or_else_at_its_timeout(
+    line: str, status: ClusterSetStatus | None, text: str, is_final: bool
+) -> None:
+    outcome = judge_status(parse_request(format_input(line)), SETTINGS, status)
+    (error,) = outcome.errors
+    assert outcome.has_failed and text in error and (outcome.patience < 60) == is_final
+
+
+def test_removal_warns_of_members_that_may_have_missed_it() -> None:
+    status = replace(STATUS, others=(replace(WEST, state=State.UNREACHABLE),))
+    outcome = judge_status(parse_request(format_input("remove north")), SETTINGS, status)
+    assert not outcome.has_failed and "it accepts north until it connects again" in outcome.errors[0]
+
+
+def test_join_waits_for_the_right_to_read_the_config_map_and_prints_the_table(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with serving() as server:
+        monkeypatch.setenv("WEAVE_KUBE_API", server.url)
+        metadata = {"name": "weave-clusters", "namespace": "kube-system"}
+        server.objects.put("configmaps", {"metadata": metadata, "data": {"status": encode_status(STATUS)}})
+        server.fail(403, times=2)
+        text = format_input(f"join {TOKEN}", define_object("Secret", settings=encode_settings(SETTINGS)))
+        assert run_step("await", text, monkeypatch) == 0
+    assert capsys.readouterr().out.splitlines() == [
+        "CLUSTER  LINK                  ALIAS                    EXPORTS",
+        "east     this cluster: member  248.16.0.0/12            1 Service, 2 endpoints",
+        "west     connected             248.0.0.0/12,fd01::/108  0 Services, 0 endpoints",
+    ]
+
+
+def test_status_fails_if_the_gateway_that_wrote_it_is_gone(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config_map = define_object("ConfigMap", status=encode_status(STATUS))
+    pod = {"kind": "Pod", "metadata": {"name": "gateway-1"}, "status": {"containerStatuses": [{"ready": True}]}}
+    assert run_step("status", format_input("status --json", config_map, pod), monkeypatch) == 0
+    assert json.loads(capsys.readouterr().out)["others"][0]["state"] == "connected"
+    blamed = replace(WEST, problem=Problem("unreachable", "no gateway of west is connected", "remove it"))
+    config_map = define_object("ConfigMap", status=encode_status(replace(STATUS, others=(blamed,))))
+    assert run_step("status", format_input("status", config_map), monkeypatch) == 1
+    assert capsys.readouterr().out.splitlines()[-1].startswith("east: no gateway is active")
+
+
+def test_status_names_the_remedy_for_an_interrupted_leave(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config_map = define_object("ConfigMap", status=encode_status(ClusterSetStatus(ClusterStatus("east", State.LEFT))))
+    assert run_step("status", format_input("status", config_map), monkeypatch) == 1
+    assert capsys.readouterr().out.endswith("repeat 'kubectl weave cluster leave'\n")

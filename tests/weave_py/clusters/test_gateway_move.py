@@ -1,0 +1,29 @@
+"""A node's steps when the gateway between clusters moves to it."""
+
+import logging
+from ipaddress import ip_address, ip_network
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+
+from weave_py.clusters import component as cluster_set
+from weave_py.ipam.inet6 import Families
+from weave_py.runtime.errors import ExposeError
+
+ALIASES, GATEWAY = (ip_network("240.0.0.0/12"),), "10.32.0.7"
+
+
+async def test_conntrack_entries_are_deleted_once_although_the_first_write_fails(monkeypatch):
+    set_aliases, delete_entries = AsyncMock(side_effect=[ExposeError("xtables lock"), None]), Mock()
+    monkeypatch.setattr(cluster_set, "delete_transit_entries", delete_entries)
+    exposure = SimpleNamespace(bridge="weave", aliases=ALIASES, set_aliases=set_aliases, families=Families)
+    routes = cluster_set.ClusterSetRoutes("node1", ip_network("10.32.0.0/12"), exposure, list, logging.getLogger())
+    pod = SimpleNamespace(node="node1", name="gateway", addresses=[GATEWAY])
+    routes._watch, routes._write_routes, routes._ports = SimpleNamespace(status=None, pods=[pod]), AsyncMock(), Mock()
+    routes._plan_routes = AsyncMock(return_value=(ALIASES, frozenset([ip_address(GATEWAY)])))
+    with pytest.raises(ExposeError):
+        await routes._apply_status()
+    for _ in range(2):
+        await routes._apply_status()
+    delete_entries.assert_called_once()

@@ -1,0 +1,33 @@
+"""Readiness: addresses are available, and at least one known peer is connected."""
+
+from weave_py.daemon.readiness import Readiness
+
+
+def test_router_without_peers_is_ready() -> None:
+    assert Readiness(60).find_unready_reason(0, 0, addresses=True, now=0) == ""
+
+
+def test_router_is_not_ready_before_its_first_connection() -> None:
+    readiness = Readiness(60)
+    assert readiness.find_unready_reason(3, 0, addresses=True, now=0) == "none of 3 known peers was reached yet"
+    assert readiness.find_unready_reason(3, 0, addresses=True, now=500) == "none of 3 known peers was reached yet"
+    assert readiness.find_unready_reason(3, 1, addresses=True, now=501) == ""
+
+
+def test_isolated_router_becomes_unready_after_the_grace_period() -> None:
+    """A peer that restarts is no reason; nor does the last one that went begin a second time."""
+    readiness = Readiness(60)
+    assert readiness.find_unready_reason(2, 2, addresses=True, now=100) == ""
+    assert readiness.find_unready_reason(2, 0, addresses=True, now=160) == ""
+    assert (
+        readiness.find_unready_reason(2, 0, addresses=True, now=161)
+        == "none of 2 known peers has been reached for 61 seconds"
+    )
+    assert readiness.find_unready_reason(2, 1, addresses=True, now=162) == ""
+    assert readiness.find_unready_reason(2, 0, addresses=True, now=200) == ""
+
+
+def test_readiness_without_grace_period_depends_only_on_the_ring() -> None:
+    readiness = Readiness(0)
+    assert readiness.find_unready_reason(2, 0, addresses=True, now=1e6) == ""
+    assert readiness.find_unready_reason(2, 2, addresses=False, now=1e6).startswith("no addresses are available yet")

@@ -1,0 +1,43 @@
+"""The doctor judges rules, as ufw 0.36 writes them, by their effect."""
+
+import pytest
+
+from lab.net import run
+from tests.namespaces import namespace, within
+from tests.weave_py.bridge.iptables import NATIVE, iptables, works
+from weave_py.bridge.problems.firewall import find_closed_mesh_ports, find_dropped_dns
+from weave_py.runtime.check import CheckedHost
+
+OPEN, ALLOW, DELETE = [], ["ufw allow"], ["ufw delete"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "rule", "dns", "mesh"),
+    [
+        ("ACCEPT", "-p tcp --dport 22 -j DROP", OPEN, OPEN),
+        ("DROP", "-p udp --dport 53 -j ACCEPT", OPEN, ALLOW),
+        ("DROP", "-i weave -s 10.32.0.0/12 -j ACCEPT", OPEN, ALLOW),
+        ("DROP", "-i weave -p udp --dport 80 -j ACCEPT", ALLOW, ALLOW),
+        ("DROP", "-p udp --dport 53 -j DROP", DELETE, ALLOW),
+        ("DROP", "-p tcp -m multiport --dports 22,6780:6784 -j ACCEPT", ALLOW, OPEN),
+        ("DROP", "-p tcp --dport 6783 -j ufw-user-limit-accept", ALLOW, OPEN),
+        ("DROP", "-i eth1 -j ACCEPT", ALLOW, OPEN),
+        ("DROP", "-s 192.168.1.0/24 -j ACCEPT", ALLOW, OPEN),
+        ("DROP", "-p udp --dport 6783 -j ACCEPT", ALLOW, ALLOW),
+        ("ACCEPT", "-p tcp --dport 6783 -j REJECT", OPEN, DELETE),
+    ],
+)
+def test_only_closed_ports_are_reported(policy, rule, dns, mesh):
+    def list_advice(findings):
+        return [command for finding in findings for command in ALLOW + DELETE if command in finding.remedy]
+
+    with namespace() as host:
+        works(host, NATIVE)
+        run("ip", "-n", host, "-batch", "-", stdin="link add weave type bridge\naddr add 10.32.0.1/12 dev weave")
+        chains = ("-N ufw-user-input", "-N ufw-user-limit-accept", "-A INPUT -j ufw-user-input")
+        for command in (f"-P INPUT {policy}", *chains, f"-A ufw-user-input {rule}"):
+            iptables(host, NATIVE, *command.split())
+        findings = within(host, lambda: list(find_dropped_dns(CheckedHost())))
+        assert list_advice(findings) == dns
+        assert any(finding.fix for finding in findings) == (dns == ALLOW)
+        assert within(host, lambda: list_advice(find_closed_mesh_ports(CheckedHost()))) == mesh

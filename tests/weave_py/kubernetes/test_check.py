@@ -1,0 +1,248 @@
+"""`weave-kube check`: its objects, its probes between two network namespaces, and its table."""
+
+import json
+import random
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.namespaces import namespace, run, within
+from weave_py.kubernetes.check import probes
+from weave_py.kubernetes.check.manifest import MAX_NODES, RELOAD_ANNOTATION, build_manifest, choose_nodes
+from weave_py.kubernetes.check.report import Check, Verdict, evaluate_checks, format_checks
+from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError, parse_plugin_input
+
+NOW = 1_000_000_000.0
+DNS_SERVICE = {"kind": "Service", "metadata": {"creationTimestamp": "2001-09-09T01:45:40Z"}}
+
+
+def join_input(*objects: Object, sections: str = "") -> PluginInput:
+    return parse_plugin_input("".join(f"{json.dumps(item, indent=4)}\n" for item in objects) + sections)
+
+
+def define_daemonset(**variables: str) -> Object:
+    env = [{"name": name, "value": value} for name, value in variables.items()]
+    pod = {"containers": [{"name": "weave", "image": "weave-py:test", "env": env}]}
+    return {"kind": "DaemonSet", "spec": {"template": {"spec": pod}}}
+
+
+def start_objects(*installation: Object) -> list[Object]:
+    """The objects of a check on the nodes a and b, as the API server returns them once the pods run."""
+    items: list[Object] = build_manifest(join_input(*installation), "ab", "run", "run", "weave.local.", NOW)["items"]
+    for item in items:
+        number = item["metadata"]["name"][-1]
+        if item["kind"] == "Pod":
+            addresses = [{"ip": f"10.32.0.{number}"}, {"ip": f"fd32::{number}"}]
+            item["status"] = {"conditions": [{"type": "Ready", "status": "True"}], "podIPs": addresses}
+        elif item["kind"] == "Service":
+            item["spec"]["clusterIPs"] = [f"10.96.0.{number}"]
+    return items
+
+
+# --- objects ---
+
+
+def test_large_cluster_is_sampled_unless_its_nodes_were_named() -> None:
+    given = join_input(sections="@node down NoPod\n" + "".join(f"@node n{number} Ready\n" for number in range(500)))
+    assert len(set(choose_nodes(given, random.Random(1), all_nodes=False))) == MAX_NODES
+    assert set(choose_nodes(given, random.Random(1), all_nodes=True)) == {f"n{number}" for number in range(500)}
+
+
+def test_single_node_gets_two_pods_and_none_is_refused() -> None:
+    assert choose_nodes(join_input(sections="@node a Ready\n"), random.Random(), all_nodes=False) == ["a", "a"]
+    with pytest.raises(PluginInputError, match="no router runs"):
+        choose_nodes(join_input(sections="@node a NoPod\n"), random.Random(), all_nodes=True)
+
+
+def test_existing_namespace_is_not_created_and_policy_follows_the_installation() -> None:
+    manifest = build_manifest(join_input(define_daemonset(EXPECT_NPC="0")), "ab", "run", "shop", "", NOW)
+    assert {(item["kind"], item["metadata"]["namespace"]) for item in manifest["items"]} == {
+        ("Pod", "shop"),
+        ("Service", "shop"),
+    }
+
+
+def test_pods_in_a_new_namespace_do_not_depend_on_its_default_account() -> None:
+    _, account, *_, pod = start_objects(define_daemonset())
+    assert (account["kind"], account["metadata"]["name"]) == ("ServiceAccount", pod["spec"]["serviceAccountName"])
+
+
+def test_probes_wait_for_coredns_if_weavedns_was_just_enabled() -> None:
+    assert start_objects(define_daemonset(), DNS_SERVICE)[-1]["metadata"]["annotations"][RELOAD_ANNOTATION] == "90"
+
+
+def test_names_are_probed_if_their_service_was_deleted() -> None:
+    assert RELOAD_ANNOTATION in start_objects(define_daemonset(WEAVE_KUBE_DNS_NAMES="1"))[-1]["metadata"]["annotations"]
+
+
+# --- probes ---
+
+
+@dataclass(frozen=True, slots=True)
+class Pair:
+    """The namespaces of the pods run-1, which probes, and run-2, which serves. The latter has its Service's address."""
+
+    client: str
+    server: str
+
+    def drop(self, match: str) -> None:
+        chain = f"chain input {{ type filter hook input priority 0; {match} drop; }}"
+        run("ip", "netns", "exec", self.server, "nft", f"table inet fault {{ {chain}; }}")
+
+    def find_errors(self, *, policy: bool = False) -> set[tuple[str, str]]:
+        given = join_input(*start_objects(define_daemonset()))
+        results = within(self.client, lambda: probes.run_probes(given, "run-1", policy=policy))
+        assert len(results) == (2 if policy else 6)
+        return {(result["Check"], result["Error"]) for result in results if result["Error"]}
+
+
+@pytest.fixture
+def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pair]:
+    def resolve(name: str, *arguments: Any, resolve_address: Any = socket.getaddrinfo, **options: Any) -> Any:
+        return resolve_address("10.96.0.2" if name == "run-2.run.svc" else name, *arguments, **options)
+
+    (tmp_path / "mtu").write_text("1500\n")
+    monkeypatch.setattr(probes, "_MTU_FILE", tmp_path / "mtu")
+    monkeypatch.setattr(probes, "TIMING", probes.Timing(patience=0))
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    with namespace() as client, namespace() as server:
+        run("ip", "-n", client, "link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", server)
+        for number, (name, peer) in enumerate(((client, 2), (server, 1)), 1):
+            commands = [
+                f"link set eth0 address 02:00:00:00:00:0{number} up",
+                f"address add 10.32.0.{number}/24 dev eth0",
+                f"address add 10.96.0.{number}/24 dev eth0",
+                f"address add fd32::{number}/64 dev eth0 nodad",
+                f"neighbour add fd32::{peer} lladdr 02:00:00:00:00:0{peer} dev eth0",
+            ]
+            subprocess.run(["ip", "-n", name, "-batch", "-"], input="\n".join(commands), text=True, check=True)
+        code = "from weave_py.kubernetes.check.server import *; s = ProbeServer('run-2'); print(); s.serve_forever()"
+        command = ["ip", "netns", "exec", server, sys.executable, "-uc", code]
+        with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+            try:
+                assert process.stdout is not None
+                assert process.stdout.readline()
+                yield Pair(client, server)
+            finally:
+                process.kill()
+
+
+def test_working_path_passes_everything_but_the_policy(pair: Pair) -> None:
+    assert pair.find_errors() == set()
+    assert pair.find_errors(policy=True) == {
+        ("policy", "a denied port is open (TCP)"),
+        ("policy", "a denied port is open (TCP over IPv6)"),
+    }
+
+
+def test_policy_passes_only_if_the_allowed_port_stays_open(pair: Pair) -> None:
+    pair.drop("tcp dport 8081")
+    assert pair.find_errors(policy=True) == set()
+    pair.drop("ip6 nexthdr tcp")
+    assert pair.find_errors(policy=True) == {("policy", "an allowed port is blocked (TCP over IPv6: timed out)")}
+
+
+def test_mtu_probe_finds_the_largest_packet_that_passes(pair: Pair) -> None:
+    pair.drop("meta length > 1333")
+    assert pair.find_errors() == {
+        ("mtu", "the pods' MTU is 1500, but only packets of up to 1333 bytes pass"),
+        ("mtu", "the pods' MTU is 1500, but only IPv6 packets of up to 1333 bytes pass"),
+    }
+
+
+def test_unlimited_mtu_passes_only_if_the_known_path_mtu_does(pair: Pair, tmp_path: Path) -> None:
+    (tmp_path / "mtu").write_text("65521\n")
+    assert pair.find_errors() == set()
+    pair.drop("meta nfproto ipv4 meta length > 1333")
+    assert pair.find_errors() == {("mtu", "the pods' MTU is 65521, but only packets of up to 1333 bytes pass")}
+
+
+def test_faults_of_one_protocol_and_of_a_service_are_told_apart(pair: Pair) -> None:
+    pair.drop("ip protocol udp")
+    pair.drop("ip daddr 10.96.0.2")
+    assert pair.find_errors() == {("pod", "UDP: timed out"), ("mtu", "UDP: timed out"), ("service", "TCP: timed out")}
+
+
+# --- the table ---
+
+
+def format_results(source: int, **errors: str) -> str:
+    """The output of both phases in the pod with this number, whose probes of the other pod have these errors."""
+    results = [
+        {"Check": check, "Target": f"run-{3 - source}", "Error": errors.get(check, ""), "MTU": 0}
+        | ({"MTU": 1200 if check in errors else 1376} if check == "mtu" else {})
+        for check in ("pod", "service", "dns", "mtu", "policy")
+    ]
+    return f"@pod run-{source} probe\n{json.dumps({'Results': results})}\n"
+
+
+def evaluate(sections: str, objects: list[Object] | None = None, link: str = "well") -> dict[str, Check]:
+    mesh = {
+        "Nodes": [{"Name": "1", "NickName": "a"}, {"Name": "2", "NickName": "b"}],
+        "Links": [{"One": "2", "Other": "1", "State": link, "Reason": "nothing is received on UDP port 6784"}],
+    }
+    given = join_input(*objects or start_objects(define_daemonset()), sections=f"@node a Ready\n{sections}")
+    return {check.title: check for check in evaluate_checks(given, mesh)}
+
+
+def list_failures(checks: dict[str, Check]) -> dict[str, list[str]]:
+    return {title: list(check.problems) for title, check in checks.items() if check.verdict is Verdict.FAILED}
+
+
+def test_table_is_followed_by_problems_and_remedies() -> None:
+    checks = evaluate(format_results(1, mtu="too large") + format_results(2, mtu="too large"), link="poor")
+    assert format_checks(list(checks.values())).splitlines() == [
+        "CHECK           RESULT   DETAILS",
+        "routers         passed   ready on 1 of 1 node",
+        "links           warning  0 of 1 use their best data path without losses",
+        "test pods       passed   2 of 2 run, on a, b",
+        "pod to pod      passed   2 of 2 paths",
+        "Service         passed   2 of 2 paths",
+        "cluster DNS     passed   2 of 2 lookups",
+        "weave.local     skipped  WeaveDNS is off",
+        "MTU             FAILED   0 of 2 paths",
+        "network policy  passed   2 of 2 paths",
+        "",
+        "links:",
+        "  a <-> b: poor: nothing is received on UDP port 6784",
+        "  remedy: kubectl weave doctor",
+        "",
+        "MTU:",
+        "  a -> b, b -> a: too large",
+        "  remedy: raise the MTU of the nodes' network; or set the Helm value mtu or the variable WEAVE_MTU to 1200 or "
+        "less, and recreate the pods",
+    ]
+
+
+def test_broken_path_fails_only_the_check_that_explains_it() -> None:
+    errors = dict.fromkeys(("pod", "service", "mtu", "policy"), "timed out")
+    assert list_failures(evaluate(format_results(1, **errors) + format_results(2))) == {
+        "pod to pod": ["a -> b: timed out"]
+    }
+
+
+@pytest.mark.parametrize(
+    ("sections", "failures"),
+    [
+        ("", {"test pods": ["b: its probes did not run: no output"]}),
+        ("@pod run-2 probe\nerror: EOF\n", {"test pods": ["b: its probes did not run: error: EOF"]}),
+        (format_results(2) + "@node c ErrImagePull\n", {"routers": ["c: ErrImagePull"]}),
+    ],
+)
+def test_missing_result_is_a_failure(sections: str, failures: dict[str, list[str]]) -> None:
+    assert list_failures(evaluate(format_results(1) + sections)) == failures
+
+
+def test_pod_that_did_not_start_is_explained_by_its_event() -> None:
+    objects = start_objects(define_daemonset())
+    objects[-1]["status"] = {"phase": "Pending"}
+    objects.append({"kind": "Event", "involvedObject": {"name": "run-2"}, "message": "no address is free"})
+    assert list_failures(evaluate('@pod run-1 probe\n{"Results": []}\n', objects)) == {
+        "test pods": ["b: no address is free"]
+    }

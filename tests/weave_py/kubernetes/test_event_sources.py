@@ -1,0 +1,93 @@
+"""What becomes an Event: the journal's entries, the doctor's findings, and invalid policies."""
+
+import logging
+from typing import Any
+
+import pytest
+
+from weave_py.daemon.checks import CHECKS
+from weave_py.daemon.problems.tasks import find_failed_tasks
+from weave_py.kube.events import EventRecorder, Subject
+from weave_py.kubernetes.journal_events import JournalEvents
+from weave_py.kubernetes.problems import find_secret_problems
+from weave_py.links.problems.mesh import find_failed_connections
+from weave_py.monitor.changes import diff_states
+from weave_py.npc.kinds import NETWORK_POLICY, POD
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.policy_events import PolicyEvents
+from weave_py.runtime.check import CheckedHost
+
+
+class Recorder(EventRecorder):
+    def __init__(self) -> None:
+        super().__init__("n1", logging.getLogger())
+        self.events: list[tuple[str, str, str]] = []
+
+    def record_event(self, subject: Subject, reason: str, message: str, *, warning: bool = True) -> None:
+        self.events.append((subject.name, reason, message))
+
+
+def replay(*states: Any) -> list[tuple[str, str]]:
+    """The reasons and messages of the Events for a node's successive states."""
+    recorder = Recorder()
+    journal = JournalEvents(recorder, {"p2": "n2"}.__getitem__)
+    for before, after in zip(({}, *states), states, strict=False):
+        for entry in diff_states(before, after, 0, {} if "link:p2" in after else {"p2": "EOF"}):
+            journal.on_entry(entry)
+    return [event[1:] for event in recorder.events]
+
+
+def test_link_gets_events_when_it_is_lost_and_when_it_works_again() -> None:
+    pending = {"link:p2": ("pending", "none", "", 0, "", "10.0.0.2:6783")}
+    working = {"link:p2": ("established", "fastdp", "", 1376, "", "10.0.0.2:6783")}
+    assert replay(pending, working, {}, pending, working) == [
+        ("LinkDown", "n2: link down: EOF"),
+        ("LinkUp", "n2: link up, in the kernel"),
+    ]
+
+
+def failed(info: str) -> dict[str, Any]:
+    return {"Router": {"Connections": [{"Address": "10.0.0.2:6783", "State": "failed", "Info": info}]}}
+
+
+@pytest.mark.parametrize(
+    ("find", "report", "reason"),
+    [
+        (find_failed_connections, failed("Unable to decrypt TCP msg"), "PasswordMismatch"),
+        (find_failed_connections, failed("peer requested an unencrypted connection"), "PasswordMismatch"),
+        (find_failed_connections, failed("dial tcp: connection refused"), "ConnectionFailed"),
+        (find_failed_tasks, {"Problems": ["task dns ended with KeyError()"]}, "TaskFailed"),
+        *(
+            (find_secret_problems, {"Cluster": {"Secret": secret}}, "PasswordProblem")
+            for state in ("stale", "missing", "rotating", "encrypting", "forbidden", "not stored")
+            for secret in [{"Name": "weave-passwd", "State": state, "Waiting": ["n2"], "Error": ""}]
+        ),
+    ],
+)
+def test_finding_becomes_an_event_with_its_remedy(find: Any, report: Any, reason: str) -> None:
+    (finding,) = find(CheckedHost(report=report))
+    (subject,) = [check.subject for check in CHECKS if find in check]
+    assert replay({"finding:1": ("error", subject, finding.what, finding.remedy)}, {}) == [
+        (reason, f"{finding.what}; remedy: {finding.remedy}"),
+        ("ProblemResolved", f"resolved: {finding.what}"),
+    ]
+
+
+def test_finding_whose_count_changes_is_one_event() -> None:
+    states = [{f"finding:{count}": ("error", "ring", f"{count} requests wait", "x")} for count in (2, 3, 4)]
+    assert [reason for reason, _ in replay(*states, {})] == ["ProblemFound", "ProblemResolved"]
+
+
+def test_invalid_policy_gets_one_event_on_the_node_and_on_each_local_pod_that_it_selects() -> None:
+    model, recorder = Model(), Recorder()
+    for name, node, app in (("web", "n1", "web"), ("remote", "n2", "web"), ("db", "n1", "db")):
+        metadata = {"name": name, "namespace": "shop", "uid": name, "labels": {"app": app}}
+        POD.apply(model, {"metadata": metadata, "spec": {"nodeName": node}, "status": {}})
+    for name, cidr in (("bad", "10.0.0.300/8"), ("good", "10.0.0.0/8")):
+        spec = {"podSelector": {"matchLabels": {"app": "web"}}, "ingress": [{"from": [{"ipBlock": {"cidr": cidr}}]}]}
+        NETWORK_POLICY.apply(model, {"metadata": {"name": name, "namespace": "shop"}, "spec": spec})
+    refusals = PolicyEvents(model, "n1", recorder)
+    refusals.record_new_refusals()
+    refusals.record_new_refusals()
+    assert [event[:2] for event in recorder.events] == [("n1", "PolicyRefused"), ("web", "PolicyRefused")]
+    assert "shop/bad" in recorder.events[0][2] and "10.0.0.300/8" in recorder.events[0][2]

@@ -1,0 +1,50 @@
+"""The start of a node, with and without a usable API server."""
+
+import logging
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from mesh.base.names import PeerName
+from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.certificate import self_signed, signed_by
+from weave_py.kube.config import ApiConfig
+from weave_py.kube.errors import KubeError
+from weave_py.kubernetes import node as module
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed: apt-get install openssl")
+async def test_refused_certificate_is_reported_as_the_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(module, "TIMING", module.TIMING._replace(kube_api_timeout_with_ring=1.0, kube_api_timeout=1.0))
+    _, context = self_signed(tmp_path)
+    other, _ = signed_by(tmp_path, "plain")
+    ring: list[object] = []
+    store: Any = SimpleNamespace(
+        set_running=lambda running: None, ring=lambda: ring or None, flag=lambda name: None, direct_peers=lambda: ["h2"]
+    )
+    environment: Any = SimpleNamespace(node="n1", peers=None)
+    async with ApiServer(tls=context) as server:
+        node = module.Node(environment, ApiConfig(server.url, ca_file=other), PeerName(1), logging.getLogger("node"))
+        with pytest.raises(KubeError, match="certificate verify failed"):
+            await node.join(store)
+        ring.append(object())
+        assert await node.join(store) == (["h2"], 1)
+    (line,) = [line for line in caplog.messages if "continuing with the stored peers: h2" in line]
+    assert "certificate verify failed" in line
+
+
+async def test_node_with_a_ring_does_not_retry_before_it_starts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "TIMING", module.TIMING._replace(kube_api_timeout_with_ring=10.0))
+    store: Any = SimpleNamespace(
+        set_running=lambda running: None, ring=lambda: b"ring", flag=lambda name: None, direct_peers=lambda: ["h2"]
+    )
+    environment: Any = SimpleNamespace(node="n1", peers=None)
+    async with ApiServer() as server:
+        server.fail(503, times=1)
+        node = module.Node(environment, ApiConfig(server.url), PeerName(1), logging.getLogger("node"))
+        assert await node.join(store) == (["h2"], 1)

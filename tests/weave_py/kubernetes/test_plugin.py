@@ -1,0 +1,107 @@
+"""`weave-kube plugin`: the summary of `kubectl weave doctor`, and the redaction of a bundle's objects."""
+
+import io
+import json
+from typing import Any
+
+import pytest
+
+from weave_py.daemon.examine import CheckResult, build_document
+from weave_py.kubernetes.plugin import redact_secrets, run_plugin_step
+from weave_py.runtime.finding import Finding, Severity
+
+FORWARDING = Finding(Severity.ERROR, "forwarding is off", "sysctl -w net.ipv4.ip_forward=1", check="kernel")
+SLEEVE = Finding(Severity.WARNING, "frames use sleeve", "open UDP 6784", check="mesh")
+SECRET = "hunter2x"
+
+
+def format_node(name: str, *findings: Finding, state: str = "Ready") -> str:
+    return f"@node {name} {state}\n{json.dumps(build_document(CheckResult(findings, {})), indent=2)}\n"
+
+
+def summarise(text: str, monkeypatch: pytest.MonkeyPatch, *options: str) -> int:
+    monkeypatch.setattr("sys.stdin", io.StringIO(text))
+    return run_plugin_step(["summarise-doctor", *options])
+
+
+def test_doctor_lists_each_finding_once_with_its_nodes(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert summarise(format_node("b", SLEEVE, FORWARDING) + format_node("a", SLEEVE), monkeypatch) == 1
+    assert capsys.readouterr().out.splitlines() == [
+        "error   kernel: forwarding is off",
+        "        on: b",
+        "        remedy: sysctl -w net.ipv4.ip_forward=1",
+        "warning mesh: frames use sleeve",
+        "        on: all nodes",
+        "        remedy: open UDP 6784",
+        "checked: 2 of 2 nodes; 2 findings",
+    ]
+
+
+def test_doctor_lists_joined_clusters_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+    nodes = (format_node("a") + format_node("b")).replace('"Findings"', '"Clusters": ["east: connected"], "Findings"')
+    assert summarise(nodes, monkeypatch) == 0
+    assert capsys.readouterr().out.splitlines()[:-1] == ["cluster east: connected"]
+
+
+def test_doctor_ignores_warnings_of_kubectl(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert summarise(format_node("a").replace("\n", "\nWarning: {deprecated}\n", 1) + "done\n", monkeypatch) == 0
+    assert capsys.readouterr().out == "checked: 1 of 1 node; no findings\n"
+
+
+@pytest.mark.parametrize(
+    ("section", "what"),
+    [
+        ("@node b CrashLoopBackOff\n", "no router runs: CrashLoopBackOff"),
+        ("@node b NoPod\n", "no router runs: NoPod"),
+        ("@node b Ready\nerror dialing backend: EOF\n", "'weave doctor' did not run: error dialing backend: EOF"),
+        ('@node b Ready\n{\n  "Findings": [\n', "'weave doctor' did not run:   \"Findings\": ["),
+        ('@node b Ready\n{"x":1}\n', "'weave doctor' did not run: {\"x\":1}"),
+        (format_node("b", SLEEVE).replace('"mesh"', "[]", 1), "'weave doctor' did not run: }"),
+        (format_node("b").replace('"Repaired": []', '"Repaired": [{}]'), "'weave doctor' did not run: }"),
+        (format_node("b", state="NotReady"), "the router runs but is not ready"),
+    ],
+)
+def test_doctor_names_a_node_without_a_working_router(
+    section: str, what: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert summarise(format_node("a") + section, monkeypatch, "--json") == 1
+    (finding,) = json.loads(capsys.readouterr().out)["Findings"]
+    assert (finding["What"], finding["Nodes"]) == (what, ["b"])
+
+
+@pytest.mark.parametrize(
+    "container",
+    [
+        {"env": [{"name": "WEAVE_PASSWORD", "value": SECRET}]},
+        {"env": [{"name": "HTTPS_PROXY", "value": f"http://user:{SECRET}@proxy"}]},
+        {"env": [{"name": "EXTRA_ARGS", "value": f"--mtu 1300 --password {SECRET}"}]},
+        {"env": [{"name": "EXTRA_ARGS", "value": f"-password={SECRET}"}]},
+        {"env": [{"name": "WEAVE_KUBE_API", "value": f"https://user:{SECRET}@api:6443"}]},
+        {"args": ["--password", SECRET]},
+        {"args": [f"--token={SECRET}"]},
+        {"command": ["sh", "-c", f"WEAVE_PASSWORD='two words {SECRET}' weave-kube"]},
+    ],
+)
+def test_redaction_removes_a_password_wherever_a_pod_holds_it(container: dict[str, Any]) -> None:
+    annotations = {"kubectl.kubernetes.io/last-applied-configuration": json.dumps(container)}
+    assert SECRET not in json.dumps(redact_secrets({"metadata": {"annotations": annotations}, "spec": [container]}))
+
+
+def test_redaction_keeps_other_settings() -> None:
+    env = [
+        {"name": "EXTRA_ARGS", "value": "--password-optional --password-file /etc/passwords --mtu 1300"},
+        {"name": "WEAVE_PASSWORD", "valueFrom": {"secretKeyRef": {"name": "weave-passwd", "key": "weave-passwd"}}},
+    ]
+    assert redact_secrets({"env": env, "ready": True}) == {"env": env, "ready": True}
+
+
+def test_input_that_is_not_json_gets_one_line(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr("sys.stdin", io.StringIO(f"password: {SECRET}"))
+    assert run_plugin_step(["redact"]) == 1
+    assert capsys.readouterr() == ("", "the input is not what 'kubectl weave' sends: expected Kubernetes objects\n")

@@ -1,0 +1,28 @@
+"""The MTU that `--mtu auto` chooses."""
+
+import pytest
+
+from weave_py.bridge.ports.mtu import UnderlayLink
+from weave_py.links.datapaths.auto_mtu import choose_mtu
+
+
+@pytest.mark.parametrize(
+    ("underlay", "v6", "esp", "chosen"),
+    [
+        (1500, False, False, 1376),
+        (1500, True, True, 1376),
+        (1420, False, False, 1370),
+        (1420, True, False, 1350),
+        (1420, False, True, 1333),
+        (1280, False, False, 1280),
+        (9000, False, False, 8950),
+        (9000, True, True, 8893),
+    ],
+)
+def test_auto_mtu_fits_the_underlay_and_keeps_ipv6(underlay: int, v6: bool, esp: bool, chosen: int) -> None:
+    assert choose_mtu([UnderlayLink(underlay, v6)], esp=esp) == chosen
+    assert choose_mtu([UnderlayLink(9500, False), UnderlayLink(underlay, v6)], esp=esp) == chosen
+
+
+def test_auto_mtu_without_an_underlay_is_the_default() -> None:
+    assert choose_mtu([], esp=False) == 1376

@@ -1,0 +1,104 @@
+"""The doctor's findings on lossy links, TCP and relays, and its lines on NAT."""
+
+import pytest
+
+from mesh.base.status import ConnectionRow
+from mesh.nat.status import SAME_NAT_REASON
+from tests.weave_py.runtime.paths import BEHIND_NAT, ESTABLISHED, FAILED, WITHDRAWN, make_path, make_report
+from weave_py.daemon.checks import CHECKS
+from weave_py.daemon.examine import build_document, format_document, run_checks
+from weave_py.links.problems.mesh import find_failed_connections
+from weave_py.runtime.check import CheckedHost
+
+
+def examine(report):
+    checks = [check for check in CHECKS if check.run.__module__.endswith((".paths", ".mesh"))]
+    return build_document(run_checks(CheckedHost(report), checks))
+
+
+@pytest.mark.parametrize(
+    ("row", "path", "findings"),
+    [
+        (ESTABLISHED, make_path("direct", Loss=0.03), []),
+        (
+            ESTABLISHED,
+            make_path("punched", Loss=0.1),
+            ["warning the link to b loses 10% of its probes, there and back"],
+        ),
+        (ESTABLISHED, make_path("tcp", Reason="no UDP"), ["warning frames to b go over TCP, which is slow: no UDP"]),
+        (ESTABLISHED, WITHDRAWN | {"Loss": 0.5}, ["warning frames to b are relayed via hub: UDP is not answered"]),
+        (FAILED, BEHIND_NAT, ["warning frames to b are relayed via hub: hole punching failed"]),
+        (
+            FAILED,
+            BEHIND_NAT | {"AcrossNAT": False},
+            ["error no connection to 10.0.0.2:6783: dial tcp :0->10.0.0.2:6783: i/o timeout"],
+        ),
+    ],
+    ids=["little loss", "loss", "tcp", "withdrawn", "behind NAT", "blocked without NAT"],
+)
+def test_each_kind_of_detour_has_one_finding(row, path, findings):
+    assert [f"{found['Severity']} {found['What']}" for found in examine(make_report(row, path))["Findings"]] == findings
+
+
+@pytest.mark.parametrize(("containers", "remedy"), [("10.0.0.0/12", "underlay"), ("10.32.0.0/12", "open the port")])
+def test_peer_that_is_dialled_through_the_overlay_has_its_own_remedy(containers, remedy):
+    host = CheckedHost(make_report(FAILED, BEHIND_NAT | {"AcrossNAT": False}) | {"IPAM": {"Range": containers}})
+    (found,) = find_failed_connections(host)
+    assert remedy in found.remedy
+
+
+@pytest.mark.parametrize(
+    ("state", "path", "is_advised"),
+    [
+        ("established", make_path("direct"), False),
+        ("pending", make_path("direct"), True),
+        ("established", make_path("tcp", Reason="no UDP"), True),
+        ("established", WITHDRAWN, True),
+    ],
+)
+def test_forwarded_tcp_port_gets_advice_only_if_udp_does_not_arrive(state, path, is_advised):
+    caller = ConnectionRow(ESTABLISHED.address, False, state, ESTABLISHED.info, None)
+    text = format_document(examine(make_report(caller, path, AcceptsConnections=True)))
+    assert "public address 203.0.113.7, behind cone NAT" in text
+    assert ("it has to forward UDP 6783 too" in text) == is_advised
+
+
+def test_web_server_in_the_peers_place_is_named():
+    header = " ".join(map(str, b"HTTP/"))
+    row = ConnectionRow(
+        FAILED.address, True, "failed", f"remote protocol header not recognised: [{header}], retry: x", None
+    )
+    (found,) = find_failed_connections(CheckedHost(make_report(row)))
+    assert "a web server has answered" in found.remedy
+
+
+def test_hosts_behind_one_nat_are_not_advised_to_forward_a_port():
+    path = BEHIND_NAT | {"Reason": f"hole punching failed; {SAME_NAT_REASON}"}
+    (found,) = examine(make_report(FAILED, path))["Findings"]
+    assert "hairpinning" in found["Remedy"] and "forward" not in found["Remedy"]
+
+
+@pytest.mark.parametrize(
+    ("nat", "kind", "advice"),
+    [
+        ({}, "behind cone NAT (endpoint-independent mapping), port preserved", "allow outgoing TCP and UDP"),
+        (
+            {"Mapping": "endpoint-dependent", "PreservesPort": False},
+            "behind symmetric NAT (endpoint-dependent mapping), port changed",
+            "forward TCP and UDP 6783 on the gateway to 192.168.1.10",
+        ),
+        ({"Mapping": "unknown", "PreservesPort": None}, "behind NAT (it takes a second peer", "allow outgoing"),
+        ({"Traversal": False}, "behind cone NAT", "NAT traversal is off"),
+        ({"BehindNAT": False}, "no NAT", "open TCP 6783, and UDP 6783-6784"),
+    ],
+)
+def test_public_address_kind_of_nat_and_ports_are_shown_without_a_finding(nat, kind, advice):
+    document = examine(make_report(ESTABLISHED, **nat))
+    first, second, _ = format_document(document).splitlines()
+    assert first.startswith(f"network: public address 203.0.113.7, {kind}") and advice in second
+    assert not document["Findings"]
+
+
+@pytest.mark.parametrize("nat", [{"BehindNAT": None}, {"BehindNAT": False, "PublicAddresses": ["10.0.0.1"]}])
+def test_host_within_a_private_network_gets_no_lines(nat):
+    assert examine(make_report(ESTABLISHED, **nat))["Network"] == []

@@ -1,0 +1,225 @@
+"""Runs IP address management (IPAM), and applies the address ring to this host's bridge and packet rules."""
+
+import logging
+import random
+import secrets
+from collections.abc import Awaitable, Callable, Iterable
+from ipaddress import IPv4Address, IPv4Network, ip_interface, summarize_address_range
+from typing import NamedTuple
+
+from mesh.base.interfaces import Gossip
+from mesh.base.names import PeerName, format_peer_name
+from mesh.router import Router
+from weave_py.addresses import routes as addresses
+from weave_py.addresses.report import list_ipam_families
+from weave_py.agreement.gossip import compute_digest, compute_ring_digest, digest_gossiped_ring
+from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.ports.discovery import EXPOSED
+from weave_py.config.settings import Settings
+from weave_py.http.messages import Request, Response, Routes
+from weave_py.ipam.inet6 import Families
+from weave_py.ipam.interfaces import Address
+from weave_py.ipam.ring import Ring
+from weave_py.ipam.service import CHANNEL, Ipam
+from weave_py.log import create_prefixed_logger
+from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
+from weave_py.runtime.metrics import Family
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import repeat
+from weave_py.store.ipam import IpamJournal
+from weave_py.store.store import Store
+
+
+class _MeshAdapter(NamedTuple):
+    """The mesh, as IPAM uses it (`weave_py.ipam.interfaces.Mesh`)."""
+
+    router: Router
+    knows: Callable[[PeerName], bool]
+    nickname: Callable[[PeerName], str]
+    names: Callable[[], Iterable[PeerName]]
+    count_unresolved: Callable[[], int]
+
+    def target_count(self) -> int:
+        """Unresolved peers count too, so that a slow resolver does not reduce the quorum."""
+        return self.router.connection_maker.count_quorum_peers() + self.count_unresolved()
+
+
+class IpamComponent(Component):
+    """The address allocator. Raises IpamError for an invalid range.
+
+    `on_peer_removed` is called for a peer that has lost its last range of the ring, whichever router caused that, and
+    for a peer that `weave rmpeer` names on this router. The peer may still be in the topology.
+    """
+
+    name = "ipam"
+    _gossip: Gossip
+
+    def __init__(
+        self,
+        settings: Settings,
+        router: Router,
+        store: Store,
+        exposure: Exposure,
+        count_unresolved: Callable[[], int],
+        on_peer_removed: Callable[[PeerName], None],
+        log: logging.Logger,
+    ) -> None:
+        assert settings.ipalloc_range is not None, "without a range there is no IPAM"
+        self._ourself = format_peer_name(router.ourself)
+        self._store = store
+        self._exposure = exposure
+        self._log = log
+        self._family_config = settings.ip_families
+        self._no_masq_local = settings.no_masq_local
+        self._local_networks: list[IPv4Network] = []
+        # The DNS component sets these. The first gets the addresses whose leases have ended, as text.
+        self.on_released: Callable[[list[str]], None] = lambda released: None
+        self.on_ring_dropped: Callable[[], Awaitable[None]] | None = None
+        self.service = Ipam(
+            router.ourself,
+            router.config.nickname,
+            settings.ipalloc_range,
+            settings.ipalloc_default_subnet,
+            settings.ipalloc_init,
+            uid=router.topology.ourself.uid,
+            mesh=_MeshAdapter(router, router.knows, router.nickname, router.names, count_unresolved),
+            journal=IpamJournal(store, self._format_with_ipv6),
+            rng=random.Random(secrets.randbits(256)),
+            log=create_prefixed_logger(log, f"[allocator {self._ourself}]"),
+            lost=store.lost is not None,
+            reclaim=settings.ipalloc_reclaim,
+            peer_removed=on_peer_removed,
+            released=self.remove_names,
+        )
+        exposure.families = self.families
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        self._gossip = open_channel(CHANNEL, self.service)
+
+    async def restore_ring(self) -> None:
+        """Load the ring and the leases; `LocalContainers` calls this. Raises JournalError, IpamError."""
+        await self.service.start(self._gossip)
+
+    async def run(self) -> None:
+        await repeat(self._apply_ring, self._choose_poll_interval, self._log)
+
+    async def stop(self) -> None:
+        await self.service.stop()
+
+    def list_failures(self) -> list[str]:
+        error = self.service.commit_error
+        return [f"no addresses are available yet: {error}"] if error and not self.service.ready else []
+
+    def on_peer_gone(self, name: PeerName) -> None:
+        self.service.peer_gone(name)
+
+    def add_routes(self, routes: Routes) -> None:
+        addresses.add_routes(routes, self.service, "no-masq-local" if self._no_masq_local else "", self._rejoin_ring)
+        routes.add("GET", "/ipinfo/families", self._show_families)
+
+    async def _show_families(self, request: Request) -> Response:
+        """The command line derives IPv6 addresses from this, so that allocations by HTTP still get one IPv4 address."""
+        return Response(f"{self.families()}\n")
+
+    def families(self) -> Families:
+        """The address families of containers, with the IPv6 prefix, which may depend on the ring."""
+        return self._family_config.resolve_families(self.service.universe, self.service.seeds)
+
+    def get_ring(self) -> Ring:
+        return self.service.ring
+
+    def list_owners(self) -> dict[PeerName, str]:
+        """Return the nickname of each peer that owns a part of the ring, reachable or not."""
+        return {name: self.service.nickname(name) for name in self.service.owners}
+
+    def remove_names(self, released: Iterable[Address]) -> None:
+        """Have the DNS records of these addresses removed."""
+        self.on_released(self._format_with_ipv6(released))
+
+    def _format_with_ipv6(self, ring_addresses: Iterable[Address]) -> list[str]:
+        current, texts = self.families(), list(map(str, ring_addresses))
+        derived = (current.derive_ipv6(ip_interface(text)) for text in texts)
+        return texts + [str(interface.ip) for interface in derived if interface is not None]
+
+    async def _rejoin_ring(self) -> None:
+        """Drop our ring and wait for that of other peers. Raises IpamError if containers use its addresses.
+
+        The bridge's DNS address is freed. DNS is served there again once there is a ring.
+        """
+        dns_address = self._exposure.dns_address
+        dns_only = set() if dns_address in (None, *self._exposure.exposed) else {str(dns_address)}
+        host_leases = set(map(str, self.service.lookup(EXPOSED, self.service.universe)))
+        await self.service.rejoin(EXPOSED if host_leases <= dns_only else None)
+        if dns_address is not None and self.on_ring_dropped is not None:
+            await self.on_ring_dropped()
+
+    # --- effects of the ring on this host ---
+
+    def _choose_poll_interval(self) -> float:
+        waiting = not self.service.ready or self._store.lost is not None or self._exposure.inherited
+        return TIMING.ring_poll_waiting if waiting or self._no_masq_local else TIMING.ring_poll
+
+    async def _apply_ring(self) -> None:
+        if not self.service.ready:
+            return
+        if self._store.lost is not None and not self.service.report()["PendingClaims"]:
+            self._store.clear_lost()
+            self._log.info("The address ring is known again, and the holders of addresses on this host")
+        if self._exposure.inherited:
+            await self._remove_foreign_addresses()
+        await self._exposure.sync_ipv6()
+        if self._no_masq_local:
+            await self._update_local_networks()
+
+    async def _remove_foreign_addresses(self) -> None:
+        """Remove the bridge's inherited addresses that the ring assigns to other peers."""
+        ipam = self.service
+        pending = {claim["CIDR"]["Addr"] for claim in ipam.report()["PendingClaims"] or ()}
+        leased = {cidr.addr for cidr in ipam.lookup(EXPOSED, ipam.universe)}
+        for address in self._exposure.inherited:
+            if ipam.universe.contains(address.ip) and address.ip not in leased and str(address.ip) not in pending:
+                await self._exposure.remove_inherited(address)
+                text = "Took %s from bridge %s: it existed before this router, and belongs to another host"
+                self._log.warning(text, address, self._exposure.bridge)
+
+    async def _update_local_networks(self) -> None:
+        networks: list[IPv4Network] = []
+        for entry in self.service.report()["Entries"] or ():
+            if entry["Peer"] == self._ourself and entry["Size"]:
+                first = IPv4Address(entry["Token"])
+                networks += summarize_address_range(first, first + entry["Size"] - 1)
+        if networks != self._local_networks:
+            await self._exposure.set_local_networks(networks)
+            self._local_networks = networks
+
+    # --- status ---
+
+    def report(self, detail: Detail) -> Report:
+        prefix, order = self.families().prefix, self.families().order
+        return {"IPAM": {**self.service.report(), "Range6": str(prefix or ""), "Families": list(order)}}
+
+    def metrics(self) -> Iterable[Family]:
+        return list_ipam_families(self.service.metrics(), str(self.families().prefix or ""))
+
+    def digests(self) -> dict[str, SubjectDigest]:
+        digests, current = {"ring": compute_ring_digest(self.service.report())}, self.families()
+        if current.prefix is not None or not self._family_config:
+            # The order is sorted, since hosts may prefer different families.
+            digests["prefix"] = compute_digest(
+                [] if current.prefix is None else [f"{current.prefix} {sorted(current.order)}"]
+            )
+        return digests
+
+    def digest_gossip(self, message: bytes) -> SubjectDigest | None:
+        """Return the digest of the ring in a neighbour's gossip."""
+        return digest_gossiped_ring(message, self.service.universe)
+
+
+class WithoutIpam(Component):
+    """The routes that a router without IPAM still serves, so that `weave rmpeer` works."""
+
+    def __init__(self, on_peer_removed: Callable[[PeerName], None]) -> None:
+        self._on_peer_removed = on_peer_removed
+
+    def add_routes(self, routes: Routes) -> None:
+        addresses.add_routes_without_allocation(routes, self._on_peer_removed)

@@ -1,0 +1,66 @@
+"""What can be wrong with the address ring, and with the addresses of containers."""
+
+from collections import Counter
+from collections.abc import Iterator
+
+from weave_py.bridge.ports.pod_port import parse_pod_alias, replace_container_ids
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, abbreviate_names, error, is_absence_a_fault, pluralize, warning
+
+
+def find_duplicate_addresses(host: CheckedHost) -> Iterator[Finding]:
+    """IP and MAC addresses that several containers have had for longer than a migration takes."""
+    for address, hosts in sorted(host.sections.get("Bindings", {}).get("Duplicates", {}).items()):
+        where = f"on {' and '.join(hosts)}"
+        yield error(
+            f"several containers have the address {address}, {where}",
+            "give all but one of them another address; 'weave ps' lists the containers of a host",
+            key=f"duplicate {address}",
+        )
+    for mac, hosts in sorted(host.sections.get("Bindings", {}).get("DuplicateMACs", {}).items()):
+        yield error(
+            f"several containers have the MAC address {mac}, on {' and '.join(hosts)}",
+            "give all but one of them another MAC address; 'weave ps' lists the containers of a host",
+            key=f"duplicate {mac}",
+        )
+
+
+def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
+    """Unreachable peers whose ranges are missed, disputed ranges, and requests that wait for an address."""
+    ipam = host.sections.get("IPAM")
+    if ipam is None:
+        return
+    unreachable: Counter[tuple[str, str]] = Counter()
+    is_fault = is_absence_a_fault(ipam, on_kubernetes="Cluster" in host.sections)
+    # A host that is cut off knows nothing against its silent peers.
+    silent = {} if "CutOff" in host.sections else host.silent_peers
+    for entry in ipam["Entries"] or ():
+        if is_fault and (not entry["IsKnownPeer"] or entry["Peer"] in silent):
+            unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
+    for (peer, nickname), size in sorted(unreachable.items()):
+        yield warning(
+            f"{size / ipam['RangeNumIPs']:.1%} of the range belongs to {peer}({nickname}), which cannot be reached",
+            f"start it again; if it has left permanently, run 'weave rmpeer {peer}' on one host only",
+            key=f"unreachable {peer}({nickname})",
+        )
+    ports = host.sections.get("CNI", {}).get("Guards", {}).get("Ports", ())
+    names = {pod.container: port.get("Pod", "") for port in ports if (pod := parse_pod_alias(port["Alias"]))}
+    for line in ipam.get("Disputes") or ():
+        what, _, remedy = replace_container_ids(line, names).partition("; ")
+        yield error(what, remedy)
+    waiting = Counter(operation["Reason"] for operation in ipam.get("Waiting") or ())
+    for reason, count in sorted(waiting.items()):
+        remedy = "remove the cause; 'weave status ipam' shows the owners of addresses"
+        yield error(f"{pluralize(count, 'address request')} blocked: {reason}", remedy, key=f"waiting {reason}")
+
+
+def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:
+    """Allocated addresses whose containers do not exist."""
+    idents = host.sections.get("IPAM", {}).get("Orphans")
+    if idents:
+        names = abbreviate_names(idents, 4)
+        yield warning(
+            f"these IDs hold addresses, but no such containers are on this host: {names}",
+            "if they no longer exist, free their addresses: curl -X DELETE 127.0.0.1:6784/ip/ID",
+            key="orphans",
+        )

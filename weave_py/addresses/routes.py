@@ -1,0 +1,160 @@
+"""The routes of IPAM: /ip, /ring, /peer and /ipinfo.
+
+A request that waits for an address is cancelled if its client closes the connection. With `timeout` (in seconds; an
+addition to Weave Net's API), it ends by itself, and the response explains what it waited for. Source: docs/api.md.
+"""
+
+import contextlib
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from ipaddress import ip_address
+
+from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
+from weave_py.bridge.exposure import read_cidr
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes
+from weave_py.ipam.interfaces import Address, IpamError, Unavailable
+from weave_py.ipam.ranges import Subnet
+from weave_py.ipam.service import Ipam
+from weave_py.runtime.report import to_json
+
+Rejoin = Callable[[], Awaitable[None]]
+
+
+def add_routes(routes: Routes, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None:
+    """Add the routes to a listener that permits changes.
+
+    `tracker` names the feature that tracks this host's ranges, if any. `rejoin` drops the ring and waits for that of
+    the other peers.
+    """
+    handlers = _IpamHandlers(ipam, tracker, rejoin)
+    routes.add("GET", "/ip", handlers.list_owners)
+    for path in ("/ip/{ident}", "/ip/{ident}/{ip}/{prefixlen}"):
+        routes.add("GET", path, handlers.lookup)
+        routes.add("POST", path, handlers.allocate, endless=True)
+    routes.add("PUT", "/ip/{ident}/{ip}/{prefixlen}", handlers.claim, endless=True)
+    routes.add("DELETE", "/ip/{ident}", handlers.delete)
+    routes.add("DELETE", "/ip/{ident}/{ip}", handlers.free)
+    # A request that waits for the ring creates it if there is none.
+    routes.add("GET", "/ring", handlers.ring, changes=True, endless=True)
+    routes.add("DELETE", "/ring", handlers.rejoin, endless=True)
+    routes.add("GET", "/ipinfo/defaultsubnet", handlers.default_subnet)
+    routes.add("GET", "/ipinfo/tracker", handlers.tracker)
+    routes.add("DELETE", "/peer", handlers.leave)
+    routes.add("DELETE", "/peer/{peer}", handlers.take_over)
+
+
+def add_routes_without_allocation(routes: Routes, peer_removed: Callable[[PeerName], None] = lambda name: None) -> None:
+    """Without IPAM there are no ranges to take over, so the response is empty, as in Weave Net.
+
+    `peer_removed` is called if the peer is given by its peer name.
+    """
+
+    async def remove_peer(request: Request) -> Response:
+        with contextlib.suppress(InvalidPeerNameError):
+            peer_removed(parse_peer_name(request.path_variables["peer"]))
+        return Response()
+
+    routes.add("DELETE", "/peer/{peer}", remove_peer)
+
+
+class _IpamHandlers:
+    """The handlers. A refused operation gives the status 400, and one that may succeed later gives 503."""
+
+    def __init__(self, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None:
+        self._ipam = ipam
+        self._rejoin = rejoin
+        self._tracker = tracker
+
+    async def list_owners(self, request: Request) -> Response:
+        rows = [
+            {"containerid": ident, "addrs": [str(cidr) for cidr in owner.cidrs]}
+            for ident, owner in self._ipam.owned().items()
+        ]
+        return Response(to_json({"owned": rows or None}, indent=False) + "\n", kind=JSON)
+
+    async def lookup(self, request: Request) -> Response:
+        subnet = self._parse_subnet(request)
+        return Response(" ".join(map(str, self._ipam.lookup(request.path_variables["ident"], subnet))))
+
+    async def allocate(self, request: Request) -> Response:
+        alive, timeout = request.flag("check-alive"), _parse_timeout(request)
+        ident, subnet = request.path_variables["ident"], self._parse_subnet(request)
+        with _as_http_error():
+            return Response(str(await self._ipam.allocate(ident, subnet, is_container=alive, timeout=timeout)))
+
+    async def claim(self, request: Request) -> Response:
+        alive, lenient, timeout = request.flag("check-alive"), request.flag("noErrorOnUnknown"), _parse_timeout(request)
+        with _as_http_error():
+            ident, cidr = request.path_variables["ident"], self._ipam.parse_cidr(read_cidr(request))
+        with _as_http_error("Unable to claim: "):
+            await self._ipam.claim(ident, cidr, is_container=alive, no_error_on_unknown=lenient, timeout=timeout)
+        return Response(status=204)
+
+    async def delete(self, request: Request) -> Response:
+        with _as_http_error():
+            await self._ipam.delete(request.path_variables["ident"])
+        return Response(status=204)
+
+    async def free(self, request: Request) -> Response:
+        with _as_http_error("Unable to free: "):
+            await self._ipam.free(request.path_variables["ident"], parse_address(request.path_variables["ip"]))
+        return Response(status=204)
+
+    async def ring(self, request: Request) -> Response:
+        with _as_http_error():
+            await self._ipam.wait_for_ring(timeout=_parse_timeout(request))
+        return Response()
+
+    async def rejoin(self, request: Request) -> Response:
+        with _as_http_error():
+            await self._rejoin()
+        return Response(status=204)
+
+    async def default_subnet(self, request: Request) -> Response:
+        return Response(str(self._ipam.default_subnet))
+
+    async def tracker(self, request: Request) -> Response:
+        return Response(f"{self._tracker}\n")
+
+    async def leave(self, request: Request) -> Response:
+        with _as_http_error():
+            await self._ipam.shut_down()
+        return Response(status=204)
+
+    async def take_over(self, request: Request) -> Response:
+        peer = request.path_variables["peer"]
+        # Taking over from a reachable peer needs `force`, since that peer would keep allocating the same addresses.
+        with _as_http_error():
+            count = await self._ipam.take_over(peer, force=request.flag("force"))
+        return Response(f"{count} IPs taken over from {peer}\n")
+
+    def _parse_subnet(self, request: Request) -> Subnet | None:
+        with _as_http_error():
+            return self._ipam.parse_subnet(read_cidr(request)) if "ip" in request.path_variables else None
+
+
+def parse_address(text: str) -> Address:
+    try:
+        return ip_address(text)
+    except ValueError:
+        raise HttpError(400, f"invalid IP Address: {text}") from None
+
+
+def _parse_timeout(request: Request) -> float | None:
+    text = request.form().get("timeout", [""])[0]
+    if not text:
+        return None
+    with contextlib.suppress(ValueError):
+        if 0 < float(text) < math.inf:
+            return float(text)
+    raise HttpError(400, f"unable to parse timeout option: {text!r} is no number of seconds above 0")
+
+
+@contextlib.contextmanager
+def _as_http_error(prefix: str = "") -> Iterator[None]:
+    try:
+        yield
+    except Unavailable as error:
+        raise HttpError(503, str(error)) from error
+    except IpamError as error:
+        raise HttpError(400, f"{prefix}{error}") from error

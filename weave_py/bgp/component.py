@@ -1,0 +1,126 @@
+"""`--export-routes`: keeps this host's part of the address ring in a routing table, for a BGP daemon.
+
+The routes stay when the router stops, since the kernel keeps forwarding. Source: docs/bgp.md.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+
+from linux.errors import HostError
+from linux.netlink.rtnetlink.events import ROUTE_GROUPS, watch_interfaces
+from mesh.base.names import PeerName
+from weave_py.bgp import exported_routes
+from weave_py.bgp.prefixes import compute_prefixes
+from weave_py.bridge.device import Prefix
+from weave_py.ipam.inet6 import Families
+from weave_py.ipam.ring import Ring
+from weave_py.runtime.component import Component, Detail, Report
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.metrics import Family, gauge
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import repeat
+
+
+class RouteExport(Component):
+    """The exported routes. `get_ring` returns the committed ring, which is empty while there is none."""
+
+    name = "route-export"
+
+    def __init__(
+        self,
+        table: int,
+        ourself: PeerName,
+        get_ring: Callable[[], Ring],
+        get_families: Callable[[], Families],
+        log: logging.Logger,
+    ) -> None:
+        self._table = table
+        self._ourself = ourself
+        self._get_ring = get_ring
+        self._get_families = get_families
+        self._log = log
+        # The tokens and owners from which `_wanted` was computed.
+        self._ownership: list[tuple[int, PeerName]] = []
+        self._wanted: list[Prefix] = []
+        self._exported: list[Prefix] = []
+        self._problem = ""
+
+    async def load(self) -> None:
+        """Refuse a table that is in use. Otherwise keep the previous router's routes until the ring is known."""
+        try:
+            await asyncio.to_thread(exported_routes.check_table, self._table)
+            self._wanted = self._exported = await asyncio.to_thread(exported_routes.list_prefixes, self._table)
+        except HostError as error:
+            # They may be dropping packets already, through a rule that was added while no router ran.
+            with contextlib.suppress(HostError):
+                await asyncio.to_thread(exported_routes.remove_routes)
+            raise StartError(str(error)) from error
+
+    async def run(self) -> None:
+        """Write the routes whenever the ring's owners or the host's routes and rules have changed."""
+        ring, is_current = None, False
+
+        async def update_routes() -> None:
+            nonlocal ring, is_current
+            if notifications.drain():
+                is_current = False
+            if ring is not self._get_ring():
+                ring = self._get_ring()
+                is_current &= not await self._update_wanted(ring)
+            if not is_current:
+                await self._write_routes()
+                is_current = True
+
+        with watch_interfaces(*ROUTE_GROUPS) as notifications:
+            await repeat(update_routes, lambda: TIMING.ring_poll_waiting, self._log)
+
+    async def _update_wanted(self, ring: Ring) -> bool:
+        """Recompute the prefixes if more than the counts of free addresses has changed; return whether it has."""
+        ownership = [(entry.token, entry.peer) for entry in ring.entries]
+        if ownership == self._ownership:
+            return False
+        self._wanted = await asyncio.to_thread(compute_prefixes, ring, self._ourself, self._get_families())
+        self._ownership = ownership
+        return True
+
+    async def _write_routes(self) -> None:
+        try:
+            conflict = await asyncio.to_thread(exported_routes.describe_table_conflict, self._table)
+            prefixes = [] if conflict else self._wanted
+            changed = await asyncio.to_thread(exported_routes.write_prefixes, self._table, prefixes)
+        except HostError as error:
+            self._problem = str(error)
+            raise
+        if conflict and conflict != self._problem:
+            self._log.error("No routes are exported: %s", conflict)
+        elif changed:
+            self._log.info("Updated the exported routes: table %d has %d", self._table, len(prefixes))
+        self._exported, self._problem = prefixes, conflict
+
+    def report(self, detail: Detail) -> Report:
+        prefixes = sorted(self._exported, key=lambda prefix: (prefix.version, prefix))
+        return {"RouteExport": {"Table": self._table, "Prefixes": list(map(str, prefixes)), "Problem": self._problem}}
+
+    def metrics(self) -> Iterable[Family]:
+        versions: list[int] = [prefix.version for prefix in self._exported]
+        counts = {f"ipv{version}": versions.count(version) for version in self._get_families().order}
+        return [gauge("weave_exported_routes", "Number of prefixes exported for BGP.", counts, "family")]
+
+
+class WithoutRouteExport(Component):
+    """Removes the routes that a previous router has exported."""
+
+    name = "route-export"
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+
+    async def run(self) -> None:
+        await asyncio.sleep(TIMING.cleanup_deferral)
+        try:
+            if await asyncio.to_thread(exported_routes.remove_routes):
+                self._log.info("Removed the exported routes, since --export-routes is not given")
+        except HostError as error:
+            self._log.error("%s", error)

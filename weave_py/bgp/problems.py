@@ -1,0 +1,51 @@
+"""Checks of `--export-routes` and `--no-masq-to`."""
+
+import shlex
+from collections.abc import Iterator
+from ipaddress import ip_interface, ip_network
+
+from linux import sysctl
+from linux.netlink.rtnetlink import Rtnetlink
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, error, warning
+
+_STRICT = "1"
+
+
+def find_export_problems(host: CheckedHost) -> Iterator[Finding]:
+    """The routes cannot be exported, or they attract packets that this host cannot deliver."""
+    export = host.sections.get("RouteExport")
+    if export is None:
+        return
+    if export["Problem"]:
+        yield error(
+            f"routes are not exported: {export['Problem']}",
+            f"free table {export['Table']}, or give another one to --export-routes and to the BGP daemon",
+            key="route export",
+        )
+    elif export["Prefixes"] and not host.sections.get("Exposure", {}).get("Addresses"):
+        yield warning(
+            "routes to containers are exported, but this host is not exposed, so other networks cannot reach them",
+            "weave expose",
+        )
+
+
+def find_strict_path_filters(host: CheckedHost) -> Iterator[Finding]:
+    """Without NAT, other hosts' containers arrive by the underlay, while the route back to them is the bridge."""
+    networks = list(map(ip_network, host.sections.get("Exposure", {}).get("NoMasqueradeTo", ())))
+    if not networks:
+        return
+    with Rtnetlink() as kernel:
+        for link in kernel.list_links():
+            # The higher of the two values applies.
+            mode = max(sysctl.read(f"ipv4/conf/{name}/rp_filter") for name in ("all", link.name))
+            if mode != _STRICT or link.name in (host.bridge, "lo") or link.master is not None:
+                continue
+            for address in (ip_interface(cidr).ip for cidr in kernel.list_addresses(link.index)):
+                if address.version == 4 and any(address in network for network in networks):
+                    yield error(
+                        f"containers of other hosts cannot reach {address}: it is in --no-masq-to, and the strict "
+                        f"reverse path filter of {link.name} drops their packets",
+                        f"{shlex.join(('sysctl', '-w', f'net/ipv4/conf/{link.name}/rp_filter=2'))}, also in "
+                        "/etc/sysctl.d; or leave the hosts' networks out of --no-masq-to",
+                    )

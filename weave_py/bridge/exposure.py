@@ -1,0 +1,417 @@
+"""This host's addresses in the overlay (`weave expose`), and the packet rules, which it restores if they are removed.
+
+An address and its NAT setting are stored before they take effect, so restarts and reboots restore them. An inherited
+address, which was on the bridge already, was either exposed by Weave Net 2.8, with NAT, or left by an earlier cluster.
+The latter is assumed if the ring assigns it to another peer. The DNS server's address is on the bridge too, but until
+it is exposed, containers can only send DNS queries to it.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network, ip_network
+
+from linux.errors import HostError
+from linux.netlink import conntrack
+from linux.netlink.rtnetlink.events import RTNLGRP_IPV4_IFADDR
+from linux.netlink.session import Session
+from linux.nft.events import watch_tables
+from mesh.base.text import sanitise_text
+from mesh.base.timers import until_aligned_tick
+from weave_py.bridge import expose as host_expose
+from weave_py.bridge import exposure6
+from weave_py.bridge.device import pin_mac
+from weave_py.bridge.firewall import forward_chain
+from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
+from weave_py.bridge.firewall.rules import TABLE, Firewall, is_unexposed
+from weave_py.bridge.firewall.underlay_bridges import Underlay
+from weave_py.bridge.host_changes import HostChanges
+from weave_py.http.messages import Request, Response, Routes
+from weave_py.ipam.inet6 import Families
+from weave_py.runtime.component import Component, Detail, Report
+from weave_py.runtime.errors import ExposeError
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import wait_for_event, watch_readable
+from weave_py.store.store import Store, StoreError
+
+_DNS_ADDRESS_KEY = "address of names"
+_ALIASES_KEY = "cluster-aliases"
+
+
+class Exposure(Component):
+    """The exposed addresses. Changes are made one at a time, and raise ExposeError.
+
+    The rules follow `docker_bridge`, and the bridges that `find_underlay` finds for the addresses of `list_peers`.
+    `own_addresses` is the result of `store.startup.find_own_addresses`.
+    """
+
+    name = "packet-rules"
+
+    def __init__(
+        self,
+        plan: FirewallPlan,
+        store: Store,
+        log: logging.Logger,
+        docker_bridge: str = "",
+        list_peers: Callable[[], Collection[str]] = frozenset,
+        find_underlay: Callable[[Collection[str]], Underlay] = lambda peers: Underlay(),
+        own_addresses: Mapping[IPv4Address, bool] | None = None,
+    ) -> None:
+        self.bridge = plan.bridge
+        self.docker_bridge = docker_bridge
+        self._rules = Firewall(plan)
+        self._store = store
+        self._log = log
+        self._list_peers = list_peers
+        self._find_underlay = find_underlay
+        self._peers: Collection[str] = frozenset()
+        self._obstacles: list[str] = []
+        self._legacy_sizes = forward_chain.measure_legacy_tables()
+        # Set when `docker_address` changes; the task that waits for it clears it.
+        self.docker_changed = asyncio.Event()
+        # Held while addresses of the bridge change.
+        self.lock = asyncio.Lock()
+        # Why the packet rules could not be restored; empty if they are in place.
+        self.failure = ""
+        # Addresses that were on the bridge before the router started and were not exposed through it.
+        self.inherited: tuple[IPv4Interface, ...] = ()
+        # Whether to restore each own address that the start found. After `load`, only the inherited ones are left.
+        self._found = dict(own_addresses or {})
+        # IPAM replaces this, since the IPv6 prefix may depend on the ring.
+        self.families: Callable[[], Families] = Families
+
+    @property
+    def exposed(self) -> tuple[IPv4Interface, ...]:
+        return tuple(self._rules.plan.exposed or {})
+
+    @property
+    def dns_address(self) -> IPv4Interface | None:
+        """The bridge's address for the DNS server, from this process or an earlier one."""
+        return self._rules.plan.dns_only
+
+    @property
+    def docker_address(self) -> str:
+        """The address of Docker's bridge; empty if it has none."""
+        return "" if self._rules.plan.docker is None else self._rules.plan.docker.address
+
+    @property
+    def aliases(self) -> tuple[IPv4Network | IPv6Network, ...]:
+        """The address ranges of joined Kubernetes clusters, from this process or an earlier one."""
+        return self._rules.plan.aliases
+
+    def list_addresses(self) -> tuple[IPv4Interface | IPv6Interface, ...]:
+        """Return all addresses that the bridge should have."""
+        dns = [] if self.dns_address is None else [self.dns_address]
+        own = [address for address in self.exposed if self._found.get(address.ip, True)]
+        return tuple(dict.fromkeys([*own, *dns, *(self._rules.plan.exposed6 or {})]))
+
+    def is_own(self, ip: IPv4Address | IPv6Address) -> bool:
+        """Return whether an address on the bridge is this host's, and not another program's. Valid before `load`."""
+        return ip in self._found or any(ip == address.ip for address in self.list_addresses())
+
+    def add_routes(self, routes: Routes) -> None:
+        """Weave Net's command line removes an address by itself. This router owns the rules, so it needs DELETE."""
+
+        async def expose(request: Request) -> Response:
+            await self.expose(read_cidr(request), masquerade=not request.flag("skipNAT"))
+            return Response(status=204)
+
+        async def hide(request: Request) -> Response:
+            remark = await self.hide(read_cidr(request))
+            return Response(f"{remark}\n") if remark else Response(status=204)
+
+        routes.add("POST", "/expose/{ip}/{prefixlen}", expose)
+        routes.add("DELETE", "/expose/{ip}/{prefixlen}", hide)
+
+    def report(self, detail: Detail) -> Report:
+        plan = self._rules.plan
+        return {
+            "Exposure": {
+                "Addresses": [{"Address": str(cidr), "Masquerade": nat} for cidr, nat in (plan.exposed or {}).items()],
+                "Found": list(map(str, self.inherited)),
+                "IPv6": list(map(str, plan.exposed6 or {})),
+                "NamesAddress": str(plan.dns_only or ""),
+                "NoMasqueradeTo": list(map(str, plan.no_masq_to)),
+                "Obstacles": self._obstacles,
+                "OpenBridges": [
+                    {"Name": sanitise_text(name), "Reason": reason.value, "HasContainers": containers}
+                    for name, reason, containers in plan.underlay.bridges
+                ],
+                "BridgedPeers": [{"Bridge": sanitise_text(name), "Address": ip} for name, ip in plan.underlay.peers],
+                "Drops": {"to-mesh-ports": self._rules.count_dropped()},
+                "RouteFrom": None if plan.route_from is None else list(map(str, plan.route_from)),
+                "NotRouted": self._rules.count_unrouted(),
+            }
+        }
+
+    # --- start and periodic checks ---
+
+    async def load(self) -> None:
+        """Restore the stored addresses and write the rules. Errors are logged, and `run` retries the rules."""
+        self._peers = self._list_peers()
+        try:
+            await asyncio.to_thread(self._restore_addresses)
+        except (HostError, StoreError, OSError) as error:
+            self._log.error("%s", error)
+
+    async def run(self) -> None:
+        """Check the rules at intervals, if the host or the peers have changed.
+
+        A change of Docker's address is applied at once, since the engine then starts its containers. So is one of
+        iptables-nft, since an appended rule has no effect until ours have moved behind it, and one of our own table if
+        that keeps other machines out of the mesh.
+        """
+        wake, addresses = asyncio.Event(), Session(socket.NETLINK_ROUTE)
+
+        def on_notification(session: Session) -> None:
+            session.drain()
+            wake.set()
+
+        with contextlib.ExitStack() as stack:
+            sessions = [stack.enter_context(addresses)]
+            # A kernel without nftables is reported when the rules are written.
+            with contextlib.suppress(OSError):
+                sessions.append(stack.enter_context(watch_tables(forward_chain.TABLE)))
+                if self._rules.plan.route_from is not None:
+                    sessions.append(stack.enter_context(watch_tables(TABLE)))
+            for session in sessions:
+                stack.enter_context(watch_readable(session.fileno(), partial(on_notification, session)))
+            changes = stack.enter_context(contextlib.closing(HostChanges()))
+            if self.docker_bridge or self._rules.plan.route_from is not None:
+                addresses.subscribe(RTNLGRP_IPV4_IFADDR)
+            if self._find_docker_bridge() != self._rules.plan.docker:
+                wake.set()
+            while True:
+                await self._await_next_check(wake)
+                wake.clear()
+                peers = self._list_peers()
+                peers_changed, self._peers = peers != self._peers, peers
+                if changes.poll_changes() or self.failure or self._has_conntrack_begun() or peers_changed:
+                    previous_address = self.docker_address
+                    await self._check_rules()
+                    if self.docker_address != previous_address:
+                        self.docker_changed.set()
+                    await asyncio.sleep(TIMING.rules_check_pause)
+
+    async def _await_next_check(self, wake: asyncio.Event) -> None:
+        """Return at the next tick, when `wake` is set, or when a table of legacy iptables has changed its size."""
+        remaining = until_aligned_tick(TIMING.rules_check, time.time())
+        while True:
+            pause = min(remaining, TIMING.legacy_rules_poll) if self._legacy_sizes else remaining
+            await wait_for_event(wake, pause)
+            remaining -= pause
+            previous, self._legacy_sizes = self._legacy_sizes, forward_chain.measure_legacy_tables()
+            if remaining <= 0 or wake.is_set() or previous != self._legacy_sizes:
+                return
+
+    async def _check_rules(self) -> None:
+        """Restore missing rules, and find other programs' rules that block ours."""
+
+        def check() -> tuple[tuple[str, ...], list[str]]:
+            self._adapt_rules()
+            return self._rules.restore_missing(), self._rules.describe_blocking_chains()
+
+        try:
+            missing, obstacles = await asyncio.to_thread(check)
+        except (HostError, OSError) as error:
+            if str(error) != self.failure:
+                self._log.error("%s", error)
+            self.failure = str(error)
+            return
+        if missing:
+            self._log.info("Reloading after iptables flush: %s", ", ".join(missing))
+        for line in obstacles:
+            if line not in self._obstacles:
+                self._log.warning("%s", line)
+        self._obstacles, self.failure = obstacles, ""
+
+    def _has_conntrack_begun(self) -> bool:
+        plan = self._rules.plan
+        return (plan.vxlan_port is not None or plan.restricts_routing) and not plan.tracking and conntrack.is_active()
+
+    def _adapt_rules(self) -> None:
+        """Change the rules if the underlay or a bridge's addresses have changed, or conntrack has begun."""
+        underlay = self._scan_underlay()
+        if underlay != self._rules.plan.underlay:
+            self._rules.update_plan(underlay=underlay)
+        docker = self._find_docker_bridge()
+        if docker != self._rules.plan.docker:
+            if docker is not None:
+                # Containers cache this MAC address, which otherwise changes with the bridge's ports.
+                pin_mac(docker.name)
+            self._rules.update_plan(docker=docker)
+        if (has_foreign := _has_foreign_address(self._rules.plan)) != self._rules.plan.has_foreign_address:
+            self._rules.update_plan(has_foreign_address=has_foreign)
+        if not self._rules.plan.tracking and conntrack.is_active():
+            self._rules.update_plan(tracking=True)
+
+    def _find_docker_bridge(self) -> DockerBridge | None:
+        """Return Docker's bridge once it has an address. Docker may start after this router."""
+        addresses = host_expose.list_bridge_addresses(self.docker_bridge) if self.docker_bridge else ()
+        return DockerBridge(self.docker_bridge, str(addresses[0].ip)) if addresses else None
+
+    def _scan_underlay(self) -> Underlay:
+        underlay, previous = self._find_underlay(self._peers), self._rules.plan.underlay
+        for bridge in underlay.bridges:
+            if all(bridge.name != known.name for known in previous.bridges):
+                self._log.info("The mesh's ports are open to bridge %s (%s)", bridge.name, bridge.reason)
+        for peer in underlay.peers:
+            if peer not in previous.peers:
+                self._log.info("The mesh's ports are open to peer %s on bridge %s", peer.address, peer.bridge)
+        return underlay
+
+    def _restore_addresses(self) -> None:
+        stored = {IPv4Interface(row.cidr): row.masquerade for row in self._store.exposed()}
+        present = [cidr for cidr in host_expose.list_bridge_addresses(self.bridge) if cidr.ip in self._found]
+        dns = self._load_dns_address() or self._recover_dns_address([cidr for cidr in present if cidr not in stored])
+        exposed = {address: True for address in present if address != dns} | stored
+        self.inherited = tuple(address for address in exposed if address not in stored)
+        exposed6 = exposure6.find_inherited(self.bridge, exposed)
+        aliases = tuple(map(ip_network, (self._store.flag(_ALIASES_KEY) or "").split()))
+        plan = self._rules.plan._replace(
+            exposed=exposed, exposed6=exposed6, dns_only=dns, aliases=aliases, tracking=conntrack.is_active()
+        )
+        # The first rules already have the underlay's exceptions, so that a restart does not interrupt it.
+        self._rules = Firewall(
+            plan._replace(underlay=self._scan_underlay(), has_foreign_address=_has_foreign_address(plan))
+        )
+        self._found = {address.ip: self._found[address.ip] for address in self.inherited}
+        try:
+            self._rules.apply()
+            self._adapt_rules()
+        finally:
+            for address in [*stored, *([] if dns is None else [dns])]:
+                host_expose.add_address(self.bridge, address)
+
+    def _load_dns_address(self) -> IPv4Interface | None:
+        stored = self._store.flag(_DNS_ADDRESS_KEY)
+        return None if stored is None else IPv4Interface(stored)
+
+    def _recover_dns_address(self, candidates: Sequence[IPv4Interface]) -> IPv4Interface | None:
+        """After a loss of the state, the previous router's rules show which address only served DNS."""
+        address = next((address for address in candidates if is_unexposed(address.network)), None)
+        if address is not None:
+            self._store.set_flag(_DNS_ADDRESS_KEY, str(address))
+        return address
+
+    # --- changes ---
+
+    async def expose(self, cidr: str, *, masquerade: bool) -> None:
+        """Give this host an address in the overlay."""
+        address = _parse_cidr(cidr)
+        await self._apply_change("expose", lambda: self._expose_address(address, masquerade))
+        await self.sync_ipv6()
+
+    async def hide(self, cidr: str) -> str:
+        """Remove an exposed address. Returns why it stays on the bridge, or an empty text."""
+        address = _parse_cidr(cidr)
+        if address == self.dns_address and address not in self.exposed:
+            raise ExposeError(f"{address} is not exposed: names are served there", 404)
+        await self._apply_change("hide", lambda: self._hide_address(address))
+        await self.sync_ipv6()
+        return f"{address} stays on the bridge: names are served there" if address == self._load_dns_address() else ""
+
+    async def remove_inherited(self, address: IPv4Interface) -> None:
+        """Remove an inherited address, because the ring assigns it to another peer."""
+        await self._apply_change("remove an inherited address", lambda: self._hide_address(address))
+        await self.sync_ipv6()
+        self.inherited = tuple(other for other in self.inherited if other != address)
+
+    async def set_dns_address(self, cidr: str) -> None:
+        """Add the DNS server's address to the bridge, in place of the previous one."""
+        address = _parse_cidr(cidr)
+        await self._apply_change("set the DNS address", lambda: self._replace_dns_address(address))
+        await self.sync_ipv6()
+
+    async def remove_dns_address(self) -> None:
+        """Remove the DNS server's address from the bridge, unless it is exposed."""
+        await self._apply_change("remove the DNS address", lambda: self._replace_dns_address(None))
+
+    async def set_local_networks(self, networks: Sequence[IPv4Network]) -> None:
+        """Set this host's ranges of the ring, for `--no-masq-local`."""
+        await self._apply_change("write the packet rules", lambda: self._rules.update_plan(local=tuple(networks)))
+        await self.sync_ipv6()
+
+    async def set_aliases(self, aliases: Sequence[IPv4Network | IPv6Network]) -> None:
+        """Set the address ranges of joined clusters. Like every change of the rules, it invalidates the flow cache."""
+
+        def replace_aliases() -> None:
+            if not aliases:
+                self._store.remove_flag(_ALIASES_KEY)
+            elif tuple(aliases) != self.aliases:
+                self._store.set_flag(_ALIASES_KEY, " ".join(map(str, aliases)))
+            self._rules.update_plan(aliases=tuple(aliases))
+
+        await self._apply_change("write the packet rules", replace_aliases)
+
+    async def sync_ipv6(self) -> None:
+        """Give each exposed address its derived IPv6 address, as soon as the prefix is known."""
+        families = self.families()
+        if exposure6.needs_update(self._rules.plan, families):
+            await self._apply_change("expose under IPv6", lambda: exposure6.update(self._rules, families, self._log))
+
+    async def _apply_change(self, action: str, change: Callable[[], None]) -> None:
+        async with self.lock:
+            try:
+                await asyncio.to_thread(change)
+            except (HostError, StoreError) as error:
+                raise ExposeError(f"unable to {action}: {error}") from error
+
+    def _expose_address(self, address: IPv4Interface, masquerade: bool) -> None:
+        cidr = str(address)
+        previous = next((row for row in self._store.exposed() if row.cidr == cidr), None)
+        self._store.set_exposed(cidr, masquerade)
+        try:
+            host_expose.expose_address(self._rules, address, masquerade)
+        except HostError:
+            # The caller gets an error, so the next start must not apply the change.
+            if previous is None:
+                self._store.remove_exposed(cidr)
+            else:
+                self._store.set_exposed(cidr, previous.masquerade)
+            raise
+        self._found.pop(address.ip, None)
+
+    def _hide_address(self, address: IPv4Interface) -> None:
+        self._store.remove_exposed(str(address))
+        if address == self._load_dns_address():
+            exposed = (self._rules.plan.exposed or {}).items()
+            self._rules.update_plan(exposed={other: nat for other, nat in exposed if other != address})
+        else:
+            host_expose.hide_address(self._rules, address)
+        self._found.pop(address.ip, None)
+
+    def _replace_dns_address(self, address: IPv4Interface | None) -> None:
+        previous = self._load_dns_address()
+        if address is None:
+            self._store.remove_flag(_DNS_ADDRESS_KEY)
+        else:
+            self._store.set_flag(_DNS_ADDRESS_KEY, str(address))
+        self._rules.update_plan(dns_only=address)
+        if address is not None:
+            host_expose.add_address(self.bridge, address)
+        if previous is not None and previous not in (address, *self.exposed):
+            host_expose.remove_address(self.bridge, previous)
+
+
+def _has_foreign_address(plan: FirewallPlan) -> bool:
+    """Return whether the bridge has an address that the plan lacks; False if the host routes for every machine."""
+    if plan.route_from is None:
+        return False
+    present = {*host_expose.list_bridge_addresses(plan.bridge), *host_expose.list_bridge_addresses6(plan.bridge)}
+    return not present <= {plan.dns_only, *(plan.exposed or {}), *(plan.exposed6 or {})}
+
+
+def _parse_cidr(cidr: str) -> IPv4Interface:
+    if "/" in cidr:
+        with contextlib.suppress(ValueError):
+            return IPv4Interface(cidr)
+    raise ExposeError(f"unable to parse ip addr: invalid CIDR address: {cidr}", 400)
+
+
+def read_cidr(request: Request) -> str:
+    return f"{request.path_variables['ip']}/{request.path_variables['prefixlen']}"

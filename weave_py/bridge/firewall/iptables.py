@@ -1,0 +1,195 @@
+"""Removes Weave Net 2.8's chains, rules and ipsets from iptables.
+
+2.8 used the host's iptables, whose backend may have changed since, so both iptables-nft and legacy tables are searched.
+"""
+
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from itertools import pairwise
+
+from linux.errors import HostError
+from linux.nft import readback
+from linux.nft.ruleset import Family, Transaction
+from weave_py.bridge.firewall.forward_chain import COMMENT_PREFIX, LEGACY_TABLES, quote_arguments
+from weave_py.bridge.programs import WAIT_FOR_LOCK, find_legacy_iptables, find_program, run_iptables
+
+_TABLES = ("mangle", "nat", "filter")
+_CONTROL_PORT_COMMENT = "Block non-local access to Weave Net control port"
+# The ports in 2.8's rules for Docker's containers: DNS, the mesh and the HTTP API.
+_DOCKER_PORTS = (53, 6783, 6784)
+_DOCKER_PORT_ARGUMENTS = tuple(map(str, _DOCKER_PORTS))
+# The exact names, because operators give their own chains names such as WEAVE-ADMIN.
+_WEAVE_NET_CHAIN = re.compile(
+    r"WEAVE(-CANARY|-EXPOSE|-KUBE-TEST)?|WEAVE-IPSEC-(IN|OUT)(-MARK)?"
+    r"|WEAVE-NPC(-DEFAULT|-INGRESS)?|WEAVE-NPC-EGRESS(-ACCEPT|-CUSTOM|-DEFAULT)?"
+)
+# 2.8's rule that drops packets with its IPsec mark if they would leave unencrypted.
+_UNENCRYPTED = ["-A", "OUTPUT", "!", "-p", "esp", "-m", "policy", "--dir", "out", "--pol", "none", "-m", "mark"]
+_UNENCRYPTED += ["--mark", "0x20000/0x20000", "-j", "DROP"]
+_UNENCRYPTED_EXPRESSIONS = ("meta", "cmp", "match", "meta", "bitwise", "cmp", "counter", "immediate")
+_IPSEC_CHAIN = "WEAVE-IPSEC-IN"
+# Most of 2.8's ipsets are named after a SHA-1 digest in base 85, whose digits include no hyphen.
+_WEAVE_NET_IPSET = re.compile(r"weave-[^-]{20,25}|weave-local-pods|weaver-no-masq-local")
+
+
+def list_weave_net_chains() -> list[str]:
+    """Return 2.8's chains, as `table chain`. Raises HostError, NftError."""
+    chains = [(table, chain) for table in _TABLES for chain in readback.list_chains(table, Family.IP)]
+    chains += [(table, chain) for _, table, chain in list_legacy_chains()]
+    return [f"{table} {chain}" for table, chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
+
+
+def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
+    """Yield program, table and name of each user-defined chain in the legacy tables. Raises HostError."""
+    for program, table in _list_legacy_tables():
+        for arguments in map(str.split, run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S").splitlines()):
+            if arguments[0] == "-N":
+                yield program, table, arguments[1]
+
+
+def remove_weave_net_rules(bridge: str) -> list[str]:
+    """Delete 2.8's chains, rules and ipsets, and return their names. Raises HostError, NftError."""
+    removed = [f"chain ip {table} {chain}" for table in _TABLES for chain in _remove_nft(table, bridge)]
+    for program, table in _list_legacy_tables():
+        removed += [f"chain {table} {chain} (legacy)" for chain in _remove_legacy(program, table, bridge)]
+    return removed + _remove_ipsets()
+
+
+def _list_legacy_tables() -> Iterator[tuple[str, str]]:
+    """Yield the program and the name of each legacy table that is in use."""
+    program = find_legacy_iptables()
+    if program is not None and LEGACY_TABLES.exists():
+        loaded = LEGACY_TABLES.read_text().split()
+        yield from ((program, table) for table in _TABLES if table in loaded)
+
+
+def exempt_from_masquerade(bridge: str) -> None:
+    """Exempt packets that leave through our bridge from Docker's masquerading, unless that was done before.
+
+    The rule is in the chain that Docker uses, because an accept in our table would not keep that chain from
+    translating. Without the program iptables, there is no such chain. `remove_weave_net_rules` deletes the rule. Raises
+    HostError.
+    """
+    program = find_program("iptables")
+    if program is None:
+        return
+    nat, rule = (*WAIT_FOR_LOCK, "-t", "nat"), ("POSTROUTING", "-o", bridge, "-j", "ACCEPT")
+    if ["-A", *rule] not in map(shlex.split, run_iptables(program, *nat, "-S", rule[0]).splitlines()):
+        run_iptables(program, *nat, "-I", *rule)
+
+
+def _may_have_stale_rules(table: str, weave_net_chains: Sequence[str]) -> bool:
+    """Without a chain of 2.8, similar rules are the operator's. Only `exempt_from_masquerade` adds no chain."""
+    return bool(weave_net_chains) or table == "nat"
+
+
+def _remove_nft(table: str, bridge: str) -> list[str]:
+    chains = readback.list_chains(table, Family.IP)
+    weave_net_chains = [chain for chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
+    if not _may_have_stale_rules(table, weave_net_chains):
+        return []
+    rules = [
+        rule
+        for chain in chains
+        if chain not in weave_net_chains
+        for rule in readback.list_rules(table, chain, Family.IP)
+    ]
+    encrypted = _IPSEC_CHAIN in weave_net_chains
+    stale = [rule for rule in rules if _is_weave_net_rule(rule, bridge) or (encrypted and _drops_unencrypted(rule))]
+    with Transaction(table, Family.IP) as change:
+        for rule in stale:
+            change.delete_rule(rule.chain, rule.handle)
+        for chain in weave_net_chains:
+            change.flush_chain(chain)
+        for chain in weave_net_chains:
+            change.delete_chain(chain)
+    return weave_net_chains + [f"{rule.chain}, a rule" for rule in stale]
+
+
+def _drops_unencrypted(rule: readback.RuleSummary) -> bool:
+    return (rule.chain, rule.verdict, rule.expressions) == ("OUTPUT", "drop", _UNENCRYPTED_EXPRESSIONS)
+
+
+def _is_weave_net_rule(rule: readback.RuleSummary, bridge: str) -> bool:
+    """Return whether a rule in another program's chain is 2.8's: a jump to one of its chains, or one that it adds."""
+    enters, leaves = f"out {bridge}", f"in {bridge}"
+    if rule.comment.startswith(COMMENT_PREFIX):
+        return False
+    if _WEAVE_NET_CHAIN.fullmatch(rule.verdict) or rule.comment == _CONTROL_PORT_COMMENT:
+        return True
+    if rule.chain == "POSTROUTING":
+        return (rule.interfaces, rule.verdict) == ((enters,), "accept")
+    if rule.chain == "INPUT":
+        return rule.port in _DOCKER_PORTS and rule.interfaces == ("in docker0",)
+    if rule.chain != "FORWARD":
+        return False
+    if rule.interfaces == (enters,):
+        return rule.verdict != "accept" or "match" in rule.expressions or "ct" in rule.expressions
+    return rule.interfaces in ((leaves, enters), (leaves, f"not {enters}"))
+
+
+def _remove_legacy(program: str, table: str, bridge: str) -> list[str]:
+    lines = [shlex.split(line) for line in run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S").splitlines()]
+    weave_net_chains = [
+        arguments[1] for arguments in lines if arguments[0] == "-N" and _WEAVE_NET_CHAIN.fullmatch(arguments[1])
+    ]
+    if not _may_have_stale_rules(table, weave_net_chains):
+        return []
+    stale = list(_select_weave_net_rules(lines, weave_net_chains, bridge))
+    if not weave_net_chains and not stale:
+        return []
+    script = [f"*{table}", *(quote_arguments(["-D", *arguments[1:]]) for arguments in stale)]
+    script += [f"-F {chain}" for chain in weave_net_chains] + [f"-X {chain}" for chain in weave_net_chains]
+    run_iptables(f"{program}-restore", *WAIT_FOR_LOCK, "--noflush", stdin="\n".join([*script, "COMMIT", ""]))
+    return weave_net_chains + [f"{arguments[1]}, a rule" for arguments in stale]
+
+
+def _select_weave_net_rules(
+    lines: Sequence[Sequence[str]], weave_net_chains: Sequence[str], bridge: str
+) -> Iterator[Sequence[str]]:
+    """Select 2.8's rules from the output of `iptables -S`."""
+    forward, enters, leaves = ["-A", "FORWARD"], ["-o", bridge], ["-i", bridge]
+    accept = ["-j", "ACCEPT"]
+    established = ["-m", "conntrack", "--ctstate", "RELATED,ESTABLISHED"]
+    log = ["-m", "state", "--state", "NEW", "-j", "NFLOG", "--nflog-group", "86"]
+    weave_net_rules = (
+        [*forward, *leaves, *enters, *accept],
+        [*forward, *leaves, "!", *enters, *accept],
+        [*forward, *enters, *established, *accept],
+        [*forward, *enters, *log],
+        [*forward, *enters, "-j", "DROP"],
+        ["-A", "POSTROUTING", *enters, *accept],
+        *([_UNENCRYPTED] if _IPSEC_CHAIN in weave_net_chains else []),
+    )
+    for arguments in lines:
+        if arguments[0] == "-A" and arguments[1] not in weave_net_chains:
+            values = dict(pairwise(arguments))
+            docker = (
+                arguments[1] == "INPUT"
+                and values.get("-i") == "docker0"
+                and values.get("--dport") in _DOCKER_PORT_ARGUMENTS
+            )
+            if (
+                arguments in weave_net_rules
+                or values.get("-j") in weave_net_chains
+                or values.get("--comment") == _CONTROL_PORT_COMMENT
+                or docker
+            ):
+                yield arguments
+
+
+def _remove_ipsets() -> list[str]:
+    program = find_program("ipset")
+    if program is None:
+        return []
+    names = [name for name in run_iptables(program, "list", "-n").split() if _WEAVE_NET_IPSET.fullmatch(name)]
+    removed = []
+    for name in names:
+        try:
+            run_iptables(program, "destroy", name)
+            removed.append(f"ipset {name}")
+        except HostError:
+            # Another rule still uses the ipset.
+            continue
+    return removed

@@ -1,0 +1,89 @@
+"""The inputs and the output of the functions that build the rules of the table `inet weave`."""
+
+from collections.abc import Mapping
+from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
+from typing import NamedTuple
+
+from linux.nft import expressions as nf
+from weave_py.bridge.firewall.underlay_bridges import Underlay
+
+
+class PlannedRule(NamedTuple):
+    """A rule of our table, identified by its comment, which must change whenever the rule's effect does."""
+
+    comment: str
+    expressions: tuple[nf.Expression, ...]
+
+
+class DockerBridge(NamedTuple):
+    """Docker's bridge, whose containers may not reach the overlay directly."""
+
+    name: str
+    address: str
+
+
+class FirewallPlan(NamedTuple):
+    """All inputs of the rules. `exposed`: the addresses of the bridge, and whether their traffic is masqueraded.
+
+    `dns_only`: an address of the bridge that is not exposed; containers reach only the DNS server there.
+    `mesh_port`: the mesh's port for TCP and sleeve, followed by that for VXLAN; both are closed to all bridges except
+    the `underlay`. `local`, with `no_masq_local`: the networks whose addresses are on this host. `vxlan_port`: the UDP
+    port of the fast data path, or None. `tracking`: whether conntrack is active, for any reason. `no_masq_to`: the
+    networks that route to containers, so that packets to them keep their source address. `aliases`: the address ranges
+    of joined Kubernetes clusters. `route_from`: the networks whose machines this host routes into the overlay; None for
+    all. `is_node`: the host is a node of Kubernetes. `distrusts_net_raw`: it is a node or has a password, so
+    that the IP sockets of processes with CAP_NET_RAW are checked too. `dscp`: that of the tunnel's outer headers.
+    """
+
+    bridge: str
+    control_port: int | None = None
+    mesh_port: int | None = None
+    underlay: Underlay = Underlay()
+    exposed: Mapping[IPv4Interface, bool] | None = None
+    dns_only: IPv4Interface | None = None
+    docker: DockerBridge | None = None
+    expect_npc: bool = False
+    no_masq_local: bool = False
+    local: tuple[IPv4Network, ...] = ()
+    vxlan_port: int | None = None
+    tracking: bool = False
+    # The IPv6 counterparts of `exposed` and `local`, if containers have IPv6.
+    exposed6: Mapping[IPv6Interface, bool] | None = None
+    local6: tuple[IPv6Network, ...] = ()
+    no_masq_to: tuple[IPv4Network | IPv6Network, ...] = ()
+    aliases: tuple[IPv4Network | IPv6Network, ...] = ()
+    route_from: tuple[IPv4Network | IPv6Network, ...] | None = None
+    # A node also distrusts its underlay and `lo`, to which processes with CAP_NET_RAW can write.
+    is_node: bool = False
+    distrusts_net_raw: bool = False
+    dscp: int = 0
+    # Another program's address on the bridge gives this host a route into the overlay too.
+    has_foreign_address: bool = False
+
+    @property
+    def restricts_routing(self) -> bool:
+        """Whether `route_from` has rules. They exist before the host can route, since any program may add a route."""
+        return self.route_from is not None
+
+    @property
+    def tracks_routed(self) -> bool:
+        """Whether those rules pass replies. That starts conntrack, which a host without an address is spared."""
+        return bool(self.tracking or self.exposed or self.exposed6 or self.has_foreign_address)
+
+    def list_networks(self) -> tuple[IPv4Network, ...]:
+        """Return the exposed networks, in order and without duplicates."""
+        return tuple(dict.fromkeys(address.network for address in self.exposed or {}))
+
+    def list_masqueraded(self) -> tuple[IPv4Network, ...]:
+        """Return the exposed networks with NAT."""
+        return tuple(dict.fromkeys(address.network for address, nat in (self.exposed or {}).items() if nat))
+
+    def list_networks6(self, *, masqueraded: bool = False) -> tuple[IPv6Network, ...]:
+        """Return the exposed IPv6 networks; with `masqueraded`, only those with NAT."""
+        exposed = (self.exposed6 or {}).items()
+        return tuple(dict.fromkeys(address.network for address, nat in exposed if nat or not masqueraded))
+
+    def get_dns_only_address(self) -> IPv4Interface | None:
+        """Return the `dns_only` address; None once its network is exposed."""
+        address = self.dns_only
+        return None if address is None or any(map(address.network.subnet_of, self.list_networks())) else address

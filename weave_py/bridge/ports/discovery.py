@@ -1,0 +1,247 @@
+"""Discovers the containers on the bridge, by finding the network namespace at the other end of each port.
+
+So no list of our own is needed, and containers that a previous router or Weave Net 2.8 attached are found as well. A
+container is identified by the first of these that exists: the pod in the port's alias, the ID that a runtime gave it
+(in the cgroup of its processes), the name of its namespace, the inode of its namespace. Source: rtnetlink(7),
+cgroups(7).
+"""
+
+import contextlib
+import os
+import re
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import NamedTuple
+
+from linux import netns
+from linux.errors import HostError
+from linux.netlink.links import get_link, get_nsid, list_addresses, list_links
+from linux.netlink.rtnetlink import Link, Rtnetlink
+from weave_py.bridge.ports.docker_port import DockerPort, parse_docker_alias
+from weave_py.bridge.ports.pod_port import PodPort, parse_pod_alias, parse_pod_name
+
+EXPOSED = "weave:expose"
+# The name prefix of containers' ports, both ours and Weave Net's.
+_PORT_PREFIX = "vethwepl"
+_NETNS_DIRECTORY = Path("/run/netns")
+_CGROUP_CONTAINER_ID = re.compile(r"(?:^|[/:-])([0-9a-f]{64})(?:\.scope)?(?:/|$)")
+_GENERATED_NAME = re.compile(r"cni-[0-9a-f-]{36}|[0-9a-f]{12,64}")
+
+
+class AttachedContainer(NamedTuple):
+    """A container on the bridge, or this host itself (then `port` is the bridge).
+
+    `namespace` is a path, `pid` a visible process in it, and `cidrs` are `ip/prefix`. Path and MAC address are empty
+    for a pod whose namespace is not visible. `bridged`: the interface is a port of a bridge inside the container,
+    which has `bridge_cidrs`. `pod` is the NAMESPACE/NAME of a Kubernetes pod.
+    """
+
+    ident: str
+    port: str
+    namespace: str
+    pid: int | None
+    interface: str
+    mac: str
+    cidrs: tuple[str, ...]
+    bridged: bool = False
+    pod: str = ""
+    bridge_cidrs: tuple[str, ...] = ()
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class _NamespaceEntry:
+    """A network namespace: a path to it, its inode, its name if it has one, and its processes."""
+
+    path: str
+    inode: int
+    name: str = ""
+    pids: list[int] = field(default_factory=list)
+
+
+def scan_bridge(bridge: str, proc: str = "/proc") -> list[AttachedContainer]:
+    """Return this host, if it has the bridge, then the containers by port name. Takes milliseconds for 100 processes.
+
+    `proc` is where the host's processes are visible. A namespace is found if it has a name or a visible process.
+    """
+    link = get_link(bridge)
+    attached = _add_invisible_pods(bridge, list_containers(bridge, proc))
+    if link is None:
+        return attached
+    host = AttachedContainer(
+        EXPOSED, bridge, f"{proc}/self/ns/net", None, bridge, link.mac, tuple(list_addresses(link.index))
+    )
+    return [host, *attached]
+
+
+def list_endpoints() -> list[DockerPort | PodPort]:
+    """Return the endpoints of Docker and CNI that have a port, even if their interface is in no container yet."""
+    parsed = (parse_docker_alias(link.alias) or parse_pod_alias(link.alias) for link in list_links())
+    return [endpoint for endpoint in parsed if endpoint is not None]
+
+
+def is_container_port(link: Link) -> bool:
+    """Return whether a link was created for a container, whichever bridge it is on."""
+    return link.kind == "veth" and link.name.startswith(_PORT_PREFIX) and link.peer_nsid is not None
+
+
+def _list_ports(bridge: str) -> list[Link]:
+    """Return the ports of the bridge, and containers' ports that were taken off it."""
+    all_links = list_links()
+    master = next((link.index for link in all_links if link.name == bridge), -1)
+    return [link for link in all_links if link.master == master or (link.master is None and is_container_port(link))]
+
+
+def _add_invisible_pods(bridge: str, attached: list[AttachedContainer]) -> list[AttachedContainer]:
+    """Add the pods whose namespace is not visible from here, from the aliases of their ports."""
+    discovered = {container.port for container in attached}
+    for port in _list_ports(bridge):
+        pod = parse_pod_alias(port.alias)
+        if pod is not None and port.name not in discovered:
+            container = AttachedContainer(pod.ident, port.name, "", None, pod.interface, "", (pod.cidr,))
+            attached.append(container._replace(pod=parse_pod_name(port.altnames)))
+    return sorted(attached, key=lambda container: container.port)
+
+
+def list_containers(
+    bridge: str, proc: str = "/proc", port_filter: Callable[[Link], bool] = lambda port: True
+) -> list[AttachedContainer]:
+    """Return the containers on the bridge, ordered by port name. `port_filter` selects the ports to examine."""
+    ports_by_nsid: dict[int, list[Link]] = {}
+    for port in _list_ports(bridge):
+        if port.peer_nsid is not None and port_filter(port):
+            ports_by_nsid.setdefault(port.peer_nsid, []).append(port)
+    attached: list[AttachedContainer] = []
+    for namespace in _list_namespaces(proc) if ports_by_nsid else ():
+        # The process may have exited, and its namespace may be gone with it.
+        with contextlib.suppress(HostError, OSError):
+            attached += _scan_namespace(namespace, ports_by_nsid, proc)
+    return sorted(attached, key=lambda container: container.port)
+
+
+def list_undiscovered_ports(bridge: str, attached: Iterable[AttachedContainer]) -> list[str]:
+    """Return the ports that lead to a namespace for which no container was discovered."""
+    known = {container.port for container in attached}
+    return [port.name for port in _list_ports(bridge) if port.peer_nsid is not None and port.name not in known]
+
+
+def disable_hairpin(attached: Iterable[AttachedContainer]) -> None:
+    """Turn hairpin mode off for containers that have bridged their interface. Raises OSError.
+
+    Their own floods would return, and their bridge would learn the senders' MAC addresses on the wrong port. Pods keep
+    the mode of their CNI configuration, because they need it for services.
+    """
+    names = [container.port for container in attached if container.bridged]
+    if names:
+        with Rtnetlink() as host:
+            for port in map(host.get_link, names):
+                if port is not None and port.master is not None and parse_pod_alias(port.alias) is None:
+                    host.set_hairpin(port.index, False)
+
+
+def identify_target(target: str, proc: str = "/proc") -> str:
+    """Return the router's identifier for a container, which is given as for `attach`. Raises HostError."""
+    return _identify_container(_find_namespace(target, proc), proc)
+
+
+def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
+    """Return all that `identify_target` may have returned for each network namespace, including ours, by its path.
+
+    This reads the cgroup of every process in other namespaces, so it is slower than `scan`.
+    """
+    by_path = {f"{proc}/self/ns/net": {f"netns:{_read_inode('/proc/thread-self/ns/net')}"}}
+    for namespace in _list_namespaces(proc):
+        container_ids = (_read_container_id(pid, proc) for pid in namespace.pids)
+        by_path[namespace.path] = {namespace.name, f"netns:{namespace.inode}", *container_ids} - {""}
+    return by_path
+
+
+def list_pids(target: str, proc: str = "/proc") -> list[int]:
+    """Return the visible processes in a container's network namespace. Raises HostError."""
+    return _find_namespace(target, proc).pids
+
+
+def _find_namespace(target: str, proc: str) -> _NamespaceEntry:
+    with netns.open_namespace(target) as container:
+        inode = os.fstat(container.descriptor).st_ino
+    return next(
+        (namespace for namespace in _list_namespaces(proc) if namespace.inode == inode), _NamespaceEntry(target, inode)
+    )
+
+
+def _scan_namespace(
+    namespace: _NamespaceEntry, ports_by_nsid: dict[int, list[Link]], proc: str
+) -> list[AttachedContainer]:
+    """Return the containers in one namespace, and remove their ports from `ports_by_nsid`."""
+    with Path(namespace.path).open("rb") as file:
+        nsid = get_nsid(file.fileno())
+        if nsid is None or nsid not in ports_by_nsid:
+            return []
+        ports = ports_by_nsid.pop(nsid)
+        peers = netns.run_in_namespace(file.fileno(), lambda: list(_read_veth_peers(ports)))
+    ident, pid = _identify_container(namespace, proc), min(namespace.pids, default=None)
+    attached = []
+    for port, link, cidrs, bridge_cidrs in peers:
+        pod = parse_pod_alias(port.alias)
+        name = ident if pod is None else pod.ident
+        container = AttachedContainer(name, port.name, namespace.path, pid, link.name, link.mac, tuple(cidrs))
+        if bridge_cidrs is not None:
+            container = container._replace(bridged=True, bridge_cidrs=tuple(bridge_cidrs))
+        attached.append(container._replace(pod=parse_pod_name(port.altnames)))
+    return attached
+
+
+def _read_veth_peers(ports: Iterable[Link]) -> Iterator[tuple[Link, Link, list[str], list[str] | None]]:
+    """In the container: yield each port with its peer, the peer's addresses, and those of its bridge, if any."""
+    with Rtnetlink() as guest:
+        for port in ports:
+            if port.peer is not None and (link := guest.get_link_by_index(port.peer)):
+                master = None if link.master is None else guest.get_link_by_index(link.master)
+                bridged = master is not None and master.kind in ("bridge", "openvswitch")
+                bridge_cidrs = guest.list_addresses(master.index) if master and bridged else None
+                yield port, link, guest.list_addresses(link.index), bridge_cidrs
+
+
+def _read_container_id(pid: int, proc: str) -> str:
+    """Return the container ID in a process's cgroup, or an empty string."""
+    try:
+        match = _CGROUP_CONTAINER_ID.search(
+            Path(proc, str(pid), "cgroup").read_text(encoding="utf-8", errors="replace")
+        )
+    except OSError:
+        return ""
+    return match[1] if match else ""
+
+
+def _identify_container(namespace: _NamespaceEntry, proc: str) -> str:
+    for pid in sorted(namespace.pids):
+        if container_id := _read_container_id(pid, proc):
+            return container_id
+    # A name that a runtime has generated is no more informative than the inode, and is not stable.
+    has_chosen_name = namespace.name and not _GENERATED_NAME.fullmatch(namespace.name)
+    return namespace.name if has_chosen_name else f"netns:{namespace.inode}"
+
+
+def _list_namespaces(proc: str) -> list[_NamespaceEntry]:
+    """Return every network namespace but our own, those with names first."""
+    own = _read_inode(f"/proc/self/task/{threading.get_native_id()}/ns/net")
+    by_inode: dict[int, _NamespaceEntry] = {}
+    for named in sorted(_NETNS_DIRECTORY.iterdir()) if _NETNS_DIRECTORY.is_dir() else []:
+        inode = _read_inode(str(named))
+        if inode is not None and inode != own:
+            name = os.fsencode(named.name).decode(errors="backslashreplace")
+            by_inode.setdefault(inode, _NamespaceEntry(str(named), inode, name))
+    for pid in sorted(int(name) for name in os.listdir(proc) if name.isdecimal()):
+        path = f"{proc}/{pid}/ns/net"
+        inode = _read_inode(path)
+        if inode is not None and inode != own:
+            by_inode.setdefault(inode, _NamespaceEntry(path, inode)).pids.append(pid)
+    return list(by_inode.values())
+
+
+def _read_inode(path: str) -> int | None:
+    try:
+        return os.stat(path).st_ino
+    except OSError:
+        return None

@@ -1,0 +1,50 @@
+"""Checks of who can get into the mesh through this host."""
+
+from collections.abc import Iterator
+from ipaddress import ip_address
+
+from linux.netlink.links import get_link, list_addresses, list_host_addresses
+from mesh.base.underlay import is_public
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, abbreviate_names, pluralize, warning
+from weave_py.store.last_start import UNVERIFIED, UNVERIFIED_REMEDY, read_record
+
+
+def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
+    """The router accepts peers without a password on an address that the Internet may reach, or perhaps by accident."""
+    listener, router = host.sections.get("Listener"), host.sections["Router"]
+    if listener is None or listener["RequiresPassword"]:
+        return
+    if (start := read_record(host.prefix)) is not None and start.is_unverified:
+        yield warning(UNVERIFIED, f"{UNVERIFIED_REMEDY}; otherwise this ends with the next start")
+    is_bound = listener["Host"] and not ip_address(listener["Host"]).is_unspecified
+    addresses = {listener["Host"]} if is_bound else _list_underlay_addresses(host.bridge)
+    if (nat := router.get("NAT")) and nat["BehindNAT"] and nat["AcceptsConnections"]:
+        addresses.update(nat["PublicAddresses"])
+    if public := sorted(filter(is_public, addresses)):
+        remedy = "give all routers a password (--password-file), or listen on a private address (--host)"
+        if router["Encryption"]:
+            remedy = "once all peers have the password, restart this router without --password-optional"
+        elif "Cluster" in host.sections:
+            remedy = "turn encryption on: see docs/kubernetes-encryption.md"
+        what = f"anybody who reaches port {router['Port']} of {abbreviate_names(public)} can join without a password"
+        yield warning(f"the mesh is open to unencrypted peers on a public address: {what}", remedy, key="open mesh")
+
+
+def find_unrouted_packets(host: CheckedHost) -> Iterator[Finding]:
+    """Machines outside `--route-from` use this host as their gateway to the mesh."""
+    exposure = host.sections.get("Exposure")
+    if exposure is not None and (count := exposure.get("NotRouted")):
+        networks = ",".join([*(exposure.get("RouteFrom") or ()), "NETWORK"])
+        yield warning(
+            f"refused to route {pluralize(count, 'packet')} of other machines into the mesh",
+            f"if they may enter it without the password, start the router with --route-from {networks}; "
+            "otherwise remove their route through this host",
+            key="not routed",
+        )
+
+
+def _list_underlay_addresses(bridge: str) -> set[str]:
+    link = get_link(bridge)
+    overlay = {cidr.partition("/")[0] for cidr in ([] if link is None else list_addresses(link.index))}
+    return set(list_host_addresses() - overlay)

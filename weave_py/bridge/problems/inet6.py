@@ -1,0 +1,87 @@
+"""Checks of IPv6 for containers: forwarding, the default route, the MTU, and whether the prefix is a ULA."""
+
+from collections.abc import Iterator
+from ipaddress import IPv6Network, ip_interface
+from pathlib import Path
+
+from linux.netlink.routes6 import has_default_route6
+from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, error, pluralize, warning
+
+_FORWARDING = Path("/proc/sys/net/ipv6/conf/all/forwarding")
+_UNIQUE_LOCAL = IPv6Network("fc00::/7")
+# The smallest MTU for IPv6 (RFC 8200, section 5).
+_MIN_MTU = 1280
+
+
+def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
+    """IPv6 packets from containers or this host cannot reach services and other networks."""
+    if not host.sections.get("Exposure", {}).get("IPv6"):
+        return
+    if _FORWARDING.exists() and _FORWARDING.read_text().strip() == "0":
+        yield error(
+            "net.ipv6.conf.all.forwarding is 0: containers reach neither services nor other networks by IPv6",
+            "sysctl -w net.ipv6.conf.UPLINK.accept_ra=2 net.ipv6.conf.all.forwarding=1, in this order: the reverse "
+            "order removes this host's default route",
+            fix=_enable_forwarding,
+        )
+    # Only Kubernetes has service addresses, which need a route; podman uses CNI too.
+    is_node = "Cluster" in host.sections or (host.files / "var/lib/kubelet").is_dir()
+    if is_node and host.sections.get("CNI", {}).get("Calls", {}).get("ADD") and not has_default_route6():
+        yield warning(
+            "this host has no IPv6 default route: its pods reach IPv6 services, but the host itself does not",
+            "ip -6 route add SERVICE_RANGE dev lo, with the API server's --service-cluster-ip-range",
+        )
+
+
+def _enable_forwarding() -> str:
+    uplinks = enable_ipv6_forwarding()
+    precondition = f", after accept_ra=2 for {', '.join(uplinks)}" if uplinks else ""
+    return f"sysctl -w net.ipv6.conf.all.forwarding=1{precondition} (until the next boot)"
+
+
+def find_unusable_prefix(host: CheckedHost) -> Iterator[Finding]:
+    """A public prefix, which makes applications time out, or an MTU that is too small for IPv6."""
+    text = host.sections.get("IPAM", {}).get("Range6")
+    if not text:
+        return
+    if not IPv6Network(text).subnet_of(_UNIQUE_LOCAL):
+        yield warning(
+            f"--ipalloc-range6 {text} is a public prefix: without an IPv6 route to the Internet, "
+            "applications wait for a timeout before they use IPv4",
+            "use a unique local prefix (fd…) on all hosts, or auto",
+        )
+    fastdp = host.sections["Router"].get("Fastdp")
+    mtu = fastdp["MTU"] if fastdp else _MIN_MTU
+    if mtu < _MIN_MTU:
+        yield error(
+            f"the MTU of {host.bridge} is {mtu}: IPv6 needs {_MIN_MTU}",
+            "raise the MTU of the network between the hosts, or remove --ipalloc-range6",
+        )
+
+
+def find_ipv4_only_containers(host: CheckedHost) -> Iterator[Finding]:
+    """Containers that were attached before IPv6 was enabled."""
+    ipam = host.sections.get("IPAM")
+    if not ipam or 4 not in ipam.get("Families", ()) or not ipam.get("Range6"):
+        return
+    from weave_py.bridge.ports.discovery import list_containers
+
+    mesh_range = ip_interface(ipam["Range"]).network
+    idents = [
+        container.ident
+        for container in list_containers(host.bridge)
+        # Docker's networks have IPv4 only.
+        if container.namespace
+        and container.port.startswith("vethwepl")
+        and any(ip_interface(cidr).ip in mesh_range for cidr in container.cidrs if ":" not in cidr)
+        and not any(":" in cidr for cidr in container.cidrs)
+    ]
+    if idents:
+        yield warning(
+            f"{pluralize(len(idents), 'container')} without IPv6, such as {idents[0][:12]}: "
+            "IPv6 was enabled after they were attached",
+            "run 'weave attach CONTAINER' again; recreate pods",
+            key="only IPv4",
+        )

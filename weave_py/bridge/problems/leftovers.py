@@ -1,0 +1,125 @@
+"""Checks for devices, routes, firewall rules and eBPF programs that a removed container network left on the host.
+
+Most leftovers are harmless until, for example, a bridge has an address of our range, or a filter drops packets of
+unknown networks. The remedies are those of docs/coming-from-other-networks.md.
+"""
+
+import contextlib
+from collections.abc import Iterator
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from ipaddress import IPv4Interface
+from pathlib import Path
+
+from linux.netlink.links import list_links
+from linux.netlink.routes import find_route_overlap
+from linux.nft import readback
+from linux.nft.ruleset import Family
+from linux.nft.wire import NftError
+from weave_py.bridge.firewall.iptables import list_legacy_chains
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, error, warning
+
+_PAGE = "docs/coming-from-other-networks.md"
+_DEFAULT_RANGE = "10.32.0.0/12"
+# The tables of iptables.
+_TABLES = ("filter", "nat", "mangle", "raw")
+
+
+@dataclass(frozen=True, slots=True)
+class OtherNetwork:
+    """How to recognise another network: patterns for its devices, chains and nftables tables, and its agent's name.
+
+    `programs` is the directory in which its eBPF programs are pinned. Removing it detaches them.
+    """
+
+    name: str
+    devices: tuple[str, ...]
+    chains: str
+    agent: str
+    tables: str = ""
+    programs: str = ""
+
+
+NETWORKS = (
+    OtherNetwork("flannel", ("flannel.*", "flannel-v6.*", "cni0"), "FLANNEL-*", "flanneld", "flannel-ipv[46]"),
+    OtherNetwork(
+        "Calico", ("vxlan.calico", "vxlan-v6.calico", "wireguard.cali", "cali*"), "cali-*", "calico-node", "calico"
+    ),
+    OtherNetwork(
+        "Cilium",
+        ("cilium_host", "cilium_vxlan", "cilium_geneve", "lxc_health"),
+        "CILIUM_*",
+        "cilium-agent",
+        programs="sys/fs/bpf/cilium",
+    ),
+)
+
+
+def find_other_networks(host: CheckedHost) -> Iterator[Finding]:
+    """The leftovers of other networks whose agent is not running."""
+    devices, chains, tables = [link.name for link in list_links()], _list_chains(), _list_tables()
+    for network in NETWORKS:
+        leftovers, removal = [], []
+        if matches := [name for name in devices if any(fnmatchcase(name, pattern) for pattern in network.devices)]:
+            leftovers.append(f"devices {', '.join(matches[:4])}{' and others' if len(matches) > 4 else ''}")
+            removal += [f"ip link del {name}" for name in matches]
+        if programs := {program for program, name in chains if fnmatchcase(name, network.chains)}:
+            leftovers.append(f"chains {network.chains}")
+            prefix = network.chains.rstrip("*")
+            removal += [f"{program}-save | grep -v {prefix} | {program}-restore" for program in sorted(programs)]
+        for family, name in tables:
+            if fnmatchcase(name, network.tables):
+                leftovers.append(f"table {family} {name}")
+                removal.append(f"nft delete table {family} {name}")
+        if network.programs and (host.files / network.programs).is_dir():
+            leftovers.append("eBPF programs")
+            removal.append(f"rm -r {host.files / network.programs}")
+        if leftovers and not _is_running(network.agent):
+            yield warning(
+                f"{network.name} was installed here and left {' and '.join(leftovers)}",
+                f"if they are not used ({_PAGE}): {' && '.join(removal)}",
+                key=network.name,
+            )
+
+
+def _list_chains() -> set[tuple[str, str]]:
+    """List the program and the name of every iptables chain, of both the nftables and the legacy backend."""
+    chains = {(Path(program).name, chain) for program, _, chain in list_legacy_chains()}
+    for table in _TABLES:
+        # Without nftables, or without such a table, there are none.
+        with contextlib.suppress(NftError):
+            chains.update(("iptables", chain) for chain in readback.list_chains(table, Family.IP))
+    return chains
+
+
+def _list_tables() -> list[tuple[str, str]]:
+    """List the family and the name of every nftables table for IPv4 or IPv6."""
+    with contextlib.suppress(NftError):
+        return [
+            (family.name.lower(), name) for family in (Family.IP, Family.IP6) for name in readback.list_tables(family)
+        ]
+    return []
+
+
+def _is_running(program: str) -> bool:
+    """Whether a process with this name is running."""
+    for path in Path("/proc").glob("[0-9]*/comm"):
+        with contextlib.suppress(OSError):
+            # The kernel keeps the first fifteen characters.
+            if path.read_bytes().strip() == program.encode()[:15]:
+                return True
+    return False
+
+
+def find_overlapping_routes(host: CheckedHost) -> Iterator[Finding]:
+    """Routes of other programs within our address range."""
+    mesh_range = host.sections.get("IPAM", {}).get("Range") or _DEFAULT_RANGE
+    conflict = find_route_overlap(IPv4Interface(mesh_range), host.bridge)
+    if conflict is None:
+        return
+    if host.report is None:
+        yield warning(f"{conflict}: 'weave launch' refuses its default range", conflict.remedy)
+    else:
+        remedy = conflict.remedy if conflict.is_underlay else conflict.removal
+        yield error(f"{conflict}: this host cannot reach containers in that network", remedy)

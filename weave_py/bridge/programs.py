@@ -1,0 +1,48 @@
+"""Finds and runs the host's own programs, such as iptables."""
+
+import os
+import subprocess
+
+from linux.errors import HostError
+from linux.nft.ruleset import Family
+from weave_py.bridge.timing import TIMING
+
+IPTABLES = {Family.IP: "iptables", Family.IP6: "ip6tables"}
+WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
+_SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
+
+
+def find_program(name: str) -> str | None:
+    """Find a program in PATH, or in the system directories that a service's PATH may lack."""
+    # Imported late: shutil loads three compression libraries, and most routers run no program.
+    import shutil
+
+    return shutil.which(name, path=os.pathsep.join((os.environ.get("PATH", ""), _SYSTEM_PATH)))
+
+
+def find_legacy_iptables(family: Family = Family.IP) -> str | None:
+    """Find `iptables-legacy`, or an `iptables` that uses the legacy backend; for IPv6 their counterparts."""
+    legacy, default = find_program(f"{IPTABLES[family]}-legacy"), find_program(IPTABLES[family])
+    if legacy is None and default is not None and "nf_tables" not in run_iptables(default, "--version"):
+        return default
+    return legacy
+
+
+def run_iptables(program: str, *arguments: str, stdin: str = "") -> str:
+    """Run a program and return its output. Raises HostError with its error message."""
+    try:
+        result = subprocess.run(
+            (program, *arguments),
+            input=stdin,
+            capture_output=True,
+            # Comments and interface names in other programs' rules can be arbitrary bytes.
+            encoding="utf-8",
+            errors="surrogateescape",
+            timeout=TIMING.iptables_timeout_s,
+            check=False,
+        )
+    except (OSError, subprocess.SubprocessError) as error:
+        raise HostError(f"unable to run {program}: {error}") from error
+    if result.returncode:
+        raise HostError(f"{' '.join((program, *arguments))}: {result.stderr.strip() or result.returncode}")
+    return result.stdout

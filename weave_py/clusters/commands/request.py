@@ -1,0 +1,64 @@
+"""Parses the input of each step: Kubernetes objects in JSON, then the user's arguments, each ended by a null byte."""
+
+from dataclasses import dataclass
+
+from weave_py.arguments.parser import Option, Other, Syntax, UsageError, scan_arguments
+from weave_py.clusters.names import OBJECT_NAME, quote_value
+from weave_py.kube.resource import Object
+from weave_py.kubernetes.plugin_input import PluginInput, parse_plugin_input
+
+# The plugin has converted the timeout to seconds.
+NAME, ALIAS, ADDRESS, PORT, TIMEOUT = (
+    Option(name, "", "value") for name in ("--name", "--alias", "--address", "--port", "--timeout")
+)
+LOAD_BALANCER, JSON = Option("--load-balancer", "", ""), Option("--json", "", "")
+_OPTIONS = {
+    "invite": (NAME, ALIAS, ADDRESS, PORT, LOAD_BALANCER, TIMEOUT),
+    "join": (NAME, ALIAS, TIMEOUT),
+    "status": (JSON,),
+    "remove": (TIMEOUT,),
+    "leave": (TIMEOUT,),
+}
+_OPERANDS = {"join": "<token>", "remove": "<name>"}
+NOT_JOINED = "this cluster has joined no other: see 'invite' and 'join' in 'kubectl weave --help'"
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """A command. `operand` is the token of `join`, or the name of `remove`."""
+
+    action: str
+    operand: str
+    values: dict[Option, list[str]]
+    given: PluginInput
+
+    def __repr__(self) -> str:
+        return f"Request({self.action})"
+
+    def get_value(self, option: Option) -> str | None:
+        return self.values[option][-1] if option in self.values else None
+
+    def find_object(self, kind: str, name: str = OBJECT_NAME) -> Object | None:
+        return next((item for item in self.given.select_objects(kind) if item["metadata"]["name"] == name), None)
+
+
+def parse_request(text: str) -> Request:
+    """Raises PluginInputError and UsageError."""
+    objects, *arguments = text.removesuffix("\0").split("\0")
+    if not arguments or (action := arguments[0]) not in _OPTIONS:
+        raise UsageError(f"usage: kubectl weave cluster {' | '.join(_OPTIONS)}")
+    operands: list[str] = []
+    values: dict[Option, list[str]] = {}
+    for option, value in scan_arguments(arguments[1:], _OPTIONS[action], Syntax.COMMAND):
+        if isinstance(option, Option):
+            values.setdefault(option, []).append(value)
+        # The shell splits a wrapped token into words, of which any may begin with a hyphen.
+        elif (action == "join" and operands and not value.startswith("--")) or (
+            option is Other.OPERAND and action in _OPERANDS and not operands
+        ):
+            operands.append(value)
+        else:
+            raise UsageError(f"cluster {action} does not take {quote_value(value)}; see 'kubectl weave --help'")
+    if action in _OPERANDS and not operands:
+        raise UsageError(f"usage: kubectl weave cluster {action} {_OPERANDS[action]}; see 'kubectl weave --help'")
+    return Request(action, "".join(operands), values, parse_plugin_input(objects))

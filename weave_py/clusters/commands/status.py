@@ -1,0 +1,48 @@
+"""The output of `kubectl weave cluster status`."""
+
+import json
+from dataclasses import replace
+
+from weave_py.clusters.commands.request import JSON, NOT_JOINED, Request
+from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, ClusterError
+from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, Problem, State, encode_status, read_status
+from weave_py.log import escape_unprintable
+from weave_py.runtime.finding import pluralize
+from weave_py.runtime.status_text import format_table
+
+_SEE_PODS = f"see 'kubectl -n {NAMESPACE} describe pods -l name={GATEWAY_NAME}'"
+
+
+def describe_clusters(request: Request) -> tuple[str, bool]:
+    """The text, and whether it has a problem. Raises ClusterError."""
+    if (config_map := request.find_object("ConfigMap")) is None:
+        raise ClusterError(NOT_JOINED)
+    if (status := read_status(config_map)) is None:
+        raise ClusterError(f"no gateway has started yet: {_SEE_PODS}")
+    pod = request.find_object("Pod", status.gateway_pod) or {}
+    if not any(container.get("ready") for container in pod.get("status", {}).get("containerStatuses", ())):
+        problem = Problem("no-gateway", "no gateway is active, so the table may be outdated", _SEE_PODS)
+        # The last gateway may have blamed the other clusters for its own end.
+        others = tuple(replace(other, problem=None) for other in status.others)
+        status = replace(status, local=replace(status.local, problem=status.local.problem or problem), others=others)
+    if status.local.state is State.LEFT:
+        problem = Problem("leaving", "this cluster has not finished leaving", "repeat 'kubectl weave cluster leave'")
+        status = replace(status, local=replace(status.local, problem=problem))
+    text = json.dumps(json.loads(encode_status(status)), indent=2) if JSON in request.values else format_status(status)
+    return text, bool(status.list_problems())
+
+
+def format_status(status: ClusterSetStatus) -> str:
+    """A row for each cluster, and a line for each problem."""
+    local = status.local
+    rows = [("CLUSTER", "LINK", "ALIAS", "EXPORTS"), _format_row(local, f"this cluster: {local.state}")]
+    rows += [_format_row(other, other.state) for other in status.others]
+    problems = [f"{name}: {problem}" for name, problem in status.list_problems()]
+    return "\n".join(map(escape_unprintable, [*format_table(rows), *([""] if problems else []), *problems]))
+
+
+def _format_row(cluster: ClusterStatus, link: str) -> tuple[str, str, str, str]:
+    if not cluster.aliases:
+        return cluster.name, link, "-", "-"
+    exports = f"{pluralize(cluster.exports.services, 'Service')}, {pluralize(cluster.exports.endpoints, 'endpoint')}"
+    return cluster.name, link, ",".join(map(str, cluster.aliases)), exports

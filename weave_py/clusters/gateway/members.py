@@ -1,0 +1,253 @@
+"""The gateway's membership (`weave_py.clusters.members`): follows the Secret, dials, and writes the ConfigMap."""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
+
+from weave_py.clusters.diagnosis import Diagnosis
+from weave_py.clusters.gateway import timing
+from weave_py.clusters.gateway.context import GatewayContext, MeshIdentity
+from weave_py.clusters.keys import ClusterKey, derive_peer_name
+from weave_py.clusters.member import MemberView
+from weave_py.clusters.members import Roster
+from weave_py.clusters.members_channel import CHANNEL, TIMING, MembersChannel
+from weave_py.clusters.names import OBJECT_NAME, ClusterError
+from weave_py.clusters.networks import choose_node_addresses
+from weave_py.clusters.secret import MEMBERS_KEY, encode_members, read_members, read_settings
+from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, Exports, encode_status
+from weave_py.kube.errors import KubeError
+from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, Object, Resource
+from weave_py.kube.watch import Applied, watch
+from weave_py.runtime.component import Component, OpenChannel, Tasks
+from weave_py.runtime.errors import StartError
+
+# The nodes among which addresses are chosen.
+_LISTED_NODES = 20
+
+
+def read_identity(secret: Object) -> MeshIdentity:
+    """Raises StartError."""
+    try:
+        settings = read_settings(secret)
+    except ClusterError as error:
+        raise StartError(f"{error}; 'kubectl weave cluster leave' deletes the Secret") from error
+    return MeshIdentity(derive_peer_name(ClusterKey(settings.private_key).public), settings.name, (settings.secret,))
+
+
+class _WrittenKey:
+    """One key of the Secret or the ConfigMap, which is written whenever it differs from `wanted`."""
+
+    def __init__(self, context: GatewayContext, resource: Resource, key: str, known: Object) -> None:
+        self._context = context
+        self._resource = resource
+        self._key = key
+        # With the UID, a write fails if the object was made anew for another identity.
+        self._precondition = {"metadata": {"uid": uid}} if (uid := known.get("metadata", {}).get("uid")) else {}
+        self._wanted = self._stored = (known.get("data") or {}).get(key, "")
+        self._differs = asyncio.Event()
+
+    @property
+    def is_current(self) -> bool:
+        return bool(self._stored == self._wanted)
+
+    def set_value(self, value: str) -> None:
+        self._wanted = value
+        if not self.is_current:
+            self._differs.set()
+
+    async def watch_object(self, on_applied: Callable[[Object], None] = lambda found: None) -> None:
+        """Notice the writes of others. The next `set_value` undoes them."""
+        client, namespace, log = self._context[:3]
+        query = {"fieldSelector": f"metadata.name={OBJECT_NAME}"}
+        events = watch(client, self._resource, lambda found: found, namespace=namespace, query=query, log=log)
+        async with contextlib.aclosing(events):
+            async for event in events:
+                if isinstance(event, Applied):
+                    self._stored = (event.object.get("data") or {}).get(self._key, "")
+                    on_applied(event.object)
+
+    async def write_changes(self) -> None:
+        client, namespace, log = self._context[:3]
+        while await self._differs.wait():
+            for failures in itertools.count(1):
+                value = self._wanted
+                try:
+                    patch = {**self._precondition, "data": {self._key: value}}
+                    await client.merge(self._resource, OBJECT_NAME, patch, namespace=namespace)
+                    break
+                except KubeError as error:
+                    level = logging.WARNING if failures == 1 else logging.DEBUG
+                    log.log(level, "[kube] writing %s/%s: %s", self._resource.plural, OBJECT_NAME, error)
+                await asyncio.sleep(timing.TIMING.write_retry.delay(failures))
+            self._stored = value
+            if self.is_current:
+                self._differs.clear()
+
+
+class Members(Component):
+    """`view` has the members. `count_exports` returns the numbers of Services and endpoints by cluster name."""
+
+    def __init__(self, context: GatewayContext) -> None:
+        """Raises StartError."""
+        self._context = context
+        self._log = context.log
+        try:
+            self._settings, stored = read_settings(context.secret), read_members(context.secret)
+            roster = Roster(self._settings, stored, os.urandom, time.time)
+        except ClusterError as error:
+            raise StartError(str(error)) from error
+        self._changed, self._addresses_changed = asyncio.Event(), asyncio.Event()
+        joined_revision = 0 if stored is None else stored.joined_revision
+        self._channel = MembersChannel(roster, context.service.router, joined_revision, self._changed.set)
+        self._diagnosis = Diagnosis(self._channel)
+        self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, context.secret)
+        self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
+        self.view = self._channel.build_view()
+        self.count_exports: Callable[[], Mapping[str, tuple[int, int]]] = dict
+        self._subscribers: list[Callable[[MemberView], None]] = []
+        self._exports: dict[str, Exports] = {}
+        self._dialled: list[str] = []
+        self._lookup_errors: dict[str, str] = {}
+        self._node_port_changed = asyncio.Event()
+        self._node_addresses: tuple[str, ...] = ()
+        self._logged: set[str] = set()
+        # The revision of the settings whose effects are complete and stored.
+        self._revision = 0
+
+    def subscribe(self, callback: Callable[[MemberView], None]) -> None:
+        """Have `callback(view)` called after each change."""
+        self._subscribers.append(callback)
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        self._channel.start(open_channel(CHANNEL, self._channel))
+
+    async def start(self) -> None:
+        self._set_aliases(self.view)
+
+    def list_tasks(self) -> Tasks:
+        return {
+            "members": self._follow_roster,
+            "members-status": self._config_map.write_changes,
+            "members-dial": self._dial_members,
+            "members-store": self._secret.write_changes,
+            "members-settings": lambda: self._secret.watch_object(self._on_secret_changed),
+            "members-status-watch": self._config_map.watch_object,
+            "members-exports": self._count_exports,
+            "members-nodes": self._follow_nodes,
+        }
+
+    # --- settings ---
+
+    def _on_secret_changed(self, secret: Object) -> None:
+        try:
+            settings = read_settings(secret)
+            if settings.private_key != self._settings.private_key:
+                raise ClusterError(f"the Secret {OBJECT_NAME} is of another cluster: restart the gateways to use it")
+        except ClusterError as error:
+            self._log.error("[clusters] %s", error)
+            return
+        if settings != self._settings:
+            if settings.node_port != self._settings.node_port:
+                self._node_addresses = ()
+                self._node_port_changed.set()
+            self._settings = settings
+            self._apply_settings()
+
+    def _apply_settings(self) -> None:
+        self._channel.apply_settings(
+            replace(self._settings, addresses=self._node_addresses or self._settings.addresses)
+        )
+
+    async def _follow_nodes(self) -> None:
+        """Publish the addresses of current nodes, since those of the invitation may all be replaced in time."""
+        while True:
+            self._node_port_changed.clear()
+            if port := self._settings.node_port:
+                try:
+                    nodes = (await self._context.client.list(NODES, limit=_LISTED_NODES)).get("items") or []
+                except KubeError as error:
+                    self._log.warning("[kube] listing the nodes: %s", error)
+                else:
+                    if port == self._settings.node_port:
+                        self._node_addresses = choose_node_addresses(nodes, port)
+                        self._apply_settings()
+            await _wait_at_most(self._node_port_changed.wait(), TIMING.nodes_interval)
+
+    # --- the roster's effects ---
+
+    async def _follow_roster(self) -> None:
+        channel = self._channel
+        while True:
+            self._changed.clear()
+            channel.check_connections()
+            self._secret.set_value(encode_members(channel.build_stored()))
+            if channel.is_settled and self._secret.is_current:
+                self._revision = self._settings.revision
+            self._publish_status()
+            if channel.list_addresses() != self._dialled:
+                self._addresses_changed.set()
+            self._update_view(channel.build_view())
+            await _wait_at_most(self._changed.wait(), TIMING.check_interval)
+
+    def _update_view(self, view: MemberView) -> None:
+        if view != self.view:
+            self._set_aliases(view)
+            self.view = view
+            for callback in self._subscribers:
+                callback(view)
+
+    def _set_aliases(self, view: MemberView) -> None:
+        own = () if view.local is None else view.local.aliases
+        self._context.set_aliases(own, {member.gateway: member.aliases for member in view.others})
+
+    def _publish_status(self) -> None:
+        local, *others = clusters = self._diagnosis.list_clusters(self._lookup_errors, self._exports)
+        pod = self._context.pod
+        status = ClusterSetStatus(local, tuple(others), pod.name, pod.addresses, self._revision)
+        self._config_map.set_value(encode_status(status))
+        lines = {_describe_cluster(cluster): cluster.problem for cluster in clusters}
+        for line in sorted(lines.keys() - self._logged):
+            self._log.log(logging.WARNING if lines[line] else logging.INFO, "[clusters] %s", line)
+        self._logged = set(lines)
+
+    async def _count_exports(self) -> None:
+        """Each write of the ConfigMap wakes all nodes, so the numbers do not follow every endpoint."""
+        while True:
+            self._exports = {name: Exports(*counts) for name, counts in self.count_exports().items()}
+            await asyncio.sleep(TIMING.count_interval)
+
+    async def _dial_members(self) -> None:
+        service = self._context.service
+
+        async def add_address(address: str) -> None:
+            if errors := await service.connect([address]):
+                self._lookup_errors[address] = errors[0]
+            else:
+                self._lookup_errors.pop(address, None)
+
+        while True:
+            self._addresses_changed.clear()
+            self._dialled = self._channel.list_addresses()
+            resolved = service.router.connection_maker.direct_peers
+            if obsolete := [address for address in resolved if address not in self._dialled]:
+                service.forget(obsolete)
+            # Each by itself, so that a slow look-up delays no other address.
+            await asyncio.gather(*(add_address(address) for address in self._dialled if address not in resolved))
+            service.resolve_unreached_peers()
+            await _wait_at_most(self._addresses_changed.wait(), TIMING.resolve_interval)
+
+
+def _describe_cluster(cluster: ClusterStatus) -> str:
+    aliases = f" as {', '.join(map(str, cluster.aliases))}" if cluster.aliases else ""
+    return f"{cluster.name}: {cluster.state}{aliases}{f'; {cluster.problem}' if cluster.problem else ''}"
+
+
+async def _wait_at_most(awaitable: Awaitable[object], seconds: float) -> None:
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(seconds):
+            await awaitable

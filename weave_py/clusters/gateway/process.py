@@ -1,0 +1,110 @@
+"""Runs a gateway's process: as the standby, and as the active gateway once it holds the Lease.
+
+A process is active at most once. When it loses the Lease, it executes itself again, so no component has to undo its
+state, and the kubelet sees no restart that it would delay.
+"""
+
+import asyncio
+import contextlib
+import logging
+import os
+import signal
+import sys
+from collections.abc import Coroutine, Sequence
+from functools import partial
+from importlib import import_module
+from typing import NoReturn
+
+import uvloop
+
+from linux.errors import HostError
+from weave_py import __version__
+from weave_py.arguments.parser import Option, UsageError
+from weave_py.clusters.gateway.assemble import Replica
+from weave_py.clusters.gateway.context import ReplicaContext
+from weave_py.clusters.gateway.network import read_pod, require_forwarding
+from weave_py.clusters.gateway.timing import TIMING
+from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import KubeError
+from weave_py.kube.resource import SECRETS
+from weave_py.kube.retry import retry_request
+from weave_py.kubernetes.subcommand import locate_api_server, parse_subcommand
+from weave_py.log import configure_logging
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.supervisor import Supervisor
+
+_DEBUG = Option("--debug", "log every step", "")
+
+
+def run_gateway(arguments: Sequence[str]) -> int:
+    """Run until SIGTERM. Returns only if the gateway cannot start."""
+    purpose = "connect this cluster to others; 'kubectl weave cluster' deploys it"
+    operands, values = parse_subcommand("gateway", "", purpose, [_DEBUG], arguments)
+    if operands:
+        raise UsageError(f"unexpected argument {operands[0]!r}")
+    log = configure_logging("debug" if values[_DEBUG] else "info")
+    name, node = os.environ.get("POD_NAME"), os.environ.get("NODE_NAME")
+    if not name or not node:
+        raise UsageError("POD_NAME and NODE_NAME are not set: deploy the gateway with 'kubectl weave cluster'")
+    log.info("weave gateway %s in the pod %s", __version__, name)
+    # A takeover should not wait for this. Without a C compiler the module does not exist.
+    with contextlib.suppress(ImportError):
+        import_module("sleeve.native")
+    try:
+        uvloop.run(_run_replica(name, node, log))
+    except (HostError, KubeError, StartError) as error:
+        log.critical("%s", error)
+    return 1
+
+
+async def _run_replica(name: str, node: str, log: logging.Logger) -> NoReturn:
+    pod = read_pod(name, node)
+    require_forwarding(pod)
+    loop, stopping = asyncio.get_running_loop(), asyncio.Event()
+    supervisor = Supervisor(stopping.set, log)
+    supervisor.observe_loop(loop)
+    supervisor.observe_log()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, stopping.set)
+    async with KubeClient(locate_api_server(), agent="weave-gateway") as client:
+        context = ReplicaContext(client, NAMESPACE, log, pod)
+        replica = Replica(context, supervisor)
+        async with replica.daemon.running():
+            try:
+                await _run_until_first_ends(stopping.wait(), _take_over(replica, context))
+            finally:
+                await replica.lease.release()
+    logging.shutdown()
+    if stopping.is_set():
+        # A normal exit would wait for name look-ups in threads.
+        os._exit(1 if supervisor.fatal_failures else 0)
+    os.closerange(3, os.sysconf("SC_OPEN_MAX"))
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+
+
+async def _take_over(replica: Replica, context: ReplicaContext) -> None:
+    """Wait for the Lease, and be the active gateway until it is lost."""
+    await replica.lease.acquire()
+    await _run_until_first_ends(replica.lease.hold(), _run_active(replica, context))
+
+
+async def _run_active(replica: Replica, context: ReplicaContext) -> None:
+    read_secret = partial(context.client.get, SECRETS, OBJECT_NAME, context.namespace)
+    secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", TIMING.secret_timeout, context.log)
+    async with replica.assemble_active(secret).running():
+        await asyncio.Event().wait()
+
+
+async def _run_until_first_ends(*coroutines: Coroutine[None, None, object]) -> None:
+    """Run coroutines until one returns or raises, and wait until the others are cancelled."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+    for task in tasks:
+        if not task.cancelled():
+            task.result()

@@ -1,0 +1,87 @@
+"""What the active gateway keeps up to date: the endpoints of its Service, and the image of its Deployment."""
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from weave_py.clusters.gateway.context import ReplicaContext
+from weave_py.clusters.gateway.manifest import CONTAINER, build_endpoint_slice, find_router_container
+from weave_py.clusters.gateway.rbac import DAEMONSET
+from weave_py.clusters.gateway.timing import TIMING
+from weave_py.clusters.names import GATEWAY_NAME
+from weave_py.kube.errors import ApiError, KubeError
+from weave_py.kube.resource import DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, Object, Resource
+from weave_py.kube.watch import Applied, Event, Synced, Trim, watch
+from weave_py.runtime.component import Component, Tasks
+
+
+class Publication(Component):
+    """The Service has no selector, since both replicas are ready, and a dead node's pods stay so for a minute."""
+
+    def __init__(self, context: ReplicaContext) -> None:
+        self._client, self._namespace, self._log, self._pod = context
+
+    def list_tasks(self) -> Tasks:
+        tasks = {f"endpoints-ipv{version}": partial(self._publish_endpoint, version) for version in (4, 6)}
+        return {**tasks, "image": self._follow_image}
+
+    async def _publish_endpoint(self, version: int) -> None:
+        endpoints = [
+            {"addresses": [str(address)], "conditions": {"ready": True}, "nodeName": self._pod.node}
+            for address in self._pod.addresses
+            if address.version == version
+        ]
+        wanted: Object = build_endpoint_slice(version) | {"endpoints": endpoints}
+        name = wanted["metadata"]["name"]
+
+        async def write_slice(event: Event | None) -> None:
+            if event == Applied(endpoints):
+                return
+            try:
+                await self._client.merge(ENDPOINT_SLICES, name, {"endpoints": endpoints}, namespace=self._namespace)
+            except ApiError as error:
+                if error.status != 404:
+                    raise
+                await self._client.create(ENDPOINT_SLICES, wanted, self._namespace)
+
+        # The first write does not wait for the list.
+        await self._retry_write(name, partial(write_slice, None))
+        await self._handle_events(ENDPOINT_SLICES, name, lambda found: found.get("endpoints") or [], write_slice)
+
+    async def _follow_image(self) -> None:
+        async def write_image(event: Event) -> None:
+            if isinstance(event, Applied):
+                patch = {"spec": {"template": {"spec": {"containers": [{"name": CONTAINER, "image": event.object}]}}}}
+                await self._client.patch(DEPLOYMENTS, GATEWAY_NAME, patch, namespace=self._namespace)
+
+        await self._handle_events(DAEMON_SETS, DAEMONSET, _read_image, write_image)
+
+    async def _handle_events(
+        self, resource: Resource, name: str, trim: Trim, write: Callable[[Event], Awaitable[None]]
+    ) -> None:
+        """Write after each change. A newer change ends the retries, since the older write may be refused for good."""
+        query, writing = {"fieldSelector": f"metadata.name={name}"}, None
+        events = watch(self._client, resource, trim, namespace=self._namespace, query=query, log=self._log)
+        async with contextlib.aclosing(events), asyncio.TaskGroup() as tasks:
+            async for event in events:
+                if not isinstance(event, Synced):
+                    if writing is not None:
+                        writing.cancel()
+                    writing = tasks.create_task(self._retry_write(name, partial(write, event)))
+
+    async def _retry_write(self, name: str, write: Callable[[], Awaitable[None]]) -> None:
+        for failures in itertools.count(1):
+            try:
+                await write()
+                return
+            except KubeError as error:
+                self._log.log(logging.WARNING if failures == 1 else logging.DEBUG, "[kube] %s: %s", name, error)
+            await asyncio.sleep(TIMING.write_retry.delay(failures))
+
+
+def _read_image(daemonset: Object) -> str | None:
+    container = find_router_container(daemonset)
+    return None if container is None else str(container["image"])

@@ -1,0 +1,102 @@
+"""The active gateway's router: the gateways' mesh, and its data paths on a TAP device that is routed, not bridged."""
+
+import asyncio
+import logging
+import random
+import secrets
+from collections.abc import Iterable
+
+from fastdp.ipsec import EncryptionPlan
+from mesh.base.config import MAX_PROTOCOL_VERSION, MeshConfig
+from mesh.base.errors import PeerTimeoutError
+from mesh.base.names import format_peer_name
+from mesh.session.connection import Connection
+from mesh.tcp import MeshService
+from weave_py import __version__
+from weave_py.bridge.device import MAX_TAP_MTU
+from weave_py.bridge.tap import open_routed_tap
+from weave_py.clusters.gateway.context import GatewayPod, MeshIdentity
+from weave_py.clusters.gateway.ports import MESH_PORT
+from weave_py.clusters.gateway.timing import MESH_TIMING, TIMING
+from weave_py.config.settings import Settings
+from weave_py.links import router_report
+from weave_py.links.component import explain_bind_error
+from weave_py.links.datapaths.assembly import UdpBindError, build_datapaths
+from weave_py.links.datapaths.setup import HostDatapath
+from weave_py.runtime.component import Component, Detail, Report, Tasks
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.metrics import Family, counter
+from weave_py.runtime.report import build_report
+
+
+class Tunnel(Component):
+    """Creates the TAP device and the sockets. Raises StartError and HostError."""
+
+    def __init__(self, identity: MeshIdentity, pod: GatewayPod, log: logging.Logger) -> None:
+        if not identity.passwords or not all(identity.passwords):
+            raise StartError("the gateways' mesh has no secret: run 'kubectl weave cluster leave', and join again")
+        config = MeshConfig(
+            identity.name,
+            identity.nickname,
+            identity.passwords,
+            port=MESH_PORT,
+            min_protocol_version=MAX_PROTOCOL_VERSION,
+            peers_listen_at_source=False,
+            overlay_subnets=pod.ranges,
+        )
+        uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))
+        self.service = MeshService(config, uid=uid, rng=rng, log=log, timing=MESH_TIMING)
+        mtu = min(pod.mtu, MAX_TAP_MTU)
+        host = HostDatapath(open_routed_tap(format_peer_name(identity.name), mtu), None, mtu, EncryptionPlan(True))
+        settings = Settings(["--no-dns", "--no-fastdp", f"--port={MESH_PORT}"], environment={})
+        try:
+            self._datapaths = build_datapaths(settings, host, self.service, log)
+        except UdpBindError as error:
+            raise explain_bind_error("udp", "", MESH_PORT, error) from error
+        self._datapaths.frames.peer_macs_only = True
+
+    async def start(self) -> None:
+        try:
+            await self.service.start(accept=False)
+        except OSError as error:
+            raise explain_bind_error("tcp", "", MESH_PORT, error) from error
+
+    async def stop(self) -> None:
+        await self.service.stop()
+        self._datapaths.close()
+
+    def list_tasks(self) -> Tasks:
+        return {"mesh-listener": self.service.accept_connections, "link-heartbeats": self._close_silent_links}
+
+    async def _close_silent_links(self) -> None:
+        """Close the links on which nothing arrives, so that all addresses of their peers are dialled.
+
+        The mesh would wait for a minute, since a frozen gateway's kernel still acknowledges TCP. Silence is counted in
+        ticks, so a pause of this process closes nothing.
+        """
+        seen: dict[Connection, tuple[tuple[int, int], float]] = {}
+        while True:
+            await asyncio.sleep(TIMING.link_heartbeat)
+            traffic, before, seen = self._datapaths.read_traffic(), seen, {}
+            for peer, connection in list(self.service.router.connections.items()):
+                received = (connection.bytes_in, traffic[peer].frames_in if peer in traffic else 0)
+                previous, silence = before.get(connection, (None, 0.0))
+                silence = silence + TIMING.link_heartbeat if received == previous else 0.0
+                if silence >= TIMING.link_silence + TIMING.link_heartbeat * connection.outbound:
+                    connection.close(PeerTimeoutError(f"the gateway has been silent for {silence:g} s"))
+                else:
+                    seen[connection] = received, silence
+                    connection.send_heartbeat()
+
+    def report(self, detail: Detail) -> Report:
+        fields = router_report.build_fields(self.service, self._datapaths)
+        return build_report(self.service.status(), fields, __version__)
+
+    def metrics(self) -> Iterable[Family]:
+        totals: dict[tuple[str, str], float] = {}
+        for peer, traffic in self._datapaths.read_traffic().items():
+            cluster = self.service.topology.nickname(peer)
+            totals |= {(cluster, "in"): traffic.bytes_in, (cluster, "out"): traffic.bytes_out}
+        yield counter(
+            "weave_gateway_link_bytes", "Bytes on the links to other gateways.", totals, "cluster", "direction"
+        )

@@ -1,0 +1,44 @@
+"""Checks and describes the joined Kubernetes clusters, as their gateway reports them."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, error, pluralize
+
+if TYPE_CHECKING:
+    from weave_py.runtime.report_types import ClusterSetReport, JoinedCluster
+
+
+def find_cluster_set_problems(host: CheckedHost) -> Iterator[Finding]:
+    """No gateway is active, it reports a fault, or this node cannot route to it."""
+    if (report := host.sections.get("ClusterSet")) is None:
+        return
+    for problem in report["Problems"]:
+        yield error(problem["Reason"], problem["Remedy"])
+    if report["Stale"]:
+        yield error(
+            "no gateway is active, so other clusters are unreachable",
+            "see why its pods do not run: kubectl -n kube-system describe pods -l name=weave-gateway",
+        )
+        return
+    for cluster in _list_clusters(report):
+        if fault := cluster.get("Problem"):
+            yield error(fault["Reason"], fault["Remedy"], key=f"cluster {cluster['Name']} {fault['Code']}")
+
+
+def describe_clusters(host: CheckedHost) -> list[str]:
+    """One line for each cluster, with its link, aliases and exports."""
+    if (report := host.sections.get("ClusterSet")) is None:
+        return []
+    return [
+        f"{cluster['Name']}{' (this cluster)' if cluster is report['Local'] else ''}: "
+        f"{cluster['State']}{' (stale)' if report['Stale'] else ''}; "
+        f"alias {', '.join(cluster['Aliases']) or 'none'}; "
+        f"exports {pluralize(cluster['Services'], 'Service')} with {pluralize(cluster['Endpoints'], 'endpoint')}"
+        for cluster in _list_clusters(report)
+    ]
+
+
+def _list_clusters(report: "ClusterSetReport") -> "list[JoinedCluster]":
+    return [*filter(None, [report["Local"]]), *report["Others"]]

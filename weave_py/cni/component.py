@@ -1,0 +1,129 @@
+"""Serves the CNI plugin, on a unix socket that also serves the HTTP API.
+
+Addresses come from the ring. A pod's gateway is this host's own address on the bridge, which is exposed when the first
+pod needs it.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable
+from functools import partial
+from ipaddress import IPv4Address, IPv4Interface, IPv4Network
+from pathlib import Path
+
+from weave_py.bridge.expose import list_bridge_addresses
+from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.ports.discovery import EXPOSED
+from weave_py.cni.anti_spoofing import PodFilters
+from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
+from weave_py.cni.policy_client import PolicyClient
+from weave_py.cni.server import CniServer
+from weave_py.cni.service import CniService
+from weave_py.cni.spool import DIRECTORY, Spool
+from weave_py.config.settings import Settings
+from weave_py.containers.vacancies import Vacancies
+from weave_py.http.listeners import open_unix_listener
+from weave_py.http.server import HttpServer
+from weave_py.ipam.interfaces import IpamError
+from weave_py.ipam.service import Ipam
+from weave_py.runtime.component import Component, Detail, Report, Tasks
+from weave_py.runtime.errors import ExposeError, StartError
+from weave_py.runtime.timing import TIMING
+
+
+class Pods(Component):
+    """The CNI service. Pending releases are spooled next to the `state_file`."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        state_file: str,
+        ipam: Ipam | None,
+        vacancies: Vacancies | None,
+        exposure: Exposure,
+        find_mac_owner: Callable[[bytes], str],
+        on_attached: Callable[[str], None],
+        create_http_server: Callable[[], HttpServer],
+        log: logging.Logger,
+    ) -> None:
+        self._path = settings.socket_path
+        self._ipam = ipam
+        self._exposure = exposure
+        self._log = log
+        self._create_http_server = create_http_server
+        self._gateway_lock = asyncio.Lock()
+        self.filters = PodFilters(exposure.bridge, log, find_mac_owner, exposure.families)
+        spool = Spool(Path(state_file).absolute().parent / DIRECTORY)
+        policy = PolicyClient() if settings.expect_npc else None
+        self._service = CniService(
+            exposure.bridge,
+            ipam,
+            self._choose_gateway,
+            spool,
+            log,
+            self.filters,
+            policy,
+            exposure.families,
+            vacancies,
+            on_attached,
+        )
+        self._servers: tuple[CniServer, HttpServer] | None = None
+
+    async def start(self) -> None:
+        """Attach anti-spoofing filters to existing pods, and listen."""
+        try:
+            await self.filters.reconcile_filters()
+            listener = open_unix_listener(self._path)
+        except OSError as error:
+            raise StartError(f"unable to listen for HTTP control messages on {self._path}: {error}") from error
+        http = self._create_http_server()
+        serve_http = partial(asyncio.get_running_loop().connect_accepted_socket, http)
+        self._servers = CniServer(listener, self._service.handle_request, serve_http, self._log), http
+        self._log.info("Listening for HTTP control messages and CNI on %s", self._path)
+
+    def list_tasks(self) -> Tasks:
+        assert self._servers is not None, "tasks begin after the start"
+        return {"cni-listener": self._servers[0].accept_connections, "cni-releases": self._service.run_releases}
+
+    async def stop(self) -> None:
+        """Complete the releases that were acknowledged. The socket's file stays: it shows that a router will return."""
+        if self._servers is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TIMING.cni_stop_timeout):
+                    await self._servers[0].stop()
+                    await self._service.stop()
+                    await self._servers[1].cleanup()
+
+    def report(self, detail: Detail) -> Report:
+        calls: dict[str, dict[str, int]] = {}
+        for (verb, outcome), count in self._service.calls.items():
+            calls.setdefault(verb, {})[outcome] = count
+        return {"CNI": {"Socket": self._path, "Calls": calls, "Guards": self.filters.report()}}
+
+    async def _choose_gateway(self, bridge: str, network: IPv4Network) -> IPv4Address:
+        """Return this host's address for a pod, preferably one in the pod's network. Raises CniError."""
+        if bridge != self._exposure.bridge:
+            addresses = await asyncio.to_thread(list_bridge_addresses, bridge)
+        else:
+            async with self._gateway_lock:
+                addresses = await self._ensure_exposed()
+        if not addresses:
+            raise CniError(f'bridge "{bridge}" has no address to be the gateway: give it one, or set ipam.gateway')
+        return next((address.ip for address in addresses if address.ip in network), addresses[0].ip)
+
+    async def _ensure_exposed(self) -> tuple[IPv4Interface, ...]:
+        try:
+            # The first pod may start as soon as the ring determines the IPv6 prefix, so this cannot wait for a poll.
+            await self._exposure.sync_ipv6()
+            if self._exposure.exposed:
+                return self._exposure.exposed
+            assert self._ipam is not None, "without IPAM there is no pod"
+            leases = self._ipam.lookup(EXPOSED)
+            cidr = str(leases[0] if leases else await self._ipam.allocate(EXPOSED, timeout=TIMING.gateway_timeout))
+            await self._exposure.expose(cidr, masquerade=True)
+        except IpamError as error:
+            raise CniError(f"unable to allocate IP address for bridge: {error}", TRY_AGAIN_LATER) from error
+        except ExposeError as error:
+            raise CniError(str(error)) from error
+        return (IPv4Interface(cidr),)

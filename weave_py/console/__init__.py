@@ -1,0 +1,1 @@
+"""What the commands of `weave` share: requests to the router, arguments, and output. It must import quickly."""

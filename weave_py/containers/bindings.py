@@ -1,0 +1,313 @@
+"""Advertises the IP-to-MAC bindings of this host's containers, and sends gratuitous ARPs for addresses that move.
+
+1. `weave_py.bridge.address_monitor` reports what changed on the bridge. For a pod, only addresses that its
+   anti-spoofing filter allows are advertised (`filter_updates`).
+2. An address is advertised (`mesh.gossip.replication`) only if its container answers an ARP or ND probe for it. A real
+   server behind a direct-routing load balancer has the shared address, but does not answer.
+3. A new address is announced by gratuitous ARP or unsolicited neighbour advertisement, since containers would go on
+   using its cached MAC address. That happens only if nobody else in the whole network answers for it, so an
+   announcement never takes traffic from another owner.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Collection
+from functools import partial
+from ipaddress import ip_address, ip_interface
+from typing import Any, NamedTuple
+
+from linux.errors import HostError
+from linux.netlink.rtnetlink import Rtnetlink
+from mesh.base.names import PeerName, format_peer_name, peer_label
+from mesh.gossip.replication import Replica
+from mesh.overlay.bindings import BindingTable
+from mesh.overlay.bindings_wire import CHANNEL, BindingCodec
+from mesh.router import Router
+from weave_py.bridge.address_monitor import AddressMonitor, InterfaceAddresses
+from weave_py.bridge.ports.address_probe import find_owners
+from weave_py.bridge.ports.gratuitous_arp import announce_bindings
+from weave_py.containers.filter_updates import FilterUpdates
+from weave_py.containers.mac_owners import MacOwners
+from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest, Tasks
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import wait_for_event, watch_readable
+
+# An address that has moved is announced this many times, in case frames are lost.
+_ANNOUNCEMENTS = 3
+
+
+class _Claim(NamedTuple):
+    """An address of a container, or of the bridge itself, with the index of its port or of the bridge."""
+
+    port: int
+    address: bytes
+    mac: bytes
+
+
+class Bindings(Component):
+    """The bindings of the whole mesh, and duplicate address detection."""
+
+    _replica: "Replica[Any]"
+
+    def __init__(self, bridge: str, router: Router, log: logging.Logger) -> None:
+        self._bridge = bridge
+        self._router = router
+        self._log = log
+        self._loop = asyncio.get_running_loop()
+        self._macs = MacOwners()
+        # The first scan does not announce the ports that precede this router, since their addresses have not moved.
+        self._inherited_ports: set[int] = set()
+        with contextlib.suppress(OSError):
+            self._inherited_ports = {index for index, _ in socket.if_nameindex()}
+        # The MAC addresses that anti-spoofing filters block, and whether a filter waits for one to be withdrawn.
+        self._blocked_macs: set[bytes] = set()
+        self._awaits_mac = False
+        self.table = BindingTable(router.ourself, self._on_binding_changed)
+        # The claims whose containers have answered, and the addresses that several of them have.
+        self._verified: set[_Claim] = set()
+        self._local_duplicates: set[bytes] = set()
+        # Since when each address has been a duplicate, and when each was withdrawn (the oldest first).
+        self._duplicates: dict[bytes, float] = {}
+        self._withdrawn: dict[bytes, float] = {}
+        # For each address to be announced: when, and how many times.
+        self._announcements: dict[bytes, tuple[float, int]] = {}
+        self._scan_due, self._announcement_due = asyncio.Event(), asyncio.Event()
+        self._problem = ""
+        # The port of each of this host's addresses; 0 for those of the bridge itself.
+        self.ports: dict[bytes, int] = {}
+        # Each is called with an address whose claims or port have changed.
+        self.observers: list[Callable[[bytes], None]] = []
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self.table)
+
+    def list_tasks(self) -> Tasks:
+        # The router's start time is fixed here, so that a restart of the task does not let pods change their MAC again.
+        advertise = partial(self._advertise_addresses, time.monotonic())
+        return {"bindings": advertise, "gratuitous-arp": self._announce_addresses}
+
+    def digests(self) -> dict[str, SubjectDigest]:
+        return {"bindings": SubjectDigest(*self._replica.summary())}
+
+    def report(self, detail: Detail) -> Report:
+        claims = {address: sorted(self.table.claims(address)) for address in self._duplicates}
+        return {
+            "Bindings": {
+                "Own": len(self.table.own()),
+                "Known": len(self.table),
+                "Contested": {
+                    str(ip_address(address)): list(map(format_peer_name, hosts))
+                    for address, hosts in claims.items()
+                    if len(hosts) > 1
+                },
+                "Duplicates": {
+                    str(ip_address(address)): list(map(self._label_host, claims[address]))
+                    for address in self.list_duplicates()
+                },
+                "DuplicateMACs": {mac.hex(":"): hosts for mac, hosts in self._list_duplicate_macs().items()},
+                "Problems": [self._problem] if self._problem else [],
+            }
+        }
+
+    def list_duplicates(self) -> list[bytes]:
+        """Return the addresses that several containers, on any hosts, have had for longer than a move takes."""
+        before = self._loop.time() - TIMING.duplicate_after
+        return [address for address, since in self._duplicates.items() if since <= before]
+
+    def find_mac_owner(self, mac: bytes, port: int | None = None) -> str:
+        """Return where a MAC address is in use, apart from this port; empty if nowhere. Blocks. Raises OSError."""
+        if hosts := self._macs.find_hosts(mac):
+            return " and ".join(map(self._label_host, hosts))
+        # The bindings of a host end with its router, but its pods keep running. A new pod (no port yet) must wait.
+        last_host = self._macs.find_last_host(mac, time.monotonic())
+        if port is None and last_host is not None and not self._router.knows(last_host):
+            return f"{self._label_host(last_host)}, whose router is away"
+        # Virtual machines, macvlan devices and the containers of Weave Net have no bindings.
+        with Rtnetlink() as host:
+            bridge = host.get_link(self._bridge)
+            fdb_port = None if bridge is None else host.find_fdb_port(bridge.index, mac)
+        if fdb_port in (None, port) or self._macs.was_withdrawn(mac, time.monotonic()):
+            return ""
+        return f"bridge {self._bridge}"
+
+    def _list_duplicate_macs(self) -> dict[bytes, list[str]]:
+        """Return the hosts of each MAC address that several interfaces have, even if a filter blocks one of them."""
+        lasting = self._macs.list_duplicates(time.monotonic() - TIMING.duplicate_after)
+        duplicates = {mac: set(self._macs.find_hosts(mac)) for mac in lasting}
+        for mac in self._blocked_macs:
+            if hosts := self._macs.find_hosts(mac):
+                duplicates[mac] = {*hosts, self.table.ourself}
+        return {mac: list(map(self._label_host, sorted(hosts))) for mac, hosts in duplicates.items()}
+
+    def _label_host(self, host: PeerName) -> str:
+        return peer_label(host, self._router.nickname(host))
+
+    def _report_problem(self, error: Exception) -> None:
+        problem = f"addresses of this host's containers are neither announced nor checked for duplicates: {error}"
+        if not self._problem:
+            self._log.warning("%s", problem)
+        self._problem = problem
+
+    def _on_binding_changed(self, address: bytes) -> None:
+        now, claims = self._loop.time(), self.table.claims(address)
+        self._macs.update(address, [(host, self.table.full_state(host)[address]) for host in claims], time.monotonic())
+        self._notify_observers(address)
+        if self._awaits_mac:
+            self._scan_due.set()
+        if len(claims) > 1 or address in self._local_duplicates:
+            if address not in self._duplicates:
+                self._duplicates[address] = now
+                self._scan_due.set()
+        elif self._duplicates.pop(address, None) is not None:
+            # Containers may have learned the other owner meanwhile.
+            self._plan_announcement(address, _ANNOUNCEMENTS)
+        if not claims:
+            self._withdrawn.pop(address, None)
+            self._withdrawn[address] = now
+            while now - self._withdrawn[oldest := next(iter(self._withdrawn))] > TIMING.move_window:
+                del self._withdrawn[oldest]
+
+    def _notify_observers(self, address: bytes) -> None:
+        for observer in self.observers:
+            observer(address)
+
+    # --- advertising ---
+
+    async def _advertise_addresses(self, router_started: float) -> None:
+        await asyncio.sleep(TIMING.startup_deferral)
+        filters = FilterUpdates(self.find_mac_owner, router_started)
+        try:
+            addresses = AddressMonitor(self._bridge)
+        except HostError as error:
+            self._report_problem(error)
+            return
+        interfaces: dict[int, InterfaceAddresses | None] = {}
+        with contextlib.closing(addresses):
+            while True:
+                self._scan_due.clear()
+                try:
+                    interfaces |= await asyncio.to_thread(_scan_bridge, addresses, filters)
+                    self._blocked_macs = {interface.mac for interface in filters.blocked.values()}
+                    self._awaits_mac = bool(filters.waiting)
+                    interfaces = {port: interface for port, interface in interfaces.items() if interface is not None}
+                    claims = {
+                        _Claim(port, address, interface.mac)
+                        for port, interface in interfaces.items()
+                        if interface is not None
+                        for address in interface.addresses
+                    }
+                    await self._verify_claims(claims, addresses.index)
+                except OSError as error:
+                    self._report_problem(error)
+                    self._publish_claims(set(), None)
+                    interfaces, addresses.index = {}, None
+                    await asyncio.sleep(TIMING.binding_retry)
+                    continue
+                self._problem = ""
+                in_doubt = claims != self._verified or not self._duplicates.keys().isdisjoint(self.table.own())
+                with watch_readable(addresses.fileno(), self._scan_due.set):
+                    await wait_for_event(self._scan_due, TIMING.binding_retry if in_doubt or self._awaits_mac else None)
+                await asyncio.sleep(TIMING.binding_settle)
+
+    async def _verify_claims(self, claims: set[_Claim], bridge: int | None) -> None:
+        """Probe new, unanswered and duplicate addresses, and publish those that are answered. Raises OSError."""
+        probed = {
+            claim
+            for claim in claims
+            if claim.port != bridge and (claim not in self._verified or claim.address in self._duplicates)
+        }
+        answered = await asyncio.to_thread(_probe_ports, self._bridge, probed) if probed else set()
+        new, previous = answered - self._verified, set(self.table.own())
+        self._publish_claims((claims - probed) | answered, bridge)
+        for address in {claim.address for claim in new if claim.port not in self._inherited_ports}:
+            moved = address in previous or address in self._withdrawn
+            self._plan_announcement(address, _ANNOUNCEMENTS if moved else 1)
+        self._inherited_ports.clear()
+
+    def _publish_claims(self, verified: set[_Claim], bridge: int | None) -> None:
+        owners = Counter(address for address, _ in {(claim.address, claim.mac) for claim in verified})
+        duplicates = {address for address, count in owners.items() if count > 1}
+        previous, self._local_duplicates = self._local_duplicates, duplicates
+        self._verified = verified
+        ports = Counter(mac for _, mac in {(claim.port, claim.mac) for claim in verified})
+        self._macs.set_local_duplicates((mac for mac, count in ports.items() if count > 1), time.monotonic())
+        previous_ports = self.ports
+        self.ports = {claim.address: 0 if claim.port == bridge else claim.port for claim in sorted(verified)}
+        for address, _ in self.ports.items() - previous_ports.items():
+            self._notify_observers(address)
+        if changes := self.table.set_own({claim.address: claim.mac for claim in sorted(verified)}):
+            self._replica.publish(changes)
+        for address in previous ^ self._local_duplicates:
+            self._on_binding_changed(address)
+
+    # --- gratuitous ARP ---
+
+    def _plan_announcement(self, address: bytes, times: int) -> None:
+        if address in self.table.own():
+            self._announcements[address] = self._loop.time(), times
+            self._announcement_due.set()
+
+    async def _announce_addresses(self) -> None:
+        while True:
+            next_at = min((at for at, _ in self._announcements.values()), default=None)
+            await wait_for_event(self._announcement_due, None if next_at is None else next_at - self._loop.time())
+            self._announcement_due.clear()
+            now, own = self._loop.time(), self.table.own()
+            due = {address: times for address, (at, times) in self._announcements.items() if at <= now}
+            for address, times in due.items():
+                del self._announcements[address]
+                if times > 1:
+                    self._announcements[address] = now + TIMING.announcement_interval, times - 1
+            if macs := {address: own[address] for address in due if address in own and address not in self._duplicates}:
+                try:
+                    await asyncio.to_thread(_announce_sole_owners, self._bridge, macs, dict(self.ports))
+                except OSError as error:
+                    self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
+
+
+def _probe_ports(bridge: str, claims: Collection[_Claim]) -> set[_Claim]:
+    """Return the claims whose containers answer a probe that is sent to their ports alone. Raises OSError."""
+    probes = []
+    for claim in claims:
+        # The port may be gone already; a notification then follows.
+        with contextlib.suppress(OSError):
+            probes.append((socket.if_indextoname(claim.port), claim.address))
+    expected = {(claim.address, claim.mac) for claim in claims}
+    answers = find_owners(bridge, probes, TIMING.local_probe_timeout, expected)
+    return {claim for claim in claims if (claim.address, claim.mac) in answers}
+
+
+def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes], ports: dict[bytes, int]) -> None:
+    """Announce the addresses for which only these MAC addresses answer in the whole network. Raises OSError.
+
+    `ports` has the port of each address, or 0 for the bridge's own.
+    """
+    answers = find_owners(bridge, [(bridge, address) for address in macs], TIMING.network_probe_timeout)
+    owners = Counter(address for address, _ in answers)
+    sole = [(address, mac) for address, mac in macs.items() if (address, mac) in answers and owners[address] == 1]
+    # A MAC address that has moved to another host has answered from there, and an announcement would pull it back.
+    claims = {_Claim(ports[address], address, mac) for address, mac in sole if ports.get(address)}
+    moved = {claim.address for claim in claims - _probe_ports(bridge, claims)} if claims else set()
+    sole = [(address, mac) for address, mac in sole if address not in moved]
+    announce_bindings(bridge, [(mac, ip_interface(address), answers[address, mac]) for address, mac in sole])
+
+
+def _scan_bridge(addresses: AddressMonitor, filters: FilterUpdates) -> dict[int, InterfaceAddresses | None]:
+    """Return the changed interfaces by port; None for one that has nothing to advertise. Raises OSError."""
+    changes = {**filters.blocked, **addresses.read_changes()}
+    with Rtnetlink() as host:
+        bridge = host.get_link_by_index(addresses.index) if addresses.index else None
+        for port, interface in changes.items():
+            filters.forget_port(port)
+            if interface is None or bridge is None or port == bridge.index:
+                continue
+            changes[port] = None
+            # The port may be gone already; a notification then follows.
+            with contextlib.suppress(OSError):
+                permitted = filters.select_permitted(host, port, interface, time.monotonic())
+                changes[port] = None if interface.mac.hex(":") == bridge.mac else permitted
+    return changes

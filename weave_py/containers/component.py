@@ -1,0 +1,354 @@
+"""Reconciles address leases and DNS records with the containers on this host's bridge, at the start and periodically.
+
+A DNS record never outlives its address. Whatever ends a lease, IPAM commits that. The commit deletes the address's
+stored records, and `IpamComponent.remove_names` withdraws them from the mesh before the address can get a new holder.
+The scan of containers removes records earlier than that, and also those of addresses without a lease.
+
+An address is in use as long as the bridge or a container has it, or a port of Docker or CNI names it: a runtime may
+take minutes to move the interface into its container. One that is in use without a lease, such as keepalived's, is
+*adopted*. Nobody will release that lease, so it ends when the container no longer has the address, unless a DNS
+record names it: a floating address comes back, and nobody would register its name again. Until its next host has
+claimed it, `bound_addresses` keeps it from being allocated. What another program adds to the bridge is leased
+anonymously, so that it does not become the host's own address, which the router would restore after it has moved.
+
+A lease of CNI ends by DEL, which podman never sends after a reboot. So it also ends once the port that ADD made is
+gone. On Kubernetes it does not: the kubelet always sends DEL, and until then the cluster lists the pod's address.
+"""
+
+import asyncio
+import contextlib
+import functools
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence, Set
+from ipaddress import IPv6Address, ip_address, ip_interface
+from typing import TYPE_CHECKING
+
+from linux.errors import HostError
+from weave_py.addresses.component import IpamComponent
+from weave_py.bridge.ports import discovery
+from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
+from weave_py.bridge.ports.docker_port import DockerPort
+from weave_py.bridge.ports.pod_port import PodPort
+from weave_py.containers.stale_state import Record, find_stale_leases, find_stale_names, list_lease_mismatches
+from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
+from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError
+from weave_py.ipam.service import Ipam
+from weave_py.runtime.component import Component, Tasks
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import repeat
+from weave_py.store.store import Store, StoreError
+
+if TYPE_CHECKING:
+    from dns.service import NameService
+
+_Leases = Sequence[tuple[str, Address]]
+_Claim = tuple[str, Cidr, bool]
+# A container can give itself any number of addresses, and each claim may split a range of the ring.
+_MAX_ADOPTED_PER_INTERFACE = 16
+# A claim that the owner of the address has refused is repeated after this many scans.
+_CLAIM_RETRY_SCANS = 6
+# The number of scans in a row that must miss the port of a CNI lease, which leaves time for DEL.
+_CNI_RELEASE_SCANS = 4
+
+
+class LocalContainers(Component):
+    """The containers on `bridge`. `ipam` and `dns` are None if they are switched off. `is_node` means Kubernetes.
+
+    `is_own_address` tells the host's addresses on the bridge from those of other programs.
+    """
+
+    name = "containers"
+
+    def __init__(
+        self,
+        bridge: str,
+        proc: str,
+        store: Store,
+        ipam: IpamComponent | None,
+        dns: "NameService | None",
+        log: logging.Logger,
+        *,
+        is_node: bool = False,
+        is_own_address: Callable[[Address], bool] = lambda address: False,
+    ) -> None:
+        self._is_own_address = is_own_address
+        self._is_node = is_node
+        self._bridge = bridge
+        self._proc = proc
+        self._store = store
+        self._ipam = ipam
+        self._dns = dns
+        self._log = log
+        # The containers on the bridge at the last scan, and other containers whose records must end with them.
+        self._attached: set[str] = set()
+        self._watched: set[str] = set()
+        # The holders of adopted addresses, here and in the store, and those addresses that the last scan missed.
+        self._adopted: dict[str, str] = {}
+        self._stored_adopted: dict[str, str] = {}
+        self._unused: set[str] = set()
+        # For each address that is in use without a lease, the number of scans that have found it so.
+        self._unleased: dict[Address, int] = {}
+        # For each CNI lease that has had a port, the number of scans that have missed it since; and the stored holders.
+        self._cni_misses: dict[str, int] = {}
+        self._stored_cni: set[str] = set()
+        self._cni_changed = asyncio.Event()
+
+    async def load(self) -> None:
+        """Load records and leases, and correct them before any peer or client sees them."""
+        try:
+            # Records come first, since IPAM's first commit may remove some.
+            if self._dns is not None:
+                await self._dns.start(None)
+            if self._ipam is not None:
+                await self._ipam.restore_ring()
+                self._ipam.service.find_yielding_holder = self._find_yielding_holder
+                self._stored_adopted = self._store.adopted_addresses()
+                self._adopted = dict(self._stored_adopted)
+                self._stored_cni = self._store.cni_holders()
+                self._cni_misses = dict.fromkeys(self._stored_cni, 0)
+            if self._ipam is not None or self._dns is not None:
+                await self._adopt_containers()
+        except (JournalError, IpamError, StoreError) as error:
+            raise StartError(str(error)) from error
+
+    async def run(self) -> None:
+        await asyncio.sleep(TIMING.startup_deferral)
+        await repeat(self._scan_containers, lambda: TIMING.container_scan, self._log)
+
+    def list_tasks(self) -> Tasks:
+        return {self.name: self.run, "cni-holders": self._follow_cni_holders}
+
+    async def stop(self) -> None:
+        await self._store_cni_holders()
+
+    def watch_cni_port(self, ident: str) -> None:
+        """Record that a lease has got its port, which may be gone before the next scan."""
+        if not self._is_node:
+            self._cni_misses[ident] = 0
+            self._cni_changed.set()
+
+    async def _adopt_containers(self) -> None:
+        ipam, dns = self._ipam, self._dns
+        owned = {} if ipam is None else dict(ipam.service.owned())
+        records = [] if dns is None else dns.own_names()
+        # Most starts find no mismatch and need not read every process.
+        namespaces = functools.cache(lambda: list_identifiers(self._proc))
+
+        def identifiers_at(path: str) -> set[str]:
+            return namespaces().get(path, set())
+
+        def compare() -> tuple[list[AttachedContainer], bool, _Leases, list[Record]]:
+            attached = discovery.scan_bridge(self._bridge, self._proc)
+            leases = [] if ipam is None else find_stale_leases(owned, attached, ipam.service.universe, identifiers_at)
+            complete = bool(records) and not list_undiscovered_ports(self._bridge, attached)
+            return attached, complete, leases, find_stale_names(records, owned, attached, identifiers_at)
+
+        try:
+            attached, complete, stale_leases, stale_records = await asyncio.to_thread(compare)
+        except HostError as error:
+            self._log.error("%s; the addresses of containers on this host are not claimed", error)
+            return
+        self._attached = {container.ident for container in attached} - {EXPOSED}
+        for ident, address in stale_leases:
+            self._log.warning("%s no longer holds %s: the stored state is older than the bridge", ident, address)
+        if ipam is not None:
+            self._claim_addresses(ipam.service, attached, stale_leases)
+            # These records must not wait for a commit, which fails on a full disk.
+            ipam.remove_names(address for _, address in stale_leases)
+        if dns is not None:
+            for hostname, container, text in stale_records:
+                dns.delete(hostname=hostname, container=container, address=text)
+            if complete:
+                dns.reconcile(
+                    self._attached,
+                    _format_addresses(_index_addresses((found.ident, found.cidrs) for found in attached)),
+                )
+
+    def _claim_addresses(self, ipam: Ipam, attached: Sequence[AttachedContainer], stale: _Leases) -> None:
+        """Claim the addresses that containers already have, whatever is stored."""
+        if self._store.imported is not None:
+            for line in list_lease_mismatches(self._store.owned(), attached):
+                self._log.warning("Taken over: %s", line)
+        claims = [
+            (holder, cidr, container.ident != EXPOSED)
+            for container in attached
+            for cidr in map(Cidr.parse, ring_cidrs(container.cidrs, ipam.universe))
+            if (holder := self._choose_holder(container.ident, cidr.addr)) == container.ident
+            or ipam.universe.contains(cidr.addr)
+        ]
+        if claims:
+            self._log.info("Claiming %d addresses that are in use on this host", len(claims))
+        self._submit_claims(ipam, claims, stale)
+
+    def _claim_unleased(self, ipam: Ipam, in_use: Iterable[tuple[str, Sequence[str]]], leased: Set[Address]) -> None:
+        """Claim the addresses of our range that interfaces have without a lease.
+
+        `leased` is from before the scan, so that an address that was released during the scan is not claimed again.
+        """
+        leased, owned = leased | _list_leased(ipam), ipam.owned()
+        unleased: dict[Address, _Claim] = {}
+        for ident, texts in in_use if ipam.ready else ():
+            for cidr in map(Cidr.parse, ring_cidrs(texts, ipam.universe)[:_MAX_ADOPTED_PER_INTERFACE]):
+                if ipam.universe.contains(cidr.addr) and cidr.addr not in leased:
+                    holder = self._choose_holder(ident, cidr.addr)
+                    unleased.setdefault(cidr.addr, (holder, cidr, ident != EXPOSED and ident not in owned))
+        self._unleased = {address: self._unleased.get(address, -1) + 1 for address in unleased}
+        claims = [
+            (ident, cidr, is_container)
+            for ident, cidr, is_container in unleased.values()
+            if self._unleased[cidr.addr] % _CLAIM_RETRY_SCANS == 0 and not ipam.is_claimed(ident, cidr.addr)
+        ]
+        for ident, cidr, _ in claims:
+            self._log.info("Claiming %s: %s has it without a lease", cidr, self._name_holder(ident, str(cidr.addr)))
+        if claims:
+            self._submit_claims(ipam, claims, ())
+
+    def _choose_holder(self, ident: str, address: Address) -> str:
+        """Another program's address on the bridge is its own holder."""
+        return str(address) if ident == EXPOSED and not self._is_own_address(address) else ident
+
+    def _find_yielding_holder(self, ident: str, address: Address) -> str | None:
+        """Let `weave expose` take over an address that another program has added to the bridge."""
+        return str(address) if ident == EXPOSED and str(address) in self._adopted.values() else None
+
+    def _name_holder(self, ident: str, address: str) -> str:
+        return f"bridge {self._bridge}" if ident == address else ident
+
+    def _submit_claims(self, ipam: Ipam, claims: Sequence[_Claim], stale: _Leases) -> None:
+        leased = _list_leased(ipam) - {address for _, address in stale}
+        self._adopted |= {str(cidr.addr): ident for ident, cidr, _ in claims if cidr.addr not in leased}
+        self._store_adopted()
+        ipam.claim_addresses_in_use(claims, stale)
+
+    def _release_unused(self, ipam: Ipam, live: Mapping[str, list[Address]]) -> None:
+        """End the adopted leases whose containers run, but were without the address in two scans in a row."""
+        in_use, missed_before = _format_addresses(live), self._unused
+        if self._dns is not None and self._adopted:
+            records = ((ident, (text,)) for _, ident, text in self._dns.own_names())
+            in_use |= _format_addresses(_index_addresses(records))
+        self._adopted = {
+            text: ident for text, ident in self._adopted.items() if ipam.is_claimed(ident, ip_address(text))
+        }
+        self._unused = {text for text, ident in self._adopted.items() if ident in live or ident == text} - in_use
+        for text in self._unused & missed_before:
+            self._log.info("Releasing %s: %s no longer has it", text, self._name_holder(self._adopted[text], text))
+            ipam.withdraw_claim(self._adopted[text], ip_address(text))
+        self._store_adopted()
+
+    def _release_ended_pods(self, ipam: Ipam, present: Set[str], missing: Collection[str]) -> None:
+        """End the CNI leases whose port is gone. `present` are the holders with a port, `missing` those not found."""
+        owned = ipam.owned()
+        self._cni_misses = {
+            ident: self._cni_misses[ident] + 1 if ident not in present and ident in missing else 0
+            for ident in (present | self._cni_misses.keys()) & owned.keys()
+        }
+        for ident, misses in self._cni_misses.items():
+            if misses >= _CNI_RELEASE_SCANS:
+                self._log.info("Releasing the addresses of %s: its interface is gone, and no CNI DEL came", ident)
+                ipam.container_destroyed(ident)
+        self._cni_changed.set()
+
+    async def _follow_cni_holders(self) -> None:
+        while True:
+            await self._cni_changed.wait()
+            self._cni_changed.clear()
+            await self._store_cni_holders()
+
+    async def _store_cni_holders(self) -> None:
+        if (holders := set(self._cni_misses)) != self._stored_cni:
+            # On a full disk the next scan tries again, and a lease that is not stored here only stays longer.
+            with contextlib.suppress(StoreError):
+                await asyncio.to_thread(self._store.set_cni_holders, holders)
+                self._stored_cni = holders
+
+    def _store_adopted(self) -> None:
+        """Store the adopted addresses, which the next start could not tell from others. Each scan tries again."""
+        if self._adopted != self._stored_adopted:
+            try:
+                self._store.set_adopted_addresses(self._adopted)
+                self._stored_adopted = dict(self._adopted)
+            except StoreError as error:
+                self._log.error("%s; the adopted addresses are not stored, trying again", error)
+
+    async def _scan_containers(self) -> None:
+        """Free the addresses and remove the records of containers that are gone, and adapt ports to nested bridges."""
+        dns = self._dns
+        if dns is not None:
+            self._watched |= dns.watched
+            dns.watched.clear()
+        ipam = None if self._ipam is None else self._ipam.service
+        leased = set() if ipam is None else _list_leased(ipam)
+        endpoints = await asyncio.to_thread(discovery.list_endpoints)
+        attached = await asyncio.to_thread(discovery.scan_bridge, self._bridge, self._proc)
+        await asyncio.to_thread(discovery.disable_hairpin, attached)
+        live = _index_addresses((container.ident, container.cidrs) for container in attached)
+        # A port whose namespace is not visible may belong to any container, so none counts as gone.
+        is_complete = not await asyncio.to_thread(list_undiscovered_ports, self._bridge, attached)
+        if ipam is not None:
+            self._reconcile_leases(ipam, attached, endpoints, leased, is_complete=is_complete)
+        if not is_complete:
+            return
+        containers = live.keys() - {EXPOSED}
+        if dns is not None:
+            gone = (self._attached - containers) | await self._find_ended(dns, live)
+            # A container that registered a name during this scan may be newer than the scan.
+            for ident in gone - dns.watched:
+                dns.container_died(ident)
+            dns.reconcile(containers, _format_addresses(live))
+        self._attached = containers
+
+    def _reconcile_leases(
+        self,
+        ipam: Ipam,
+        attached: Sequence[AttachedContainer],
+        endpoints: Sequence[DockerPort | PodPort],
+        leased: Set[Address],
+        *,
+        is_complete: bool,
+    ) -> None:
+        interfaces = [(container.ident, container.cidrs + container.bridge_cidrs) for container in attached]
+        # `scan_bridge` has the pods of this bridge already, from their ports.
+        interfaces += [(port.ident, (port.cidr,)) for port in endpoints if isinstance(port, DockerPort) and port.cidr]
+        in_use = _index_addresses(interfaces)
+        # On Kubernetes, a pod's author must not get a lease by adding an address to its interface.
+        pods = {port.ident: (port.cidr,) for port in endpoints if self._is_node and isinstance(port, PodPort)}
+        self._claim_unleased(ipam, [(ident, pods.get(ident, cidrs)) for ident, cidrs in interfaces], leased)
+        if not is_complete:
+            ipam.confirm_holders(in_use)
+            return
+        missing = ipam.reconcile(in_use)
+        self._release_unused(ipam, in_use)
+        if not self._is_node:
+            self._release_ended_pods(ipam, {port.ident for port in endpoints if isinstance(port, PodPort)}, missing)
+
+    async def _find_ended(self, dns: "NameService", live: Mapping[str, list[Address]]) -> set[str]:
+        """Return the watched containers that no longer exist. One that is not on the bridge may still run."""
+        self._watched -= live.keys()
+        if self._watched:
+            self._watched &= {container for _, container, _ in dns.own_names()}
+        if not self._watched:
+            return set()
+        existing = set().union(*(await asyncio.to_thread(list_identifiers, self._proc)).values())
+        # A holder whose address is in use exists, even under an identifier that no scan returns.
+        in_use, owned = _format_addresses(live), {} if self._ipam is None else self._ipam.service.owned()
+        existing.update(ident for ident, lease in owned.items() if any(str(c.addr) in in_use for c in lease.cidrs))
+        return self._watched - existing
+
+
+def _list_leased(ipam: Ipam) -> set[Address]:
+    return {cidr.addr for lease in ipam.owned().values() for cidr in lease.cidrs}
+
+
+def _index_addresses(interfaces: Iterable[tuple[str, Sequence[str]]]) -> dict[str, list[Address]]:
+    live: dict[str, list[Address]] = {}
+    for ident, cidrs in interfaces:
+        addresses = [ip_interface(text).ip for text in cidrs]
+        # A container may hold an address of the ring through its IPv6 address alone.
+        addresses += [extract_ipv4(address) for address in addresses if isinstance(address, IPv6Address)]
+        live.setdefault(ident, []).extend(addresses)
+    return live
+
+
+def _format_addresses(live: Mapping[str, list[Address]]) -> set[str]:
+    return {str(address) for addresses in live.values() for address in addresses}

@@ -1,0 +1,48 @@
+"""Groups this node's address leases by pod or container, and finds the names of Kubernetes pods."""
+
+import math
+from collections.abc import Callable, Collection, Mapping
+
+from weave_py.bridge.ports.pod_names import PortNames
+from weave_py.bridge.ports.pod_port import extract_container_id
+from weave_py.ipam.interfaces import Cidr, Lease
+
+_HOST_PREFIX = "weave:"
+_MAX_NAME_RETRY_S = 60.0
+
+
+def group_leases(owned: Mapping[str, Lease]) -> tuple[list[Cidr], dict[str, list[Cidr]]]:
+    """Return the host's own addresses, and those of each container. Anonymous reservations are neither.
+
+    `Lease.is_container` does not decide: it means that the lease ends with the container, and a pod's ends by DEL.
+    """
+    host: list[Cidr] = []
+    containers: dict[str, list[Cidr]] = {}
+    # Sorted, so that a pod's first interface comes first.
+    for ident, lease in sorted(owned.items()):
+        if ident.startswith(_HOST_PREFIX):
+            host += lease.cidrs
+        elif lease.is_container or all(ident != str(cidr.addr) for cidr in lease.cidrs):
+            containers.setdefault(extract_container_id(ident), []).extend(lease.cidrs)
+    return host, containers
+
+
+class PodNameCache:
+    """The names of pods by container ID. `read_names` takes milliseconds, so it is called only for unnamed ones."""
+
+    def __init__(self, read_names: Callable[[], PortNames]) -> None:
+        self._read_names = read_names
+        self._names: dict[str, str] = {}
+        self._changed_at, self._read_at = 0.0, -math.inf
+
+    def find_names(self, containers: Collection[str], now: float) -> Mapping[str, str]:
+        """Return each container's name; empty for one that has none."""
+        if not self._names.keys() >= set(containers):
+            self._changed_at = now
+        self._names = {container: self._names.get(container, "") for container in containers}
+        # A port gets its name shortly after the lease begins, or never, so the attempts back off.
+        interval = min(self._read_at - self._changed_at, _MAX_NAME_RETRY_S)
+        if not all(self._names.values()) and abs(now - self._read_at) >= interval:
+            ports, self._read_at = self._read_names(), now
+            self._names = {container: name or ports.find(container) for container, name in self._names.items()}
+        return self._names

@@ -1,0 +1,80 @@
+"""Checks of dropped packets: spoofed or forbidden ones from containers, and unencrypted frames from wrong addresses."""
+
+from collections.abc import Iterator
+
+from weave_py.bridge.ports.pod_port import parse_pod_alias
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, warning
+
+# Smaller numbers occur by chance, for example after a container's address changed.
+_MIN_DROPS = 10
+
+
+def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
+    """Pods whose frames the anti-spoofing filter drops, and hosts on which that filter does not work."""
+    filters = host.sections.get("CNI", {}).get("Guards")
+    if filters is None:
+        return
+    if problem := filters["Problem"]:
+        yield warning(
+            f"pods can spoof their source address, and so bypass network policy: {problem}",
+            "use a kernel with eBPF, and give the router CAP_BPF",
+            key="unguarded",
+        )
+    for port in filters.get("Ports", ()):
+        if port["AnySource"]:
+            continue
+        pod, name = parse_pod_alias(port["Alias"]), port.get("Pod", "")
+        target = name or ("PID" if pod is None else pod.container)
+        dropped = f"frames of {f'pod {name}' if name else 'a pod'} were dropped at {port['Port']}"
+        checksums = port["Dropped"].get("checksum", 0)
+        if checksums >= _MIN_DROPS:
+            yield warning(
+                f"{checksums} {dropped}: they left a checksum to the device that the filter cannot compute",
+                "turn off checksum offload in the pod's sandbox or virtual machine ('ethtool -K eth0 tx off')",
+                key=f"checksum {port['Port']}",
+            )
+        if (count := sum(port["Dropped"].values()) - checksums) >= _MIN_DROPS:
+            lasting = (
+                "the annotation weave.works/allowed-sources" if name else "allowedSources in the CNI configuration"
+            )
+            yield warning(
+                f"{count} {dropped}: their source addresses are not the pod's",
+                f"if it needs them, 'weave attach --any-source {target}' allows them for this pod, and {lasting} "
+                "for new pods; 'weave npc drops' shows the kinds of frames",
+                key=f"forged {port['Port']}",
+            )
+
+
+def find_mesh_port_drops(host: CheckedHost) -> Iterator[Finding]:
+    """Containers that try to connect to routers."""
+    count = host.sections.get("Exposure", {}).get("Drops", {}).get("to-mesh-ports", 0)
+    if count >= _MIN_DROPS:
+        yield warning(
+            f"containers of this host sent {count} packets to the mesh's ports, which are closed to them",
+            "'tcpdump -ni any port 6783 or udp port 6784' shows the senders; if they are peers, use --peer-bridges",
+            key="mesh-ports",
+        )
+
+
+def find_mac_flooding(host: CheckedHost) -> Iterator[Finding]:
+    """More MAC addresses behind one host than the table holds."""
+    count = (host.sections["Router"].get("Frames") or {}).get("mac-evicted", 0)
+    if count >= _MIN_DROPS:
+        yield warning(
+            f"{count} MAC addresses were evicted: one host has more of them than its containers can need",
+            "MACs in 'weave report' shows the host: look there for a container that floods MAC addresses",
+            key="mac-evicted",
+        )
+
+
+def find_spoofed_datagrams(host: CheckedHost) -> Iterator[Finding]:
+    """Unencrypted frames with a peer's name from an address that is not the peer's, since the peer last moved."""
+    for link in host.sections["Router"].get("Sleeve", {}).get("Links") or ():
+        count = link["Counts"].get("foreign-address", 0) - link.get("ForeignBeforeMove", 0)
+        if count >= _MIN_DROPS:
+            yield warning(
+                f"{count} datagrams with the peer name {link['Peer']} came from another address and were dropped",
+                "frames are spoofed, or the peer's address changes: set a password, or allow only peers on UDP 6783",
+                key=f"foreign {link['Peer']}",
+            )

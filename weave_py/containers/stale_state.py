@@ -1,0 +1,113 @@
+"""Finds stored leases and DNS records that the containers on the bridge contradict. At the start, the bridge wins.
+
+The state file may be an old copy, and containers may have changed while no router ran. One container has several
+identifiers (a runtime's id, the name of its namespace, a Docker endpoint), so a holder that differs from the scan's
+identifier is not wrong by itself. The host's own addresses (`weave:…`) and reserved addresses are left alone.
+"""
+
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
+from ipaddress import IPv6Address, ip_address, ip_interface
+
+from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer
+from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
+from weave_py.ipam.interfaces import Address, Cidr, Lease
+from weave_py.ipam.ranges import Subnet
+from weave_py.store.weave_net import OwnedCidrs
+
+# A DNS record: hostname, container, address.
+Record = tuple[str, str, str]
+# All identifiers of the network namespace at a path (`weave_py.bridge.ports.discovery.list_identifiers`).
+Identifiers = Callable[[str], Set[str]]
+
+_HOST, _ENDPOINT, _POD = "weave:", "docker:", "pod:"
+# The prefixes of ports made by `weave attach` or the CNI plugin, and by Docker's plugin.
+_ATTACHED_PORT, _DOCKER_PORT = "vethwepl", "vethwl"
+# Weave Net names a pod's port after this many digits of its id.
+_PORT_DIGITS = 7
+_RUNTIME_ID = re.compile(r"[0-9a-f]{64}")
+
+
+def find_stale_leases(
+    owned: Mapping[str, Lease], attached: Sequence[AttachedContainer], universe: Subnet, identifiers: Identifiers
+) -> list[tuple[str, Address]]:
+    """Return the (holder, address) pairs to release before the addresses on the bridge are claimed."""
+    holders = _index_holders(owned)
+    confirmed: set[Address] = set()
+    stale: set[Address] = set()
+    in_use = {user: {Cidr.parse(text).addr for text in ring_cidrs(user.cidrs, universe)} for user in attached}
+    on_bridge = {address for addresses in in_use.values() for address in addresses}
+    for container, addresses in in_use.items():
+        leased = addresses & holders.keys()
+        own = {address for address in leased if _may_hold(holders[address], address, container, identifiers)}
+        confirmed |= own
+        # A container with none of its own leases is newer than the state. Otherwise a further address that is leased
+        # to no container is a reservation, such as a floating address.
+        newer = bool(addresses) and not own and container.port.startswith((_ATTACHED_PORT, _DOCKER_PORT))
+        stale.update(address for address in leased if newer or owned[holders[address]].is_container)
+        if newer and container.ident in owned:
+            stale.update(cidr.addr for cidr in owned[container.ident].cidrs if cidr.addr not in on_bridge)
+    stale -= confirmed
+    return [(holder, ip) for ip, holder in holders.items() if ip in stale and not holder.startswith(_HOST)]
+
+
+def find_stale_names(
+    records: Iterable[Record],
+    owned: Mapping[str, Lease],
+    attached: Sequence[AttachedContainer],
+    identifiers: Identifiers,
+) -> list[Record]:
+    """Return the records whose address is on the bridge, but in another container than they were registered for.
+
+    `owned` has the stored leases. The records of Kubernetes pods are checked against the cluster instead.
+    """
+    holders = _index_holders(owned)
+    users: dict[Address, list[AttachedContainer]] = {}
+    for container in attached:
+        for text in container.cidrs:
+            users.setdefault(ip_interface(text).ip, []).append(container)
+    attached_idents = {container.ident for container in attached}
+
+    def is_stale(owner: str, address: Address) -> bool:
+        if owner.startswith((_HOST, _POD)) or address not in users:
+            return False
+        holder = holders.get(extract_ipv4(address) if isinstance(address, IPv6Address) else address)
+        # A record under any label would have ended with the lease. Only Docker's leases do not name the container.
+        if holder is not None and (owner in (holder, *attached_idents) or not _RUNTIME_ID.fullmatch(owner)):
+            return False
+        return not any(_is_identifier(owner, container, identifiers) for container in users[address])
+
+    return [record for record in records if is_stale(record[1], ip_address(record[2]))]
+
+
+def _index_holders(owned: Mapping[str, Lease]) -> dict[Address, str]:
+    return {cidr.addr: ident for ident, lease in owned.items() for cidr in lease.cidrs}
+
+
+def _may_hold(holder: str, address: Address, container: AttachedContainer, identifiers: Identifiers) -> bool:
+    """Return whether this holder's lease can be the one through which a container got the address."""
+    if holder == str(address):
+        return True
+    if holder.startswith(_ENDPOINT):
+        return container.port.startswith(_DOCKER_PORT)
+    return container.port == _ATTACHED_PORT + holder[:_PORT_DIGITS] or _is_identifier(holder, container, identifiers)
+
+
+def _is_identifier(ident: str, container: AttachedContainer, identifiers: Identifiers) -> bool:
+    # A pod's further interfaces are `container@interface`.
+    if ident in (container.ident, container.ident.partition("@")[0]):
+        return True
+    return container.ident != EXPOSED and ident in identifiers(container.namespace)
+
+
+def list_lease_mismatches(owned: Mapping[str, OwnedCidrs], attached: Iterable[AttachedContainer]) -> list[str]:
+    """Describe each address that is only in the stored leases, or only on this host.
+
+    Only addresses are compared, because a scan and the runtime have different names for a container.
+    """
+    leased = {ip_interface(cidr).ip: ident for ident, lease in owned.items() for cidr in lease.cidrs}
+    in_use = {ip_interface(cidr).ip: user.ident for user in attached for cidr in user.cidrs if ":" not in cidr}
+    return sorted(
+        [f"{ip} is in use here by {ident}, but had no holder" for ip, ident in in_use.items() if ip not in leased]
+        + [f"{ip} belongs to {ident}, which is not on this host" for ip, ident in leased.items() if ip not in in_use]
+    )

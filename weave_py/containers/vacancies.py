@@ -1,0 +1,191 @@
+"""Deletes an address's conntrack entries on every host when its owner changes.
+
+An entry keeps its translation and its verdict, and so would pass both on to the address's next owner. Each router
+therefore replicates its *vacancies*: the addresses that it has released recently, and that are still free.
+
+    a vacancy begins    all entries of the address are deleted
+    a vacancy ends      those are deleted that DNAT leads to it, since a Service's rules outlive their endpoint
+
+Both events also end the connections that kube-proxy's IPVS still leads to the address as a former endpoint.
+
+A router that was away finds the vacancies when it returns. Bindings cannot serve here, since they also end with their
+router or with a link, while the container's connections go on. Source: docs/protocol/extensions.md, "Vacancies".
+"""
+
+import asyncio
+import itertools
+import logging
+import time
+from collections.abc import Callable, Collection
+from ipaddress import ip_address, ip_interface
+from typing import Any, NamedTuple
+
+from mesh.base.names import PeerName
+from mesh.gossip.replication import Replica
+from mesh.overlay.bindings import BindingTable
+from mesh.overlay.bindings_wire import BindingCodec
+from weave_py.containers.conntrack_entries import delete_entries
+from weave_py.containers.ipvs_entries import delete_former_endpoints
+from weave_py.ipam.inet6 import Families
+from weave_py.ipam.interfaces import Address
+from weave_py.ipam.service import Ipam
+from weave_py.runtime.component import Component, OpenChannel, Tasks
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import wait_for_event
+
+CHANNEL = "vacancies"
+# A host's oldest vacancies end early beyond this number.
+MAX_VACANCIES = 256
+# After a dump of the conntrack table, the next one waits this many times as long as it took.
+_PAUSE_FACTOR = 10
+
+
+class _Vacancy(NamedTuple):
+    """The serial number of a release, in the place of a binding's MAC address, and its monotonic time."""
+
+    serial: bytes
+    since: float
+
+
+def delete_connections(begun: set[bytes], ended: set[bytes]) -> int:
+    """Clear addresses whose vacancy has begun or ended, and count their conntrack entries. Blocks. Raises OSError."""
+    # IPVS comes first, since its connections would create conntrack entries again.
+    try:
+        delete_former_endpoints(begun | ended)
+    finally:
+        count = delete_entries(begun, ended)
+    return count
+
+
+class Vacancies(Component):
+    """The vacancies of the whole mesh, and the deletions that they call for. `bindings` are those of containers."""
+
+    _replica: "Replica[Any]"
+
+    def __init__(
+        self,
+        ourself: PeerName,
+        ipam: Ipam,
+        families: Callable[[], Families],
+        bindings: BindingTable,
+        log: logging.Logger,
+    ) -> None:
+        self._ourself = ourself
+        self._bindings = bindings
+        self._ipam = ipam
+        self._families = families
+        self._log = log
+        self._table = BindingTable(ourself, self._on_vacancy_changed)
+        self._own: dict[bytes, _Vacancy] = {}
+        self._serials = itertools.count(1)
+        # The addresses whose vacancy has begun or ended since their last deletion.
+        self._begun: set[bytes] = set()
+        self._ended: set[bytes] = set()
+        self._deleting: set[bytes] = set()
+        self._deletion_lock = asyncio.Lock()
+        self._deletion_due, self._reused, self._has_own = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        ipam.on_commit = self._update_own
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table)
+
+    async def start(self) -> None:
+        """Begin the vacancies again that the previous router may have had."""
+        released = [address for address in self._ipam.list_released() if self._ipam.is_free(int(address))]
+        self._update_own(released[-MAX_VACANCIES:])
+
+    def list_tasks(self) -> Tasks:
+        return {"vacancies": self._expire_own, "conntrack-deletion": self._run_deletions}
+
+    async def clear_address(self, address: Address) -> None:
+        """Delete now what a recent owner has left on this host, before a new one uses the address. Raises OSError."""
+        packed = address.packed
+        if self._table.claims(packed) or packed in self._begun or packed in self._ended or packed in self._deleting:
+            self._begun.add(packed)
+            await self._delete_pending()
+
+    # --- this host's vacancies ---
+
+    def _update_own(self, vacated: Collection[Address]) -> None:
+        """Begin the vacancies of these addresses, and end those of the addresses that are no longer free here."""
+        now = time.monotonic()
+        for address in filter(self._ipam.universe.contains, vacated):
+            if any(host != self._ourself for host in self._bindings.claims(address.packed)):
+                # A floating address has moved before its lease ended, and its connections are those of its new host.
+                continue
+            self._own.pop(address.packed, None)
+            self._own[address.packed] = _Vacancy(next(self._serials).to_bytes(6, "big"), now)
+            self._has_own.set()
+        if vacated:
+            # Peers must also learn of an address that has gone straight to its next owner.
+            self._publish_own()
+        lasting = {
+            address: vacancy
+            for address, vacancy in list(self._own.items())[-MAX_VACANCIES:]
+            if now - vacancy.since < TIMING.vacancy and self._ipam.is_free(int.from_bytes(address, "big"))
+        }
+        if len(lasting) < len(self._own):
+            self._own = lasting
+            self._publish_own()
+
+    def _publish_own(self) -> None:
+        if changes := self._table.set_own({address: vacancy.serial for address, vacancy in self._own.items()}):
+            self._replica.publish(changes)
+
+    async def _expire_own(self) -> None:
+        while True:
+            await self._has_own.wait()
+            await asyncio.sleep(TIMING.vacancy_check)
+            self._update_own(())
+            if not self._own:
+                self._has_own.clear()
+
+    # --- deletions ---
+
+    def _on_vacancy_changed(self, address: bytes) -> None:
+        if not self._ipam.universe.contains(ip_address(address)):
+            return
+        if self._table.claims(address):
+            self._begun.add(address)
+        else:
+            self._ended.add(address)
+            if address in self._begun:
+                # A later deletion would also hit the new owner's connections.
+                self._reused.set()
+        self._deletion_due.set()
+
+    async def _run_deletions(self) -> None:
+        while True:
+            await self._deletion_due.wait()
+            started = time.monotonic()
+            try:
+                await self._delete_pending()
+                pause = _PAUSE_FACTOR * (time.monotonic() - started)
+            except OSError as error:
+                self._log.warning("unable to delete the conntrack entries of released addresses: %s", error)
+                pause = TIMING.vacancy_check
+            await wait_for_event(self._reused, pause)
+
+    async def _delete_pending(self) -> None:
+        async with self._deletion_lock:
+            self._deletion_due.clear()
+            self._reused.clear()
+            begun, ended, self._begun, self._ended = self._begun, self._ended, set(), set()
+            self._deleting = begun | ended
+            try:
+                if self._deleting:
+                    count = await asyncio.to_thread(delete_connections, self._add_ipv6(begun), self._add_ipv6(ended))
+                    self._log.debug("deleted %d conntrack entries of %d addresses", count, len(self._deleting))
+            except BaseException:
+                self._begun |= begun
+                self._ended |= ended
+                self._deletion_due.set()
+                raise
+            finally:
+                self._deleting = set()
+
+    def _add_ipv6(self, addresses: set[bytes]) -> set[bytes]:
+        """The ring's addresses, with those that are derived from them."""
+        families = self._families()
+        derived = (families.derive_ipv6(ip_interface(address)) for address in addresses)
+        return {*addresses, *(interface.ip.packed for interface in derived if interface is not None)}

@@ -1,0 +1,157 @@
+"""Repeats the doctor's quick checks in the router. Their findings go to the log, the metrics and the report.
+
+Findings have hysteresis. One counts once two rounds have found it, which hides transient states during a change or a
+start. It is resolved once two successive rounds have missed it, since a connection that keeps failing is sometimes
+between two attempts.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from mesh.base.timers import interval_scale, until_aligned_tick
+from weave_py.bridge.host_changes import HostChanges
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.check_timing import TIMING
+from weave_py.runtime.finding import Finding
+from weave_py.runtime.report import format_time
+
+if TYPE_CHECKING:
+    from weave_py.daemon.examine import CheckResult
+    from weave_py.runtime.report_types import FindingReport
+
+_ROUNDS_TO_CONFIRM = 2
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class _TrackedFinding:
+    """A finding, and the Unix time at which it first appeared.
+
+    `hits` counts the rounds that found it, and `misses` the successive rounds since then that did not.
+    """
+
+    finding: Finding
+    since: float
+    hits: int = 1
+    misses: int = 0
+
+    @property
+    def settled(self) -> bool:
+        return self.hits >= _ROUNDS_TO_CONFIRM and not self.misses
+
+
+class DoctorWatch:
+    """Tracks findings over time.
+
+    `host` returns the inputs of the checks, and `mesh` the digest and the size of the topology. `symptoms` returns
+    counters that are cheap to read and change with most faults of the mesh.
+    """
+
+    def __init__(
+        self,
+        host: Callable[[], CheckedHost],
+        mesh: Callable[[], tuple[int, int]],
+        symptoms: Callable[[], object],
+        log: logging.Logger,
+    ) -> None:
+        self._symptoms = symptoms
+        self._host = host
+        self._mesh = mesh
+        self._log = log
+        self._tracked: dict[tuple[str, str], _TrackedFinding] = {}
+
+    async def run(self) -> None:
+        """Run rounds of checks until cancelled."""
+        await asyncio.sleep(TIMING.first_round - TIMING.stable)
+        healthy = False
+        interval = TIMING.stable
+        with contextlib.closing(HostChanges(routes=True)) as changes:
+            while True:
+                was_healthy, healthy = healthy, False
+                try:
+                    unchanged = was_healthy and await self._skip_idle_rounds(changes)
+                    await self._wait_until_stable(interval)
+                    unchanged = not changes.poll_changes() and unchanged
+                    result = await asyncio.to_thread(_run_quick_checks, self._host(), same_kernel=unchanged)
+                    self.record_round(result.findings, time.time())
+                    healthy = not (result.findings or result.not_checked)
+                except Exception:
+                    # An unexpected error in one round must not prevent the next.
+                    self._log.exception("unexpected error in the doctor's checks")
+                interval = self.interval
+
+    async def _skip_idle_rounds(self, changes: HostChanges) -> bool:
+        """In a large mesh, skip rounds while nothing changes. Returns whether this host is unchanged."""
+        before = self._mesh(), self._symptoms()
+        for _ in range(interval_scale(before[0][1]) - 1):
+            if self._tracked or (self._mesh(), self._symptoms()) != before:
+                break
+            await asyncio.sleep(until_aligned_tick(TIMING.interval, time.time()))
+            if changes.poll_changes():
+                return False
+        return True
+
+    async def _wait_until_stable(self, interval: float) -> None:
+        """Wait this long, and then until the topology is stable."""
+        await asyncio.sleep(interval - TIMING.stable)
+        waited = 0.0
+        while True:
+            before = self._mesh()
+            await asyncio.sleep(TIMING.stable)
+            waited += TIMING.stable
+            digest, peers = self._mesh()
+            if digest == before[0] or waited >= peers * TIMING.max_wait_per_peer:
+                return
+
+    @property
+    def interval(self) -> float:
+        """Seconds until the next round of checks."""
+        return TIMING.interval if all(tracked.settled for tracked in self._tracked.values()) else TIMING.recheck
+
+    def record_round(self, findings: tuple[Finding, ...], now: float) -> None:
+        """Record the findings of one round. `now` is a Unix time."""
+        before, self._tracked = self._tracked, {}
+        for finding in findings:
+            key = (finding.check, finding.key or finding.what)
+            tracked = before.pop(key, None)
+            if tracked is None:
+                self._tracked[key] = _TrackedFinding(finding, now)
+                continue
+            self._tracked[key] = _TrackedFinding(finding, tracked.since, tracked.hits + 1)
+            if tracked.hits + 1 == _ROUNDS_TO_CONFIRM:
+                self._log.warning("Found: %s; remedy: %s", finding.what, finding.remedy)
+        for key, tracked in before.items():
+            tracked.misses += 1
+            if tracked.misses < _ROUNDS_TO_CONFIRM:
+                self._tracked[key] = tracked
+            elif tracked.hits >= _ROUNDS_TO_CONFIRM:
+                self._log.info("Resolved: %s", tracked.finding.what)
+
+    def report(self) -> "list[FindingReport]":
+        """The confirmed findings."""
+        return [
+            {
+                "Check": tracked.finding.check,
+                "Severity": tracked.finding.severity.value,
+                "What": tracked.finding.what,
+                "Remedy": tracked.finding.remedy,
+                "Since": format_time(tracked.since),
+            }
+            for tracked in self._tracked.values()
+            if tracked.hits >= _ROUNDS_TO_CONFIRM
+        ]
+
+
+def _run_quick_checks(host: CheckedHost, *, same_kernel: bool) -> "CheckResult":
+    """Run the quick checks. Their modules are imported here, in a thread, since that may take a second.
+
+    `same_kernel` skips the checks of the kernel, because the last round found nothing and their inputs are unchanged.
+    """
+    from weave_py.daemon.checks import CHECKS
+    from weave_py.daemon.examine import run_checks
+
+    return run_checks(host, [check for check in CHECKS if check.watched and not (same_kernel and check.kernel)])

@@ -1,0 +1,136 @@
+"""Runs the checks and applies their fixes, and formats the results as text and as JSON."""
+
+import errno
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import NotRequired, TypedDict
+
+from linux.errors import HostError
+from linux.nft.wire import NftError
+from weave_py.clusters.problems import describe_clusters
+from weave_py.daemon.checks import CHECKS, SUBJECTS
+from weave_py.flow_cache.problems import describe_differences
+from weave_py.links.problems.paths import describe_nat
+from weave_py.log import escape_unprintable
+from weave_py.runtime.check import Check, CheckedHost
+from weave_py.runtime.finding import Finding, Severity, pluralize
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    """The findings, errors first, and the reason for each subject that could not be checked."""
+
+    findings: tuple[Finding, ...]
+    not_checked: Mapping[str, str]
+    # What is known about this host's place in the network. It is no problem, so it does not affect the exit code.
+    network: Sequence[str] = ()
+    clusters: Sequence[str] = ()
+    # The same for how the flow cache differs from the plain bridge on this host.
+    flow_cache: Sequence[str] = ()
+
+
+class FindingRow(TypedDict):
+    Check: str
+    Severity: str
+    What: str
+    Remedy: str
+    Fixable: bool
+
+
+class DoctorDocument(TypedDict):
+    """The output of `weave doctor --json`."""
+
+    Findings: list[FindingRow]
+    Checked: list[str]
+    NotChecked: dict[str, str]
+    Repaired: list[str]
+    Network: NotRequired[list[str]]
+    Clusters: NotRequired[list[str]]
+    FlowCache: NotRequired[list[str]]
+
+
+def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResult:
+    """Run every check that is possible here."""
+    findings: list[Finding] = []
+    skipped: dict[str, str] = {}
+    checked = set()
+    for check in checks:
+        reason = _reason_to_skip(check, host)
+        if not reason:
+            try:
+                findings += [replace(finding, check=check.subject) for finding in check.run(host)]
+                checked.add(check.subject)
+                continue
+            except (HostError, NftError, OSError) as error:
+                is_denied = getattr(error, "errno", None) in (errno.EPERM, errno.EACCES)
+                reason = "needs root: run it with sudo" if is_denied else str(error)
+        skipped.setdefault(check.subject, reason)
+    order = (Severity.ERROR, Severity.WARNING)
+    findings.sort(key=lambda finding: (order.index(finding.severity), SUBJECTS.index(finding.check)))
+    not_checked = {subject: reason for subject, reason in skipped.items() if subject not in checked}
+    return CheckResult(
+        tuple(findings), not_checked, describe_nat(host), describe_clusters(host), describe_differences(host)
+    )
+
+
+def _reason_to_skip(check: Check, host: CheckedHost) -> str:
+    if check.router and host.report is None:
+        return "no router answers"
+    return "needs root: run it with sudo" if check.root and not host.root else ""
+
+
+def apply_fixes(findings: Sequence[Finding]) -> list[str]:
+    """Apply the safe fixes, which needs root. Returns a line for each outcome."""
+    outcomes = []
+    for finding in findings:
+        if finding.fix is not None:
+            try:
+                outcomes.append(f"fixed: {finding.what}: {finding.fix()}")
+            except (HostError, NftError, OSError) as error:
+                outcomes.append(f"not fixed: {finding.what}: {error}")
+    return outcomes
+
+
+def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorDocument:
+    """Build the JSON document. `repaired` has the outcomes of earlier fixes."""
+    document: DoctorDocument = {
+        "Findings": [
+            {
+                "Check": finding.check,
+                "Severity": finding.severity.value,
+                "What": finding.what,
+                "Remedy": finding.remedy,
+                "Fixable": finding.fix is not None,
+            }
+            for finding in result.findings
+        ],
+        "Checked": [subject for subject in SUBJECTS if subject not in result.not_checked],
+        "NotChecked": dict(result.not_checked),
+        "Repaired": list(repaired),
+        "Network": list(result.network),
+    }
+    if result.clusters:
+        document["Clusters"] = list(result.clusters)
+    if result.flow_cache:
+        document["FlowCache"] = list(result.flow_cache)
+    return document
+
+
+def format_document(document: DoctorDocument) -> str:
+    """Format the document as text: the fixes, two lines for each finding, and the subjects that were checked."""
+    lines = [escape_unprintable(line) for line in document["Repaired"]]
+    for finding in document["Findings"]:
+        lines.append(f"{finding['Severity']:<7} {finding['Check']}: {escape_unprintable(finding['What'])}")
+        lines.append(f"        remedy: {escape_unprintable(finding['Remedy'])}")
+        if finding["Fixable"]:
+            lines.append("        or: weave doctor --fix")
+    lines += [f"network: {escape_unprintable(line)}" for line in document.get("Network", ())]
+    lines += [f"flow cache: {escape_unprintable(line)}" for line in document.get("FlowCache", ())]
+    lines += [f"cluster {escape_unprintable(line)}" for line in document.get("Clusters", ())]
+    total = pluralize(len(document["Findings"]), "finding") if document["Findings"] else "no findings"
+    lines.append(f"checked: {', '.join(document['Checked'])}; {total}")
+    reasons: dict[str, list[str]] = {}
+    for subject, reason in document["NotChecked"].items():
+        reasons.setdefault(reason, []).append(subject)
+    lines += [f"not checked: {', '.join(subjects)} ({reason})" for reason, subjects in reasons.items()]
+    return "".join(f"{line}\n" for line in lines)

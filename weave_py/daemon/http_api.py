@@ -1,0 +1,105 @@
+"""The HTTP API's listeners for status, metrics and control, and the routes that concern the router as a whole."""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+from weave_py.config.settings import Settings
+from weave_py.daemon import ready
+from weave_py.daemon import routes as server
+from weave_py.http.listeners import is_local
+from weave_py.http.messages import Routes
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.http.server import HttpConnection, HttpServer
+from weave_py.links.direct_peers import DirectPeers
+from weave_py.runtime.component import Component, Detail, Report
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.metrics import Family
+from weave_py.runtime.timing import TIMING
+
+
+class ApiBackend(NamedTuple):
+    """The router, as the API uses it (`weave_py.daemon.routes.Control`)."""
+
+    peers: DirectPeers
+    overview: Callable[[], Report]
+    build_report: Callable[[Detail], Report]
+    list_metrics: Callable[[], Iterable[Family]]
+
+    def report(self, *, lists: bool = True) -> Report:
+        return self.build_report(Detail.FULL if lists else Detail.COUNTERS)
+
+    def metrics(self) -> bytes:
+        # Imported late: prometheus_client is slow to load, and few routers are scraped.
+        from weave_py.runtime.exposition import render_metrics
+
+        return render_metrics(self.report(lists=False), self.list_metrics())
+
+    async def connect(self, peers: list[str], replace: bool) -> list[str]:
+        return await self.peers.connect(peers, replace)
+
+    def forget(self, peers: list[str]) -> None:
+        self.peers.forget(peers)
+
+
+class HttpApi(Component):
+    """Listens on the addresses that are not empty. `add_routes` adds the routes of all components to a listener."""
+
+    def __init__(
+        self,
+        backend: ApiBackend,
+        add_routes: Callable[[Routes, bool], None],
+        readiness: ready.ReadinessProbe,
+        policy: RequestPolicy[HttpConnection],
+        settings: Settings,
+        log: logging.Logger,
+    ) -> None:
+        self._api = server.StatusApi(backend)
+        self._add_component_routes = add_routes
+        self._readiness = readiness
+        self._policy = policy
+        self._log = log
+        self._settings = settings
+        self._servers: list[HttpServer] = []
+
+    async def start(self) -> None:
+        status, metrics = self._settings.status_address, self._settings.metrics_address
+        await self._open_listener(status, self._build_routes(read_only=True), "status+metrics requests")
+        await self._open_listener(metrics, self._api.build_metrics_routes(), "metrics requests")
+        # Last, because `weave launch` and scripts take the first response here to mean that every socket listens.
+        address = self._settings.http_address
+        await self._open_listener(address, self._build_routes(read_only=False), "HTTP control messages")
+        if address and not is_local(address):
+            self._log.warning("everybody who reaches %s can control this router: it has no password", address)
+
+    async def stop(self) -> None:
+        for listener in self._servers:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(TIMING.http_stop_timeout):
+                    await listener.cleanup()
+
+    def add_status_routes(self, routes: Routes) -> None:
+        routes.add("GET", "/ready", self._readiness.show_readiness)
+
+    def report(self, detail: Detail) -> Report:
+        return {"HTTP": {**self._policy.report(), "Address": self._settings.http_address}}
+
+    def create_control_server(self) -> HttpServer:
+        """Return a server of the control API for connections that the caller accepts."""
+        return server.create_server(self._build_routes(read_only=False), self._policy, self._log)
+
+    def _build_routes(self, *, read_only: bool) -> Routes:
+        routes = self._api.build_routes(read_only=read_only)
+        self._add_component_routes(routes, read_only)
+        return routes
+
+    async def _open_listener(self, address: str, routes: Routes, purpose: str) -> None:
+        if not address:
+            return
+        try:
+            self._servers.append(await server.listen(routes, address, self._log, self._policy))
+        except (OSError, ValueError) as error:
+            raise StartError(f"unable to listen for {purpose} on {address}: {error}") from error
+        self._log.info("Listening for %s on %s", purpose, address)

@@ -1,0 +1,59 @@
+"""Announces that the router runs, to systemd and to its own next start, and reports on the process."""
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+
+from weave_py import systemd
+from weave_py.log import count_suppressed
+from weave_py.runtime.component import Component, Detail, Report
+from weave_py.store.store import Store, StoreError
+
+
+class Lifecycle(Component):
+    """It starts when every socket listens. `has_failed` returns whether the router stops because of a fault."""
+
+    name = "watchdog"
+
+    def __init__(self, store: Store, has_failed: Callable[[], bool], log: logging.Logger) -> None:
+        self._store = store
+        self._has_failed = has_failed
+        self._log = log
+        self._started = False
+
+    async def start(self) -> None:
+        await asyncio.to_thread(self._set_restart_marker, True)
+        self._started = True
+        systemd.notify(systemd.READY)
+
+    async def run(self) -> None:
+        """Feed systemd's watchdog, if there is one. The keep-alives stop if the event loop hangs."""
+        interval = systemd.watchdog_interval()
+        while interval is not None:
+            systemd.notify(systemd.ALIVE)
+            await asyncio.sleep(interval)
+
+    async def stop(self) -> None:
+        if self._started:
+            systemd.notify(systemd.STOPPING)
+            self._set_restart_marker(self._has_failed())
+
+    def report(self, detail: Detail) -> Report:
+        store = self._store
+        return {
+            "State": {
+                "Path": os.path.abspath(store.path),
+                "Imported": store.imported,
+                "Lost": store.lost,
+                "WeaveNetWrote": store.weave_net_wrote,
+            },
+            "Log": {"LeftOut": count_suppressed(self._log)},
+        }
+
+    def _set_restart_marker(self, present: bool) -> None:
+        """A start that finds the marker follows a crash, and uses the stored peers."""
+        try:
+            self._store.set_running(present)
+        except StoreError as error:
+            self._log.error("%s; the restart marker is unchanged", error)

@@ -1,1 +1,0 @@
-"""Runs the mesh monitor in the daemon, and serves its web UI."""

@@ -1,0 +1,80 @@
+"""Checks of the kernel: its version and the features that the router needs."""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.check_timing import TIMING
+from weave_py.runtime.finding import Finding, Severity, error, warning
+
+_MIN_VERSION = (5, 4)
+_SAMPLE_SYSCTL = Path("/proc/sys/net/ipv4/ip_forward")
+_FEATURES = {
+    "tun": (Severity.ERROR, "load the module: modprobe tun; a container also needs the device /dev/net/tun"),
+    "bridge": (Severity.ERROR, "load the module: modprobe bridge"),
+    "veth": (Severity.ERROR, "load the module: modprobe veth"),
+    "nftables": (Severity.ERROR, "load the module: modprobe nf_tables"),
+    "vxlan": (Severity.WARNING, "load the module: modprobe vxlan; without it frames use sleeve, which costs CPU time"),
+}
+
+
+def find_old_kernel(host: CheckedHost, release: str = "") -> Iterator[Finding]:
+    """The kernel is older than the router supports."""
+    major, minor = (release or os.uname().release).split(".")[:2]
+    version = int(major), int("".join(digit for digit in minor if digit.isdigit()) or 0)
+    if version < _MIN_VERSION:
+        yield error(
+            f"the kernel is {major}.{version[1]}", f"upgrade to Linux {'.'.join(map(str, _MIN_VERSION))} or later"
+        )
+
+
+def find_missing_features(host: CheckedHost) -> Iterator[Finding]:
+    """Devices and tables that this kernel cannot create."""
+    yield from describe_missing_features(_probe_features())
+
+
+def find_disabled_fastdp(host: CheckedHost) -> Iterator[Finding]:
+    """fastdp is enabled, but cannot run on this kernel."""
+    problem = host.sections.get("Router", {}).get("FastdpProblem")
+    if problem:
+        remedy = (
+            "load the modules for encryption: modprobe -a esp4 gcm seqiv xfrm_user; then restart the router"
+            if "ESP" in problem
+            else "fix this and restart the router"
+        )
+        yield warning(f"frames use sleeve, which costs CPU time: {problem}", f"{remedy}; or start it with --no-fastdp")
+
+
+def find_read_only_sysctls(host: CheckedHost, setting: Path = _SAMPLE_SYSCTL) -> Iterator[Finding]:
+    """Something, such as AppArmor, forbids this process to write the sysctls of interfaces."""
+    try:
+        setting.open("r+").close()
+    except OSError as failure:
+        yield warning(
+            f"/proc/sys cannot be written ({(failure.strerror or '').lower()}): interfaces keep the kernel's settings",
+            "on Kubernetes, set appArmorProfile: {type: Unconfined} or privileged: true for the container weave",
+        )
+
+
+def describe_missing_features(reasons: Mapping[str, str]) -> Iterator[Finding]:
+    """A finding for each missing feature, with the reason."""
+    for feature, reason in reasons.items():
+        severity, remedy = _FEATURES[feature]
+        yield Finding(severity, f"this kernel does not support {feature}: {reason}", remedy)
+
+
+def _probe_features() -> dict[str, str]:
+    """Find the missing features and their reasons, by running `probe` in its own network namespace."""
+    command = ["unshare", "--net", sys.executable, "-P", "-m", "weave_py.daemon.problems.probe"]
+    try:
+        process = subprocess.run(
+            command, capture_output=True, encoding="utf-8", errors="replace", timeout=TIMING.probe_timeout, check=True
+        )
+        return dict(json.loads(process.stdout))
+    except (OSError, subprocess.SubprocessError, ValueError):
+        # This is probably a container without the capabilities to probe; the router's log shows what it lacks.
+        return {}

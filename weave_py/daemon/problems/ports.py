@@ -1,0 +1,77 @@
+"""Checks whether another program uses the router's ports."""
+
+import contextlib
+import glob
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from linux.netlink.links import link_exists
+from mesh.base.text import sanitise_text
+from weave_py.bridge.vxlan import external
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, error
+from weave_py.runtime.router_process import is_router_process
+
+# The states of a listening socket in /proc/net.
+_LISTEN = {"tcp": "0A", "udp": "07"}
+
+
+def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
+    """Ports that the router needs but that are in use. The check is skipped while a router runs."""
+    if host.report is not None:
+        return
+    mesh_flag = "--port (the same on all hosts)"
+    needed = [("tcp", host.port, mesh_flag), ("udp", host.port, mesh_flag)]
+    # A stopped router leaves its VXLAN device, so that the kernel keeps forwarding.
+    if not link_exists(f"{external.PREFIX}{host.port + 1}"):
+        needed.append(("udp", host.port + 1, mesh_flag))
+    for address, variable in ((host.control, "WEAVE_HTTP_ADDR"), (host.status, "WEAVE_STATUS_ADDR")):
+        if (port := address.rpartition(":")[2]).isdecimal():
+            needed.append(("tcp", int(port), variable))
+    for protocol, number, setting in needed:
+        inode = _find_listener(protocol, number)
+        if inode is None:
+            continue
+        pid = _find_owner(inode)
+        if is_router_process(pid):
+            yield error(
+                f"a router (pid {pid}) holds {protocol} port {number}, but does not answer at {host.control}",
+                "read its log; check WEAVE_HTTP_ADDR; if it is suspended or hangs, continue or restart it",
+            )
+            return
+        yield error(
+            f"{protocol} port {number} is in use by {_describe_owner(pid)}",
+            f"stop that program, or launch with another {setting}",
+        )
+
+
+def _find_listener(protocol: str, number: int) -> int | None:
+    """The inode of the socket that uses a port."""
+    for family in ("", "6"):
+        try:
+            rows = Path(f"/proc/net/{protocol}{family}").read_text().splitlines()[1:]
+        except OSError:
+            continue
+        for row in rows:
+            fields = row.split()
+            if fields[3] == _LISTEN[protocol] and int(fields[1].rpartition(":")[2], 16) == number:
+                return int(fields[9])
+    return None
+
+
+def _find_owner(inode: int) -> str:
+    """Return the pid of the process that has the socket open; empty if none is visible."""
+    for path in glob.iglob("/proc/[0-9]*/fd/*"):
+        with contextlib.suppress(OSError):
+            if os.readlink(path) == f"socket:[{inode}]":
+                return path.split("/")[2]
+    return ""
+
+
+def _describe_owner(pid: str) -> str:
+    if not pid:
+        return "the kernel (a VXLAN or other tunnel device) or a process in a container"
+    with contextlib.suppress(OSError):
+        return f"{sanitise_text(os.fsdecode(Path('/proc', pid, 'comm').read_bytes().strip()))} (pid {pid})"
+    return f"pid {pid}"

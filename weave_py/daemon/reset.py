@@ -1,0 +1,67 @@
+"""Removes all interfaces, routes and firewall rules of weave_py and of Weave Net 2.8 from a host.
+
+Containers lose their interfaces. The multicast filters in their namespaces are removed first, while the ports still
+lead to those namespaces.
+"""
+
+import contextlib
+import errno
+from collections.abc import Sequence
+from functools import partial
+
+from fastdp.senders import remove_labels
+from linux import netns
+from linux.errors import HostError, as_host_error
+from linux.netlink.rtnetlink import Link, Rtnetlink
+from linux.nft.wire import NftError
+from weave_py.bgp import exported_routes
+from weave_py.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES, is_weave_net_datapath
+from weave_py.bridge.firewall import rules
+from weave_py.bridge.firewall.iptables import remove_weave_net_rules
+from weave_py.bridge.ports import multicast_filter
+from weave_py.bridge.ports.discovery import list_containers
+from weave_py.bridge.vxlan import external, per_peer, underlay
+from weave_py.clusters import alias_routes
+from weave_py.flow_cache.conntrack_settings import restore_settings
+
+
+def reset_host(bridge: str) -> list[str]:
+    """Remove the interfaces and rules, and return their names. Raises HostError."""
+    for container in list_containers(bridge):
+        # The container may exit meanwhile, and its rules then disappear with it.
+        with contextlib.suppress(HostError, NftError, OSError):
+            netns.run_in_namespace(container.namespace, partial(multicast_filter.apply_filter, container.interface, ()))
+    # The previous values are stored with the bridge.
+    restored = restore_settings(bridge)
+    with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
+        removed = [link.name for link in _select_links(host.list_links(), bridge) if _delete_link(host, link)]
+        removed += underlay.remove_programs(bridge) + restored + alias_routes.remove_routes(bridge)
+        removed += remove_labels(bridge)
+        return removed + exported_routes.remove_routes() + rules.remove_rules() + remove_weave_net_rules(bridge)
+
+
+def _select_links(links: Sequence[Link], bridge: str) -> list[Link]:
+    """Return the links to delete. The bridge is last, since after an interruption it shows which devices are ours."""
+    master = next((link for link in links if link.name == bridge), None)
+    if master is None:
+        return [link for link in links if _is_ours(link, None)]
+    ours = [link for link in links if _is_ours(link, master.index)]
+    # `--weave-bridge` may name an operator's bridge, whose other ports may include the host's uplink.
+    is_shared = any(link.master == master.index and not _is_ours(link, master.index) for link in links)
+    return ours if is_shared and bridge != DEFAULT_BRIDGE else [*ours, master]
+
+
+def _is_ours(link: Link, bridge_index: int | None) -> bool:
+    is_vxlan = external.is_ours(link, bridge_index) or per_peer.is_per_peer_vxlan(link)
+    return link.name.startswith(RESERVED_PREFIXES) or is_vxlan or is_weave_net_datapath(link)
+
+
+def _delete_link(host: Rtnetlink, link: Link) -> bool:
+    """Delete a link; return False if it is gone already, like the second end of a veth pair."""
+    try:
+        host.delete_link(link.index)
+    except OSError as error:
+        if error.errno != errno.ENODEV:
+            raise
+        return False
+    return True

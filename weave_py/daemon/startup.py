@@ -1,0 +1,166 @@
+"""Determines from the stored state how a router starts: its name, its addresses and the peers to dial.
+
+Without its state a router would allocate used addresses again, so it does not start if the state cannot be opened.
+"""
+
+import contextlib
+import logging
+from collections.abc import Mapping, Sequence
+from ipaddress import IPv4Address, IPv4Interface
+
+from linux.errors import HostError
+from mesh.base.names import PeerName, format_peer_name, parse_peer_name
+from mesh.gob import GobError
+from weave_py.bridge.device import get_bridge_mac
+from weave_py.bridge.expose import list_bridge_addresses, list_marked_addresses, remove_address
+from weave_py.bridge.firewall import rules
+from weave_py.bridge.ports.discovery import EXPOSED
+from weave_py.config.settings import Settings
+from weave_py.daemon.identity import derive_peer_name
+from weave_py.ipam import wire
+from weave_py.store import last_start
+from weave_py.store.events import read_last_links
+from weave_py.store.store import Store, default_prefix, read_peer_name
+
+
+def open_store(settings: Settings, log: logging.Logger) -> Store:
+    """Open the store and log what it contains. Raises StoreError."""
+    store = Store(settings.db_prefix or default_prefix())
+    for failure in store.file.unprotected:
+        log.warning("unable to set mode 0600 on %s: other users can read and lock it; run chmod as its owner", failure)
+    if store.imported is not None:
+        log.info("Took over the state of Weave Net from %s, which is kept", store.imported)
+    if store.lost is not None:
+        log.error("%s; no address is allocated before the ring is known again", store.lost)
+    if store.weave_net_wrote:
+        log.error("Weave Net wrote %s after %s was created; run 'weave doctor'", store.weave_net_wrote, store.path)
+    return store
+
+
+def predict_peer_name(settings: Settings) -> PeerName:
+    """Return the peer name under which a router would start here. Raises HostError."""
+    if settings.name is not None:
+        return settings.name
+    stored = read_peer_name(settings.db_prefix or default_prefix())
+    return _derive_name(settings) if stored is None else stored
+
+
+def _derive_name(settings: Settings) -> PeerName:
+    return parse_peer_name(get_bridge_mac(settings.bridge) or derive_peer_name(settings.host_root))
+
+
+def choose_peer_name(settings: Settings, store: Store, log: logging.Logger) -> PeerName:
+    """Choose the peer name: the given one, else that of the state, the existing bridge, or the machine.
+
+    The ring and the addresses belong to a name, so a chosen name stays even if the bridge or the machine ID changes.
+    Raises HostError.
+    """
+    stored = store.peer_name()
+    if settings.name is not None:
+        name = settings.name
+    elif stored is None:
+        name = _derive_name(settings)
+    else:
+        name = derived = stored
+        with contextlib.suppress(HostError):
+            derived = _derive_name(settings)
+        if name != derived:
+            log.warning(
+                "keeping the peer name %s from the state in %s, though this host's would be %s; if it is a clone of "
+                "another host, run 'weave reset'",
+                *(format_peer_name(name), store.path, format_peer_name(derived)),
+            )
+    if name != stored:
+        copy = store.set_peer_name(name)
+        if copy is not None and stored is not None:
+            previous = format_peer_name(stored)
+            log.warning("Deleting persisted data for peername %s; a copy of the state is %s", previous, copy)
+    return name
+
+
+def discard_previous_range(settings: Settings, store: Store, log: logging.Logger) -> None:
+    """If the address range has changed, back up the state and delete the ring and the addresses.
+
+    This host's own addresses in the old range are removed from the bridge. IPAM reports a ring that cannot be read.
+    Raises StoreError, HostError.
+    """
+    universe, ring = settings.ipalloc_range, store.ring()
+    if universe is None or ring is None:
+        return
+    try:
+        bounds = wire.decode_ring(ring).bounds
+    except GobError:
+        return
+    if bounds != universe.range:
+        previous = wire.format_bounds(bounds)
+        copy = store.forget_addresses(previous.replace("/", "-"))
+        text = "Deleting persisted data for IPAM range %s; our range is %s; a copy of the state is %s"
+        log.warning(text, previous, universe, copy)
+        for row in store.exposed():
+            if bounds.contains(int(IPv4Interface(row.cidr).ip)):
+                store.remove_exposed(row.cidr)
+        for address in list_bridge_addresses(settings.bridge):
+            if bounds.contains(int(address.ip)) and remove_address(settings.bridge, address):
+                log.warning("Took %s from bridge %s: it is in the previous range", address, settings.bridge)
+
+
+def find_own_addresses(settings: Settings, store: Store) -> dict[IPv4Address, bool]:
+    """Return the host's own addresses, each with whether it is restored. Raises StoreError, HostError.
+
+    Those that the state has as requested, or that have our mark, are restored. One that is only presumed to be the
+    host's stays exposed, but may move away. Any other address on the bridge is another program's, and only reserved.
+    """
+    lease, adopted = store.owned().get(EXPOSED), store.adopted_addresses()
+    present, marked = list_bridge_addresses(settings.bridge), list_marked_addresses(settings.bridge)
+    leased = (IPv4Interface(cidr).ip for cidr in (lease.cidrs if lease else ()) if ":" not in cidr)
+    own = {ip: str(ip) not in adopted for ip in leased}
+    own |= {IPv4Interface(row.cidr).ip: True for row in store.exposed()}
+    own |= {address.ip: True for address in present if address in marked}
+    known_networks = {address.network for address in present if address.ip in own}
+
+    def is_presumed_own(address: IPv4Interface) -> bool:
+        if holder := adopted.get(str(address.ip)):
+            return holder == EXPOSED
+        # There are no leases to go by, and Weave Net may have exposed it.
+        if store.is_new or store.lost or store.imported or settings.ipalloc_range is None:
+            return True
+        # The state may be an old copy, and earlier releases and kernels set no mark.
+        network = address.network
+        return network not in known_networks and (rules.is_masqueraded(network) or rules.is_unexposed(network))
+
+    return own | {address.ip: False for address in present if address.ip not in own and is_presumed_own(address)}
+
+
+def store_presumed_addresses(store: Store, own: Mapping[IPv4Address, bool]) -> None:
+    """Store what only a first start presumes, since it may fail before it has leased anything. Raises StoreError."""
+    presumed = {str(ip): EXPOSED for ip, is_restored in own.items() if not is_restored}
+    if presumed and (store.is_new or store.imported):
+        store.set_adopted_addresses(store.adopted_addresses() | presumed)
+
+
+def record_start(settings: Settings, store: Store, log: logging.Logger, *, is_unverified: bool) -> None:
+    """Log the settings that differ from the previous start, and record them for the next."""
+    prefix = store.path.removesuffix("data.sqlite")
+    previous = last_start.read_record(prefix)
+    current = last_start.describe_start(settings, previous)._replace(is_unverified=is_unverified)
+    current = current.dismiss_links(read_last_links(store.file.rows))
+    for line in last_start.list_differences(previous or current, current):
+        log.info("Changed since the previous start: %s", line)
+    try:
+        if current == previous:
+            last_start.renew_record(prefix)
+        else:
+            last_start.write_record(prefix, current)
+    except OSError as error:
+        log.error("unable to record the settings beside %s: %s", store.path, error.strerror)
+
+
+def choose_peers(settings: Settings, store: Store, log: logging.Logger) -> Sequence[str]:
+    """Choose the peers to dial: the stored ones after a crash or with `--resume`, else the given ones."""
+    if settings.resume or store.was_running():
+        peers: Sequence[str] = store.direct_peers()
+        log.info("Restart/resume detected - using persisted peer list: [%s]", " ".join(peers))
+    else:
+        peers = settings.peers
+        log.info("Launch detected - using supplied peer list: [%s]", " ".join(peers))
+    return peers

@@ -1,0 +1,260 @@
+"""Docker on this host: the network plugin's sockets, the network `weave`, and the watcher of Docker's containers.
+
+The router does not need the engine, but the engine needs the plugin as soon as it starts its containers. So the sockets
+listen before the rest of the router starts, and the engine's calls wait until then.
+"""
+
+import asyncio
+import contextlib
+import json
+import logging
+import os
+import socket
+from collections.abc import Iterable, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from dns.service import NameService
+from linux.errors import HostError
+from weave_py.bridge.ports.docker_port import DockerPort
+from weave_py.config.settings import DockerSettings
+from weave_py.docker.attacher import Attacher
+from weave_py.docker.endpoint import KernelEndpoints
+from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
+from weave_py.docker.errors import PluginError
+from weave_py.docker.networks import NetworkReconciler
+from weave_py.docker.options import NetworkOptions, parse_options
+from weave_py.docker.plugin import DRIVERS, GLOBAL_DRIVER, MESH_DRIVER, NetworkDriver
+from weave_py.docker.swarm import SOCKET as SWARM_SOCKET
+from weave_py.docker.watcher import ContainerWatcher
+from weave_py.http.listeners import open_unix_listener
+from weave_py.http.messages import JSON, Request, Response
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.http.server import HttpConnection, HttpServer
+from weave_py.ipam.inet6 import Families, FamilyConfig
+from weave_py.ipam.service import Ipam
+from weave_py.runtime.component import Component, Detail, Tasks
+from weave_py.runtime.timing import TIMING
+from weave_py.store.store import Store
+from weave_py.systemd import take_passed_sockets
+
+if TYPE_CHECKING:
+    from weave_py.docker.report_types import DockerNetworksReport
+    from weave_py.runtime.report_types import PluginReport, Report
+
+_OPTIONS_KEY = "docker options "
+_RESTARTING_POLICIES = ("always", "unless-stopped")
+
+
+class Listeners(NamedTuple):
+    """The plugin's sockets by path. `passed` has the paths of those that systemd opened, and keeps open."""
+
+    sockets: Mapping[str, socket.socket]
+    passed: frozenset[str]
+
+
+def open_listeners(paths: Iterable[str]) -> Listeners:
+    """Open the sockets for the engine and for Swarm, which only root can use. Raises OSError."""
+    passed = take_passed_sockets()
+    sockets = {path: passed.get(path) or open_unix_listener(path) for path in (*paths, SWARM_SOCKET)}
+    return Listeners(sockets, frozenset(passed))
+
+
+class StoredNetworks:
+    """The options of networks (`weave_py.docker.interfaces.NetworkStore`): from the state file, or from the engine.
+
+    The state file has all options as JSON. Earlier releases read and wrote only those for multicast and hairpin mode.
+    """
+
+    def __init__(self, store: Store, host: "DockerPlugin") -> None:
+        self._store = store
+        self._host = host
+
+    async def load_options(self, network: str) -> NetworkOptions:
+        stored = await asyncio.to_thread(self._read_state_file, network)
+        if stored is not None:
+            return stored
+        # The network was created under Weave Net 2.8, so only the engine knows its options.
+        engine_options = await self._host.fetch_network_options(network)
+        if engine_options is None:
+            return NetworkOptions()
+        parsed, _ = parse_options(engine_options)
+        options = NetworkOptions(parsed.multicast, parsed.hairpin)
+        await self.store_options(network, options)
+        return options
+
+    async def store_options(self, network: str, options: NetworkOptions) -> None:
+        await asyncio.to_thread(self._store.set_docker_network, network, options.multicast, options.hairpin)
+        await asyncio.to_thread(self._store.set_flag, _OPTIONS_KEY + network, json.dumps(options._asdict()))
+
+    async def delete_options(self, network: str) -> None:
+        await asyncio.to_thread(self._store.remove_flag, _OPTIONS_KEY + network)
+        await asyncio.to_thread(self._store.remove_docker_network, network)
+
+    def _read_state_file(self, network: str) -> NetworkOptions | None:
+        if (text := self._store.flag(_OPTIONS_KEY + network)) is not None:
+            stored = json.loads(text)
+            return NetworkOptions(**{name: stored[name] for name in NetworkOptions._fields if name in stored})
+        multicast = self._store.docker_network(network)
+        return None if multicast is None else NetworkOptions(multicast, self._store.docker_hairpin(network))
+
+
+class DockerPlugin(Component):
+    """Docker's network plugin. `ipam` and `dns` are None if they are switched off."""
+
+    name = "docker"
+
+    def __init__(
+        self,
+        config: DockerSettings,
+        listeners: Listeners,
+        policy: RequestPolicy[HttpConnection],
+        store: Store,
+        log: logging.Logger,
+        *,
+        bridge: str,
+        proc: str,
+        ipam: Ipam | None,
+        dns: NameService | None,
+        family_config: FamilyConfig,
+    ) -> None:
+        def families() -> Families:
+            return Families() if ipam is None else family_config.resolve_families(ipam.universe, ipam.seeds)
+
+        self._listeners = listeners
+        self._log = log
+        self._endpoints = KernelEndpoints(bridge, proc)
+        networks = StoredNetworks(store, self)
+        self._plugin = NetworkDriver(ipam, self._endpoints, networks, log, families=families)
+        self._keeper = attacher = None
+        if ipam is not None and self._plugin.ipam is not None:
+            self._keeper = NetworkReconciler(
+                str(ipam.default_subnet),
+                self._plugin.ipam.reservations,
+                networks,
+                log,
+                prefix=lambda: families().prefix,
+                prefix_pending=family_config.automatic,
+                confirm_holders=ipam.confirm_holders,
+            )
+        if ipam is not None and config.attach != "none":
+            attacher = Attacher(ipam, bridge, log, attach_all=config.attach == "all", families=families)
+        on_connect = self._start_failed_containers, self._remove_abandoned_ports
+        self._watcher = ContainerWatcher(
+            config.engine,
+            dns,
+            ipam,
+            log,
+            connected=[*on_connect, self._keeper.run] if self._keeper else on_connect,
+            started=None if attacher is None else attacher.attach_container,
+            networks_changed=self._keeper.request_reconcile if self._keeper else lambda: None,
+        )
+        self._servers = [HttpServer(partial(self._answer_call, swarm=swarm), policy) for swarm in (False, True)]
+
+    async def start(self) -> None:
+        """Answer waiting and new calls on the plugin's sockets."""
+        for path, listener in self._listeners.sockets.items():
+            server = self._servers[path == SWARM_SOCKET]
+            # From Python 3.13 on, a server of `create_unix_server` removes its socket at the end, even systemd's.
+            server.add_listener(await asyncio.get_running_loop().create_server(server, sock=listener))
+        self._log.info("Listening for Docker's engine on %s", ", ".join(self._listeners.sockets))
+
+    def list_tasks(self) -> Tasks:
+        leases = {} if self._keeper is None else {"docker-leases": self._keeper.keep_foreign_addresses}
+        return {self.name: self.run, **leases}
+
+    async def run(self) -> None:
+        if self._watcher.path:
+            await self._watcher.run()
+
+    async def stop(self) -> None:
+        """Stop listening, and remove the sockets, so that an engine that starts now fails at once instead of waiting.
+
+        With systemd the engine waits, because its connection starts the router.
+        """
+        for server in self._servers:
+            await server.cleanup()
+        await self._plugin.stop()
+        for path in self._listeners.sockets.keys() - self._listeners.passed:
+            with contextlib.suppress(OSError):
+                os.unlink(path)
+
+    async def _answer_call(self, request: Request, connection: HttpConnection, *, swarm: bool) -> Response:
+        try:
+            status, document = await self._plugin.handle_call(request.path.removeprefix("/"), request.body, swarm=swarm)
+        except Exception:
+            # An unexpected error of one call must not end the server.
+            self._log.exception("unexpected error while answering Docker's %s", request.path)
+            status, document = 500, {"Err": "internal error; see the router's log"}
+        return Response(json.dumps(document), status, JSON)
+
+    async def fetch_network_options(self, network: str) -> Mapping[str, Any] | None:
+        """Read a network's options from the engine; None while its API does not answer. Raises PluginError."""
+        engine = self._watcher.engine
+        if engine is None:
+            return None
+        try:
+            return dict((await engine.inspect_network(network)).get("Options") or {})
+        except EngineError as error:
+            raise PluginError(str(error)) from error
+
+    # --- after connecting to the engine ---
+
+    async def _remove_abandoned_ports(self, engine: Engine) -> None:
+        """Remove the interfaces of containers that ended while no router ran, or whose engine was killed."""
+        try:
+            ports = set(await asyncio.to_thread(self._endpoints.find_detached))
+            while ports:
+                await asyncio.sleep(TIMING.docker_port_grace)
+                detached = await asyncio.to_thread(self._endpoints.find_detached)
+                ports &= detached.keys()
+                unknown = [port for port in ports if not await _has_endpoint(engine, detached[port])]
+                for port in await asyncio.to_thread(self._endpoints.remove_abandoned, unknown):
+                    self._log.info("Removed %s, whose Docker container has ended", port)
+        except (HostError, OSError) as error:
+            self._log.warning("unable to remove the interfaces of ended Docker containers: %s", error)
+
+    async def _start_failed_containers(self, engine: Engine) -> None:
+        """Start the containers that the engine could not restart while the plugin was missing."""
+        for ident in await engine.list_stopped_containers():
+            try:
+                container = await engine.inspect_container(ident)
+            except (ObjectNotFoundError, ResponseTooLargeError):
+                continue
+            policy = ((container.get("HostConfig") or {}).get("RestartPolicy") or {}).get("Name")
+            error = str((container.get("State") or {}).get("Error") or "")
+            if policy in _RESTARTING_POLICIES and any(
+                f'"{name}"' in error or f"{name}.sock" in error for name in DRIVERS
+            ):
+                name = str(container.get("Name") or "").removeprefix("/")
+                self._log.info("Starting Docker's container %s, which failed without the network plugin", name)
+                try:
+                    await engine.start_container(ident)
+                except EngineError as problem:
+                    self._log.warning("unable to start Docker's container %s: %s", name, problem)
+
+    def report(self, detail: Detail) -> "Report":
+        calls: dict[str, dict[str, int]] = {}
+        for (call, outcome), count in sorted(self._plugin.calls.items()):
+            calls.setdefault(call, {})[outcome] = count
+        networks: DockerNetworksReport = self._keeper.report() if self._keeper and self._watcher.engine else {}
+        plugin: PluginReport = {
+            "DriverName": GLOBAL_DRIVER,
+            "MeshDriverName": MESH_DRIVER,
+            "EngineSocket": self._watcher.path,
+            "EngineAnswers": self._watcher.engine is not None,
+            "Calls": calls,
+            **networks,
+        }
+        return {"Plugin": plugin}
+
+
+async def _has_endpoint(engine: Engine, port: DockerPort | None) -> bool:
+    """Whether the engine lists the endpoint of a port. Raises EngineError."""
+    if port is None:
+        return False
+    try:
+        members = (await engine.inspect_network(port.network)).get("Containers") or {}
+    except ObjectNotFoundError:
+        return False
+    return any(member.get("EndpointID") == port.endpoint for member in members.values())

@@ -1,1 +1,0 @@
-"""`weave doctor`: checks this host and the mesh, and reports findings with their remedies."""

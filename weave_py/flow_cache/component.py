@@ -1,0 +1,298 @@
+"""The control plane of the flow cache, whose eBPF programs repeat what the bridge and netfilter did to a flow.
+
+It attaches the programs to containers' ports (`port_programs`), enables TCP while conntrack tolerates that
+(`weave_py.flow_cache.conntrack_settings`), and stands back for whatever must see every packet (`packet_observers`). It
+invalidates all flows when network policy or our own rules change, and so do changes of addresses (`kernel_bindings`).
+The rules of other programs take effect when a flow's lease ends: kube-proxy changes them constantly, and each
+invalidation can reorder packets. Source: docs/flow-cache.md.
+"""
+
+import asyncio
+import contextlib
+import logging
+import socket
+import time
+from collections.abc import Callable, Collection, Iterator
+from typing import TYPE_CHECKING
+
+from fastdp.errors import KernelError
+from fastdp.offload import Offload
+from fastdp.offload_maps import ConnectionEnds
+from linux.errors import HostError
+from linux.netlink.conntrack import Conntrack
+from linux.netlink.session import Session
+from linux.nft.events import watch_tables
+from mesh.base.timers import until_aligned_tick
+from weave_py.config.settings import Settings
+from weave_py.containers.bindings import Bindings
+from weave_py.flow_cache import conntrack_rules
+from weave_py.flow_cache.cached_ports import remove_flow_cache
+from weave_py.flow_cache.conntrack_settings import ConntrackSettings, Obstacle
+from weave_py.flow_cache.kernel_bindings import KernelBindings
+from weave_py.flow_cache.packet_observers import PacketObservers
+from weave_py.flow_cache.port_programs import PortPrograms
+from weave_py.flow_cache.rule_scan import CachedTraffic
+from weave_py.links.datapaths.setup import HostDatapath
+from weave_py.runtime.component import Component, Detail, Report, Tasks
+from weave_py.runtime.metrics import Family, counter, gauge
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import repeat, wait_for_event, watch_readable
+
+if TYPE_CHECKING:
+    from weave_py.runtime.report_types import FlowCacheReport
+
+_COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-window", "table-full")
+_MAX_REPORTED_RULES = 10
+
+
+def create_flow_cache(
+    settings: Settings,
+    host: HostDatapath,
+    bindings: Bindings,
+    log: logging.Logger,
+) -> Iterator[Component]:
+    """Yield the components that the flags and the kernel call for. Direct routing needs the bindings, too."""
+    mode, kernel = settings.flow_cache, host.kernel
+    if kernel is not None and (mode != "off" or settings.direct_routing != "off"):
+        yield KernelBindings(bindings, kernel.offload, log)
+    if kernel is not None and mode != "off":
+        yield FlowCache(mode, settings.bridge, kernel.offload, lambda: kernel.ports, log)
+    else:
+        yield WithoutFlowCache(
+            mode, settings.bridge, f"it needs fastdp with eBPF: {host.problem or '--no-fastdp'}", log
+        )
+
+
+def list_tracked_connections() -> set[ConnectionEnds]:
+    """Return both directions of each TCP connection that conntrack has. Blocks, and raises OSError."""
+    with Conntrack() as conntrack:
+        directions = (direction for entry in conntrack.list_entries() for direction in (entry.original, entry.reply))
+        return {direction[:4] for direction in directions if direction.protocol == socket.IPPROTO_TCP}
+
+
+class FlowCache(Component):
+    """The flow cache of one bridge. `mode` is auto or on, and `list_vxlan_ports` returns UDP ports."""
+
+    def __init__(
+        self,
+        mode: str,
+        bridge: str,
+        offload: Offload,
+        list_vxlan_ports: Callable[[], Collection[int]],
+        log: logging.Logger,
+    ) -> None:
+        self._mode = mode
+        self._bridge = bridge
+        self._offload = offload
+        self._log = log
+        self._conntrack = ConntrackSettings(bridge, log, may_write=mode == "on")
+        self._programs: PortPrograms | None = None
+        self._observers = PacketObservers(
+            bridge, lambda: CachedTraffic(bridge, self._conntrack.has_br_netfilter, list_vxlan_ports())
+        )
+        self._is_prepared = asyncio.Event()
+        self._next_review = 0.0
+        self._suspension = ""
+        self._protocols: list[str] = []
+        self._tcp_obstacle: Obstacle | None = None
+        self._problem = ""
+        self._check_due = asyncio.Event()
+
+    def list_tasks(self) -> Tasks:
+        return {
+            "flow-cache": self._maintain_cache,
+            "flow-cache-lease": self._renew_cache,
+            "packet-rules": self._watch_rules,
+            "idle-connections": self._expire_connections,
+        }
+
+    async def _maintain_cache(self) -> None:
+        # Flows that the previous router cached are still in use, so rules are watched from the start.
+        with (
+            watch_tables("weave") as tables,
+            watch_readable(tables.fileno(), lambda: self._on_rules_changed(tables)),
+            contextlib.closing(PortPrograms(self._bridge, self._offload)) as self._programs,
+        ):
+            await asyncio.sleep(TIMING.startup_deferral)
+            while True:
+                self._check_due.clear()
+                try:
+                    was_tracked = self._conntrack.is_tracked
+                    self._set_tcp_obstacle(await asyncio.to_thread(self._reconcile, self._programs))
+                    self._is_prepared.set()
+                    self._choose_protocols()
+                    if self._conntrack.is_tracked and not was_tracked:
+                        await asyncio.to_thread(self._release_strict_entries)
+                except (KernelError, OSError) as error:
+                    # The router works without the cache, so this is no failure of the task.
+                    self._set_problem(str(error))
+                    await asyncio.sleep(TIMING.binding_retry)
+                    continue
+                self._set_problem(next(iter(self._programs.failures.values()), ""))
+                with watch_readable(self._programs.fileno(), self._check_due.set):
+                    await self._await_change()
+                await asyncio.sleep(TIMING.flow_cache_settle)
+
+    def _on_rules_changed(self, tables: Session) -> None:
+        changes = list(tables.read_notifications())
+        self._offload.invalidate_flows()
+        if any(conntrack_rules.TABLE.encode() in change.payload for change in changes):
+            self._check_due.set()
+
+    async def _await_change(self) -> None:
+        """Return after a notification, or after an interval, since the kernel reports no change of a sysctl."""
+        interval = TIMING.rules_check if self._conntrack.has_br_netfilter else TIMING.br_netfilter_poll
+        for _ in range(round(TIMING.rules_check / interval)):
+            await wait_for_event(self._check_due, until_aligned_tick(interval, time.time()))
+            if self._check_due.is_set() or self._conntrack.has_tracking_begun():
+                return
+
+    def _reconcile(self, programs: PortPrograms) -> Obstacle | None:
+        """Update the conntrack settings and the ports. Return why TCP is not cached. Blocks."""
+        try:
+            obstacle = self._conntrack.reconcile()
+        except HostError as error:
+            obstacle = Obstacle(str(error), "correct that; the router tries again every ten seconds")
+        if review := time.monotonic() >= self._next_review:
+            self._next_review = time.monotonic() + TIMING.rules_check / 2
+        programs.reconcile(review=review)
+        return obstacle
+
+    def _release_strict_entries(self) -> None:
+        """Conntrack may have seen the handshakes of cached connections before we noticed that it sees the bridge.
+
+        It has missed their data, and would find the rest invalid. Blocks.
+        """
+        if cached := self._offload.list_unfollowed_flows():
+            with Conntrack() as conntrack:
+                for entry in list(conntrack.list_entries()):
+                    if entry.original.protocol == socket.IPPROTO_TCP and entry.original[:4] in cached:
+                        conntrack.make_liberal(entry)
+
+    def _set_tcp_obstacle(self, obstacle: Obstacle | None) -> None:
+        if obstacle is not None and obstacle != self._tcp_obstacle:
+            level = logging.WARNING if self._mode == "on" else logging.INFO
+            self._log.log(level, "flow cache: TCP takes the full path: %s; %s", *obstacle)
+        elif obstacle is None and self._tcp_obstacle is not None:
+            self._log.info("flow cache: TCP is cached from now on")
+        self._tcp_obstacle = obstacle
+
+    def _find_tcp_obstacle(self) -> Obstacle | None:
+        if self._tcp_obstacle is None and (diverting := self._observers.rules["tcp"].diverting):
+            reason = f"{min(diverting)} may keep the cache's checkpoints from conntrack"
+            return Obstacle(
+                reason, "move that rule to a hook after conntrack, or start the router with --flow-cache off"
+            )
+        return self._tcp_obstacle
+
+    def _explain_suspension(self, protocol: str) -> str:
+        """Return what must see every packet of a protocol, or ""."""
+        observers = self._observers
+        if observers.captured:
+            return f"a program captures the packets of {observers.captured}"
+        if self._programs and (obstacles := self._programs.shared_obstacles):
+            return min(obstacles.values())
+        if self._mode == "on":
+            return ""
+        judging = observers.rules[protocol].judging
+        return observers.problem or (f"{min(judging)} judges single packets" if judging else "")
+
+    def _choose_protocols(self) -> None:
+        """Cache what nothing stands against, for some seconds. Raises KernelError."""
+        reasons = {protocol: self._explain_suspension(protocol) for protocol in ("udp", "tcp")}
+        # Checkpoints need the programs of the VXLAN device.
+        works = not self._offload.tunnel_problems
+        tcp, udp = works and self._find_tcp_obstacle() is None and not reasons["tcp"], works and not reasons["udp"]
+        self._offload.configure_cache(tcp=tcp, udp=udp, follow_tcp=self._conntrack.is_tracked)
+        self._offload.renew_cache(time.monotonic())
+        suspension = reasons["udp"] or reasons["tcp"]
+        if suspension != self._suspension and self._observers.has_scanned:
+            self._log.info("flow cache: %s", f"suspended, since {suspension}" if suspension else "no longer suspended")
+            self._suspension = suspension
+        self._protocols = ["tcp"] * tcp + ["udp"] * udp
+
+    async def _renew_cache(self) -> None:
+        async def renew() -> None:
+            self._observers.find_captures()
+            with contextlib.suppress(KernelError):
+                self._choose_protocols()
+
+        await self._is_prepared.wait()
+        await repeat(renew, lambda: TIMING.observer_poll, self._log)
+
+    async def _watch_rules(self) -> None:
+        async def scan() -> None:
+            if await self._observers.scan_rules():
+                with contextlib.suppress(KernelError):
+                    self._choose_protocols()
+
+        await self._is_prepared.wait()
+        await repeat(scan, lambda: TIMING.observer_poll, self._log)
+
+    def _set_problem(self, problem: str) -> None:
+        if problem and problem != self._problem:
+            self._log.warning("flow cache: containers take the full path: %s", problem)
+        self._problem = problem
+
+    async def _expire_connections(self) -> None:
+        async def expire() -> None:
+            idle_since = time.monotonic() - TIMING.idle_connection
+            with contextlib.suppress(KernelError):
+                await asyncio.to_thread(self._offload.expire_connections, idle_since, list_tracked_connections)
+
+        await asyncio.sleep(TIMING.idle_connection)
+        await repeat(expire, lambda: TIMING.idle_connection, self._log)
+
+    def _describe_cache(self) -> "FlowCacheReport":
+        ports = sorted(self._programs.ports.values()) if self._programs else []
+        reason, remedy = self._find_tcp_obstacle() or ("", "")
+        counts, rules = self._offload.read_counts(), self._observers.list_rules(self._protocols)
+        return {
+            "Mode": self._mode,
+            "Protocols": self._protocols,
+            "Problem": self._problem or next(iter(self._offload.tunnel_problems.values()), ""),
+            "TCPProblem": reason,
+            "TCPRemedy": remedy,
+            "Suspended": self._suspension,
+            "JudgingRules": sorted(rules.judging)[:_MAX_REPORTED_RULES],
+            "CountingRules": sorted(rules.counting)[:_MAX_REPORTED_RULES],
+            "RulesProblem": self._observers.problem if self._observers.has_scanned else "",
+            "Ports": [name for name, obstacle in ports if not obstacle],
+            "UncachedPorts": {name: obstacle for name, obstacle in ports if obstacle},
+            "PreviousSysctls": self._conntrack.describe_saved(),
+            "Counts": {name: counts[name] for name in _COUNTERS},
+        }
+
+    def report(self, detail: Detail) -> Report:
+        return {"FlowCache": self._describe_cache()}
+
+    def metrics(self) -> Iterator[Family]:
+        cache = self._describe_cache()
+        yield counter("weave_flow_cache_events", "Packets and flows of the flow cache.", cache["Counts"], "event")
+        enabled = {protocol: int(protocol in cache["Protocols"]) for protocol in ("tcp", "udp")}
+        yield gauge("weave_flow_cache_enabled", "1 if flows of this protocol are cached.", enabled, "protocol")
+        ports = {"cached": len(cache["Ports"]), "uncached": len(cache["UncachedPorts"])}
+        yield gauge("weave_flow_cache_ports", "Number of containers' ports.", ports, "state")
+
+
+class WithoutFlowCache(Component):
+    """Removes what an earlier router attached. `problem` says why the `mode` cannot be had, if it is not off."""
+
+    def __init__(self, mode: str, bridge: str, problem: str, log: logging.Logger) -> None:
+        self._mode = mode
+        self._bridge = bridge
+        self._problem = "" if mode == "off" else problem
+        self._log = log
+
+    async def load(self) -> None:
+        """This precedes the mesh's start, since cached flows would leave without the encryption of the new links."""
+        if self._mode == "on":
+            self._log.warning("flow cache: containers take the full path: %s", self._problem)
+        try:
+            if names := await asyncio.to_thread(remove_flow_cache, self._bridge):
+                self._log.info("flow cache: removed the previous router's programs from %d interfaces", len(names))
+        except HostError as error:
+            self._log.error("%s", error)
+
+    def report(self, detail: Detail) -> Report:
+        return {"FlowCache": {"Mode": self._mode, "Protocols": [], "Problem": self._problem}}

@@ -1,0 +1,98 @@
+"""Copies the mesh's IP-to-MAC bindings into the eBPF map that the flow cache and direct routing read.
+
+The map has each address that exactly one host claims. When an entry changes or goes, cached flows are invalidated.
+A router that stops loses its bindings at once, while its kernel goes on sending for some seconds. Its entries are
+therefore retained for a while, and so are those that this router inherits.
+"""
+
+import asyncio
+import logging
+
+from fastdp.errors import KernelError
+from fastdp.offload import Offload
+from fastdp.offload_maps import KernelBinding
+from weave_py.containers.bindings import Bindings
+from weave_py.runtime.component import Component
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import wait_for_event
+
+
+class KernelBindings(Component):
+    """The writer of the map."""
+
+    name = "kernel-bindings"
+
+    def __init__(self, bindings: Bindings, offload: Offload, log: logging.Logger) -> None:
+        self._log = log
+        self._bindings = bindings
+        self._offload = offload
+        self._entries: dict[bytes, KernelBinding] = {}
+        # When each retained entry is deleted.
+        self._retained_until: dict[bytes, float] = {}
+        self._changed: set[bytes] = set()
+        self._write_due = asyncio.Event()
+        bindings.observers.append(self._on_binding_changed)
+
+    def _on_binding_changed(self, address: bytes) -> None:
+        self._changed.add(address)
+        self._write_due.set()
+
+    async def run(self) -> None:
+        await asyncio.sleep(TIMING.startup_deferral)
+        logged = ""
+        while True:
+            try:
+                await self._maintain_map()
+            except KernelError as error:
+                # The router works without the map, so this is no failure of the task.
+                if str(error) != logged:
+                    self._log.warning("the flow cache and direct routing lack the containers' addresses: %s", error)
+                logged = str(error)
+                await asyncio.sleep(TIMING.binding_retry)
+
+    async def _maintain_map(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._entries = await asyncio.to_thread(self._offload.list_bindings)
+        self._retained_until = dict.fromkeys(self._entries, loop.time() + TIMING.binding_retention)
+        while True:
+            self._write_due.clear()
+            self._write_changes(loop.time())
+            next_at = min(self._retained_until.values(), default=None)
+            await wait_for_event(self._write_due, None if next_at is None else next_at - loop.time())
+
+    def _write_changes(self, now: float) -> None:
+        """Update the entries that have changed or expired. After an error, the next call does so again."""
+        outdated = False
+        for address in self._changed | {address for address, until in self._retained_until.items() if until <= now}:
+            previous, entry = self._entries.get(address), self._build_entry(address)
+            if previous is not None and self._is_retained(address, previous, now):
+                continue
+            self._retained_until.pop(address, None)
+            if entry == previous:
+                continue
+            if entry is None:
+                self._offload.delete_binding(address)
+                del self._entries[address]
+            else:
+                self._offload.set_binding(address, entry, now)
+                self._entries[address] = entry
+            outdated |= previous is not None
+        self._changed.clear()
+        if outdated:
+            self._offload.invalidate_flows()
+
+    def _build_entry(self, address: bytes) -> KernelBinding | None:
+        table = self._bindings.table
+        binding = table.get(address)
+        if binding is None:
+            return None
+        if binding.host == table.ourself:
+            return KernelBinding(binding.mac, None, self._bindings.ports.get(address, 0))
+        return KernelBinding(binding.mac, binding.host)
+
+    def _is_retained(self, address: bytes, entry: KernelBinding, now: float) -> bool:
+        """Return whether an entry stays because nobody claims its address and its host has lost all its bindings."""
+        table = self._bindings.table
+        if table.claims(address) or entry.host is None or table.full_state(entry.host):
+            return False
+        return now < self._retained_until.setdefault(address, now + TIMING.binding_retention)

@@ -1,0 +1,67 @@
+"""Watches for the captures and foreign rules that must see every packet, and so stand against the flow cache."""
+
+import asyncio
+import resource
+import time
+from collections.abc import Callable, Collection
+
+from linux.errors import HostError
+from weave_py.bridge.packet_rules.model import Findings
+from weave_py.flow_cache.captures import find_captured_interface
+from weave_py.flow_cache.rule_scan import CachedTraffic, find_packet_rules, read_revision
+from weave_py.runtime.timing import TIMING
+
+PROTOCOLS = ("tcp", "udp")
+# A large ruleset that changes constantly is read so rarely that this takes 2 % of a CPU at most.
+_PAUSE_PER_SCAN_SECOND = 50
+
+
+class PacketObservers:
+    """What was last found. `describe_traffic` returns what the cache would carry now."""
+
+    def __init__(self, bridge: str, describe_traffic: Callable[[], CachedTraffic]) -> None:
+        self._bridge = bridge
+        self._describe_traffic = describe_traffic
+        self._scanned: tuple[int | None, CachedTraffic] | None = None
+        self._next_scan = 0.0
+        self.has_scanned = False
+        self.captured = ""
+        self.rules = dict.fromkeys(PROTOCOLS, Findings())
+        # Why the rules are unknown.
+        self.problem = "the host's packet rules have not been read yet"
+
+    def find_captures(self) -> None:
+        """This takes microseconds. Raises OSError."""
+        self.captured = find_captured_interface(self._bridge)
+
+    async def scan_rules(self) -> bool:
+        """Read the rules if they may have changed. Return whether the result has."""
+        if time.monotonic() < self._next_scan:
+            return False
+        previous = self.rules, self.problem
+        try:
+            current = read_revision(), self._describe_traffic()
+            if current != self._scanned or current[0] is None:
+                self.rules, cpu_time = await asyncio.to_thread(_time_scan, current[1])
+                self._next_scan = time.monotonic() + cpu_time * _PAUSE_PER_SCAN_SECOND
+            self._scanned, self.problem = current, ""
+        except HostError as error:
+            self._scanned, self.problem, self._next_scan = None, str(error), time.monotonic() + TIMING.rules_check
+        self.has_scanned = True
+        return (self.rules, self.problem) != previous
+
+    def list_rules(self, cached: Collection[str]) -> Findings:
+        """Return the judging rules of all protocols, and the counting rules of those that are `cached`."""
+        judging = self.rules["tcp"].judging | self.rules["udp"].judging
+        return Findings(judging, frozenset(rule for protocol in cached for rule in self.rules[protocol].counting))
+
+
+def _time_scan(traffic: CachedTraffic) -> tuple[dict[str, Findings], float]:
+    started = _read_cpu_time()
+    return find_packet_rules(traffic), _read_cpu_time() - started
+
+
+def _read_cpu_time() -> float:
+    """Return the CPU time of this thread, and of the programs that list legacy tables."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.thread_time() + children.ru_utime + children.ru_stime

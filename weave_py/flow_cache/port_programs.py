@@ -1,0 +1,117 @@
+"""Keeps the flow cache's programs on exactly those ports that may have them (`weave_py.flow_cache.cached_ports`)."""
+
+import contextlib
+import socket
+from collections.abc import Mapping, Set
+
+from fastdp.errors import KernelError
+from fastdp.offload import Offload
+from fastdp.offload_filters import detach_offload
+from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.links import interface_exists
+from linux.netlink.rtnetlink import Link, Rtnetlink
+from linux.netlink.rtnetlink.events import RTNLGRP_TC, SHARED_BLOCK, parse_ifindex, watch_interfaces
+from linux.netlink.traffic_control import TrafficControl
+from weave_py.bridge import bypass
+from weave_py.bridge.tap import TAP_NAME
+from weave_py.flow_cache.cached_ports import find_obstacle, find_shared_setting, leads_to_container
+
+
+class PortPrograms:
+    """The programs on one bridge. Its descriptor is readable when interfaces, qdiscs or filters have changed."""
+
+    def __init__(self, bridge: str, offload: Offload) -> None:
+        self._bridge = bridge
+        self._offload = offload
+        self._notifications = watch_interfaces(RTNLGRP_TC)
+        # The index of the bridge; None while all ports must be examined again.
+        self._index: int | None = None
+        # By index, the name of each container's port and why it keeps the full path. Replaced, since others read it.
+        self.ports: dict[int, tuple[str, str]] = {}
+        # By index, the bridge and the VXLAN devices if they must see every packet, and why.
+        self.shared_obstacles: dict[int, str] = {}
+        # By index, why the kernel refused the programs.
+        self.failures: dict[int, str] = {}
+
+    def fileno(self) -> int:
+        return self._notifications.fileno()
+
+    def close(self) -> None:
+        self._notifications.close()
+
+    def reconcile(self, *, review: bool = False) -> None:
+        """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError.
+
+        A `review` examines all of them: the kernel reports no tcx program, and few changes inside a container.
+        """
+        events = list(self._notifications.read_notifications())
+        if not (events or self.failures or review) and self._index is not None:
+            return
+        previous, self._index = self._index, None
+        with Rtnetlink() as host, TrafficControl() as filters:
+            bridge = host.get_link(self._bridge)
+            master, mtu = (-1, 0) if bridge is None else (bridge.index, bridge.mtu)
+            is_vague = any(event.kind == NLMSG_OVERRUN or parse_ifindex(event) == SHARED_BLOCK for event in events)
+            if review or master != previous or is_vague:
+                stale = dict.fromkeys((*self.ports, *self.shared_obstacles))
+                stale |= {link.index: link for link in host.list_links()}
+            else:
+                indices = {parse_ifindex(event) for event in events} - {0}
+                # One attempt at a time, since each may run the verifier.
+                indices.update(list(self.failures)[:1])
+                stale = {index: host.get_link_by_index(index) for index in indices}
+            ports, qdiscs = dict(self.ports), filters.list_qdiscs()
+            self.failures = {index: reason for index, reason in self.failures.items() if index not in stale}
+            self._examine_shared(filters, stale, master, qdiscs)
+            for index, link in stale.items():
+                if link is not None and leads_to_container(link, master):
+                    obstacle = find_obstacle(host, filters, link, qdiscs.get(index, set()), mtu)
+                    ports[index] = link.name, self._update_port(link, obstacle)
+                elif ports.pop(index, None) is not None:
+                    self._offload.invalidate_flows()
+                    detach_offload(index)
+            if ports:
+                self._attach_sinks(master)
+        self.ports, self._index = ports, master
+
+    def _examine_shared(
+        self, filters: TrafficControl, stale: Mapping[int, Link | None], bridge: int, qdiscs: Mapping[int, Set[str]]
+    ) -> None:
+        obstacles = {index: reason for index, reason in self.shared_obstacles.items() if index not in stale}
+        for index, link in stale.items():
+            if link and (setting := find_shared_setting(filters, link, bridge, qdiscs.get(index, set()))):
+                obstacles[index] = f"{link.name} has {setting}"
+        self.shared_obstacles = obstacles
+
+    def _update_port(self, port: Link, obstacle: str) -> str:
+        """Attach or detach the programs. Return why the port keeps the full path, or ""."""
+        if not obstacle:
+            try:
+                self._offload.attach_port(port.index)
+                return ""
+            except KernelError as error:
+                obstacle = str(error)
+                if interface_exists(port.index):
+                    self.failures = self.failures | {port.index: obstacle}
+        if self.ports.get(port.index) != (port.name, obstacle):
+            self._stop_caching(port)
+        return obstacle
+
+    def _stop_caching(self, port: Link) -> None:
+        """End a port's flows. Its new programs drop the copies that are on their way, and update conntrack."""
+        self._offload.invalidate_flows()
+        try:
+            if port.alias != bypass.MARK:
+                self._offload.attach_plain_port(port.index)
+            else:
+                detach_offload(port.index)
+        except KernelError:
+            detach_offload(port.index)
+        self._offload.invalidate_flows()
+
+    def _attach_sinks(self, bridge: int) -> None:
+        """Keep the copies that renew leases from this host's stack and from sleeve, unless a qdisc is in the way."""
+        with contextlib.suppress(KernelError):
+            self._offload.attach_bridge(bridge)
+        with contextlib.suppress(KernelError, OSError):
+            self._offload.attach_plain_port(socket.if_nametoindex(TAP_NAME))

@@ -1,0 +1,90 @@
+"""Checks of the fast paths: the kernel refuses the cache, TCP takes the full path, or the host's setup is bypassed."""
+
+from collections.abc import Iterator
+
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, pluralize, warning
+
+# With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
+_MIN_FRAMES = 1_000_000
+_FRAME_COUNTERS = ("out-unicast", "in-unicast")
+_LEASE_DIFFERENCE = "cached flows notice a changed rule, route, next hop or conntrack entry up to 1.5 s late"
+_PROTOCOL_DIFFERENCES = {
+    "tcp": "TCP may retransmit after segments with IP options",
+    "udp": "a datagram can overtake a fragmented one",
+}
+
+
+def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
+    """Flows take the full path although the flow cache is not turned off."""
+    cache, fastdp = host.sections.get("FlowCache"), host.sections.get("Router", {}).get("Fastdp")
+    if cache is None:
+        return
+    is_required = cache["Mode"] == "on"
+    # If there is no fastdp at all, that was chosen or is another check's finding.
+    if cache["Problem"] and fastdp and (is_required or "Ports" in cache):
+        yield warning(
+            f"the flow cache cannot run, which costs CPU time: {cache['Problem']}",
+            "fix this and restart the router; or start it with --flow-cache off",
+        )
+    if is_required and cache.get("Suspended"):
+        yield warning(
+            f"the flow cache is suspended, which costs CPU time: {cache['Suspended']}",
+            "end that, or start the router with --flow-cache off",
+        )
+    if count := cache.get("Counts", {}).get("table-full"):
+        yield warning(
+            f"the flow cache's table was full {count} times, which costs CPU time for new TCP connections",
+            "keep the host below 65,536 open connections between containers",
+            key="the flow cache's table was full",
+        )
+    frames = sum(fastdp["Counts"].get(name, 0) for name in _FRAME_COUNTERS) if fastdp else 0
+    if cache.get("TCPProblem") and (is_required or frames >= _MIN_FRAMES):
+        yield warning(f"TCP is not cached, which costs CPU time: {cache['TCPProblem']}", cache["TCPRemedy"])
+
+
+def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
+    """Foreign rules that need every packet see only samples of cached flows."""
+    cache = host.sections.get("FlowCache")
+    if cache is None or not cache["Protocols"]:
+        return
+    if cache["Mode"] == "on":
+        remedy = "start the router with --flow-cache auto, which caches nothing that reaches the rule"
+        if problem := cache.get("RulesProblem"):
+            yield warning(f"the flow cache may bypass rules that judge single packets: {problem}", remedy)
+        for rule in cache.get("JudgingRules", ()):
+            yield warning(f"the flow cache bypasses {rule}, which judges single packets", remedy)
+    for rule in cache.get("CountingRules", ()):
+        yield warning(
+            f"the flow cache bypasses {rule}, which therefore counts or logs too few packets",
+            "if it must see every packet, start the router with --flow-cache off",
+        )
+
+
+def find_dropped_routed_packets(host: CheckedHost) -> Iterator[Finding]:
+    """Direct routing drops what the host itself routes from its containers to those of a peer."""
+    fastdp = host.sections.get("Router", {}).get("Fastdp")
+    if fastdp and (count := fastdp["Drops"].get("routed-by-host")):
+        yield warning(
+            f"direct routing has dropped {count} packets that this host routed from its containers to those of a peer",
+            "let the overlay carry them; if the host's routes are wanted, start the router with --direct-routing off",
+            key="direct routing has dropped packets",
+        )
+
+
+def describe_differences(host: CheckedHost) -> list[str]:
+    """Return how the cache on this host differs from the plain bridge, and which ports it leaves out."""
+    cache = host.sections.get("FlowCache")
+    if cache is None:
+        return []
+    effect = ", so the sequence numbers of uncached TCP connections are checked only by their endpoints"
+    lines = [
+        f"it has changed {name} from {value}{effect if name.endswith('be_liberal') else ''}"
+        for name, value in cache.get("PreviousSysctls", {}).items()
+    ]
+    if cache["Protocols"] and cache.get("Ports"):
+        differences = [_LEASE_DIFFERENCE, *(_PROTOCOL_DIFFERENCES[protocol] for protocol in cache["Protocols"])]
+        lines.append(f"{'; '.join(differences)}. --flow-cache off avoids this")
+    if cache["Protocols"] and (uncached := cache.get("UncachedPorts")):
+        lines.append(f"it leaves out {pluralize(len(uncached), 'port')}; 'weave status flow-cache' has the reasons")
+    return lines

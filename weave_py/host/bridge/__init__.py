@@ -1,1 +1,0 @@
-"""The bridge `weave`, its TAP port and its addresses."""

@@ -1,0 +1,233 @@
+"""The probes that one test pod sends to the others.
+
+All probes run concurrently. Each is repeated until it succeeds or the time is up, because routes, Services, names and
+policies take effect some time after a pod has started.
+"""
+
+import contextlib
+import socket
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TypedDict
+
+from weave_py.kubernetes.check.manifest import DENIED_PORT, DOMAIN_ANNOTATION, OPEN_PORT, RELOAD_ANNOTATION
+from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError
+
+_MAX_THREADS = 64
+_MTU_FILE = Path("/sys/class/net/eth0/mtu")
+# ip(7), ipv6(7): with PMTUDISC_PROBE, datagrams are never fragmented, and the cached path MTU is ignored.
+_IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE = 10, 23, 3
+# The IP and UDP headers.
+_HEADER_BYTES = {socket.AF_INET: 28, socket.AF_INET6: 48}
+_SMALL_PACKET_BYTES = 64
+_IP_MTU, _IPV6_MTU = 14, 24
+# A router that uses only sleeve gives pods an MTU near 64 KiB, and relies on path MTU discovery.
+_UNLIMITED_MTU = 65000
+
+
+@dataclass(frozen=True, slots=True)
+class Timing:
+    """All times are in seconds."""
+
+    # For all attempts of a probe; longer than the 5 s for which CoreDNS caches a missing name.
+    patience: float = 20.0
+    attempt_timeout: float = 2.0
+    retry_interval: float = 0.3
+    # How much later than a small datagram a large one may arrive, since it may take another data path.
+    reordering: float = 0.2
+
+
+TIMING = Timing()
+
+
+class ProbeResult(TypedDict):
+    """A probe of the pod `Target`. `Error` is empty on success. `MTU` is the largest packet that passed."""
+
+    Check: str
+    Target: str
+    Error: str
+    MTU: int
+
+
+class ProbeError(Exception):
+    """An attempt failed; the text is the same for all targets with this fault."""
+
+    def __init__(self, text: str, mtu: int = 0) -> None:
+        super().__init__(text)
+        self.mtu = mtu
+
+
+@dataclass(frozen=True, slots=True)
+class _Probe:
+    """`attempt` raises ProbeError. It returns the MTU if it measures one."""
+
+    check: str
+    target: str
+    attempt: Callable[[], int | None]
+    extra_patience: float = 0.0
+
+
+def run_probes(given: PluginInput, own_name: str, *, policy: bool) -> list[ProbeResult]:
+    """Probe the other ready pods among the objects: their isolation, or everything else. Raises PluginInputError."""
+    pods = {pod["metadata"]["name"]: pod for pod in given.select_objects("Pod")}
+    if own_name not in pods:
+        raise PluginInputError(f"the pod {own_name} is not among the test pods")
+    services = {service["metadata"]["name"]: service for service in given.select_objects("Service")}
+    probes: list[_Probe] = []
+    for name, pod in pods.items():
+        if name == own_name or not is_pod_ready(pod):
+            continue
+        if not policy:
+            probes += _plan_probes(pod, services[name])
+        elif given.select_objects("NetworkPolicy"):
+            probes += [_Probe("policy", name, partial(_probe_policy, ip, name)) for ip in _list_addresses(pod)]
+    with ThreadPoolExecutor(_MAX_THREADS) as executor:
+        return list(executor.map(_repeat_probe, probes))
+
+
+def is_pod_ready(pod: Object) -> bool:
+    conditions = pod.get("status", {}).get("conditions", ())
+    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
+
+
+def _list_addresses(pod: Object) -> list[str]:
+    return [entry["ip"] for entry in pod["status"]["podIPs"]]
+
+
+def _plan_probes(pod: Object, service: Object) -> Iterator[_Probe]:
+    name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
+    addresses, service_addresses = _list_addresses(pod), service["spec"]["clusterIPs"]
+    for address in addresses:
+        yield _Probe("pod", name, partial(_probe_pod, address, name))
+        yield _Probe("mtu", name, partial(_probe_mtu, address))
+    # A dual-stack cluster gives a Service both families even if pods have only one.
+    families = {_find_family(address) for address in addresses}
+    for address in [address for address in service_addresses if _find_family(address) in families] or service_addresses:
+        yield _Probe("service", name, partial(_probe_tcp, address, OPEN_PORT, name))
+    # The search path completes this name, whatever the cluster's domain is.
+    yield _Probe("dns", name, partial(_probe_name, f"{name}.{namespace}.svc", service_addresses))
+    annotations = pod["metadata"].get("annotations", {})
+    if DOMAIN_ANNOTATION in annotations:
+        attempt = partial(_probe_name, f"{name}.{namespace}.{annotations[DOMAIN_ANNOTATION]}.", addresses)
+        yield _Probe("weavedns", name, attempt, float(annotations[RELOAD_ANNOTATION]))
+
+
+def _repeat_probe(probe: _Probe) -> ProbeResult:
+    deadline = time.monotonic() + TIMING.patience + probe.extra_patience
+    while True:
+        try:
+            return ProbeResult(Check=probe.check, Target=probe.target, Error="", MTU=probe.attempt() or 0)
+        except ProbeError as error:
+            if time.monotonic() >= deadline:
+                return ProbeResult(Check=probe.check, Target=probe.target, Error=str(error), MTU=error.mtu)
+        time.sleep(TIMING.retry_interval)
+
+
+def _find_family(address: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in address else socket.AF_INET
+
+
+def _describe_protocol(protocol: str, address: str) -> str:
+    return f"{protocol} over IPv6" if ":" in address else protocol
+
+
+def _describe_error(error: OSError) -> str:
+    return (error.strerror or str(error)).lower()
+
+
+def _probe_tcp(address: str, port: int, name: str) -> None:
+    try:
+        with socket.create_connection((address, port), TIMING.attempt_timeout) as connection:
+            answer = connection.recv(256)
+    except OSError as error:
+        raise ProbeError(f"{_describe_protocol('TCP', address)}: {_describe_error(error)}") from error
+    if answer != name.encode():
+        raise ProbeError(f"{_describe_protocol('TCP', address)}: another server answers at {address}")
+
+
+def _probe_pod(address: str, name: str) -> None:
+    for port in (OPEN_PORT, DENIED_PORT):
+        _probe_tcp(address, port, name)
+    _send_datagram(address, _SMALL_PACKET_BYTES)
+
+
+def _probe_policy(address: str, name: str) -> None:
+    try:
+        socket.create_connection((address, DENIED_PORT), TIMING.attempt_timeout).close()
+    except OSError:
+        # The open port comes second, so that the policy is known to be in force when it is tested.
+        try:
+            return _probe_tcp(address, OPEN_PORT, name)
+        except ProbeError as error:
+            raise ProbeError(f"an allowed port is blocked ({error})") from error
+    raise ProbeError(f"a denied port is open ({_describe_protocol('TCP', address)})")
+
+
+def _probe_name(name: str, expected: list[str]) -> None:
+    try:
+        found = {str(row[4][0]) for row in socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)}
+    except OSError as error:
+        raise ProbeError(_describe_error(error)) from error
+    if found != set(expected):
+        raise ProbeError(f"{name} is {', '.join(sorted(found))} instead of {', '.join(sorted(expected))}")
+
+
+def _probe_mtu(address: str) -> int:
+    """Send a packet of the pod's MTU. If it is lost, find the largest one that passes by bisection."""
+    mtu = int(_MTU_FILE.read_text())
+    if _send_datagram(address, mtu):
+        return mtu
+    if mtu >= _UNLIMITED_MTU:
+        path_mtu = _read_path_mtu(address)
+        if path_mtu < mtu and _send_datagram(address, path_mtu):
+            return path_mtu
+    passes, fails = _SMALL_PACKET_BYTES, mtu
+    while fails - passes > 1:
+        size = (passes + fails) // 2
+        passes, fails = (size, fails) if _send_datagram(address, size) else (passes, size)
+    family = "IPv6 packets" if ":" in address else "packets"
+    raise ProbeError(f"the pods' MTU is {mtu}, but only {family} of up to {passes} bytes pass", passes)
+
+
+def _read_path_mtu(address: str) -> int:
+    """The path MTU that the kernel has learnt from ICMP errors. Raises ProbeError."""
+    option = (socket.IPPROTO_IPV6, _IPV6_MTU) if ":" in address else (socket.IPPROTO_IP, _IP_MTU)
+    try:
+        with socket.socket(_find_family(address), socket.SOCK_DGRAM) as sock:
+            sock.connect((address, OPEN_PORT))
+            return sock.getsockopt(*option)
+    except OSError as error:
+        raise ProbeError(f"{_describe_protocol('UDP', address)}: {_describe_error(error)}") from error
+
+
+def _send_datagram(address: str, packet_size: int) -> bool:
+    """Whether an unfragmented packet of this size arrives. Raises ProbeError if a small one does not arrive either.
+
+    The small one follows the other, so its answer shows a loss without a long timeout.
+    """
+    family = _find_family(address)
+    size, has_answer = packet_size - _HEADER_BYTES[family], False
+    try:
+        # The socket is not connected, so that ICMP errors about the large packet do not hide the answer.
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            if family == socket.AF_INET:
+                sock.setsockopt(socket.IPPROTO_IP, _IP_MTU_DISCOVER, _PMTUDISC_PROBE)
+            else:
+                sock.setsockopt(socket.IPPROTO_IPV6, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE)
+            sock.settimeout(TIMING.attempt_timeout)
+            # A veth whose other end has a smaller MTU may fail the call, which is a loss like any other.
+            with contextlib.suppress(OSError):
+                sock.sendto(bytes(size), (address, OPEN_PORT))
+            sock.sendto(b"\0", (address, OPEN_PORT))
+            while sock.recv(16) != b"%d" % size:
+                has_answer = True
+                sock.settimeout(TIMING.reordering)
+    except OSError as error:
+        if has_answer:
+            return False
+        raise ProbeError(f"{_describe_protocol('UDP', address)}: {_describe_error(error)}") from error
+    return True

@@ -1,0 +1,229 @@
+"""Keeps the router in step with its cluster: dials nodes, reclaims departed peers' addresses, sets the node condition.
+
+    await Membership(client, Registry(client, own, reachable=…), router, own_addresses).run()      until cancelled
+
+A new node is dialled. When a node is deleted, all routers try to take over its addresses after a random delay, and one
+succeeds. Only then is the node no longer dialled. API errors only cause delays; any other error is raised by `run`.
+"""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+from random import Random
+from typing import Protocol, TypeVar
+
+from weave_py.kube.backoff import retry_delay
+from weave_py.kube.bridge_addresses import publish_bridge_addresses
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import ApiError, KubeError
+from weave_py.kube.events import EventRecorder
+from weave_py.kube.reflector import Reflector
+from weave_py.kube.resource import NODES
+from weave_py.kube.timing import TIMING
+from weave_py.kube.watch import Deleted, watch
+from weave_py.kubernetes import node_status
+from weave_py.kubernetes.absent_routers import AbsentRouters
+from weave_py.kubernetes.node_status import STARTING, Condition, NodeStatus, Problem
+from weave_py.kubernetes.peers import DialTargets, trim_node
+from weave_py.kubernetes.reclaim import PeerRegistry
+
+_T = TypeVar("_T")
+_LOG = logging.getLogger("weave.kube")
+_NOT_FOUND = 404
+
+
+class RouterControl(Protocol):
+    """The router, as this module uses it."""
+
+    async def connect(self, addresses: Sequence[str], replace: bool) -> None:
+        """Connect to these addresses; with `replace`, forget those of all other nodes."""
+
+    async def remove_peer(self, peer: str) -> None:
+        """Take over the addresses of a peer. Raises KubeError if that fails; the call is then retried."""
+
+    def find_problem(self) -> Problem | None:
+        """Why new pods would not work on this node; None if they would."""
+
+    def get_ring_range(self) -> str:
+        """The range of the address ring; empty while there is no ring."""
+
+    def list_nicknames(self) -> Collection[str]:
+        """The nicknames of the peers in the mesh, which are the names of their nodes."""
+
+
+class Membership:
+    """`own_addresses` are this host's, as text. With `follow_nodes` the router dials the nodes of the cluster.
+
+    `list_bridge_addresses` returns the host's current addresses on the pods' bridge.
+    """
+
+    def __init__(
+        self,
+        client: KubeClient,
+        registry: PeerRegistry,
+        router: RouterControl,
+        own_addresses: Collection[str],
+        *,
+        follow_nodes: bool = True,
+        events: EventRecorder | None = None,
+        list_bridge_addresses: Callable[[], Collection[str]] | None = None,
+        rng: Random | None = None,
+        clock: Callable[[], float] = time.monotonic,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        log: logging.Logger = _LOG,
+    ) -> None:
+        self._client = client
+        self._registry = registry
+        self._router = router
+        self._follow_nodes = follow_nodes
+        self._events = events
+        self._list_bridge_addresses = list_bridge_addresses
+        self._rng = rng or Random()
+        self._clock = clock
+        self._sleep = sleep
+        self._log = log
+        self._targets = DialTargets(registry.own.node, own_addresses)
+        self._status = NodeStatus()
+        self.nodes = Reflector(trim_node, self._rng)
+        self._departed = asyncio.Event()
+        # The operations that are being retried, each with its last error.
+        self._failing: dict[str, str] = {}
+
+    @property
+    def last_error(self) -> str:
+        """Why this node cannot follow its cluster; empty if it can."""
+        return next(iter(self._failing.values()), self.nodes.last_error)
+
+    async def run(self) -> None:
+        """Run until cancelled; errors of the API server do not end it."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._watch_nodes())
+            tasks.create_task(self._reclaim_addresses())
+            tasks.create_task(self._maintain_condition())
+            tasks.create_task(self._record_ring())
+            tasks.create_task(self._check_absent_routers())
+            if self._list_bridge_addresses is not None:
+                own = self._registry.own.node
+                get_uid = partial(self.nodes.get_uid, ("", own))
+                tasks.create_task(
+                    publish_bridge_addresses(
+                        self._client, own, self._list_bridge_addresses, get_uid, self._log, self._sleep
+                    )
+                )
+
+    async def _watch_nodes(self) -> None:
+        """Watch the nodes: dial new ones at once, and signal deletions to `_reclaim_addresses`."""
+        events = watch(self._client, NODES, trim_node, reflector=self.nodes, clock=self._clock, sleep=self._sleep)
+        async with contextlib.aclosing(events):
+            async for event in events:
+                if isinstance(event, Deleted):
+                    self._departed.set()
+                elif self.nodes.synced:
+                    await self._update_targets(dropping=not self._departed.is_set())
+
+    async def _update_targets(self, *, dropping: bool) -> None:
+        if not self._follow_nodes:
+            return
+        change = self._targets.update(list(self.nodes.objects.values()), dropping=dropping)
+        if change is not None:
+            addresses, replace = change
+            await self._router.connect(addresses, replace)
+
+    async def _reclaim_addresses(self) -> None:
+        """Take over the addresses of departed nodes, at the start and after each deletion, until none is left."""
+        await self._retry_operation("registering this node's peer", self._register_peer)
+        while True:
+            self._departed.clear()
+            incomplete = not await self._retry_operation("removing peers of nodes that are gone", self._reclaim_once)
+            if self.nodes.synced:
+                # If another node was deleted meanwhile, keep dialling it until its addresses have been reclaimed.
+                await self._update_targets(dropping=not self._departed.is_set())
+            with contextlib.suppress(TimeoutError):
+                retry = TIMING.reclaim_retry * (1 + self._rng.random()) if incomplete else None
+                async with asyncio.timeout(retry):
+                    await self._departed.wait()
+                await self._sleep(TIMING.max_reclaim_delay * self._rng.random())
+
+    async def _register_peer(self) -> None:
+        """Register our peer. Its node must exist, since other nodes would otherwise take over its addresses."""
+        own = self._registry.own.node
+        try:
+            await self._client.get(NODES, own)
+        except ApiError as error:
+            if error.status != _NOT_FOUND:
+                raise
+            raise KubeError(f"the cluster has no node {own}: HOSTNAME must be its name there (spec.nodeName)") from None
+        await self._registry.register_own_peer()
+
+    async def _reclaim_once(self) -> bool:
+        return await self._registry.reclaim(self._router.remove_peer)
+
+    async def _maintain_condition(self) -> None:
+        failures = 0
+        own = self._registry.own.node
+        while True:
+            self._status.record_health(self._clock(), self._router.find_problem())
+            node = self.nodes.objects.get(("", own)) if self.nodes.synced else None
+            condition = self._status.due(self._clock(), node)
+            latest = condition or self._status.written
+            wait = TIMING.unavailable_interval if latest and latest.unavailable else TIMING.health_interval
+            if condition is not None:
+                try:
+                    await node_status.patch_condition(self._client, own, condition, time.time)
+                except KubeError as error:
+                    failures += 1
+                    wait = self._log_failure("setting the condition of this node", error, failures)
+                else:
+                    failures = 0
+                    self._announce_condition(self._status.written, condition)
+                    self._status.record_written(self._clock(), condition)
+            await self._sleep(wait)
+
+    def _announce_condition(self, previous: Condition | None, condition: Condition) -> None:
+        """Log a new condition, and record an Event unless it is part of an ordinary start."""
+        cause = f": {condition.text}" if condition.unavailable else ""
+        self._log.info("[kube] node %s: %s%s", self._registry.own.node, condition.reason, cause)
+        if self._events is None or condition.reason == STARTING:
+            return
+        if condition.unavailable:
+            self._events.record_node_event(condition.reason, f"this node takes no new pods{cause}")
+        elif previous is not None and previous.unavailable and previous.reason != STARTING:
+            self._events.record_node_event(condition.reason, "this node takes new pods again", warning=False)
+
+    async def _check_absent_routers(self) -> None:
+        absent = AbsentRouters(self._client, self._registry.own.node, self._rng, self._log)
+        while True:
+            await self._sleep(TIMING.unavailable_after)
+            try:
+                await absent.check_nodes(self.nodes.objects.values(), self._router.list_nicknames())
+            except KubeError as error:
+                self._log.debug("[kube] checking the nodes whose routers are absent: %s", error)
+
+    async def _record_ring(self) -> None:
+        """Record in the cluster that a ring exists, as soon as there is one."""
+        while not (address_range := self._router.get_ring_range()):
+            await self._sleep(TIMING.health_interval)
+        await self._retry_operation(
+            "recording that there is a ring", lambda: self._registry.mark_founded(address_range)
+        )
+
+    async def _retry_operation(self, description: str, operation: Callable[[], Awaitable[_T]]) -> _T:
+        """Repeat an operation with backoff until it raises no KubeError."""
+        failures = 0
+        while True:
+            try:
+                result = await operation()
+                self._failing.pop(description, None)
+                return result
+            except KubeError as error:
+                failures += 1
+                self._failing[description] = str(error)
+                await self._sleep(self._log_failure(description, error, failures))
+
+    def _log_failure(self, description: str, error: KubeError, failures: int) -> float:
+        """Log a failure, as a warning only the first time, and return the seconds until the next attempt."""
+        self._log.log(logging.WARNING if failures == 1 else logging.DEBUG, "[kube] %s: %s", description, error)
+        return retry_delay(failures, self._rng, error.retry_after if isinstance(error, ApiError) else None)

@@ -1,0 +1,74 @@
+"""Names the ports of pods that Weave Net or an earlier release started, from the API server's list of this node's pods.
+
+CNI ADD names the port of every other pod, so the API server is asked only while an unnamed port exists.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, scan_bridge
+from weave_py.bridge.ports.pod_names import name_port
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
+from weave_py.kube.resource import PODS
+from weave_py.kube.watch import Applied, Deleted, Synced, watch
+from weave_py.kubernetes.names import FINISHED_PHASES
+
+# A pod's status shows its address some seconds after its start. A port that is unnamed after this is not a pod's.
+_STATUS_TIMEOUT_S = 120.0
+
+
+async def name_existing_ports(config: ApiConfig, node: str, bridge: str) -> None:
+    """Name the ports that have no name now. Returns when all have one, or are not pods'. Raises HostError, OSError."""
+    attached = await asyncio.to_thread(scan_bridge, bridge)
+    unnamed = [container for container in attached if not container.pod and container.ident != EXPOSED]
+    if not unnamed:
+        return
+    pods: dict[str, list[str]] = {}
+    with contextlib.suppress(TimeoutError):
+        async with (
+            KubeClient(config) as client,
+            contextlib.aclosing(
+                watch(client, PODS, _trim_pod, query={"fieldSelector": f"spec.nodeName={node}"})
+            ) as events,
+            asyncio.timeout(None) as deadline,
+        ):
+            async for event in events:
+                match event:
+                    case Applied(pod):
+                        pods[_format_name(pod)] = pod["addresses"]
+                    case Deleted(pod):
+                        pods.pop(_format_name(pod), None)
+                    case Synced():
+                        deadline.reschedule(asyncio.get_running_loop().time() + _STATUS_TIMEOUT_S)
+                if deadline.when() is not None:
+                    unnamed = await asyncio.to_thread(_name_ports, unnamed, pods)
+                    if not unnamed:
+                        return
+
+
+def _trim_pod(pod: Mapping[str, Any]) -> dict[str, Any] | None:
+    status = pod.get("status", {})
+    if pod.get("spec", {}).get("hostNetwork") or status.get("phase") in FINISHED_PHASES:
+        return None
+    addresses = [entry.get("ip") for entry in status.get("podIPs") or ()] or [status.get("podIP")]
+    return {"metadata": {key: pod["metadata"][key] for key in ("name", "namespace")}, "addresses": addresses}
+
+
+def _format_name(pod: Mapping[str, Any]) -> str:
+    return f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
+
+
+def _name_ports(containers: Iterable[AttachedContainer], pods: Mapping[str, list[str]]) -> list[AttachedContainer]:
+    """Name each port whose address exactly one pod has, since an ended pod may still list it. Returns the others."""
+    unnamed = []
+    for container in containers:
+        addresses = {cidr.partition("/")[0] for cidr in container.cidrs}
+        names = [name for name, listed in pods.items() if not addresses.isdisjoint(listed)]
+        if len(names) == 1:
+            name_port(container.port, names[0])
+        else:
+            unnamed.append(container)
+    return unnamed

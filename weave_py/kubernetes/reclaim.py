@@ -1,0 +1,176 @@
+"""Adds this node to the cluster's registry of peers, and removes peers whose nodes are gone.
+
+    registry = Registry(client, Listed("7a:…", "node-1"))
+    await registry.lacks_us()                         was our peer removed while we were down?
+    await registry.consensus(nodes)                   the N of `consensus=N` for a router without a ring
+    await registry.add()                              register our peer
+    await registry.reclaim(remove_peer)               take over from departed nodes; True if nothing is left to do
+    await registry.mark_founded("10.32.0.0/12")       record that a ring exists
+
+Removing a peer needs a lock, an annotation that Weave Net 2.8 respects too. Changes use optimistic concurrency: each
+is a PUT of the ConfigMap as it was read, with one edit, and after a conflict (409) the ConfigMap is read again. A
+missing ConfigMap is created. All calls raise KubeError.
+"""
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from random import Random
+
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import ApiError
+from weave_py.kube.resource import CONFIG_MAPS, NODES, Object
+from weave_py.kube.timing import TIMING
+from weave_py.kubernetes import registry
+from weave_py.kubernetes.peers import name_of
+from weave_py.kubernetes.registry import RegistryEntry, RingRecord
+
+_LOG = logging.getLogger("weave.kube")
+_MAX_PASSES = 3
+
+# Returns the edited ConfigMap, or None if it needs no change.
+Edit = Callable[[Object], Object | None]
+
+
+class PeerRegistry:
+    """The registry of peers, as our peer uses it. `reachable` returns whether a peer is in the mesh."""
+
+    def __init__(
+        self,
+        client: KubeClient,
+        own: RegistryEntry,
+        *,
+        reachable: Callable[[str], bool] = lambda peer: False,
+        rng: Random | None = None,
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        log: logging.Logger = _LOG,
+    ) -> None:
+        self.own = own
+        self._client = client
+        self._reachable = reachable
+        self._rng = rng or Random()
+        self._sleep = sleep
+        self._log = log
+
+    async def was_own_peer_removed(self) -> bool:
+        """Whether other peers are listed but ours is not. They then took over our ranges, so our stored state is stale.
+
+        An empty list proves nothing, since the peer that removes others is always listed.
+        """
+        peers = registry.listed_peers(await self._read_config_map())
+        return bool(peers) and all(entry.peer != self.own.peer for entry in peers)
+
+    async def choose_consensus_size(self, nodes: Sequence[Object]) -> int:
+        """Return N for `--ipalloc-init consensus=N`, counting our node. The first caller in the cluster records it.
+
+        Call this before `add`.
+        """
+
+        def record(document: Object) -> Object | None:
+            if not registry.is_first_peer(document, self.own):
+                return None
+            return registry.with_ring(document, RingRecord(registry.router_count(nodes), founded=False))
+
+        return registry.consensus(await self._edit_config_map(record), nodes)
+
+    async def mark_founded(self, address_range: str) -> None:
+        """Record that a ring of this range exists, so that no node creates another one."""
+
+        def record(document: Object) -> Object | None:
+            ring = registry.ring(document) or RingRecord(0, founded=False)
+            founded = None if ring.founded else registry.with_ring(document, RingRecord(ring.nodes, founded=True))
+            return registry.with_range(founded or document, address_range) or founded
+
+        await self._edit_config_map(record)
+
+    async def register_own_peer(self) -> None:
+        """Add this node's peer to the list unless it is there."""
+        await self._edit_config_map(lambda document: registry.with_peer(document, self.own))
+
+    async def reclaim(self, remove_peer: Callable[[str], Awaitable[None]]) -> bool:
+        """Have the router take over the addresses of departed peers, and remove these from the list.
+
+        Returns False if some remain, because another node holds their lock or they are still connected. Retry later.
+        """
+        for _ in range(_MAX_PASSES):
+            document = await self._read_config_map()
+            nodes = {name_of(node) for node in await self._client.list_all(NODES)}
+            if self.own.node not in nodes:
+                self._log.warning("[kube] the cluster has no node %r: no peers are removed", self.own.node)
+                return False
+            departed = registry.departed(document, self.own, nodes)
+            if not departed:
+                if registry.holds_locks(document, self.own.peer):
+                    # A previous incarnation of our router exited while it held a lock.
+                    await self._edit_config_map(lambda current: registry.without_locks_of(current, self.own.peer))
+                return True
+            removed = [await self._remove_departed(entry, remove_peer) for entry in departed]
+            if not any(removed):
+                return False
+        return False
+
+    # --- changes ---
+
+    async def _remove_departed(self, departed: RegistryEntry, remove_peer: Callable[[str], Awaitable[None]]) -> bool:
+        """Remove one peer; False if another node holds the lock for it."""
+        if self._reachable(departed.peer):
+            self._log.info(
+                "[kube] peer %s is still connected, although its node %s was removed", departed.peer, departed.node
+            )
+            return False
+        if not await self._acquire_lock(departed):
+            return False
+        if any(entry.peer == departed.peer for entry in registry.listed_peers(await self._read_config_map())):
+            await remove_peer(departed.peer)
+            self._log.info(
+                "[kube] took over the addresses of peer %s, whose node %s was removed", departed.peer, departed.node
+            )
+        document = await self._edit_config_map(lambda current: registry.without_locks_of(current, departed.peer))
+        document = await self._edit_config_map(lambda current: registry.without_peer(current, departed.peer), document)
+        await self._edit_config_map(lambda current: registry.without_lock(current, departed.peer), document)
+        return True
+
+    async def _acquire_lock(self, gone: RegistryEntry) -> bool:
+        """Try to take the lock; returns whether we hold it. A conflict about another field is retried."""
+
+        def take(document: Object) -> Object | None:
+            holder = registry.lock_holder(document, gone.peer)
+            taken = holder == self.own.peer or any(entry.peer == holder for entry in registry.listed_peers(document))
+            return None if taken else registry.with_lock(document, gone.peer, self.own.peer)
+
+        return registry.lock_holder(await self._edit_config_map(take), gone.peer) == self.own.peer
+
+    async def _edit_config_map(self, edit: Edit, document: Object | None = None) -> Object:
+        """Apply an edit to the ConfigMap and write it, unless the edit returns None. Returns the resulting object.
+
+        Pass `document` if the ConfigMap has been read already.
+        """
+        while True:
+            if document is None:
+                document = await self._read_config_map()
+            edited = edit(document)
+            if edited is None:
+                return document
+            try:
+                return await self._client.update(CONFIG_MAPS, edited, manager=registry.MANAGER)
+            except ApiError as error:
+                if not error.conflict:
+                    raise
+            document = None
+            await self._sleep(TIMING.conflict_retry * (1 + self._rng.random()))
+
+    async def _read_config_map(self) -> Object:
+        """Read the ConfigMap, and create it if it does not exist."""
+        while True:
+            try:
+                return await self._client.get(CONFIG_MAPS, registry.NAME, registry.NAMESPACE)
+            except ApiError as error:
+                if error.status != 404:
+                    raise
+            meta = {"name": registry.NAME, "namespace": registry.NAMESPACE}
+            document = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": meta}
+            try:
+                return await self._client.create(CONFIG_MAPS, document, registry.NAMESPACE, manager=registry.MANAGER)
+            except ApiError as error:
+                if error.reason != "AlreadyExists":
+                    raise

@@ -1,0 +1,153 @@
+"""The format of the ConfigMap that lists a cluster's peers and holds the locks for their removal. Sans-IO.
+
+`kube-system/weave-net` has only annotations. Weave Net 2.8 reads and writes them too, so their values must match byte
+for byte. Two annotations are ours, and 2.8 preserves them unread. One has the number of nodes when the first ring was
+created, and whether a ring exists. The other has the ring's range, which the Helm chart compares with its value.
+"""
+
+import json
+import re
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from weave_py.kube.errors import KubeError
+from weave_py.kube.resource import Object
+from weave_py.kubernetes.peers import kubelet_is_alive, runs_router
+
+NAMESPACE, NAME = "kube-system", "weave-net"
+MANAGER = "kube-peers.weave.works"
+_PEERS_ANNOTATION = f"{MANAGER}/peers"
+_RING_ANNOTATION, _RANGE_ANNOTATION = "weave-py/ring", "weave-py/range"
+_INVALID_KEY_CHARACTERS = re.compile(r"[^A-Za-z0-9\-_./]")
+
+
+class RegistryEntry(NamedTuple):
+    """A registry entry: a peer name as text, and the name of its node."""
+
+    peer: str
+    node: str
+
+
+class RingRecord(NamedTuple):
+    """The number of nodes when the first peer recorded it, and whether a ring exists."""
+
+    nodes: int
+    founded: bool
+
+
+def _get_annotations(document: Object) -> dict[str, str]:
+    return document["metadata"].get("annotations") or {}
+
+
+def _with_annotations(document: Object, annotations: dict[str, str]) -> Object:
+    return {**document, "metadata": {**document["metadata"], "annotations": annotations}}
+
+
+def listed_peers(document: Object) -> list[RegistryEntry]:
+    """The registered peers. Raises KubeError if the list cannot be parsed, since replacing it would lose peers."""
+    text = _get_annotations(document).get(_PEERS_ANNOTATION)
+    if not text:
+        return []
+    try:
+        return [
+            RegistryEntry(str(entry["PeerName"]), str(entry["NodeName"])) for entry in json.loads(text)["Peers"] or []
+        ]
+    except (ValueError, KeyError, TypeError) as error:
+        raise KubeError(f"the list of peers in ConfigMap {NAMESPACE}/{NAME} cannot be read: {text[:80]!r}") from error
+
+
+def _with_list(document: Object, peers: Sequence[RegistryEntry]) -> Object:
+    entries = [{"PeerName": peer, "NodeName": node} for peer, node in peers]
+    text = json.dumps({"Peers": entries}, separators=(",", ":"), ensure_ascii=False)
+    return _with_annotations(document, {**_get_annotations(document), _PEERS_ANNOTATION: text})
+
+
+def with_peer(document: Object, added: RegistryEntry) -> Object | None:
+    """The document with the peer added; None if it is listed. An entry with another node's name is corrected."""
+    peers = listed_peers(document)
+    if added in peers:
+        return None
+    return _with_list(document, [*(entry for entry in peers if entry.peer != added.peer), added])
+
+
+def without_peer(document: Object, peer: str) -> Object:
+    return _with_list(document, [entry for entry in listed_peers(document) if entry.peer != peer])
+
+
+def lock_name(peer: str) -> str:
+    """The annotation that locks the removal of a peer."""
+    return f"{MANAGER}/{_INVALID_KEY_CHARACTERS.sub('_', peer)}"
+
+
+def lock_holder(document: Object, peer: str) -> str:
+    """The peer that holds the lock; empty if there is none."""
+    return _get_annotations(document).get(lock_name(peer), "")
+
+
+def with_lock(document: Object, peer: str, holder: str) -> Object:
+    return _with_annotations(document, {**_get_annotations(document), lock_name(peer): holder})
+
+
+def without_lock(document: Object, peer: str) -> Object:
+    return _with_annotations(document, {k: v for k, v in _get_annotations(document).items() if k != lock_name(peer)})
+
+
+def holds_locks(document: Object, holder: str) -> bool:
+    return holder in _get_annotations(document).values()
+
+
+def without_locks_of(document: Object, holder: str) -> Object:
+    """Release all locks of a peer."""
+    return _with_annotations(document, {k: v for k, v in _get_annotations(document).items() if v != holder})
+
+
+def departed(document: Object, own: RegistryEntry, nodes: Collection[str]) -> list[RegistryEntry]:
+    """The listed peers whose node does not exist, or whose node is ours and has come back with another peer name."""
+    others = (entry for entry in listed_peers(document) if entry.peer != own.peer)
+    return [entry for entry in others if entry.node not in nodes or entry.node == own.node]
+
+
+def ring(document: Object) -> RingRecord | None:
+    """The ring annotation; None if it is missing or malformed."""
+    try:
+        recorded = json.loads(_get_annotations(document).get(_RING_ANNOTATION, "null"))
+        return RingRecord(int(recorded["Nodes"]), bool(recorded["Founded"]))
+    except (ValueError, KeyError, TypeError):
+        return None
+
+
+def with_ring(document: Object, recorded: RingRecord) -> Object:
+    text = json.dumps({"Nodes": recorded.nodes, "Founded": recorded.founded}, separators=(",", ":"))
+    return _with_annotations(document, {**_get_annotations(document), _RING_ANNOTATION: text})
+
+
+def with_range(document: Object, address_range: str) -> Object | None:
+    """The document with the ring's range; None if it has that already."""
+    annotations = _get_annotations(document)
+    if annotations.get(_RANGE_ANNOTATION) == address_range:
+        return None
+    return _with_annotations(document, {**annotations, _RANGE_ANNOTATION: address_range})
+
+
+def is_first_peer(document: Object, own: RegistryEntry) -> bool:
+    """Whether we are the first peer: neither a ring nor another peer is recorded."""
+    return ring(document) is None and all(entry == own for entry in listed_peers(document))
+
+
+def consensus(document: Object, nodes: Sequence[Object]) -> int:
+    """Return N for `--ipalloc-init consensus=N` on a node without a ring.
+
+    The first ring needs a majority of the nodes, ours included. If a ring may exist already, or the first node counted
+    differently, a second ring must be prevented even while the owners of the first are slow to connect. N is then
+    chosen so that its quorum is all nodes whose kubelet posts its status. (A large group of later nodes that is cut off
+    from all owners could still create a second ring.)
+    """
+    count, recorded = router_count(nodes), ring(document)
+    if recorded is not None and not recorded.founded and recorded.nodes == count:
+        return count
+    return max(1, 2 * sum(runs_router(node) and kubelet_is_alive(node) for node in nodes) - 2)
+
+
+def router_count(nodes: Sequence[Object]) -> int:
+    """The expected number of routers, ours included."""
+    return max(1, sum(map(runs_router, nodes)))

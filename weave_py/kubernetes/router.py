@@ -1,0 +1,81 @@
+"""Starts a node's router.
+
+1. The address range must be unused on this host.
+2. `takeover` waits until the previous router has ended, ours or Weave Net's. All modules are imported before, since
+   pods may have no connectivity from then on.
+3. `node` queries the cluster for the other nodes, and for whether the stored state is still valid.
+4. The router runs, with a component from `node` that watches the cluster.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Sequence
+from functools import partial
+
+from mesh.base.names import format_peer_name
+from weave_py.bridge.tap import lock_host
+from weave_py.config.passwords import PasswordError
+from weave_py.config.settings import Settings, SettingsError
+from weave_py.daemon import process
+from weave_py.daemon.startup import choose_peer_name, open_store
+from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
+from weave_py.kube.config import ApiConfig
+from weave_py.kubernetes import init
+from weave_py.kubernetes.environment import KubeEnvironment
+from weave_py.kubernetes.manual_targets import ManualTargets
+from weave_py.kubernetes.node import Node
+from weave_py.kubernetes.ranges import check_ranges, resolve_ranges
+from weave_py.kubernetes.standby import answer_probes
+from weave_py.links.datapaths.encryption import forwards_cleartext
+from weave_py.log import configure_logging
+from weave_py.runtime.timing import TIMING
+from weave_py.store.passwords import SecretPasswordFile
+from weave_py.store.store import Store
+
+
+def run_router(
+    environment: KubeEnvironment, config: ApiConfig | None, arguments: Sequence[str], log: logging.Logger
+) -> int:
+    """Join the cluster and run the router; returns its exit code. `config` is None if there is no cluster."""
+    if not environment.needs_pod_subnet:
+        check_ranges(environment)
+    initial_settings = Settings(environment.build_arguments((), 1, arguments))
+    preloaded = process.preload(initial_settings)
+    init.remount_sysctls_writable(log)
+    with contextlib.ExitStack() as locks:
+        with answer_probes(environment.status_address):
+            await_previous_router(environment.db_prefix, log, terminate=False, timeout=TIMING.kube_old_pod_timeout)
+            locks.enter_context(
+                lock_weave_net_state(f"{environment.db_prefix}data.db", log, TIMING.kube_old_pod_timeout)
+            )
+        log = configure_logging(initial_settings.log_level)
+        store = open_store(initial_settings, log)
+        tap = lock_host()
+        name = choose_peer_name(initial_settings, store, log)
+        if environment.needs_pod_subnet:
+            environment = asyncio.run(resolve_ranges(environment, config, store, log))
+        node = Node(environment, config, name, log)
+        peers, count = asyncio.run(node.join(store))
+        manual = ManualTargets(store, peers)
+        peers = list(dict.fromkeys([*peers, *manual.stored]))
+        settings = Settings(environment.build_arguments(peers, count, [*arguments, "--name", format_peer_name(name)]))
+        passwords = _open_passwords(settings, store, log) if environment.password_secret and config else None
+        create_component = partial(node.create_component, manual=manual, awaits_targets=bool(settings.ready_patience))
+        return process.run_router(settings, log, create_component, store, preloaded, passwords, tap)
+
+
+def _open_passwords(settings: Settings, store: Store, log: logging.Logger) -> SecretPasswordFile | None:
+    """Load the passwords of a router that follows the Secret, and put them into the settings. Raises SettingsError."""
+    if settings.password or settings.password_file:
+        log.info("WEAVE_PASSWORD_SECRET is not followed, since a flag gives the password")
+        return None
+    given = settings.passwords[0] if settings.passwords else b""
+    try:
+        stored = SecretPasswordFile(
+            store.path, given, optional=settings.password_optional, was_unencrypted=lambda: forwards_cleartext(settings)
+        )
+    except PasswordError as error:
+        raise SettingsError(str(error)) from None
+    settings.set_passwords(stored.current())
+    return stored

@@ -1,0 +1,68 @@
+"""The mesh itself as a component: its listener and connections, the report's `Router`, and the topology's digest."""
+
+import errno
+import logging
+from collections.abc import Callable
+
+from mesh.tcp import MeshService
+from weave_py import __version__
+from weave_py.bridge.tap import TAP_NAME
+from weave_py.links import router_report
+from weave_py.links.datapaths.assembly import DataPaths
+from weave_py.links.direct_peers import DirectPeers
+from weave_py.runtime.component import Component, Detail, Report, SubjectDigest, Tasks
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.report import build_report
+
+
+def explain_bind_error(protocol: str, host: str, port: int, error: OSError) -> StartError:
+    """Return the error for a mesh port that cannot be bound, with a remedy."""
+    reason = (error.strerror or str(error)).lower()
+    if error.errno == errno.EADDRINUSE:
+        reason += "; is another router running here? Stop it, or choose another --port"
+    elif error.errno == errno.EADDRNOTAVAIL:
+        reason += "; --host is an address of this host"
+    return StartError(f"listen {protocol} {f'[{host}]' if ':' in host else host or '0.0.0.0'}:{port}: bind: {reason}")
+
+
+class MeshComponent(Component):
+    """The control plane's connections, and the data paths that are attached to them."""
+
+    def __init__(
+        self,
+        service: MeshService,
+        peers: DirectPeers,
+        datapaths: DataPaths,
+        start_tasks: Callable[[Tasks], None],
+        log: logging.Logger,
+    ) -> None:
+        self._service = service
+        self._peers = peers
+        self._datapaths = datapaths
+        self._start_tasks = start_tasks
+        self._log = log
+
+    async def start(self) -> None:
+        config = self._service.router.config
+        try:
+            await self._service.start(accept=False)
+        except OSError as error:
+            raise explain_bind_error("tcp", config.host, config.port, error) from error
+        # This task does not wait for the other components, because containers are cut off until peers have connected.
+        self._start_tasks({"mesh-listener": self._service.accept_connections})
+        self._log.info("Sniffing traffic on %s (via tap)", TAP_NAME)
+
+    async def stop(self) -> None:
+        await self._service.stop()
+
+    def report(self, detail: Detail) -> Report:
+        status = self._peers.status() if detail is Detail.FULL else self._peers.overview()
+        if detail is Detail.OVERVIEW:
+            return build_report(status, {}, __version__)
+        report = build_report(status, router_report.build_fields(self._service, self._datapaths), __version__)
+        if detail >= Detail.COUNTERS:
+            router_report.add_traffic(report["Router"]["Connections"], status, self._datapaths)
+        return report
+
+    def digests(self) -> dict[str, SubjectDigest]:
+        return {"topology": SubjectDigest(self._service.topology.digest, len(self._service.topology))}

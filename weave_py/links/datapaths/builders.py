@@ -1,0 +1,95 @@
+"""The list of data paths, in order of preference.
+
+To add a data path, implement `mesh.overlay.interfaces.DataPath`, write a builder for it, and put the builder in
+`BUILDERS`. No module outside this package names the class of a data path.
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from fastdp.datapath import EbpfDataPath
+from fastdp.per_peer import PerPeerDataPath
+from mesh.overlay.bindings import BindingTable
+from mesh.overlay.interfaces import DataPath, ForwardingTopology
+from mesh.overlay.tcp_fallback import TcpFallback
+from mesh.overlay.tcp_path import TcpDataPath
+from mesh.tcp import LoopScheduler, MeshService
+from sleeve.datapath import SleeveDataPath
+from sleeve.path import PacketPath
+from weave_py.bridge.repair import Restorer
+from weave_py.config.settings import Settings
+from weave_py.links.datapaths.restorers import TapGuard, restore_control_tap
+from weave_py.links.datapaths.setup import HostDatapath, read_underlay_options
+from weave_py.links.datapaths.tcp_streams import TcpStreams
+from weave_py.links.datapaths.transmit_devices import TransmitDevices
+
+
+class BuildContext(NamedTuple):
+    """What a builder may use.
+
+    It appends to `restorers` the functions that repair its kernel objects, and to `binding_readers` those that want the
+    mesh's bindings, which are created later. So are the `tap_guards`.
+    """
+
+    loop: asyncio.AbstractEventLoop
+    settings: Settings
+    host: HostDatapath
+    topology: ForwardingTopology
+    packets: PacketPath
+    restorers: list[Restorer]
+    binding_readers: list[Callable[[BindingTable], None]]
+    tap_guards: list[TapGuard]
+    log: logging.Logger
+    service: MeshService
+
+
+# A builder returns None if its data path is turned off, or if this host cannot run it.
+Builder = Callable[[BuildContext], DataPath | None]
+
+
+def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
+    host, kernel = context.host, context.host.kernel
+    if kernel is None:
+        return None
+    settings, tx_backend = context.settings, TransmitDevices(host.mtu)
+    path = EbpfDataPath(
+        context.loop, context.topology, kernel, port=settings.port, mtu=host.mtu, encryption=host.encryption,
+        log=context.log, tx_backend=tx_backend, underlay=read_underlay_options(settings),
+    )  # fmt: skip
+    restore_tap = partial(restore_control_tap, path, context.tap_guards)
+    context.restorers.extend(
+        (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)
+    )
+    context.restorers.extend((tx_backend.repair_devices, path.underlay.programs.restore))
+    context.binding_readers.append(path.underlay.set_bindings)
+    return path
+
+
+def _build_per_peer_vxlan(context: BuildContext) -> DataPath | None:
+    host, port = context.host, context.settings.port
+    if host.devices is None:
+        return None
+    context.restorers.extend((host.devices.repair_devices, host.devices.restore_ports))
+    return PerPeerDataPath(
+        context.loop, context.topology, host.devices, port=port, mtu=host.mtu, problem=host.problem, log=context.log
+    )
+
+
+def _build_sleeve(context: BuildContext) -> DataPath:
+    return SleeveDataPath(context.loop, context.topology, context.packets, mtu=context.host.mtu, log=context.log)
+
+
+def _build_tcp(context: BuildContext) -> DataPath | None:
+    if not context.settings.tcp_fallback:
+        return None
+    path = TcpDataPath(TcpStreams(context.service))
+    # The router keeps it alive as the gossiper of its channel.
+    TcpFallback(context.service.router, path, LoopScheduler(context.loop))
+    return path
+
+
+# Control messages identify a data path by its position, so all releases must agree on this order.
+BUILDERS: Sequence[Builder] = (_build_ebpf_vxlan, _build_per_peer_vxlan, _build_sleeve, _build_tcp)

@@ -1,0 +1,218 @@
+"""Creates the host's part of the data paths: the bridge, sleeve's TAP, and the kernel's VXLAN devices and programs.
+
+The kernel carries frames unless `--no-fastdp` forbids it, or encryption is needed and the kernel cannot do it. It uses
+eBPF programs or, if it accepts none, per-peer VXLAN. Otherwise all frames use sleeve, and the log gives the reason.
+"""
+
+import logging
+import os
+from collections.abc import Callable
+from typing import NamedTuple
+
+from fastdp.codec import DEFAULT_MTU
+from fastdp.inherited import InheritedPrograms, find_inherited
+from fastdp.ipsec import EncryptionPlan
+from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
+from fastdp.underlay import UnderlayOptions
+from fastdp.underlay_programs import attach_ahead
+from linux.bpf.elf import ObjectError
+from linux.errors import HostError, as_host_error
+from linux.netlink.links import get_link
+from mesh.base.names import PeerName, format_peer_name
+from weave_py.bridge import bypass
+from weave_py.bridge.device import MAX_TAP_MTU, ensure_bridge
+from weave_py.bridge.ports.mtu import find_underlays, update_container_mtus
+from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, join_bridge, open_control
+from weave_py.bridge.vxlan import per_peer as peer_vxlan
+from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, remove_vxlan, remove_vxlans
+from weave_py.config.settings import Settings
+from weave_py.links.datapaths.auto_mtu import choose_mtu, fastdp_mtu
+from weave_py.links.datapaths.encryption import has_ipsec_state, plan_encryption
+from weave_py.links.datapaths.inherited import remove_devices
+from weave_py.links.datapaths.per_peer_devices import PerPeerDevices
+from weave_py.links.datapaths.transmit_devices import as_kernel_error
+from weave_py.runtime.limits import raise_memory_lock
+
+
+class HostDatapath(NamedTuple):
+    """The host's part of the data paths, which is set up before the event loop runs."""
+
+    tap: int  # the descriptor of sleeve's TAP
+    kernel: AttachedPrograms | None
+    mtu: int  # the bridge's
+    encryption: EncryptionPlan
+    devices: PerPeerDevices | None = None
+    problem: str = ""  # why there are no eBPF programs; empty with --no-fastdp
+    inherited: InheritedPrograms | None = None  # the previous router's, which run until sleeve has taken over
+    previous_mtu: int | None = None  # the bridge's before this start, if it existed
+
+    @property
+    def fastdp_problem(self) -> str:
+        """Why the kernel carries no frames at all although it should; else empty."""
+        return self.problem if self.devices is None else ""
+
+    @property
+    def previous_short_id(self) -> int | None:
+        """The short id of the previous router, if the kernel still uses it."""
+        if self.inherited is not None:
+            return self.inherited.short_id
+        holder = self.kernel or self.devices
+        return None if holder is None else holder.previous_short_id
+
+    def enable_bypass(self, bridge: str) -> str:
+        """Let the containers that were marked for it bypass the bridge. Return why they cannot, or ""."""
+        if self.kernel is None:
+            return "the kernel runs no BPF programs of the router" + (f": {self.problem}" if self.problem else "")
+        try:
+            for index in bypass.list_bypass_ports(bridge):
+                self.kernel.enable_bypass(index)
+        except KernelError as error:
+            return str(error)
+        return ""
+
+
+def read_underlay_options(settings: Settings) -> UnderlayOptions:
+    return UnderlayOptions(settings.direct_routing, encapsulate=settings.flow_cache != "off")
+
+
+def preload_programs(settings: Settings) -> LoadedPrograms | None:
+    """Have the kernel verify the programs while a router without them still carries the frames. Nothing changes."""
+    if not settings.fastdp or find_inherited(f"{PREFIX}{settings.port + 1}") is not None:
+        return None
+    raise_memory_lock()
+    try:
+        return LoadedPrograms({})
+    except (ObjectError, OSError):
+        # `prepare_host_datapath` will get the same error, and report it.
+        return None
+
+
+def prepare_host_datapath(
+    settings: Settings, name: PeerName, tap: int, log: logging.Logger, preloaded: LoadedPrograms | None = None
+) -> HostDatapath:
+    """Create everything, or correct what exists. Raises HostError.
+
+    `tap` is the result of `lock_host`. `preloaded` programs are used or closed.
+    """
+    bridge = get_link(settings.bridge)
+    host = _set_up_best_path(settings, name, tap, log, preloaded)
+    if preloaded is not None and (host.kernel is None or host.kernel.loaded is not preloaded):
+        preloaded.close()
+    return host._replace(previous_mtu=bridge.mtu if bridge else None)
+
+
+def _set_up_best_path(
+    settings: Settings, name: PeerName, tap: int, log: logging.Logger, preloaded: LoadedPrograms | None
+) -> HostDatapath:
+    encrypted = bool(settings.passwords) or has_ipsec_state()
+    if encrypted and not settings.fastdp:
+        # The previous router's frames would leave unencrypted as soon as the IPsec state is removed.
+        remove_devices(settings.bridge)
+    encryption = plan_encryption(settings, log)
+    refusal = _find_refusal(settings, encryption)
+    if not refusal:
+        mtu = settings.mtu or (_choose_auto_mtu(settings, encryption, log) if settings.mtu_auto else DEFAULT_MTU)
+        try:
+            _set_up_bridge(settings, name, mtu, fast=True)
+            return _set_up_programs(settings, tap, mtu, encryption, preloaded, log)
+        except (KernelError, HostError) as error:
+            refusal = str(error)
+        try:
+            _set_up_bridge(settings, name, mtu, fast=False)
+            return _set_up_per_peer(settings, tap, mtu, encryption, refusal, log)
+        except (KernelError, HostError) as error:
+            refusal += f"; {error}"
+    if settings.fastdp:
+        log.warning("frames are carried over sleeve only: %s", refusal)
+    mtu = settings.mtu or MAX_TAP_MTU
+    _set_up_bridge(settings, name, mtu, fast=False)
+    inherited = None if encrypted else find_inherited(f"{PREFIX}{settings.port + 1}")
+    if inherited is None:
+        # The previous router's devices would carry every frame a second time.
+        remove_devices(settings.bridge)
+    return HostDatapath(tap, None, mtu, encryption, problem=refusal if settings.fastdp else "", inherited=inherited)
+
+
+def fit_container_mtus(settings: Settings, host: HostDatapath, log: logging.Logger) -> None:
+    """Give the bridge's MTU to the containers that were attached with an outdated one. Raises HostError."""
+    for container_id in update_container_mtus(settings.bridge, host.mtu, host.previous_mtu, settings.proc_path):
+        log.info("MTU of container %s set to %d, that of the bridge", container_id, host.mtu)
+
+
+def _set_up_programs(
+    settings: Settings,
+    tap: int,
+    mtu: int,
+    encryption: EncryptionPlan,
+    preloaded: LoadedPrograms | None,
+    log: logging.Logger,
+) -> HostDatapath:
+    """Set up the eBPF programs. Raises HostError, KernelError."""
+    raise_memory_lock()
+    kernel = _attach_programs(settings, mtu, preloaded)
+    if read_underlay_options(settings).needs_program and (not encryption.required or settings.trusted_subnets):
+        attach_ahead(kernel.offload, settings.peers)
+    host = HostDatapath(tap, kernel, mtu, encryption)
+    bypass_problem = host.enable_bypass(settings.bridge)
+    if bypass_problem:
+        log.warning("containers cannot bypass the bridge: %s", bypass_problem)
+    return host
+
+
+def _set_up_per_peer(
+    settings: Settings, tap: int, mtu: int, encryption: EncryptionPlan, problem: str, log: logging.Logger
+) -> HostDatapath:
+    """Set up per-peer VXLAN, since the kernel accepts no program. Raises HostError, KernelError."""
+    # Devices of the two kinds cannot share the UDP port.
+    remove_vxlans(settings.bridge)
+    remove_vxlan(settings.port + 1)
+    if encryption.required:
+        # The previous router's devices would carry frames unencrypted.
+        peer_vxlan.remove_all(settings.bridge)
+    devices = PerPeerDevices(settings.bridge, mtu)
+    devices.check_support(settings.port + 1)
+    log.warning("the kernel carries frames between direct peers only, with a device for each: %s", problem)
+    return HostDatapath(tap, None, mtu, encryption, devices, problem)
+
+
+def _find_refusal(settings: Settings, encryption: EncryptionPlan) -> str:
+    """Return why the kernel must not carry frames, or "" if it may."""
+    if not settings.fastdp:
+        return "--no-fastdp"
+    if encryption.problem and not settings.trusted_subnets:
+        return f"encrypted without ESP: {encryption.problem}"
+    return ""
+
+
+def _choose_auto_mtu(settings: Settings, encryption: EncryptionPlan, log: logging.Logger) -> int:
+    """Return the MTU for `--mtu auto`."""
+    underlays, esp = find_underlays(settings.peers), bool(encryption.required and not encryption.problem)
+    mtu = choose_mtu(underlays, esp=esp)
+    smallest = min((underlay.mtu for underlay in underlays), default="default route, of which there is none")
+    log.info("MTU %d, chosen by the underlay's %s", mtu, smallest)
+    fitting = min((fastdp_mtu(underlay, esp=esp) for underlay in underlays), default=mtu)
+    if fitting < mtu:
+        log.warning("sleeve will carry the frames: fastdp needs --mtu %d here, which ends IPv6 in containers", fitting)
+    return mtu
+
+
+def _set_up_bridge(settings: Settings, name: PeerName, mtu: int, *, fast: bool) -> None:
+    ensure_bridge(settings.bridge, format_peer_name(name), mtu)
+    with as_host_error(f"unable to add {TAP_NAME} to {settings.bridge}"):
+        join_bridge(settings.bridge, mtu, flood_unknown=not fast)
+
+
+def _attach_programs(settings: Settings, mtu: int, preloaded: LoadedPrograms | None) -> AttachedPrograms:
+    main_port = settings.port + 1
+
+    @as_kernel_error()
+    def create_device(port: int, prepare: Callable[[int], None] | None) -> int:
+        peer_vxlan.remove_all(settings.bridge)
+        return ensure_vxlan(settings.bridge, port, mtu, floods=port == main_port, prepare=prepare)
+
+    control = open_control(MAX_TAP_MTU)
+    try:
+        return AttachedPrograms(create_device, main_port, control, TAP_NAME, CONTROL_NAME, preloaded)
+    except BaseException:
+        os.close(control)
+        raise

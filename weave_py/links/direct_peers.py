@@ -1,0 +1,143 @@
+"""The direct peers: those that the operator gave to `weave launch` or `weave connect`. They are stored for `--resume`.
+
+A name that cannot be resolved does not prevent the start, since the host may just have booted. It is retried with
+backoff, and status shows it as a failed target with the reason. The name of a peer that does not answer is resolved
+again, since it may have moved (dynamic DNS).
+"""
+
+import asyncio
+import itertools
+import logging
+from collections.abc import Callable, Sequence
+
+from mesh.base.status import ConnectionRow, MeshStatus
+from mesh.tcp import MeshService, is_address, split_peer
+from weave_py.config.settings import SettingsError, normalize_peers
+from weave_py.runtime.component import Component
+from weave_py.runtime.timing import TIMING
+from weave_py.store.store import Store, StoreError
+
+
+class DirectPeers(Component):
+    """The direct peers, including those that the mesh does not know yet because they are unresolved."""
+
+    name = "direct-peers"
+
+    def __init__(self, peers: Sequence[str], service: MeshService, store: Store, log: logging.Logger) -> None:
+        self._service = service
+        self._store = store
+        self._log = log
+        # The error of each peer's last look-up; empty before the first.
+        self._unresolved = dict.fromkeys(peers, "")
+        self._next_attempt = asyncio.get_running_loop().time()
+        # The next attempt to store the list, while the last one has failed.
+        self._retry: asyncio.TimerHandle | None = None
+        self._list_changed = asyncio.Event()
+        # Called with all peers whenever they are stored. It may raise StoreError, and is then called again.
+        self.on_stored: Callable[[Sequence[str]], None] = lambda peers: None
+
+    def count_unresolved(self) -> int:
+        return len(self._unresolved)
+
+    def list_ips(self) -> set[str]:
+        """Return the peers' IP addresses, including those that are not dialled yet."""
+        return set(
+            filter(None, map(_parse_ip, [*self._service.router.connection_maker.direct_addresses, *self._unresolved]))
+        )
+
+    async def start(self) -> None:
+        """Have the peers that were given by address dialled as soon as the mesh starts."""
+        numeric = list(filter(_parse_ip, self._unresolved))
+        for peer in numeric:
+            del self._unresolved[peer]
+        await self._service.connect(numeric)
+
+    async def run(self) -> None:
+        """Resolve and dial the other peers. That happens only now, so that a slow resolver does not delay the start."""
+        self._store_peers()
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._follow_names())
+            await self._resolve_new_peers()
+
+    async def _follow_names(self) -> None:
+        while True:
+            self._list_changed.clear()
+            if all(map(_parse_ip, [*self._service.router.connection_maker.direct_peers, *self._unresolved])):
+                await self._list_changed.wait()
+            await asyncio.sleep(TIMING.resolve_again)
+            self._service.resolve_unreached_peers()
+
+    async def _resolve_new_peers(self) -> None:
+        for attempt in itertools.count(1):
+            peers, delay = list(self._unresolved), TIMING.resolve_retry.delay(attempt)
+            results = await asyncio.gather(*(self._service.connect([peer]) for peer in peers))
+            self._next_attempt = asyncio.get_running_loop().time() + delay
+            for peer, errors in zip(peers, results, strict=True):
+                if not errors:
+                    self._unresolved.pop(peer, None)
+                elif peer in self._unresolved:
+                    self._unresolved[peer] = errors[0]
+                    self._log.error("%s; trying again in %.0f s", errors[0], delay)
+            if not self._unresolved:
+                return
+            await asyncio.sleep(delay)
+
+    async def connect(self, peers: Sequence[str], replace: bool) -> list[str]:
+        """Add direct peers, or `replace` all. Returns an error for each that cannot be used."""
+        try:
+            peers = normalize_peers(peers)
+        except SettingsError as error:
+            return [str(error)]
+        if replace:
+            self._unresolved.clear()
+        errors = await self._service.connect(peers, replace)
+        self._list_changed.set()
+        self._store_peers()
+        return errors
+
+    def forget(self, peers: Sequence[str]) -> None:
+        """Stop dialling these peers."""
+        for peer in peers:
+            self._unresolved.pop(peer, None)
+        self._service.forget(peers)
+        self._store_peers()
+
+    def status(self) -> MeshStatus:
+        """Return the mesh's status, with the unresolved peers added."""
+        return self._add_unresolved(self._service.status())
+
+    def overview(self) -> MeshStatus:
+        """Return the status with the numbers of peers and links in place of their lists."""
+        return self._add_unresolved(self._service.overview())
+
+    def _add_unresolved(self, status: MeshStatus) -> MeshStatus:
+        if not self._unresolved:
+            return status
+        retry_time = self._service.format_time(self._next_attempt)
+        rows = [
+            ConnectionRow(peer, True, "failed", f"{reason}, retry: {retry_time}", None)
+            if reason
+            else ConnectionRow(peer, True, "connecting", "", None)
+            for peer, reason in self._unresolved.items()
+        ]
+        targets = dict.fromkeys([*status.targets, *self._unresolved])
+        return status._replace(connections=(*status.connections, *rows), targets=tuple(targets))
+
+    def _store_peers(self) -> None:
+        """Store the list for `--resume`. A failed write is logged once and retried until it succeeds."""
+        peers = dict.fromkeys([*self._service.router.connection_maker.direct_peers, *self._unresolved])
+        previous_retry, self._retry = self._retry, None
+        if previous_retry is not None:
+            previous_retry.cancel()
+        try:
+            self._store.set_direct_peers(list(peers))
+            self.on_stored(list(peers))
+        except StoreError as error:
+            if previous_retry is None:
+                self._log.error("%s; the list of peers is not stored, trying again", error)
+            self._retry = asyncio.get_running_loop().call_later(TIMING.store_retry, self._store_peers)
+
+
+def _parse_ip(peer: str) -> str | None:
+    split = split_peer(peer)
+    return split[0] if not isinstance(split, str) and is_address(split[0]) else None

@@ -1,0 +1,49 @@
+"""The data paths as a component. `weave_py.links.datapaths` builds them."""
+
+import asyncio
+import logging
+
+from linux.errors import HostError
+from weave_py.config.settings import Settings
+from weave_py.http.messages import HttpError, Request, Response, Routes
+from weave_py.links.datapaths.assembly import DataPaths
+from weave_py.links.datapaths.setup import HostDatapath, fit_container_mtus
+from weave_py.runtime.component import Component, Tasks
+from weave_py.runtime.timing import TIMING
+
+
+class Forwarding(Component):
+    """The forwarding of frames."""
+
+    def __init__(self, datapaths: DataPaths, settings: Settings, host: HostDatapath, log: logging.Logger) -> None:
+        self._datapaths = datapaths
+        self._settings = settings
+        self._host = host
+        self._log = log
+
+    def list_tasks(self) -> Tasks:
+        return {
+            "mac-expiry": self._datapaths.expire_macs,
+            "inherited-datapath": self._datapaths.retire_inherited,
+            "container-mtu": self._correct_mtus,
+        }
+
+    async def stop(self) -> None:
+        self._datapaths.close()
+
+    def add_routes(self, routes: Routes) -> None:
+        routes.add("POST", "/bypass", self._enable_bypass)
+
+    async def _enable_bypass(self, request: Request) -> Response:
+        if problem := await asyncio.to_thread(self._host.enable_bypass, self._settings.bridge):
+            raise HttpError(409, problem)
+        return Response(status=204)
+
+    async def _correct_mtus(self) -> None:
+        # If the MTU has changed, containers lose large packets until they follow.
+        if self._host.previous_mtu in (None, self._host.mtu):
+            await asyncio.sleep(TIMING.cleanup_deferral)
+        try:
+            await asyncio.to_thread(fit_container_mtus, self._settings, self._host, self._log)
+        except (HostError, OSError) as error:
+            self._log.error("unable to change the MTU of containers: %s", error)

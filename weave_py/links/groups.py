@@ -1,0 +1,42 @@
+"""Advertises to routers of a41a6b5 that this host wants the frames of all multicast groups.
+
+Those routers do IGMP/MLD snooping: they send a group only to hosts that have joined it, and remember a host's list
+across its restarts. We flood every group to every host. In a mixed mesh, each peer gets the advertisement when it or we
+start a new incarnation, and all get it every 30 s. Source: docs/protocol/extensions.md, "Groups".
+"""
+
+from mesh.base.names import PeerName, format_peer_name
+from mesh.gossip.replication import Advertiser
+from mesh.router import Router
+from weave_py.runtime.component import Component, Detail, OpenChannel, Report
+
+CHANNEL = "groups"
+# Format 1 with the flag "all groups".
+ALL_GROUPS = b"\1\1"
+
+
+class GroupGossip(Component):
+    """The component is also the receiver of its channel (`mesh.base.interfaces.Gossiper`)."""
+
+    def __init__(self, router: Router) -> None:
+        self._router = router
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        Advertiser(open_channel(CHANNEL, self), full_state=lambda: ALL_GROUPS, beacon=lambda: ALL_GROUPS)
+
+    def report(self, detail: Detail) -> Report:
+        others = self._router.topology.names() - {self._router.ourself}
+        return {"Multicast": {"Groups": None, "Unpruned": sorted(map(format_peer_name, others))}}
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        """The groups of other hosts are not needed."""
+
+    def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
+        """Relay another host's groups."""
+        return message
+
+    def on_gossip(self, message: bytes) -> None:
+        """This channel has no gossip between neighbours."""
+
+    def gossip(self) -> None:
+        """Return nothing: each host advertises its own groups."""

@@ -1,0 +1,51 @@
+"""Password rotation as a component: its gossip channel, its routes, and the storing of new passwords."""
+
+import os
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+
+from mesh.base.names import PeerName
+from mesh.password_rotation import PasswordRotation
+from mesh.router import Router
+from weave_py.config.settings import Settings
+from weave_py.http.messages import Routes
+from weave_py.links import password_routes
+from weave_py.runtime.component import Component, Detail, OpenChannel, Report
+from weave_py.store.passwords import PasswordFile
+
+
+class Passwords(Component):
+    """`set_passwords` is called with the valid passwords. `list_members` includes unreachable peers."""
+
+    def __init__(
+        self,
+        router: Router,
+        stored: PasswordFile,
+        settings: Settings,
+        set_passwords: Callable[[Sequence[bytes]], None],
+        list_members: Callable[[], Mapping[PeerName, str]],
+    ) -> None:
+        def change_passwords(passwords: Sequence[bytes]) -> None:
+            stored.keep(passwords)
+            set_passwords(passwords)
+            if not router.passwords:
+                settings.set_passwords(tuple(passwords))
+                router.config = replace(router.config, min_protocol_version=settings.min_protocol_version)
+
+        self.router = router
+        self.stored = stored
+        # Lines about a password that is valid but probably a mistake.
+        self.remarks = settings.remarks
+        self._host = settings.host
+        self.rotation = PasswordRotation(router, change_passwords, os.urandom, list_members)
+        set_passwords(router.passwords)
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        self.rotation.start(open_channel(PasswordRotation.CHANNEL, self.rotation))
+
+    def add_routes(self, routes: Routes) -> None:
+        password_routes.add_routes(routes, self.router, self.rotation)
+
+    def report(self, detail: Detail) -> Report:
+        is_required = bool(self.router.passwords) and not self.router.config.password_optional
+        return {"Remarks": list(self.remarks), "Listener": {"Host": self._host, "RequiresPassword": is_required}}

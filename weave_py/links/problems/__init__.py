@@ -1,0 +1,1 @@
+"""What can be wrong with connections, and with the paths that frames take."""

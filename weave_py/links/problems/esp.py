@@ -1,0 +1,34 @@
+"""Checks of encrypted links whose plain ESP packets do not arrive."""
+
+from collections.abc import Collection, Iterator
+
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, abbreviate_names, warning
+
+_MAX_NAMED = 4
+
+
+def find_blocked_esp(host: CheckedHost) -> Iterator[Finding]:
+    """Peers whose plain ESP does not arrive. The other direction is a finding of the peer."""
+    fastdp = host.sections["Router"].get("Fastdp")
+    links = (fastdp["Links"] if fastdp else None) or ()
+    addresses = [link["Address"] for link in links if link["ESP"] and link["ESP"].get("ReceivesInUDP")]
+    if addresses:
+        yield warning(
+            f"IP protocol 50 is blocked from {_format_addresses(addresses)}: "
+            "their frames arrive by ESP in UDP, which stops while this router restarts",
+            "allow IP protocol 50 between the hosts, if the network can carry it",
+            key="ESP in UDP",
+        )
+    needs = {link["Address"]: mtu for link in links if link["ESP"] and (mtu := link["ESP"].get("NeededMTU"))}
+    if needs:
+        yield warning(
+            f"IP protocol 50 is blocked from {_format_addresses(needs)}, and ESP in UDP does not fit the path: "
+            "frames use sleeve, which costs CPU time",
+            f"allow IP protocol 50 between the hosts, or launch all hosts with --mtu {min(needs.values())}",
+            key="MTU for ESP in UDP",
+        )
+
+
+def _format_addresses(addresses: Collection[str]) -> str:
+    return abbreviate_names(sorted(addresses), _MAX_NAMED)

@@ -1,0 +1,124 @@
+"""Checks that the connections carry packets of the bridge's MTU, and that peers take them. Sizes are in bytes."""
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES
+from fastdp.esp import MAX_OVERHEAD_BYTES, MAX_OVERHEAD_IN_UDP_BYTES
+from linux.netlink.links import get_link
+from mesh.overlay.icmp import IPV6_MIN_MTU
+from sleeve.pmtu import MIN_MTU
+from weave_py.bridge.device import MAX_TAP_MTU
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, error, warning
+
+if TYPE_CHECKING:
+    from weave_py.runtime.report_types import ConnectionReport
+
+# What sleeve adds to a packet over IPv4, without and with encryption (docs/protocol/sleeve.md, "Path MTU").
+_SLEEVE_BYTES, _ENCRYPTED_SLEEVE_BYTES = 62, 86
+_UNDERLAY = "the MTU of the network between the hosts, or of the tunnel that connects them"
+
+
+def find_oversized_bridge(host: CheckedHost) -> Iterator[Finding]:
+    """The connection with the lowest MTU, if that is below the bridge's."""
+    link = get_link(host.bridge)
+    if link is not None:
+        yield from compare_bridge_mtu(host, link.mtu)
+
+
+def compare_bridge_mtu(host: CheckedHost, bridge_mtu: int) -> Iterator[Finding]:
+    """The check for a given MTU. No link is expected to carry sleeve's default, `MAX_TAP_MTU`."""
+    row = next(iter(_list_established(host)), None)
+    if row is None or not _read_mtu(row) < bridge_mtu < MAX_TAP_MTU:
+        return
+    overhead = _preferred_overhead(host, row)
+    largest_mtu = _path_mtu(row) - overhead
+    remedy = f"raise {_UNDERLAY}, from {_path_mtu(row)} to {bridge_mtu + overhead}"
+    if largest_mtu >= IPV6_MIN_MTU:
+        remedy = f"launch all hosts with --mtu {largest_mtu}, or {remedy}"
+    else:
+        remedy += f"; an --mtu below {IPV6_MIN_MTU} would disable IPv6 in containers"
+    yield warning(
+        f"the bridge has MTU {bridge_mtu}, but {_describe_connection(row)} carries {_read_mtu(row)} bytes", remedy
+    )
+
+
+def find_narrow_links(host: CheckedHost) -> Iterator[Finding]:
+    """Connections that drop large packets (a PMTU black hole), or whose MTU is below the minimum of IPv6."""
+    links = host.sections["Router"].get("Sleeve", {}).get("Links") or ()
+    unverified = {link["Peer"] for link in links if not link["MTUVerified"]}
+    for row in _list_established(host):
+        mtu = _read_mtu(row)
+        if mtu <= MIN_MTU and row["Info"].split()[-1].partition("(")[0] in unverified:
+            yield error(
+                f"{_describe_connection(row)} carries small packets only: probes of {mtu} bytes are lost",
+                f"allow large UDP packets between the hosts: check firewalls, and {_UNDERLAY}",
+            )
+        elif mtu < IPV6_MIN_MTU:
+            yield warning(
+                f"{_describe_connection(row)} carries {mtu} bytes; IPv6 needs {IPV6_MIN_MTU}, "
+                "so its packets are fragmented",
+                f"raise {_UNDERLAY}, from {_path_mtu(row)} to {IPV6_MIN_MTU + _preferred_overhead(host, row)} or more",
+            )
+
+
+def find_unequal_mtus(host: CheckedHost) -> Iterator[Finding]:
+    """fastdp links between different MTUs whose smaller end drops larger packets without an ICMP error."""
+    fastdp = host.sections["Router"].get("Fastdp")
+    if not fastdp:
+        return
+    own_mtu = fastdp["MTU"]
+    for link in fastdp["Links"] or ():
+        # A router of an earlier release may have made the report.
+        peer_mtu = link.get("PeerMTU", 0)
+        mtus = f"{link['Peer']} at {link['Address']} has MTU {peer_mtu}, and this host {own_mtu}"
+        remedy = f"launch both hosts with --mtu {min(own_mtu, peer_mtu)}, or upgrade that router"
+        if 0 < peer_mtu < own_mtu and not link["PeerFitsPackets"]:
+            yield error(f"{mtus}: that host drops larger packets", remedy)
+        elif peer_mtu > own_mtu and fastdp["Problem"]:
+            yield error(f"{mtus}: without eBPF, this host drops larger packets", remedy)
+
+
+def _list_established(host: CheckedHost) -> "list[ConnectionReport]":
+    """The connections that carry frames, the smallest MTU first."""
+    rows = host.sections["Router"]["Connections"] or ()
+    established = [row for row in rows if row["State"] == "established" and _read_mtu(row)]
+    return sorted(established, key=lambda row: (_read_mtu(row), row["Address"]))
+
+
+def _read_mtu(row: "ConnectionReport") -> int:
+    return int((row["Attrs"] or {}).get("mtu", 0))
+
+
+def _is_encrypted(row: "ConnectionReport") -> bool:
+    return bool((row["Attrs"] or {}).get("encrypted"))
+
+
+def _describe_connection(row: "ConnectionReport") -> str:
+    return f"the connection to {row['Info'].split()[-1]} at {row['Address']}"
+
+
+def _path_mtu(row: "ConnectionReport") -> int:
+    """The underlay's path MTU, as sleeve has measured it."""
+    return _read_mtu(row) + _sleeve_overhead(row)
+
+
+def _sleeve_overhead(row: "ConnectionReport") -> int:
+    return (_ENCRYPTED_SLEEVE_BYTES if _is_encrypted(row) else _SLEEVE_BYTES) + _ipv6_overhead(row)
+
+
+def _ipv6_overhead(row: "ConnectionReport") -> int:
+    return IPV6_EXTRA_BYTES if row["Address"].startswith("[") else 0
+
+
+def _preferred_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
+    """The bytes that the connection's preferred data path adds to a packet."""
+    peer, fastdp = row["Info"].split()[-1].partition("(")[0], host.sections["Router"].get("Fastdp")
+    link = next((link for link in (fastdp["Links"] if fastdp else None) or () if link["Peer"] == peer), None)
+    if link is None:
+        return _sleeve_overhead(row)
+    esp = link.get("ESP") or {}
+    in_udp = esp.get("Blocked") or esp.get("ReceivesInUDP") or esp.get("SendsInUDP")
+    esp_overhead = MAX_OVERHEAD_IN_UDP_BYTES if in_udp else MAX_OVERHEAD_BYTES
+    return OVERHEAD_BYTES + _ipv6_overhead(row) + (esp_overhead if _is_encrypted(row) else 0)

@@ -1,0 +1,99 @@
+"""Keeps pods on the host's network from sending frames into the tunnel with CAP_NET_RAW, which they have by default.
+
+The guard is on at every node of Kubernetes. On other hosts, the capability is held by the operator's own programs, such
+as a DHCP server on the bridge. fastdp/senders.bpf.c has the theory.
+"""
+
+import asyncio
+import contextlib
+import logging
+import threading
+import time
+
+from fastdp import senders
+from linux.bpf.elf import ObjectError
+from linux.nft import expressions as nf
+from linux.nft.wire import NftError
+from mesh.base.timers import until_aligned_tick
+from weave_py.bridge import packet_socket
+from weave_py.bridge.firewall import router_cgroup, socket_rules
+from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME
+from weave_py.bridge.tunnels import TRANSMIT_PREFIX
+from weave_py.bridge.vxlan.external import PREFIX
+from weave_py.config.settings import Settings
+from weave_py.links.datapaths.setup import HostDatapath
+from weave_py.runtime.component import Component, Detail, Report, Tasks
+from weave_py.runtime.timing import TIMING
+
+
+class RawSocketGuard(Component):
+    """The guard. If the kernel refuses a part of it, all of it is off, since the rest would drop the host's frames."""
+
+    name = "raw-socket-guard"
+
+    def __init__(self, settings: Settings, host: HostDatapath, log: logging.Logger, *, is_node: bool) -> None:
+        self._bridge = settings.bridge
+        self._flood_ports = (TAP_NAME, f"{PREFIX}{settings.port + 1}")
+        self._kernel = host.kernel
+        self._taps = {TAP_NAME: host.tap} | ({} if host.kernel is None else {CONTROL_NAME: host.kernel.control_fd})
+        self._log = log
+        self._is_node = is_node
+        self._programs: senders.SenderPrograms | None = None
+        self._lock = threading.Lock()
+        self._problem = ""
+
+    async def load(self) -> None:
+        # This does not yield, since the previous router's program would refuse what other components announce.
+        if self._is_node:
+            self.restore_programs()
+        else:
+            self._turn_off()
+
+    def list_tasks(self) -> Tasks:
+        return {self.name: self._run_checks} if self._is_node else {}
+
+    async def _run_checks(self) -> None:
+        # Netlink reports no change of tcx programs, so this is needed besides `BridgeWatch`.
+        while True:
+            await asyncio.to_thread(self.restore_programs)
+            await asyncio.sleep(until_aligned_tick(TIMING.rules_check, time.time()))
+
+    def report(self, detail: Detail) -> Report:
+        return {"RawSocketGuard": {"Problem": self._problem}} if self._is_node else {}
+
+    def restore_programs(self) -> tuple[()]:
+        """Install what is missing. Blocks. As a restorer, it neither reports repairs nor makes the router unready."""
+        if not self._is_node:
+            return ()
+        with self._lock:
+            try:
+                self._turn_on()
+                problem = "" if router_cgroup.is_router_distinct() else "the router has no cgroup (v2) of its own"
+            except (NftError, ObjectError, OSError) as error:
+                self._turn_off()
+                problem = getattr(error, "strerror", None) or str(error)
+            if problem and problem != self._problem:
+                self._log.info("pods with hostNetwork and CAP_NET_RAW can have frames encapsulated: %s", problem)
+            self._problem = problem
+        return ()
+
+    def _turn_on(self) -> None:
+        if self._programs is None:
+            self._programs = senders.SenderPrograms()
+            packet_socket.register_sockets_in(self._programs.own_sockets)
+        self._programs.label_bridge(self._bridge, self._flood_ports, nf.out_interface_prefix(PREFIX))
+        self._programs.filter_taps(self._taps)
+        if self._kernel is not None:
+            self._kernel.set_injection_check(enabled=True)
+            senders.drop_outer_packets(socket_rules.HAS_FOREIGN_TAG + nf.in_interface_prefix(TRANSMIT_PREFIX))
+
+    def _turn_off(self) -> None:
+        # The rules go first, since the host's frames are about to use transmit devices.
+        with contextlib.suppress(NftError, OSError):
+            senders.remove_labels(self._bridge)
+        if self._kernel is not None:
+            self._kernel.set_injection_check(enabled=False)
+        for descriptor in self._taps.values():
+            # A device that is gone has no filter either.
+            with contextlib.suppress(OSError):
+                senders.remove_tap_filter(descriptor)

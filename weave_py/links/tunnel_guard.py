@@ -1,0 +1,202 @@
+"""Keeps the sets of `weave_py.bridge.firewall.tunnel_guard` in step with the peers.
+
+A peer accepts our address once it has our features, so its elements are written before those are sent. They stay for as
+long as it may still accept that address: while a connection or the kernel's data path uses them, and for a while after.
+The links by which we accept a peer's VXLAN end sooner, since that peer guards a former link only for the same while.
+"""
+
+import asyncio
+import logging
+import re
+import socket
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator
+
+from fastdp.forwarder import PORT_FEATURE
+from linux.nft.wire import NftError, NftSession
+from mesh.base.names import PeerName
+from mesh.base.timers import until_aligned_tick
+from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
+from mesh.router import Router
+from mesh.session.connection import Connection
+from weave_py.bridge.firewall import tunnel_guard as sets
+from weave_py.bridge.firewall.rules import TABLE
+from weave_py.bridge.firewall.tunnel_guard import SetElement
+from weave_py.links.datapaths.assembly import DataPaths
+from weave_py.runtime.component import Component
+from weave_py.runtime.timing import TIMING
+
+_MAX_PORT = 65535
+
+
+def _get_linger(element: SetElement) -> float:
+    return TIMING.tunnel_link_linger if sets.is_link(element) else TIMING.tunnel_guard_linger
+
+
+class TunnelGuard(Component):
+    """`list_peers` returns the addresses of the direct peers, whose kernels may accept ours without their routers."""
+
+    name = "tunnel-guard"
+
+    def __init__(
+        self, router: Router, datapaths: DataPaths, list_peers: Callable[[], Collection[str]], log: logging.Logger
+    ) -> None:
+        self._router = router
+        self._datapaths = datapaths
+        self._list_peers = list_peers
+        self._log = log
+        # It stays open, since closing a session waits for the kernel to free what it has deleted. It is unwatched, or
+        # every new peer would empty the flow cache.
+        self._session: NftSession | None = None
+        # When each element was last needed, on the monotonic clock.
+        self._needed_at: dict[SetElement, float] = {}
+        # The generation of the ruleset in which the sets were last compared with that.
+        self._generation: int | None = None
+        # The peers whose sleeve has moved since the last check. A further move waits for the next one.
+        self._moved: set[PeerName] = set()
+        self._failure = ""
+        router.on_peer_may_accept = self._guard_connection
+        datapaths.on_sleeve_moved = self._guard_moved_sleeve
+
+    async def start(self) -> None:
+        self._run_logged(self._adopt_elements)
+        self._add_elements(sets.encode_vxlan_ports(self._datapaths.list_vxlan_ports()))
+
+    async def run(self) -> None:
+        while True:
+            await asyncio.sleep(until_aligned_tick(TIMING.rules_check, time.time()))
+            self.update_elements(time.monotonic())
+
+    async def stop(self) -> None:
+        if self._session is not None:
+            self._session.close()
+            self._session = None
+
+    def list_failures(self) -> Iterable[str]:
+        return [self._failure] if self._failure else []
+
+    def update_elements(self, now: float) -> None:
+        """Remove the elements that have expired, and restore those that another program has changed."""
+        previous = set(self._needed_at)
+        self._needed_at.update(dict.fromkeys(list(self._list_needed()), now))
+        self._needed_at = {key: at for key, at in self._needed_at.items() if now - at < _get_linger(key)}
+        self._moved.clear()
+        if previous != self._needed_at.keys():
+            self._generation = None
+        self._run_logged(self._repair_sets)
+
+    # --- what is needed ---
+
+    def _list_needed(self) -> Iterator[SetElement]:
+        linked = set()
+        for connection in self._router.all_connections():
+            if connection.active or (not connection.silent and self._router.allows_cleartext(connection)):
+                elements = list(self._list_elements(connection))
+                yield from elements
+                if connection.active and any(map(sets.is_link, elements)):
+                    linked.add(connection.remote[0])
+        if ports := self._datapaths.list_vxlan_ports():
+            yield from sets.encode_vxlan_ports(ports)
+            served = self._datapaths.list_vxlan_hosts()
+            hosts = {*served, *self._list_peers()}
+            for element in self._needed_at:
+                address, port = sets.decode_peer(element)
+                if sets.is_link(element):
+                    # A connection's link replaces the earlier ones of its peer.
+                    if address in served and address not in linked:
+                        yield element
+                # Sleeve accepts nothing without a connection.
+                elif address in hosts and (port is None or port in ports):
+                    yield element
+        if self._datapaths.has_per_peer_devices:
+            devices = {name for _, name in socket.if_nameindex()}
+            yield from (element for element in self._needed_at if sets.decode_device(element) in devices)
+
+    def _list_elements(self, connection: Connection) -> Iterator[SetElement]:
+        address, port = self._find_mesh_port(connection)
+        if connection.features is not None:
+            yield sets.encode_host(address)
+        if connection.punched:
+            return
+        if self._datapaths.has_fastdp and port < _MAX_PORT:
+            yield sets.encode_endpoint(address, port + 1)
+            for own_port in self._list_arrival_ports(connection):
+                yield sets.encode_link(address, connection.local[0], own_port)
+        has_device = self._datapaths.has_per_peer_devices and connection.features is not None
+        if has_device and (short_id := self._router.short_id(connection.name)) is not None:
+            yield sets.encode_peer_device(short_id)
+        if not connection.encrypted_overlay and not self._checks_source_port(connection):
+            learned = self._datapaths.find_sleeve_address(connection.name) if connection.active else None
+            # A heartbeat may have any source, and must not close a port of a third machine.
+            yield sets.encode_endpoint(*(learned if learned and learned[0] == address else (address, port)))
+
+    def _list_arrival_ports(self, connection: Connection) -> set[int]:
+        """Return the ports at which the peer's VXLAN may arrive.
+
+        A peer that we have dialled sends to its own port, which differs from the dialled one behind a port forward.
+        """
+        if connection.features is None:
+            return set()
+        announced = connection.features.raw.get(PORT_FEATURE, "")
+        if connection.outbound and re.fullmatch("[0-9]{1,5}", announced) and int(announced) <= _MAX_PORT:
+            return {int(announced)}
+        return {self._find_mesh_port(connection)[1] + 1, self._router.config.port + 1}
+
+    def _find_mesh_port(self, connection: Connection) -> tuple[str, int]:
+        """Return the peer's address, and the mesh port of the end that has accepted the connection."""
+        return connection.remote if connection.outbound else (connection.remote[0], self._router.config.port)
+
+    def _checks_source_port(self, connection: Connection) -> bool:
+        """Return whether the peer's sleeve accepts only our own port, as Weave Net's does not.
+
+        Before its features are known, an existing connection to the same address tells.
+        """
+        known = (other for other in self._router.connections.values() if other.remote[0] == connection.remote[0])
+        features = connection.features or next(known, connection).features
+        return features is not None and FLOOD_MARK_FEATURE in features.raw
+
+    # --- calls from the mesh and from sleeve ---
+
+    def _guard_connection(self, connection: Connection) -> None:
+        ports = sets.encode_vxlan_ports(self._datapaths.list_vxlan_ports())
+        unneeded = []
+        if connection.features is not None and (connection.encrypted_overlay or self._checks_source_port(connection)):
+            sleeve = sets.encode_endpoint(*self._find_mesh_port(connection))
+            others = (other for other in self._router.connections.values() if other.remote[0] == connection.remote[0])
+            if sleeve in self._needed_at and not any(sleeve in self._list_elements(other) for other in others):
+                del self._needed_at[sleeve]
+                unneeded.append(sleeve)
+        self._add_elements((*self._list_elements(connection), *ports), unneeded)
+
+    def _guard_moved_sleeve(self, peer: PeerName) -> None:
+        if peer not in self._moved and (connection := self._router.connections.get(peer)) is not None:
+            self._moved.add(peer)
+            self._add_elements(self._list_elements(connection))
+
+    # --- the kernel ---
+
+    def _add_elements(self, elements: Iterable[SetElement], removed: Collection[SetElement] = ()) -> None:
+        needed = dict.fromkeys(elements, time.monotonic())
+        added = needed.keys() - self._needed_at.keys()
+        self._needed_at.update(needed)
+        if added or removed:
+            self._run_logged(lambda session: sets.change_elements(session, TABLE, added, removed))
+
+    def _adopt_elements(self, session: NftSession) -> None:
+        self._needed_at.update(dict.fromkeys(sets.read_elements(session, TABLE), time.monotonic()))
+
+    def _repair_sets(self, session: NftSession) -> None:
+        if (generation := session.get_generation()) != self._generation:
+            present, needed = sets.read_elements(session, TABLE), set(self._needed_at)
+            if present != needed:
+                sets.change_elements(session, TABLE, needed - present, present - needed)
+            self._generation, self._failure = generation, ""
+
+    def _run_logged(self, use_kernel: Callable[[NftSession], None]) -> None:
+        try:
+            self._session = self._session or NftSession(unwatched=True)
+            use_kernel(self._session)
+        except (NftError, OSError) as error:
+            if not self._failure:
+                self._log.error("unable to close the tunnel to other processes: %s", error)
+            self._generation, self._failure = None, f"the tunnel may be open to other processes: {error}"

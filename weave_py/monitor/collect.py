@@ -1,0 +1,357 @@
+"""Collects this node's state for the mesh monitor: a map of fields, each a list of values.
+
+about           version, kernel, start time, machine
+space           the IPAM range, addresses owned, addresses in use, problems
+policy          state, problems, repairs
+link:PEER       state, data path, the reason why no better one is used, MTU, encryption, address; on fastdp also
+                whether it routes directly (1 or 0), and why not; last, `punched` or `nat` if it crosses NAT
+via:PEER        the relay of frames to this peer, its nickname, why there is no direct link, whether NAT is the cause
+stalled:PEER    1: the link answers neither UDP nor TCP
+nat             whether this host is behind NAT, its public address, the kind of mapping
+relay           1: this node marks flooded unicast, so others may choose it as their relay
+rate:PEER       round-trip time in seconds, lost probes or segments per thousand, bytes a second received and sent
+call:ADDRESS    state, and the reason why this target is not connected
+pod:IDENT       the pod's addresses; `exposed` has those of the host
+called:ADDRESS  the pod's NAMESPACE/NAME
+finding:ID      severity, check, text, remedy, time
+"""
+
+import hashlib
+import math
+import os
+import re
+import struct
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from functools import lru_cache, partial
+from ipaddress import ip_interface
+from typing import TYPE_CHECKING, NamedTuple, Protocol
+
+from mesh.base.names import PeerName, format_peer_name, parse_peer_name
+from mesh.failover.status import LOSSY
+from mesh.nat.status import explain_translated_path
+from mesh.overlay.interfaces import LinkTraffic
+from mesh.overlay.peer_paths import list_peer_paths, list_stalled_neighbours
+from mesh.session.connection import Connection
+from mesh.tcp import MeshService
+from weave_py import __version__
+from weave_py.bridge.ports.pod_names import read_port_names
+from weave_py.bridge.ports.pod_port import replace_container_ids
+from weave_py.containers.leases import PodNameCache, group_leases
+from weave_py.ipam.inet6 import Families
+from weave_py.ipam.interfaces import Cidr
+from weave_py.monitor.policy import PolicyPoller
+from weave_py.monitor.silence import format_stalled_key
+from weave_py.monitor.store import NO_STATISTICS
+from weave_py.monitor.timing import TIMING
+from weave_py.monitor.wire import Fields, FieldValue, truncate_text
+from weave_py.runtime.finding import is_absence_a_fault
+
+if TYPE_CHECKING:
+    from dns.service import NameService
+    from weave_py.ipam.service import Ipam
+    from weave_py.runtime.report_types import FindingReport
+
+# From struct tcp_info of linux/tcp.h: rtt, total_retrans, min_rtt and data_segs_out. Times are in microseconds.
+_TCP_INFO = struct.Struct("=68xI28xI44xI4xI")
+# Loss is reported only if at least this many segments were sent.
+_MIN_SEGMENTS = 20
+# Statistics that change by a smaller factor count as unchanged.
+_HYSTERESIS = 1.5
+# Lower rates are reported as zero, and shorter round-trip times as this minimum.
+_MIN_BYTES_PER_S, _MIN_RTT_S = 2000.0, 0.0005
+# The number of links that all nodes together report, and the minimum for one node. In a larger mesh, each node reports
+# only its most important links.
+_MAX_TOTAL_LINKS, _MIN_LINKS = 150_000, 32
+_MAX_PODS, _MAX_POD_ADDRESSES, _MAX_ID_LENGTH = 2000, 4, 80
+_MAX_FINDINGS_PER_CHECK = 5
+_MAX_RELAYED = _MAX_STALLED = 64
+_Statistics = tuple[float, ...]
+_SPI = re.compile(r"association [0-9a-f]{8}\b")
+
+
+class DataPathStatistics(Protocol):
+    """The part of `weave_py.links.datapaths.assembly.DataPaths` that the monitor reads."""
+
+    @property
+    def revision(self) -> object: ...
+
+    def read_traffic(self) -> Mapping[PeerName, LinkTraffic]: ...
+
+    def find_cipher(self, peer: PeerName) -> str: ...
+
+
+class MonitorSources(NamedTuple):
+    """The parts of the running router that the monitor reads."""
+
+    service: MeshService
+    datapaths: DataPathStatistics
+    ipam: "Ipam | None"
+    names: "NameService | None"
+    families: Callable[[], Families]
+    findings: "Callable[[], list[FindingReport]]"
+    bridge: str
+    policy: PolicyPoller
+    on_kubernetes: bool = False
+
+
+@dataclass(slots=True, eq=False, repr=False)
+class _Sample:
+    """A link's counters at one time: the bytes of its frames, and the segments of its TCP connection."""
+
+    at: float
+    bytes_in: int
+    bytes_out: int
+    retransmitted: int = 0
+    segments: int = 0
+
+
+class StateCollector:
+    """Reads the router's state, and keeps earlier counters to compute rates. `started` is a Unix time."""
+
+    def __init__(self, sources: MonitorSources, started: float) -> None:
+        self._sources = sources
+        self.started = started
+        self._about: FieldValue = (__version__, os.uname().release, round(started), os.uname().machine)
+        self._samples: dict[PeerName, _Sample] = {}
+        # For each link, the sample from which loss is computed now, and the one that will replace it.
+        self._segments: dict[PeerName, tuple[_Sample, _Sample]] = {}
+        self._statistics: dict[PeerName, _Statistics] = {}
+        # The nicknames of unreachable peers that own addresses.
+        self.unreachable: dict[PeerName, str] = {}
+        self.is_absence_a_fault = True
+        # The fields of all links, the link fields that are reported, and the inputs that both were computed from.
+        self.links: Fields = {}
+        self._reported: dict[str, FieldValue] = {}
+        self._inputs: object = None
+        # The same for the fields of relayed peers.
+        self._relays: dict[str, FieldValue] = {}
+        self._relay_inputs: object = None
+        # Round-trip times in seconds, as measured by echoes.
+        self.round_trips: dict[PeerName, float] = {}
+        self._pod_names = PodNameCache(partial(read_port_names, sources.bridge))
+
+    def collect_fields(self, now: float, *, measure: bool) -> Fields:
+        """All current fields at the Unix time `now`. Without `measure`, links keep their last statistics."""
+        fields: dict[str, FieldValue] = {"about": self._about, "relay": (1,)}
+        nat = self._sources.service.router.nat.status()
+        if nat.public_hosts:
+            fields["nat"] = (int(bool(nat.behind_nat)), nat.public_hosts[0], nat.mapping.value)
+        if self._sources.policy.state is not None:
+            fields["policy"] = self._sources.policy.state
+        fields |= self._collect_links(now, measure=measure)
+        fields |= self._collect_addresses(now)
+        for finding in _cap_findings(self._sources.findings()):
+            check, what = finding["Check"], finding["What"]
+            digest = hashlib.blake2b((check + what).encode("utf-8", "replace"), digest_size=6).hexdigest()
+            texts = truncate_text(what), truncate_text(finding["Remedy"])
+            fields[f"finding:{digest}"] = (finding["Severity"], check, *texts, finding["Since"])
+        return fields
+
+    def _collect_links(self, now: float, *, measure: bool) -> dict[str, FieldValue]:
+        router, datapaths = self._sources.service.router, self._sources.datapaths
+        if measure:
+            self._measure_links(now)
+        limit = max(_MIN_LINKS, _MAX_TOTAL_LINKS // max(1, len(router.topology)))
+        revisions = datapaths.revision, router.failover.revision, router.nat.revision
+        inputs = router.topology.ourself.version, revisions, limit
+        if measure or inputs != self._inputs:
+            self._inputs = inputs
+            links = {
+                peer: _describe_link(link, datapaths.find_cipher(peer), translated=router.nat.crosses_nat(peer))
+                for peer, link in router.connections.items()
+            }
+            self._select_links(links, limit)
+            self._relay_inputs = None
+        fields: dict[str, FieldValue] = {}
+        for target in router.connection_maker.status_rows(lambda when: ""):
+            if target.state in ("failed", "retrying"):
+                reason = target.info.rpartition(", retry: ")[0] if target.state == "failed" else target.info
+                # An attempt that is in progress is not reported.
+                fields[f"call:{target.address}"] = ("failed", truncate_text(reason))
+        if (router.routes.unicast, fields) != self._relay_inputs:
+            self._relay_inputs, self._relays = (router.routes.unicast, fields), self._collect_relays()
+        stalled = list_stalled_neighbours(router)
+        stalled_fields: Fields = {format_stalled_key(peer): (1,) for peer in stalled[:_MAX_STALLED]}
+        return {**self._reported, **fields, **self._relays, **stalled_fields}
+
+    def _collect_relays(self) -> dict[str, FieldValue]:
+        """The peers whose relay has a reason that the topology does not show."""
+        router = self._sources.service.router
+        if len(router.routes.unicast) == len(router.routes.list_neighbours(router.ourself)) + 1:
+            return {}
+        paths = [path for path in list_peer_paths(router) if path.reason or path.instead_of]
+        fields: dict[str, FieldValue] = {}
+        for path in sorted(paths, key=lambda path: not path.reason):
+            if path.via is not None and len(fields) < _MAX_RELAYED:
+                relay = format_peer_name(path.via), truncate_text(router.nickname(path.via))
+                fields[f"via:{format_peer_name(path.peer)}"] = *relay, truncate_text(path.reason), int(path.across_nat)
+        return fields
+
+    def _select_links(self, links: Mapping[PeerName, FieldValue], limit: int) -> None:
+        """Select the links that this node reports."""
+        rows: list[tuple[float, str, FieldValue, FieldValue]] = []
+        for peer, link in links.items():
+            statistics = self._statistics.get(peer, NO_STATISTICS)
+            rows.append((_rank_link(link, statistics), format_peer_name(peer), link, statistics))
+        rows.sort(key=lambda row: (-row[0], row[1]))
+        self.links = {f"link:{name}": link for _, name, link, _ in rows}
+        self._reported = {}
+        for _, name, link, statistics in rows[:limit]:
+            self._reported[f"link:{name}"] = link
+            if any(statistics):
+                self._reported[f"rate:{name}"] = statistics
+
+    def _measure_links(self, now: float) -> None:
+        """Update the statistics of all links."""
+        connections, traffic = self._sources.service.router.connections, self._sources.datapaths.read_traffic()
+        self._statistics = {
+            peer: _apply_hysteresis(self._statistics.get(peer), self._measure_link(peer, link, traffic.get(peer), now))
+            for peer, link in connections.items()
+        }
+        for by_peer in (self._samples, self._segments, self.round_trips):
+            for peer in by_peer.keys() - connections.keys():
+                del by_peer[peer]
+
+    def _measure_link(
+        self, peer: PeerName, connection: Connection, traffic: LinkTraffic | None, now: float
+    ) -> _Statistics:
+        sample = _Sample(now, 0, 0) if traffic is None else _Sample(now, traffic.bytes_in, traffic.bytes_out)
+        # The probes of a new link's path MTU discovery do not count as traffic.
+        before = self._samples.get(peer, sample)
+        if connection.established:
+            self._samples[peer] = sample
+        elapsed = now - before.at
+        transferred = sample.bytes_in - before.bytes_in, sample.bytes_out - before.bytes_out
+        rates = [max(0, number) / elapsed if elapsed > 0 else 0.0 for number in transferred]
+        info, lost_probes = self._sources.service.tcp_info(connection), self._read_probe_loss(peer)
+        if len(info) < _TCP_INFO.size:
+            return (_round_statistic(self.round_trips.get(peer, 0.0)), lost_probes, *map(_round_statistic, rates))
+        smoothed_rtt, retransmitted, min_rtt, segments = _TCP_INFO.unpack_from(info)
+        # A busy router delays echoes, and delayed ACKs inflate TCP's estimate, so the shorter time is right. For a peer
+        # that answers no echoes, use TCP's minimum.
+        tcp_rtt = smoothed_rtt if peer in self.round_trips else min_rtt
+        round_trip = min(self.round_trips.get(peer, math.inf), tcp_rtt / 1e6)
+        loss = max(lost_probes, self._measure_loss(peer, _Sample(now, 0, 0, retransmitted, segments)))
+        return (_round_statistic(round_trip), loss, *map(_round_statistic, rates))
+
+    def _read_probe_loss(self, peer: PeerName) -> int:
+        """The lost probes per thousand, if the doctor reports them. They take the frames' way, unlike TCP."""
+        status = self._sources.service.router.failover.read_status(peer)
+        return round(1000 * status.loss) if status is not None and status.loss and status.loss >= LOSSY else 0
+
+    def _measure_loss(self, peer: PeerName, sample: _Sample) -> int:
+        """The retransmitted segments of the control connection, per thousand."""
+        base, recent = self._segments.get(peer, (sample, sample))
+        if sample.segments < recent.segments:
+            # This is a new connection.
+            base = recent = sample
+        if sample.at - recent.at >= TIMING.loss_window:
+            base, recent = recent, sample
+        self._segments[peer] = base, recent
+        sent, resent = sample.segments - base.segments, sample.retransmitted - base.retransmitted
+        # A single retransmission may be a tail loss probe, which does not indicate loss.
+        return min(1000, 1000 * resent // sent) if sent >= _MIN_SEGMENTS and resent > 1 else 0
+
+    def _collect_addresses(self, now: float) -> dict[str, FieldValue]:
+        ipam = self._sources.ipam
+        if ipam is None:
+            return {}
+        report = ipam.report()
+        ourself = format_peer_name(self._sources.service.router.ourself)
+        owned = sum(entry["Size"] for entry in report["Entries"] or () if entry["Peer"] == ourself)
+        self.unreachable = {
+            parse_peer_name(entry["Peer"]): entry["Nickname"]
+            for entry in report["Entries"] or ()
+            if entry["Size"] and not entry["IsKnownPeer"]
+        }
+        self.is_absence_a_fault = is_absence_a_fault(report, on_kubernetes=self._sources.on_kubernetes)
+        host, pods = group_leases(ipam.owned())
+        names = self._pod_names.find_names(pods, now)
+        problems = " · ".join([*(report["Disputes"] or ()), *(row["Reason"] for row in report["Waiting"] or ())])
+        fields: dict[str, FieldValue] = {
+            "space": (
+                report["Range"],
+                owned,
+                report["ActiveIPs"],
+                truncate_text(replace_container_ids(problems, names)),
+            )
+        }
+        if host:
+            fields["exposed"] = self._list_addresses(host)
+        for container, cidrs in list(pods.items())[:_MAX_PODS]:
+            if cidrs and len(container) <= _MAX_ID_LENGTH:
+                fields[f"pod:{container}"] = addresses = self._list_addresses(cidrs)
+                if names[container]:
+                    fields |= {f"called:{text.partition('/')[0]}": (names[container],) for text in addresses}
+        return fields
+
+    def _list_addresses(self, cidrs: list[Cidr]) -> tuple[str, ...]:
+        families = self._sources.families()
+        return tuple(text for cidr in cidrs[:_MAX_POD_ADDRESSES] for text in _format_addresses(families, cidr))
+
+
+def _cap_findings(findings: "list[FindingReport]") -> "Iterator[FindingReport]":
+    """Cap the findings of each check. One fault can give every node a finding about every other: N³ to read in all."""
+    counts: Counter[str] = Counter()
+    for finding in findings:
+        check = finding["Check"]
+        counts[check] += 1
+        if counts[check] <= _MAX_FINDINGS_PER_CHECK:
+            yield finding
+        elif counts[check] == _MAX_FINDINGS_PER_CHECK + 1:
+            yield {**finding, "What": "there are more findings", "Remedy": "run 'weave doctor' on this node"}
+
+
+@lru_cache(maxsize=2 * _MAX_PODS)
+def _format_addresses(families: Families, cidr: Cidr) -> tuple[str, ...]:
+    """The addresses that a container has for one address of the ring, in the order of its IP families."""
+    return tuple(map(str, families.interfaces(ip_interface(str(cidr)))))
+
+
+def _describe_link(connection: Connection, cipher: str, *, translated: bool) -> FieldValue:
+    attrs = connection.overlay.attrs() if connection.overlay is not None else {}
+    path = str(attrs.get("name", "none"))
+    encryption = cipher or "encrypted" if connection.encrypted_overlay else ""
+    state = "established" if connection.established else "pending"
+    # A reason makes the link poor, so the best path through NAT has none. Nor has a link on which no data path works.
+    is_best = connection.punched or explain_translated_path(path, translated=translated)
+    has_reason = connection.established and not is_best
+    reason = _strip_spi(str(attrs.get("reason", ""))) if has_reason else ""
+    link = state, path, reason, attrs.get("mtu", 0), encryption, connection.address
+    direct = int(attrs.get("direct", 0)), truncate_text(str(attrs.get("direct-reason", "")))
+    if connection.punched or translated:
+        return *link, *direct, "punched" if connection.punched else "nat"
+    return (*link, *direct) if "direct" in attrs else link
+
+
+@lru_cache(maxsize=256)
+def _strip_spi(reason: str) -> str:
+    """Remove the SPI of an IPsec association from a reason: it would make every reason unique, and defeat interning."""
+    return truncate_text(_SPI.sub("association", reason))
+
+
+def _rank_link(link: FieldValue, statistics: FieldValue) -> float:
+    """The importance of a link, for nodes that report only some of their links."""
+    severity = (link[0] != "established") * 4 + bool(link[2]) * 2 + bool(statistics[1])
+    transferred = sum(rate for rate in statistics[2:] if isinstance(rate, int | float))
+    return severity * 100 + math.log1p(transferred)
+
+
+def _round_statistic(number: float) -> float:
+    """Round to two significant digits."""
+    return float(f"{number:.2g}")
+
+
+def _apply_hysteresis(before: _Statistics | None, statistics: _Statistics) -> _Statistics:
+    """Keep the previous value of each statistic that barely changed, so that noise causes no updates."""
+    rtt, loss, *rates = statistics
+    latest = (rtt and max(rtt, _MIN_RTT_S), loss, *(rate if rate >= _MIN_BYTES_PER_S else 0.0 for rate in rates))
+    if before is None:
+        return latest
+    return tuple(old if _is_similar(old, new) else new for old, new in zip(before, latest, strict=True))
+
+
+def _is_similar(old: float, new: float) -> bool:
+    return bool(old == new or (old and new and 1 / _HYSTERESIS < old / new < _HYSTERESIS))

@@ -1,0 +1,63 @@
+"""The route `/flows`: asks all nodes for their observed flows, and merges them. It is imported at the first request."""
+
+import asyncio
+import contextlib
+import secrets
+from typing import TYPE_CHECKING, Any
+
+from mesh.base.names import PeerName
+from weave_py.http.messages import HttpError, Request
+from weave_py.monitor import journal
+from weave_py.monitor.mesh import Node
+from weave_py.monitor.policy import query_npc
+from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages
+from weave_py.npc.flows.timing import TIMING
+
+if TYPE_CHECKING:
+    from weave_py.monitor.service import MeshMonitor
+
+
+async def list_flows(monitor: "MeshMonitor", request: Request) -> dict[str, Any]:
+    """Raises HttpError."""
+    if not request.client.source.is_root:
+        raise HttpError(403, "flows are shown to root only: use sudo, or 'kubectl weave ui'", "not-root")
+    arguments = request.query()
+    seconds = arguments.get("seconds", [str(TIMING.retention)])[0]
+    try:
+        namespace = arguments.get("namespace", [""])[0]
+        query = FlowQuery.parse({"seconds": float(seconds), "namespace": namespace, "nonce": secrets.randbits(48)})
+    except ValueError:
+        raise HttpError(400, f"seconds={seconds[:80]!r} is not a time in seconds") from None
+    nodes = {name: node for name, node in monitor.list_nodes().items() if _may_have_pods(node)}
+    flows = ClusterFlows()
+
+    async def read_node(name: PeerName) -> tuple[None, float]:
+        await _read_pages(monitor, nodes[name], NodePages(flows, nodes[name].label, query))
+        return None, 0.0
+
+    async with monitor.readers.take_turn(request.client.source, len(nodes)):
+        await journal.query_nodes(read_node, list(nodes))
+    with contextlib.suppress(OSError, ValueError):
+        flows.report_absent_nodes(await query_npc({"ask": "nodes"}), "no router of the mesh answered for it")
+    return await request.client.run_in_thread(flows.encode)
+
+
+def _may_have_pods(node: Node) -> bool:
+    """Only a router of ours can report that it expects no weave-npc."""
+    return node.fields is None or "policy" in node.fields
+
+
+async def _read_pages(monitor: "MeshMonitor", node: Node, pages: NodePages) -> None:
+    if node.gone:
+        pages.fail("it has left the mesh")
+    elif node.fields is None:
+        pages.fail("it runs Weave Net 2.8, or its router has just started")
+    elif not node.read_field("policy", "", "", 0, 0)[3]:
+        pages.fail("it runs an earlier release, which counts no flows")
+    while pages.query is not None:
+        if pages.query.after:
+            await asyncio.sleep(TIMING.page_interval)
+        try:
+            pages.add_page(*await monitor.query(node.name, "flows", pages.query._asdict()))
+        except TimeoutError:
+            pages.fail("it did not answer")

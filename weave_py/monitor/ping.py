@@ -1,0 +1,262 @@
+"""The router's side of `weave ping`: finds the target, starts the reflector on its node, and tests each data path."""
+
+import asyncio
+import os
+from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from typing import Any, Protocol, TypeVar
+
+from linux.netlink.links import list_links
+from mesh.base.names import PeerName, peer_name_to_bytes
+from mesh.overlay.interfaces import Forwarder
+from mesh.overlay.peer_paths import PathKind, PeerPath
+from weave_py.log import escape_unprintable
+from weave_py.monitor import probe, wire
+from weave_py.monitor.changes import PATH_LOCATIONS
+from weave_py.monitor.mesh import Node
+from weave_py.monitor.paths import (
+    AmbiguousTargetError,
+    UnknownTargetError,
+    find_pod,
+    find_pod_by_short_name,
+    resolve_node,
+    trace_route,
+)
+from weave_py.monitor.pods import list_reported_pods
+from weave_py.monitor.timing import TIMING
+from weave_py.runtime.status_text import explain_direct_routing
+
+_MAX_PROBES = 8
+_KINDS = {
+    PathKind.DIRECT: "direct",
+    PathKind.PUNCHED: "hole-punched",
+    PathKind.TCP: "over TCP",
+    PathKind.RELAYED: "relayed",
+}
+T = TypeVar("T")
+
+
+class PingContext(Protocol):
+    """What a ping needs from the mesh monitor, where these members are documented."""
+
+    ourself: PeerName
+    bridge: str
+
+    def tick(self) -> None: ...
+
+    def list_nodes(self) -> dict[PeerName, Node]: ...
+
+    def resolve_dns_name(self, hostname: str) -> tuple[PeerName, str] | None: ...
+
+    def list_forwarders(self, neighbour: PeerName) -> dict[str, Forwarder] | None: ...
+
+    def find_active_path(self, neighbour: PeerName) -> str: ...
+
+    def find_path(self, peer: PeerName) -> PeerPath | None: ...
+
+    async def query(
+        self, name: PeerName, kind: str, arguments: Mapping[str, Any], timeout: float = ...
+    ) -> tuple[Any, float]: ...
+
+
+@cache
+def _get_executor(*, for_root: bool) -> ThreadPoolExecutor:
+    """Probes block for seconds, so they avoid the default executor, whose threads IPAM needs for its commits."""
+    return ThreadPoolExecutor(_MAX_PROBES, "ping")
+
+
+async def _run_probe(call: Callable[[], T], for_root: bool) -> T:
+    return await asyncio.get_running_loop().run_in_executor(_get_executor(for_root=for_root), call)
+
+
+class Reflector:
+    """Reflects the probes of one peer at a time, on request."""
+
+    def __init__(self, bridge: str) -> None:
+        self._bridge = bridge
+        self._running: dict[str, asyncio.Task[dict[int, int]]] = {}
+
+    async def answer_query(self, arguments: Mapping[str, Any]) -> Any:
+        """Answer a peer's query. With `begin`, start to reflect; without it, return how many probes arrived."""
+        nonce = str(arguments["nonce"])
+        if not arguments.get("begin"):
+            task = self._running.pop(nonce, None)
+            return None if task is None else sorted((await task).items())
+        self._running = {key: task for key, task in self._running.items() if not task.done()}
+        if self._running:
+            return "another ping is under way there"
+        loop, listening = asyncio.get_running_loop(), asyncio.Event()
+
+        def ready() -> None:
+            loop.call_soon_threadsafe(listening.set)
+
+        reflector = self._bridge, bytes.fromhex(nonce), _read_bridge_mtu(self._bridge), ready
+        task = loop.create_task(asyncio.to_thread(probe.reflect_probes, *reflector))
+        self._running[nonce] = task
+        started = loop.create_task(listening.wait())
+        await asyncio.wait((task, started), return_when=asyncio.FIRST_COMPLETED)
+        started.cancel()
+        if task.done() and task.exception() is not None:
+            del self._running[nonce]
+            return f"it cannot listen on its bridge: {task.exception()}"
+        return ""
+
+
+async def ping_target(monitor: PingContext, target_name: str, *, for_root: bool) -> tuple[bool, str]:
+    """Test the route to a node or pod. Returns whether everything works, and the text. Raises UnknownTargetError."""
+    resolved = _resolve_target(monitor, target_name)
+    if resolved is None:
+        # A container may have been attached since the last tick.
+        monitor.tick()
+        resolved = _resolve_target(monitor, target_name)
+    if resolved is None:
+        hint = "give a node, or a pod's address, name, NAMESPACE/NAME or container id"
+        raise UnknownTargetError(f"neither a node nor a pod is called {target_name!r}: {hint}")
+    target, address = resolved
+    nodes = monitor.list_nodes()
+    if target not in nodes:
+        raise UnknownTargetError(f"the node of {target_name!r} has left the mesh")
+    lines = [_describe_target(target_name, nodes[target], address)]
+    try:
+        pod = ip_address(address) if address else None
+    except ValueError:
+        raise UnknownTargetError(
+            f"{nodes[target].label} reports {address!r} for {target_name!r}: not an IP address"
+        ) from None
+    works = True
+    try:
+        if target != monitor.ourself:
+            works = await _ping_node(monitor, nodes, target, lines, for_root)
+        if pod is not None:
+            works = await _ping_pod(monitor, pod, lines, for_root) and works
+        elif target == monitor.ourself:
+            lines.append("that is this node")
+    except OSError as error:
+        works = False
+        lines.append(f"BROKEN: unable to send on the bridge {monitor.bridge}: {error}; run 'weave doctor'")
+    return works, "".join(f"{escape_unprintable(line)}\n" for line in lines)
+
+
+def _resolve_target(monitor: PingContext, target_name: str) -> tuple[PeerName, str] | None:
+    """Find a node, or a pod's node and address. Raises AmbiguousTargetError."""
+    nodes = monitor.list_nodes()
+    try:
+        return resolve_node(nodes, target_name), ""
+    except AmbiguousTargetError:
+        raise
+    except UnknownTargetError:
+        found = find_pod(nodes, target_name) or monitor.resolve_dns_name(target_name)
+        return found or find_pod_by_short_name(nodes, target_name)
+
+
+def _describe_target(target_name: str, node: Node, address: str) -> str:
+    if not address:
+        return f"{target_name} is {node.label}"
+    name = next((pod.name for pod in list_reported_pods(node) if address in pod.addresses), "")
+    details = [text for text in (name, address) if text not in ("", target_name)]
+    return " ".join([target_name, "is", *details, "on", node.label])
+
+
+async def _ping_node(
+    monitor: PingContext, nodes: Mapping[PeerName, Node], target: PeerName, lines: list[str], for_root: bool
+) -> bool:
+    label, bridge = nodes[target].label, monitor.bridge
+    way = monitor.find_path(target)
+    route = trace_route(nodes, monitor.ourself, target, way.via if way is not None and way.via in nodes else None)
+    if len(route) == 1:
+        lines.append(f"BROKEN: there is no path for frames to {label}; 'weave status connections' says why")
+        return False
+    if len(route) > 2:
+        lines.append(f"by way of {', '.join(nodes[hop].label for hop in route[1:-1])}")
+    if way is not None and way.kind is not PathKind.NONE:
+        lines.append(f"  link: {_describe_kind(way, nodes)}")
+    nonce = os.urandom(8)
+    try:
+        refusal, _ = await monitor.query(target, "probe", {"nonce": nonce.hex(), "begin": 1})
+    except TimeoutError:
+        lines.append(f"{label} does not answer on the control connection, or cannot take part (Weave Net 2.8 cannot)")
+        return nodes[target].fields is None
+    if refusal:
+        lines.append(f"{label} does not take part: {wire.read_text(refusal)}")
+        return False
+    forwarders = monitor.list_forwarders(route[1])
+    if forwarders is None:
+        lines.append(f"BROKEN: the connection to {nodes[route[1]].label} has just ended")
+        return False
+    trials = _plan_trials(forwarders, monitor.ourself, target, _read_bridge_mtu(bridge))
+    ends = peer_name_to_bytes(monitor.ourself), peer_name_to_bytes(target)
+    await _run_probe(partial(probe.send_probes, bridge, nonce, *ends, trials), for_root)
+    try:
+        rows, _ = await monitor.query(target, "probe", {"nonce": nonce.hex()}, timeout=TIMING.reflect + 3)
+        arrived = {int(path): int(count) for path, count in rows or ()}
+    except (TimeoutError, ValueError, TypeError, OverflowError):
+        arrived = {}
+    active_path = monitor.find_active_path(route[1])
+    works = True
+    for number, trial in enumerate(trials):
+        forward, returned = arrived.get(number, 0), len(trial.rtts)
+        path = f"{PATH_LOCATIONS[trial.name]} ({trial.name})" if trial.name in PATH_LOCATIONS else trial.name
+        text = f"  {path}, frames of {trial.size} bytes: "
+        if returned:
+            lost = f" ({forward} arrived)" if returned < probe.COUNT else ""
+            text += f"{returned} of {probe.COUNT} came back{lost}, {min(trial.rtts) * 1000:.2f} ms"
+        else:
+            text += (
+                f"BROKEN on the way {'back' if forward else 'there'}: {forward} of {probe.COUNT} arrived, none returned"
+            )
+        lines.append(text + (" (in use)" if trial.name == active_path else ""))
+        works = works and (bool(returned) or trial.name != active_path)
+    # Test frames are not IP packets and are always encapsulated, so this is the result of the link's own probes.
+    if active_path in forwarders and "direct" in (attrs := forwarders[active_path].attrs()):
+        state = explain_direct_routing(bool(attrs["direct"]), str(attrs.get("direct-reason", "")))
+        lines.append(f"  direct routing: {state}")
+    return works
+
+
+def _describe_kind(path: PeerPath, nodes: Mapping[PeerName, Node]) -> str:
+    text = _KINDS[path.kind]
+    if path.via and path.instead_of and {path.via, path.instead_of} <= nodes.keys():
+        text += f" via {nodes[path.via].label} in preference to {nodes[path.instead_of].label}"
+    reason = path.reason or ("there is no direct link" if path.kind is PathKind.RELAYED else "")
+    return f"{text}: {reason}" if reason else text
+
+
+def _read_bridge_mtu(bridge: str) -> int:
+    """The MTU of containers, capped at what a socket sends in one piece."""
+    return min(9000, next((link.mtu for link in list_links() if link.name == bridge), 1500))
+
+
+def _plan_trials(
+    forwarders: Mapping[str, Forwarder], source: PeerName, target: PeerName, max_mtu: int
+) -> list[probe.Trial]:
+    """Plan a trial with small frames and one with full-size frames for each data path to the first hop."""
+    trials: list[probe.Trial] = []
+    loop = asyncio.get_running_loop()
+    for path, forwarder in forwarders.items():
+
+        def send(frame: bytes, forwarder: Forwarder = forwarder) -> None:
+            loop.call_soon_threadsafe(forwarder.send, source, target, frame, False)
+
+        mtu = forwarder.attrs().get("mtu", 0)
+        trials.append(probe.Trial(path, 60, send))
+        if isinstance(mtu, int) and mtu:
+            trials.append(probe.Trial(path, min(mtu, max_mtu) + 14, send))
+    return trials
+
+
+async def _ping_pod(monitor: PingContext, address: IPv4Address | IPv6Address, lines: list[str], for_root: bool) -> bool:
+    bridge = monitor.bridge
+    mtu = _read_bridge_mtu(bridge)
+    arguments = bridge, peer_name_to_bytes(monitor.ourself), address, mtu
+    small, large = await _run_probe(partial(probe.probe_address, *arguments), for_root)
+    protocol = "ARP" if address.version == 4 else "neighbour discovery"
+    if not small:
+        lines.append(f"  BROKEN: nobody answers for {address} ({protocol}): does the pod run, and is its interface up?")
+        return False
+    lines.append(f"  {address} answers ({protocol}): {len(small)} of {probe.COUNT}, {min(small) * 1000:.2f} ms")
+    if not large:
+        lines.append(f"  BROKEN for large frames: none of {mtu} bytes is answered; compare MTUs on the way")
+        return False
+    return True

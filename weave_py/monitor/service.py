@@ -1,0 +1,435 @@
+"""Runs the mesh monitor in the router: publishes this node's state, stores that of others, and answers queries.
+
+It connects `weave_py.monitor.store` to the event loop and, through `mesh.gossip.replication`, to the channel `view`.
+It starts after the router is up, so it does not delay the start.
+"""
+
+import asyncio
+import contextlib
+import logging
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from typing import TYPE_CHECKING, Any
+
+from mesh.base.config import LIMITS
+from mesh.base.counters import RefusalReason
+from mesh.base.interfaces import GossipError
+from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
+from mesh.base.rate_limit import SourceLimiter
+from mesh.base.timers import interval_scale, until_aligned_tick
+from mesh.gossip.replication import Replica
+from mesh.overlay.datapath_selection import TCP_PATH, DataPathConnection
+from mesh.overlay.interfaces import Forwarder
+from mesh.overlay.peer_paths import PeerPath, find_peer_path
+from mesh.topology.peers import PeerEntry
+from mesh.topology.relays import RelayChooser
+from weave_py import __version__
+from weave_py.monitor import wire
+from weave_py.monitor.changes import diff_membership, diff_states
+from weave_py.monitor.codec import MonitorCodec
+from weave_py.monitor.collect import MonitorSources, StateCollector
+from weave_py.monitor.journal import Journal
+from weave_py.monitor.mesh import Node, NodeFinding, blame_own_node, build_gone_node, build_node
+from weave_py.monitor.readers import ReaderLimits
+from weave_py.monitor.relay_metrics import RelayMetrics
+from weave_py.monitor.silence import SilentPeers
+from weave_py.monitor.store import StateStore
+from weave_py.monitor.timing import TIMING
+from weave_py.monitor.wire import AnyUpdate, Fields
+from weave_py.runtime.finding import CUT_OFF
+from weave_py.store.events import StoredEvent
+
+if TYPE_CHECKING:
+    from weave_py.monitor.ping import Reflector
+    from weave_py.monitor.search import DnsRecord, OwnedRange
+    from weave_py.runtime.report_types import SilentPeer
+
+_RTT_SAMPLES = 3
+# The monitor shows this finding at once: the doctor's rounds take a minute to confirm it.
+_CUT_OFF = NodeFinding("error", "connections", CUT_OFF.what, CUT_OFF.remedy)
+# The rate limits on queries: the burst and the rate for one peer, and the rate for all. Probes have their own buckets.
+_QUERY_BURST, QUERIES_PER_S, QUERIES_OF_ALL_PER_S = 20, 10, 50
+_MAX_ANSWERING = 256
+# Relays are chosen after this many ticks even if the topology keeps changing.
+_MAX_SKIPPED = 10
+
+QueryHandler = Callable[[Mapping[str, Any]], Awaitable[Any]]
+
+
+def _call_later(delay: float, call: Callable[[], None]) -> None:
+    asyncio.get_running_loop().call_later(delay, call)
+
+
+class MeshMonitor:
+    """This node's copy of the state of the whole mesh. `clock` returns the Unix time."""
+
+    def __init__(
+        self,
+        sources: MonitorSources,
+        journal: Journal,
+        log: logging.Logger,
+        clock: Callable[[], float] = time.time,
+        call_later: Callable[[float, Callable[[], None]], object] = _call_later,
+    ) -> None:
+        self._sources = sources
+        self._service = sources.service
+        self._journal = journal
+        self._log = log
+        self._clock = clock
+        self._call_later = call_later
+        self.ourself = sources.service.router.ourself
+        self.bridge = sources.bridge
+        self.store = StateStore(self.ourself, sources.service.topology.ourself.uid, clock, self._wake_readers)
+        self._silent = SilentPeers(sources.service.router, self._read_fields)
+        self.collector = StateCollector(sources, clock())
+        self.replica: Replica[AnyUpdate] | None = None
+        self._relays: RelayChooser | None = None
+        # What the last choice of relays was based on.
+        self._relay_inputs: object = None
+        self._skipped_choices = 0
+        self.readers = ReaderLimits()
+        # A Kubernetes node replaces this, with the section ClusterSet of its report.
+        self.report_cluster_set: Callable[[], object] = lambda: None
+        # Incremented whenever readers may find something new.
+        self.serial = 0
+        self._changed = asyncio.Event()
+        # As of the last tick: the fields and links, the nicknames of peers, and the digest and size of the topology.
+        self._before: tuple[Fields, Fields] = {}, {}
+        self._peers: dict[PeerName, str] = {}
+        self._topology: tuple[int, int] | None = None
+        # The nicknames of all peers since the start, because events also name peers that have left.
+        self._nicknames: dict[PeerName, str] = {}
+        # The reasons why links went down since the last tick, by peer name.
+        self._link_errors: dict[str, str] = {}
+        self._gone_entries: dict[PeerName, PeerEntry] = {}
+        self._echoes: dict[int, tuple[PeerName, float]] = {}
+        self._echoed_at: dict[PeerName, float] = {}
+        self._rtts: dict[PeerName, list[float]] = {}
+        # Neighbours with an older release, whose echoes do not carry the round-trip time.
+        self._older_neighbours: set[PeerName] = set()
+        self._next_echo = self._next_measure = 0.0
+        self.handlers: dict[str, QueryHandler] = {
+            "events": journal.answer_query,
+            "flows": sources.policy.read_flows,
+            "probe": self._answer_probe,
+            "refused": sources.policy.list_drops,
+        }
+        self._reflector: Reflector | None = None
+        self._replies: dict[int, asyncio.Future[tuple[wire.Reply, float]]] = {}
+        self._answering: set[asyncio.Task[None]] = set()
+        self._peer_limit = SourceLimiter(_QUERY_BURST, QUERIES_PER_S, LIMITS.peers)
+        self._shared_limit = SourceLimiter(2 * QUERIES_OF_ALL_PER_S, QUERIES_OF_ALL_PER_S, 2)
+
+    def tasks(self) -> dict[str, Callable[[], Coroutine[None, None, None]]]:
+        """The background tasks by name. Each may be started again after it has failed."""
+        return {"monitor": self.run, "monitor-events": self._journal.run, "monitor-policy": self._sources.policy.run}
+
+    async def run(self) -> None:
+        """Tick until cancelled. An error in one tick is only logged: a fault of monitoring must not stop the router."""
+        self.open_channel()
+        while True:
+            try:
+                self.tick()
+            except Exception:
+                self._log.exception("unexpected error while collecting this node's state")
+            await asyncio.sleep(until_aligned_tick(self.tick_interval, time.time()))
+
+    def open_channel(self) -> None:
+        """Join the gossip channel, unless that has been done."""
+        if self.replica is not None:
+            return
+        router = self._service.router
+        self.replica = Replica(
+            wire.CHANNEL, router.open_channel, MonitorCodec(self.ourself), self.store, self.on_unicast
+        )
+        self._journal.record([StoredEvent(self._clock(), "start", "", f"router {__version__} started")])
+        router.on_link_ended = self._on_link_ended
+        self._relays = RelayChooser(self.ourself, router.routes, RelayMetrics(self.ourself, self.store).read_metrics)
+
+    def _on_link_ended(self, name: PeerName, error: Exception) -> None:
+        self._link_errors.setdefault(format_peer_name(name), wire.truncate_text(str(error)))
+
+    @property
+    def tick_interval(self) -> float:
+        """Seconds between two ticks. In a large mesh it is a multiple of five, to coincide with other timers."""
+        interval = TIMING.tick.for_peers(len(self._service.topology) - 1)
+        return round(interval) if interval < TIMING.long_tick else 5 * round(interval / 5)
+
+    async def wait_for_change(self, since: int, timeout: float) -> bool:
+        """Wait until `serial` differs from `since`, at most `timeout` seconds. Returns whether it differs."""
+        with contextlib.suppress(TimeoutError):
+            if self.serial == since:
+                async with asyncio.timeout(timeout):
+                    await self._changed.wait()
+            return True
+        return False
+
+    def list_nodes(self) -> dict[PeerName, Node]:
+        """All nodes of the mesh, as this node knows them."""
+        topology, others = self._service.topology, self.store.others
+        nodes = {}
+        for name in topology.names():
+            entry = topology.get(name)
+            if entry is None:
+                continue
+            if name == topology.ourself.name:
+                nodes[name] = build_node(entry, self.store.own, (1, self.store.changes))
+            elif state := others.get(name):
+                nodes[name] = build_node(entry, state.fields, (state.incarnation, state.version), state.skew)
+            else:
+                nodes[name] = build_node(entry, None)
+        for name in self.collector.unreachable.keys() - nodes.keys():
+            nodes[name] = build_gone_node(self._gone_entries[name], is_fault=self.collector.is_absence_a_fault)
+        return nodes
+
+    def list_shown_nodes(self) -> dict[PeerName, Node]:
+        """Like `list_nodes`, but silent peers are gone already, as they will be when their connections time out."""
+        nodes, sources = self.list_nodes(), self._sources
+        silent = self._silent.list_names()
+        owners = {owner for _, _, owner, _ in self.list_ranges()} if silent else set()
+        for name in silent & nodes.keys():
+            is_missed = format_peer_name(name) in owners and self.collector.is_absence_a_fault
+            nodes[name] = build_gone_node(nodes[name].topology, is_fault=is_missed or sources.on_kubernetes)
+        return blame_own_node(nodes, self.ourself, _CUT_OFF) if self.check_cut_off() else nodes
+
+    def report_silent_peers(self) -> "list[SilentPeer]":
+        """The report's section `Silent`."""
+        return [
+            {"Name": format_peer_name(name), "GivenAddress": self._silent.find_given_address(name)}
+            for name in sorted(self._silent.list_names())
+        ]
+
+    def check_cut_off(self) -> bool:
+        """Whether all peers have fallen silent together, and none has answered since."""
+        return self._silent.check_cut_off(self.collector.unreachable, self._clock())
+
+    def _read_fields(self, name: PeerName) -> Fields:
+        state = self.store.others.get(name)
+        return {} if state is None else state.fields
+
+    def list_ranges(self) -> "list[OwnedRange]":
+        """The ranges of the IPAM ring, with their owners."""
+        ipam = self._sources.ipam
+        entries = None if ipam is None else ipam.report()["Entries"]
+        return [(row["Token"], row["Size"], row["Peer"], row["Nickname"]) for row in entries or () if row["Size"]]
+
+    def tick(self) -> None:
+        """Collect this node's state, record events, and publish an update if one is due."""
+        assert self.replica is not None, "open_channel was not called"
+        now = self._clock()
+        topology = self._service.topology
+        self._service.router.refusals[RefusalReason.MONITOR_STATES_REFUSED] = self.store.dropped
+        wire.limit_interned_fields(len(topology))
+        if now >= self._next_echo:
+            self._next_echo = now + TIMING.echo.for_peers(len(self._list_neighbours()) * interval_scale(len(topology)))
+            self._call_later(TIMING.echo_delay, self._send_echoes)
+        # Reading the counters of all links is slow, so it happens at every tick only while the web UI is open.
+        measure = now >= self._next_measure or bool(self.readers.streams)
+        if measure:
+            self._next_measure = now + self.store.statistics_interval
+        self._choose_relays()
+        fields = self.collector.collect_fields(now, measure=measure)
+        self._gone_entries = {
+            name: self._gone_entries.get(name) or PeerEntry(name, nickname)
+            for name, nickname in self.collector.unreachable.items()
+        }
+        self.store.set_own_fields(fields)
+        self._record_events(fields, now)
+        self.check_cut_off()
+        if (update := self.store.take_due_update(now, len(topology) - 1)) is not None:
+            self.replica.publish(update)
+        self._wake_readers()
+
+    def _choose_relays(self) -> None:
+        """Update the preferred next hops, if a node's state or the routes have changed."""
+        router = self._service.router
+        inputs = self.store.changes, self.store.applied, router.topology.digest
+        # While a mesh forms, most relays are about to be replaced by links, and a search would decode every state.
+        if (router.topology.digest, len(router.topology)) != self._topology and self._skipped_choices < _MAX_SKIPPED:
+            self._skipped_choices += 1
+        elif self._relays is not None and inputs != self._relay_inputs:
+            self._skipped_choices = 0
+            # Routes that lag behind the topology are recalculated soon, and then need another choice.
+            self._relay_inputs = None if router.topology.changed else inputs
+            if self._relays.update():
+                router.overlay.on_routes_changed()
+
+    def find_path(self, peer: PeerName) -> PeerPath | None:
+        """How frames reach a peer; None if it is unknown."""
+        return find_peer_path(self._service.router, peer)
+
+    def _record_events(self, fields: Fields, now: float) -> None:
+        """Record the changes since the last tick as events."""
+        state = fields, self.collector.links
+        if state != self._before or self._link_errors:
+            before, self._before = self._before, state
+            link_errors, self._link_errors = self._link_errors, {}
+            links = self.collector.links
+            self._journal.record(diff_states({**before[0], **before[1]}, {**fields, **links}, now, link_errors))
+        topology = self._service.topology
+        fingerprint = topology.digest, len(topology)
+        if fingerprint == self._topology:
+            return
+        self._topology = fingerprint
+        peers = {name: topology.nickname(name) or format_peer_name(name) for name in topology.names()}
+        if peers != self._peers:
+            self._nicknames = {**(self._nicknames if len(self._nicknames) < LIMITS.peers else {}), **peers}
+        if peers.keys() != self._peers.keys() and now - self.collector.started > TIMING.startup:
+            self._journal.record(diff_membership(self._peers, peers, now))
+        self._peers = peers
+
+    def find_nickname(self, name: str) -> str:
+        """The nickname for a formatted peer name, even if the peer has left; empty if it is unknown."""
+        try:
+            peer = parse_peer_name(name)
+        except InvalidPeerNameError:
+            return ""
+        nickname = self._service.topology.nickname(peer)
+        return nickname or self._nicknames.get(peer) or self.collector.unreachable.get(peer, "")
+
+    def list_dns_records(self) -> "list[DnsRecord]":
+        """The DNS records of the whole mesh, as this node knows them."""
+        dns = self._sources.names
+        entries = () if dns is None else dns.entries(removed=False)
+        return [(entry.hostname, entry.origin, entry.address) for entry in entries]
+
+    def resolve_dns_name(self, hostname: str) -> tuple[PeerName, str] | None:
+        """The node and the address of the first record for a name, which may omit the domain."""
+        dns, records = self._sources.names, self.list_dns_records()
+        fqdns = {hostname.lower().rstrip(".") + suffix for suffix in (".", f".{dns.domain}" if dns else ".")}
+        return next(
+            ((node, address) for name, node, address in records if name.lower().rstrip(".") + "." in fqdns), None
+        )
+
+    def list_forwarders(self, neighbour: PeerName) -> dict[str, Forwarder] | None:
+        """The working forwarders to a neighbour, by data path, or None if there is no connection."""
+        connection = self._service.router.connections.get(neighbour)
+        if connection is None:
+            return None
+        slots = connection.overlay.slots if isinstance(connection.overlay, DataPathConnection) else ()
+        offered = (slot for slot in slots if slot.name != TCP_PATH or slot.usable)
+        return {slot.name: slot.forwarder for slot in offered if slot.forwarder is not None}
+
+    def find_active_path(self, neighbour: PeerName) -> str:
+        """The name of the data path that carries frames to a neighbour."""
+        connection = self._service.router.connections.get(neighbour)
+        overlay = None if connection is None else connection.overlay
+        return "none" if overlay is None else str(overlay.attrs().get("name", "none"))
+
+    def _wake_readers(self) -> None:
+        self.serial += 1
+        self._changed.set()
+        self._changed.clear()
+
+    def _send_message(self, name: PeerName, message: wire.Message) -> bool:
+        """Send a message to one node. Returns whether there is a route."""
+        if self.replica is None:
+            return False
+        try:
+            self.replica.channel.unicast(name, wire.encode(message))
+        except GossipError:
+            return False
+        return True
+
+    # --- round-trip times ---
+
+    def _list_neighbours(self) -> list[PeerName]:
+        """The neighbours that run the mesh monitor."""
+        return [name for name in self._service.router.connections if name in self.store.others]
+
+    def _send_echoes(self) -> None:
+        """Send all echoes at once. Of two neighbours, the one with the lower name measures, and reports the result."""
+        router, neighbours = self._service.router, self._list_neighbours()
+        self._echoes.clear()
+        self._echoed_at = {name: at for name, at in self._echoed_at.items() if name in router.connections}
+        self._rtts = {name: rtts for name, rtts in self._rtts.items() if name in neighbours}
+        self._older_neighbours &= set(neighbours)
+        for name in neighbours:
+            if name < self.ourself and name not in self._older_neighbours:
+                continue
+            is_costly = router.failover.is_dormant(name) and router.nat.crosses_nat(name)
+            if is_costly and 0 <= self._clock() - self._echoed_at.get(name, 0.0) < TIMING.dormant_echo:
+                continue
+            number = secrets.randbits(32)
+            self._echoes[number] = name, self._clock()
+            self._echoed_at[name] = self._clock()
+            self._send_message(name, wire.Echo(number, self.collector.round_trips.get(name, 0.0)))
+
+    def _on_echo_reply(self, sender: PeerName, reply: wire.EchoReply) -> None:
+        name, sent_at = self._echoes.pop(reply.number, (None, 0.0))
+        elapsed = self._clock() - sent_at
+        # The clock may have been set meanwhile.
+        if name != sender or elapsed < 0:
+            return
+        rtts = self._rtts.setdefault(sender, [])
+        rtts.append(elapsed)
+        del rtts[:-_RTT_SAMPLES]
+        # Take the minimum of a few samples, since a busy router answers late although the path is as fast as before.
+        self.collector.round_trips[sender] = min(rtts)
+
+    # --- queries ---
+
+    async def query(
+        self, name: PeerName, kind: str, arguments: Mapping[str, Any], timeout: float = TIMING.query_timeout
+    ) -> tuple[Any, float]:
+        """Query a node. Returns its answer, and the seconds by which its clock is ahead. Raises TimeoutError."""
+        if name == self.ourself:
+            return await self.handlers[kind](arguments), 0.0
+        number = secrets.randbits(48)
+        reply: asyncio.Future[tuple[wire.Reply, float]] = asyncio.get_running_loop().create_future()
+        self._replies[number] = reply
+        sent_at = self._clock()
+        try:
+            if not self._send_message(name, wire.Query(number, kind, arguments)):
+                raise TimeoutError("no route to the node")
+            async with asyncio.timeout(timeout):
+                message, received_at = await reply
+        finally:
+            del self._replies[number]
+        return message.answer, message.clock - (sent_at + received_at) / 2
+
+    async def _answer_probe(self, arguments: Mapping[str, Any]) -> Any:
+        if self._reflector is None:
+            from weave_py.monitor.ping import Reflector
+
+            self._reflector = Reflector(self.bridge)
+        return await self._reflector.answer_query(arguments)
+
+    def _admit_query(self, sender: PeerName, query: wire.Query) -> bool:
+        """Apply the rate limits. A peer that exceeds its own limit takes no token from the shared bucket."""
+        kind, now = "probe" if query.kind == "probe" else "other", time.monotonic()
+        allowed = self._peer_limit.take(f"{sender} {kind}", now) and self._shared_limit.take(kind, now)
+        return allowed and len(self._answering) < _MAX_ANSWERING
+
+    async def _answer_query(self, sender: PeerName, query: wire.Query) -> None:
+        try:
+            answer = await self.handlers[query.kind](query.arguments)
+            self._send_message(sender, wire.Reply(query.number, self._clock(), wire.fit_answer(answer)))
+        except (KeyError, ValueError, TypeError, OverflowError, RecursionError):
+            pass  # The query is invalid, or of a later release.
+        except Exception:
+            self._log.exception("unexpected error while answering a peer's query")
+
+    # --- the channel ---
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        """Handle a message that is not part of replication: an echo, a query, or the reply to either."""
+        match wire.decode(message):
+            case wire.Echo(number, rtt):
+                self._send_message(sender, wire.EchoReply(number, self._clock()))
+                if rtt is None:
+                    self._older_neighbours.add(sender)
+                elif rtt:
+                    self.collector.round_trips[sender] = rtt
+            case wire.EchoReply() as reply:
+                self._on_echo_reply(sender, reply)
+            case wire.Query() as query:
+                if self._admit_query(sender, query):
+                    task = asyncio.get_running_loop().create_task(self._answer_query(sender, query))
+                    self._answering.add(task)
+                    task.add_done_callback(self._answering.discard)
+            case wire.Reply() as reply:
+                waiting = self._replies.get(reply.number)
+                if waiting is not None and not waiting.done():
+                    waiting.set_result((reply, self._clock()))

@@ -1,0 +1,1 @@
+"""Runs the DNS service (`dns`) in the router: its addresses, its clients, its HTTP routes and its commands."""

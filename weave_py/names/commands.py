@@ -1,0 +1,179 @@
+"""`weave dns-add, dns-remove, dns-lookup, dns-args`: manages and queries DNS records. Source: RFC 1035, section 4."""
+
+import contextlib
+import secrets
+import socket
+import struct
+import time
+from collections.abc import Sequence
+from ipaddress import ip_address
+
+from weave_py.bridge.find import find_bridge
+from weave_py.console.address_arguments import is_plain_address
+from weave_py.console.client import CliError, NoRouterError, NotServedError, SynopsisError, build_path, call_router
+from weave_py.console.families import fetch_families
+from weave_py.console.terminal import print_hint, print_result
+from weave_py.console.timing import TIMING
+from weave_py.containers.commands import delete_names, identify_container, qualify_name, register_name, run_as_root
+
+# The owner of records that belong to no container.
+_EXTERNAL_ID = "weave:extern"
+# The exit code of dig if no server answers.
+_EXIT_NO_ANSWER = 9
+_HEADER = struct.Struct(">HHHHHH")
+_RECURSION_DESIRED, _TRUNCATED = 0x0100, 0x0200
+# An EDNS OPT record (RFC 6891): the root name, its type, and a UDP payload size of 1232 bytes.
+_EDNS_RECORD = b"\0" + struct.pack(">HHIH", 41, 1232, 0, 0)
+_A, _AAAA, _IN = 1, 28, 1
+_QUERY_ATTEMPTS = 3
+
+
+def _split_operands(operands: Sequence[str], fqdn: str) -> tuple[list[str], str]:
+    """Split `[<ip> ...] <target>`, or `<ip> ...` with `-h <fqdn>`, into addresses and target (empty: none)."""
+    addresses = list(operands)
+    target = addresses.pop() if addresses and not is_plain_address(addresses[-1]) else None
+    for address in addresses:
+        if not is_plain_address(address):
+            raise SynopsisError(f"{address!r} is not an IP address")
+    if target is None and not (addresses and fqdn):
+        raise SynopsisError("missing argument <target>, or <ip> with -h <fqdn>")
+    return addresses, target or ""
+
+
+def add_records(*operands: str, fqdn: str = "") -> int:
+    addresses, target = _split_operands(operands, fqdn)
+    fqdn = qualify_name(fqdn)
+    if not target:
+        register_name(_EXTERNAL_ID, fqdn, addresses, check_alive=False)
+        return 0
+    from weave_py.containers.etc_hosts import read_fqdn
+
+    container_id = identify_container(target)
+    addresses = addresses or _list_addresses(container_id)
+    fqdn = fqdn or run_as_root(lambda: read_fqdn(target))
+    if not addresses:
+        raise CliError(f"{target} has no address on the bridge: attach it, or give addresses")
+    if not fqdn:
+        raise CliError(f"{target} has no host name with a domain: give one with -h")
+    register_name(container_id, fqdn, addresses, check_alive=True)
+    return 0
+
+
+def remove_records(*operands: str, fqdn: str = "") -> int:
+    addresses, target = _split_operands(operands, fqdn)
+    query = {"fqdn": qualify_name(fqdn)} if fqdn else {}
+    if not target:
+        delete_names(_EXTERNAL_ID, addresses, **query)
+        return 0
+    try:
+        container_id = identify_container(target)
+    except CliError:
+        # The container has exited. Its records are registered under the given ID.
+        container_id = target
+    if addresses:
+        delete_names(container_id, addresses, **query)
+    else:
+        with contextlib.suppress(NotServedError):
+            call_router("DELETE", build_path("name", container_id, **query))
+    return 0
+
+
+def _list_addresses(container_id: str) -> list[str]:
+    from weave_py.bridge.ports.discovery import scan_bridge
+
+    containers = run_as_root(lambda: scan_bridge(find_bridge()))
+    return [cidr.partition("/")[0] for entry in containers if entry.ident == container_id for cidr in entry.cidrs]
+
+
+def await_dns_address(path: str = "/dns-address") -> str:
+    """Return the address of the router's DNS server, which gets one shortly after the ring exists. Raises CliError."""
+    deadline = time.monotonic() + TIMING.dns_timeout
+    while True:
+        try:
+            return call_router("GET", path).strip()
+        except CliError as error:
+            if isinstance(error, NoRouterError | NotServedError) or time.monotonic() > deadline:
+                raise
+        time.sleep(TIMING.start_poll_interval)
+
+
+def show_docker_flags() -> int:
+    """`weave dns-args`."""
+    with contextlib.suppress(NotServedError):
+        domain, server = call_router("GET", "/domain").strip(), await_dns_address()
+        print(f"--dns={server} --dns-search={domain}", end="")
+    return 0
+
+
+def resolve_name(name: str, *, as_json: bool = False) -> int:
+    """`weave dns-lookup`."""
+    try:
+        domain, server = call_router("GET", "/domain").strip(), await_dns_address("/dns-address-port")
+    except NotServedError as error:
+        raise CliError("DNS is off: the router was started with --no-dns") from error
+    fqdn = _qualify_name(name, domain)
+    record_types = (_A,) if fetch_families().prefix is None else (_A, _AAAA)
+    addresses = [address for record_type in record_types for address in _query_addresses(server, fqdn, record_type)]
+    if not addresses:
+        print_hint(f"{fqdn} has no address; 'weave status dns' lists the records")
+    return print_result("".join(f"{address}\n" for address in addresses), addresses, as_json)
+
+
+def _qualify_name(name: str, domain: str) -> str:
+    """Append the domain, unless the name is in the domain already or ends with a dot."""
+    bare_domain = domain.rstrip(".")
+    return name.rstrip(".") if name.lower().endswith((".", f".{bare_domain.lower()}")) else f"{name}.{bare_domain}"
+
+
+def _query_addresses(server: str, name: str, record_type: int) -> list[str]:
+    """Query the A or AAAA records of a name. Raises CliError if the server does not answer."""
+    host, _, port = server.rpartition(":")
+    query_id = secrets.randbits(16)
+    try:
+        labels = [label.encode("idna") for label in name.split(".")]
+        question = b"".join(bytes((len(label),)) + label for label in labels) + b"\0"
+    except (UnicodeError, ValueError):
+        raise CliError(f"{name!r} is not a DNS name: each label has 1 to 63 characters") from None
+    question += struct.pack(">HH", record_type, _IN)
+    query = _HEADER.pack(query_id, _RECURSION_DESIRED, 1, 0, 0, 1) + question + _EDNS_RECORD
+    # A server that listens on all addresses is queried on loopback.
+    target = ("127.0.0.1" if host == "0.0.0.0" else host.strip("[]"), int(port))
+    family = socket.AF_INET6 if ":" in target[0] else socket.AF_INET
+    with socket.socket(family, socket.SOCK_DGRAM) as sock:
+        sock.settimeout(TIMING.dns_timeout / _QUERY_ATTEMPTS)
+        for _ in range(_QUERY_ATTEMPTS):
+            try:
+                sock.connect(target)
+                sock.send(query)
+                response = sock.recv(65535)
+            except OSError:
+                continue
+            if response[:2] == query[:2]:
+                return _parse_addresses(_query_over_tcp(target, query) if _is_truncated(response) else response)
+    raise CliError(f"the DNS server at {server} does not answer", _EXIT_NO_ANSWER)
+
+
+def _is_truncated(response: bytes) -> bool:
+    return len(response) >= _HEADER.size and bool(_HEADER.unpack_from(response)[1] & _TRUNCATED)
+
+
+def _query_over_tcp(target: tuple[str, int], query: bytes) -> bytes:
+    """Repeat a query over TCP, because the response did not fit in a datagram. Raises CliError."""
+    try:
+        with socket.create_connection(target, timeout=TIMING.dns_timeout) as sock, sock.makefile("rb") as stream:
+            sock.sendall(struct.pack(">H", len(query)) + query)
+            return stream.read(int.from_bytes(stream.read(2), "big"))
+    except OSError as error:
+        raise CliError(f"the DNS server does not answer over TCP: {error}", _EXIT_NO_ANSWER) from error
+
+
+def _parse_addresses(message: bytes) -> list[str]:
+    """The addresses in a response. Raises CliError if it is malformed."""
+    # Imported late: other commands start faster without it.
+    import dnslib
+
+    try:
+        records = dnslib.DNSRecord.parse(message).rr
+    except dnslib.DNSError:
+        raise CliError("the DNS server sent a malformed response", _EXIT_NO_ANSWER) from None
+    return [str(ip_address(bytes(rr.rdata.data))) for rr in records if rr.rtype in (_A, _AAAA) and rr.rdata]

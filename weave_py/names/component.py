@@ -1,0 +1,175 @@
+"""Runs the DNS server, and chooses the addresses on which it listens.
+
+Unless an address is configured, it listens on Docker's bridge, or else on ours. Our bridge's address is leased from the
+ring only once a ring exists, because a lone router must not create one before the operator wants it.
+"""
+
+import asyncio
+import logging
+import random
+import secrets
+import time
+from collections.abc import Iterable
+from functools import partial
+from ipaddress import ip_interface
+
+from dns.service import NameService
+from linux.errors import HostError
+from mesh.base.names import PeerName, format_peer_name
+from mesh.router import Router
+from weave_py.addresses.component import IpamComponent
+from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.ports.discovery import EXPOSED
+from weave_py.config.settings import Settings
+from weave_py.http.messages import Routes
+from weave_py.log import create_prefixed_logger
+from weave_py.names import routes as names
+from weave_py.names.clients import list_mesh_hosts, scan_client_networks
+from weave_py.names.networks import ContainerNetworks
+from weave_py.names.report import list_dns_families
+from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest, Tasks
+from weave_py.runtime.errors import ExposeError, StartError
+from weave_py.runtime.metrics import Family
+from weave_py.runtime.timing import TIMING
+from weave_py.runtime.waiting import repeat
+from weave_py.store.store import Store
+
+_DNS_PORT = 53
+
+
+class DnsComponent(Component):
+    """The DNS server."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        router: Router,
+        store: Store,
+        exposure: Exposure,
+        ipam: IpamComponent | None,
+        log: logging.Logger,
+    ) -> None:
+        assert settings.names is not None, "with --no-dns there is no DNS server"
+        self._exposure = exposure
+        self._ipam = ipam
+        self._log = log
+        self._fixed_address = address = settings.dns_address
+        self._bridge_address: tuple[str, int] | None = None
+        self._listening: list[tuple[str, int]] = []
+        self._sockets_lock = asyncio.Lock()
+        bridge, universe = exposure.bridge, None if ipam is None else ipam.service.universe
+        dns_log = create_prefixed_logger(log, f"[nameserver {format_peer_name(router.ourself)}]")
+        # On another port the clients are resolvers, such as CoreDNS, which share their responses with others.
+        networks = ContainerNetworks(bridge, dns_log) if address is None or address[1] == _DNS_PORT else None
+        self.service = NameService(
+            router.ourself,
+            settings.names,
+            known=router.knows,
+            clock=time.time,
+            rng=random.Random(secrets.randbits(256)),
+            journal=store,
+            log=dns_log,
+            networks=networks,
+            scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
+        )
+        self._watchers = {} if networks is None else {"dns-scopes": networks.run}
+        if settings.docker is not None:
+            from weave_py.docker.dns_internal import InternalNetworks
+
+            internal = InternalNetworks(self.service, bridge, settings.proc_path, settings.docker.engine, dns_log)
+            self._watchers["dns-internal"] = internal.run
+        if ipam is not None:
+            ipam.on_released, ipam.on_ring_dropped = self.service.release_addresses, self._release_bridge_address
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        self.service.attach(open_channel)
+
+    async def start(self) -> None:
+        if self._fixed_address is None and self._ipam is None and not self._exposure.docker_address:
+            self._fixed_address = "0.0.0.0", _DNS_PORT
+        try:
+            await self._update_sockets()
+        except HostError as error:
+            # Another server on Docker's bridge must not stop the router; `_watch_docker_bridge` logs it and retries.
+            if self._fixed_address is not None:
+                raise StartError(str(error)) from error
+
+    def list_tasks(self) -> Tasks:
+        watchers = dict(self._watchers)
+        if self._fixed_address is None and self._exposure.docker_bridge:
+            watchers["dns-docker-bridge"] = self._watch_docker_bridge
+        tasks = {name: partial(repeat, run, lambda: TIMING.dns_retry, self._log) for name, run in watchers.items()}
+        if self._fixed_address is None and self._ipam is not None:
+            listen = partial(self._listen_on_bridge, self._ipam)
+            tasks["dns-bridge"] = partial(repeat, listen, self._choose_poll_interval, self._log)
+        return tasks
+
+    async def stop(self) -> None:
+        await self.service.stop()
+
+    def on_peer_gone(self, name: PeerName) -> None:
+        self.service.peer_gone(name)
+
+    def add_routes(self, routes: Routes) -> None:
+        names.add_routes(routes, self.service)
+
+    def report(self, detail: Detail) -> Report:
+        return {"DNS": self.service.report(entries=detail is Detail.FULL)}
+
+    def metrics(self) -> Iterable[Family]:
+        return list_dns_families(self.service.metrics())
+
+    def digests(self) -> dict[str, SubjectDigest]:
+        return {"names": SubjectDigest(*self.service.digest())}
+
+    # --- listening addresses ---
+
+    def _needs_bridge_address(self) -> bool:
+        """Whether to begin listening on our bridge: there is no other address, or containers know that one."""
+        return self.service.address is None or (self._bridge_address is None and self._exposure.dns_address is not None)
+
+    def _choose_poll_interval(self) -> float:
+        return TIMING.ring_poll_waiting if self._needs_bridge_address() else TIMING.ring_poll
+
+    async def _listen_on_bridge(self, ipam: IpamComponent) -> None:
+        if not ipam.service.ready or not self._needs_bridge_address():
+            return
+        leases = ipam.service.lookup(EXPOSED)
+        cidr = str(leases[0] if leases else await ipam.service.allocate(EXPOSED))
+        await self._exposure.set_dns_address(cidr)
+        # Containers without IPv4 send their queries over IPv6.
+        interface = min(ipam.families().interfaces(ip_interface(cidr)), key=lambda interface: interface.version)
+        self._bridge_address = str(interface.ip), _DNS_PORT
+        await self._update_sockets()
+
+    async def _release_bridge_address(self) -> None:
+        if self._fixed_address is None:
+            self._bridge_address = None
+            try:
+                await self._exposure.remove_dns_address()
+                await self._update_sockets()
+            except (ExposeError, HostError) as error:
+                # The next DNS address will replace this one.
+                self._log.error("%s", error)
+
+    async def _watch_docker_bridge(self) -> None:
+        """Listen on Docker's bridge whenever it has an address, until cancelled. Raises HostError."""
+        while True:
+            self._exposure.docker_changed.clear()
+            await self._update_sockets()
+            await self._exposure.docker_changed.wait()
+
+    async def _update_sockets(self) -> None:
+        """Listen on the current addresses. Docker's comes first, since all containers reach it. Raises HostError."""
+        async with self._sockets_lock:
+            docker = self._exposure.docker_address
+            candidates = [(docker, _DNS_PORT) if docker else None, self._bridge_address]
+            addresses = [self._fixed_address] if self._fixed_address else list(filter(None, candidates))
+            try:
+                await self.service.listen(*addresses)
+            except OSError as error:
+                raise HostError(self.service.listen_error) from error
+            for address in addresses:
+                if address not in self._listening:
+                    self._log.info("Listening for DNS queries on %s:%d", *address)
+            self._listening = addresses

@@ -1,0 +1,46 @@
+"""What can be wrong with the DNS service."""
+
+from collections.abc import Iterator
+
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, error, pluralize, warning
+
+
+def find_missing_upstream(host: CheckedHost) -> Iterator[Finding]:
+    """DNS has no upstream server for names outside the domain."""
+    dns = host.sections.get("DNS")
+    if dns is None or dns.get("Error"):
+        # A DNS service that did not start has not read its upstream servers.
+        return
+    # On any other port, the client is a DNS server rather than containers, and it resolves other names itself.
+    if not dns["Upstream"] and str(dns.get("Address") or ":53").endswith(":53"):
+        yield warning(
+            "there is no upstream name server: containers resolve only names of the overlay",
+            "launch with --dns-upstream, or with a --resolv-conf FILE that lists a server other than this router",
+        )
+
+
+def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
+    """A DNS server that did not start, refused clients and records, and clients that exceed the rate limit."""
+    dns = host.sections.get("DNS")
+    if dns is None:
+        return
+    if problem := dns.get("Error"):
+        what, _, remedy = problem.partition("; ")
+        yield error(what, f"{remedy}; 'ss -lnp sport = 53' shows it")
+    if clients := dns.get("RefusedClients"):
+        yield warning(
+            f"DNS queries from {', '.join(clients)} were refused: they are outside the container networks",
+            "to allow them, launch with --dns-clients NETWORK; otherwise block port 53 for these clients",
+        )
+    if refused := dns.get("Counts", {}).get("names-refused"):
+        yield warning(
+            f"refused {pluralize(refused, 'DNS record')} of peers: there are too many, or they are not valid text",
+            "'weave status dns' shows which host registers them",
+            key="names refused",
+        )
+    if clients := dns.get("LimitedClients"):
+        yield warning(
+            f"{', '.join(clients)} exceeded the rate limit for DNS queries",
+            "check what runs there: it may query in a loop, or need its own cache",
+        )

@@ -1,0 +1,89 @@
+"""The routes of the DNS service: /name, /domain and /dns-address. Source: docs/api.md."""
+
+from dns.entries import VALID_TEXT, is_valid_text
+from dns.service import NameService
+from weave_py.addresses.routes import parse_address
+from weave_py.http.messages import JSON, HttpError, Request, Response, Routes
+from weave_py.runtime.report import to_json
+
+
+def add_routes(routes: Routes, names: NameService) -> None:
+    """Add the routes to a listener that permits changes."""
+    handlers = _DnsHandlers(names)
+    routes.add("GET", "/domain", handlers.domain)
+    routes.add("GET", "/dns-address", handlers.address)
+    routes.add("GET", "/dns-address-port", handlers.address_and_port)
+    routes.add("GET", "/name", handlers.list_records)
+    routes.add("PUT", "/name/{container}/{ip}", handlers.add)
+    for path in ("/name/{container}/{ip}", "/name/{container}", "/name"):
+        routes.add("DELETE", path, handlers.delete)
+
+
+class _DnsHandlers:
+    """The handlers. Changes are stored before the client gets its response."""
+
+    def __init__(self, names: NameService) -> None:
+        self._names = names
+
+    async def domain(self, request: Request) -> Response:
+        return Response(self._names.domain)
+
+    async def address(self, request: Request) -> Response:
+        return Response(self._require_address()[0])
+
+    async def address_and_port(self, request: Request) -> Response:
+        host, port = self._require_address()
+        return Response(f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
+
+    def _require_address(self) -> tuple[str, int]:
+        if self._names.address is None:
+            raise HttpError(503, "names are not served yet: the name server needs an address from the ring")
+        return self._names.address
+
+    async def list_records(self, request: Request) -> Response:
+        if request.headers.get("accept") != JSON:
+            return Response(status=405)
+        rows = [
+            {
+                "ContainerID": entry.container,
+                "Origin": entry.origin,
+                "Addr": entry.address,
+                "Hostname": entry.hostname,
+                "Version": entry.version,
+                "Tombstone": entry.tombstone,
+            }
+            for entry in self._names.entries()
+        ]
+        return Response(to_json(rows or None, indent=False) + "\n")
+
+    async def add(self, request: Request) -> Response:
+        container, address, form = request.path_variables["container"], request.path_variables["ip"], request.form()
+        parse_address(address)
+        hostname = _qualify_name(form.get("fqdn", [""])[0])
+        for text in (hostname, container):
+            # The request's decoder has replaced bytes that are not UTF-8.
+            if not is_valid_text(text) or "\N{REPLACEMENT CHARACTER}" in text:
+                raise HttpError(400, f"invalid text {text[:80]!a}: {VALID_TEXT}")
+        self._names.add(hostname, container, address, check_alive=form.get("check-alive", [""])[0] == "true")
+        return await self._await_stored()
+
+    async def delete(self, request: Request) -> Response:
+        variables = request.path_variables
+        if "ip" in variables:
+            parse_address(variables["ip"])
+        name = request.form().get("fqdn", [""])[0]
+        if not name and "container" not in variables and not request.flag("all"):
+            raise HttpError(400, "which name? give fqdn=NAME, or all=true for every name that was registered here")
+        hostname = _qualify_name(name) if name else None
+        self._names.delete(hostname=hostname, container=variables.get("container"), address=variables.get("ip"))
+        return await self._await_stored()
+
+    async def _await_stored(self) -> Response:
+        problem = await self._names.flush_journal()
+        if problem is not None:
+            raise HttpError(500, f"done, but a restart would undo it until the router can store it: {problem}")
+        return Response(status=204)
+
+
+def _qualify_name(name: str) -> str:
+    return name if name.endswith(".") else f"{name}."

@@ -1,0 +1,287 @@
+"""`weave npc flows, try, learn`: the observed flows of the whole cluster, and what policies do to them.
+
+The router gathers the flows, and this node's weave-npc evaluates policies. Results go to standard output, and notes on
+their completeness to standard error.
+"""
+
+import json
+import os
+import sys
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import Any, NamedTuple
+
+from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, NotServedError, build_path, call_router
+from weave_py.console.durations import parse_duration
+from weave_py.console.timing import TIMING as CLI_TIMING
+from weave_py.npc.commands.client import EXIT_FAILED, send_request
+from weave_py.npc.flows import wire
+from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
+from weave_py.npc.flows.records import Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.timing import TIMING
+
+_EXIT_BREAKS, _EXIT_INCOMPLETE = 1, 3
+_HEADINGS = ("SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "LAST", "RULE")
+_UNKNOWN_RULE = "unknown: the policies changed meanwhile"
+_BREAKS, _OPENS = "would break", "would open"
+
+
+class FlowOptions(NamedTuple):
+    """`file_name` is what messages call standard input."""
+
+    as_json: bool
+    follow: bool
+    namespace: str
+    since: str
+    denied: bool
+    file_name: str
+
+
+def run_subcommand(operands: Sequence[str], options: FlowOptions) -> int:
+    try:
+        seconds = min(parse_duration(options.since), TIMING.retention) if options.since else TIMING.retention
+        match operands:
+            case ["flows"]:
+                return _show_flows(seconds, options)
+            case ["try", path]:
+                return _try_policies(path, seconds, options)
+            case ["learn", namespace]:
+                return _learn_policies(namespace, seconds, options.as_json)
+    except CliError as error:
+        # Exit code 1 means that a flow would break.
+        raise CliError(str(error), EXIT_FAILED) from error
+    usage = {"flows": "no arguments", "try": "one file, or - for standard input", "learn": "one namespace"}
+    raise CliError(f"'weave npc {operands[0]}' takes {usage[operands[0]]}", EXIT_FAILED)
+
+
+def _show_flows(seconds: float, options: FlowOptions) -> int:
+    printed: set[object] = set()
+    noted: set[str] = set()
+    try:
+        while True:
+            polled_at = time.time()
+            records, reports = _fetch_flows(FlowQuery(seconds, options.namespace))
+            records = [record for record in records if not options.denied or record.key.denied or record.audit_rule]
+            if not options.follow:
+                _print_flows(records, reports, options.as_json)
+                _print_notes([_describe_period(reports, seconds), *_list_gaps(reports)])
+                return 0
+            new = [record for record in records if _identify_line(record) not in printed]
+            _print_new_flows(new, options.as_json, with_headings=not printed)
+            printed.update(map(_identify_line, new))
+            _print_notes(note for note in _list_gaps(reports) if note not in noted)
+            noted = set(_list_gaps(reports))
+            time.sleep(TIMING.follow_interval)
+            seconds = time.time() - polled_at + TIMING.follow_overlap
+    except KeyboardInterrupt:
+        return 0
+
+
+def _identify_line(record: FlowRecord) -> object:
+    return record.key._replace(provisional=False), bool(record.audit_rule)
+
+
+def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
+    from weave_py.npc.flows.policy_file import MAX_FILE_BYTES, PolicyFileError, read_policy_file
+
+    name = options.file_name or ("standard input" if path == "-" else path)
+    try:
+        with open(sys.stdin.fileno() if path == "-" else path, "rb", closefd=path != "-") as file:
+            policy_file = read_policy_file(file.read(MAX_FILE_BYTES + 1), name, options.namespace or "default")
+    except OSError as error:
+        raise CliError(f"{name}: {error.strerror}") from error
+    except PolicyFileError as error:
+        raise CliError(str(error)) from error
+    records, reports = _fetch_flows(FlowQuery(seconds))
+    changed = list(_find_changes(policy_file.policies, records))
+    broken = [record for record in changed if not record.key.denied]
+    _print_flows(changed, reports, options.as_json, is_trial=True)
+    if not options.as_json:
+        print(f"Of {len(records)} observed flows, {len(broken)} {_BREAKS} and {len(changed) - len(broken)} {_OPENS}.")
+    notes = [_describe_period(reports, seconds), *_list_gaps(reports)]
+    if policy_file.skipped:
+        notes.append(f"Objects of other kinds were ignored: {', '.join(sorted(policy_file.skipped))}.")
+    if policy_file.has_names and any(_is_unnamed_address(record) for record in broken):
+        notes.append("An address has a DNS name only once a policy lists that name: apply the file for audit first.")
+    _print_notes(notes)
+    return _EXIT_BREAKS if broken else _rate_completeness(reports)
+
+
+def _is_unnamed_address(record: FlowRecord) -> bool:
+    return record.key.destination.kind in (EndpointKind.ADDRESS, EndpointKind.WORLD) and not record.dns_names
+
+
+def _find_changes(policies: list[dict[str, Any]], records: list[FlowRecord]) -> Iterator[FlowRecord]:
+    """Yield the records whose verdict the policies reverse, with the new rule."""
+    if all(policy["kind"] == "NetworkPolicy" for policy in policies):
+        # Each page carries all policies, so the flows of other namespaces are left out.
+        namespaces = {policy["metadata"]["namespace"] for policy in policies}
+        records = [record for record in records if any(end.namespace in namespaces for end in record.key[:2])]
+    # Even without flows there is one request, which fails if weave-npc is not ready.
+    for page in list(wire.split_pages(records)) or [[]]:
+        for index, rule in send_request({"ask": "try", "policies": policies, "table": wire.encode_table(page)}):
+            yield replace(page[index], rule=rule, audit_rule="")
+
+
+def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
+    from weave_py.npc.flows import learning
+
+    records, reports = _fetch_flows(FlowQuery(seconds, namespace))
+    namespaces = {namespace, *(end.namespace for record in records for end in record.key[:2])}
+    contents = send_request({"ask": "workloads", "namespaces": sorted(namespaces)})
+    if namespace not in contents:
+        raise CliError(f"the cluster has no namespace {namespace!r}; see 'kubectl get namespaces'")
+    present = [
+        Endpoint(EndpointKind.WORKLOAD, its_namespace, name, tuple(sorted(labels.items())))
+        for its_namespace, content in contents.items()
+        for name, labels in content["workloads"]
+    ]
+    policies = learning.learn_policies(namespace, records, present, contents[namespace]["enforced"])
+    if not policies:
+        raise CliError(f"the namespace {namespace} has neither pods nor observed flows")
+    notes = [f"{_describe_period(reports, seconds)} Rarer flows will be denied.", *_list_gaps(reports)]
+    if as_json:
+        items = [policy.document for policy in policies]
+        print(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=2))
+    else:
+        print("".join(f"# {note}\n" for note in notes) + learning.format_policies(policies), end="")
+    _print_notes([*notes, *dict.fromkeys(f"Warning: {text}." for policy in policies for text in policy.warnings)])
+    return _rate_completeness(reports)
+
+
+# --- fetching ---
+
+
+def _fetch_flows(query: FlowQuery) -> tuple[list[FlowRecord], list[NodeReport]]:
+    path = build_path("flows", seconds=f"{query.seconds:.1f}", namespace=query.namespace)
+    try:
+        document = json.loads(call_router("GET", path, accept=JSON_TYPE, timeout=CLI_TIMING.operation_timeout))
+    except (NoRouterError, NotServedError):
+        document = _fetch_own_flows(query)
+    records, reports = decode_cluster_flows(document)
+    if not any(report.since for report in reports):
+        reasons = [f"{report.node}: {report.problem}" for report in reports[:3]] or ["none runs weave-npc"]
+        raise CliError(f"no node has flows to show: {'; '.join(reasons)}")
+    return records, reports
+
+
+def _fetch_own_flows(query: FlowQuery) -> dict[str, Any]:
+    flows = ClusterFlows()
+    pages = NodePages(flows, "this node", query._replace(nonce=os.getpid()))
+    while pages.query is not None:
+        pages.add_page(send_request({"ask": "flows", **pages.query._asdict()}))
+    flows.report_absent_nodes(send_request({"ask": "nodes"}), "this node has no router that could ask it")
+    return flows.encode()
+
+
+# --- output ---
+
+
+def _print_flows(
+    records: Sequence[FlowRecord], reports: Sequence[NodeReport], as_json: bool, *, is_trial: bool = False
+) -> None:
+    if as_json:
+        flows = [_describe_flow(record, is_trial) for record in records]
+        print(json.dumps({"flows": flows, "nodes": list(map(_describe_node, reports))}, indent=2))
+    elif records or not is_trial:
+        _print_rows([_HEADINGS, *(_format_row(record, is_trial) for record in records)])
+
+
+def _print_new_flows(records: Sequence[FlowRecord], as_json: bool, *, with_headings: bool) -> None:
+    if as_json:
+        print("".join(f"{json.dumps(_describe_flow(record))}\n" for record in records), end="", flush=True)
+    elif records:
+        _print_rows([_HEADINGS] * with_headings + [_format_row(record) for record in records])
+
+
+def _print_rows(rows: Sequence[Sequence[str]]) -> None:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    print("\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows), flush=True)
+
+
+def _format_row(record: FlowRecord, is_trial: bool = False) -> tuple[str, ...]:
+    key = record.key
+    verdict = _describe_effect(record) if is_trial else _describe_audit(record) or _describe_verdict(record)
+    shows_no_address = not key.source.address and not key.destination.address
+    port = record.describe_port() + (" (IPv6)" if key.version == 6 and shows_no_address else "")
+    age = f"{_format_duration(time.time() - record.last)} ago"
+    rule = record.audit_rule or record.rule or _UNKNOWN_RULE
+    return str(key.source), record.describe_destination(), port, verdict, str(record.count), age, rule
+
+
+def _describe_verdict(record: FlowRecord) -> str:
+    return "denied" if record.key.denied else "allowed"
+
+
+def _describe_audit(record: FlowRecord) -> str:
+    return record.audit_rule and f"would be {'allowed' if record.key.denied else 'denied'}"
+
+
+def _describe_effect(record: FlowRecord) -> str:
+    return _OPENS if record.key.denied else _BREAKS
+
+
+def _describe_flow(record: FlowRecord, is_trial: bool = False) -> dict[str, object]:
+    return {
+        "source": _describe_endpoint(record.key.source),
+        "destination": {**_describe_endpoint(record.key.destination), "dnsNames": record.dns_names},
+        "family": record.key.version,
+        "protocol": record.protocol_name,
+        "port": record.lowest_port,
+        "lastPort": record.highest_port,
+        "verdict": _describe_verdict(record),
+        "rule": record.rule,
+        **(
+            {"effect": _describe_effect(record)}
+            if is_trial
+            else {"audit": _describe_audit(record), "auditRule": record.audit_rule}
+        ),
+        "count": record.count,
+        "first": record.first,
+        "last": record.last,
+    }
+
+
+def _describe_endpoint(endpoint: Endpoint) -> dict[str, object]:
+    address = str(ip_address(endpoint.address)) if endpoint.address else ""
+    return {**endpoint._asdict(), "labels": dict(endpoint.labels), "address": address, "text": str(endpoint)}
+
+
+def _describe_node(report: NodeReport) -> dict[str, object]:
+    overflowed = report.allowed_lost or report.denied_lost
+    return {"node": report.node, "since": report.since, "problem": report.problem, "overflowed": overflowed}
+
+
+def _format_duration(seconds: float) -> str:
+    for size, unit in ((86400, "d"), (3600, "h"), (60, "m")):
+        if seconds >= 2 * size:
+            return f"{seconds // size:.0f}{unit}"
+    return f"{max(0.0, seconds):.0f}s"
+
+
+def _describe_period(reports: Sequence[NodeReport], seconds: float) -> str:
+    periods = [min(seconds, time.time() - report.since) for report in reports if report.since]
+    shortest, longest = _format_duration(min(periods)), _format_duration(max(periods))
+    period = shortest if shortest == longest else f"{shortest} to {longest}"
+    return f"Observed for {period} on {len(periods)} of {len(reports)} nodes."
+
+
+def _list_gaps(reports: Iterable[NodeReport]) -> Iterator[str]:
+    for report in reports:
+        if report.problem:
+            yield f"Flows of {report.node} are missing: {report.problem}."
+        lost = ["allowed"] * report.allowed_lost + ["denied"] * report.denied_lost
+        if lost:
+            yield f"{report.node} overflowed in that time, and lost some {' and '.join(lost)} flows."
+
+
+def _rate_completeness(reports: Iterable[NodeReport]) -> int:
+    return _EXIT_INCOMPLETE if any(report.lacks_allowed_flows for report in reports) else 0
+
+
+def _print_notes(notes: Iterable[str]) -> None:
+    sys.stdout.flush()
+    for note in notes:
+        print(note, file=sys.stderr)

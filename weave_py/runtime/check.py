@@ -1,0 +1,55 @@
+"""The types of a check: its inputs, and its row in the table `checks.CHECKS`."""
+
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from weave_py.runtime.finding import Finding
+
+if TYPE_CHECKING:
+    from weave_py.runtime.report_types import Report
+
+
+class CheckedHost(NamedTuple):
+    """The host to check, and its router's report (None if no router answers).
+
+    `control` is the HTTP API's `host:port` or socket, `status` that of the status listener, `prefix` the path prefix of
+    the state files, and `files` the host's root directory. `router_died` means that a launched router has ended
+    without `weave stop`.
+    """
+
+    report: "Report | None" = None
+    bridge: str = "weave"
+    port: int = 6783
+    control: str = "127.0.0.1:6784"
+    prefix: str = ""
+    files: Path = Path("/")
+    root: bool = True
+    status: str = "127.0.0.1:6782"
+    router_died: bool = False
+
+    @property
+    def sections(self) -> "Report":
+        """The report, or an empty one if no router answers."""
+        return self.report or {}
+
+    @property
+    def silent_peers(self) -> dict[str, str]:
+        """The peers that count as absent although they are still listed, by name, with the addresses of given ones."""
+        return {peer["Name"]: peer["GivenAddress"] for peer in self.sections.get("Silent", ())}
+
+
+class Check(NamedTuple):
+    """A check function, with the conditions under which it runs.
+
+    `subject`: the word by which findings are sorted, counted and shown. `router`: it reads the report. `root`: only
+    root can run it. `watched`: the router repeats it, so it must take only milliseconds. `kernel`: its result depends
+    on interfaces, addresses, routes and firewall rules alone, so the router repeats it only after one has changed.
+    """
+
+    subject: str
+    run: Callable[[CheckedHost], Iterable[Finding]]
+    router: bool = False
+    root: bool = False
+    watched: bool = True
+    kernel: bool = False

@@ -1,0 +1,87 @@
+"""`Component`, the shape of every feature of the router. To add one, subclass it and list it in `assemble`."""
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from enum import IntEnum
+from typing import TYPE_CHECKING, NamedTuple
+
+from mesh.base.names import PeerName
+from mesh.gossip.channels import GossipChannel
+from weave_py.http.messages import Routes
+from weave_py.runtime.metrics import Family
+
+if TYPE_CHECKING:
+    from weave_py.runtime.report_types import Report as Report
+else:
+    # Creating the report's types would add milliseconds to every start.
+    Report = dict
+# `mesh.router.Router.open_channel`: registers the receiver of a gossip channel, and returns the sending side.
+OpenChannel = Callable[..., GossipChannel]
+# Long-running coroutine functions, by their names in the log and in `weave_task_failures_total`.
+Tasks = Mapping[str, Callable[[], Awaitable[object]]]
+
+
+class SubjectDigest(NamedTuple):
+    """A hash of a router's state in one subject, and the number of its entries."""
+
+    value: int
+    count: int  # type: ignore[assignment]  # a tuple's method, unused
+
+
+class Detail(IntEnum):
+    """How much of the report a reader needs. Each level includes the previous one."""
+
+    OVERVIEW = 0  # what `weave status` prints
+    BRIEF = 1  # all sections
+    COUNTERS = 2  # the traffic of every connection, which is slow to read
+    FULL = 3  # all links and DNS records of the mesh, which may take megabytes
+
+
+class Component:
+    """A feature of the router. Every method does nothing by default. The life cycle calls the first five in order."""
+
+    # The name of the task that calls `run`.
+    name = "unnamed"
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        """Open the component's gossip channels."""
+
+    async def load(self) -> None:
+        """Restore stored state. All components load concurrently, before the mesh listens. Raises StartError."""
+
+    async def start(self) -> None:
+        """Open sockets and start timers, after the components that are earlier in the list. Raises StartError."""
+
+    async def run(self) -> None:
+        """Do background work once all components have started. After an exception it is called again."""
+
+    async def stop(self) -> None:
+        """Release resources, in reverse list order. It is also called if `start` failed or was never reached."""
+
+    def list_tasks(self) -> Tasks:
+        """Return the tasks to supervise. A component with several overrides this method instead of `run`."""
+        return {} if type(self).run is Component.run else {self.name: self.run}
+
+    def add_routes(self, routes: Routes) -> None:
+        """Add the HTTP routes that only the control listeners serve."""
+
+    def add_status_routes(self, routes: Routes) -> None:
+        """Add read-only HTTP routes. The status listener, which other hosts may reach, serves them too."""
+
+    def report(self, detail: Detail) -> Mapping[str, object]:
+        """Return the component's top-level sections of the report."""
+        return {}
+
+    def metrics(self) -> Iterable[Family]:
+        """Return the metrics that are not derived from the report."""
+        return ()
+
+    def digests(self) -> Mapping[str, SubjectDigest]:
+        """Return digests of replicated state by subject, for comparison with those of peers (anti-entropy)."""
+        return {}
+
+    def list_failures(self) -> Iterable[str]:
+        """Return the faults that make `/ready` fail."""
+        return ()
+
+    def on_peer_gone(self, name: PeerName) -> None:
+        """Forget a peer that has left the topology."""

@@ -1,0 +1,96 @@
+"""Runs a list of components, and merges what they contribute. `assemble` makes the list."""
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from typing import TypeVar, cast
+
+from mesh.base.names import PeerName
+from weave_py.http.messages import Routes
+from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
+from weave_py.runtime.metrics import Family
+from weave_py.runtime.supervisor import Supervisor
+from weave_py.runtime.timing import TIMING
+
+# The report's established order, which differs from the start order. Sections that are not listed come last.
+SECTION_ORDER = (
+    *("Ready", "Version", "VersionCheck", "Router", "IPAM", "DNS", "Exposure", "Agreement", "Multicast", "Bindings"),
+    *("State", "HTTP", "Problems", "Log", "Findings", "Bridge", "Remarks", "Listener", "RawSocketGuard", "CNI"),
+    *("Plugin", "Cluster", "ClusterSet", "FlowCache", "RouteExport", "Silent", "CutOff"),
+)
+T = TypeVar("T")
+
+
+def merge_reports(components: Iterable[Component | None], detail: Detail) -> Report:
+    """Return a report with the sections of these components."""
+    return _order_sections(component.report(detail) for component in filter(None, components))
+
+
+def _order_sections(parts: Iterable[Mapping[str, object]]) -> Report:
+    sections = {key: value for part in parts for key, value in part.items()}
+    return cast(Report, {key: sections[key] for key in SECTION_ORDER if key in sections} | sections)
+
+
+class Daemon:
+    """The router's components, in start order. `open_channel` is None if they run without a mesh."""
+
+    def __init__(self, open_channel: OpenChannel | None, supervisor: Supervisor) -> None:
+        self._open_channel = open_channel
+        self._supervisor = supervisor
+        self._components: list[Component] = []
+
+    def add(self, *components: Component | None) -> None:
+        """Append components. None stands for a feature that is switched off."""
+        self._components.extend(filter(None, components))
+
+    @contextlib.asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Start the components and their tasks, and stop them when the context ends. Raises StartError."""
+        async with contextlib.AsyncExitStack() as cleanup:
+            for component in self._components:
+                cleanup.push_async_callback(self._stop_component, component)
+                if self._open_channel is not None:
+                    component.open_channels(self._open_channel)
+            cleanup.push_async_callback(self._supervisor.cancel_tasks)
+            # Concurrently, because containers on other hosts are unreachable until the mesh has started.
+            await asyncio.gather(*(component.load() for component in self._components))
+            for component in self._components:
+                await component.start()
+            for component in self._components:
+                self._supervisor.start_tasks(component.list_tasks())
+            yield
+
+    async def _stop_component(self, component: Component) -> None:
+        with self._supervisor.isolate_failure("stop", component):
+            async with asyncio.timeout(TIMING.component_stop_timeout):
+                await component.stop()
+
+    def _collect_parts(self, step: str, read: Callable[[Component], T]) -> Iterator[T]:
+        """Yield each component's part. One that raises is left out, so that the rest can report its failure."""
+        for component in self._components:
+            with self._supervisor.isolate_failure(step, component):
+                yield read(component)
+
+    def add_routes(self, routes: Routes, read_only: bool) -> None:
+        """Add the routes of all components to one HTTP listener."""
+        for component in self._components:
+            component.add_status_routes(routes)
+            if not read_only:
+                component.add_routes(routes)
+
+    def report(self, detail: Detail) -> Report:
+        return _order_sections(self._collect_parts("report", lambda component: component.report(detail)))
+
+    def metrics(self) -> list[Family]:
+        parts = self._collect_parts("metrics", lambda component: list(component.metrics()))
+        return [family for part in parts for family in part]
+
+    def digests(self) -> dict[str, SubjectDigest]:
+        return {subject: digest for component in self._components for subject, digest in component.digests().items()}
+
+    def list_failures(self) -> list[str]:
+        return [failure for component in self._components for failure in component.list_failures()]
+
+    def on_peer_gone(self, name: PeerName) -> None:
+        for component in self._components:
+            component.on_peer_gone(name)

@@ -1,0 +1,58 @@
+"""Returns free memory to the kernel.
+
+The C library keeps the holes that large messages and replaced tables leave in its heap, so a router would stay as large
+as it was at its busiest moment. Closed connections leave reference cycles, which Python collects only after half a
+million further objects; a small mesh takes many hours to create them. Source: malloc_trim(3).
+"""
+
+import asyncio
+import ctypes
+import gc
+import sys
+import time
+
+from mesh.base.timers import until_aligned_tick
+from weave_py.runtime.component import Component
+from weave_py.runtime.timing import TIMING
+
+# CPU seconds. With less since the last trim, nothing worth returning was freed; with more in a minute, it was busy.
+_IDLE_CPU_S, _BUSY_CPU_S = 0.05, 0.2
+# A full collection takes time in proportion to the heap, so it waits until the heap has grown by this factor.
+_GROWTH_PER_COLLECTION = 1.03
+
+
+class Heap(Component):
+    """Collects garbage and trims the heap of this process at intervals."""
+
+    name = "heap"
+
+    def __init__(self) -> None:
+        # Only glibc has it; musl returns free pages by itself.
+        self._malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+        self._cpu_at_trim_s = 0.0
+        self._live_blocks = sys.getallocatedblocks()
+
+    async def run(self) -> None:
+        interval = TIMING.heap_trim
+        while True:
+            before = time.process_time()
+            for _ in range(TIMING.heap_trim // interval):
+                await asyncio.sleep(until_aligned_tick(interval, time.time()))
+                self.trim()
+            interval = TIMING.heap_trim_busy if time.process_time() - before >= _BUSY_CPU_S else TIMING.heap_trim
+            self.collect_garbage()
+
+    def collect_garbage(self) -> None:
+        """Free the reference cycles of all generations, if the heap has grown."""
+        blocks = sys.getallocatedblocks()
+        if blocks > self._live_blocks * _GROWTH_PER_COLLECTION:
+            gc.collect()
+            self._live_blocks = sys.getallocatedblocks()
+        else:
+            self._live_blocks = min(self._live_blocks, blocks)
+
+    def trim(self) -> None:
+        """Return the free pages to the kernel, unless the process was idle."""
+        if self._malloc_trim is not None and time.process_time() - self._cpu_at_trim_s >= _IDLE_CPU_S:
+            self._malloc_trim(ctypes.c_size_t(0))
+            self._cpu_at_trim_s = time.process_time()

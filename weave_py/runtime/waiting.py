@@ -1,0 +1,46 @@
+"""The ways of waiting that the components' background tasks share."""
+
+import asyncio
+import contextlib
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from typing import NoReturn
+
+from linux.errors import HostError
+from mesh.base.timers import until_aligned_tick
+from weave_py.ipam.interfaces import IpamError
+from weave_py.runtime.errors import ExposeError
+from weave_py.store.store import StoreError
+
+
+async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
+    """Return when the event is set, or after `timeout` seconds."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout):
+            await event.wait()
+
+
+@contextlib.contextmanager
+def watch_readable(descriptor: int, callback: Callable[[], None]) -> Iterator[None]:
+    """Within the context, call `callback` whenever the descriptor is readable."""
+    loop = asyncio.get_running_loop()
+    loop.add_reader(descriptor, callback)
+    try:
+        yield
+    finally:
+        loop.remove_reader(descriptor)
+
+
+async def repeat(step: Callable[[], Awaitable[None]], interval: Callable[[], float], log: logging.Logger) -> NoReturn:
+    """Run `step` at intervals. An error of the host or the store is logged once; any other is for the supervisor."""
+    logged = ""
+    while True:
+        try:
+            await step()
+            logged = ""
+        except (HostError, StoreError, ExposeError, IpamError, OSError) as error:
+            if str(error) != logged:
+                log.error("%s; trying again", error)
+            logged = str(error)
+        await asyncio.sleep(until_aligned_tick(interval(), time.time()))
