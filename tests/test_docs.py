@@ -1,7 +1,6 @@
 """The manual agrees with the code: links, routes, metrics, variables and flags."""
 
 import inspect
-import pkgutil
 import re
 from importlib import import_module
 from pathlib import Path
@@ -9,9 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.weave_py.daemon.control import Captured
-from weave_py.daemon import api
 from weave_py.daemon.routes import StatusApi
-from weave_py.monitor import routes as monitor_routes
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
@@ -58,10 +55,13 @@ def test_citations_in_code_resolve() -> None:
 def list_routes() -> set[str]:
     """`METHOD /path` of every route: those of each module of the API, and any that the daemon adds with literals."""
     routes = StatusApi(Captured()).build_routes(read_only=False)
-    modules = [import_module(f"{api.__name__}.{module.name}") for module in pkgutil.iter_modules(api.__path__)]
-    for add_routes in (module.add_routes for module in (*modules, monitor_routes) if hasattr(module, "add_routes")):
+    files = (ROOT / "weave_py").glob("*/*routes.py")
+    modules = [import_module(f"weave_py.{file.parent.name}.{file.stem}") for file in files]
+    for add_routes in (module.add_routes for module in modules if hasattr(module, "add_routes")):
         add_routes(routes, **dict.fromkeys(list(inspect.signature(add_routes).parameters)[1:]))
-    daemon = "".join(path.read_text() for path in (ROOT / "weave_py/daemon").rglob("*.py"))
+    daemon = "".join(
+        path.read_text() for path in (ROOT / "weave_py").glob("*/*.py") if "npc" not in (path.parent.name, path.stem)
+    )
     literals = {" ".join(route) for route in re.findall(r'\.add\(\s*"([A-Z]+)",\s*"(/[^"]*)"', daemon)}
     return literals | {f"{method} /{'/'.join(path)}" for path, methods in routes._paths.items() for method in methods}
 
@@ -77,8 +77,8 @@ def test_every_route_is_described() -> None:
 
 
 def test_every_metric_is_described() -> None:
-    """Any module may define a metric, with `gauge` or `counter`; two modules also keep tables of metric names."""
-    tables = [(ROOT / name).read_text() for name in ("weave_py/runtime/metrics.py", "weave_py/npc/metrics.py")]
+    """Any module may define a metric, with `gauge` or `counter`; some also keep tables of metric names."""
+    tables = [path.read_text() for path in SOURCES if path.name in ("metrics.py", "report.py")]
     made = {name for text in tables for name in re.findall(r'"(weave(?:npc)?_[a-z0-9_]+)"', text)}
     made |= {name for path in SOURCES for name in re.findall(r'\b(?:gauge|counter)\(\s*"(\w+)"', path.read_text())}
     described = {name.removesuffix("_total") for name in re.findall(r"`(weave(?:npc)?_[a-z0-9_]+)`", API)}

@@ -52,6 +52,8 @@ class IpamComponent(Component):
     """
 
     name = "ipam"
+    in_overview = True
+
     _gossip: Gossip
 
     def __init__(

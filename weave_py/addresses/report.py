@@ -1,4 +1,4 @@
-"""The metrics and status texts of address allocation."""
+"""The metrics of address allocation."""
 
 from collections.abc import Iterator, Mapping
 

@@ -6,7 +6,7 @@ The routes stay when the router stops, since the kernel keeps forwarding. Source
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 
 from linux.errors import HostError
 from linux.netlink.rtnetlink.events import ROUTE_GROUPS, watch_interfaces
@@ -14,6 +14,7 @@ from mesh.base.names import PeerName
 from weave_py.bgp import exported_routes
 from weave_py.bgp.prefixes import compute_prefixes
 from weave_py.bridge.device import Prefix
+from weave_py.daemon.core import Core
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ring import Ring
 from weave_py.runtime.component import Component, Detail, Report
@@ -23,10 +24,19 @@ from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import repeat
 
 
+def create_components(core: Core) -> Iterator[Component]:
+    addresses, table = core.addresses, core.settings.export_routes
+    if addresses is None or table is None:
+        yield WithoutRouteExport(core.log)
+    else:
+        yield RouteExport(table, core.router.ourself, addresses.get_ring, addresses.families, core.log)
+
+
 class RouteExport(Component):
     """The exported routes. `get_ring` returns the committed ring, which is empty while there is none."""
 
     name = "route-export"
+    in_overview = True
 
     def __init__(
         self,

@@ -6,7 +6,7 @@ from ipaddress import ip_interface, ip_network
 
 from linux import sysctl
 from linux.netlink.rtnetlink import Rtnetlink
-from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, error, warning
 
 _STRICT = "1"
@@ -49,3 +49,9 @@ def find_strict_path_filters(host: CheckedHost) -> Iterator[Finding]:
                         f"{shlex.join(('sysctl', '-w', f'net/ipv4/conf/{link.name}/rp_filter=2'))}, also in "
                         "/etc/sysctl.d; or leave the hosts' networks out of --no-masq-to",
                     )
+
+
+CHECKS = (
+    Check("routes", find_export_problems, router=True),
+    Check("routes", find_strict_path_filters, router=True),
+)

@@ -72,7 +72,7 @@ def launch(
         if is_running and not replace:
             raise CliError("weave is already running; you can stop it with 'weave stop'.", _EXIT_ALREADY_RUNNING)
         _check_route_overlap(command)
-        _check_export_table(flags)
+        _check_features(flags)
         log_path = Path(log_file or command.log_file or find_default_log())
         return _start_router(flags, command.environment, log_path, replacing=is_running)
 
@@ -212,15 +212,14 @@ def _check_route_overlap(command: "RouterCommand") -> None:
             print(f"WARNING: {conflict}\nUnless this is meant: {conflict.remedy}", file=sys.stderr)
 
 
-def _check_export_table(flags: "Flags") -> None:
-    """Raise CliError for a table that the router would refuse only after it has stopped the one that it replaces."""
-    if flags.export_routes is None:
-        return
+def _check_features(flags: "Flags") -> None:
+    """Raise CliError for flags that the router would refuse only after it has stopped the one that it replaces."""
     from linux.errors import HostError
-    from weave_py.bgp.exported_routes import check_table
+    from weave_py.features import load_hooks
 
     try:
-        check_table(flags.export_routes)
+        for check_flags in load_hooks("launch", "check_flags"):
+            check_flags(flags)
     except HostError as error:
         raise CliError(f"weave launch: {error}") from error
 

@@ -1,6 +1,5 @@
 """`weave reset`: leaves the mesh, and removes what the router created on this host."""
 
-import asyncio
 import contextlib
 import sys
 import time
@@ -24,8 +23,7 @@ from weave_py.console.timing import TIMING
 from weave_py.containers.commands import run_as_root
 from weave_py.daemon.reset import reset_host
 from weave_py.daemon.state_files import remove_state_files
-from weave_py.docker.engine import Engine, EngineError
-from weave_py.docker.networks import remove_default_network
+from weave_py.features import load_hooks
 from weave_py.links.datapaths import encryption
 
 if TYPE_CHECKING:
@@ -46,8 +44,9 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
         with contextlib.suppress(NotServedError, NoRouterError):
             call_router("DELETE", "/peer")
         time.sleep(TIMING.range_handover_delay)
-        # The engine needs the plugin for this step, and the router would create the network again after some seconds.
-        _remove_docker_network(report)
+        # Directly before the stop, since the router would create again what they remove.
+        for prepare_reset in load_hooks("cleanup", "prepare_reset"):
+            prepare_reset(report)
         launch.stop_router()
     elif not force:
         raise CliError(
@@ -82,21 +81,6 @@ def _list_added_addresses(report: "Report") -> list[IPv4Interface | IPv6Interfac
     exposed = [row["Address"] for row in exposure["Addresses"]]
     cidrs = [*exposed, exposure.get("NamesAddress"), *exposure.get("IPv6", ())]
     return [ip_interface(cidr) for cidr in cidrs if cidr and cidr not in exposure["Found"]]
-
-
-def _remove_docker_network(report: "Report") -> None:
-    """Remove Docker's network `weave`, and name the networks that remain. A failure does not stop the reset."""
-    plugin = report.get("Plugin")
-    if not plugin or not plugin.get("EngineAnswers"):
-        return
-    try:
-        remaining = asyncio.run(remove_default_network(Engine(plugin["EngineSocket"])))
-    except EngineError as error:
-        print(f"unable to remove Docker's network weave: {error}; run 'docker network rm weave'", file=sys.stderr)
-        return
-    for name in remaining:
-        remedy = f"if it is not needed, remove its containers and run 'docker network rm {name}'"
-        print(f"kept Docker's network {name}: {remedy}", file=sys.stderr)
 
 
 def _remove_state(db_prefix: str) -> None:

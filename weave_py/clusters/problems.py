@@ -1,9 +1,9 @@
 """Checks and describes the joined Kubernetes clusters, as their gateway reports them."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, error, pluralize
 
 if TYPE_CHECKING:
@@ -42,3 +42,10 @@ def describe_clusters(host: CheckedHost) -> list[str]:
 
 def _list_clusters(report: "ClusterSetReport") -> "list[JoinedCluster]":
     return [*filter(None, [report["Local"]]), *report["Others"]]
+
+
+def list_notes(host: CheckedHost) -> Mapping[str, Sequence[str]]:
+    return {"Clusters": describe_clusters(host)}
+
+
+CHECKS = (Check("cluster", find_cluster_set_problems, router=True),)

@@ -6,20 +6,18 @@ Optional components are imported late, so that a router without them starts fast
 import logging
 import random
 import secrets
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, ip_network
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from mesh.base.config import MeshConfig
 from mesh.base.names import PeerName
-from mesh.router import Router
 from mesh.tcp import MeshService
 from mesh.topology.short_ids import default_short_id
 from weave_py.addresses.component import IpamComponent, WithoutIpam
 from weave_py.agreement.component import AntiEntropy
-from weave_py.bgp.component import RouteExport, WithoutRouteExport
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.underlay_bridges import find_underlay
@@ -30,18 +28,17 @@ from weave_py.containers.bindings import Bindings
 from weave_py.containers.bound_addresses import BoundAddresses
 from weave_py.containers.component import LocalContainers
 from weave_py.containers.vacancies import Vacancies
+from weave_py.daemon.core import ComponentFactory, Core
 from weave_py.daemon.doctor import Doctor
 from weave_py.daemon.http_api import ApiBackend, HttpApi
 from weave_py.daemon.lifecycle import Lifecycle
 from weave_py.daemon.readiness import Readiness
 from weave_py.daemon.ready import ReadinessProbe
 from weave_py.daemon.takeover import OldRulesCleanup
-from weave_py.flow_cache.component import create_flow_cache
 from weave_py.http.listeners import find_port_to_block
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection
 from weave_py.ipam.interfaces import IpamError
-from weave_py.ipam.service import Ipam
 from weave_py.links.component import MeshComponent, explain_bind_error
 from weave_py.links.datapaths.assembly import UdpBindError, build_datapaths
 from weave_py.links.datapaths.setup import HostDatapath
@@ -52,40 +49,14 @@ from weave_py.links.passwords import Passwords
 from weave_py.links.raw_socket_guard import RawSocketGuard
 from weave_py.links.tunnel_guard import TunnelGuard
 from weave_py.links.underlay import HostUnderlay
-from weave_py.monitor.collect import MonitorSources
-from weave_py.monitor.component import MonitorComponent
-from weave_py.monitor.journal import Journal
-from weave_py.monitor.policy import PolicyPoller
-from weave_py.monitor.service import MeshMonitor
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.component import Component, Detail
-from weave_py.runtime.daemon import Daemon, merge_reports
+from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.heap import Heap
 from weave_py.runtime.limits import list_host_names, raise_descriptor_limit
 from weave_py.runtime.supervisor import Supervisor
-from weave_py.store.events import EventTable
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store
-
-if TYPE_CHECKING:
-    from dns.service import NameService
-    from weave_py.docker.component import DockerPlugin, Listeners
-
-
-class Core(NamedTuple):
-    """The parts of the router from which the components for CNI, Docker and Kubernetes are made."""
-
-    router: Router
-    store: Store
-    peers: DirectPeers
-    exposure: Exposure
-    readiness: ReadinessProbe
-    ipam: Ipam | None
-    dns: "NameService | None"
-    passwords: Passwords
-    monitor: MeshMonitor
-    journal: Journal
 
 
 class Prepared(NamedTuple):
@@ -96,8 +67,8 @@ class Prepared(NamedTuple):
     passwords: PasswordFile
     peers: Sequence[str]
     host: HostDatapath
-    docker_listeners: "Listeners | None"
-    create_cluster: Callable[[Core], Component] | None
+    is_node: bool
+    features: Sequence[ComponentFactory]
     own_addresses: Mapping[IPv4Address, bool]
 
 
@@ -108,7 +79,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     policy: RequestPolicy[HttpConnection] = RequestPolicy(
         list_host_names(settings.http_names),
         root_only=settings.http_users == "root",
-        distrusts_uid=prepared.create_cluster is not None and bool(settings.socket_path),
+        distrusts_uid=prepared.is_node and bool(settings.socket_path),
         descriptors=raise_descriptor_limit(),
     )
     try:
@@ -117,7 +88,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         datapaths = build_datapaths(settings, prepared.host, service, log)
         peers = DirectPeers(prepared.peers, service, store, log)
         underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
-        plan = plan_rules(settings, is_node=prepared.create_cluster is not None)
+        plan = plan_rules(settings, is_node=prepared.is_node)
         exposure = Exposure(plan, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.own_addresses)
         ipam = None
         if settings.ipalloc_range is not None:
@@ -146,30 +117,22 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     doctor = Doctor(
         host, router, daemon.report, (anti_entropy.gossip.count_differing_peers, bindings.list_duplicates), log
     )
-    poller = PolicyPoller(expected=settings.expect_npc)
-    sources = MonitorSources(
-        service, datapaths, allocator, names, exposure.families, doctor.watch.report, bridge, poller,
-        on_kubernetes=prepared.create_cluster is not None,
-    )  # fmt: skip
     readiness = ReadinessProbe(
         Readiness(settings.ready_patience),
         peers.status,
         lambda: allocator is None or allocator.ready,
         daemon.list_failures,
     )
-    route_export: Component = WithoutRouteExport(log)
-    if ipam is not None and settings.export_routes is not None:
-        route_export = RouteExport(settings.export_routes, router.ourself, ipam.get_ring, ipam.families, log)
-    overview = partial(merge_reports, (mesh, ipam, dns, route_export), Detail.OVERVIEW)
-    backend = ApiBackend(peers, overview, daemon.report, daemon.metrics)
+    backend = ApiBackend(peers, daemon.report_overview, daemon.report, daemon.metrics)
     api = HttpApi(backend, daemon.add_routes, readiness, policy, settings, log)
     list_members = dict if ipam is None else ipam.list_owners
     raw_sockets = RawSocketGuard(settings, prepared.host, log, is_node=plan.is_node)
     datapaths.tap_guards.append(raw_sockets.restore_programs)
     passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
-    journal = Journal(EventTable(store.file) if settings.events else None, log)
-    monitor = MeshMonitor(sources, journal, log)
-    core = Core(router, store, peers, exposure, readiness, allocator, names, passwords, monitor, journal)
+    core = Core(
+        settings, prepared.is_node, log, daemon, store, service, peers, passwords, prepared.host, datapaths, exposure,
+        bindings, ipam, names, doctor, readiness, policy,
+    )  # fmt: skip
     containers = LocalContainers(
         bridge,
         settings.proc_path,
@@ -209,26 +172,21 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         bound,
         dns,
         containers,
-        route_export,
         bindings,
         vacancies,
-        *create_flow_cache(settings, prepared.host, bindings, log),
         GroupGossip(router),
         anti_entropy,
         passwords,
         BridgeWatch(datapaths.bridge_shape, exposure, restorers, service.on_address_changed, log),
         OldRulesCleanup(bridge, settings.expect_npc, log),
-        MonitorComponent(monitor, journal),
         doctor,
         Heap(),
         supervisor,
-        None if prepared.create_cluster is None else prepared.create_cluster(core),
-        pods,
-        _create_docker(settings, core, prepared.docker_listeners, policy, log),
-        # The control API's first response means that the router is ready, so nothing that can fail follows it.
-        api,
-        Lifecycle(store, lambda: bool(supervisor.fatal_failures), log),
     )
+    for create_components in prepared.features:
+        daemon.add(*create_components(core))
+    # The control API's first response means that the router is ready, so nothing that can fail follows it.
+    daemon.add(pods, api, Lifecycle(store, lambda: bool(supervisor.fatal_failures), log))
     return daemon
 
 
@@ -276,28 +234,3 @@ def _create_mesh(
     service = MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
     service.router.underlay = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay)
     return service
-
-
-def _create_docker(
-    settings: Settings,
-    core: Core,
-    listeners: "Listeners | None",
-    policy: RequestPolicy[HttpConnection],
-    log: logging.Logger,
-) -> "DockerPlugin | None":
-    if settings.docker is None or listeners is None:
-        return None
-    from weave_py.docker.component import DockerPlugin
-
-    return DockerPlugin(
-        settings.docker,
-        listeners,
-        policy,
-        core.store,
-        log,
-        bridge=settings.bridge,
-        proc=settings.proc_path,
-        ipam=core.ipam,
-        dns=core.dns,
-        family_config=settings.ip_families,
-    )

@@ -1,4 +1,4 @@
-"""The table of all checks of `weave doctor`, in the order in which findings are shown.
+"""The table of all checks of `weave doctor`. An optional feature has its rows in its own `problems`.
 
 To add one, write a function that takes the `CheckedHost` and yields findings, and give it a row in the table:
 
@@ -12,26 +12,21 @@ A check can query the kernel, read files, or read the router's report, `host.sec
 as "not checked". `weave doctor` runs it, and the router repeats it for its log, report and metrics.
 """
 
-from weave_py.bgp import problems as route_export
+from weave_py.addresses import problems as addresses
+from weave_py.agreement import problems as agreement
 from weave_py.bridge.problems import devices, exposure, firewall, inet6, leftovers, routing
-from weave_py.clusters import problems as cluster_set
 from weave_py.cni import problems as cni
 from weave_py.containers import problems as containers
 from weave_py.daemon.problems import http, kernel, ports, state, tasks
-from weave_py.docker import problems as docker
-from weave_py.flow_cache import problems as flow_cache
-from weave_py.kubernetes import problems as cluster
+from weave_py.features import load_hooks
 from weave_py.links.problems import esp, mesh, mtu, paths
-from weave_py.npc import problems as policy
+from weave_py.names import problems as names
 from weave_py.runtime.check import Check
 
 CHECKS: tuple[Check, ...] = (
     Check("kernel", kernel.find_old_kernel, root=True),
     Check("kernel", kernel.find_missing_features, root=True, watched=False),
     Check("kernel", kernel.find_disabled_fastdp, router=True),
-    Check("kernel", flow_cache.find_uncached_flows, router=True),
-    Check("kernel", flow_cache.find_bypassed_rules, router=True),
-    Check("kernel", flow_cache.find_dropped_routed_packets, router=True),
     Check("kernel", kernel.find_read_only_sysctls, root=True, router=True),
     Check("ports", ports.find_used_ports, root=True, watched=False),
     Check("forwarding", firewall.find_dropping_forward_chains, root=True, kernel=True),
@@ -47,8 +42,6 @@ CHECKS: tuple[Check, ...] = (
     Check("routes", exposure.find_unrouted_packets, router=True),
     Check("routes", leftovers.find_overlapping_routes, kernel=True),
     Check("routes", inet6.find_missing_egress, router=True),
-    Check("routes", route_export.find_export_problems, router=True),
-    Check("routes", route_export.find_strict_path_filters, router=True),
     Check("leftovers", leftovers.find_other_networks, root=True, kernel=True),
     Check("bridge", devices.find_missing_objects, router=True),
     Check("bridge", devices.find_interference, router=True),
@@ -57,12 +50,12 @@ CHECKS: tuple[Check, ...] = (
     Check("mtu", mtu.find_narrow_links, router=True),
     Check("mtu", mtu.find_unequal_mtus, router=True),
     Check("mtu", inet6.find_unusable_prefix, router=True),
-    Check("clock", mesh.find_clock_skew, router=True),
+    Check("clock", agreement.find_clock_skew, router=True),
     Check("names", mesh.find_collision_errors, router=True),
     Check("names", mesh.find_name_collisions, router=True),
     Check("names", mesh.find_duplicate_nicknames, router=True),
-    Check("names", mesh.find_missing_upstream, router=True),
-    Check("names", mesh.find_dns_problems, router=True),
+    Check("names", names.find_missing_upstream, router=True),
+    Check("names", names.find_dns_problems, router=True),
     Check("connections", mesh.find_failed_connections, router=True),
     Check("connections", paths.find_blocked_udp, router=True),
     Check("connections", paths.find_nat_relays, router=True),
@@ -76,28 +69,23 @@ CHECKS: tuple[Check, ...] = (
     Check("settings", mesh.find_suspect_settings, router=True),
     Check("connections", mesh.find_refusals, router=True),
     Check("agreement", mesh.find_one_sided_links, router=True),
-    Check("agreement", mesh.find_diverged_peers, router=True),
-    Check("ring", mesh.find_ring_problems, router=True),
-    Check("ring", mesh.find_duplicate_addresses, router=True),
+    Check("agreement", agreement.find_diverged_peers, router=True),
+    Check("ring", addresses.find_ring_problems, router=True),
+    Check("ring", addresses.find_duplicate_addresses, router=True),
     Check("pods", cni.find_cni_conflicts),
-    Check("cluster", cluster.find_failed_watch, router=True),
-    Check("cluster", cluster.find_detached_pods, router=True),
-    Check("cluster", cluster_set.find_cluster_set_problems, router=True),
     Check("password", exposure.find_open_mesh, router=True),
-    Check("password", cluster.find_secret_problems, router=True),
-    Check("password", cluster.find_unguarded_raw_sockets, router=True),
-    Check("policy", policy.find_unenforced_policy),
-    Check("docker", docker.find_plugin_problems, router=True),
-    Check("docker", docker.find_wrong_unit_order, router=True),
-    Check("docker", docker.find_overlapping_pools, router=True),
-    Check("docker", docker.find_missing_live_restore, router=True, root=True, watched=False),
     Check("state", tasks.find_dead_router, watched=False),
     Check("state", tasks.find_failed_tasks, router=True),
     Check("state", state.find_disk_problems),
     Check("state", state.find_weave_net_devices, router=True, kernel=True),
-    Check("state", mesh.find_lost_state, router=True),
-    Check("state", mesh.find_orphaned_addresses, router=True),
+    Check("state", state.find_lost_state, router=True),
+    Check("state", addresses.find_orphaned_addresses, router=True),
     Check("state", inet6.find_ipv4_only_containers, router=True, root=True, watched=False),
+    *(check for checks in load_hooks("problems", "CHECKS") for check in checks),
 )
 
-SUBJECTS = tuple(dict.fromkeys(check.subject for check in CHECKS))
+# The order in which findings are shown.
+SUBJECTS = (
+    *("kernel", "ports", "forwarding", "firewall", "routes", "leftovers", "bridge", "mtu", "clock", "names"),
+    *("connections", "pods", "settings", "agreement", "ring", "cluster", "password", "policy", "docker", "state"),
+)

@@ -7,9 +7,8 @@ from typing import NotRequired, TypedDict
 
 from linux.errors import HostError
 from linux.nft.wire import NftError
-from weave_py.clusters.problems import describe_clusters
 from weave_py.daemon.checks import CHECKS, SUBJECTS
-from weave_py.flow_cache.problems import describe_differences
+from weave_py.features import load_hooks
 from weave_py.links.problems.paths import describe_nat
 from weave_py.log import escape_unprintable
 from weave_py.runtime.check import Check, CheckedHost
@@ -67,9 +66,10 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
         skipped.setdefault(check.subject, reason)
     order = (Severity.ERROR, Severity.WARNING)
     findings.sort(key=lambda finding: (order.index(finding.severity), SUBJECTS.index(finding.check)))
-    not_checked = {subject: reason for subject, reason in skipped.items() if subject not in checked}
+    not_checked = {subject: skipped[subject] for subject in SUBJECTS if subject in skipped and subject not in checked}
+    notes = {key: lines for read in load_hooks("problems", "list_notes") for key, lines in read(host).items()}
     return CheckResult(
-        tuple(findings), not_checked, describe_nat(host), describe_clusters(host), describe_differences(host)
+        tuple(findings), not_checked, describe_nat(host), notes.get("Clusters", ()), notes.get("FlowCache", ())
     )
 
 

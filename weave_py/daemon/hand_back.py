@@ -18,15 +18,16 @@ from linux.errors import HostError, as_host_error
 from linux.ethtool import disable_checksum_offload
 from linux.netlink.links import list_bridge_ports, list_links
 from linux.nft.wire import NftError
-from weave_py.bgp import exported_routes
 from weave_py.bridge.device import BridgeType, get_bridge_type
 from weave_py.bridge.expose import remove_derived_addresses
 from weave_py.bridge.firewall import rules
 from weave_py.bridge.ports.discovery import is_container_port, list_containers, list_undiscovered_ports
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.bridge.vxlan import external, per_peer
-from weave_py.clusters import alias_routes
-from weave_py.flow_cache.cached_ports import remove_flow_cache
+from weave_py.features import load_hooks
+
+# Loaded now, since containers are cut off from the router's exit until Weave Net has started.
+_FEATURE_STEPS = load_hooks("cleanup", "hand_back")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,17 +56,15 @@ def hand_back(bridge: str, proc: str = "/proc", before: OffloadResult | None = N
     `before` is the result of `disable_container_offloads`, if that was called. It is called again if there are new
     containers.
     """
-    cache = [f"the flow cache of {name}" for name in remove_flow_cache(bridge)]
+    of_features = [name for remove in _FEATURE_STEPS for name in remove(bridge)]
     devices = *external.remove_vxlans(bridge), *per_peer.remove_all(bridge)
     with as_host_error(f"unable to change {bridge}", NftError):
         labels = remove_labels(bridge)
     removed = (
         *remove_derived_addresses(bridge),
-        *cache,
+        *of_features,
         *devices,
         *labels,
-        *alias_routes.remove_routes(bridge),
-        *exported_routes.remove_routes(),
         *rules.remove_rules(),
     )
     if before is None or not _list_container_ports(bridge) <= before.ports:

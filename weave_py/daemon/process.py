@@ -1,4 +1,4 @@
-"""Runs the router's process: locks the state file and the host, opens Docker's sockets and the bridge, runs the daemon.
+"""Runs the router's process: locks the state file and the host, prepares features and the bridge, runs the daemon.
 
 What a killed router left behind does not prevent a start.
 """
@@ -11,9 +11,8 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
 import uvloop
 
@@ -27,7 +26,8 @@ from weave_py import __version__
 from weave_py.bridge.firewall.rules import Firewall
 from weave_py.bridge.tap import lock_host
 from weave_py.config.settings import Settings, SettingsError
-from weave_py.daemon.assemble import Core, Prepared, assemble, plan_rules
+from weave_py.daemon.assemble import Prepared, assemble, plan_rules
+from weave_py.daemon.core import ComponentFactory
 from weave_py.daemon.startup import (
     choose_peer_name,
     choose_peers,
@@ -38,17 +38,14 @@ from weave_py.daemon.startup import (
     store_presumed_addresses,
 )
 from weave_py.daemon.takeover import await_port
+from weave_py.features import load_hooks
 from weave_py.links.datapaths import encryption
 from weave_py.links.datapaths import setup as datapath_setup
 from weave_py.log import format_options_line
-from weave_py.runtime.component import Component
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.supervisor import Supervisor
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store, StoreError
-
-if TYPE_CHECKING:
-    from weave_py.docker.component import Listeners
 
 # Python's default is 700. Few of a router's objects are in cycles, and a large mesh makes many.
 _OBJECTS_PER_COLLECTION = 5000
@@ -57,7 +54,7 @@ _OBJECTS_PER_COLLECTION = 5000
 def run_router(
     settings: Settings,
     log: logging.Logger,
-    create_cluster: Callable[[Core], Component] | None = None,
+    create_cluster: ComponentFactory | None = None,
     store: Store | None = None,
     preloaded: LoadedPrograms | None = None,
     passwords: PasswordFile | None = None,
@@ -79,7 +76,7 @@ def run_router(
                 raise StartError(problem)
         store = store or open_store(settings, log)
         tap = lock_host() if tap is None else tap
-        docker_listeners = _listen_for_docker(settings)
+        features = _prepare_features(settings, create_cluster)
         own_addresses = find_own_addresses(settings, store)
         store_presumed_addresses(store, own_addresses)
         name = choose_peer_name(settings, store, log)
@@ -100,7 +97,7 @@ def run_router(
         if create_cluster is None:
             record_start(settings, store, log, is_unverified=is_unverified)
         passwords = passwords or PasswordFile(store.path, settings.passwords)
-        prepared = Prepared(name, store, passwords, peers, host, docker_listeners, create_cluster, own_addresses)
+        prepared = Prepared(name, store, passwords, peers, host, create_cluster is not None, features, own_addresses)
         uvloop.run(_run_daemon(settings, prepared, log))
     except (HostError, SettingsError, StoreError, StartError) as error:
         log.critical("%s", error)
@@ -142,8 +139,7 @@ def preload(settings: Settings) -> LoadedPrograms | None:
         modules.append("weave_py.names.component")
     if settings.socket_path:
         modules.append("weave_py.cni.component")
-    if settings.docker is not None:
-        modules += ["weave_py.docker.component", "weave_py.docker.dns_internal"]
+    load_hooks("component", "create_components", settings)
     for name in modules:
         # Without a C compiler there is no `sleeve.native`.
         with contextlib.suppress(ImportError):
@@ -160,13 +156,10 @@ def _load_kernel_modules(settings: Settings) -> None:
     Firewall(plan_rules(settings)._replace(tracking=True)).apply()
 
 
-def _listen_for_docker(settings: Settings) -> "Listeners | None":
-    """Open the plugin's sockets early, so that an engine that starts now waits and does not fail its containers."""
-    if settings.docker is None:
-        return None
-    from weave_py.docker.component import open_listeners
-
-    try:
-        return open_listeners(settings.docker.sockets)
-    except OSError as error:
-        raise StartError(f"unable to listen for Docker's engine: {error}") from error
+def _prepare_features(settings: Settings, create_cluster: ComponentFactory | None) -> list[ComponentFactory]:
+    """Return the functions that create the optional features' components, in start order. Raises StartError."""
+    return [
+        *load_hooks("component", "create_components", settings),
+        *filter(None, [create_cluster]),
+        *(prepare(settings) for prepare in load_hooks("component", "prepare_components", settings)),
+    ]

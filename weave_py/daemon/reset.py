@@ -14,15 +14,13 @@ from linux import netns
 from linux.errors import HostError, as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft.wire import NftError
-from weave_py.bgp import exported_routes
 from weave_py.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES, is_weave_net_datapath
 from weave_py.bridge.firewall import rules
 from weave_py.bridge.firewall.iptables import remove_weave_net_rules
 from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.vxlan import external, per_peer, underlay
-from weave_py.clusters import alias_routes
-from weave_py.flow_cache.conntrack_settings import restore_settings
+from weave_py.features import load_hooks
 
 
 def reset_host(bridge: str) -> list[str]:
@@ -31,13 +29,13 @@ def reset_host(bridge: str) -> list[str]:
         # The container may exit meanwhile, and its rules then disappear with it.
         with contextlib.suppress(HostError, NftError, OSError):
             netns.run_in_namespace(container.namespace, partial(multicast_filter.apply_filter, container.interface, ()))
-    # The previous values are stored with the bridge.
-    restored = restore_settings(bridge)
+    # Features may have stored previous settings with the bridge.
+    of_features = [name for reset in load_hooks("cleanup", "reset") for name in reset(bridge)]
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
         removed = [link.name for link in _select_links(host.list_links(), bridge) if _delete_link(host, link)]
-        removed += underlay.remove_programs(bridge) + restored + alias_routes.remove_routes(bridge)
+        removed += underlay.remove_programs(bridge) + of_features
         removed += remove_labels(bridge)
-        return removed + exported_routes.remove_routes() + rules.remove_rules() + remove_weave_net_rules(bridge)
+        return removed + rules.remove_rules() + remove_weave_net_rules(bridge)
 
 
 def _select_links(links: Sequence[Link], bridge: str) -> list[Link]:

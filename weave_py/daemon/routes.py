@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+from weave_py.features import load_hooks
 from weave_py.http import listeners
 from weave_py.http.messages import JSON, ClientClass, HttpError, HttpRoute, Request, Response, Routes, error_response
 from weave_py.http.request_policy import RequestPolicy
@@ -119,11 +120,12 @@ _STATUS_PAGES: "dict[str, tuple[Callable[[Report], str], Callable[[Report], obje
     "/peers": (status_text.format_peers, lambda report: report["Router"]["Peers"] or []),
     "/targets": (status_text.format_targets, lambda report: report["Router"]["Targets"] or []),
     "/fastdp": (status_text.format_fastdp, lambda report: report["Router"]["Fastdp"] or []),
-    "/flow-cache": (status_text.format_flow_cache, lambda report: report.get("FlowCache")),
     "/agree": (_format_agreement, lambda report: report.get("Agreement")),
     "/dns": (status_text.format_dns, lambda report: report.get("DNS")),
     "/ipam": (status_text.format_ipam, lambda report: report.get("IPAM")),
 }
+for _pages in load_hooks("report", "STATUS_PAGES"):
+    _STATUS_PAGES |= _pages
 _NEED_LISTS = ("", "/peers", "/dns", "/fastdp")
 
 

@@ -10,15 +10,18 @@ import json
 import logging
 import os
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from dns.service import NameService
 from linux.errors import HostError
+from mesh.base.names import format_peer_name
 from weave_py.bridge.ports.docker_port import DockerPort
-from weave_py.config.settings import DockerSettings
+from weave_py.config.settings import DockerSettings, Settings
+from weave_py.daemon.core import ComponentFactory, Core
 from weave_py.docker.attacher import Attacher
+from weave_py.docker.dns_internal import InternalNetworks
 from weave_py.docker.endpoint import KernelEndpoints
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.errors import PluginError
@@ -33,7 +36,9 @@ from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.ipam.inet6 import Families, FamilyConfig
 from weave_py.ipam.service import Ipam
+from weave_py.log import create_prefixed_logger
 from weave_py.runtime.component import Component, Detail, Tasks
+from weave_py.runtime.errors import StartError
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store
 from weave_py.systemd import take_passed_sockets
@@ -58,6 +63,34 @@ def open_listeners(paths: Iterable[str]) -> Listeners:
     passed = take_passed_sockets()
     sockets = {path: passed.get(path) or open_unix_listener(path) for path in (*paths, SWARM_SOCKET)}
     return Listeners(sockets, frozenset(passed))
+
+
+def prepare_components(settings: Settings) -> ComponentFactory:
+    """Open the plugin's sockets early, so that an engine that starts now waits and does not fail its containers."""
+    assert settings.docker is not None, "otherwise the feature does not run"
+    try:
+        return partial(_create_components, settings.docker, open_listeners(settings.docker.sockets))
+    except OSError as error:
+        raise StartError(f"unable to listen for Docker's engine: {error}") from error
+
+
+def _create_components(config: DockerSettings, listeners: Listeners, core: Core) -> Iterator[Component]:
+    bridge, proc = core.settings.bridge, core.settings.proc_path
+    if core.dns is not None:
+        log = create_prefixed_logger(core.log, f"[nameserver {format_peer_name(core.router.ourself)}]")
+        yield InternalNetworks(core.dns, bridge, proc, config.engine, log)
+    yield DockerPlugin(
+        config,
+        listeners,
+        core.request_policy,
+        core.store,
+        core.log,
+        bridge=bridge,
+        proc=proc,
+        ipam=core.ipam,
+        dns=core.dns,
+        family_config=core.settings.ip_families,
+    )
 
 
 class StoredNetworks:

@@ -29,8 +29,9 @@ from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.ports.docker_port import DockerPort, derive_port_name, parse_docker_alias
 from weave_py.docker import dns_redirect
 from weave_py.docker.engine import Engine, EngineError
+from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import wait_for_event, watch_readable
+from weave_py.runtime.waiting import repeat, wait_for_event, watch_readable
 
 if TYPE_CHECKING:
     from dns.service import NameService
@@ -63,7 +64,7 @@ class _Container:
             self.close = None
 
 
-class InternalNetworks:
+class InternalNetworks(Component):
     """Watches the ports of Docker's containers on `bridge`. `engine` is the path of the engine's socket."""
 
     def __init__(self, dns: "NameService", bridge: str, proc: str, engine: str, log: logging.Logger) -> None:
@@ -78,6 +79,9 @@ class InternalNetworks:
         self._containers: dict[int, _Container] = {}
         self._has_candidates = False
         self._changed = asyncio.Event()
+
+    def list_tasks(self) -> Tasks:
+        return {"dns-internal": partial(repeat, self.run, lambda: TIMING.dns_retry, self._log)}
 
     async def run(self) -> None:
         """Run until cancelled. The redirect rules stay in the containers; the next router replaces them."""

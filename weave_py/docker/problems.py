@@ -11,7 +11,7 @@ from linux.errors import HostError
 from linux.netlink.links import link_exists, list_bridge_ports
 from weave_py.bridge.ports.docker_port import derive_port_name
 from weave_py.docker.engine import Engine, EngineError
-from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, warning
 
 if TYPE_CHECKING:
@@ -144,3 +144,11 @@ def _read_pools(path: Path) -> Iterator[tuple[str, IPv4Network]]:
             continue
         if isinstance(network, IPv4Network):
             yield name, network
+
+
+CHECKS = (
+    Check("docker", find_plugin_problems, router=True),
+    Check("docker", find_wrong_unit_order, router=True),
+    Check("docker", find_overlapping_pools, router=True),
+    Check("docker", find_missing_live_restore, router=True, root=True, watched=False),
+)

@@ -23,8 +23,7 @@ from linux.netlink.conntrack import Conntrack
 from linux.netlink.session import Session
 from linux.nft.events import watch_tables
 from mesh.base.timers import until_aligned_tick
-from weave_py.config.settings import Settings
-from weave_py.containers.bindings import Bindings
+from weave_py.daemon.core import Core
 from weave_py.flow_cache import conntrack_rules
 from weave_py.flow_cache.cached_ports import remove_flow_cache
 from weave_py.flow_cache.conntrack_settings import ConntrackSettings, Obstacle
@@ -32,7 +31,6 @@ from weave_py.flow_cache.kernel_bindings import KernelBindings
 from weave_py.flow_cache.packet_observers import PacketObservers
 from weave_py.flow_cache.port_programs import PortPrograms
 from weave_py.flow_cache.rule_scan import CachedTraffic
-from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.metrics import Family, counter, gauge
 from weave_py.runtime.timing import TIMING
@@ -45,16 +43,12 @@ _COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-win
 _MAX_REPORTED_RULES = 10
 
 
-def create_flow_cache(
-    settings: Settings,
-    host: HostDatapath,
-    bindings: Bindings,
-    log: logging.Logger,
-) -> Iterator[Component]:
+def create_components(core: Core) -> Iterator[Component]:
     """Yield the components that the flags and the kernel call for. Direct routing needs the bindings, too."""
+    settings, host, log = core.settings, core.host, core.log
     mode, kernel = settings.flow_cache, host.kernel
     if kernel is not None and (mode != "off" or settings.direct_routing != "off"):
-        yield KernelBindings(bindings, kernel.offload, log)
+        yield KernelBindings(core.bindings, kernel.offload, log)
     if kernel is not None and mode != "off":
         yield FlowCache(mode, settings.bridge, kernel.offload, lambda: kernel.ports, log)
     else:

@@ -1,8 +1,8 @@
 """Checks of the fast paths: the kernel refuses the cache, TCP takes the full path, or the host's setup is bypassed."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 
-from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, pluralize, warning
 
 # With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
@@ -88,3 +88,14 @@ def describe_differences(host: CheckedHost) -> list[str]:
     if cache["Protocols"] and (uncached := cache.get("UncachedPorts")):
         lines.append(f"it leaves out {pluralize(len(uncached), 'port')}; 'weave status flow-cache' has the reasons")
     return lines
+
+
+def list_notes(host: CheckedHost) -> Mapping[str, Sequence[str]]:
+    return {"FlowCache": describe_differences(host)}
+
+
+CHECKS = (
+    Check("kernel", find_uncached_flows, router=True),
+    Check("kernel", find_bypassed_rules, router=True),
+    Check("kernel", find_dropped_routed_packets, router=True),
+)

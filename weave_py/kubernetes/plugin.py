@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NotRequired, TypedDict
 
+from weave_py.features import load_hooks
 from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInputError, Section, parse_plugin_input
 from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import abbreviate_names, pluralize
@@ -66,9 +67,8 @@ def run_plugin_step(arguments: Sequence[str]) -> int:
                 print(json.dumps(redact_secrets(list(parse_plugin_input(sys.stdin.read()).objects)), indent=2))
                 return 0
             case ["cluster", "plan" | "await" | "token" | "status" as step]:
-                from weave_py.clusters.commands import run_cluster_step
-
-                return run_cluster_step(step)
+                (run_step,) = load_hooks("commands", "run_cluster_step")
+                return int(run_step(step))
             case ["--help" | "-h"]:
                 print(_USAGE)
                 return 0

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
-from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, error, warning
 
 _REMEDIES = (
@@ -84,3 +84,11 @@ def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
             f"pods with hostNetwork and CAP_NET_RAW can have frames encrypted: {guard['Problem']}",
             "drop NET_RAW from such pods, or meet the requirements that docs/security.md lists for them",
         )
+
+
+CHECKS = (
+    Check("cluster", find_failed_watch, router=True),
+    Check("cluster", find_detached_pods, router=True),
+    Check("password", find_secret_problems, router=True),
+    Check("password", find_unguarded_raw_sockets, router=True),
+)

@@ -20,6 +20,7 @@ from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon import process
 from weave_py.daemon.startup import choose_peer_name, open_store
 from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
+from weave_py.features import load_hooks
 from weave_py.kube.config import ApiConfig
 from weave_py.kubernetes import init
 from weave_py.kubernetes.environment import KubeEnvironment
@@ -42,6 +43,7 @@ def run_router(
         check_ranges(environment)
     initial_settings = Settings(environment.build_arguments((), 1, arguments))
     preloaded = process.preload(initial_settings)
+    load_hooks("node", "create_components")
     init.remount_sysctls_writable(log)
     with contextlib.ExitStack() as locks:
         with answer_probes(environment.status_address):
@@ -61,8 +63,8 @@ def run_router(
         peers = list(dict.fromkeys([*peers, *manual.stored]))
         settings = Settings(environment.build_arguments(peers, count, [*arguments, "--name", format_peer_name(name)]))
         passwords = _open_passwords(settings, store, log) if environment.password_secret and config else None
-        create_component = partial(node.create_component, manual=manual, awaits_targets=bool(settings.ready_patience))
-        return process.run_router(settings, log, create_component, store, preloaded, passwords, tap)
+        create_components = partial(node.create_components, manual=manual, awaits_targets=bool(settings.ready_patience))
+        return process.run_router(settings, log, create_components, store, preloaded, passwords, tap)
 
 
 def _open_passwords(settings: Settings, store: Store, log: logging.Logger) -> SecretPasswordFile | None:

@@ -28,6 +28,8 @@ def explain_bind_error(protocol: str, host: str, port: int, error: OSError) -> S
 class MeshComponent(Component):
     """The control plane's connections, and the data paths that are attached to them."""
 
+    in_overview = True
+
     def __init__(
         self,
         service: MeshService,

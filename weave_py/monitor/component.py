@@ -1,39 +1,61 @@
-"""The mesh monitor as a component. `weave_py.daemon.monitor` implements it."""
+"""The mesh monitor as a component. `service` implements it."""
 
+from collections.abc import Iterator
+
+from weave_py.daemon.core import Core
 from weave_py.http.messages import Routes
 from weave_py.monitor import routes as monitor_routes
+from weave_py.monitor.collect import MonitorSources
 from weave_py.monitor.journal import Journal
+from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.service import MeshMonitor
 from weave_py.runtime.component import Component, Detail, Report, SubjectDigest, Tasks
+from weave_py.store.events import EventTable
+
+
+def create_components(core: Core) -> Iterator[Component]:
+    sources = MonitorSources(
+        core.mesh,
+        core.datapaths,
+        core.ipam,
+        core.dns,
+        core.exposure.families,
+        core.doctor.watch.report,
+        core.settings.bridge,
+        PolicyPoller(expected=core.settings.expect_npc),
+        on_kubernetes=core.is_node,
+    )
+    journal = Journal(EventTable(core.store.file) if core.settings.events else None, core.log)
+    yield MonitorComponent(MeshMonitor(sources, journal, core.log), journal)
 
 
 class MonitorComponent(Component):
     """The monitor opens its gossip channel in its first task, so that it does not delay the router's start."""
 
     def __init__(self, monitor: MeshMonitor, journal: Journal) -> None:
-        self._monitor = monitor
-        self._journal = journal
+        self.monitor = monitor
+        self.journal = journal
 
     async def stop(self) -> None:
-        await self._journal.write_waiting(force=True)
+        await self.journal.write_waiting(force=True)
 
     def list_tasks(self) -> Tasks:
-        return self._monitor.tasks()
+        return self.monitor.tasks()
 
     def add_routes(self, routes: Routes) -> None:
-        monitor_routes.add_routes(routes, self._monitor, read_only=False)
+        monitor_routes.add_routes(routes, self.monitor, read_only=False)
 
     def add_status_routes(self, routes: Routes) -> None:
-        monitor_routes.add_routes(routes, self._monitor, read_only=True)
+        monitor_routes.add_routes(routes, self.monitor, read_only=True)
 
     def report(self, detail: Detail) -> Report:
         report: Report = {}
-        if silent := self._monitor.report_silent_peers():
+        if silent := self.monitor.report_silent_peers():
             report["Silent"] = silent
-        if self._monitor.check_cut_off():
+        if self.monitor.check_cut_off():
             report["CutOff"] = True
         return report
 
     def digests(self) -> dict[str, SubjectDigest]:
-        replica = self._monitor.replica
+        replica = self.monitor.replica
         return {} if replica is None else {"view": SubjectDigest(*replica.summary())}

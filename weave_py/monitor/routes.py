@@ -16,7 +16,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py import monitor as monitor_package
 from weave_py.http.messages import JSON, NOT_FOUND, Client, HttpError, Request, Response, Routes
 from weave_py.monitor.timing import TIMING
 from weave_py.runtime.report import to_json
@@ -25,7 +24,7 @@ if TYPE_CHECKING:
     from weave_py.monitor.mesh import Node
     from weave_py.monitor.service import MeshMonitor
 
-_STATIC = Path(monitor_package.__file__).with_name("static")
+_STATIC = Path(__file__).with_name("static")
 _CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
     ".css": "text/css; charset=utf-8",

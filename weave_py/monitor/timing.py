@@ -1,4 +1,4 @@
-"""The intervals and timeouts of the mesh monitor, including its running half in `weave_py.daemon.monitor`."""
+"""The intervals and timeouts of the mesh monitor."""
 
 from typing import NamedTuple
 

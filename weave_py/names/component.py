@@ -40,6 +40,8 @@ _DNS_PORT = 53
 class DnsComponent(Component):
     """The DNS server."""
 
+    in_overview = True
+
     def __init__(
         self,
         settings: Settings,
@@ -73,11 +75,6 @@ class DnsComponent(Component):
             scan_networks=lambda: scan_client_networks(bridge, universe, list_mesh_hosts(router.topology)),
         )
         self._watchers = {} if networks is None else {"dns-scopes": networks.run}
-        if settings.docker is not None:
-            from weave_py.docker.dns_internal import InternalNetworks
-
-            internal = InternalNetworks(self.service, bridge, settings.proc_path, settings.docker.engine, dns_log)
-            self._watchers["dns-internal"] = internal.run
         if ipam is not None:
             ipam.on_released, ipam.on_ring_dropped = self.service.release_addresses, self._release_bridge_address
 

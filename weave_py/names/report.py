@@ -1,4 +1,4 @@
-"""The metrics and status texts of the DNS service."""
+"""The metrics of the DNS service."""
 
 import math
 from collections.abc import Iterator

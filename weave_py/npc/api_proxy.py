@@ -23,11 +23,11 @@ import uvloop
 from aiohttp import web
 
 from linux.privileges import limit_capabilities
-from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
+from weave_py.features import load_hooks
 from weave_py.kube.client import PROXY_FAILURE, KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import ApiError, KubeError
-from weave_py.kube.resource import CONFIG_MAPS, NODES
+from weave_py.kube.resource import NODES
 
 # No name can be "..", or have a character that means something in a URL.
 _NAME = "[a-z0-9][a-z0-9.-]*"
@@ -40,14 +40,15 @@ _ALLOWED_REQUESTS = (
     f"POST /api/v1/namespaces/{_NAME}/events",
     f"PATCH /api/v1/namespaces/{_NAME}/events/{_NAME}",
 )
+_FEATURES_REQUESTS = load_hooks("policy", "allows_request")
 
 
 def is_request_allowed(method: str, path: str, query: Mapping[str, str], node: str) -> bool:
     """Whether the weave-npc of this node needs a request. `path` is decoded."""
     if path == NODES.path(name=node, subresource="status"):
         return method == "PATCH"
-    if path == CONFIG_MAPS.path(NAMESPACE):
-        return method == "GET" and query.get("fieldSelector") == f"metadata.name={OBJECT_NAME}"
+    if any(allows(method, path, query) for allows in _FEATURES_REQUESTS):
+        return True
     return any(re.fullmatch(pattern, f"{method} {path}") for pattern in _ALLOWED_REQUESTS)
 
 

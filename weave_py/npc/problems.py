@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from weave_py.runtime import npc_client
-from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.check_timing import TIMING
 from weave_py.runtime.finding import Finding, abbreviate_names, error, warning
 
@@ -42,3 +42,6 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
         yield error(
             f"network policy is not enforced: {what}", remedy or "see 'weave npc status' and its log", key=reason
         )
+
+
+CHECKS = (Check("policy", find_unenforced_policy),)

@@ -27,8 +27,8 @@ from linux.nft.wire import NftError
 from linux.privileges import CAP_NET_ADMIN, become_user
 from weave_py import __version__
 from weave_py.arguments.parser import UsageError
-from weave_py.clusters.watch import GatewayWatch
 from weave_py.daemon.routes import listen
+from weave_py.features import load_hooks
 from weave_py.http.messages import Request, Response, Routes
 from weave_py.http.server import HttpServer
 from weave_py.kube.client import KubeClient
@@ -54,7 +54,7 @@ from weave_py.npc.kernel.flows import list_tracked_flows
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, POD, Kind
 from weave_py.npc.metrics import CONTENT_TYPE, NpcMetrics
-from weave_py.npc.model.cluster import Alias, Model
+from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Document
 from weave_py.npc.names.patterns import NameRules
 from weave_py.npc.names.queue_table import QueueTable
@@ -357,12 +357,8 @@ class NpcDaemon:
                     self._log.exception("unable to handle %.300r", event)
 
     async def _watch_aliases(self) -> None:
-        def update_aliases() -> None:
-            others = gateway.status.others if gateway.status else ()
-            self.controller.model.aliases = tuple(Alias(one.name, alias) for one in others for alias in one.aliases)
-
-        gateway = GatewayWatch(update_aliases, self._log)
-        await gateway.run(self._client)
+        updates = load_hooks("policy", "update_model")
+        await asyncio.gather(*(update(self.controller.model, self._client, self._log) for update in updates))
 
     async def _monitor_api_server(self) -> None:
         """Report as degraded while the API server is unreachable. The rules then stay as they are."""

@@ -1,4 +1,4 @@
-"""`Component`, the shape of every feature of the router. To add one, subclass it and list it in `assemble`."""
+"""`Component`, the shape of every feature of the router. `weave_py.features` says how to add one."""
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from enum import IntEnum
@@ -41,6 +41,8 @@ class Component:
 
     # The name of the task that calls `run`.
     name = "unnamed"
+    # Whether `weave status` needs its sections of the report.
+    in_overview = False
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         """Open the component's gossip channels."""

@@ -43,6 +43,11 @@ class Daemon:
         """Append components. None stands for a feature that is switched off."""
         self._components.extend(filter(None, components))
 
+    def get_component(self, kind: type[T]) -> T:
+        """Return the component of an earlier feature, on which a later one builds."""
+        (found,) = (component for component in self._components if isinstance(component, kind))
+        return found
+
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Start the components and their tasks, and stop them when the context ends. Raises StartError."""
@@ -80,6 +85,9 @@ class Daemon:
 
     def report(self, detail: Detail) -> Report:
         return _order_sections(self._collect_parts("report", lambda component: component.report(detail)))
+
+    def report_overview(self) -> Report:
+        return merge_reports((component for component in self._components if component.in_overview), Detail.OVERVIEW)
 
     def metrics(self) -> list[Family]:
         parts = self._collect_parts("metrics", lambda component: list(component.metrics()))

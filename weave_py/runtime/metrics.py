@@ -8,9 +8,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from weave_py.features import load_hooks
+
 if TYPE_CHECKING:
     from fastdp.report_types import FastdpReport
-    from weave_py.runtime.report_types import ClusterSetReport, PathReport, Report, RouterReport
+    from weave_py.runtime.report_types import PathReport, Report, RouterReport
 
 # A single value; or the values by label value, which is a tuple if there are several labels.
 _Values = float | Mapping[Any, float]
@@ -64,8 +66,8 @@ def list_families(report: "Report", contributed: Iterable[Family]) -> Iterator[F
     yield counter("weave_frames", "Frames in user space, by event.", router.get("Frames") or {}, "event")
     yield _count_sleeve_events(router)
     yield _count_container_drops(report)
-    if cluster_set := report.get("ClusterSet"):
-        yield from _describe_cluster_set(cluster_set)
+    for list_derived in load_hooks("report", "list_families"):
+        yield from list_derived(report)
     if http := report.get("HTTP"):
         yield gauge("weave_http_connections", "Open connections to HTTP listeners.", http["Connections"])
         yield counter("weave_http_refused", "Refused requests and connections.", http["Refused"], "reason")
@@ -75,22 +77,6 @@ def list_families(report: "Report", contributed: Iterable[Family]) -> Iterator[F
             "weave_log_left_out", "Lines left out of the log because too many of their kind came.", suppressed
         )
     yield from _list_health_gauges(report)
-
-
-def _describe_cluster_set(report: "ClusterSetReport") -> Iterator[Family]:
-    """Only members have aliases. A cluster that was refused may have a member's name."""
-    is_active = not report["Stale"]
-    yield gauge("weave_cluster_gateway_up", "1 while a gateway to other clusters is active.", int(is_active))
-    others = {cluster["Name"]: cluster for cluster in report["Others"] if cluster["Aliases"]}
-    links = {name: int(is_active and cluster["State"] == "connected") for name, cluster in others.items()}
-    yield gauge("weave_cluster_link_up", "1 while another cluster is connected.", links, "cluster")
-    members = others | ({local["Name"]: local} if (local := report["Local"]) else {})
-    aliases = {(name, alias): 1 for name, cluster in members.items() for alias in cluster["Aliases"]}
-    yield gauge("weave_cluster_alias", "1 for each alias of a cluster.", aliases, "cluster", "alias")
-    services = {name: cluster["Services"] for name, cluster in members.items()}
-    yield gauge("weave_cluster_exported_services", "Services that a cluster exports.", services, "cluster")
-    endpoints = {name: cluster["Endpoints"] for name, cluster in members.items()}
-    yield gauge("weave_cluster_exported_endpoints", "Ready endpoints of those Services.", endpoints, "cluster")
 
 
 def _count_connections(router: "RouterReport") -> Family:

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from weave_py.features import load_hooks
 from weave_py.log import escape_unprintable
 
 if TYPE_CHECKING:
@@ -29,13 +30,13 @@ _MAX_WAITING = _MAX_RELAYED = 3
 _STATES = ("established", "pending", "retrying", "failed", "connecting")
 
 
-def _format_line(label: str, value: object) -> str:
+def format_line(label: str, value: object) -> str:
     return f"{label:>{_LABEL_WIDTH}}: {escape_unprintable(str(value))}\n"
 
 
 def format_section(*rows: tuple[str, object]) -> str:
     """One service's section of `/status`: rows of label and value, beginning with `Service`."""
-    return "\n" + "".join(_format_line(label, value) for label, value in rows)
+    return "\n" + "".join(format_line(label, value) for label, value in rows)
 
 
 def format_overview(report: "Report") -> str:
@@ -45,9 +46,7 @@ def format_overview(report: "Report") -> str:
         parts.append(_summarize_ipam(report["IPAM"]))
     if report.get("DNS"):
         parts.append(_summarize_dns(report["DNS"]))
-    if export := report.get("RouteExport"):
-        rows = (("Status", export["Problem"] or "ready"), ("Table", export["Table"]))
-        parts.append(format_section(("Service", "route export"), *rows, ("Prefixes", len(export["Prefixes"]))))
+    parts += (format_part(report) for format_part in load_hooks("report", "format_overview"))
     return "".join(parts)
 
 
@@ -55,7 +54,7 @@ def _summarize_router(report: "Report") -> str:
     router = report["Router"]
     oldest, newest = router["ProtocolMinVersion"], router["ProtocolMaxVersion"]
     versions = f"weave {newest}" if oldest == newest else f"weave {oldest}..{newest}"
-    return _format_line("Version", f"{report['Version']} (version check update disabled)") + format_section(
+    return format_line("Version", f"{report['Version']} (version check update disabled)") + format_section(
         ("Service", "router"),
         ("Protocol", versions),
         ("Name", f"{router['Name']}({router['NickName']})"),
@@ -277,25 +276,6 @@ def format_fastdp(report: "Report") -> str:
     drops = ", ".join(f"{name} {count}" for name, count in fastdp["Drops"].items() if count)
     lines.append(f"dropped: {drops or 'nothing'}\n")
     return "".join(line.rstrip() + "\n" for line in lines)
-
-
-def format_flow_cache(report: "Report") -> str:
-    """`/status/flow-cache`: what is cached, and why anything else is not."""
-    cache = report["FlowCache"]
-    rows: list[tuple[str, object]] = [("Mode", cache["Mode"]), ("Protocols", ", ".join(cache["Protocols"]) or "none")]
-    if cache["Problem"]:
-        rows.append(("Problem", cache["Problem"]))
-    if cache.get("TCPProblem"):
-        rows += [("Uncached TCP", cache["TCPProblem"]), ("Remedy", cache["TCPRemedy"])]
-    if cache.get("Suspended"):
-        rows.append(("Suspended", cache["Suspended"]))
-    rows += [("Packet rule", rule) for rule in (*cache.get("JudgingRules", ()), *cache.get("CountingRules", ()))]
-    if "Ports" in cache:
-        rows.append(("Ports", len(cache["Ports"])))
-        rows += [("Uncached port", f"{name}: {reason}") for name, reason in cache["UncachedPorts"].items()]
-        rows += [("Changed sysctl", f"{name}, was {value}") for name, value in cache["PreviousSysctls"].items()]
-        rows.append(("Counters", ", ".join(f"{name} {count}" for name, count in cache["Counts"].items())))
-    return "".join(_format_line(label, value) for label, value in rows)
 
 
 def format_table(rows: Sequence[Sequence[str]]) -> list[str]:

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from weave_py.clusters import component as cluster_set
+from weave_py.clusters import node as cluster_set
 from weave_py.ipam.inet6 import Families
 from weave_py.runtime.errors import ExposeError
 

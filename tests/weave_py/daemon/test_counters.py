@@ -9,6 +9,7 @@ from weave_py.containers import problems as containers
 from weave_py.daemon.checks import CHECKS
 from weave_py.daemon.problems import http
 from weave_py.links.problems import mesh
+from weave_py.names.problems import find_dns_problems
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.exposition import render_metrics
 
@@ -52,7 +53,7 @@ def link(count: int, **fields: int) -> dict[str, Any]:
         (mesh.find_refusals, router(Guards={"callers-refused": 9, "namesakes-refused": 9}),
          router(Guards={"messages-refused": 2}), ("malformed or too large", "2 times")),
         (mesh.find_refusals, {}, router(Guards={"slow-peers": 1}), ("did not read",)),
-        (mesh.find_dns_problems, {"DNS": {"Counts": {"names-refused": 0}}}, {"DNS": {"Counts": {"names-refused": 5}}},
+        (find_dns_problems, {"DNS": {"Counts": {"names-refused": 0}}}, {"DNS": {"Counts": {"names-refused": 5}}},
          ("5 DNS records", "'weave status dns'")),
     ],
 )  # fmt: skip

@@ -28,7 +28,6 @@ from weave_py.daemon.doctor_watch import DoctorWatch
 from weave_py.daemon.examine import CheckResult, apply_fixes, build_document, format_document, run_checks
 from weave_py.daemon.problems import kernel, ports, state
 from weave_py.kubernetes import problems as cluster
-from weave_py.links.problems import mesh
 from weave_py.npc import problems as policy
 from weave_py.runtime import status_text
 from weave_py.runtime.check import Check, CheckedHost
@@ -68,7 +67,8 @@ def router(*connections: dict[str, Any], **parts: Any) -> dict[str, Any]:
 
 
 # The checks that read only the report.
-OF_REPORTS = [check for check in CHECKS if check.run.__module__ == mesh.__name__]
+MODULES = (".mesh", "addresses.problems", "agreement.problems", "names.problems")
+OF_REPORTS = [check for check in CHECKS if check.run.__module__.endswith(MODULES) or check.run is state.find_lost_state]
 
 
 def examined(document: dict[str, Any]) -> tuple[Finding, ...]:

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from weave_py.flow_cache.problems import find_bypassed_rules, find_uncached_flows
+from weave_py.flow_cache.report import format_flow_cache
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.status_text import format_flow_cache
 
 UNCACHED_TCP = {"Protocols": ["udp"], "TCPProblem": "a setting is 0", "TCPRemedy": "set it"}
 TCP_FINDING = "TCP is not cached, which costs CPU time: a setting is 0"

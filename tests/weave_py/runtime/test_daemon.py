@@ -172,8 +172,11 @@ class Greetings(Component):
     def metrics(self):
         yield counter("weave_greetings", "Greetings received.", len(self.received))
 
-add = Daemon.add
-Daemon.add = lambda daemon, *components: add(daemon, Greetings(), *components)
+import sys, types
+from weave_py import features
+
+sys.modules["weave_py.greetings.component"] = types.SimpleNamespace(create_components=lambda core: [Greetings()])
+features.FEATURES += (features.Feature("greetings", ("component",)),)
 """
 
 

@@ -10,6 +10,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
@@ -23,11 +24,15 @@ from weave_py.clusters.alias_routes import NextHop
 from weave_py.clusters.gateway_ports import GatewayPorts, delete_transit_entries
 from weave_py.clusters.names import NAMESPACE
 from weave_py.clusters.watch import GatewayWatch
+from weave_py.daemon.core import Core
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.pod_subnet import read_service_subnets
 from weave_py.kube.resource import Object
+from weave_py.kubernetes.component import ClusterMember
 from weave_py.kubernetes.peers import name_of
+from weave_py.monitor.component import MonitorComponent
+from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.errors import ExposeError
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import wait_for_event, watch_readable
@@ -38,6 +43,31 @@ if TYPE_CHECKING:
 
 # Changes of interfaces and routes come in bursts, as when a pod starts.
 _SETTLE_S = 0.2
+
+
+def create_components(core: Core, member: ClusterMember) -> Iterator[Component]:
+    ring_range = ip_network(str(core.settings.ipalloc_range))
+    routes = ClusterSetRoutes(member.environment.node, ring_range, core.exposure, member.list_nodes, core.log)
+    core.daemon.get_component(MonitorComponent).monitor.report_cluster_set = routes.report
+    yield JoinedClusters(routes, member.config)
+
+
+class JoinedClusters(Component):
+    """Runs the routes. Without an API server's `config`, it only restores them."""
+
+    def __init__(self, routes: "ClusterSetRoutes", config: ApiConfig | None) -> None:
+        self._routes = routes
+        self._config = config
+
+    async def start(self) -> None:
+        await self._routes.restore_routes()
+
+    def list_tasks(self) -> Tasks:
+        return {} if self._config is None else {"kube-clusters": partial(self._routes.run, self._config)}
+
+    def report(self, detail: Detail) -> Report:
+        section = None if self._config is None else self._routes.report()
+        return {} if section is None else {"ClusterSet": section}
 
 
 class ClusterSetRoutes:

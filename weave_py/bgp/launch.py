@@ -1,0 +1,9 @@
+"""Refuses `--export-routes` with a table that is in use, before the running router is replaced."""
+
+from weave_py.bgp.exported_routes import check_table
+from weave_py.config.flags import Flags
+
+
+def check_flags(flags: Flags) -> None:
+    if flags.export_routes is not None:
+        check_table(flags.export_routes)

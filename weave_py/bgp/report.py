@@ -1,0 +1,11 @@
+"""The export's part of `weave status`."""
+
+from weave_py.runtime.component import Report
+from weave_py.runtime.status_text import format_section
+
+
+def format_overview(report: Report) -> str:
+    if not (export := report.get("RouteExport")):
+        return ""
+    rows = (("Status", export["Problem"] or "ready"), ("Table", export["Table"]))
+    return format_section(("Service", "route export"), *rows, ("Prefixes", len(export["Prefixes"])))

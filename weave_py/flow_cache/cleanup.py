@@ -1,0 +1,13 @@
+"""Removes the flow cache when this host leaves the mesh, or returns to Weave Net."""
+
+from weave_py.flow_cache.cached_ports import remove_flow_cache
+from weave_py.flow_cache.conntrack_settings import restore_settings
+
+
+def reset(bridge: str) -> list[str]:
+    """The programs disappear with the bridge's ports."""
+    return restore_settings(bridge)
+
+
+def hand_back(bridge: str) -> list[str]:
+    return [f"the flow cache of {name}" for name in remove_flow_cache(bridge)]
