@@ -14,11 +14,12 @@ from typing import Any
 from dns.entries import MAX_SKEW_S, NameEntry, merge_entries
 from dns.gossip_wire import NameFamily, NamesMessage, decode, encode, encode_entries, unwrap_entries, wrap_entries
 from dns.table import MAX_NAMES, MergeResult, NameTable
-from dns.timing import TIMING
 from mesh.base.interfaces import Gossip, GossipError
 from mesh.base.names import PeerName, format_peer_name
 from mesh.gob import GobError
 
+# A peer gossips every 30 s, so its clock skew counts as resolved after two rounds that do not show it.
+_SKEW_MEMORY_S = 65.0
 # The limit of entries in one message. Decoded, they take a megabyte, which the process never returns to the system.
 _MAX_ENTRIES = 1024
 _MAX_SEEN = 2 * MAX_NAMES // _MAX_ENTRIES
@@ -54,7 +55,7 @@ class NameChannel:
         """Peers whose messages are refused because of their clocks, with the difference in seconds."""
         # The absolute value makes skews expire when our own clock is set back, too.
         now = self._now()
-        return {name: skew for name, (skew, seen) in self._skews.items() if abs(now - seen) <= TIMING.skew_memory_s}
+        return {name: skew for name, (skew, seen) in self._skews.items() if abs(now - seen) <= _SKEW_MEMORY_S}
 
     def announce(self, entries: list[NameEntry]) -> None:
         """Broadcast entries of our own at the end of this turn, together with others."""
@@ -147,7 +148,7 @@ class NameChannel:
         else:
             # Gossip does not name its sender, but the skew identifies it.
             for name, (known, _) in self._skews.items():
-                if abs(known - skew) <= TIMING.skew_memory_s:
+                if abs(known - skew) <= _SKEW_MEMORY_S:
                     self._skews[name] = skew, self._now()
             self._log.debug("names ignored: host clock skew of %ds exceeds %ds limit", skew, MAX_SKEW_S)
         return None

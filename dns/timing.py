@@ -13,20 +13,14 @@ class Timing(NamedTuple):
     # The interval of loop probes. A detected loop is remembered for two of them, since a probe may be lost.
     loop_probe_s: float = 60.0
     loop_memory_s: float = 130.0
-    # A server that drops TCP must leave the other servers a part of `--dns-fallback-timeout`.
-    tcp_connect_s: float = 2.0
     # An idle client connection is closed, so that others can have its slot (RFC 7766 §6.2.3).
     tcp_idle_s: float = 8.0
-    # The shortest time between two checks of resolv.conf, which queries trigger.
-    resolv_conf_s: float = 5.0
     # The served networks are scanned periodically, and sooner for a refused client, whose network may be new.
     network_scan_s: float = 30.0
     network_rescan_s: float = 1.0
     # The intervals at which a failed write to the journal is retried, and expired tombstones are purged.
     journal_retry_s: float = 5.0
     purge_s: float = 60.0
-    # A peer gossips every 30 s, so its clock skew counts as resolved after two rounds that do not show it.
-    skew_memory_s: float = 65.0
 
 
 TIMING = Timing()

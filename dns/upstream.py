@@ -20,8 +20,11 @@ from typing import Any
 from dns.forwarder import Forwarder
 from dns.mmsg import disconnect
 from dns.resolv_conf import UpstreamServer, parse_resolv_conf
-from dns.timing import TIMING
 
+# A server that drops TCP must leave the other servers a part of `--dns-fallback-timeout`.
+_TCP_CONNECT_S = 2.0
+# The shortest time between two checks of resolv.conf, which queries trigger.
+_RESOLV_CONF_S = 5.0
 _MAX_IDLE_SOCKETS = 128
 _BATCH_DATAGRAMS = 64
 _MAX_RESPONSE_BYTES = 2048
@@ -183,7 +186,7 @@ class UpstreamSockets:
         writer: asyncio.StreamWriter | None = None
         try:
             async with asyncio.timeout(self._timeout):
-                async with asyncio.timeout(TIMING.tcp_connect_s):
+                async with asyncio.timeout(_TCP_CONNECT_S):
                     reader, writer = await asyncio.open_connection(sock=await self._connect_stream(server))
                 writer.write(len(message).to_bytes(2, "big") + message)
                 size = int.from_bytes(await reader.readexactly(2), "big")
@@ -223,7 +226,7 @@ class ResolvConf:
         """Read the file if it changed and a check is due; returns whether it was read. `now` is a monotonic time."""
         if now < self._check_at:
             return False
-        self._check_at = now + TIMING.resolv_conf_s
+        self._check_at = now + _RESOLV_CONF_S
         try:
             stat = os.stat(self._path)
             version = (stat.st_mtime_ns, stat.st_ino, stat.st_size)

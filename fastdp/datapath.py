@@ -29,6 +29,9 @@ from mesh.base.names import PeerName
 from mesh.base.probing import parse_looped_probe
 from mesh.overlay.interfaces import Forwarder, ForwarderEvents, ForwardingTopology, KernelSink
 
+# One reading of the kernel's traffic counters serves all links for this long.
+_TRAFFIC_AGE_S = 0.02
+
 
 class EbpfDataPath(VxlanDataPath):
     """All links that the eBPF programs serve (`mesh.overlay.interfaces.DataPath`)."""
@@ -215,7 +218,7 @@ class EbpfDataPath(VxlanDataPath):
         return self.kernel.read_link_counters(index)
 
     def poll_frames(self, forwarder: FastForwarder) -> None:
-        if self.loop.time() - self._traffic_read_at > TIMING.traffic_age:
+        if self.loop.time() - self._traffic_read_at > _TRAFFIC_AGE_S:
             self._count_frames()
 
     # --- frames and events from the kernel ---

@@ -31,6 +31,12 @@ from fastdp.esp import UDP_HEADER_BYTES
 from fastdp.timing import TIMING
 from mesh.base.timers import HoldTimer
 
+# The heartbeat interval until a link is established.
+_FAST_HEARTBEAT_S = 0.5
+_WEAVE_NET_HEARTBEAT_S = 10.0
+_WEAVE_NET_HOLD_TIME_S = 60.0
+# After half the hold time, heartbeats are requested at this interval, so that a lossy path stays in use.
+_HEARTBEAT_REQUEST_S = 1.0
 # Two heartbeats at most this far apart count as being in a row.
 _CONSECUTIVE_S = 2.5 * TIMING.heartbeat
 _OVERDUE_S = 1.5 * TIMING.heartbeat
@@ -81,7 +87,7 @@ class FastLink:
         # Why nothing is received, if more is known than that (`fastdp.esp_link`).
         self.silence_cause = ""
         self._keyed = not self._encrypted
-        hold_time = TIMING.hold_time if weave_py else TIMING.weave_net_hold_time
+        hold_time = TIMING.hold_time if weave_py else _WEAVE_NET_HOLD_TIME_S
         self._hold_timer = HoldTimer(hold_time, hold_time / 4)
         self._next_heartbeat_at: float | None = None
         self._next_request_at: float | None = None
@@ -215,7 +221,7 @@ class FastLink:
             self._update_health()
             if self._next_heartbeat_at is not None:
                 # A repeated report that the peer receives our heartbeats is a request for one.
-                earliest = max(now, self._last_sent_at + TIMING.fast_heartbeat)
+                earliest = max(now, self._last_sent_at + _FAST_HEARTBEAT_S)
                 due = earliest if self._peer_receiving else now + TIMING.heartbeat
                 self._next_heartbeat_at = min(self._next_heartbeat_at, due)
 
@@ -242,7 +248,7 @@ class FastLink:
             self._next_request_at = None
             self._set_receiving(False, now)
         if self._next_request_at is not None and now >= self._next_request_at:
-            self._next_request_at = now + TIMING.heartbeat_request
+            self._next_request_at = now + _HEARTBEAT_REQUEST_S
             self._advertise_health()
         if self._next_heartbeat_at is not None and now >= self._next_heartbeat_at:
             self._send_heartbeat(now)
@@ -257,9 +263,9 @@ class FastLink:
     @property
     def _heartbeat_interval(self) -> float:
         if not self.established and self._receiving:
-            return TIMING.fast_heartbeat
+            return _FAST_HEARTBEAT_S
         # A link on hold is probed more often than Weave Net does it, so that it recovers soon.
-        return TIMING.heartbeat if self._weave_py or not self._healthy else TIMING.weave_net_heartbeat
+        return TIMING.heartbeat if self._weave_py or not self._healthy else _WEAVE_NET_HEARTBEAT_S
 
     def _establish_if_ready(self, now: float) -> None:
         if self._acknowledged_by_peer and self._last_received_at is not None and not self.established:

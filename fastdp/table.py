@@ -17,6 +17,8 @@ from fastdp.timing import TIMING
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
 
+# Route changes with shorter pauses between them belong to one change of the topology.
+_TOPOLOGY_QUIET_S = 3.0
 # The entry of a source whose floods have no next hop.
 _LEAF = FloodTree((), sleeve=False)
 
@@ -375,7 +377,7 @@ class KernelTable:
         with each other, while those from before the change are consistent.
         """
         now = self._clock()
-        if now - self._written_at > TIMING.topology_quiet or now - self._settled_at > TIMING.grace:
+        if now - self._written_at > _TOPOLOGY_QUIET_S or now - self._settled_at > TIMING.grace:
             self._settled, self._settled_at = (dict(self._routes), dict(self._trees)), now
         self._written_at = now
 

@@ -4,25 +4,15 @@ from typing import NamedTuple
 
 
 class Timing(NamedTuple):
-    # The heartbeat interval until a link is established.
-    fast_heartbeat: float = 0.5
     # The heartbeat interval and the hold time between weave_py routers, and those that Weave Net 2.8 expects.
     heartbeat: float = 2.0
     hold_time: float = 12.0
-    weave_net_heartbeat: float = 10.0
-    weave_net_hold_time: float = 60.0
-    # After half the hold time, heartbeats are requested at this interval, so that a lossy path stays in use.
-    heartbeat_request: float = 1.0
     # The interval of kernel probes, and how long a retained peer may leave them unanswered. Kernels of earlier releases
     # never answer, so they are served for this grace period only.
     probe_interval: float = 1.0
     grace: float = 30.0
-    # Route changes with shorter pauses between them belong to one change of the topology.
-    topology_quiet: float = 3.0
     # How often learned MAC addresses are read from the kernel, and the eBPF data path's devices are checked.
     kernel_poll: float = 0.25
-    # One reading of the kernel's traffic counters serves all links for this long.
-    traffic_age: float = 0.02
     # How often per-peer VXLAN devices are checked, and how often IPsec policies and rules.
     per_peer_check: float = 1.0
     ipsec_check: float = 10.0

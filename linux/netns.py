@@ -21,6 +21,8 @@ from typing import NamedTuple, TypeVar
 from linux.errors import HostError, as_host_error
 from linux.timing import TIMING
 
+# How long a container runtime's `inspect` command may take.
+_INSPECT_TIMEOUT_S = 5.0
 _RUN = Path("/run")
 _PID_FILES = (
     "containerd/io.containerd.runtime.v2.task/*/{}*/init.pid",
@@ -127,9 +129,7 @@ def _query_runtimes(container: str) -> int | None:
 def _run_inspect(container: str, command: Sequence[str], keys: Sequence[str]) -> int | None:
     """Return the PID that a runtime's command reports; None if it knows no such running container."""
     try:
-        result = subprocess.run(
-            (*command, container), capture_output=True, timeout=TIMING.inspect_timeout_s, check=True
-        )
+        result = subprocess.run((*command, container), capture_output=True, timeout=_INSPECT_TIMEOUT_S, check=True)
         document = json.loads(result.stdout)
     except (OSError, subprocess.SubprocessError, ValueError):
         return None

@@ -34,6 +34,8 @@ from sleeve.udp import find_source, interface_mtu, path_mtu
 if TYPE_CHECKING:
     from sleeve.report_types import SleeveLinkReport, SleeveReport
 
+# After rekeying, the previous key is accepted this long. A peer that has not confirmed the new key by then is gone.
+_PREVIOUS_KEY_LIFETIME_S = 60.0
 # The handshake feature that names a cipher other than secretbox. The cipher is used if both ends announce it.
 CIPHER_FEATURE = "SleeveCipher"
 # At most this many oversize frames wait for a check of a reduced path MTU.
@@ -156,7 +158,7 @@ class SleeveForwarder:
         if not self._stopped:
             self.channel.send_with_new_key()
             self._sealed_before += self.count_encrypted_packets()
-            self._old_key_timer = self._path.loop.call_later(TIMING.previous_key_lifetime, self.channel.forget_key)
+            self._old_key_timer = self._path.loop.call_later(_PREVIOUS_KEY_LIFETIME_S, self.channel.forget_key)
 
     def count_encrypted_packets(self) -> int:
         counts = self.channel.counts

@@ -17,12 +17,16 @@ from enum import IntEnum
 from math import inf
 from typing import Protocol
 
-from mesh.base.timers import HoldTimer
+from mesh.base.timers import Backoff, HoldTimer
 from mesh.overlay.frames import ETHERNET_HEADER
 from sleeve.ecn import ECN_TESTS, EcnValidation
 from sleeve.pmtu import PathMtu
 from sleeve.timing import TIMING
 
+# Heartbeats until a link is established. They start fast, because the peer may not know the connection at first.
+_FIRST_HEARTBEATS = Backoff(0.02, 0.5)
+# Heartbeats of a link on hold, which has to return before fastdp's hold time ends the connection.
+_HELD_HEARTBEAT_S = 3.0
 HEARTBEAT_SIZE = ETHERNET_HEADER + 8
 FRAGMENT_TEST_SIZE = 60001
 _HEADER = bytes(ETHERNET_HEADER)
@@ -275,7 +279,7 @@ class SleeveLink:
 
     def _send_timed_heartbeat(self, now: float) -> None:
         self._timed_heartbeats += 1
-        wait = TIMING.held_heartbeat if self.on_hold else TIMING.first_heartbeats.delay(self._timed_heartbeats)
+        wait = _HELD_HEARTBEAT_S if self.on_hold else _FIRST_HEARTBEATS.delay(self._timed_heartbeats)
         self._heartbeat_at = now + wait
         self._effects.send_special(self.heartbeat, df=True)
 

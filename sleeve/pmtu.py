@@ -15,8 +15,12 @@ is bytes of UDP payload. Source: docs/protocol/sleeve.md, "Path MTU".
 
 from enum import Enum, auto
 
-from sleeve.timing import TIMING
+from mesh.base.timers import Backoff
 
+# The wait for any acknowledgement before the next round of path MTU probes.
+_PROBE_RETRY = Backoff(0.1, 1.0)
+# The pause after a lost round of probes, so that a short burst of congestion does not take all rounds.
+_LOST_ROUND_PAUSE_S = 0.02
 UNKNOWN_MTU = 65535
 UNKNOWN_PAYLOAD = 65507
 MIN_MTU = 552
@@ -88,7 +92,7 @@ class PathMtu:
     def take_probes(self, now: float, min_wait_s: float = 0.0) -> list[int]:
         """Return the sizes of the probes to send now, in order. They are not repeated within `min_wait_s`."""
         self._unanswered_rounds += 1
-        self.probe_at = now + max(TIMING.probe_retry.delay(self._unanswered_rounds), min_wait_s)
+        self.probe_at = now + max(_PROBE_RETRY.delay(self._unanswered_rounds), min_wait_s)
         if self._first_probe:
             # Nearly all confirmations succeed, and cost one probe.
             self._first_probe = False
@@ -134,7 +138,7 @@ class PathMtu:
             self.stop()
         elif self._lost_rounds < _MAX_ROUNDS:
             self._unanswered_rounds = 0
-            self.probe_at = now + TIMING.lost_round_pause
+            self.probe_at = now + _LOST_ROUND_PAUSE_S
         else:
             if self._phase is ProbePhase.CONFIRMING:
                 self._good, self.verified = MIN_MTU - 1, False

@@ -34,9 +34,10 @@ from sleeve.path import SECRETBOX, ChannelEvents
 from sleeve.pmtu import UNKNOWN_PAYLOAD
 from sleeve.probes import encode_probe, parse_probe
 from sleeve.tap import TapPort
-from sleeve.timing import TIMING
 from sleeve.udp import MAX_GSO_BYTES, SourceAddress, UdpSocket, bind_sockets, send_with_ttl
 
+# The minimum time between two reports about a link's bad datagrams; sleeve/core/rx.c has the same.
+_BAD_DATAGRAM_REPORT_S = 60.0
 _MAX_FRAMES = 100
 _MAX_WAITING = 4 * MAX_GSO_BYTES
 _AddressedFrame = tuple[PeerName, PeerName, bytes]
@@ -265,7 +266,7 @@ class PythonChannel:
         self.counts[counter] += 1
         now, count = self._path.now(), self.counts[counter]
         # Rate-limit the reports, so that forged datagrams do not fill the log.
-        if (count in (1, 10, 100) or count % 1000 == 0) and now - self._reported_at >= TIMING.bad_datagram_report:
+        if (count in (1, 10, 100) or count % 1000 == 0) and now - self._reported_at >= _BAD_DATAGRAM_REPORT_S:
             self._reported_at = now
             self._events.on_malformed(error, sender, count)
 

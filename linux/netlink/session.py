@@ -17,6 +17,8 @@ from linux.netlink import codec
 from linux.netlink.codec import NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR, NLMSG_OVERRUN
 from linux.timing import TIMING
 
+# A netlink reply normally arrives within microseconds.
+_NETLINK_TIMEOUT_S = 5.0
 NETLINK_LISTEN_ALL_NSID, NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_GET_STRICT_CHK = 8, 10, 11, 12
 _SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP = 270, 1
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
@@ -50,7 +52,7 @@ class BatchError(OSError):
 class Session:
     """A netlink socket in the calling thread's namespace. Raises OSError if the kernel lacks the protocol."""
 
-    def __init__(self, protocol: int, timeout_s: float = TIMING.netlink_timeout_s, port: int = 0) -> None:
+    def __init__(self, protocol: int, timeout_s: float = _NETLINK_TIMEOUT_S, port: int = 0) -> None:
         """The kernel chooses the port ID unless one is given; if that is taken, the error is EADDRINUSE."""
         self.socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, protocol)
         # Python's own timeout would add a poll(2) to every send and receive.

@@ -5,8 +5,9 @@ import struct
 from ipaddress import ip_address
 
 from linux.netlink.session import Session
-from linux.timing import TIMING
 
+# An HTTP request waits while its client's socket is looked up.
+_SOCK_DIAG_TIMEOUT_S = 2.0
 _NETLINK_SOCK_DIAG, _SOCK_DIAG_BY_FAMILY = 4, 20
 # The parts of `inet_diag_req_v2`: family, protocol, extensions, states; ports; after the addresses, interface, cookie.
 _REQUEST_HEAD, _PORTS, _REQUEST_TAIL = struct.Struct("=BBBxI"), struct.Struct("!HH"), struct.Struct("=III")
@@ -27,7 +28,7 @@ def find_tcp_client_uid(client: tuple[str, int], server: tuple[str, int]) -> int
     request += b"".join(address.ljust(16, b"\0") for address in addresses)
     request += _REQUEST_TAIL.pack(_LOOPBACK_INDEX, _NO_COOKIE, _NO_COOKIE)
     try:
-        with Session(_NETLINK_SOCK_DIAG, TIMING.sock_diag_timeout_s) as session:
+        with Session(_NETLINK_SOCK_DIAG, _SOCK_DIAG_TIMEOUT_S) as session:
             state, uid, inode = _INET_DIAG_MSG.unpack_from(session.query(_SOCK_DIAG_BY_FAMILY, request))
     except OSError:
         return None

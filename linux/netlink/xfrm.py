@@ -15,8 +15,9 @@ from typing import NamedTuple
 
 from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_be, parse_attributes
 from linux.netlink.session import Session
-from linux.timing import TIMING
 
+# An XFRM request may have to wait while the kernel loads a module.
+_XFRM_TIMEOUT_S = 30.0
 _NETLINK_XFRM = 6
 _NEWSA, _DELSA, _GETSA, _NEWPOLICY, _DELPOLICY, _GETPOLICY, _ALLOCSPI = range(0x10, 0x17)
 _UPDPOLICY, _UPDSA = 0x19, 0x1A
@@ -103,7 +104,7 @@ class Xfrm(Session):
 
     def __init__(self) -> None:
         with _as_xfrm_error("no IPsec in this kernel"):
-            super().__init__(_NETLINK_XFRM, TIMING.xfrm_timeout_s)
+            super().__init__(_NETLINK_XFRM, _XFRM_TIMEOUT_S)
 
     # --- security associations ---
 

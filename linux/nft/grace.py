@@ -9,8 +9,8 @@ import ctypes
 import os
 import time
 
-from linux.timing import TIMING
-
+# Stands in for an RCU grace period on kernels without membarrier(2): far longer than a packet takes.
+_FALLBACK_GRACE_PERIOD_S = 0.05
 _SYS_MEMBARRIER = {"x86_64": 324, "aarch64": 283}
 _MEMBARRIER_CMD_GLOBAL = 1
 _libc = ctypes.CDLL(None)
@@ -20,4 +20,4 @@ def wait_for_grace_period() -> None:
     """Block until the kernel has finished with the packets that it is processing now, which takes about 10 ms."""
     number = _SYS_MEMBARRIER.get(os.uname().machine)
     if number is None or _libc.syscall(number, _MEMBARRIER_CMD_GLOBAL, 0, 0) != 0:
-        time.sleep(TIMING.fallback_grace_period_s)
+        time.sleep(_FALLBACK_GRACE_PERIOD_S)

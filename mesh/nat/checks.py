@@ -21,6 +21,11 @@ from mesh.nat.interfaces import Address
 from mesh.nat.timing import TIMING
 from mesh.nat.wire import DatagramKind
 
+# The pauses between the rounds of connectivity checks. The rest of the attempt and the first `retry` make the
+# longest gap between checks, 3 s, which bounds how late a healed path is found.
+_CHECK_PAUSES = (0.1, 0.2, 0.4, 0.8, 1.0, 1.0)
+# On a dormant link the ends take turns, so that either gateway sees a check this often. Some forget after 5 s.
+_DORMANT_INTERVAL_S = 4.0
 _MAX_PEER_REFLEXIVE = 4
 
 
@@ -157,22 +162,22 @@ class ConnectivityChecks:
         for address in self.targets:
             if address not in self.verified:
                 self._send_check(address)
-        if self._rounds < len(TIMING.check_pauses):
-            self._timer.request(TIMING.check_pauses[self._rounds])
+        if self._rounds < len(_CHECK_PAUSES):
+            self._timer.request(_CHECK_PAUSES[self._rounds])
         self._rounds += 1
 
     def _schedule_consent_check(self) -> None:
         if self._effects.is_dormant():
             # The peer's turn comes first. The jitter separates ends that have checked at the same moment.
-            self._plan_consent_check(TIMING.dormant_interval * (2 - self._entropy(1)[0] / 2048))
+            self._plan_consent_check(_DORMANT_INTERVAL_S * (2 - self._entropy(1)[0] / 2048))
         else:
             # The checks of all links share one wake-up.
             self._plan_consent_check(until_aligned_tick(TIMING.consent_interval, self._scheduler.now()))
 
     def _take_turn(self) -> None:
         """The peer has just checked, so the next check is ours."""
-        if self._consent_due_at > self._scheduler.now() + TIMING.dormant_interval:
-            self._plan_consent_check(TIMING.dormant_interval)
+        if self._consent_due_at > self._scheduler.now() + _DORMANT_INTERVAL_S:
+            self._plan_consent_check(_DORMANT_INTERVAL_S)
 
     def _plan_consent_check(self, delay: float) -> None:
         self._consent_due_at = self._scheduler.now() + delay

@@ -34,6 +34,18 @@ from mesh.nat.wire import Description, MessageKind, Refusal
 from mesh.session.connection import Connection
 from mesh.session.crypto import KEY_SIZE, KeyPair
 
+# TCP goes first. The first offer follows this long after the time by which both ends have dialled.
+_OFFER_DELAY_S = 0.75
+# The end with the higher name waits longer still, so that offers seldom cross.
+_SECOND_OFFER_DELAY_S = 1.5
+# For this long after a link was last seen working, failed checks cause no backoff: the path has worked, and
+# the attempts cost about as much as the link's consent checks did.
+_LINK_MEMORY_S = 3600.0
+# The pause of all attempts after a link has timed out in our gateway's reboot. A NAT without an inbound filter may
+# have moved the host to a port that nobody knows. Linux gives that port to new flows until 30 s after the last.
+_PAUSE_AFTER_REBOOT_S = 36.0
+# For this long after our own mapping has changed, one unanswered consent check starts a new attempt.
+_MAPPING_CHANGE_MEMORY_S = 5.0
 # The TTL that opens our NAT, by the number of failures. 2 passes one gateway; nested gateways need more.
 _OPENING_TTLS = (2, 2, 2, 3, 2, 4)
 # A link is silent after this many unanswered consent checks; after fewer if our own address has changed meanwhile.
@@ -199,7 +211,7 @@ class HolePunching:
                     state.reset_backoff()
 
     def _had_link(self, state: _PeerState) -> bool:
-        return self._scheduler.now() - state.worked_at < TIMING.link_memory
+        return self._scheduler.now() - state.worked_at < _LINK_MEMORY_S
 
     def _find_end_of_pause(self) -> float:
         """Return when new links may be attempted again. The pause for a peer ends with its state, if it has died."""
@@ -212,7 +224,7 @@ class HolePunching:
         return self._scheduler.now() - connection.opened_at >= TIMING.stable_link
 
     def _is_silent(self, name: PeerName) -> bool:
-        changed = self._scheduler.now() - self._mapping_changed_at < TIMING.mapping_change_memory
+        changed = self._scheduler.now() - self._mapping_changed_at < _MAPPING_CHANGE_MEMORY_S
         return self._links[name].checks.unanswered >= (_SILENT_CHECKS_AFTER_CHANGE if changed else _SILENT_CHECKS)
 
     def _needs_link(self, name: PeerName) -> bool:
@@ -233,8 +245,8 @@ class HolePunching:
 
     def _state_of(self, name: PeerName) -> _PeerState:
         if name not in self._peers:
-            wait = self._mesh_timing.inbound_wait.for_peers(len(self._topology)) + TIMING.offer_delay
-            wait += 2 * self._router.congestion_delay() + (self._config.name > name) * TIMING.second_offer_delay
+            wait = self._mesh_timing.inbound_wait.for_peers(len(self._topology)) + _OFFER_DELAY_S
+            wait += 2 * self._router.congestion_delay() + (self._config.name > name) * _SECOND_OFFER_DELAY_S
             entry = self._topology.get(name)
             self._peers[name] = _PeerState(0 if entry is None else entry.uid, self._scheduler.now() + wait)
         return self._peers[name]
@@ -446,5 +458,5 @@ class HolePunching:
                 now = self._scheduler.now()
                 silent_since = now - TIMING.consent_timeout - 2 * TIMING.consent_interval
                 if isinstance(error, PeerTimeoutError) and self._own.has_lost_connections(silent_since):
-                    state.paused_until = now + TIMING.pause_after_reboot
+                    state.paused_until = now + _PAUSE_AFTER_REBOOT_S
             self._schedule_retry(name, f"the hole-punched link has ended: {error or 'reset by the peer'}")

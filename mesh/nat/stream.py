@@ -15,6 +15,7 @@ from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.nat.timing import TIMING
 from mesh.nat.wire import MAX_SEGMENT_BYTES, WINDOW_SEGMENTS, Segment
 
+_MAX_RTO_S = 8.0
 # RFC 6928.
 _INITIAL_WINDOW = 10
 _MIN_THRESHOLD = 2
@@ -48,11 +49,11 @@ class _RetransmissionTimeout:
         else:
             self._variation += (abs(self._smoothed - round_trip) - self._variation) / 4
             self._smoothed += (round_trip - self._smoothed) / 8
-        self._estimate = min(self._smoothed + max(4 * self._variation, TIMING.min_rto), TIMING.max_rto)
+        self._estimate = min(self._smoothed + max(4 * self._variation, TIMING.min_rto), _MAX_RTO_S)
         self.reset_backoff()
 
     def back_off(self) -> None:
-        self.seconds = min(2 * self.seconds, TIMING.max_rto)
+        self.seconds = min(2 * self.seconds, _MAX_RTO_S)
 
     def reset_backoff(self) -> None:
         self.seconds = self._estimate

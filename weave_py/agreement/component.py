@@ -22,11 +22,11 @@ from weave_py.agreement.gossip import CHANNEL, Agreement, DigestRecord
 from weave_py.ipam.service import CHANNEL as IPAM_CHANNEL
 from weave_py.ipam.wire import decode_state
 from weave_py.runtime.component import Component, Detail, OpenChannel, SubjectDigest
-from weave_py.runtime.timing import TIMING
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import AgreementReport, Report
 
+_MIN_CLOCK_STEP_S = 2.0  # a smaller change of the wall clock counts as drift
 # Returns the digest of the state in a neighbour's gossip message, or None if the message has no such state.
 Reader = Callable[[bytes], SubjectDigest | None]
 # After a change, digests are compared every second. Each group of this many peers adds a second.
@@ -126,7 +126,7 @@ class AgreementGossip:
         """Return the wall clock's time, and notice if it was stepped."""
         now = time.time()
         step_s = now - time.monotonic() - self._offset_s
-        if abs(step_s) >= TIMING.min_clock_step:
+        if abs(step_s) >= _MIN_CLOCK_STEP_S:
             self._offset_s += step_s
             self._agreement.on_clock_step(step_s)
         return now

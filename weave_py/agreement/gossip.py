@@ -33,6 +33,17 @@ if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
     from weave_py.runtime.report_types import AgreementReport, DigestReport, PeerAgreement, SubjectReport
 
+_BUSY_PER_PEER_S = 1 / 10
+_IDLE_PER_PEER_S = 4.0
+# A younger difference may be a change that is still propagating.
+_CONVERGENCE_S = 20.0
+# Neighbours gossip their full state every 30 s. A message after a shorter gap has only changes, and is not
+# compared.
+_GOSSIP_GAP_S = 25.0
+# After a change or a new difference, state is compared at short intervals for this long.
+_ALERT_S = 30.0
+# A record that appears older than this was delayed in transit, or comes from a clock that is behind.
+_MAX_TRANSIT_S = 1.0
 CHANNEL = "digests"
 # "prefix" is the containers' IPv6 prefix. It is shown only if some router has one.
 SUBJECTS = ("topology", "ring", "names", "prefix", "bindings", "view")
@@ -153,9 +164,9 @@ class _PeerState:
     def skew(self) -> float | None:
         """The seconds by which the peer's clock is certainly ahead (or behind, if negative), or None if unknown."""
         lower_bound = self.min_skew
-        if lower_bound is None or lower_bound >= -TIMING.max_transit:
+        if lower_bound is None or lower_bound >= -_MAX_TRANSIT_S:
             return lower_bound
-        return self.max_skew if self.max_skew - lower_bound <= TIMING.max_transit or self.max_skew < 0 else None
+        return self.max_skew if self.max_skew - lower_bound <= _MAX_TRANSIT_S or self.max_skew < 0 else None
 
 
 class _Query(NamedTuple):
@@ -213,7 +224,7 @@ class Agreement:
         peer = self._peers.get(name)
         if peer is None:
             return True
-        return peer.min_skew is None and abs(now - peer.sampled_at.get(subject, 0.0)) >= TIMING.gossip_gap
+        return peer.min_skew is None and abs(now - peer.sampled_at.get(subject, 0.0)) >= _GOSSIP_GAP_S
 
     def store_sample(self, name: PeerName, subject: str, digest: SubjectDigest, now: float) -> None:
         """Store the digest of a neighbour's gossip on a subject."""
@@ -231,7 +242,7 @@ class Agreement:
         # A large mesh announces only the outcome of a change, since a round of records costs N² messages.
         unannounced = min(waited, abs(now - self._first_change_at)) if interval_scale(peers) > 1 else waited
         changed = self._announced != self._ours and (waited >= busy if stable else unannounced >= changing)
-        if not changed and waited < max(TIMING.idle, peers * TIMING.idle_per_peer * interval_scale(peers)):
+        if not changed and waited < max(TIMING.idle, peers * _IDLE_PER_PEER_S * interval_scale(peers)):
             return False
         self._announced, self._announced_at = self._ours, now
         return True
@@ -242,7 +253,7 @@ class Agreement:
 
     def is_alert(self, now: float) -> bool:
         """Whether our state has changed, or a peer has begun to differ, a short time ago."""
-        return abs(now - self._alerted_at) < TIMING.alert
+        return abs(now - self._alerted_at) < _ALERT_S
 
     def choose_queries(self, now: float) -> list[PeerName]:
         """Choose the peers to query now. The caller sends them the record for this time."""
@@ -253,7 +264,7 @@ class Agreement:
             if peer is None or peer.min_skew is None:
                 in_doubt = stable
             else:
-                in_doubt = (stable and bool(peer.since)) or abs(peer.min_skew) > TIMING.max_transit
+                in_doubt = (stable and bool(peer.since)) or abs(peer.min_skew) > _MAX_TRANSIT_S
             if in_doubt and abs(now - last.clock / 1000) >= last.backoff:
                 due.append((last, name))
         chosen = sorted(due)[:_QUERIES_PER_TICK]
@@ -285,7 +296,7 @@ class Agreement:
         lower_bound = record.clock / 1000 - now
         if echo and name in self._queries and echo == self._queries[name].clock:
             peer.max_skew = (record.clock - echo) / 1000
-        elif peer.min_skew is None or abs(lower_bound - peer.min_skew) > TIMING.max_transit:
+        elif peer.min_skew is None or abs(lower_bound - peer.min_skew) > _MAX_TRANSIT_S:
             # The peer's clock was stepped, or one of the two records was delayed.
             peer.max_skew = math.inf
             self._queries.pop(name, None)
@@ -377,13 +388,13 @@ class Agreement:
 
 def _record_intervals(peers: int) -> tuple[float, float]:
     """Seconds between two records of a router: after a change, and while its state keeps changing."""
-    busy = max(TIMING.busy, peers * TIMING.busy_per_peer)
+    busy = max(TIMING.busy, peers * _BUSY_PER_PEER_S)
     return busy, busy * min(2 + peers // 10, 6)
 
 
 def _convergence_time(peers: int) -> float:
     """Seconds for which a difference may be a change that is still propagating."""
-    return TIMING.convergence + _record_intervals(peers)[1]
+    return _CONVERGENCE_S + _record_intervals(peers)[1]
 
 
 def _describe_digest(value: SubjectDigest) -> "DigestReport":

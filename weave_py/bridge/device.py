@@ -14,8 +14,9 @@ from linux.errors import HostError, as_host_error
 from linux.netlink.links import get_link
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.sysctl import tune_neighbours
-from weave_py.bridge.timing import TIMING
 
+# How often to check whether a deleted link has released its name; containers are cut off meanwhile.
+_LINK_DELETION_POLL_S = 0.001
 # Marks our routes, with a number that neither linux/rtnetlink.h nor iproute2's rt_protos assigns.
 ROUTE_PROTOCOL = 87
 Prefix = IPv4Network | IPv6Network
@@ -140,7 +141,7 @@ def _delete_in_background(host: Rtnetlink, index: int) -> None:
     thread.shutdown(wait=False)
     while host.get_link_by_index(index) is not None:
         with contextlib.suppress(TimeoutError):
-            deletion.result(TIMING.link_deletion_poll_s)
+            deletion.result(_LINK_DELETION_POLL_S)
             return
 
 

@@ -38,6 +38,8 @@ from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import wait_for_event, watch_readable
 from weave_py.store.store import Store, StoreError
 
+_LEGACY_RULES_POLL_S = 1.0  # legacy iptables announces no changes
+_RULES_CHECK_PAUSE_S = 0.5  # rate limit, for programs that add many addresses
 _DNS_ADDRESS_KEY = "address of names"
 _ALIASES_KEY = "cluster-aliases"
 
@@ -195,13 +197,13 @@ class Exposure(Component):
                     await self._check_rules()
                     if self.docker_address != previous_address:
                         self.docker_changed.set()
-                    await asyncio.sleep(TIMING.rules_check_pause)
+                    await asyncio.sleep(_RULES_CHECK_PAUSE_S)
 
     async def _await_next_check(self, wake: asyncio.Event) -> None:
         """Return at the next tick, when `wake` is set, or when a table of legacy iptables has changed its size."""
         remaining = until_aligned_tick(TIMING.rules_check, time.time())
         while True:
-            pause = min(remaining, TIMING.legacy_rules_poll) if self._legacy_sizes else remaining
+            pause = min(remaining, _LEGACY_RULES_POLL_S) if self._legacy_sizes else remaining
             await wait_for_event(wake, pause)
             remaining -= pause
             previous, self._legacy_sizes = self._legacy_sizes, forward_chain.measure_legacy_tables()

@@ -8,8 +8,6 @@ class Timing(NamedTuple):
     # kernel's link watcher needs up to a second to notice the carrier.
     carrier_timeout_s: float = 2.0
     carrier_poll_s: float = 0.002
-    # How often to check whether a deleted link has released its name; containers are cut off meanwhile.
-    link_deletion_poll_s: float = 0.001
     # How long iptables waits for the xtables lock, and how long the whole command may take.
     xtables_lock_wait_s: int = 5
     iptables_timeout_s: float = 20.0

@@ -21,9 +21,12 @@ from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.repair import BridgeEvents, BridgeReconciler, BridgeSpec, Restorer
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.report import format_time
-from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import watch_readable
 
+_BRIDGE_BATCH_S = 0.02  # notifications are collected for this long, about the time of one attach
+_BRIDGE_CHECK_S = 10.0  # the longest wait after a notification that reports no damage
+_BRIDGE_REPAIR_RETRY_S = 0.7
+_BRIDGE_SETTLE_S = 0.3  # other programs often make several changes in a row
 _MAX_REPORTED_REPAIRS = 10
 
 
@@ -61,10 +64,10 @@ class BridgeWatch(Component):
             while True:
                 if not (events.changed or self._failures):
                     await _read_batch(events)
-                until_check = until_aligned_tick(TIMING.bridge_check, time.time())
-                timeout = TIMING.bridge_repair_retry if self._failures else until_check
+                until_check = until_aligned_tick(_BRIDGE_CHECK_S, time.time())
+                timeout = _BRIDGE_REPAIR_RETRY_S if self._failures else until_check
                 await _read_events_until(events, timeout, lambda: events.damaged)
-                await _read_events_until(events, TIMING.bridge_settle, partial(self._take_urgent_repair, events))
+                await _read_events_until(events, _BRIDGE_SETTLE_S, partial(self._take_urgent_repair, events))
                 # A repair must know which ports are still being created, so notifications are now read at once.
                 events.read_events()
                 events.changed = events.damaged = events.urgent = False
@@ -114,7 +117,7 @@ async def _read_batch(events: BridgeEvents) -> None:
     readable = asyncio.Event()
     with watch_readable(events.fileno(), readable.set):
         await readable.wait()
-    await asyncio.sleep(TIMING.bridge_batch)
+    await asyncio.sleep(_BRIDGE_BATCH_S)
     events.read_events()
 
 

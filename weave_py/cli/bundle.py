@@ -27,6 +27,8 @@ from weave_py.console.client import JSON_TYPE, CliError, call_router
 from weave_py.console.terminal import print_hint
 from weave_py.console.timing import TIMING
 
+# For each response in a bundle. A router that hangs must not delay the other members for long.
+_BUNDLE_TIMEOUT_S = 10.0
 _MAX_LOG_BYTES = 8 << 20
 _MAX_JOURNAL_LINES = 20_000
 _MAX_THREADS = 4
@@ -121,7 +123,7 @@ def _collect_members() -> tuple[dict[str, bytes], list[str]]:
 
 
 def _list_collectors() -> Iterator[tuple[str, Collector]]:
-    fetch = partial(call_router, "GET", timeout=TIMING.bundle_timeout)
+    fetch = partial(call_router, "GET", timeout=_BUNDLE_TIMEOUT_S)
     yield "about.txt", _describe_host
     yield "report.json", partial(fetch, "/report", accept=JSON_TYPE)
     yield "metrics.txt", partial(fetch, "/metrics")

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from weave_py.config.flags import Flags
     from weave_py.store.last_start import StartRecord
 
+_STOP_TIMEOUT_S = 15.0
+# Short, because containers on other hosts are unreachable until the next router has started.
+_STOP_POLL_INTERVAL_S = 0.01
 SOCKET_NAME, LOCK_NAME = "weaver.sock", "launch.lock"
 DEFAULT_PORT = 6783
 _MAX_PORT = 65535
@@ -337,15 +340,15 @@ def _terminate_process(pid: int) -> None:
         return
     signalled_at = time.monotonic()
     try:
-        while (waited := time.monotonic() - signalled_at) < TIMING.stop_timeout:
+        while (waited := time.monotonic() - signalled_at) < _STOP_TIMEOUT_S:
             if not _is_alive(pid):
                 _record_pid(None)
                 return
             _show_progress(f"waiting for the router (pid {pid}) to exit … {waited:.1f} s")
-            time.sleep(TIMING.stop_poll_interval)
+            time.sleep(_STOP_POLL_INTERVAL_S)
     finally:
         _show_progress("")
-    raise CliError(f"the router (pid {pid}) did not stop within {TIMING.stop_timeout:.0f} s")
+    raise CliError(f"the router (pid {pid}) did not stop within {_STOP_TIMEOUT_S:.0f} s")
 
 
 def find_db_prefix() -> str:

@@ -19,7 +19,6 @@ from weave_py.console.client import (
     fetch_report,
     is_router_running,
 )
-from weave_py.console.timing import TIMING
 from weave_py.containers.commands import run_as_root
 from weave_py.daemon.reset import reset_host
 from weave_py.daemon.state_files import remove_state_files
@@ -29,6 +28,8 @@ from weave_py.links.datapaths import encryption
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import Report
 
+# `weave reset` lets the peers receive our address ranges before it stops the router.
+_RANGE_HANDOVER_DELAY_S = 0.5
 _WEAVE_NET_STATE_FILES = ("/var/lib/weave/weave-netdata.db", "/var/lib/weave/weavedata.db")
 
 
@@ -43,7 +44,7 @@ def reset(*, force: bool = False, db_prefix: str = "") -> int:
         # A router without IPAM has no ranges, and a router may be stopping at this moment.
         with contextlib.suppress(NotServedError, NoRouterError):
             call_router("DELETE", "/peer")
-        time.sleep(TIMING.range_handover_delay)
+        time.sleep(_RANGE_HANDOVER_DELAY_S)
         # Directly before the stop, since the router would create again what they remove.
         for prepare_reset in load_hooks("cleanup", "prepare_reset"):
             prepare_reset(report)

@@ -17,12 +17,15 @@ from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
 from weave_py.cni.interfaces import AntiSpoofing
 from weave_py.cni.options import InterfaceOptions
 from weave_py.cni.placement import plan_placement
-from weave_py.cni.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError, Unavailable
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.service import Ipam
 
+_ALLOCATION_TIMEOUT_S = 90.0  # shorter than the shim's timeout for ADD, so that the runtime gets the reason
+_ANNOTATION_TIMEOUT_S = 10.0  # for an annotated address or subnet; short, so that the pod soon has an Event
+_IN_USE_RETRY_S = 0.1  # while a requested address is in use; the DEL of its previous owner may be under way
+_IN_USE_ATTEMPTS = 20
 _RING_IS_FULL = "is refused, because the address ring has too many entries: reuse a value that a pod has had before"
 
 
@@ -37,7 +40,7 @@ async def obtain_address(
             for key in annotations.texts.keys() & {IP, SUBNET}:
                 raise annotations.refuse(key, f"conflicts with the runtime's request for {requested}: remove one")
             cidr = ipam.parse_cidr(requested if "/" in requested else f"{requested}/{subnet.prefix_len}")
-            await ipam.claim(ident, cidr, timeout=TIMING.allocation_timeout)
+            await ipam.claim(ident, cidr, timeout=_ALLOCATION_TIMEOUT_S)
             return cidr
         placement = plan_placement(annotations, options.reservations, subnet, families)
         if placement.address is not None:
@@ -45,7 +48,7 @@ async def obtain_address(
         if annotations.subnets:
             return Cidr((await _allocate_annotated(ipam, ident, placement.pool, annotations)).addr, subnet.prefix_len)
         avoid = (*placement.avoid, *_list_lower_ranges(ipam, subnet))
-        return await ipam.allocate(ident, subnet, avoid=avoid, longest_free=True, timeout=TIMING.allocation_timeout)
+        return await ipam.allocate(ident, subnet, avoid=avoid, longest_free=True, timeout=_ALLOCATION_TIMEOUT_S)
     except Unavailable as error:
         raise CniError(f"unable to allocate IP address: {error}", TRY_AGAIN_LATER) from error
     except IpamError as error:
@@ -66,15 +69,15 @@ async def _claim_annotated(ipam: Ipam, ident: str, cidr: Cidr, annotations: Anno
         raise annotations.refuse(IP, f"is outside {ipam.universe}: choose from that network")
     if not ipam.may_split(Range(int(cidr.addr), int(cidr.addr) + 1)):
         raise annotations.refuse(IP, _RING_IS_FULL)
-    for _ in range(TIMING.in_use_attempts):
+    for _ in range(_IN_USE_ATTEMPTS):
         try:
-            await ipam.claim(ident, cidr, timeout=TIMING.annotation_timeout)
+            await ipam.claim(ident, cidr, timeout=_ANNOTATION_TIMEOUT_S)
             return cidr
         except Unavailable as error:
             reason = f"is not available: {error}; if the node that had it is gone for good, delete its Node object"
             raise annotations.refuse(IP, reason, TRY_AGAIN_LATER) from error
         except IpamError:
-            await asyncio.sleep(TIMING.in_use_retry)
+            await asyncio.sleep(_IN_USE_RETRY_S)
     raise annotations.refuse(
         IP, "is in use: choose another address, or wait until its holder has ended", TRY_AGAIN_LATER
     )
@@ -84,7 +87,7 @@ async def _allocate_annotated(ipam: Ipam, ident: str, pool: Subnet, annotations:
     if not ipam.may_split(pool.range):
         raise annotations.refuse(SUBNET, _RING_IS_FULL)
     try:
-        return await ipam.allocate(ident, pool, longest_free=True, timeout=TIMING.annotation_timeout)
+        return await ipam.allocate(ident, pool, longest_free=True, timeout=_ANNOTATION_TIMEOUT_S)
     except Unavailable as error:
         reason = f"has no address available: {error}; choose a larger subnet, or end a pod in this one"
         raise annotations.refuse(SUBNET, reason, TRY_AGAIN_LATER) from error
@@ -122,9 +125,9 @@ class MacClaims:
         if mac in map(peer_name_to_bytes, ipam.owners):
             return "the bridge of a node"
         owner = ""
-        for _ in range(TIMING.in_use_attempts):
+        for _ in range(_IN_USE_ATTEMPTS):
             owner = await self._filters.find_mac_owner(mac) or ("this host" if mac in self._pending else "")
             if not owner:
                 break
-            await asyncio.sleep(TIMING.in_use_retry)
+            await asyncio.sleep(_IN_USE_RETRY_S)
         return owner

@@ -31,10 +31,11 @@ from weave_py.cni.exemptions import Exemption
 from weave_py.cni.pod import list_pod_ports
 from weave_py.containers.leases import PodNameCache
 from weave_py.ipam.inet6 import Families
-from weave_py.runtime.timing import TIMING
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import AntiSpoofingReport, FilteredPort
+
+_AFTER_CNI_RESPONSE_S = 0.01  # by then the response has been sent, and the runtime no longer waits
 
 
 class _FilteredPort(NamedTuple):
@@ -75,7 +76,7 @@ class PodFilters:
         problem = await asyncio.to_thread(self._protect_port, port, exemption)
         self._set_problem(problem or self._problem)
         loop = asyncio.get_running_loop()
-        loop.call_later(TIMING.after_cni_response, loop.run_in_executor, None, self._load_spare_program)
+        loop.call_later(_AFTER_CNI_RESPONSE_S, loop.run_in_executor, None, self._load_spare_program)
 
     async def reconcile_filters(self) -> None:
         """Attach filters to all ports of pods that have none, and forget those of removed ports."""

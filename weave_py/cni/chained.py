@@ -8,7 +8,7 @@ import json
 import subprocess
 from pathlib import Path
 
-from weave_py.cni.timing import TIMING
+_VERSION_TIMEOUT_S = 5.0  # for another plugin's response to VERSION
 
 
 def query_versions(plugin: Path) -> tuple[str, ...]:
@@ -19,7 +19,7 @@ def query_versions(plugin: Path) -> tuple[str, ...]:
             input=b'{"cniVersion":"0.4.0"}',
             env={"CNI_COMMAND": "VERSION"},
             capture_output=True,
-            timeout=TIMING.version_timeout,
+            timeout=_VERSION_TIMEOUT_S,
             check=False,
         )
         return tuple(map(str, json.loads(process.stdout)["supportedVersions"]))

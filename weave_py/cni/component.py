@@ -29,7 +29,9 @@ from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.errors import ExposeError, StartError
-from weave_py.runtime.timing import TIMING
+
+_CNI_STOP_TIMEOUT_S = 5.0
+_GATEWAY_TIMEOUT_S = 60.0  # for allocating the host's own address, the gateway of pods
 
 
 class Pods(Component):
@@ -90,7 +92,7 @@ class Pods(Component):
         """Complete the releases that were acknowledged. The socket's file stays: it shows that a router will return."""
         if self._servers is not None:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TIMING.cni_stop_timeout):
+                async with asyncio.timeout(_CNI_STOP_TIMEOUT_S):
                     await self._servers[0].stop()
                     await self._service.stop()
                     await self._servers[1].cleanup()
@@ -120,7 +122,7 @@ class Pods(Component):
                 return self._exposure.exposed
             assert self._ipam is not None, "without IPAM there is no pod"
             leases = self._ipam.lookup(EXPOSED)
-            cidr = str(leases[0] if leases else await self._ipam.allocate(EXPOSED, timeout=TIMING.gateway_timeout))
+            cidr = str(leases[0] if leases else await self._ipam.allocate(EXPOSED, timeout=_GATEWAY_TIMEOUT_S))
             await self._exposure.expose(cidr, masquerade=True)
         except IpamError as error:
             raise CniError(f"unable to allocate IP address for bridge: {error}", TRY_AGAIN_LATER) from error

@@ -14,6 +14,8 @@ from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
 from weave_py.runtime import npc_client
 from weave_py.runtime.timing import TIMING
 
+_NPC_RESPONSE_TIMEOUT_S = 7.0  # weave-npc itself gives up after five
+_NPC_RETRY_S = 0.2
 _VARIABLES = {"namespace": "K8S_POD_NAMESPACE", "name": "K8S_POD_NAME", "uid": "K8S_POD_UID", "interface": "interface"}
 
 
@@ -41,7 +43,7 @@ class PolicyClient:
         while reason := await self._find_obstacle(addresses, identity):
             if time.monotonic() >= deadline:
                 raise CniError(reason, TRY_AGAIN_LATER)
-            await asyncio.sleep(TIMING.npc_retry)
+            await asyncio.sleep(_NPC_RETRY_S)
 
     async def _find_obstacle(self, addresses: Sequence[str], identity: Mapping[str, str]) -> str:
         """Return why the pod may not start yet; empty if it may."""
@@ -61,7 +63,7 @@ class PolicyClient:
                 await self._send_query({**event, **identity})
 
     async def _send_query(self, query: Mapping[str, object]) -> dict[str, object]:
-        return await npc_client.send_request(self._path, query, TIMING.npc_response_timeout)
+        return await npc_client.send_request(self._path, query, _NPC_RESPONSE_TIMEOUT_S)
 
 
 def _identify_pod(pod: Mapping[str, str]) -> dict[str, str] | None:

@@ -22,11 +22,11 @@ from weave_py.cni.fields import read_text
 from weave_py.cni.interfaces import AntiSpoofing
 from weave_py.cni.locks import ContainerLocks
 from weave_py.cni.spool import Spool, derive_file_name
-from weave_py.cni.timing import TIMING
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
 from weave_py.ipam.interfaces import IpamError, Unavailable
 from weave_py.ipam.service import Ipam
 
+_SPOOL_RETRY_S = 30.0  # between attempts to complete the spooled releases
 # The network name in Weave Net's default configuration.
 _WEAVE_NET_NETWORK = "weave"
 # The form of the container IDs that runtimes give to pod sandboxes.
@@ -160,7 +160,7 @@ class Releaser:
         """Complete the spooled releases now and periodically, until cancelled."""
         while True:
             await self._drain_spool()
-            await asyncio.sleep(TIMING.spool_retry)
+            await asyncio.sleep(_SPOOL_RETRY_S)
 
     async def _drain_spool(self) -> None:
         """Complete the spooled releases. Those that fail stay in the spool."""

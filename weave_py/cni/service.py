@@ -40,12 +40,13 @@ from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_optio
 from weave_py.cni.release import Releaser, list_identifiers
 from weave_py.cni.result import AddResult, render_error, render_result
 from weave_py.cni.spool import Spool, derive_file_name
-from weave_py.cni.timing import TIMING
 from weave_py.cni.wire import ShimRequest, ShimResponse, ShimRole
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.service import Ipam
 
+_RING_TIMEOUT_S = 3.0  # for STATUS to create the first address ring; the runtime retries after a failure
+_NAMING_DELAY_S = 0.01  # from the end of ADD until its port is named; by then the response has been sent
 _THREADS = 8
 # The pods that route to other clusters. Forwarding grants nothing while their anti-spoofing filter permits no alias.
 _GATEWAY_POD_PREFIX = "kube-system/weave-gateway-"
@@ -301,7 +302,7 @@ class CniService:
                 self._log.warning("[cni] unable to name the port %s after pod %s: %s", port, name, error)
 
         loop = asyncio.get_running_loop()
-        loop.call_later(TIMING.naming_delay, loop.run_in_executor, None, store_name)
+        loop.call_later(_NAMING_DELAY_S, loop.run_in_executor, None, store_name)
 
     async def _configure_port(self, request: ShimRequest, port: str, options: InterfaceOptions) -> None:
         await self._filters.protect_pod(port, options.exemption)
@@ -337,7 +338,7 @@ class CniService:
         if not self._addresses.ready:
             # Runtimes start no pod until STATUS succeeds, so no other request would create the ring.
             with contextlib.suppress(IpamError):
-                await self._addresses.wait_for_ring(timeout=TIMING.ring_timeout)
+                await self._addresses.wait_for_ring(timeout=_RING_TIMEOUT_S)
         if not self._addresses.ready:
             text = "no address can be allocated yet: the peers have no address ring; see 'weave status ipam'"
             raise CniError(text, NOT_AVAILABLE)

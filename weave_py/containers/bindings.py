@@ -36,6 +36,11 @@ from weave_py.runtime.component import Component, Detail, OpenChannel, Report, S
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import wait_for_event, watch_readable
 
+_LOCAL_PROBE_TIMEOUT_S = 0.05  # for answers from this host's containers
+_NETWORK_PROBE_TIMEOUT_S = 0.3  # for answers from the whole network
+_MOVE_WINDOW_S = 60.0  # after this, containers' neighbour entries have expired (`linux.sysctl`)
+_ANNOUNCEMENT_INTERVAL_S = 3.0  # between the gratuitous ARPs for an address that moved
+_DUPLICATE_AFTER_S = 15.0  # a younger duplicate may be a move
 # An address that has moved is announced this many times, in case frames are lost.
 _ANNOUNCEMENTS = 3
 
@@ -115,7 +120,7 @@ class Bindings(Component):
 
     def list_duplicates(self) -> list[bytes]:
         """Return the addresses that several containers, on any hosts, have had for longer than a move takes."""
-        before = self._loop.time() - TIMING.duplicate_after
+        before = self._loop.time() - _DUPLICATE_AFTER_S
         return [address for address, since in self._duplicates.items() if since <= before]
 
     def find_mac_owner(self, mac: bytes, port: int | None = None) -> str:
@@ -136,7 +141,7 @@ class Bindings(Component):
 
     def _list_duplicate_macs(self) -> dict[bytes, list[str]]:
         """Return the hosts of each MAC address that several interfaces have, even if a filter blocks one of them."""
-        lasting = self._macs.list_duplicates(time.monotonic() - TIMING.duplicate_after)
+        lasting = self._macs.list_duplicates(time.monotonic() - _DUPLICATE_AFTER_S)
         duplicates = {mac: set(self._macs.find_hosts(mac)) for mac in lasting}
         for mac in self._blocked_macs:
             if hosts := self._macs.find_hosts(mac):
@@ -168,7 +173,7 @@ class Bindings(Component):
         if not claims:
             self._withdrawn.pop(address, None)
             self._withdrawn[address] = now
-            while now - self._withdrawn[oldest := next(iter(self._withdrawn))] > TIMING.move_window:
+            while now - self._withdrawn[oldest := next(iter(self._withdrawn))] > _MOVE_WINDOW_S:
                 del self._withdrawn[oldest]
 
     def _notify_observers(self, address: bytes) -> None:
@@ -261,7 +266,7 @@ class Bindings(Component):
             for address, times in due.items():
                 del self._announcements[address]
                 if times > 1:
-                    self._announcements[address] = now + TIMING.announcement_interval, times - 1
+                    self._announcements[address] = now + _ANNOUNCEMENT_INTERVAL_S, times - 1
             if macs := {address: own[address] for address in due if address in own and address not in self._duplicates}:
                 try:
                     await asyncio.to_thread(_announce_sole_owners, self._bridge, macs, dict(self.ports))
@@ -277,7 +282,7 @@ def _probe_ports(bridge: str, claims: Collection[_Claim]) -> set[_Claim]:
         with contextlib.suppress(OSError):
             probes.append((socket.if_indextoname(claim.port), claim.address))
     expected = {(claim.address, claim.mac) for claim in claims}
-    answers = find_owners(bridge, probes, TIMING.local_probe_timeout, expected)
+    answers = find_owners(bridge, probes, _LOCAL_PROBE_TIMEOUT_S, expected)
     return {claim for claim in claims if (claim.address, claim.mac) in answers}
 
 
@@ -286,7 +291,7 @@ def _announce_sole_owners(bridge: str, macs: dict[bytes, bytes], ports: dict[byt
 
     `ports` has the port of each address, or 0 for the bridge's own.
     """
-    answers = find_owners(bridge, [(bridge, address) for address in macs], TIMING.network_probe_timeout)
+    answers = find_owners(bridge, [(bridge, address) for address in macs], _NETWORK_PROBE_TIMEOUT_S)
     owners = Counter(address for address, _ in answers)
     sole = [(address, mac) for address, mac in macs.items() if (address, mac) in answers and owners[address] == 1]
     # A MAC address that has moved to another host has answered from there, and an announcement would pull it back.

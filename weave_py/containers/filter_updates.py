@@ -16,6 +16,8 @@ from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.bridge.address_monitor import InterfaceAddresses
 from weave_py.runtime.timing import TIMING
 
+_POD_STARTUP_S = 30.0  # after ADD, a chained plugin may change the pod's MAC address for this long
+_POD_STARTUP_MISSED_S = 600.0  # for a younger pod, the previous router may have missed that change
 _MAX_GENERATED = 8
 
 
@@ -24,9 +26,9 @@ def plan_mac_period(pod_started: float, router_started: float) -> tuple[float, f
 
     For a young pod it begins anew when a router starts, since the previous router may have missed the change.
     """
-    missed = 0 < router_started - pod_started < TIMING.pod_startup_missed
+    missed = 0 < router_started - pod_started < _POD_STARTUP_MISSED_S
     begin = router_started + TIMING.bindings_converge if missed else pod_started
-    return begin, begin + TIMING.pod_startup
+    return begin, begin + _POD_STARTUP_S
 
 
 class FilterUpdates:

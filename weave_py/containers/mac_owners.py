@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Mapping
 
 from mesh.base.names import PeerName
-from weave_py.runtime.timing import TIMING
 
+_FDB_MEMORY_S = 330.0  # a bridge remembers a MAC address for 300 s after its last frame
 _MAX_WITHDRAWN = 1 << 16
 
 
@@ -55,7 +55,7 @@ class MacOwners:
     def find_last_host(self, mac: bytes, now: float) -> PeerName | None:
         """Return the host that had a MAC address that `was_withdrawn`; None for any other address."""
         withdrawal = self._withdrawn.get(mac)
-        return withdrawal[1] if withdrawal is not None and now - withdrawal[0] < TIMING.fdb_memory else None
+        return withdrawal[1] if withdrawal is not None and now - withdrawal[0] < _FDB_MEMORY_S else None
 
     def list_duplicates(self, before: float) -> list[bytes]:
         """Return the MAC addresses that several interfaces have had since this time or longer."""

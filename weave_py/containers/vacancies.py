@@ -30,9 +30,10 @@ from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, OpenChannel, Tasks
-from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import wait_for_event
 
+_VACANCY_S = 600.0  # a router that returns within this time still deletes their conntrack entries
+_VACANCY_CHECK_S = 60.0  # between expiries, each of which makes every host dump its conntrack table
 CHANNEL = "vacancies"
 # A host's oldest vacancies end early beyond this number.
 MAX_VACANCIES = 256
@@ -122,7 +123,7 @@ class Vacancies(Component):
         lasting = {
             address: vacancy
             for address, vacancy in list(self._own.items())[-MAX_VACANCIES:]
-            if now - vacancy.since < TIMING.vacancy and self._ipam.is_free(int.from_bytes(address, "big"))
+            if now - vacancy.since < _VACANCY_S and self._ipam.is_free(int.from_bytes(address, "big"))
         }
         if len(lasting) < len(self._own):
             self._own = lasting
@@ -135,7 +136,7 @@ class Vacancies(Component):
     async def _expire_own(self) -> None:
         while True:
             await self._has_own.wait()
-            await asyncio.sleep(TIMING.vacancy_check)
+            await asyncio.sleep(_VACANCY_CHECK_S)
             self._update_own(())
             if not self._own:
                 self._has_own.clear()
@@ -163,7 +164,7 @@ class Vacancies(Component):
                 pause = _PAUSE_FACTOR * (time.monotonic() - started)
             except OSError as error:
                 self._log.warning("unable to delete the conntrack entries of released addresses: %s", error)
-                pause = TIMING.vacancy_check
+                pause = _VACANCY_CHECK_S
             await wait_for_event(self._reused, pause)
 
     async def _delete_pending(self) -> None:

@@ -24,6 +24,10 @@ if TYPE_CHECKING:
     from weave_py.daemon.examine import CheckResult
     from weave_py.runtime.report_types import FindingReport
 
+# From the router's start to the first round of checks.
+_FIRST_ROUND_S = 30.0
+# Between two rounds while a finding waits to be confirmed or resolved.
+_RECHECK_S = 15.0
 _ROUNDS_TO_CONFIRM = 2
 
 
@@ -66,7 +70,7 @@ class DoctorWatch:
 
     async def run(self) -> None:
         """Run rounds of checks until cancelled."""
-        await asyncio.sleep(TIMING.first_round - TIMING.stable)
+        await asyncio.sleep(_FIRST_ROUND_S - TIMING.stable)
         healthy = False
         interval = TIMING.stable
         with contextlib.closing(HostChanges(routes=True)) as changes:
@@ -110,7 +114,7 @@ class DoctorWatch:
     @property
     def interval(self) -> float:
         """Seconds until the next round of checks."""
-        return TIMING.interval if all(tracked.settled for tracked in self._tracked.values()) else TIMING.recheck
+        return TIMING.interval if all(tracked.settled for tracked in self._tracked.values()) else _RECHECK_S
 
     def record_round(self, findings: tuple[Finding, ...], now: float) -> None:
         """Record the findings of one round. `now` is a Unix time."""

@@ -17,7 +17,8 @@ from weave_py.links.direct_peers import DirectPeers
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.metrics import Family
-from weave_py.runtime.timing import TIMING
+
+_HTTP_STOP_TIMEOUT_S = 2.0
 
 
 class ApiBackend(NamedTuple):
@@ -77,7 +78,7 @@ class HttpApi(Component):
     async def stop(self) -> None:
         for listener in self._servers:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TIMING.http_stop_timeout):
+                async with asyncio.timeout(_HTTP_STOP_TIMEOUT_S):
                     await listener.cleanup()
 
     def add_status_routes(self, routes: Routes) -> None:

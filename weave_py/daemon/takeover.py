@@ -29,6 +29,10 @@ from weave_py.runtime.component import Component
 from weave_py.runtime.router_process import is_router_process
 from weave_py.runtime.timing import TIMING
 
+_TAKEOVER_TIMEOUT_S = 60.0  # for the previous router to exit, and for weave-npc to write its rules
+_TAKEOVER_POLL_S = 0.005  # for the previous router's lock and port; it adds to the outage
+_PORT_RELEASE_TIMEOUT_S = 1.0
+
 
 class OldRulesCleanup(Component):
     """Removes Weave Net's packet rules as soon as ours are in force."""
@@ -42,7 +46,7 @@ class OldRulesCleanup(Component):
 
     async def run(self) -> None:
         await asyncio.sleep(TIMING.cleanup_deferral)
-        deadline, pause, logged = time.monotonic() + TIMING.takeover_timeout, TIMING.old_rules_retry, ""
+        deadline, pause, logged = time.monotonic() + _TAKEOVER_TIMEOUT_S, TIMING.old_rules_retry, ""
         while True:
             try:
                 if await asyncio.to_thread(self._remove_rules):
@@ -74,7 +78,7 @@ class OldRulesCleanup(Component):
 
 
 def await_previous_router(
-    prefix: str, log: logging.Logger, *, terminate: bool, timeout: float = TIMING.takeover_timeout
+    prefix: str, log: logging.Logger, *, terminate: bool, timeout: float = _TAKEOVER_TIMEOUT_S
 ) -> None:
     """Wait until no weave_py router holds the state at this prefix. Raises HostError."""
     path = f"{prefix}data.lock"
@@ -89,7 +93,7 @@ def await_previous_router(
             if terminate and is_router_process(holder):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(int(holder), signal.SIGTERM)
-        time.sleep(TIMING.takeover_poll)
+        time.sleep(_TAKEOVER_POLL_S)
 
 
 def _find_lock_holder(path: str) -> str | None:
@@ -103,7 +107,7 @@ def _find_lock_holder(path: str) -> str | None:
 
 
 @contextlib.contextmanager
-def lock_weave_net_state(path: str, log: logging.Logger, timeout: float = TIMING.takeover_timeout) -> Iterator[None]:
+def lock_weave_net_state(path: str, log: logging.Logger, timeout: float = _TAKEOVER_TIMEOUT_S) -> Iterator[None]:
     """Lock Weave Net's state file, if it exists, so that no Weave Net router starts. Raises HostError.
 
     A Weave Net router holds this lock as long as it runs, so this also waits for one to exit.
@@ -127,7 +131,7 @@ def await_port(host: str, port: int) -> None:
 
     Errors are left to the code that binds the port.
     """
-    deadline = time.monotonic() + TIMING.port_release_timeout
+    deadline = time.monotonic() + _PORT_RELEASE_TIMEOUT_S
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     while time.monotonic() < deadline:
         try:
@@ -137,7 +141,7 @@ def await_port(host: str, port: int) -> None:
         except OSError as error:
             if error.errno != errno.EADDRINUSE:
                 return
-        time.sleep(TIMING.takeover_poll)
+        time.sleep(_TAKEOVER_POLL_S)
 
 
 def _acquire_shared_lock(descriptor: int, path: str, log: logging.Logger, timeout: float) -> None:
@@ -152,4 +156,4 @@ def _acquire_shared_lock(descriptor: int, path: str, log: logging.Logger, timeou
         if not logged:
             log.info("Waiting for the Weave Net router that holds %s to end", path)
             logged = True
-        time.sleep(TIMING.takeover_poll)
+        time.sleep(_TAKEOVER_POLL_S)

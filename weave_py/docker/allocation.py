@@ -20,6 +20,7 @@ from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Subnet
 from weave_py.ipam.service import Ipam
 
+_RESTART_WINDOW_S = 5.0  # from ReleaseAddress to the next RequestAddress during `docker restart`
 _IDENT_PREFIX = "docker"
 # Identifiers that belong to no container: the host's own address, and those of `weave_py.docker.reservations`.
 _HOST_PREFIX = "weave:"
@@ -152,7 +153,7 @@ class EndpointAllocator:
         """Find the address that the container had in this pool, if no other container has it now."""
         address = None
         release = self._releases.get((pool.pool_id, container))
-        if release is not None and (container or _loop_time() <= release.at + TIMING.restart_window):
+        if release is not None and (container or _loop_time() <= release.at + _RESTART_WINDOW_S):
             address = release.address
         elif container:
             # If the router or the host went down before the container did, the state file still has the address.

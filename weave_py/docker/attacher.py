@@ -13,11 +13,11 @@ from linux.errors import HostError
 from weave_py.bridge.ports.attach import Attachment, attach
 from weave_py.docker.engine import Engine, ObjectNotFoundError
 from weave_py.docker.requested_cidrs import MarkError, find_requested_addresses, is_marked
-from weave_py.docker.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.service import Ipam
 
+_ATTACH_TIMEOUT_S = 60.0  # for an address of a container that is attached after its start
 _DEFAULT = "default"
 _REMEMBERED_WARNINGS = 256
 _PARALLEL_ATTACHES = 64
@@ -86,7 +86,7 @@ class Attacher:
         kind, _, text = request.partition(":")
         if kind == "net":
             subnet = self._addresses.default_subnet if text == _DEFAULT else self._addresses.parse_subnet(text)
-            return await self._addresses.allocate(ident, subnet, is_container=True, timeout=TIMING.attach_timeout)
+            return await self._addresses.allocate(ident, subnet, is_container=True, timeout=_ATTACH_TIMEOUT_S)
         cidr = self._addresses.parse_cidr(text)
-        await self._addresses.claim(ident, cidr, is_container=True, timeout=TIMING.attach_timeout)
+        await self._addresses.claim(ident, cidr, is_container=True, timeout=_ATTACH_TIMEOUT_S)
         return cidr

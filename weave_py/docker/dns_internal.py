@@ -36,6 +36,7 @@ from weave_py.runtime.waiting import repeat, wait_for_event, watch_readable
 if TYPE_CHECKING:
     from dns.service import NameService
 
+_DNS_ENGINE_TIMEOUT_S = 0.5  # Docker's API does not answer while the engine restarts its containers
 _DNS_PORT = 53
 _PORT_PREFIX = derive_port_name("").encode()
 _ERRORS = (HostError, NftError, OSError)
@@ -139,7 +140,7 @@ class InternalNetworks(Component):
         if unknown := networks - self._internal.keys():
             # A network that stays unknown counts as internal, and the container's routes decide.
             with contextlib.suppress(EngineError, TimeoutError):
-                async with asyncio.timeout(TIMING.dns_engine_timeout):
+                async with asyncio.timeout(_DNS_ENGINE_TIMEOUT_S):
                     engine = Engine(self._engine)
                     await engine.connect()
                     for network in unknown:

@@ -26,7 +26,6 @@ from weave_py.cni.dual_stack import DEFAULT_DESTINATIONS
 from weave_py.cni.install import CNI_SHIM
 from weave_py.console.client import CliError, NotServedError, call_router
 from weave_py.console.families import fetch_families
-from weave_py.console.timing import TIMING
 from weave_py.containers.commands import register_name
 from weave_py.docker.podman_options import (
     MAX_METRIC,
@@ -38,6 +37,8 @@ from weave_py.docker.podman_options import (
 )
 from weave_py.names.commands import await_dns_address
 
+# For the CNI plugin, which itself waits for a starting router and for an address.
+_CNI_TIMEOUT_S = 120.0
 _PLUGIN_API_VERSION = "1.0.0"
 _CNI_VERSION = "1.0.0"
 # podman adds a prefix of this length of a container's ID to its aliases.
@@ -180,7 +181,7 @@ def _call_cni(command: str, namespace: str, request: Document, options: Options)
         capture_output=True,
         encoding="utf-8",
         errors="backslashreplace",
-        timeout=TIMING.cni_timeout,
+        timeout=_CNI_TIMEOUT_S,
         check=False,
     )
     if result.returncode:

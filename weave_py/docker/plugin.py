@@ -28,6 +28,7 @@ from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
 
+_CONFIGURE_TIMEOUT_S = 15.0  # from Join until the interface is in its container
 MESH_DRIVER, GLOBAL_DRIVER = "weavemesh", "weave"
 DRIVERS = (MESH_DRIVER, GLOBAL_DRIVER)
 _DOCKER_ADDRESS_SPACE = "LocalDefault"
@@ -220,11 +221,11 @@ class NetworkDriver:
         The wait occupies no thread, because many containers may start at once and other calls need the threads.
         """
         try:
-            async with asyncio.timeout(TIMING.configure_timeout):
+            async with asyncio.timeout(_CONFIGURE_TIMEOUT_S):
                 while not await asyncio.to_thread(self._endpoints.configure_sandbox, endpoint, sandbox):
                     await asyncio.sleep(TIMING.endpoint_poll)
         except TimeoutError:
-            timeout = TIMING.configure_timeout
+            timeout = _CONFIGURE_TIMEOUT_S
             self._log.warning("Docker plugin: endpoint %s is not in its container after %g s", endpoint, timeout)
         except (HostError, NftError, OSError) as error:
             self._log.warning("Docker plugin: unable to configure endpoint %s: %s", endpoint, error)

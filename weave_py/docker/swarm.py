@@ -7,8 +7,8 @@ import tempfile
 from pathlib import Path
 
 from weave_py.docker.errors import PluginError
-from weave_py.docker.timing import TIMING
 
+_COMMAND_TIMEOUT_S = 60.0  # for `docker plugin`
 NAME = "weave-swarm"
 # The router's socket for Swarm, on which the driver reports global instead of local scope.
 SOCKET = "/run/weave/swarm.sock"
@@ -55,13 +55,13 @@ def _run_docker(*arguments: str, check: bool = True) -> str:
             capture_output=True,
             encoding="utf-8",
             errors="backslashreplace",
-            timeout=TIMING.command_timeout,
+            timeout=_COMMAND_TIMEOUT_S,
             check=False,
         )
     except FileNotFoundError:
         raise PluginError("docker is not installed here") from None
     except subprocess.TimeoutExpired:
-        raise PluginError(f"docker {' '.join(arguments)}: no answer within {TIMING.command_timeout:g} s") from None
+        raise PluginError(f"docker {' '.join(arguments)}: no answer within {_COMMAND_TIMEOUT_S:g} s") from None
     if process.returncode:
         if check:
             raise PluginError(process.stderr.strip() or f"docker {' '.join(arguments)} failed")

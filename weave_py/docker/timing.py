@@ -9,11 +9,8 @@ class Timing(NamedTuple):
     """All times are in seconds."""
 
     ipam_timeout: float = 20.0  # the engine has no timeout, so `docker run` and `docker network create` wait this long
-    attach_timeout: float = 60.0  # for an address of a container that is attached after its start
     pending_address: float = 5.0  # from RequestAddress to CreateEndpoint, which a killed engine never sends
-    restart_window: float = 5.0  # from ReleaseAddress to the next RequestAddress during `docker restart`
     endpoint_poll: float = 0.05  # for the engine to create an endpoint, or to move it into its container
-    configure_timeout: float = 15.0  # from Join until the interface is in its container
     abandon_after: float = 120.0  # the longest time from CreateEndpoint until the engine lists the endpoint
 
     recreate_delay: float = 5.0  # lets an operator who removed the network `weave` create it with other options
@@ -23,7 +20,6 @@ class Timing(NamedTuple):
 
     reconnect: Backoff = Backoff(1.0, 4.0)  # short, because a restarted engine's containers have no names meanwhile
     job_retry: Backoff = Backoff(1.0, 4.0, factor=4.0)  # after the engine failed a request
-    command_timeout: float = 60.0  # for `docker plugin`
 
 
 TIMING = Timing()

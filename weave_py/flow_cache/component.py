@@ -39,6 +39,10 @@ from weave_py.runtime.waiting import repeat, wait_for_event, watch_readable
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import FlowCacheReport
 
+_FLOW_CACHE_SETTLE_S = 0.1  # a container's start causes dozens of notifications; also a rate limit
+_BR_NETFILTER_POLL_S = 1.0  # while TCP is cached only because conntrack does not see the bridge
+_OBSERVER_POLL_S = 1.0  # the kernel reports no new capture, which must see all packets after 2 s
+_IDLE_CONNECTION_S = 120.0  # then the flow cache asks whether conntrack still has the connection
 _COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-window", "table-full")
 _MAX_REPORTED_RULES = 10
 
@@ -125,7 +129,7 @@ class FlowCache(Component):
                 self._set_problem(next(iter(self._programs.failures.values()), ""))
                 with watch_readable(self._programs.fileno(), self._check_due.set):
                     await self._await_change()
-                await asyncio.sleep(TIMING.flow_cache_settle)
+                await asyncio.sleep(_FLOW_CACHE_SETTLE_S)
 
     def _on_rules_changed(self, tables: Session) -> None:
         changes = list(tables.read_notifications())
@@ -135,7 +139,7 @@ class FlowCache(Component):
 
     async def _await_change(self) -> None:
         """Return after a notification, or after an interval, since the kernel reports no change of a sysctl."""
-        interval = TIMING.rules_check if self._conntrack.has_br_netfilter else TIMING.br_netfilter_poll
+        interval = TIMING.rules_check if self._conntrack.has_br_netfilter else _BR_NETFILTER_POLL_S
         for _ in range(round(TIMING.rules_check / interval)):
             await wait_for_event(self._check_due, until_aligned_tick(interval, time.time()))
             if self._check_due.is_set() or self._conntrack.has_tracking_begun():
@@ -212,7 +216,7 @@ class FlowCache(Component):
                 self._choose_protocols()
 
         await self._is_prepared.wait()
-        await repeat(renew, lambda: TIMING.observer_poll, self._log)
+        await repeat(renew, lambda: _OBSERVER_POLL_S, self._log)
 
     async def _watch_rules(self) -> None:
         async def scan() -> None:
@@ -221,7 +225,7 @@ class FlowCache(Component):
                     self._choose_protocols()
 
         await self._is_prepared.wait()
-        await repeat(scan, lambda: TIMING.observer_poll, self._log)
+        await repeat(scan, lambda: _OBSERVER_POLL_S, self._log)
 
     def _set_problem(self, problem: str) -> None:
         if problem and problem != self._problem:
@@ -230,12 +234,12 @@ class FlowCache(Component):
 
     async def _expire_connections(self) -> None:
         async def expire() -> None:
-            idle_since = time.monotonic() - TIMING.idle_connection
+            idle_since = time.monotonic() - _IDLE_CONNECTION_S
             with contextlib.suppress(KernelError):
                 await asyncio.to_thread(self._offload.expire_connections, idle_since, list_tracked_connections)
 
-        await asyncio.sleep(TIMING.idle_connection)
-        await repeat(expire, lambda: TIMING.idle_connection, self._log)
+        await asyncio.sleep(_IDLE_CONNECTION_S)
+        await repeat(expire, lambda: _IDLE_CONNECTION_S, self._log)
 
     def _describe_cache(self) -> "FlowCacheReport":
         ports = sorted(self._programs.ports.values()) if self._programs else []

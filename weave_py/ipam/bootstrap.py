@@ -11,7 +11,9 @@ from typing import NamedTuple
 from mesh.base.names import PeerName, parse_peer_name
 from weave_py.ipam.interfaces import Mesh
 from weave_py.ipam.paxos import ElectorId, ElectorState, Paxos
-from weave_py.ipam.timing import TIMING
+
+# A peer that could create a ring alone waits this long, from its first tick, for the peers that it was given.
+_PEER_WAIT_S = 30.0
 
 
 class BootstrapMode(NamedTuple):
@@ -51,7 +53,7 @@ class Bootstrap:
         self.seeds = init.seeds if self.elector else ()
         self._quorum = init.quorum
         self._wait_until: float | None = None
-        self._wait_left_s = TIMING.peer_wait_s
+        self._wait_left_s = _PEER_WAIT_S
         self._was_alone = False
         self._mesh = mesh
         self._log = log
@@ -70,7 +72,7 @@ class Bootstrap:
     def tick(self, now: float) -> None:
         """Advance the wait for the given peers. `now` is a monotonic time in seconds."""
         if self._wait_until is None:
-            self._wait_until = now + TIMING.peer_wait_s
+            self._wait_until = now + _PEER_WAIT_S
         self._wait_left_s = max(0.0, self._wait_until - now)
 
     def remaining_wait(self) -> float:

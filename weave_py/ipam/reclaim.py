@@ -9,7 +9,9 @@ Source: docs/protocol/ipam.md, "Taking over".
 from collections.abc import Sequence, Set
 
 from mesh.base.names import PeerName
-from weave_py.ipam.timing import TIMING
+
+# A longer pause between two ticks means that the host was suspended, so absences are counted from zero.
+_SUSPEND_S = 15.0
 
 
 class TakeoverPolicy:
@@ -30,7 +32,7 @@ class TakeoverPolicy:
         if self._after is None or 2 * len(present) <= len(owners):
             self._majority_since = None
             return []
-        if self._majority_since is None or now - previous_check > TIMING.suspend_s:
+        if self._majority_since is None or now - previous_check > _SUSPEND_S:
             self._majority_since = now
         if min(present) != self._ourself or now - self._majority_since <= self._after:
             return []

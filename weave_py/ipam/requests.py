@@ -9,7 +9,9 @@ from random import Random
 
 from mesh.base.names import PeerName
 from weave_py.ipam.ranges import Range
-from weave_py.ipam.timing import TIMING
+
+# A peer that denied a request is not asked again for this long, since its free count is only a hint.
+_DENIAL_MEMORY_TICKS = 6
 
 
 class SpaceRequests:
@@ -45,7 +47,7 @@ class SpaceRequests:
         if self._outstanding.get(requested) == peer:
             del self._outstanding[requested]
         # The denial is recorded even if the peer's ring came first and was taken for the response.
-        self._denied_until[requested, peer] = self._tick + (TIMING.denial_memory_ticks if reached else 1)
+        self._denied_until[requested, peer] = self._tick + (_DENIAL_MEMORY_TICKS if reached else 1)
 
     def tick(self, waiting: Iterable[Range]) -> None:
         """Expire requests and denials. `waiting`: the ranges that operations still wait for."""

@@ -35,6 +35,8 @@ from weave_py.ipam.wire import MessageKind
 if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
 
+# At each tick, pending operations are retried and free counts are stored.
+_TICK_S = 5.0
 CHANNEL = "IPallocation"
 
 
@@ -107,7 +109,7 @@ class Ipam:
         self._allocator, self._gossip = self._make_allocator(saved=saved), gossip
         self._allocator.ledger.is_bound = self.is_bound
         self._update_owners()
-        self._tick_timer = self._loop.call_later(TIMING.tick_s, self._on_tick)
+        self._tick_timer = self._loop.call_later(_TICK_S, self._on_tick)
         self._schedule_commit()
 
     async def stop(self) -> None:
@@ -396,7 +398,7 @@ class Ipam:
     # --- commits ---
 
     def _on_tick(self) -> None:
-        self._tick_timer = self._loop.call_later(until_aligned_tick(TIMING.tick_s, time.time()), self._on_tick)
+        self._tick_timer = self._loop.call_later(until_aligned_tick(_TICK_S, time.time()), self._on_tick)
         self._allocator.tick(self._loop.time())
         self._schedule_commit()
 

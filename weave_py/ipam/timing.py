@@ -6,19 +6,11 @@ from mesh.base.timers import Backoff
 
 
 class Timing(NamedTuple):
-    # At each tick, pending operations are retried and free counts are stored.
-    tick_s: float = 5.0
     # A router that has just started learns of the ring before it has a route to the owners, so it resends requests.
     resend: Backoff = Backoff(0.1, 0.8)
     max_resends: int = 4
-    # A peer that denied a request is not asked again for this long, since its free count is only a hint.
-    denial_memory_ticks: int = 6
-    # A peer that could create a ring alone waits this long, from its first tick, for the peers that it was given.
-    peer_wait_s: float = 30.0
     # The addresses of a container that ended stay reserved this long, since it may be restarted.
     release_delay_s: float = 30.0
-    # A longer pause between two ticks means that the host was suspended, so absences are counted from zero.
-    suspend_s: float = 15.0
     # To avoid churn, a range is returned to a neighbour only after it was empty for long, and only one in each
     # interval.
     rebalance_empty_s: float = 600.0

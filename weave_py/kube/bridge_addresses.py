@@ -12,6 +12,9 @@ from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import BRIDGE_ADDRESSES, NODES
 from weave_py.kube.timing import TIMING
 
+# The bridge's addresses are compared with the published ones this often, which takes no request.
+_BRIDGE_ADDRESSES_INTERVAL_S = 1.0
+
 
 async def publish_bridge_addresses(
     client: KubeClient,
@@ -24,7 +27,7 @@ async def publish_bridge_addresses(
     """Write the annotation whenever the addresses change or the Node is registered anew, until cancelled."""
     published, failure = ("", ""), ""
     while True:
-        pause = TIMING.bridge_addresses_interval
+        pause = _BRIDGE_ADDRESSES_INTERVAL_S
         desired = uid, text = get_node_uid(), ",".join(sorted(list_addresses()))
         # A router that has just started has no addresses yet, and must not withdraw those of its predecessor.
         if uid and desired != published and (text or published[1]):

@@ -11,8 +11,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from weave_py.kube.errors import ConfigError
-from weave_py.kube.timing import TIMING
 
+# The kubelet rotates the token and the CA bundle, so their files are read again after this time.
+_CREDENTIALS_RELOAD_S = 10.0
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 
 
@@ -100,7 +101,7 @@ class Credentials:
         return self._context
 
     def _is_stale(self, read_at: float | None) -> bool:
-        return read_at is None or self._clock() - read_at >= TIMING.credentials_reload
+        return read_at is None or self._clock() - read_at >= _CREDENTIALS_RELOAD_S
 
     def _read_token(self, path: Path) -> None:
         try:

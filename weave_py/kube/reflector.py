@@ -26,6 +26,8 @@ from weave_py.kube.errors import ApiError, KubeError, LimitError
 from weave_py.kube.resource import Object
 from weave_py.kube.timing import TIMING
 
+# A watch that ends sooner than this without an event counts as failed, which prevents a busy loop.
+_MIN_WATCH_DURATION_S = 1.0
 # Reduces an object to the part that is needed, as any value that supports `==`. None ignores the object.
 Trim = Callable[[Object], Any]
 Key = tuple[str, str]
@@ -191,7 +193,7 @@ class Reflector:
 
     def on_watch_closed(self, now: float) -> None:
         """Handle the normal end of a watch. A very short watch without events counts as a failure."""
-        if not self._watch_had_events and now - self._watch_opened_at < TIMING.min_watch_duration:
+        if not self._watch_had_events and now - self._watch_opened_at < _MIN_WATCH_DURATION_S:
             self._record_failure("watches are closed immediately")
         else:
             self._record_success()

@@ -14,22 +14,14 @@ class Timing(NamedTuple):
     max_retry_after: float = 120.0
     connect_timeout: float = 10.0
     request_timeout: float = 30.0
-    # The kubelet rotates the token and the CA bundle, so their files are read again after this time.
-    credentials_reload: float = 10.0
     # The range of a watch's random `timeoutSeconds`. If the server does not end the watch, we do after the grace time.
     watch_timeout: tuple[int, int] = (300, 600)
     watch_grace: float = 30.0
     # Servers send bookmarks every minute, or never. If they stop for this long, the watch is considered dead.
     bookmark_timeout: float = 180.0
-    # A watch that ends sooner than this without an event counts as failed, which prevents a busy loop.
-    min_watch_duration: float = 1.0
     # A custom resource that is missing or forbidden is looked for at the first interval; other errors use the second.
     discovery_interval: float = 10.0
     discovery_retry: float = 2.0
-    # The bridge's addresses are compared with the published ones this often, which takes no request.
-    bridge_addresses_interval: float = 1.0
-    # After a node's deletion, each router waits a random time up to this, so that they do not all race for the lock.
-    max_reclaim_delay: float = 5.0
     # An incomplete reclaim, and an update conflict, are retried after one to two times these values.
     reclaim_retry: float = 60.0
     conflict_retry: float = 2.0

@@ -32,8 +32,9 @@ from weave_py.kubernetes.secret_follower import SecretFollower
 from weave_py.monitor.component import MonitorComponent
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.errors import ExposeError
-from weave_py.runtime.timing import TIMING
 from weave_py.store.passwords import SecretPasswordFile
+
+_KUBE_EXPOSE_RETRY_S = 5.0
 
 
 class ClusterMember(Component):
@@ -161,7 +162,7 @@ class ClusterMember(Component):
                 return
             except (IpamError, ExposeError) as error:
                 self._log.error("unable to expose this host: %s; trying again", error)
-            await asyncio.sleep(TIMING.kube_expose_retry)
+            await asyncio.sleep(_KUBE_EXPOSE_RETRY_S)
 
     def _is_reachable(self, peer: str) -> bool:
         try:

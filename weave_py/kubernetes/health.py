@@ -13,7 +13,8 @@ from weave_py.kube.events import EventRecorder
 from weave_py.kube.resource import PODS
 from weave_py.kubernetes.node_status import DOWN, EXHAUSTED, STARTING, Problem
 from weave_py.links.problems.mesh import explain_failed_connections
-from weave_py.runtime.timing import TIMING
+
+_KUBE_WAITING_PODS_S = 10.0  # between two checks for pods that wait for an address
 
 
 class NodeHealth:
@@ -59,7 +60,7 @@ class NodeHealth:
         query = {"fieldSelector": f"spec.nodeName={self._node},status.phase=Pending"}
         async with KubeClient(config) as api:
             while True:
-                await asyncio.sleep(TIMING.kube_waiting_pods)
+                await asyncio.sleep(_KUBE_WAITING_PODS_S)
                 has_requests = any(ident != EXPOSED for ident in self._ipam.list_waiting())
                 if not has_requests or (problem := self._find_address_problem()) is None:
                     continue

@@ -30,6 +30,8 @@ from weave_py.kubernetes.node_status import STARTING, Condition, NodeStatus, Pro
 from weave_py.kubernetes.peers import DialTargets, trim_node
 from weave_py.kubernetes.reclaim import PeerRegistry
 
+# After a node's deletion, each router waits a random time up to this, so that they do not all race for the lock.
+_MAX_RECLAIM_DELAY_S = 5.0
 _T = TypeVar("_T")
 _LOG = logging.getLogger("weave.kube")
 _NOT_FOUND = 404
@@ -145,7 +147,7 @@ class Membership:
                 retry = TIMING.reclaim_retry * (1 + self._rng.random()) if incomplete else None
                 async with asyncio.timeout(retry):
                     await self._departed.wait()
-                await self._sleep(TIMING.max_reclaim_delay * self._rng.random())
+                await self._sleep(_MAX_RECLAIM_DELAY_S * self._rng.random())
 
     async def _register_peer(self) -> None:
         """Register our peer. Its node must exist, since other nodes would otherwise take over its addresses."""

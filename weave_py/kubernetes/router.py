@@ -30,9 +30,10 @@ from weave_py.kubernetes.ranges import check_ranges, resolve_ranges
 from weave_py.kubernetes.standby import answer_probes
 from weave_py.links.datapaths.encryption import forwards_cleartext
 from weave_py.log import configure_logging
-from weave_py.runtime.timing import TIMING
 from weave_py.store.passwords import SecretPasswordFile
 from weave_py.store.store import Store
+
+_KUBE_OLD_POD_TIMEOUT_S = 120.0  # the cluster gives the old pod half a minute
 
 
 def run_router(
@@ -47,10 +48,8 @@ def run_router(
     init.remount_sysctls_writable(log)
     with contextlib.ExitStack() as locks:
         with answer_probes(environment.status_address):
-            await_previous_router(environment.db_prefix, log, terminate=False, timeout=TIMING.kube_old_pod_timeout)
-            locks.enter_context(
-                lock_weave_net_state(f"{environment.db_prefix}data.db", log, TIMING.kube_old_pod_timeout)
-            )
+            await_previous_router(environment.db_prefix, log, terminate=False, timeout=_KUBE_OLD_POD_TIMEOUT_S)
+            locks.enter_context(lock_weave_net_state(f"{environment.db_prefix}data.db", log, _KUBE_OLD_POD_TIMEOUT_S))
         log = configure_logging(initial_settings.log_level)
         store = open_store(initial_settings, log)
         tap = lock_host()

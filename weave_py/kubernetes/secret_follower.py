@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 from mesh.base.names import peer_label
 from mesh.base.passwords import NO_PASSWORD
+from mesh.base.timers import Backoff
 from weave_py.config.passwords import parse_password
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -27,11 +28,14 @@ from weave_py.kube.watch import Reflector, watch
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
 from weave_py.kubernetes.registry import NAMESPACE
 from weave_py.links.passwords import Passwords
-from weave_py.runtime.timing import TIMING
 from weave_py.store.passwords import SecretPasswordFile
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import SecretReport
+
+_KUBE_PASSWORD_ROUND = Backoff(1.0, 15.0)  # between two queries whether all peers have a new password
+_KUBE_PASSWORD_QUERY_S = 3.0  # for their responses; Weave Net sends none
+_KUBE_PASSWORD_POLL_S = 0.05
 
 
 class SecretFollower:
@@ -101,7 +105,7 @@ class SecretFollower:
                     self._log.error("[kube] unable to store the passwords in %s: %s", self._stored.path, error.strerror)
                 self._store_error = str(error.strerror)
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TIMING.kube_password_round.delay(rounds)):
+                async with asyncio.timeout(_KUBE_PASSWORD_ROUND.delay(rounds)):
                     await self._changed.wait()
 
     def _adopt_password(self) -> None:
@@ -128,9 +132,9 @@ class SecretFollower:
             return
         rotation.query_peers()
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TIMING.kube_password_query):
+            async with asyncio.timeout(_KUBE_PASSWORD_QUERY_S):
                 while not rotation.all_responded():
-                    await asyncio.sleep(TIMING.kube_password_poll)
+                    await asyncio.sleep(_KUBE_PASSWORD_POLL_S)
         if passwords != self._router.passwords:
             return
         self._waiting = [peer_label(name, nickname) for name, nickname in rotation.find_lagging_members().items()]

@@ -11,11 +11,14 @@ import logging
 from collections.abc import Callable, Sequence
 
 from mesh.base.status import ConnectionRow, MeshStatus
+from mesh.base.timers import Backoff
 from mesh.tcp import MeshService, is_address, split_peer
 from weave_py.config.settings import SettingsError, normalize_peers
 from weave_py.runtime.component import Component
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
+
+_RESOLVE_RETRY = Backoff(5.0, 60.0)  # for the names of direct peers
 
 
 class DirectPeers(Component):
@@ -69,7 +72,7 @@ class DirectPeers(Component):
 
     async def _resolve_new_peers(self) -> None:
         for attempt in itertools.count(1):
-            peers, delay = list(self._unresolved), TIMING.resolve_retry.delay(attempt)
+            peers, delay = list(self._unresolved), _RESOLVE_RETRY.delay(attempt)
             results = await asyncio.gather(*(self._service.connect([peer]) for peer in peers))
             self._next_attempt = asyncio.get_running_loop().time() + delay
             for peer, errors in zip(peers, results, strict=True):

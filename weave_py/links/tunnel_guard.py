@@ -26,11 +26,12 @@ from weave_py.links.datapaths.assembly import DataPaths
 from weave_py.runtime.component import Component
 from weave_py.runtime.timing import TIMING
 
+_TUNNEL_LINK_LINGER_S = 30.0  # a former link must close well before the peer's guard of it ends
 _MAX_PORT = 65535
 
 
 def _get_linger(element: SetElement) -> float:
-    return TIMING.tunnel_link_linger if sets.is_link(element) else TIMING.tunnel_guard_linger
+    return _TUNNEL_LINK_LINGER_S if sets.is_link(element) else TIMING.tunnel_guard_linger
 
 
 class TunnelGuard(Component):

@@ -44,7 +44,6 @@ from weave_py.ipam.interfaces import Cidr
 from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.silence import format_stalled_key
 from weave_py.monitor.store import NO_STATISTICS
-from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import Fields, FieldValue, truncate_text
 from weave_py.runtime.finding import is_absence_a_fault
 
@@ -53,6 +52,8 @@ if TYPE_CHECKING:
     from weave_py.ipam.service import Ipam
     from weave_py.runtime.report_types import FindingReport
 
+# Packet loss is averaged over at least this time.
+_LOSS_WINDOW_S = 60.0
 # From struct tcp_info of linux/tcp.h: rtt, total_retrans, min_rtt and data_segs_out. Times are in microseconds.
 _TCP_INFO = struct.Struct("=68xI28xI44xI4xI")
 # Loss is reported only if at least this many segments were sent.
@@ -247,7 +248,7 @@ class StateCollector:
         if sample.segments < recent.segments:
             # This is a new connection.
             base = recent = sample
-        if sample.at - recent.at >= TIMING.loss_window:
+        if sample.at - recent.at >= _LOSS_WINDOW_S:
             base, recent = recent, sample
         self._segments[peer] = base, recent
         sent, resent = sample.segments - base.segments, sample.retransmitted - base.retransmitted

@@ -10,6 +10,11 @@ from weave_py.console.client import JSON_TYPE, CliError, build_path, call_router
 from weave_py.console.durations import parse_duration
 from weave_py.console.timing import TIMING
 
+# Polls of `weave events -f` overlap, to catch events that a node stored late.
+_EVENTS_OVERLAP_S = 10.0
+# Equal events this close in time are one event, because clock offsets are measured anew for each poll.
+_EVENTS_CLOCK_TOLERANCE_S = 0.5
+
 
 def show_events(*, since: str = "", nodes: Sequence[str] = (), follow: bool = False, as_json: bool = False) -> int:
     seconds = parse_duration(since or "24h")
@@ -21,7 +26,7 @@ def show_events(*, since: str = "", nodes: Sequence[str] = (), follow: bool = Fa
             response = _fetch_events(seconds, nodes)
             for event in response["Events"]:
                 key = (event["Node"], event["Kind"], event["Peer"], event["Text"])
-                if not follow or event["At"] > printed_at.get(key, 0.0) + TIMING.events_clock_tolerance:
+                if not follow or event["At"] > printed_at.get(key, 0.0) + _EVENTS_CLOCK_TOLERANCE_S:
                     print(json.dumps(event) if as_json else _format_event(event), flush=True)
                     printed_at[key] = event["At"]
             for name in sorted(set(response["Silent"]) - silent_nodes):
@@ -30,7 +35,7 @@ def show_events(*, since: str = "", nodes: Sequence[str] = (), follow: bool = Fa
             if not follow:
                 return 0
             time.sleep(TIMING.events_poll_interval)
-            seconds = time.time() - polled_at + TIMING.events_overlap
+            seconds = time.time() - polled_at + _EVENTS_OVERLAP_S
     except KeyboardInterrupt:
         return 0
 

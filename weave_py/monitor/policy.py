@@ -8,6 +8,8 @@ from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import FieldValue, truncate_text
 from weave_py.runtime import npc_client
 
+# Between two polls of weave-npc.
+_POLICY_POLL_S = 15.0
 _MAX_DROPS = 200
 # The version of the query `flows` that this router answers. Earlier releases have none, and would not reply.
 _FLOWS_VERSION = 1
@@ -38,7 +40,7 @@ class PolicyPoller:
                 self.state = (str(status["state"]), truncate_text(problems), int(status["repairs"]), _FLOWS_VERSION)
             except (OSError, ValueError, KeyError, TypeError) as error:
                 self.state = ("silent", truncate_text(f"weave-npc does not answer: {error}"), 0, _FLOWS_VERSION)
-            await asyncio.sleep(TIMING.policy_poll)
+            await asyncio.sleep(_POLICY_POLL_S)
 
     async def list_drops(self, arguments: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Answer a peer's query: the latest dropped connections, with the policies that dropped them."""

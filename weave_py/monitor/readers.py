@@ -11,6 +11,8 @@ from mesh.base.rate_limit import TokenBucket
 from weave_py.http.messages import ClientSource
 from weave_py.monitor.timing import TIMING
 
+# Identical HTTP requests share the result of a query for so long.
+_QUERY_CACHE_S = 1.0
 T = TypeVar("T")
 
 
@@ -45,6 +47,6 @@ class ReaderLimits:
         async with self.take_turn(source, nodes):
             if key not in self._recent:
                 self._recent[key] = asyncio.ensure_future(start())
-                asyncio.get_running_loop().call_later(TIMING.query_cache, self._recent.pop, key)
+                asyncio.get_running_loop().call_later(_QUERY_CACHE_S, self._recent.pop, key)
             shared = self._recent[key]
             return await asyncio.shield(shared)

@@ -45,6 +45,10 @@ if TYPE_CHECKING:
     from weave_py.monitor.search import DnsRecord, OwnedRange
     from weave_py.runtime.report_types import SilentPeer
 
+# Between two echoes on a dormant link through NAT, where a host may pay for each byte.
+_DORMANT_ECHO_S = 600.0
+# From a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
+_ECHO_DELAY_S = 0.4
 _RTT_SAMPLES = 3
 # The monitor shows this finding at once: the doctor's rounds take a minute to confirm it.
 _CUT_OFF = NodeFinding("error", "connections", CUT_OFF.what, CUT_OFF.remedy)
@@ -223,7 +227,7 @@ class MeshMonitor:
         wire.limit_interned_fields(len(topology))
         if now >= self._next_echo:
             self._next_echo = now + TIMING.echo.for_peers(len(self._list_neighbours()) * interval_scale(len(topology)))
-            self._call_later(TIMING.echo_delay, self._send_echoes)
+            self._call_later(_ECHO_DELAY_S, self._send_echoes)
         # Reading the counters of all links is slow, so it happens at every tick only while the web UI is open.
         measure = now >= self._next_measure or bool(self.readers.streams)
         if measure:
@@ -349,7 +353,7 @@ class MeshMonitor:
             if name < self.ourself and name not in self._older_neighbours:
                 continue
             is_costly = router.failover.is_dormant(name) and router.nat.crosses_nat(name)
-            if is_costly and 0 <= self._clock() - self._echoed_at.get(name, 0.0) < TIMING.dormant_echo:
+            if is_costly and 0 <= self._clock() - self._echoed_at.get(name, 0.0) < _DORMANT_ECHO_S:
                 continue
             number = secrets.randbits(32)
             self._echoes[number] = name, self._clock()

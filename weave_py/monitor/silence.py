@@ -13,8 +13,10 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.peer_paths import find_peer_path, list_stalled_neighbours
 from mesh.router import Router
 from mesh.topology.peers import Topology
-from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import Fields
+
+# Links that fail together are all found stalled within this time.
+_STALL_SPREAD_S = 10.0
 
 
 def format_stalled_key(peer: PeerName) -> str:
@@ -77,7 +79,7 @@ class SilentPeers:
         kept = {name: at for name, at in self._stalled_at.items() if name in stalled or name in silent}
         self._stalled_at = stalled | kept
         # A link that another one has outlasted says nothing about this host's uplink.
-        together = [name for name in silent if self._reached_at - self._stalled_at.get(name, inf) < TIMING.stall_spread]
+        together = [name for name in silent if self._reached_at - self._stalled_at.get(name, inf) < _STALL_SPREAD_S]
         if router.connections.keys() - silent:
             self._lost, self._reached_at = set(), now
         # A single peer that was not given may be a laptop that sleeps.

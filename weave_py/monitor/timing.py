@@ -22,14 +22,6 @@ class Timing(NamedTuple):
     statistics: ScaledWait = ScaledWait(5.0, 1.0)
     # Between two echoes to a neighbour, and between two updates that change only round-trip times, which always vary.
     echo: ScaledWait = ScaledWait(5.0, 4.0)
-    # Between two echoes on a dormant link through NAT, where a host may pay for each byte.
-    dormant_echo: float = 600.0
-    # From a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
-    echo_delay: float = 0.4
-    # Packet loss is averaged over at least this time.
-    loss_window: float = 60.0
-    # Links that fail together are all found stalled within this time.
-    stall_spread: float = 10.0
     # Peers that appear within this time after the start were there before, so they cause no "joined" event.
     startup: float = 60.0
     # For a peer or weave-npc to answer a query.
@@ -38,10 +30,6 @@ class Timing(NamedTuple):
     # limit. A query to many nodes earns a longer pause, since its replies take time to decode.
     query_interval: float = 0.25
     query_interval_per_node: float = 0.01
-    # Identical HTTP requests share the result of a query for so long.
-    query_cache: float = 1.0
-    # Between two polls of weave-npc.
-    policy_poll: float = 15.0
     # The longest pause between two searches for the name of a container that has none, as all outside Kubernetes.
     # Events are collected for so long, and then stored in one transaction.
     journal_flush: float = 5.0

@@ -16,6 +16,8 @@ from weave_py.console.terminal import print_hint, print_result
 from weave_py.console.timing import TIMING
 from weave_py.containers.commands import delete_names, identify_container, qualify_name, register_name, run_as_root
 
+# For all attempts of a DNS query; also for the DNS server's address, which follows the first container's.
+_DNS_TIMEOUT_S = 5.0
 # The owner of records that belong to no container.
 _EXTERNAL_ID = "weave:extern"
 # The exit code of dig if no server answers.
@@ -87,7 +89,7 @@ def _list_addresses(container_id: str) -> list[str]:
 
 def await_dns_address(path: str = "/dns-address") -> str:
     """Return the address of the router's DNS server, which gets one shortly after the ring exists. Raises CliError."""
-    deadline = time.monotonic() + TIMING.dns_timeout
+    deadline = time.monotonic() + _DNS_TIMEOUT_S
     while True:
         try:
             return call_router("GET", path).strip()
@@ -140,7 +142,7 @@ def _query_addresses(server: str, name: str, record_type: int) -> list[str]:
     target = ("127.0.0.1" if host == "0.0.0.0" else host.strip("[]"), int(port))
     family = socket.AF_INET6 if ":" in target[0] else socket.AF_INET
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(TIMING.dns_timeout / _QUERY_ATTEMPTS)
+        sock.settimeout(_DNS_TIMEOUT_S / _QUERY_ATTEMPTS)
         for _ in range(_QUERY_ATTEMPTS):
             try:
                 sock.connect(target)
@@ -160,7 +162,7 @@ def _is_truncated(response: bytes) -> bool:
 def _query_over_tcp(target: tuple[str, int], query: bytes) -> bytes:
     """Repeat a query over TCP, because the response did not fit in a datagram. Raises CliError."""
     try:
-        with socket.create_connection(target, timeout=TIMING.dns_timeout) as sock, sock.makefile("rb") as stream:
+        with socket.create_connection(target, timeout=_DNS_TIMEOUT_S) as sock, sock.makefile("rb") as stream:
             sock.sendall(struct.pack(">H", len(query)) + query)
             return stream.read(int.from_bytes(stream.read(2), "big"))
     except OSError as error:

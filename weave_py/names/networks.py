@@ -18,6 +18,7 @@ from linux.netlink.session import Session
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import watch_readable
 
+_DNS_SCOPE_REFRESH_S = 5.0  # the host is not notified when an address changes inside a container
 # Past this limit a query is answered from the previous scan.
 _MAX_WAITING_QUERIES = 1000
 
@@ -93,7 +94,7 @@ class ContainerNetworks:
                 self._scopes = {}
                 self._log.warning("unable to read containers' networks, so responses have all addresses: %s", error)
             self._current = not self._changed
-            self._refresh_at = self._loop.time() + TIMING.dns_scope_refresh
+            self._refresh_at = self._loop.time() + _DNS_SCOPE_REFRESH_S
             self._scan_due.clear()
             for done in list(self._waiting) if self._current else waiting:
                 self._release_query(done)

@@ -33,6 +33,12 @@ from weave_py.npc.review import ConnectionReview
 from weave_py.npc.statistics import Statistics
 from weave_py.npc.timing import TIMING
 
+# Changes within this time after a commit are batched, so that a burst of events costs few transactions.
+_BATCH_WINDOW_S = 0.03
+# The table is audited this often even without an nftables event, and refused objects are tried again.
+_AUDIT_INTERVAL_S = 600.0
+# A sandbox whose DEL weave-npc has missed keeps its address for at most this long, unless a new pod gets it.
+_PORT_CHECK_INTERVAL_S = 10.0
 # A change of up to this many elements is written on the event loop, since starting a thread would cost more.
 _INLINE_COMMIT_MAX = 500
 
@@ -205,14 +211,14 @@ class Controller:
         if self.model.find_pod(key, uid) is None and self._fetch and (document := await self._fetch(namespace, name)):
             POD.apply(self.model, document)
         while self.model.find_pod(key, uid) is not None and namespace not in self.model.namespaces:
-            await asyncio.sleep(TIMING.batch_window)
+            await asyncio.sleep(_BATCH_WINDOW_S)
         self._schedule_commit()
         if (pod := self.model.find_pod(key, uid)) is None:
             return False
         # From now on the sandbox is closed if its Pod goes, even before the commit.
         admitted.uid, admitted.is_bound = pod.uid, admitted.is_bound or pod.node == self.node
         while not await self.commit():
-            await asyncio.sleep(TIMING.batch_window)
+            await asyncio.sleep(_BATCH_WINDOW_S)
         return True
 
     def _is_in_force(self, admitted: AdmittedPod, interface: str) -> bool:
@@ -235,7 +241,7 @@ class Controller:
     async def _run_port_checks(self) -> None:
         await self._all_listed.wait()
         while True:
-            await asyncio.sleep(TIMING.port_check_interval)
+            await asyncio.sleep(_PORT_CHECK_INTERVAL_S)
             await self._reconcile_ports()
             await self._read_pod_networks()
             if self._admitted.changed:
@@ -285,7 +291,7 @@ class Controller:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(TIMING.commit_retry.maximum if self._admitted.changed else None):
                     await self._changed.wait()
-            await asyncio.sleep(max(0.0, self._last_commit_at + TIMING.batch_window - time.monotonic()))
+            await asyncio.sleep(max(0.0, self._last_commit_at + _BATCH_WINDOW_S - time.monotonic()))
             if not await self.commit():
                 self._failed_commits += 1
                 await asyncio.sleep(TIMING.commit_retry.delay(self._failed_commits))
@@ -408,7 +414,7 @@ class Controller:
         await self._all_listed.wait()
         while True:
             try:
-                async with asyncio.timeout(TIMING.audit_interval):
+                async with asyncio.timeout(_AUDIT_INTERVAL_S):
                     await self._audit_due.wait()
                 await asyncio.sleep(TIMING.audit_debounce)
             except TimeoutError:

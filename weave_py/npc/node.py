@@ -23,7 +23,9 @@ from weave_py.npc.kernel import bridge
 from weave_py.npc.kernel.drops import DropLog, DroppedConnection, Endpoint
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.timing import TIMING
+
+# Other programs can change the bridge's attributes and kube-proxy's mode, so both are polled.
+_NODE_CHECK_INTERVAL_S = 10.0
 
 
 class NodeMonitor:
@@ -45,7 +47,7 @@ class NodeMonitor:
         try:
             while True:
                 await self.check_node()
-                await asyncio.sleep(TIMING.node_check_interval)
+                await asyncio.sleep(_NODE_CHECK_INTERVAL_S)
         finally:
             if self._packet_log is not None:
                 asyncio.get_running_loop().remove_reader(self._packet_log.fileno())

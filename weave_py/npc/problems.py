@@ -5,8 +5,9 @@ from pathlib import Path
 
 from weave_py.runtime import npc_client
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.check_timing import TIMING
 from weave_py.runtime.finding import Finding, abbreviate_names, error, warning
+
+_NPC_TIMEOUT_S = 2.0
 
 
 def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Finding]:
@@ -15,7 +16,7 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
     if not Path(path).exists():
         return
     try:
-        status = next(npc_client.stream_responses(path, {"ask": "status"}, TIMING.npc_timeout), {})["answer"]
+        status = next(npc_client.stream_responses(path, {"ask": "status"}, _NPC_TIMEOUT_S), {})["answer"]
         degraded = status["degraded"]
     except (OSError, ValueError, KeyError) as failure:
         yield error(

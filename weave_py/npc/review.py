@@ -20,8 +20,9 @@ from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.verdict import Connection, judge
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.npc.statistics import Statistics
-from weave_py.npc.timing import TIMING
 
+# The minimum time between two reviews of established connections, each of which dumps the conntrack table.
+_REVIEW_INTERVAL_S = 1.0
 # A review gives way to commits after this many seconds, since a connection may have to be tried against many rules.
 _REVIEW_SLICE_S = 0.01
 
@@ -70,7 +71,7 @@ class ConnectionReview:
                 self._log.error("%s; connections that policy no longer allows may continue", error)
                 self._to_review |= addresses
                 self._due.set()
-            await asyncio.sleep(TIMING.review_interval)
+            await asyncio.sleep(_REVIEW_INTERVAL_S)
 
     async def _review_flows(self, addresses: set[bytes]) -> None:
         """End the connections of these addresses that are now denied, and unblock ended ones that no longer are."""

@@ -8,47 +8,27 @@ from mesh.base.timers import Backoff
 class Timing(NamedTuple):
     """All values are in seconds."""
 
-    # Changes within this time after a commit are batched, so that a burst of events costs few transactions.
-    batch_window: float = 0.03
     # Retries after the kernel refused the whole table. A failed write of the admitted pods waits for the maximum.
     commit_retry: Backoff = Backoff(1.0, 60.0)
-    # The table is audited this often even without an nftables event, and refused objects are tried again.
-    audit_interval: float = 600.0
     # The audit waits this long after another program's edit, since more edits usually follow.
     audit_debounce: float = 0.2
-    # The minimum time between two reviews of established connections, each of which dumps the conntrack table.
-    review_interval: float = 1.0
     # A starting pod waits this long for its rules, and fetching an unknown pod may take part of that time.
     admit_timeout: float = 5.0
     pod_fetch_timeout: float = 3.0
     # For a client of the control socket to send its request, and to read a response.
     client_timeout: float = 300.0
-    # Other programs can change the bridge's attributes and kube-proxy's mode, so both are polled.
-    node_check_interval: float = 10.0
-    # A sandbox whose DEL weave-npc has missed keeps its address for at most this long, unless a new pod gets it.
-    port_check_interval: float = 10.0
     # Changes of the pods' addresses within this time share a write to the Node, which follows the response to ADD.
     publication_window: float = 0.05
     publication_retry: Backoff = Backoff(0.5, 10.0)
-    # A connection that keeps retrying is logged at most this often.
-    drop_report_interval: float = 60.0
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.
     api_unreachable_after: float = 60.0
     api_check_interval: float = 5.0
     # During a rolling update the new process polls the old one's port, and gives up waiting after the timeout.
     predecessor_poll: float = 0.1
     predecessor_timeout: float = 120.0
-    # Between two searches for invalid policies, which get Events.
-    refusal_check_interval: float = 5.0
-    # For all attempts to read the cluster's podSubnet at the start. The previous rules stay in force meanwhile.
-    pod_subnet_timeout: float = 120.0
-    # The learner of DNS names is killed when it has held a response this long. Resolvers ask again after 1 to 5 s.
-    learner_stall: float = 1.0
     # The kernel holds no further response this long after the learner's last renewal. weave-npc normally acts sooner.
     learner_lease: float = 2.0
     learner_lease_renewal: float = 0.5
-    # A commit of policies waits this long for the learner, which leaves a starting pod time within `admit_timeout`.
-    learner_wait: float = 2.0
     # A learner that does not respond to a request is killed. The first request includes the start of its interpreter.
     learner_request_timeout: float = 20.0
     learner_retry: Backoff = Backoff(0.1, 30.0)

@@ -68,6 +68,10 @@ from weave_py.npc.settings import NpcSettings
 from weave_py.npc.state_files import share_state_file
 from weave_py.npc.timing import TIMING
 
+# Between two searches for invalid policies, which get Events.
+_REFUSAL_CHECK_INTERVAL_S = 5.0
+# For all attempts to read the cluster's podSubnet at the start. The previous rules stay in force meanwhile.
+_POD_SUBNET_TIMEOUT_S = 120.0
 EXIT_USAGE = 2
 _NO_VOLUME = (
     "the history of flows ends when the node reboots, since the pod lacks the volume /var/lib/weave/npc and "
@@ -142,7 +146,7 @@ async def _run_daemon(
     async with KubeClient(config, agent=_AGENT) as client:
         if settings.closes_pod_subnet:
             subnets = await retry_request(
-                lambda: read_pod_subnets(client), "read the podSubnet", TIMING.pod_subnet_timeout, log
+                lambda: read_pod_subnets(client), "read the podSubnet", _POD_SUBNET_TIMEOUT_S, log
             )
             settings.closed_networks = tuple(dict.fromkeys((*settings.closed_networks, *subnets)))
         daemon = NpcDaemon(settings, hook, files, client, log)
@@ -378,7 +382,7 @@ class NpcDaemon:
     async def _record_refusals(self) -> None:
         refusals = PolicyEvents(self.controller.model, self._settings.node_name, self.events)
         while True:
-            await asyncio.sleep(TIMING.refusal_check_interval)
+            await asyncio.sleep(_REFUSAL_CHECK_INTERVAL_S)
             refusals.record_new_refusals()
 
     async def _freeze_heap(self) -> None:

@@ -13,8 +13,9 @@ import time
 
 from mesh.base.timers import until_aligned_tick
 from weave_py.runtime.component import Component
-from weave_py.runtime.timing import TIMING
 
+_HEAP_TRIM_S = 60
+_HEAP_TRIM_BUSY_S = 5  # after a busy minute, since each gossip of a large table leaves holes
 # CPU seconds. With less since the last trim, nothing worth returning was freed; with more in a minute, it was busy.
 _IDLE_CPU_S, _BUSY_CPU_S = 0.05, 0.2
 # A full collection takes time in proportion to the heap, so it waits until the heap has grown by this factor.
@@ -33,13 +34,13 @@ class Heap(Component):
         self._live_blocks = sys.getallocatedblocks()
 
     async def run(self) -> None:
-        interval = TIMING.heap_trim
+        interval = _HEAP_TRIM_S
         while True:
             before = time.process_time()
-            for _ in range(TIMING.heap_trim // interval):
+            for _ in range(_HEAP_TRIM_S // interval):
                 await asyncio.sleep(until_aligned_tick(interval, time.time()))
                 self.trim()
-            interval = TIMING.heap_trim_busy if time.process_time() - before >= _BUSY_CPU_S else TIMING.heap_trim
+            interval = _HEAP_TRIM_BUSY_S if time.process_time() - before >= _BUSY_CPU_S else _HEAP_TRIM_S
             self.collect_garbage()
 
     def collect_garbage(self) -> None:

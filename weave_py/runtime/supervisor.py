@@ -21,10 +21,14 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
 from typing import Any
 
 from mesh.base.text import sanitise_text
+from mesh.base.timers import Backoff
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.metrics import Family, counter
 from weave_py.runtime.timing import TIMING
 
+_TASK_RESTART = Backoff(0.5, 30.0)
+_TASK_MAX_RESTARTS = 7  # in a row, which takes a minute; a shorter fault does not stop the router
+_TASK_CANCEL_TIMEOUT_S = 0.2  # short, because a replacing router waits meanwhile
 # A waiter such as `asyncio.wait` needs a few iterations of the event loop until it retrieves an exception.
 _GRACE_STEPS, _GRACE_STEP_S = 5, 0.02
 _RECORDED = {"recorded": True}
@@ -83,7 +87,7 @@ class Supervisor(Component):
         for task in self._tasks:
             task.cancel()
         if self._tasks:
-            done, _ = await asyncio.wait(self._tasks, timeout=TIMING.task_cancel_timeout)
+            done, _ = await asyncio.wait(self._tasks, timeout=_TASK_CANCEL_TIMEOUT_S)
             for task in done:
                 if not task.cancelled() and task.exception():
                     self._record_failure(task.get_name(), task.exception())
@@ -102,11 +106,11 @@ class Supervisor(Component):
                     raise
                 # A CancelledError that gets here has leaked from a future that the attempt awaited.
                 failures = 1 if self._clock() - started >= TIMING.task_stable_after else failures + 1
-                if failures > TIMING.task_max_restarts:
+                if failures > _TASK_MAX_RESTARTS:
                     self._record_failure(name, error)
                     break
                 self._record_failure(name, error, restarting=True)
-            await self._sleep(TIMING.task_restart.delay(failures))
+            await self._sleep(_TASK_RESTART.delay(failures))
         self.fatal_failures.append(f"task {name} has failed {failures} times in a row")
         self._log.critical("%s; stopping the router", self.fatal_failures[-1])
         await self._sleep(TIMING.unready_before_exit)

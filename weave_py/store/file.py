@@ -21,9 +21,10 @@ from typing import Any
 
 from linux.files import PRIVATE_DIRECTORY, fsync_path, make_private, open_private, rename_durably, write_new
 from weave_py.store.schema import LATEST, find_damage, migrate, read_schema_version
-from weave_py.store.timing import TIMING
 from weave_py.store.wal import count_skipped_commits
 
+# The wait for SQLite's own lock, since a person may be reading the file with a tool.
+_BUSY_TIMEOUT_S = 2.0
 _DAMAGE_CODES = frozenset((sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR, sqlite3.SQLITE_FORMAT))
 _UNREADABLE = (sqlite3.Error, UnicodeError, OverflowError)
 _DAMAGED_SUFFIX = ".damaged-"
@@ -259,7 +260,7 @@ def _open_connection(path: str, mode: str = "rw", *, index_in_memory: bool = Fal
     """Open an existing file; mode `ro` or `rw`."""
     address = f"file:{urllib.parse.quote(os.path.abspath(path))}?mode={mode}"
     connection = sqlite3.connect(
-        address, uri=True, timeout=TIMING.busy_timeout, isolation_level=None, check_same_thread=False
+        address, uri=True, timeout=_BUSY_TIMEOUT_S, isolation_level=None, check_same_thread=False
     )
     if index_in_memory:
         connection.execute("PRAGMA locking_mode=EXCLUSIVE")

@@ -4,8 +4,6 @@ from typing import NamedTuple
 
 
 class Timing(NamedTuple):
-    # The wait for SQLite's own lock, since a person may be reading the file with a tool.
-    busy_timeout: float = 2.0
     # Events are written only after this time without another commit, and are deleted at the retention age.
     idle_before_events: float = 1.0
     event_retention: float = 14 * 86400.0

@@ -11,9 +11,10 @@ from weave_py.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.bridge.vxlan import per_peer
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.check_timing import TIMING
 from weave_py.runtime.finding import Finding, error, warning
 
+# Repeated repairs of one kernel object within this time indicate interference by another program.
+_REPAIR_WINDOW_S = 3600.0
 # This many recent repairs of one object mean that another program keeps changing it.
 _MIN_REPAIRS = 3
 
@@ -57,7 +58,7 @@ def find_inherited_addresses(host: CheckedHost) -> Iterator[Finding]:
 def find_interference(host: CheckedHost) -> Iterator[Finding]:
     """Another program keeps removing what the router restores."""
     repairs = host.sections.get("Bridge", {}).get("Repairs", ())
-    recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < TIMING.repair_window)
+    recent = Counter(row["What"] for row in repairs if _seconds_since(row["Time"]) < _REPAIR_WINDOW_S)
     # Wider patterns would take an operator's "vethweb1" or "vxlan-100" away from networkd.
     patterns = (f"{prefix}*" for prefix in (*RESERVED_PREFIXES, per_peer.PREFIX))
     names = " ".join((DEFAULT_BRIDGE, *patterns, f"vxlan-{host.port + 1}"))

@@ -27,6 +27,10 @@ from weave_py.kubernetes.subcommand import find_object
 from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import Family, gauge
 
+# The holder renews the Lease at this interval, and a standby reads it as often.
+_LEASE_INTERVAL_S = 1.0
+# For how long the previous holder is told to resign. It reads the Lease itself as soon as it can.
+_RESIGN_NOTICES_S = 60.0
 _MAX_NOTICE_BYTES = 256
 
 
@@ -93,8 +97,8 @@ class Lease(Component):
             except (KubeError, TimeoutError) as error:
                 expiry.on_failure()
                 self._log_failure(error)
-                remaining = TIMING.lease_interval
-            started, waited = time.monotonic(), min(remaining, TIMING.lease_interval)
+                remaining = _LEASE_INTERVAL_S
+            started, waited = time.monotonic(), min(remaining, _LEASE_INTERVAL_S)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(changed.wait(), waited)
                 waited = min(waited, time.monotonic() - started)
@@ -114,7 +118,7 @@ class Lease(Component):
 
     async def _renew_until_replaced(self) -> None:
         while True:
-            await asyncio.sleep(TIMING.lease_retry if self._written is None else TIMING.lease_interval)
+            await asyncio.sleep(TIMING.lease_retry if self._written is None else _LEASE_INTERVAL_S)
             try:
                 async with asyncio.timeout(TIMING.lease_timeout):
                     lease = self._written or await self._read_lease()
@@ -133,7 +137,7 @@ class Lease(Component):
     async def _send_resign_notices(self) -> None:
         if self._predecessor is not None and self._predecessor.address:
             _, address, token = self._predecessor
-            for _ in range(round(TIMING.resign_notices / TIMING.lease_retry)):
+            for _ in range(round(_RESIGN_NOTICES_S / TIMING.lease_retry)):
                 with contextlib.suppress(OSError):
                     self._socket.sendto(token.encode(), (address, RESIGN_PORT))
                 await asyncio.sleep(TIMING.lease_retry)

@@ -23,7 +23,6 @@ from weave_py.arguments.parser import Option, UsageError
 from weave_py.clusters.gateway.assemble import Replica
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.network import read_pod, require_forwarding
-from weave_py.clusters.gateway.timing import TIMING
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
@@ -34,6 +33,8 @@ from weave_py.log import configure_logging
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.supervisor import Supervisor
 
+# How long the active gateway waits for its Secret.
+_SECRET_TIMEOUT_S = 30.0
 _DEBUG = Option("--debug", "log every step", "")
 
 
@@ -91,7 +92,7 @@ async def _take_over(replica: Replica, context: ReplicaContext) -> None:
 
 async def _run_active(replica: Replica, context: ReplicaContext) -> None:
     read_secret = partial(context.client.get, SECRETS, OBJECT_NAME, context.namespace)
-    secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", TIMING.secret_timeout, context.log)
+    secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
     async with replica.assemble_active(secret).running():
         await asyncio.Event().wait()
 

@@ -9,17 +9,11 @@ from mesh.base.timing import Timing as MeshTiming
 class Timing(NamedTuple):
     """All values are in seconds."""
 
-    # The holder renews the Lease at this interval, and a standby reads it as often.
-    lease_interval: float = 1.0
     # A standby takes over once it has seen no renewal for this long, while the API server was answering.
     lease_duration: int = 3
     # The limit for one request about the Lease, and the pause after a failed one.
     lease_timeout: float = 2.0
     lease_retry: float = 0.25
-    # For how long the previous holder is told to resign. It reads the Lease itself as soon as it can.
-    resign_notices: float = 60.0
-    # How long the active gateway waits for its Secret.
-    secret_timeout: float = 30.0
     # The interval of heartbeats on each link, and the silence after which the link is closed. The end that dials waits
     # for one more interval, so that the other end has room for its new connection.
     link_heartbeat: float = 0.5

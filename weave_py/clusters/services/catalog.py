@@ -34,8 +34,12 @@ from weave_py.clusters.services.model import (
     Source,
 )
 from weave_py.clusters.services.table import ExportTable
-from weave_py.clusters.services.timing import TIMING
 from weave_py.clusters.state import Exports
+
+# An unreachable cluster keeps its endpoints for longer than a failover of its gateway takes. With the 4 s in which
+# a silent link is noticed, this leaves 2 s of the promised 15 s for the writes. A new gateway waits as long for the
+# clusters that its predecessor knew.
+_WITHDRAW_AFTER_S = 9.0
 
 
 class Catalog:
@@ -62,7 +66,7 @@ class Catalog:
         self._oversized: set[PeerName] = set()
         self._deadlines: dict[PeerName, Timer] = {}
         self._withdrawn: set[PeerName] = set()
-        scheduler.call_later(TIMING.withdraw_after, self._finish_start)
+        scheduler.call_later(_WITHDRAW_AFTER_S, self._finish_start)
 
     def list_keys(self) -> list[ServiceKey]:
         return [key for table in self._tables.values() for key in table.services]
@@ -114,7 +118,7 @@ class Catalog:
         for peer in self._deadlines.keys() - unreachable:
             self._deadlines.pop(peer).cancel()
         for peer in unreachable - self._deadlines.keys():
-            self._deadlines[peer] = self._scheduler.call_later(TIMING.withdraw_after, partial(self._withdraw, peer))
+            self._deadlines[peer] = self._scheduler.call_later(_WITHDRAW_AFTER_S, partial(self._withdraw, peer))
         # The retained table of a cluster that returns may be hours old, so its endpoints wait for the current one.
         self._withdrawn &= unreachable | (self._members.keys() - self._current)
         for peer in self._tables.keys() - self._current - self._members.keys():

@@ -35,7 +35,6 @@ from weave_py.clusters.services.objects import (
     LocalService,
     LocalSlice,
 )
-from weave_py.clusters.services.timing import TIMING
 from weave_py.clusters.services.wire import CHANNEL, ExportsCodec
 from weave_py.clusters.services.work_queue import WorkQueue
 from weave_py.clusters.services.writer import Writer
@@ -45,6 +44,8 @@ from weave_py.kube.custom_resources import Discovered, Failed, watch_custom_reso
 from weave_py.kube.resource import ENDPOINT_SLICES, NAMESPACES, SERVICE_EXPORTS, SERVICE_IMPORTS, SERVICES, Resource
 from weave_py.kube.watch import Applied, Deleted, Event, Reflector, Synced, Trim, watch
 
+# Changes of exports within this time travel in one message.
+_PUBLISH_DELAY_S = 0.02
 # The number of requests that may be in flight.
 _WORKERS = 16
 _WATCHED: dict[Resource, Trim] = {
@@ -81,7 +82,7 @@ class ServicesController:
         self._reflectors = {resource: Reflector(trim, Random()) for resource, trim in _WATCHED.items()}
         self._is_synced = asyncio.Event()
         self._changed_exports: set[ServiceKey] = set()
-        self._publication = CoalescedCall(scheduler, TIMING.publish_delay, self._publish_exports)
+        self._publication = CoalescedCall(scheduler, _PUBLISH_DELAY_S, self._publish_exports)
         # The Services that wait for each missing namespace.
         self._waiting: dict[str, set[ServiceKey]] = {}
 

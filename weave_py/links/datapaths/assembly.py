@@ -37,7 +37,9 @@ from weave_py.links.datapaths.builders import BUILDERS, BuildContext, Builder
 from weave_py.links.datapaths.inherited import remove_devices, retire_datapath
 from weave_py.links.datapaths.restorers import restore_sleeve_tap
 from weave_py.links.datapaths.setup import HostDatapath
-from weave_py.links.datapaths.timing import TIMING
+
+# How often old MAC addresses are aged out.
+_MAC_EXPIRY_S = 60.0
 
 
 class UdpBindError(OSError):
@@ -156,7 +158,7 @@ class DataPaths:
     async def expire_macs(self) -> None:
         """Age out MAC addresses, until cancelled."""
         while True:
-            await asyncio.sleep(until_aligned_tick(TIMING.mac_expiry, time.time()))
+            await asyncio.sleep(until_aligned_tick(_MAC_EXPIRY_S, time.time()))
             self.frames.macs.expire(self._context.loop.time())
 
     async def retire_inherited(self) -> None:

@@ -13,6 +13,9 @@ from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan.external import remove_vxlans
 from weave_py.links.datapaths.timing import TIMING
 
+# The time that the neighbours' routes need to converge on a new link.
+_ROUTE_CONVERGENCE_S = 0.3
+
 
 async def retire_datapath(
     hosts: Collection[str],
@@ -26,7 +29,7 @@ async def retire_datapath(
     deadline = loop.time() + timeout_s
     while not set(hosts) <= set(list_reached()) and loop.time() < deadline:
         await asyncio.sleep(TIMING.handover_poll)
-    await asyncio.sleep(TIMING.route_convergence)
+    await asyncio.sleep(_ROUTE_CONVERGENCE_S)
     try:
         await asyncio.to_thread(remove)
     except HostError as error:

@@ -14,8 +14,9 @@ from weave_py.npc.compiler.orphans import ORPHANED
 from weave_py.npc.kernel.frames import TAG_DROPS
 from weave_py.npc.kernel.packet import TCP, PacketHeaders, parse_headers
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.timing import TIMING
 
+# A connection that keeps retrying is logged at most this often.
+_DROP_REPORT_INTERVAL_S = 60.0
 PREFIX = "wnpc:"
 _MAX_RECENT = 1000
 _MAX_FLOWS = 10_000
@@ -127,7 +128,7 @@ class DropLog:
     def _should_report(self, direction: Direction, packet: PacketHeaders, now: float) -> bool:
         flow = (direction, packet.source, packet.destination, packet.protocol, packet.port)
         before = self._reported_at.get(flow)
-        if before is not None and now - before < TIMING.drop_report_interval:
+        if before is not None and now - before < _DROP_REPORT_INTERVAL_S:
             return False
         self._reported_at[flow] = now
         self._reported_at.move_to_end(flow)

@@ -15,6 +15,8 @@ from linux.nft.nfqueue import PacketQueue
 from weave_py.npc.names.queue_table import QUEUE
 from weave_py.npc.timing import TIMING
 
+# The learner of DNS names is killed when it has held a response this long. Resolvers ask again after 1 to 5 s.
+_LEARNER_STALL_S = 1.0
 # The list of all addresses fits into the socket, so that the learner never waits for weave-npc.
 _MAX_LINE_BYTES = 4 << 20
 _SO_SNDBUFFORCE = 32
@@ -86,12 +88,12 @@ class LearnerProcess:
         oldest, checks = None, 0
         ended = asyncio.ensure_future(self._process.wait())
         try:
-            while not (await asyncio.wait([ended], timeout=TIMING.learner_stall / _STALL_CHECKS))[0]:
+            while not (await asyncio.wait([ended], timeout=_LEARNER_STALL_S / _STALL_CHECKS))[0]:
                 # Checks are counted instead of seconds, since this process may itself have been suspended.
                 previous, oldest = oldest, self._queue.find_oldest()
                 checks = checks + 1 if oldest is not None and oldest == previous else 1
                 if checks >= _STALL_CHECKS:
-                    self._kill(f"held a DNS response for {TIMING.learner_stall:.0f} s and was killed")
+                    self._kill(f"held a DNS response for {_LEARNER_STALL_S:.0f} s and was killed")
         finally:
             ended.cancel()
         return f"the learner {self._fault or f'exited with status {self._process.returncode}'}"
@@ -101,7 +103,7 @@ class LearnerProcess:
         self._writer.close()
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(TIMING.learner_stall):
+                async with asyncio.timeout(_LEARNER_STALL_S):
                     await self._process.wait()
         finally:
             self.close()

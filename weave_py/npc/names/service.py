@@ -26,6 +26,8 @@ from weave_py.npc.names.servers import TrustedServers
 from weave_py.npc.names.sets import POLICY_TABLE
 from weave_py.npc.timing import TIMING
 
+# A commit of policies waits this long for the learner, which leaves a starting pod time within `admit_timeout`.
+_LEARNER_WAIT_S = 2.0
 EVENTS = ("responses", "malformed", "evictions", "restarts")
 _WARNING, _SERVERS_WARNING = "names", "dns-servers"
 
@@ -134,7 +136,7 @@ class EgressNames:
                 await learner.ask(topic)
 
         if self._learner is not None:
-            await asyncio.wait([self._loop.create_task(ask(self._learner))], timeout=TIMING.learner_wait)
+            await asyncio.wait([self._loop.create_task(ask(self._learner))], timeout=_LEARNER_WAIT_S)
 
     def _schedule_reconcile(self) -> None:
         self._settled.clear()
@@ -142,7 +144,7 @@ class EgressNames:
 
     async def _await_settled(self) -> None:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TIMING.learner_wait):
+            async with asyncio.timeout(_LEARNER_WAIT_S):
                 await self._settled.wait()
 
     # --- reconciliation ---
