@@ -17,7 +17,7 @@ import time
 from pathlib import Path
 
 import fastdp
-from fastdp.maps import KEY, FloodTree, KernelRoute, PathKind, ProgramConfig, pack_host
+from fastdp.maps import KEY, FloodTree, KernelPathKind, KernelRoute, ProgramConfig, pack_host
 from lab.net import require_root, run
 from linux.bpf import tc
 from linux.bpf.elf import BpfObject, parse_object
@@ -40,7 +40,7 @@ def _load_programs(content: BpfObject) -> tuple[LoadedObject, float]:
     tc.attach(device, loaded.programs)
     loaded.maps["config"].set(KEY.pack(0), ProgramConfig(_LOCAL_SHORT_ID, _LOCAL_SHORT_ID, 0, 0, device).pack())
     for short_id in range(1, _MAX_HOPS + 1):
-        route = KernelRoute(PathKind.FAST, pack_host("10.99.0.2"), pack_host("10.99.0.1"), device, short_id)
+        route = KernelRoute(KernelPathKind.FAST, pack_host("10.99.0.2"), pack_host("10.99.0.1"), device, short_id)
         loaded.maps["peers"].set(KEY.pack(short_id), route.pack())
     return loaded, verify_ms
 

@@ -15,7 +15,7 @@ from typing import Any
 
 from tests.mesh.sim import Network, Node
 from weave_py.monitor.collect import MonitorSources
-from weave_py.monitor.journal import Journal
+from weave_py.monitor.journal import EventJournal
 from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.service import MeshMonitor
 
@@ -51,7 +51,9 @@ def add_monitor(network: Network, node: Node) -> MeshMonitor:
     service: Any = _Service(node)
     log = logging.getLogger("bench")
     source = MonitorSources(service, no_data_paths, None, None, no_data_paths, list, "", PolicyPoller(expected=False))
-    monitor = MeshMonitor(source, Journal(None, log), log, lambda: 1e9 + network.clock.now(), network.clock.call_later)
+    monitor = MeshMonitor(
+        source, EventJournal(None, log), log, lambda: 1e9 + network.clock.now(), network.clock.call_later
+    )
     monitor.open_channel()
 
     def on_tick() -> None:

@@ -92,7 +92,7 @@ class _Resolution:
 _Waiter = tuple[DnsClient, Query, _Resolution]
 
 
-class Forwarder:
+class QueryForwarder:
     """A caching forwarder. `entropy(n)` returns n unpredictable bytes; `domain` is our zone, in wire format.
 
     `charge(client, size)` is called for each response that came over TCP, with its size in bytes.

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from dns.authoritative import NotAuthoritative, Zone
 from dns.clients import ClientPolicy, HostNetworks, parse_networks
-from dns.forwarder import BUCKETS_S, MAX_TRANSMISSIONS, MAX_WAITING, Forwarder
+from dns.forwarder import BUCKETS_S, MAX_TRANSMISSIONS, MAX_WAITING, QueryForwarder
 from dns.interfaces import ClientNetworks, DnsClient, NameJournal
 from dns.listener import Listener, open_listener
 from dns.message import MessageError, Query, build_response, error_response, parse_query
@@ -90,7 +90,7 @@ class NameService(NameRegistry):
         if networks is not None:
             self.zone.get_scope = networks.get_scope
         self._sockets = UpstreamSockets(self._loop, settings.timeout)
-        self._forwarder = Forwarder(
+        self._forwarder = QueryForwarder(
             self._sockets,
             LoopScheduler(self._loop),
             timeout=settings.timeout,

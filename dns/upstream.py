@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
-from dns.forwarder import Forwarder
+from dns.forwarder import QueryForwarder
 from dns.mmsg import disconnect
 from dns.resolv_conf import UpstreamServer, parse_resolv_conf
 
@@ -43,7 +43,7 @@ class _QuerySocket:
 class UpstreamSockets:
     """Implements `dns.forwarder.Upstream` on the event loop. `timeout`: seconds for a TCP exchange."""
 
-    forwarder: Forwarder
+    forwarder: QueryForwarder
 
     def __init__(self, loop: asyncio.AbstractEventLoop, timeout: float) -> None:
         self._loop = loop

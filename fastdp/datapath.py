@@ -16,9 +16,9 @@ from fastdp.codec import make_vni, parse_probe_reply, split_vni
 from fastdp.diagnostics import describe_path, describe_programs
 from fastdp.esp import UDP_FEATURE
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
-from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, Selector, find_esp_problem
+from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, TrafficSelector, find_esp_problem
 from fastdp.kernel import AttachedPrograms, KernelError
-from fastdp.maps import KernelRoute, LinkCounters, PathKind, UpcallReason, format_host, pack_host
+from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters, UpcallReason, format_host, pack_host
 from fastdp.probes import KernelProbes
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
@@ -140,7 +140,7 @@ class EbpfDataPath(VxlanDataPath):
         try:
             device = self.kernel.ensure_device(self.choose_port(params))
             per_peer = params.features.get(PER_PEER_FEATURE) == "1"
-            route = KernelRoute(PathKind.FAST, pack_host(remote), pack_host(local), device, per_peer=per_peer)
+            route = KernelRoute(KernelPathKind.FAST, pack_host(remote), pack_host(local), device, per_peer=per_peer)
             return FastForwarder(self, params, events, route, self._create_session(params))
         except (KernelError, IpsecError, OSError, ValueError) as error:
             raise OverlayError(str(error)) from error
@@ -151,7 +151,7 @@ class EbpfDataPath(VxlanDataPath):
             return None
         port, key = self.choose_port(params), params.session_key
         self._ipsec.protect_port(port)
-        selector = Selector(params.local_address[0], params.remote_address[0], port)
+        selector = TrafficSelector(params.local_address[0], params.remote_address[0], port)
         if key is None:
             return None
         # The entry of an earlier, unencrypted link may still be in use, and ESP refuses its device's packets.

@@ -30,7 +30,7 @@ _TCP_ACK, _TCP_SYN = 0x5010, 0x5002
 _DYNAMIC_PORTS = 0xC000
 
 
-class ProbeKind(IntEnum):
+class DirectProbeKind(IntEnum):
     """A probe's kind. UDP alone would pass filters that admit only VXLAN, and an ACK those for established TCP."""
 
     ICMP = 1
@@ -46,7 +46,7 @@ class ProbeMarker(NamedTuple):
     receiver: int
     connection_uid: int
     serial: int
-    kind: ProbeKind
+    kind: DirectProbeKind
 
 
 def encode_direct_probe(
@@ -57,15 +57,18 @@ def encode_direct_probe(
     The IP packet has `mtu` bytes, except that a SYN is as short as possible.
     """
     v6 = len(source) > 4
-    size = max(0 if marker.kind is ProbeKind.SYN else mtu, _MARKER_OFFSET + _MARKER.size)
+    size = max(0 if marker.kind is DirectProbeKind.SYN else mtu, _MARKER_OFFSET + _MARKER.size)
     header_size = _IPV6_BYTES if v6 else _IPV4_BYTES
     length = size - header_size
-    protocol = {ProbeKind.ICMP: _ICMPV6 if v6 else ProbeKind.ICMP, ProbeKind.SYN: ProbeKind.TCP}.get(
-        marker.kind, marker.kind
-    )
+    protocol = {
+        DirectProbeKind.ICMP: _ICMPV6 if v6 else DirectProbeKind.ICMP,
+        DirectProbeKind.SYN: DirectProbeKind.TCP,
+    }.get(marker.kind, marker.kind)
     before, after = _encode_transport(marker.kind, v6, length, entropy)
     after = after.ljust(_MARKER_OFFSET - header_size - len(before) - 2, b"\0") + _MARKER.pack(_MAGIC, _REQUEST, *marker)
-    pseudo_header = b"" if protocol == ProbeKind.ICMP else source + destination + struct.pack(">HH", protocol, length)
+    pseudo_header = (
+        b"" if protocol == DirectProbeKind.ICMP else source + destination + struct.pack(">HH", protocol, length)
+    )
     # The padding adds nothing to the sum. In UDP, zero would mean that there is no checksum.
     transport = before + (checksum(pseudo_header + before + after) or 0xFFFF).to_bytes(2, "big") + after
     if v6:
@@ -76,17 +79,17 @@ def encode_direct_probe(
     return (macs + header + source + destination + transport).ljust(ETHERNET_HEADER + size, b"\0")
 
 
-def _encode_transport(kind: ProbeKind, v6: bool, length: int, entropy: int) -> tuple[bytes, bytes]:
+def _encode_transport(kind: DirectProbeKind, v6: bool, length: int, entropy: int) -> tuple[bytes, bytes]:
     """Return a transport header's bytes before and after its checksum. TCP and ICMP belong to no connection."""
     ports = struct.pack(">HH", entropy >> 16 | _DYNAMIC_PORTS, entropy & 0xFFFF | _DYNAMIC_PORTS)
     match kind:
-        case ProbeKind.UDP:
+        case DirectProbeKind.UDP:
             return ports + struct.pack(">H", length), b""
-        case ProbeKind.TCP:
+        case DirectProbeKind.TCP:
             return ports + struct.pack(">IIHH", entropy, entropy, _TCP_ACK, 0xFFFF), b""
-        case ProbeKind.SYN:
+        case DirectProbeKind.SYN:
             return ports + struct.pack(">IIHH", entropy, 0, _TCP_SYN, 0xFFFF), b""
-        case ProbeKind.ICMP:
+        case DirectProbeKind.ICMP:
             return bytes((_ECHO_REPLY[v6], 0)), ports
 
 
@@ -95,6 +98,6 @@ def parse_direct_reply(frame: bytes) -> ProbeMarker | None:
     if len(frame) < ETHERNET_HEADER + _MARKER_OFFSET + _MARKER.size:
         return None
     magic, state, sender, receiver, uid, serial, kind = _MARKER.unpack_from(frame, ETHERNET_HEADER + _MARKER_OFFSET)
-    if (magic, state) != (_MAGIC, _REPLY) or kind not in tuple(ProbeKind):
+    if (magic, state) != (_MAGIC, _REPLY) or kind not in tuple(DirectProbeKind):
         return None
-    return ProbeMarker(sender, receiver, uid, serial, ProbeKind(kind))
+    return ProbeMarker(sender, receiver, uid, serial, DirectProbeKind(kind))

@@ -20,7 +20,7 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
-from fastdp.direct_codec import ProbeKind
+from fastdp.direct_codec import DirectProbeKind
 from fastdp.timing import TIMING
 from mesh.base.timers import Backoff
 
@@ -42,7 +42,7 @@ class Attempt(NamedTuple):
 
     source: bytes
     destination: bytes
-    kinds: Collection[ProbeKind]
+    kinds: Collection[DirectProbeKind]
 
 
 class _AddressRotation:
@@ -72,9 +72,9 @@ class DirectPath:
         # The number of the open round, or None.
         self.serial: int | None = None
         # The kinds of probe that the last failed round lost.
-        self.lost: Collection[ProbeKind] = ()
+        self.lost: Collection[DirectProbeKind] = ()
         self._sources, self._destinations = _AddressRotation(), _AddressRotation()
-        self._unanswered: set[ProbeKind] = set()
+        self._unanswered: set[DirectProbeKind] = set()
         self._attempts = self._successes = self._failures = 0
         self._started_at = self._retry_at = 0.0
 
@@ -87,7 +87,7 @@ class DirectPath:
         """Open a round, unless one is open or the backoff after a failure lasts. `attempt` must follow."""
         if self.serial is None and now >= self._retry_at:
             self.serial, self._started_at = serial, now
-            self._unanswered, self._attempts = set(ProbeKind), 0
+            self._unanswered, self._attempts = set(DirectProbeKind), 0
 
     def attempt(self, sources: Collection[bytes], destinations: Collection[bytes], now: float) -> Attempt | None:
         """Return the open round's next probes between two hosts' addresses, or None if the round has failed."""
@@ -105,7 +105,7 @@ class DirectPath:
             self.state = DirectState.FAILED
         return None
 
-    def on_reply(self, serial: int, kind: ProbeKind) -> bool:
+    def on_reply(self, serial: int, kind: DirectProbeKind) -> bool:
         """Handle a reflected probe. Return whether the lease was extended."""
         if serial != self.serial:
             return False

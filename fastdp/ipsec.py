@@ -41,7 +41,7 @@ class IpsecError(Exception):
     """The kernel cannot encrypt. The message is one line for people."""
 
 
-class Selector(NamedTuple):
+class TrafficSelector(NamedTuple):
     """A traffic selector: the packets between two hosts to one UDP port."""
 
     local: str
@@ -69,7 +69,7 @@ class EspSession:
     """
 
     ipsec: "Ipsec"
-    selector: Selector
+    selector: TrafficSelector
     key: bytes = b""
     peer_key: bytes = b""
     ourself: PeerName = _NOBODY
@@ -259,7 +259,7 @@ class Ipsec:
         self._is_served = is_served
         self._later = later
         self._log = log
-        self._selectors: dict[Selector, _SelectorState] = {}
+        self._selectors: dict[TrafficSelector, _SelectorState] = {}
         self._ports: set[int] = set()
         # The sockets for ESP in UDP, by IP version.
         self._receivers: dict[int, socket.socket] = {}
@@ -296,7 +296,7 @@ class Ipsec:
         own_policies = [policy for policy in self.xfrm.list_policies() if policy.reqid == REQID]
         for policy in own_policies:
             if policy.direction is XfrmDirection.OUT and policy.target in served:
-                selector = Selector(policy.source, policy.target, policy.port)
+                selector = TrafficSelector(policy.source, policy.target, policy.port)
                 outbound = XfrmState(selector.local, selector.remote, policy.spi, REQID) if policy.spi else None
                 self._selectors[selector] = _SelectorState([EspSession(self, selector, outbound=outbound)], policy.spi)
         needed = set(self._list_policies())
@@ -364,7 +364,7 @@ class Ipsec:
             self._write_rules()
             self.xfrm.set_policy(selector.outbound(0))
 
-    def set_outbound_spi(self, selector: Selector, spi: int) -> None:
+    def set_outbound_spi(self, selector: TrafficSelector, spi: int) -> None:
         """Send a selector's packets through this association. Raises XfrmError, OSError."""
         entry = self._selectors[selector]
         self.xfrm.set_policy(selector.outbound(spi))
@@ -419,7 +419,7 @@ class Ipsec:
         for state in filter(None, (*session.inbound, session.outbound, session.trial)):
             self.xfrm.delete_sa(state)
 
-    def _choose_outbound(self, selector: Selector, entry: _SelectorState) -> None:
+    def _choose_outbound(self, selector: TrafficSelector, entry: _SelectorState) -> None:
         """Choose the association for outgoing packets: that of a current session, as the peer may lack others."""
         usable = [session for session in entry.sessions if session.outbound is not None]
         current = [session for session in usable if not session.ended] or usable

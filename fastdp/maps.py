@@ -55,7 +55,7 @@ DROPS = (
 )  # fmt: skip
 
 
-class PathKind(IntEnum):
+class KernelPathKind(IntEnum):
     """The data path that carries frames to a peer."""
 
     NONE = 0
@@ -96,7 +96,7 @@ class ProgramConfig(NamedTuple):
 class KernelRoute(NamedTuple):
     """The kernel's route to a peer (`struct peer`)."""
 
-    kind: PathKind
+    kind: KernelPathKind
     next_hop: bytes = bytes(16)
     local: bytes = bytes(16)
     device: int = 0  # the ifindex of the external VXLAN device
@@ -119,11 +119,11 @@ class KernelRoute(NamedTuple):
     @classmethod
     def unpack(cls, value: bytes) -> "KernelRoute":
         next_hop, local, device, _, tx_ifindex, kind, per_peer, _, is_neighbour, link, upstream = _PEER.unpack(value)
-        route = cls(PathKind(kind), next_hop, local, device, link, bool(per_peer), tx_ifindex, bool(is_neighbour))
+        route = cls(KernelPathKind(kind), next_hop, local, device, link, bool(per_peer), tx_ifindex, bool(is_neighbour))
         return route._replace(upstream=upstream & NO_LINK, retained=bool(upstream & _RETAINED))
 
 
-NO_ROUTE = KernelRoute(PathKind.NONE)
+NO_ROUTE = KernelRoute(KernelPathKind.NONE)
 
 
 class FloodTree(NamedTuple):

@@ -18,7 +18,7 @@ from fastdp.codec import HoldCause, make_vni, parse_probe_reply
 from fastdp.diagnostics import describe_path
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.kernel import KernelError
-from fastdp.maps import KernelRoute, LinkCounters, PathKind, format_host, pack_host
+from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters, format_host, pack_host
 from fastdp.timing import TIMING
 from linux.bpf import socket_filter
 from linux.interface_counters import read_interface_counters
@@ -153,7 +153,10 @@ class PerPeerDataPath(VxlanDataPath):
             raise OverlayError(f"the peer's MTU {peer_mtu} exceeds ours, and {self._problem}")
         try:
             return FastForwarder(
-                self, params, events, KernelRoute(PathKind.FAST, pack_host(remote), pack_host(local), per_peer=True)
+                self,
+                params,
+                events,
+                KernelRoute(KernelPathKind.FAST, pack_host(remote), pack_host(local), per_peer=True),
             )
         except (OSError, ValueError) as error:
             raise OverlayError(str(error)) from error

@@ -11,7 +11,17 @@ from typing import Protocol
 
 from fastdp import maps
 from fastdp.codec import SHORT_ID_MASK, make_vni
-from fastdp.maps import KEY, NO_LINK, NO_ROUTE, NO_SHORT_ID, FloodTree, KernelRoute, PathKind, ProgramConfig, mac_key
+from fastdp.maps import (
+    KEY,
+    NO_LINK,
+    NO_ROUTE,
+    NO_SHORT_ID,
+    FloodTree,
+    KernelPathKind,
+    KernelRoute,
+    ProgramConfig,
+    mac_key,
+)
 from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
 from mesh.base.names import PeerName
@@ -96,7 +106,7 @@ class KernelTable:
         for short_id, value in enumerate(self._maps["peers"].values() if self._config.vxlan_ifindex else ()):
             if value != bytes(len(value)):
                 route = self._routes[short_id] = KernelRoute.unpack(value)
-                if route.kind is PathKind.FAST and not may_inherit(route.next_hop):
+                if route.kind is KernelPathKind.FAST and not may_inherit(route.next_hop):
                     self._delete_route(short_id)
         self._trees = {}
         for key in self._maps["trees"].list_keys():
@@ -109,7 +119,7 @@ class KernelTable:
         self._mark_inherited_neighbours()
         self._unlearned = set(self._routes)
         for short_id, route in self._routes.items():
-            if route.kind is PathKind.FAST:
+            if route.kind is KernelPathKind.FAST:
                 self.retention.entries[short_id] = RetainedEntry(None, _find_trees_with(short_id, self._trees))
         self._clear_tx_devices(lambda route: route.tx_ifindex not in self._list_tx_ifindexes())
         for address in self._maps["sources"].list_keys():
@@ -129,7 +139,7 @@ class KernelTable:
             return
         users = Counter(route.next_hop for route in self._routes.values())
         for short_id, route in self._routes.items():
-            if route.kind is PathKind.FAST and (route.tx_ifindex or users[route.next_hop] == 1):
+            if route.kind is KernelPathKind.FAST and (route.tx_ifindex or users[route.next_hop] == 1):
                 self._write_route(short_id, route._replace(is_neighbour=True))
 
     def short_id(self, name: PeerName) -> int | None:
@@ -139,7 +149,11 @@ class KernelTable:
 
     def floods_to(self, source: PeerName, hop: PeerName) -> bool:
         tree, short_id = self._trees.get(self._find_entry_id(source)), self._find_entry_id(hop)
-        return tree is not None and short_id in tree.hops and self._routes.get(short_id, NO_ROUTE).kind is PathKind.FAST
+        return (
+            tree is not None
+            and short_id in tree.hops
+            and self._routes.get(short_id, NO_ROUTE).kind is KernelPathKind.FAST
+        )
 
     def _find_entry_id(self, name: PeerName) -> int:
         """Return the short id of a peer's entries. One that has just joined may have retained entries."""
@@ -281,12 +295,12 @@ class KernelTable:
         """Return the entry for a peer that is reached over a link."""
         resolved = self._resolve_link(forwarder)
         if resolved is None:
-            return KernelRoute(PathKind.SLEEVE)
+            return KernelRoute(KernelPathKind.SLEEVE)
         hop, route = resolved
         if hop == name:
             tx_ifindex = self._find_tx_ifindex(forwarder, make_vni(self._config.ourself, short_id))
             return route._replace(tx_ifindex=tx_ifindex, is_neighbour=True)
-        return KernelRoute(PathKind.SLEEVE) if route.per_peer else route
+        return KernelRoute(KernelPathKind.SLEEVE) if route.per_peer else route
 
     def _update_short_ids(self, names: Sequence[PeerName]) -> None:
         """Update the owners of short ids; if several peers claim one, the lowest name owns it."""
@@ -411,10 +425,10 @@ class KernelTable:
             return None
         routes, trees = self._settled
         settled = routes.get(short_id, NO_ROUTE)
-        if settled.kind is PathKind.FAST and self.is_admitted(settled.next_hop) and not settled.is_neighbour:
+        if settled.kind is KernelPathKind.FAST and self.is_admitted(settled.next_hop) and not settled.is_neighbour:
             self._write_tree(short_id, trees.get(short_id, _LEAF))
             return settled
-        return route if route.kind is PathKind.FAST else None
+        return route if route.kind is KernelPathKind.FAST else None
 
     def _is_replaced(self, short_id: int, retained: Mapping[int, KernelRoute], desired: KernelRoute | None) -> bool:
         """Return whether a retained entry gives way to the topology's route at once."""
@@ -425,7 +439,7 @@ class KernelTable:
             return False
         if not retained[short_id].is_neighbour:
             retained_neighbours = {route.next_hop for route in retained.values() if route.is_neighbour}
-            return desired.kind is PathKind.FAST or retained[short_id].next_hop not in retained_neighbours
+            return desired.kind is KernelPathKind.FAST or retained[short_id].next_hop not in retained_neighbours
         # Sleeve is established first, so a neighbour with a fastdp link is worth a short wait.
         has_fast_link = owner in self._addresses and self._link_counts[self._addresses[owner]] > 0
         return desired.is_neighbour or (self._topology.unicast(owner) == owner and not has_fast_link)

@@ -44,7 +44,7 @@ class Key(Enum):
 KeyType = Key | tuple[Key, ...]
 
 
-class Member(NamedTuple):
+class SetMember(NamedTuple):
     """A set element: its key, the last key if it is an interval, and its verdict or value if the set is a map."""
 
     key: bytes
@@ -80,15 +80,15 @@ def encode_key(key_type: KeyType, *values: str) -> bytes:
     return b"".join(_pad_part(_encode_part(key, value)) for key, value in zip(key_parts, values, strict=True))
 
 
-def parse_interval(key_type: Key, value: str) -> Member:
+def parse_interval(key_type: Key, value: str) -> SetMember:
     """Convert a network or an address to an interval. Raises ValueError."""
     net = ip_network(value)
     if len(net.network_address.packed) != key_type.value.size:
         raise ValueError(f"{value} does not have the address family of the set")
-    return Member(net.network_address.packed, net.broadcast_address.packed)
+    return SetMember(net.network_address.packed, net.broadcast_address.packed)
 
 
-def encode_members(members: Iterable[Member], key_type: KeyType, *, interval: bool) -> Iterator[bytes]:
+def encode_members(members: Iterable[SetMember], key_type: KeyType, *, interval: bool) -> Iterator[bytes]:
     """Yield the encoded elements that represent these members in a set."""
     is_concatenation = len(split_key_type(key_type)) > 1
     for member in members:
@@ -106,7 +106,7 @@ def encode_members(members: Iterable[Member], key_type: KeyType, *, interval: bo
                 )
 
 
-def _encode_element(member: Member, end: bytes = b"") -> bytes:
+def _encode_element(member: SetMember, end: bytes = b"") -> bytes:
     if member.verdict is None and not (member.value or member.comment or end or len(member.key) % 4):
         return _encode_key_headers(len(member.key)) + member.key
     attributes = [nested(1, attribute(1, member.key))]

@@ -18,7 +18,7 @@ from linux.netlink.codec import NLM_F_APPEND, NLM_F_CREATE, be32, be64, nested, 
 from linux.nft.elements import (
     Key,
     KeyType,
-    Member,
+    SetMember,
     chunk_elements,
     encode_comment,
     encode_key,
@@ -212,7 +212,7 @@ class Transaction:
         """Create a map from keys to values in network byte order, unless it exists."""
         self._add_set(name, key, _SET_MAP, "", attributes=be32(6, value.value.number) + be32(7, value.value.size))
 
-    def add_anonymous_set(self, key: KeyType, members: Iterable[Member], *, interval: bool = False) -> AnonymousSet:
+    def add_anonymous_set(self, key: KeyType, members: Iterable[SetMember], *, interval: bool = False) -> AnonymousSet:
         """Create an anonymous set for one rule of this transaction; the kernel deletes it with the rule."""
         set_id = self._add_set(ANONYMOUS_NAME, key, _ANONYMOUS_CONSTANT | (_SET_INTERVAL if interval else 0), "")
         items = encode_members(members, key, interval=interval)
@@ -242,11 +242,11 @@ class Transaction:
         """Delete an existing set or map that no rule uses."""
         self._add_message(DELSET, 0, string(2, name), self._describe_object("set", name))
 
-    def add_members(self, name: str, key: KeyType, members: Iterable[Member], *, interval: bool = False) -> None:
+    def add_members(self, name: str, key: KeyType, members: Iterable[SetMember], *, interval: bool = False) -> None:
         """Add elements to a set or map. An existing element is not an error; an existing interval must be equal."""
         self._add_element_messages(NEWELEMENT, NLM_F_CREATE, name, encode_members(members, key, interval=interval))
 
-    def delete_members(self, name: str, key: KeyType, members: Iterable[Member], *, interval: bool = False) -> None:
+    def delete_members(self, name: str, key: KeyType, members: Iterable[SetMember], *, interval: bool = False) -> None:
         """Delete elements; a missing one makes the transaction fail."""
         self._add_element_messages(DELELEMENT, 0, name, encode_members(members, key, interval=interval))
 
@@ -266,6 +266,6 @@ class Transaction:
             )
 
 
-def _parse_members(key: Key, values: Iterable[str], interval: bool) -> Sequence[Member]:
+def _parse_members(key: Key, values: Iterable[str], interval: bool) -> Sequence[SetMember]:
     """Convert text to elements. Raises ValueError if it does not fit the key's type."""
-    return [parse_interval(key, value) if interval else Member(encode_key(key, value)) for value in values]
+    return [parse_interval(key, value) if interval else SetMember(encode_key(key, value)) for value in values]

@@ -27,7 +27,7 @@ from tests.weave_py.cni.plugin import Plugin
 from tests.weave_py.kube.api_server import serving
 from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import Object, Resource
-from weave_py.clusters.gateway.manifest import Exposure, build_manifest
+from weave_py.clusters.gateway.manifest import GatewayExposure, build_manifest
 from weave_py.clusters.gateway.ports import STATUS_PORT
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME
 from weave_py.clusters.secret import KEY_BYTES, SETTINGS_KEY, ClusterSettings, encode_settings
@@ -253,7 +253,7 @@ class KubeCluster:
             status = {"addresses": addresses, "conditions": [{"type": "Ready", "status": "True"}]}
             objects.put("nodes", {"metadata": {"name": host.name}, "status": status})
         daemonset = next(item for item in yaml.safe_load_all(MANIFEST.read_text()) if item["kind"] == "DaemonSet")
-        manifest = build_manifest(daemonset, Exposure(port=NODE_PORT))
+        manifest = build_manifest(daemonset, GatewayExposure(port=NODE_PORT))
         plurals = {resource.kind: resource.plural for resource in objects.resources.values()}
         for item in (daemonset, *manifest):
             if item["kind"] in plurals:

@@ -10,7 +10,7 @@ from typing import Any
 
 from dnslib import DNSRecord
 
-from dns.forwarder import Forwarder
+from dns.forwarder import QueryForwarder
 from dns.message import parse_query
 from dns.resolv_conf import UpstreamServer
 from dns.udp import open_server_sockets
@@ -48,7 +48,7 @@ class ForwarderHarness:
         self.counts: Counter[str] = Counter()
         self.charged: Counter[bytes] = Counter()
         self.ports: set[int] = set()
-        self.forwarder = Forwarder(
+        self.forwarder = QueryForwarder(
             self,
             self.clock,
             timeout=timeout,

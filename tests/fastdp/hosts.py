@@ -15,8 +15,8 @@ from fastdp.maps import (
     NO_SHORT_ID,
     UPCALL_SIZE,
     FloodTree,
+    KernelPathKind,
     KernelRoute,
-    PathKind,
     ProgramConfig,
     UpcallReason,
     format_host,
@@ -102,7 +102,7 @@ class Lab:
 
         return within(self.underlay.host(2).namespace, make)
 
-    def route(self, short: int, kind: PathKind, hop: str = "0.0.0.0", tx_ifindex: int = 0) -> None:
+    def route(self, short: int, kind: KernelPathKind, hop: str = "0.0.0.0", tx_ifindex: int = 0) -> None:
         # Traffic with a host is counted under its number.
         route = KernelRoute(
             kind,
@@ -149,9 +149,9 @@ def open_lab() -> Iterator[Lab]:
         )
         for address in listeners:
             kernel.maps["sources"].set(pack_host(address), KEY.pack(int(address.rpartition(".")[2])))
-        made.route(ONE, PathKind.FAST, "10.99.0.1")
+        made.route(ONE, KernelPathKind.FAST, "10.99.0.1")
         for short in (THREE, FOUR):
-            made.route(short, PathKind.FAST, "10.99.0.3")
+            made.route(short, KernelPathKind.FAST, "10.99.0.3")
         for source, hop in ((ONE, THREE), (THREE, ONE), (FOUR, ONE)):
             made.write("trees", source, FloodTree((hop,), False).pack())
         made.write("trees", OURSELF, FloodTree((ONE, THREE), False).pack())

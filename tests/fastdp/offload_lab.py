@@ -13,7 +13,7 @@ from ipaddress import ip_address
 
 from fastdp.codec import make_vni
 from fastdp.kernel import AttachedPrograms
-from fastdp.maps import KEY, FloodTree, KernelRoute, PathKind, ProgramConfig, pack_host
+from fastdp.maps import KEY, FloodTree, KernelPathKind, KernelRoute, ProgramConfig, pack_host
 from fastdp.offload import Offload
 from fastdp.offload_maps import Acceptance, Exit, KernelBinding, KernelLink
 from lab.net import Underlay, inside, run
@@ -169,7 +169,7 @@ class Node:
 
     def write_route(self, **changes) -> None:
         ends = pack_host(f"10.99.0.{self.other}"), pack_host(f"10.99.0.{self.number}")
-        route = KernelRoute(PathKind.FAST, *ends, self.kernel.vxlan_ifindex, link=1, is_neighbour=True)
+        route = KernelRoute(KernelPathKind.FAST, *ends, self.kernel.vxlan_ifindex, link=1, is_neighbour=True)
         self.kernel.maps["peers"].set(KEY.pack(short_id_of(self.other)), route._replace(**changes).pack(leaf=True))
 
     def write_link(self, **changes) -> None:

@@ -7,7 +7,7 @@ from typing import cast
 
 import pytest
 
-from fastdp.maps import KernelRoute, PathKind, pack_host
+from fastdp.maps import KernelPathKind, KernelRoute, pack_host
 from fastdp.table import KernelTable
 from lab.net import run
 from lab.router import socket_in
@@ -41,7 +41,7 @@ Hops = list[PeerRoute]
 def tables(made: Lab, tunnels: dict[str, int]) -> tuple[KernelTable, Callable[[str], Hops]]:
     """A table over the programs' maps that knows a peer's addresses, and a function that returns its routes."""
     hops = {
-        one: KernelRoute(PathKind.FAST, pack_host(one), pack_host("10.99.0.2"), made.kernel.vxlan_ifindex)
+        one: KernelRoute(KernelPathKind.FAST, pack_host(one), pack_host("10.99.0.2"), made.kernel.vxlan_ifindex)
         for one in made.listeners
     }
 

@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from fastdp.direct_codec import ProbeKind, ProbeMarker, encode_direct_probe, parse_direct_reply
+from fastdp.direct_codec import DirectProbeKind, ProbeMarker, encode_direct_probe, parse_direct_reply
 from fastdp.direct_link import Attempt, DirectPath, DirectState
 from fastdp.timing import TIMING
 from mesh.overlay.frames import checksum
@@ -12,7 +12,7 @@ from tests.vectors import load
 
 MACS = bytes.fromhex("02bb00000002 02bb00000001")
 ONE, TWO, THREE, FOUR = (bytes((10, 32, 0, number)) for number in (1, 2, 3, 4))
-MARKER = ProbeMarker(1, 2, 7, 5, ProbeKind.UDP)
+MARKER = ProbeMarker(1, 2, 7, 5, DirectProbeKind.UDP)
 
 
 def reflect(frame: bytes) -> bytes:
@@ -28,14 +28,16 @@ def test_probe_matches_its_vector_and_only_its_reply_is_parsed() -> None:
     assert [parse_direct_reply(frame) for frame in (vector, reply[:100], reply[:106] + bytes(4))] == [None] * 3
 
 
-@pytest.mark.parametrize("kind", ProbeKind)
+@pytest.mark.parametrize("kind", DirectProbeKind)
 @pytest.mark.parametrize("size", [4, 16], ids=["IPv4", "IPv6"])
-def test_probe_and_reply_have_the_full_mtu_and_valid_checksums(kind: ProbeKind, size: int) -> None:
+def test_probe_and_reply_have_the_full_mtu_and_valid_checksums(kind: DirectProbeKind, size: int) -> None:
     source, destination = ONE.rjust(size, b"\xfd"), TWO.rjust(size, b"\xfd")
     request = encode_direct_probe(MARKER._replace(kind=kind), MACS, source, destination, 1377, 0xDEADBEEF)
     for packet in (request[14:], reflect(request)[14:]):
         header, protocol = (20, packet[9]) if size == 4 else (40, packet[6])
-        assert len(packet) == (94 if kind is ProbeKind.SYN else 1377) and (size == 16 or checksum(packet[:20]) == 0)
+        assert len(packet) == (94 if kind is DirectProbeKind.SYN else 1377) and (
+            size == 16 or checksum(packet[:20]) == 0
+        )
         pseudo_header = source + destination + bytes((0, protocol)) + (len(packet) - header).to_bytes(2, "big")
         assert checksum((b"" if protocol == 1 else pseudo_header) + packet[header:]) == 0
 
@@ -46,7 +48,7 @@ class Prober:
     def __init__(self, destinations: Sequence[bytes] = (TWO,)) -> None:
         self.path, self.now, self.ticks = DirectPath(), 100.0, 0
         self.destinations = list(destinations)
-        self.passes: Callable[[Attempt, ProbeKind], bool] = lambda attempt, kind: True
+        self.passes: Callable[[Attempt, DirectProbeKind], bool] = lambda attempt, kind: True
         self.attempts: list[Attempt] = []
         self.states: list[DirectState] = []
 
@@ -65,8 +67,8 @@ class Prober:
             self.now, self.ticks = self.now + TIMING.kernel_poll, self.ticks + 1
 
 
-@pytest.mark.parametrize("filtered", ProbeKind)
-def test_path_gets_no_lease_while_one_kind_of_probe_is_lost(filtered: ProbeKind) -> None:
+@pytest.mark.parametrize("filtered", DirectProbeKind)
+def test_path_gets_no_lease_while_one_kind_of_probe_is_lost(filtered: DirectProbeKind) -> None:
     prober = Prober()
     prober.passes = lambda attempt, kind: kind is not filtered
     prober.run(120)
@@ -103,8 +105,8 @@ def test_suspended_router_keeps_its_state_but_late_replies_grant_no_lease() -> N
     path = prober.path
     path.start_round(9, 101.0)
     assert path.attempt([ONE], [TWO], 101.0) and path.attempt([ONE], [TWO], 500.0)
-    assert not any(path.on_reply(8, kind) for kind in ProbeKind)
-    assert [path.on_reply(9, kind) for kind in ProbeKind] == [False, False, False, True]
+    assert not any(path.on_reply(8, kind) for kind in DirectProbeKind)
+    assert [path.on_reply(9, kind) for kind in DirectProbeKind] == [False, False, False, True]
     assert (path.state, path.lease) == (DirectState.DIRECT, 101.0 + TIMING.direct_lease)
 
 

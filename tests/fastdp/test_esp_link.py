@@ -15,8 +15,8 @@ from fastdp import esp, udp
 from fastdp.codec import ControlTag
 from fastdp.diagnostics import _describe_esp
 from fastdp.forwarder import HEALTH_FEATURE, FastForwarder
-from fastdp.ipsec import EspSession, IpsecError, Selector
-from fastdp.maps import KernelRoute, LinkCounters, PathKind
+from fastdp.ipsec import EspSession, IpsecError, TrafficSelector
+from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import XfrmState
 from weave_py.links.problems.esp import find_blocked_esp
@@ -100,7 +100,7 @@ class Host:
         self.lost_heartbeats = self.outbound_spi = 0
         local, remote = f"10.0.0.{number}", f"10.0.0.{3 - number}"
         self.session = EspSession(
-            self, Selector(local, remote, 6784), bytes(32), bytes(32), number, 3 - number, supports_udp
+            self, TrafficSelector(local, remote, 6784), bytes(32), bytes(32), number, 3 - number, supports_udp
         )
         self.params = SimpleNamespace(
             remote=3 - number,
@@ -112,7 +112,7 @@ class Host:
         )
 
     def start(self) -> None:
-        self.forwarder = FastForwarder(self, self.params, self, KernelRoute(PathKind.FAST), self.session)
+        self.forwarder = FastForwarder(self, self.params, self, KernelRoute(KernelPathKind.FAST), self.session)
         self.forwarder.confirm()
 
     def transmit(self, spi: int, payload: bytes) -> None:
@@ -157,7 +157,7 @@ class Host:
         if self.receiver_problem:
             raise IpsecError(self.receiver_problem)
 
-    def set_outbound_spi(self, selector: Selector, spi: int) -> None:
+    def set_outbound_spi(self, selector: TrafficSelector, spi: int) -> None:
         self.outbound_spi = spi
 
     def after_linger(self, remove: Callable[[], None]) -> None:

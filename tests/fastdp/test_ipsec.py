@@ -11,7 +11,7 @@ import pytest
 
 from fastdp import esp
 from fastdp.esp_rules import TABLE
-from fastdp.ipsec import EspSession, Ipsec, Selector, find_esp_problem, remove_ipsec_state
+from fastdp.ipsec import EspSession, Ipsec, TrafficSelector, find_esp_problem, remove_ipsec_state
 from lab.router import wait_until
 from linux.netlink.xfrm import Xfrm, XfrmDirection, XfrmPolicy
 from linux.nft import readback
@@ -21,7 +21,7 @@ from tests.namespaces import namespace, run, within
 NO_ESP = find_esp_problem()
 pytestmark = pytest.mark.skipif(bool(NO_ESP), reason="this kernel has no ESP: a kernel with CONFIG_INET_ESP")
 HERE, THERE = "10.0.0.1", "10.0.0.2"
-PAIR = Selector(HERE, THERE, 6784)
+PAIR = TrafficSelector(HERE, THERE, 6784)
 US, PEER = PeerName(1), PeerName(2)
 LOG = logging.getLogger("test.ipsec")
 
@@ -208,7 +208,7 @@ def test_associations_stay_while_the_peer_is_retained(host: Callable[[Callable[[
     host(work)
 
 
-def udp_session(ipsec: Ipsec, selector: Selector = PAIR, *, supports_udp: bool = True) -> EspSession:
+def udp_session(ipsec: Ipsec, selector: TrafficSelector = PAIR, *, supports_udp: bool = True) -> EspSession:
     """A connection whose peer has sent a key with an SPI of the range for ESP in UDP."""
     connection = EspSession(ipsec, selector, bytes(32), bytes(32), US, PEER, supports_udp)
     nonce, _ = esp.unpack_key_message(connection.open())
@@ -228,9 +228,9 @@ def test_spi_selects_udp_only_for_a_peer_that_announced_it(
     host(work)
 
 
-@pytest.mark.parametrize("pair", [PAIR, Selector("fd00::1", "fd00::2", 6784)], ids=["IPv4", "IPv6"])
+@pytest.mark.parametrize("pair", [PAIR, TrafficSelector("fd00::1", "fd00::2", 6784)], ids=["IPv4", "IPv6"])
 def test_next_router_receives_in_udp_from_its_first_key(
-    pair: Selector, host: Callable[[Callable[[], None]], None]
+    pair: TrafficSelector, host: Callable[[Callable[[], None]], None]
 ) -> None:
     def work() -> None:
         udp_session(World().start(), pair).switch_encapsulation(in_udp=True)
@@ -251,7 +251,7 @@ def test_trial_in_udp_arrives_without_changing_the_keys_of_traffic() -> None:
             run("ip", "-n", name, "link", "set", "eth0", "up")
         run("ip", "netns", "exec", here, "ping", "-c", "1", THERE)
         receiver = within(here, lambda: udp_session(World().start()))
-        sender = within(there, lambda: udp_session(World().start(), Selector(THERE, HERE, 6784)))
+        sender = within(there, lambda: udp_session(World().start(), TrafficSelector(THERE, HERE, 6784)))
         sender.peer = US
         before = [within(name, lambda: (spis(), policies())) for name in (here, there)]
         within(here, lambda: receiver.open_trial(in_udp=True))

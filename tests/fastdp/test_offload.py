@@ -20,7 +20,7 @@ from fastdp.codec import encode_packet, make_vni
 from fastdp.errors import KernelError
 from fastdp.maps import (
     UPCALL_SIZE,
-    PathKind,
+    KernelPathKind,
     UpcallReason,
     mac_key,
     pack_address,
@@ -646,7 +646,7 @@ def test_cached_flow_follows_its_peer_to_sleeve(lab):
     lab.choose_path("direct")
     client, _ = lab.connect(UDP)
     node = lab.nodes[1]
-    node.write_route(kind=PathKind.SLEEVE)
+    node.write_route(kind=KernelPathKind.SLEEVE)
     client.send(b"for sleeve")
     repeat_until(
         lambda: select.select([node.tap], [], [], PATIENCE_S), lambda: b"for sleeve" in os.read(node.tap, 2000)

@@ -7,7 +7,7 @@ import pytest
 
 from fastdp.codec import ControlTag, encode_heartbeat
 from fastdp.link import FastLink
-from fastdp.maps import KernelRoute, PathKind, pack_host
+from fastdp.maps import KernelPathKind, KernelRoute, pack_host
 from fastdp.probes import KernelProbes
 from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
@@ -25,7 +25,7 @@ def build_link(state):
     elif state == "silent":
         for second in range(2 * int(TIMING.hold_time)):
             link.tick(second)
-    return SimpleNamespace(peer=PEER, route=KernelRoute(PathKind.FAST, ADDRESS), link=link)
+    return SimpleNamespace(peer=PEER, route=KernelRoute(KernelPathKind.FAST, ADDRESS), link=link)
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ from fastdp.maps import (
     KEY,
     ROUTER,
     FloodTree,
+    KernelPathKind,
     KernelRoute,
     LinkCounters,
-    PathKind,
     UpcallReason,
     mac_key,
     pack_deadline,
@@ -88,7 +88,7 @@ def test_invalid_packet_is_dropped_and_counted(lab: Lab, source: str, ends: tupl
     assert lab.kernel.read_counts()[reason] == 1
 
 
-@pytest.mark.parametrize("kind", [PathKind.FAST, PathKind.SLEEVE])
+@pytest.mark.parametrize("kind", [KernelPathKind.FAST, KernelPathKind.SLEEVE])
 def test_floods_are_accepted_from_the_parent_only(lab, kind):
     """The parent need not be the next hop towards the source, and our own frames may use another data path."""
     lab.write("peers", FOUR, KernelRoute(kind, pack_host("10.99.0.3"), link=3, upstream=1).pack())
@@ -124,7 +124,7 @@ def test_hold_down_ends_without_the_router(lab, remaining):
 
 def test_unicast_of_a_peer_on_sleeve_is_delivered_from_any_relay(lab):
     """The peer goes on using its relay until it learns that its new link is established."""
-    lab.write("peers", FOUR, KernelRoute(PathKind.SLEEVE, upstream=1).pack())
+    lab.write("peers", FOUR, KernelRoute(KernelPathKind.SLEEVE, upstream=1).pack())
     lab.write("trees", FOUR, FloodTree((ONE,), False).pack())
     lab.send("10.99.0.3", encode_packet(FOUR, OURSELF, unicast("02aa00000999", "02aa00000100")))
     assert lab.read_sent() == [] and lab.kernel.read_counts()["in-unicast"] == 1
@@ -152,7 +152,7 @@ def test_relays_decrement_the_ttl(lab, destination):
         return lab.ttl if lab.read_sent() else None
 
     assert [relayed(ttl) for ttl in (200, 2, 1)] == [199, 1, None]
-    lab.write("peers", ONE, KernelRoute(PathKind.FAST, pack_host("10.99.0.1"), link=1, is_neighbour=True).pack())
+    lab.write("peers", ONE, KernelRoute(KernelPathKind.FAST, pack_host("10.99.0.1"), link=1, is_neighbour=True).pack())
     assert relayed(1) == 255, "the first relay sets it"
 
 
@@ -160,7 +160,9 @@ def test_leaf_delivers_unknown_unicast_without_flooding(lab: Lab) -> None:
     frame = unicast("02aa00000999", "02aa00000100")
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, frame))
     assert lab.read_sent() == [("10.99.0.3", encode_packet(ONE, THREE, frame))]
-    route = KernelRoute(PathKind.FAST, pack_host("10.99.0.1"), pack_host("10.99.0.2"), lab.kernel.vxlan_ifindex, 1)
+    route = KernelRoute(
+        KernelPathKind.FAST, pack_host("10.99.0.1"), pack_host("10.99.0.2"), lab.kernel.vxlan_ifindex, 1
+    )
     lab.write("peers", ONE, route.pack(leaf=True))
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, frame))
     assert lab.read_sent() == []
@@ -170,7 +172,7 @@ def test_leaf_delivers_unknown_unicast_without_flooding(lab: Lab) -> None:
 
 def test_an_unknown_sender_is_dropped(lab: Lab) -> None:
     lab.kernel.maps["sources"].delete(pack_host("10.99.0.1"))
-    lab.route(ONE, PathKind.FAST, "10.99.0.3")
+    lab.route(ONE, KernelPathKind.FAST, "10.99.0.3")
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, BROADCAST))
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, bytes(100)))
     assert lab.read_sent() == [] and lab.read_upcalls() == []
@@ -181,7 +183,7 @@ def test_heartbeats_and_frames_for_sleeve_reach_the_daemon_as_upcalls(lab: Lab) 
     lab.send("10.99.0.1", encode_packet(ONE, OURSELF, bytes(24)))
     time.sleep(0.1)
     assert lab.read_upcalls() == [(UpcallReason.HEARTBEAT, ONE | OURSELF << 12, bytes(24))]
-    lab.route(FOUR, PathKind.SLEEVE)
+    lab.route(FOUR, KernelPathKind.SLEEVE)
     frame = unicast("02aa00000400", "02aa00000100")
     lab.send("10.99.0.1", encode_packet(ONE, FOUR, frame))
     time.sleep(0.1)

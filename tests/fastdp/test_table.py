@@ -11,8 +11,8 @@ from fastdp.maps import (
     NO_LINK,
     NO_SHORT_ID,
     FloodTree,
+    KernelPathKind,
     KernelRoute,
-    PathKind,
     ProgramConfig,
     mac_key,
     pack_address,
@@ -151,7 +151,7 @@ class World:
 
 def route(peer: PeerName) -> KernelRoute:
     """To a neighbour."""
-    return KernelRoute(PathKind.FAST, pack_host(f"10.99.0.{peer}"), pack_host("fd99::9"), 4, is_neighbour=True)
+    return KernelRoute(KernelPathKind.FAST, pack_host(f"10.99.0.{peer}"), pack_host("fd99::9"), 4, is_neighbour=True)
 
 
 def through(peer: PeerName) -> KernelRoute:
@@ -167,7 +167,7 @@ def world() -> World:
 def test_routes_are_written_once_and_removed_after_the_grace_period(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
     assert world.peer(ONE) == route(ONE) and world.peer(TWO) == through(ONE)
-    assert world.peer(THREE).kind is PathKind.SLEEVE
+    assert world.peer(THREE).kind is KernelPathKind.SLEEVE
     assert ProgramConfig.unpack(world.maps["config"].get(KEY.pack(0)) or b"").ourself == SHORTS[US]
     before = world.maps["peers"].writes
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
@@ -175,7 +175,7 @@ def test_routes_are_written_once_and_removed_after_the_grace_period(world: World
     world.write({ONE: world.links[ONE]})
     assert world.peer(TWO) == through(ONE), "its router may be back in a moment"
     world.wait(TIMING.grace + 1)
-    assert world.peer(TWO).kind is PathKind.NONE
+    assert world.peer(TWO).kind is KernelPathKind.NONE
 
 
 def test_flood_tree_lists_fastdp_hops_and_flags_sleeve_hops(world: World) -> None:
@@ -247,7 +247,7 @@ def test_neighbour_is_served_for_the_grace_period_after_its_link_ends(world: Wor
     assert world.tree(US) == FloodTree((SHORTS[ONE],), False)
     world.wait(TIMING.grace + 1)
     world.flood(US)
-    assert world.peer(ONE).kind is PathKind.NONE and not world.maps["sources"].rows
+    assert world.peer(ONE).kind is KernelPathKind.NONE and not world.maps["sources"].rows
     assert not world.maps["remotes"].rows and world.tree(US) == FloodTree((), False)
 
 
@@ -261,7 +261,7 @@ def test_distant_peer_is_served_for_the_grace_period_after_it_leaves(world: Worl
     world.wait(2)
     assert unpack_address(world.maps["remotes"].rows[mac_key(MAC)])[1] == SHORTS[TWO]
     world.wait(TIMING.grace)
-    assert world.peer(TWO).kind is PathKind.NONE and not world.maps["remotes"].rows
+    assert world.peer(TWO).kind is KernelPathKind.NONE and not world.maps["remotes"].rows
 
 
 def test_retained_neighbour_takes_a_detour_only_after_three_rounds(world: World) -> None:
@@ -283,7 +283,7 @@ def test_neighbour_with_a_sleeve_link_fails_over_at_once(world: World) -> None:
     world.neighbours.add(ONE)
     world.table.release_source(route(ONE).next_hop)
     world.write({ONE: world.slow})
-    assert world.peer(ONE).kind is PathKind.SLEEVE
+    assert world.peer(ONE).kind is KernelPathKind.SLEEVE
 
 
 def test_end_of_a_grace_period_keeps_live_peers_in_the_flood_tree(world: World) -> None:
@@ -336,7 +336,7 @@ def test_inherited_entries_are_served_for_the_grace_period(world: World) -> None
     assert world.peer(ONE) == route(ONE) and hop in world.maps["sources"].rows
     assert world.tree(ONE) is not None
     world.wait(TIMING.grace + 1)
-    assert world.peer(ONE).kind is PathKind.NONE and not world.maps["sources"].rows
+    assert world.peer(ONE).kind is KernelPathKind.NONE and not world.maps["sources"].rows
 
 
 def test_inherited_trees_are_rewritten_as_soon_as_routes_are_known(world: World) -> None:
@@ -383,7 +383,7 @@ def test_a_peer_is_retained_while_its_kernel_answers(world, restart):
     assert SHORTS[ONE] in world.tree(US).hops and world.tree(THREE).hops == (SHORTS[ONE],)
     world.answering.clear()
     world.wait(TIMING.grace)
-    assert world.peer(ONE).kind is PathKind.NONE and route(ONE).next_hop not in world.maps["sources"].rows
+    assert world.peer(ONE).kind is KernelPathKind.NONE and route(ONE).next_hop not in world.maps["sources"].rows
     assert not world.maps["remotes"].rows
 
 
@@ -421,7 +421,7 @@ def test_peers_behind_a_restarted_relay_do_not_move_to_sleeve_either(world):
     world.write({TWO: world.slow, ONE: world.slow})
     assert world.peer(TWO) == through(ONE)
     world.wait(3)
-    assert world.peer(TWO).kind is world.peer(ONE).kind is PathKind.SLEEVE
+    assert world.peer(TWO).kind is world.peer(ONE).kind is KernelPathKind.SLEEVE
 
 
 def test_retained_peer_with_a_route_over_sleeve_has_one_parent(world):
@@ -477,7 +477,7 @@ def test_a_removed_or_revoked_peer_is_dropped_at_once(world, revoke, before_it_s
         world.wait(100)
         revoke(world.table.retention)
         world.table.on_outdated()
-    assert world.peer(ONE).kind is PathKind.NONE and not world.maps["sources"].rows
+    assert world.peer(ONE).kind is KernelPathKind.NONE and not world.maps["sources"].rows
 
 
 def test_after_a_start_with_another_password_answers_prolong_nothing(world):
@@ -486,7 +486,7 @@ def test_after_a_start_with_another_password_answers_prolong_nothing(world):
     world.table.retention.limit_to_grace()
     world.hops, world.answering = {}, {ONE: True}
     world.wait(TIMING.grace + 1)
-    assert world.peer(ONE).kind is PathKind.NONE
+    assert world.peer(ONE).kind is KernelPathKind.NONE
 
 
 def test_change_of_our_short_id_keeps_the_previous_one_in_the_config(world: World) -> None:
@@ -535,7 +535,11 @@ def test_per_peer_next_hop_gets_only_frames_that_we_captured_for_it(world: World
     direct = route(ONE)._replace(per_peer=True)
     world.direct = {ONE}
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.links[THREE]})
-    assert world.peer(ONE) == direct and world.peer(TWO).kind is PathKind.SLEEVE and world.peer(THREE) == route(THREE)
+    assert (
+        world.peer(ONE) == direct
+        and world.peer(TWO).kind is KernelPathKind.SLEEVE
+        and world.peer(THREE) == route(THREE)
+    )
     world.flood(US, world.links[ONE], world.links[THREE])
     world.flood(THREE, world.links[ONE])
     assert world.tree(US) == FloodTree((SHORTS[ONE], SHORTS[THREE]), False) and world.tree(THREE) == FloodTree((), True)
@@ -565,7 +569,7 @@ def test_neighbours_inherited_from_b939ac1_are_accepted_before_routes_are_known(
 def test_recreated_vxlan_device_replaces_the_old_one_in_routes(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.slow})
     world.table.replace_device(4, 9)
-    assert world.peer(ONE) == route(ONE)._replace(device=9) and world.peer(TWO).kind is PathKind.SLEEVE
+    assert world.peer(ONE) == route(ONE)._replace(device=9) and world.peer(TWO).kind is KernelPathKind.SLEEVE
 
 
 def tunnel(world: World, peer: PeerName, index: int) -> KernelRoute:
@@ -579,7 +583,9 @@ def test_neighbours_are_reached_by_transmit_devices(world: World) -> None:
     world.write({ONE: world.links[ONE], TWO: world.links[ONE], THREE: world.slow})
     wired = tunnel(world, ONE, 40)
     world.table.on_tx_devices_changed()
-    assert world.peer(ONE) == wired and world.peer(TWO) == through(ONE) and world.peer(THREE).kind is PathKind.SLEEVE
+    assert (
+        world.peer(ONE) == wired and world.peer(TWO) == through(ONE) and world.peer(THREE).kind is KernelPathKind.SLEEVE
+    )
     assert 40 in world.table.list_used_tx_ifindexes()
     world.tunnels.clear()
     world.table.on_tx_devices_changed()
@@ -598,7 +604,7 @@ def test_a_link_that_ended_keeps_its_transmit_device(world: World) -> None:
     world.table.on_tx_devices_changed()
     assert world.peer(ONE) == route(ONE), "somebody removed the device"
     world.wait(TIMING.grace + 1)
-    assert world.peer(ONE).kind is PathKind.NONE
+    assert world.peer(ONE).kind is KernelPathKind.NONE
 
 
 def test_change_of_a_short_id_detaches_transmit_devices(world: World) -> None:

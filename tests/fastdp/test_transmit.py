@@ -12,7 +12,7 @@ import pytest
 from fastdp import transmit_devices
 from fastdp.codec import encode_packet
 from fastdp.kernel import KernelError
-from fastdp.maps import PathKind
+from fastdp.maps import KernelPathKind
 from fastdp.timing import Timing
 from fastdp.transmit_devices import TransmitPool, Tunnel
 from lab.net import inside, run
@@ -48,7 +48,7 @@ def test_transmit_device_sends_the_same_packet_as_the_program(lab: Lab, size: in
     with container(lab) as send:
         lab.read_sent()
         for tx_ifindex in (0, lab.tunnel(0, "10.99.0.3", THREE)):
-            lab.route(THREE, PathKind.FAST, "10.99.0.3", tx_ifindex)
+            lab.route(THREE, KernelPathKind.FAST, "10.99.0.3", tx_ifindex)
             before = lab.kernel.read_link_counters(3)
             send(frame)
             # `read_sent` checks the outer headers.

@@ -10,7 +10,7 @@ import pytest
 from fastdp import direct_prober, underlay_hops, underlay_programs
 from fastdp.direct_codec import FEATURE, ON_LINK, ROUTED
 from fastdp.kernel import KernelError
-from fastdp.maps import KernelRoute, PathKind, pack_host
+from fastdp.maps import KernelPathKind, KernelRoute, pack_host
 from fastdp.next_hops import NextHop
 from fastdp.offload_maps import Acceptance, DirectCounters, Exit
 from fastdp.timing import TIMING
@@ -102,7 +102,7 @@ class Host:
     def connect(
         self, number: int, *, feature: str | None = ON_LINK, esp: object = None, mtu: int = 1376
     ) -> SimpleNamespace:
-        route = KernelRoute(PathKind.FAST, pack_host(f"10.99.0.{number}"), pack_host("10.99.0.1"), link=number)
+        route = KernelRoute(KernelPathKind.FAST, pack_host(f"10.99.0.{number}"), pack_host("10.99.0.1"), link=number)
         link = SimpleNamespace(
             peer=PeerName(number), route=route, port=6784, connection_uid=7, esp=esp, reason="", log_event=print,
             features={FEATURE: feature, MTU_FEATURE: str(mtu)}, link=SimpleNamespace(required_mtu=1426),

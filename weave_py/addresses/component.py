@@ -16,14 +16,14 @@ from weave_py.agreement.gossip import compute_digest, compute_ring_digest, diges
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
-from weave_py.http.messages import Request, Response, Routes
+from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.ring import Ring
 from weave_py.ipam.service import CHANNEL, Ipam
 from weave_py.log import create_prefixed_logger
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
-from weave_py.runtime.metrics import Family
+from weave_py.runtime.metrics import MetricFamily
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import repeat
 from weave_py.store.ipam import IpamJournal
@@ -115,7 +115,7 @@ class IpamComponent(Component):
     def on_peer_gone(self, name: PeerName) -> None:
         self.service.peer_gone(name)
 
-    def add_routes(self, routes: Routes) -> None:
+    def add_routes(self, routes: HttpRoutes) -> None:
         addresses.add_routes(routes, self.service, "no-masq-local" if self._no_masq_local else "", self._rejoin_ring)
         routes.add("GET", "/ipinfo/families", self._show_families)
 
@@ -200,7 +200,7 @@ class IpamComponent(Component):
         prefix, order = self.families().prefix, self.families().order
         return {"IPAM": {**self.service.report(), "Range6": str(prefix or ""), "Families": list(order)}}
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         return list_ipam_families(self.service.metrics(), str(self.families().prefix or ""))
 
     def digests(self) -> dict[str, SubjectDigest]:
@@ -223,5 +223,5 @@ class WithoutIpam(Component):
     def __init__(self, on_peer_removed: Callable[[PeerName], None]) -> None:
         self._on_peer_removed = on_peer_removed
 
-    def add_routes(self, routes: Routes) -> None:
+    def add_routes(self, routes: HttpRoutes) -> None:
         addresses.add_routes_without_allocation(routes, self._on_peer_removed)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 
-from weave_py.runtime.metrics import Family, gauge
+from weave_py.runtime.metrics import MetricFamily, gauge
 
 _IPAM_GAUGES = (
     ("weave_max_ips", "Size of IP address space used by allocator."),
@@ -17,7 +17,7 @@ _IPAM_GAUGES = (
 )
 
 
-def list_ipam_families(values: Mapping[str, float], prefix6: str) -> Iterator[Family]:
+def list_ipam_families(values: Mapping[str, float], prefix6: str) -> Iterator[MetricFamily]:
     """The metrics of IPAM. `values` is keyed by metric name; `prefix6` is the containers' IPv6 prefix, or empty."""
     yield gauge("weave_ips", "Number of IP addresses.", {"local-used": values["weave_ips"]}, "state")
     if prefix6:

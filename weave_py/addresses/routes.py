@@ -11,7 +11,7 @@ from ipaddress import ip_address
 
 from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
 from weave_py.bridge.exposure import read_cidr
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes
+from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Response
 from weave_py.ipam.interfaces import Address, IpamError, Unavailable
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
@@ -20,7 +20,7 @@ from weave_py.runtime.report import to_json
 Rejoin = Callable[[], Awaitable[None]]
 
 
-def add_routes(routes: Routes, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None:
+def add_routes(routes: HttpRoutes, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None:
     """Add the routes to a listener that permits changes.
 
     `tracker` names the feature that tracks this host's ranges, if any. `rejoin` drops the ring and waits for that of
@@ -43,7 +43,9 @@ def add_routes(routes: Routes, ipam: Ipam, tracker: str, rejoin: Rejoin) -> None
     routes.add("DELETE", "/peer/{peer}", handlers.take_over)
 
 
-def add_routes_without_allocation(routes: Routes, peer_removed: Callable[[PeerName], None] = lambda name: None) -> None:
+def add_routes_without_allocation(
+    routes: HttpRoutes, peer_removed: Callable[[PeerName], None] = lambda name: None
+) -> None:
     """Without IPAM there are no ranges to take over, so the response is empty, as in Weave Net.
 
     `peer_removed` is called if the peer is given by its peer name.

@@ -19,7 +19,7 @@ from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ring import Ring
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import StartError
-from weave_py.runtime.metrics import Family, gauge
+from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import repeat
 
@@ -113,7 +113,7 @@ class RouteExport(Component):
         prefixes = sorted(self._exported, key=lambda prefix: (prefix.version, prefix))
         return {"RouteExport": {"Table": self._table, "Prefixes": list(map(str, prefixes)), "Problem": self._problem}}
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         versions: list[int] = [prefix.version for prefix in self._exported]
         counts = {f"ipv{version}": versions.count(version) for version in self._get_families().order}
         return [gauge("weave_exported_routes", "Number of prefixes exported for BGP.", counts, "family")]

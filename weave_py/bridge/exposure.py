@@ -28,9 +28,9 @@ from weave_py.bridge.device import pin_mac
 from weave_py.bridge.firewall import forward_chain
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import TABLE, Firewall, is_unexposed
-from weave_py.bridge.firewall.underlay_bridges import Underlay
+from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
 from weave_py.bridge.host_changes import HostChanges
-from weave_py.http.messages import Request, Response, Routes
+from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.ipam.inet6 import Families
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import ExposeError
@@ -60,7 +60,7 @@ class Exposure(Component):
         log: logging.Logger,
         docker_bridge: str = "",
         list_peers: Callable[[], Collection[str]] = frozenset,
-        find_underlay: Callable[[Collection[str]], Underlay] = lambda peers: Underlay(),
+        find_underlay: Callable[[Collection[str]], UnderlayBridges] = lambda peers: UnderlayBridges(),
         own_addresses: Mapping[IPv4Address, bool] | None = None,
     ) -> None:
         self.bridge = plan.bridge
@@ -115,7 +115,7 @@ class Exposure(Component):
         """Return whether an address on the bridge is this host's, and not another program's. Valid before `load`."""
         return ip in self._found or any(ip == address.ip for address in self.list_addresses())
 
-    def add_routes(self, routes: Routes) -> None:
+    def add_routes(self, routes: HttpRoutes) -> None:
         """Weave Net's command line removes an address by itself. This router owns the rules, so it needs DELETE."""
 
         async def expose(request: Request) -> Response:
@@ -256,7 +256,7 @@ class Exposure(Component):
         addresses = host_expose.list_bridge_addresses(self.docker_bridge) if self.docker_bridge else ()
         return DockerBridge(self.docker_bridge, str(addresses[0].ip)) if addresses else None
 
-    def _scan_underlay(self) -> Underlay:
+    def _scan_underlay(self) -> UnderlayBridges:
         underlay, previous = self._find_underlay(self._peers), self._rules.plan.underlay
         for bridge in underlay.bridges:
             if all(bridge.name != known.name for known in previous.bridges):

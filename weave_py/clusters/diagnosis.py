@@ -6,7 +6,7 @@ from weave_py.clusters.admission import find_refusal
 from weave_py.clusters.members import MAX_CLUSTERS
 from weave_py.clusters.members_channel import TIMING, MembersChannel
 from weave_py.clusters.records import Record
-from weave_py.clusters.state import ClusterStatus, Exports, Problem, State
+from weave_py.clusters.state import ClusterStatus, Exports, GatewayProblem, State
 
 _WRONG_SECRET = "refuses the secret"
 # Constant words for the router's errors, whose texts have changing port numbers. The first match counts.
@@ -62,12 +62,12 @@ class Diagnosis:
         elif self._connected_since is None:
             self._connected_since = now
 
-    def _judge_own(self, is_member: bool) -> tuple[State, Problem | None]:
+    def _judge_own(self, is_member: bool) -> tuple[State, GatewayProblem | None]:
         roster, inviter = self._roster, self._roster.settings.inviter
         if roster.settings.is_leaving:
             return State.LEFT, self._explain_departure()
         if roster.remover is not None:
-            return State.REMOVED, Problem("removed", "this cluster was removed from the mesh", _REJOIN)
+            return State.REMOVED, GatewayProblem("removed", "this cluster was removed from the mesh", _REJOIN)
         problem = self._explain_faults(inviter, roster.settings.inviter_addresses) if self._channel.is_joining else None
         if is_member:
             return State.MEMBER, problem
@@ -81,17 +81,17 @@ class Diagnosis:
             return State.JOINING, None
         reason = f"{inviter} has not admitted this cluster, although the token is right"
         remedy = f"check 'kubectl weave cluster status' there; a mesh has at most {MAX_CLUSTERS} clusters"
-        return State.REFUSED, Problem("not-admitted", reason, remedy)
+        return State.REFUSED, GatewayProblem("not-admitted", reason, remedy)
 
-    def _explain_departure(self) -> Problem | None:
+    def _explain_departure(self) -> GatewayProblem | None:
         """One cluster that has received the last record is enough, since it relays that to all others."""
         own, present = self._roster.own, self._roster.list_present()
         if self._roster.remover is not None or not present or any(own.key not in other.known for other in present):
             return None
         remedy = f"run 'kubectl weave cluster remove {own.name}' in one of them"
-        return Problem("unreachable", "no other cluster could be notified that this one leaves", remedy)
+        return GatewayProblem("unreachable", "no other cluster could be notified that this one leaves", remedy)
 
-    def _judge_other(self, record: Record, is_member: bool) -> tuple[State, Problem | None]:
+    def _judge_other(self, record: Record, is_member: bool) -> tuple[State, GatewayProblem | None]:
         name = record.name
         if not is_member:
             refusal = find_refusal(record, self._roster.members)
@@ -100,7 +100,7 @@ class Diagnosis:
             if {pods.version for pods in record.plan.pods} & {pods.version for pods in self._roster.own.plan.pods}:
                 return State.CONNECTED, None
             reason = f"the pods of {name} have no address family in common with those of this cluster"
-            return State.CONNECTED, Problem(
+            return State.CONNECTED, GatewayProblem(
                 "no-common-family", reason, "make one of them dual-stack, and join it again"
             )
         if self._router.now() - since < TIMING.unreachable_grace:
@@ -111,14 +111,16 @@ class Diagnosis:
             "check 'kubectl weave cluster status' there; if it reaches no member, join it with a new token; "
             f"if it is gone, run 'kubectl weave cluster remove {name}'"
         )
-        return State.UNREACHABLE, Problem("unreachable", f"no gateway of {name} is connected to the mesh", remedy)
+        return State.UNREACHABLE, GatewayProblem(
+            "unreachable", f"no gateway of {name} is connected to the mesh", remedy
+        )
 
-    def _explain_faults(self, name: str, addresses: Iterable[str]) -> Problem | None:
+    def _explain_faults(self, name: str, addresses: Iterable[str]) -> GatewayProblem | None:
         """Why none of a cluster's addresses works; None while one may still do."""
         faults = {address: self._faults.get(address) for address in addresses}
         if refusing := [address for address, fault in faults.items() if fault == _WRONG_SECRET]:
             reason = f"{name} at {refusing[0]} refuses the token, which is wrong or was ended by 'cluster remove'"
-            return Problem("wrong-token", reason, _REJOIN)
+            return GatewayProblem("wrong-token", reason, _REJOIN)
         if not faults or not all(faults.values()):
             return None
         reason = f"{name} cannot be reached ({', '.join(f'{address} {fault}' for address, fault in faults.items())})"
@@ -126,4 +128,4 @@ class Diagnosis:
             "open that port for TCP and UDP and check its gateway pods, "
             f"or join with the token of 'kubectl weave cluster invite --address HOST:PORT' in {name}"
         )
-        return Problem("closed-port", reason, remedy)
+        return GatewayProblem("closed-port", reason, remedy)

@@ -38,7 +38,7 @@ from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import wait_for_event, watch_readable
 
 if TYPE_CHECKING:
-    from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, Problem
+    from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, GatewayProblem
     from weave_py.runtime.report_types import ClusterProblem, ClusterSetReport, JoinedCluster
 
 # Changes of interfaces and routes come in bursts, as when a pod starts.
@@ -93,7 +93,7 @@ class ClusterSetRoutes:
         self._next_hops: frozenset[NextHop] = frozenset()
         # Stays set until all steps of a gateway's move have succeeded, so that a retry completes them.
         self._is_moving = False
-        self._refused: tuple[Problem, ...] = ()
+        self._refused: tuple[GatewayProblem, ...] = ()
         self._failure = ""
 
     @property
@@ -243,5 +243,5 @@ def _describe_cluster(cluster: "ClusterStatus") -> "JoinedCluster":
     return row
 
 
-def _describe_problem(problem: "Problem") -> "ClusterProblem":
+def _describe_problem(problem: "GatewayProblem") -> "ClusterProblem":
     return {"Code": problem.code, "Reason": problem.reason, "Remedy": problem.remedy}

@@ -4,18 +4,18 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from weave_py.runtime.component import Report
-from weave_py.runtime.metrics import Family, gauge
+from weave_py.runtime.metrics import MetricFamily, gauge
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ClusterSetReport
 
 
-def list_families(report: Report) -> Iterator[Family]:
+def list_families(report: Report) -> Iterator[MetricFamily]:
     if cluster_set := report.get("ClusterSet"):
         yield from _describe_cluster_set(cluster_set)
 
 
-def _describe_cluster_set(report: "ClusterSetReport") -> Iterator[Family]:
+def _describe_cluster_set(report: "ClusterSetReport") -> Iterator[MetricFamily]:
     """Only members have aliases. A cluster that was refused may have a member's name."""
     is_active = not report["Stale"]
     yield gauge("weave_cluster_gateway_up", "1 while a gateway to other clusters is active.", int(is_active))

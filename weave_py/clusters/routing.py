@@ -9,7 +9,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import NamedTuple
 
 from weave_py.clusters.fields import Network
-from weave_py.clusters.state import ClusterSetStatus, Problem
+from weave_py.clusters.state import ClusterSetStatus, GatewayProblem
 
 # A larger alias is a mistake, such as a default route.
 _MIN_PREFIX_BITS = {4: 8, 6: 32}
@@ -30,7 +30,7 @@ class AliasSelection(NamedTuple):
     """The aliases to route, and a problem for each of the others."""
 
     routed: tuple[Network, ...] = ()
-    refused: tuple[Problem, ...] = ()
+    refused: tuple[GatewayProblem, ...] = ()
 
 
 def select_aliases(status: ClusterSetStatus, used: Mapping[Network, str]) -> AliasSelection:
@@ -41,7 +41,7 @@ def select_aliases(status: ClusterSetStatus, used: Mapping[Network, str]) -> Ali
             if conflict := _describe_conflict(alias, taken):
                 reason = f"this node does not route the alias {alias} of cluster {cluster.name}, which {conflict}"
                 remedy = f"in {cluster.name}, run 'kubectl weave cluster leave', and join again with a free --alias"
-                refused.append(Problem("alias-overlap", reason, remedy))
+                refused.append(GatewayProblem("alias-overlap", reason, remedy))
             else:
                 routed.append(alias)
                 taken[alias] = f"the alias {alias} of cluster {cluster.name}"

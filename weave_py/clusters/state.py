@@ -35,7 +35,7 @@ class State(StrEnum):
     UNKNOWN = "unknown"
 
 
-class Problem(NamedTuple):
+class GatewayProblem(NamedTuple):
     """A fault and its remedy. `code` is a constant word for metrics and scripts, such as `wrong-token`."""
 
     code: str
@@ -61,7 +61,7 @@ class ClusterStatus:
     state: State
     aliases: tuple[Network, ...] = ()
     exports: Exports = Exports()  # noqa: RUF009
-    problem: Problem | None = None
+    problem: GatewayProblem | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,7 @@ class ClusterSetStatus:
     gateway_addresses: tuple[IPv4Address | IPv6Address, ...] = ()
     revision: int = 0
 
-    def list_problems(self) -> list[tuple[str, Problem]]:
+    def list_problems(self) -> list[tuple[str, GatewayProblem]]:
         """Each problem with the name of its cluster, this one first."""
         return [(cluster.name, cluster.problem) for cluster in (self.local, *self.others) if cluster.problem]
 
@@ -136,5 +136,5 @@ def _decode_cluster(fields: Fields) -> ClusterStatus:
         state=State(state) if state in list(State) else State.UNKNOWN,
         aliases=fields.get_networks("aliases"),
         exports=Exports(*map(exports.get_number, Exports._fields)) if exports else Exports(),
-        problem=Problem(*map(problem.get_text, Problem._fields)) if problem else None,
+        problem=GatewayProblem(*map(problem.get_text, GatewayProblem._fields)) if problem else None,
     )

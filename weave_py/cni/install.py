@@ -26,7 +26,7 @@ class InstallError(Exception):
     """The installation failed. The message is one line for the user."""
 
 
-class Problem(str):
+class InstallProblem(str):
     """A message about something that keeps pods from working, as opposed to a change that was made."""
 
     __slots__ = ()
@@ -86,11 +86,13 @@ def install_all(
         except InstallError as error:
             if number == 0:
                 raise
-            messages.append(Problem(f"{error}; a container runtime of this node looks for plugins there"))
+            messages.append(InstallProblem(f"{error}; a container runtime of this node looks for plugins there"))
     runtimes = locations[1:] or locations
     if not any(find_plugin(root, location.plugins, PORTMAP).exists() for location in runtimes):
         remedy = "install the CNI plugins (Debian: containernetworking-plugins), then run this again"
-        messages.append(Problem(f"{runtimes[0].plugins / PORTMAP} is missing: no pod starts without it; {remedy}"))
+        messages.append(
+            InstallProblem(f"{runtimes[0].plugins / PORTMAP} is missing: no pod starts without it; {remedy}")
+        )
     return messages
 
 
@@ -128,7 +130,7 @@ def _handle_competing_files(directory: Path, replace: bool) -> Iterator[str]:
         if replace:
             yield f"moved {path} aside, to {competing.move_aside(path).name}"
         else:
-            yield Problem(
+            yield InstallProblem(
                 f"the runtime prefers {path} to {CONFIGURATION}: pods get {competing.describe_network(path)}, "
                 "not ours; 'weave setup-cni --replace', or WEAVE_CNI_REPLACE=1 for weave-init, moves it aside"
             )
@@ -169,7 +171,9 @@ def _install_configuration(directory: Path, hairpin: bool | None, newest: str, p
         existing = path.read_text(encoding="utf-8", errors="replace")
         existing_hairpin = conflist.read_default_hairpin(existing)
         if existing_hairpin is None:
-            problems = (Problem(f"with {path}, {text}") for text in conflist.list_shortcomings(existing, permissions))
+            problems = (
+                InstallProblem(f"with {path}, {text}") for text in conflist.list_shortcomings(existing, permissions)
+            )
             return [*messages, *problems, f"left {path} as it is: it was changed by hand"]
         hairpin = existing_hairpin if hairpin is None else hairpin
         if existing == conflist.render_configuration(hairpin, newest, permissions):

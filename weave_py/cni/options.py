@@ -25,7 +25,7 @@ from weave_py.cni.fields import (
     read_text,
     unsupported_field,
 )
-from weave_py.cni.placement import RESERVED_ADDRESSES, Reservations, check_mac, read_reservations
+from weave_py.cni.placement import RESERVED_ADDRESSES, ReservedAddresses, check_mac, read_reservations
 from weave_py.cni.result import has_interfaces, list_addresses
 
 _VETH_REASON = "the interface is a veth pair, not a device of the host"
@@ -73,7 +73,7 @@ class InterfaceOptions(NamedTuple):
     egress: BandwidthLimit | None = None
     exemption: Exemption = Exemption()
     annotations: Annotations = NO_ANNOTATIONS
-    reservations: Reservations = Reservations()
+    reservations: ReservedAddresses = ReservedAddresses()
     warnings: tuple[str, ...] = ()
 
 

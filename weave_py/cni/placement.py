@@ -21,7 +21,7 @@ _IANA_OUI = bytes.fromhex("00005e")
 _RESERVED = "is reserved for another namespace: choose another, or have an administrator reserve it for this one"
 
 
-class Reservations(NamedTuple):
+class ReservedAddresses(NamedTuple):
     """The addresses that are set aside: for the pod's namespace, for other namespaces, and for all (`*`)."""
 
     own: frozenset[Source] = frozenset()
@@ -37,7 +37,7 @@ class Placement(NamedTuple):
     avoid: tuple[Range, ...] = ()
 
 
-def read_reservations(document: Document, namespace: str) -> Reservations:
+def read_reservations(document: Document, namespace: str) -> ReservedAddresses:
     """Read the addresses that the configuration sets aside, as seen from a namespace. Raises CniError."""
     reserved = read_source_table(document, RESERVED_ADDRESSES)
     if any(entry.any_source for entry in reserved.values()):
@@ -46,10 +46,10 @@ def read_reservations(document: Document, namespace: str) -> Reservations:
     for name, entry in (*reserved.items(), *read_source_table(document, "annotationSources").items()):
         by_owner.setdefault(name, set()).update(entry.sources)
     own, shared = by_owner.pop(namespace), by_owner.pop(ALL_NAMESPACES, set())
-    return Reservations(frozenset(own), frozenset().union(*by_owner.values()), frozenset(shared))
+    return ReservedAddresses(frozenset(own), frozenset().union(*by_owner.values()), frozenset(shared))
 
 
-def check_mac(annotations: Annotations, reservations: Reservations, exemption: Exemption) -> None:
+def check_mac(annotations: Annotations, reservations: ReservedAddresses, exemption: Exemption) -> None:
     """Refuse an annotated MAC address that is set aside for others. Raises CniError."""
     mac = annotations.mac
     if mac is None or mac in reservations.own or exemption.covers(mac):
@@ -61,7 +61,7 @@ def check_mac(annotations: Annotations, reservations: Reservations, exemption: E
 
 
 def plan_placement(
-    annotations: Annotations, reservations: Reservations, subnet: Subnet, families: Families
+    annotations: Annotations, reservations: ReservedAddresses, subnet: Subnet, families: Families
 ) -> Placement:
     """Choose where in its network's `subnet` a pod gets its address. Raises CniError."""
     if not annotations.addresses and not annotations.subnets:

@@ -18,14 +18,14 @@ class PasswordError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Passwords:
+class GivenPasswords:
     """The passwords, of which the first is used, and a remark for each probable mistake."""
 
     values: tuple[bytes, ...] = field(default=(), repr=False)
     remarks: tuple[str, ...] = ()
 
 
-def read_password_file(path: str) -> Passwords:
+def read_password_file(path: str) -> GivenPasswords:
     """Read a file with one password on each line; blank lines are ignored. Raises PasswordError."""
     try:
         content = Path(path).read_bytes()
@@ -47,16 +47,16 @@ def read_password_file(path: str) -> Passwords:
         for number, line in enumerate(lines, 1)
         if line.strip() and (mistake := _find_likely_mistake(line))
     ]
-    return Passwords(values, tuple(remarks))
+    return GivenPasswords(values, tuple(remarks))
 
 
-def parse_password(text: str, source: str) -> Passwords:
+def parse_password(text: str, source: str) -> GivenPasswords:
     """The password from the flag or variable named `source`; none if the text is empty."""
     if not text:
-        return Passwords()
+        return GivenPasswords()
     value = os.fsencode(text)
     mistake = _find_likely_mistake(value)
-    return Passwords((value,), (f"the password in {source} {mistake}",) if mistake else ())
+    return GivenPasswords((value,), (f"the password in {source} {mistake}",) if mistake else ())
 
 
 def _find_likely_mistake(password: bytes) -> str:

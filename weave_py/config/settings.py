@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from mesh.base.names import InvalidPeerNameError
 from weave_py.arguments.fields import Flag, InvalidValueError
 from weave_py.config.flags import FLAGS, DnsFlags, DockerFlags, Flags
-from weave_py.config.passwords import PasswordError, Passwords, parse_password, read_password_file
+from weave_py.config.passwords import GivenPasswords, PasswordError, parse_password, read_password_file
 from weave_py.ipam.inet6 import FamilyConfig
 from weave_py.ipam.interfaces import IpamError
 from weave_py.systemd import is_socket_activated
@@ -130,7 +130,7 @@ class Settings(Flags):
             return True
         return self.detect_docker and Flags.plugin not in self.texts and any(map(os.path.exists, _DOCKER_PATHS))
 
-    def _load_passwords(self, environment: Mapping[str, str]) -> Passwords:
+    def _load_passwords(self, environment: Mapping[str, str]) -> GivenPasswords:
         if self.password_file:
             return read_password_file(self.password_file)
         if self.password:

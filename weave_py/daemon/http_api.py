@@ -10,13 +10,13 @@ from weave_py.config.settings import Settings
 from weave_py.daemon import ready
 from weave_py.daemon import routes as server
 from weave_py.http.listeners import is_local
-from weave_py.http.messages import Routes
+from weave_py.http.messages import HttpRoutes
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.links.direct_peers import DirectPeers
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import StartError
-from weave_py.runtime.metrics import Family
+from weave_py.runtime.metrics import MetricFamily
 
 _HTTP_STOP_TIMEOUT_S = 2.0
 
@@ -27,7 +27,7 @@ class ApiBackend(NamedTuple):
     peers: DirectPeers
     overview: Callable[[], Report]
     build_report: Callable[[Detail], Report]
-    list_metrics: Callable[[], Iterable[Family]]
+    list_metrics: Callable[[], Iterable[MetricFamily]]
 
     def report(self, *, lists: bool = True) -> Report:
         return self.build_report(Detail.FULL if lists else Detail.COUNTERS)
@@ -51,7 +51,7 @@ class HttpApi(Component):
     def __init__(
         self,
         backend: ApiBackend,
-        add_routes: Callable[[Routes, bool], None],
+        add_routes: Callable[[HttpRoutes, bool], None],
         readiness: ready.ReadinessProbe,
         policy: RequestPolicy[HttpConnection],
         settings: Settings,
@@ -81,7 +81,7 @@ class HttpApi(Component):
                 async with asyncio.timeout(_HTTP_STOP_TIMEOUT_S):
                     await listener.cleanup()
 
-    def add_status_routes(self, routes: Routes) -> None:
+    def add_status_routes(self, routes: HttpRoutes) -> None:
         routes.add("GET", "/ready", self._readiness.show_readiness)
 
     def report(self, detail: Detail) -> Report:
@@ -91,12 +91,12 @@ class HttpApi(Component):
         """Return a server of the control API for connections that the caller accepts."""
         return server.create_server(self._build_routes(read_only=False), self._policy, self._log)
 
-    def _build_routes(self, *, read_only: bool) -> Routes:
+    def _build_routes(self, *, read_only: bool) -> HttpRoutes:
         routes = self._api.build_routes(read_only=read_only)
         self._add_component_routes(routes, read_only)
         return routes
 
-    async def _open_listener(self, address: str, routes: Routes, purpose: str) -> None:
+    async def _open_listener(self, address: str, routes: HttpRoutes, purpose: str) -> None:
         if not address:
             return
         try:

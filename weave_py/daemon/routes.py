@@ -12,7 +12,16 @@ from typing import Protocol
 
 from weave_py.features import load_hooks
 from weave_py.http import listeners
-from weave_py.http.messages import JSON, ClientClass, HttpError, HttpRoute, Request, Response, Routes, error_response
+from weave_py.http.messages import (
+    JSON,
+    ClientClass,
+    HttpError,
+    HttpRoute,
+    HttpRoutes,
+    Request,
+    Response,
+    error_response,
+)
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.runtime import status_text
@@ -48,7 +57,7 @@ class StatusApi:
     def __init__(self, control: Control) -> None:
         self._control = control
 
-    def build_routes(self, *, read_only: bool) -> Routes:
+    def build_routes(self, *, read_only: bool) -> HttpRoutes:
         """All routes, or only those that change nothing."""
         routes = self.build_metrics_routes()
         for path in _STATUS_PAGES:
@@ -59,9 +68,9 @@ class StatusApi:
             routes.add("POST", "/forget", self._forget_peers)
         return routes
 
-    def build_metrics_routes(self) -> Routes:
+    def build_metrics_routes(self) -> HttpRoutes:
         """The route of `--metrics-addr`."""
-        routes = Routes()
+        routes = HttpRoutes()
         routes.add("GET", "/metrics", self._show_metrics)
         return routes
 
@@ -129,7 +138,7 @@ for _pages in load_hooks("report", "STATUS_PAGES"):
 _NEED_LISTS = ("", "/peers", "/dns", "/fastdp")
 
 
-def create_server(routes: Routes, policy: RequestPolicy[HttpConnection], log: logging.Logger) -> HttpServer:
+def create_server(routes: HttpRoutes, policy: RequestPolicy[HttpConnection], log: logging.Logger) -> HttpServer:
     """Create a server for these routes that enforces the request policy. It does not listen yet."""
 
     async def answer(request: Request, connection: HttpConnection) -> Response:
@@ -170,7 +179,7 @@ def _check_user(route: HttpRoute, policy: RequestPolicy[HttpConnection]) -> None
 
 
 async def listen(
-    routes: Routes, address: str, log: logging.Logger, policy: RequestPolicy[HttpConnection] | None = None
+    routes: HttpRoutes, address: str, log: logging.Logger, policy: RequestPolicy[HttpConnection] | None = None
 ) -> HttpServer:
     """Serve these routes on an address. Raises OSError, and ValueError for an invalid address."""
     server = create_server(routes, policy or RequestPolicy(), log)

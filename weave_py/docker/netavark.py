@@ -31,7 +31,7 @@ from weave_py.docker.podman_options import (
     MAX_METRIC,
     Document,
     NetavarkError,
-    Options,
+    PodmanOptions,
     create_network,
     parse_attachment,
 )
@@ -83,7 +83,7 @@ def handle_setup(namespace: str, request: Document) -> dict[str, Any]:
 
 def handle_teardown(namespace: str, request: Document) -> None:
     """Detach a container. Releasing its address also removes its DNS records. Raises NetavarkError, OSError."""
-    _call_cni("DEL", namespace, request, Options())
+    _call_cni("DEL", namespace, request, PodmanOptions())
 
 
 def _print_warning(text: str) -> None:
@@ -119,7 +119,9 @@ def _await_dns_server() -> list[str]:
         return []
 
 
-def _adjust_routes(interface: str, options: Options, assigned: Sequence[Document], servers: Sequence[str]) -> None:
+def _adjust_routes(
+    interface: str, options: PodmanOptions, assigned: Sequence[Document], servers: Sequence[str]
+) -> None:
     """Adapt the CNI plugin's routes to the options, in the container's namespace. Raises NetavarkError, OSError.
 
     The CNI plugin chooses the gateway only for its own default route, so that route is replaced afterwards.
@@ -155,7 +157,7 @@ def _add_default_route(kernel: Rtnetlink, index: int, gateway: IPv4Address | IPv
             return
 
 
-def _call_cni(command: str, namespace: str, request: Document, options: Options) -> str:
+def _call_cni(command: str, namespace: str, request: Document, options: PodmanOptions) -> str:
     """Call the CNI plugin and return its output. Raises NetavarkError, OSError."""
     name = request["network"]["name"]
     configuration: dict[str, Any] = {"cniVersion": _CNI_VERSION, "name": name, "type": "weave-net"}

@@ -44,7 +44,7 @@ class StaticRoute(NamedTuple):
     metric: int
 
 
-class Options(NamedTuple):
+class PodmanOptions(NamedTuple):
     """The options of one attachment. `mtu` and `metric` are 0 for the default; `dns` selects our DNS server."""
 
     subnet: str = ""
@@ -69,7 +69,7 @@ def create_network(network: Document) -> dict[str, Any]:
     return stored
 
 
-def parse_attachment(request: Document) -> tuple[Options, list[str]]:
+def parse_attachment(request: Document) -> tuple[PodmanOptions, list[str]]:
     """The options for attaching a container, and warnings for the user. Raises NetavarkError."""
     network, container = request["network"], request["network_options"]
     # netavark passes published ports to every network, and a plugin cannot see the container's other networks.
@@ -88,7 +88,9 @@ def parse_attachment(request: Document) -> tuple[Options, list[str]]:
     ignored += [f"--opt {name}" for name in network.get("options") or ()]
     if ignored:
         refusals.append(f"{', '.join(ignored)}: network {network['name']} is of an earlier release; create it again")
-    return Options(_get_subnet(network), addresses=addresses[:1], mac=mac), [f"ignoring {entry}" for entry in refusals]
+    return PodmanOptions(_get_subnet(network), addresses=addresses[:1], mac=mac), [
+        f"ignoring {entry}" for entry in refusals
+    ]
 
 
 def _list_network_refusals(network: Document) -> Iterator[str]:
@@ -130,7 +132,7 @@ def _list_container_refusals(container: Document) -> Iterator[str]:
             yield f"{name}: unknown option of --network; weave has alias, ip, ip6, mac, interface_name"
 
 
-def _parse_network(network: Document) -> Options:
+def _parse_network(network: Document) -> PodmanOptions:
     options = network.get("options") or {}
     mtus = {_parse_number(options, name, _MIN_MTU, _MAX_MTU) for name in _MTU_OPTIONS if name in options}
     if len(mtus) > 1:
@@ -141,7 +143,7 @@ def _parse_network(network: Document) -> Options:
         raise NetavarkError("--opt metric: this network has no default route; leave it out")
     if _parse_boolean(options, "ignore_published_ports") and default_route and "metric" not in options:
         metric = _METRIC_BESIDE_BRIDGE
-    return Options(
+    return PodmanOptions(
         subnet=_get_subnet(network),
         mtu=max(mtus, default=0),
         default_route=default_route,

@@ -32,7 +32,7 @@ from weave_py.flow_cache.packet_observers import PacketObservers
 from weave_py.flow_cache.port_programs import PortPrograms
 from weave_py.flow_cache.rule_scan import CachedTraffic
 from weave_py.runtime.component import Component, Detail, Report, Tasks
-from weave_py.runtime.metrics import Family, counter, gauge
+from weave_py.runtime.metrics import MetricFamily, counter, gauge
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import repeat, wait_for_event, watch_readable
 
@@ -264,7 +264,7 @@ class FlowCache(Component):
     def report(self, detail: Detail) -> Report:
         return {"FlowCache": self._describe_cache()}
 
-    def metrics(self) -> Iterator[Family]:
+    def metrics(self) -> Iterator[MetricFamily]:
         cache = self._describe_cache()
         yield counter("weave_flow_cache_events", "Packets and flows of the flow cache.", cache["Counts"], "event")
         enabled = {protocol: int(protocol in cache["Protocols"]) for protocol in ("tcp", "udp")}

@@ -203,7 +203,7 @@ class HttpRoute(NamedTuple):
     endless: bool
 
 
-class Routes:
+class HttpRoutes:
     """The routing table: handlers by method and path. In a path, `{name}` matches any one segment."""
 
     def __init__(self) -> None:

@@ -22,7 +22,7 @@ from weave_py.ipam.containers import DeadContainers
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, Mesh, StoredState, Unavailable
 from weave_py.ipam.ledger import Ledger, Transaction
 from weave_py.ipam.nicknames import Nicknames
-from weave_py.ipam.operations import Allocate, AwaitRing, Broadcast, Claim, Command, Unicast
+from weave_py.ipam.operations import Allocate, AllocatorCommand, AwaitRing, Broadcast, Claim, Unicast
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.rebalance import Rebalancer
@@ -114,14 +114,14 @@ class Allocator:
         self.allocates = [queued for queued in self.allocates if queued is not operation]
         self.log.info("[allocator]: %s", operation.cancel_message())
 
-    def free(self, command: Command, ident: str, address: Address) -> None:
+    def free(self, command: AllocatorCommand, ident: str, address: Address) -> None:
         """Free one address. Raises IpamError if the identifier does not hold it."""
         if not self.ledger.release(ident, address):
             raise IpamError(f"Free: address {address} not found for {ident}")
         self._on_addresses_freed()
         self._post_result(command)
 
-    def delete(self, command: Command, ident: str) -> None:
+    def delete(self, command: AllocatorCommand, ident: str) -> None:
         """Free all addresses of an identifier. Raises IpamError if it has none."""
         if not self.ledger.drop(ident):
             raise IpamError(f"Delete: no addresses for {ident}")
@@ -333,7 +333,7 @@ class Allocator:
 
     # --- administration ---
 
-    def take_over(self, command: Command, peer: str, *, force: bool = False) -> int:
+    def take_over(self, command: AllocatorCommand, peer: str, *, force: bool = False) -> int:
         """Take over the ranges of a dead peer, by nickname or name; returns the number of addresses. Raises IpamError.
 
         0 if the peer is unknown, owns nothing, or is ourselves.
@@ -374,7 +374,7 @@ class Allocator:
             self.ledger.grant(*donation)
             self.effects.append(Broadcast())
 
-    def shut_down(self, command: Command) -> None:
+    def shut_down(self, command: AllocatorCommand) -> None:
         """Transfer our ranges to another peer and refuse operations until the next start."""
         self.log.info("Shutdown")
         self.shutting_down = True
@@ -385,7 +385,7 @@ class Allocator:
             self.effects.append(Broadcast())
         self._post_result(command)
 
-    def rejoin(self, command: Command, spare: str | None) -> None:
+    def rejoin(self, command: AllocatorCommand, spare: str | None) -> None:
         """Drop our ring and wait for that of others. Raises IpamError if a holder outside `spare` has addresses."""
         if not self.ledger.ring:
             raise IpamError("there is no ring here to discard")

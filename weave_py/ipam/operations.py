@@ -59,14 +59,14 @@ class Allocate:
         return f"Allocate request for {self.ident} cancelled"
 
 
-class Command:
+class AllocatorCommand:
     """A change that is made at once in memory, and answered when it is durable."""
 
     def cancel_message(self) -> str:
         return "The order was cancelled"
 
 
-Operation = AwaitRing | Claim | Allocate | Command
+Operation = AwaitRing | Claim | Allocate | AllocatorCommand
 
 
 class Completion(NamedTuple):

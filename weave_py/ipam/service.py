@@ -25,7 +25,7 @@ from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalError, Lease, Mesh, Unavailable
 from weave_py.ipam.ledger import IsBound, Transaction
-from weave_py.ipam.operations import Command, Completion, Effect, Operation
+from weave_py.ipam.operations import AllocatorCommand, Completion, Effect, Operation
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.ring import Ring
@@ -231,15 +231,15 @@ class Ipam:
 
     async def free(self, ident: str, address: Address) -> None:
         """Free one address, durably. Raises IpamError."""
-        await self._run_operation(Command(), lambda command: self._allocator.free(command, ident, address))
+        await self._run_operation(AllocatorCommand(), lambda command: self._allocator.free(command, ident, address))
 
     async def delete(self, ident: str) -> None:
         """Free all addresses of an identifier, durably. Raises IpamError."""
-        await self._run_operation(Command(), lambda command: self._allocator.delete(command, ident))
+        await self._run_operation(AllocatorCommand(), lambda command: self._allocator.delete(command, ident))
 
     async def shut_down(self) -> None:
         """Transfer our ranges to another peer, and refuse operations until the next start."""
-        await self._run_operation(Command(), self._allocator.shut_down)
+        await self._run_operation(AllocatorCommand(), self._allocator.shut_down)
 
     async def take_over(self, peer: str, *, force: bool = False) -> int:
         """Take over the ranges of a dead peer, given by nickname or name. Returns the number of addresses.
@@ -249,7 +249,7 @@ class Ipam:
         counts: list[int] = []
         name = self._allocator.nicknames.find(peer, self._allocator.ledger.ring.owners())
         await self._run_operation(
-            Command(), lambda command: counts.append(self._allocator.take_over(command, peer, force=force))
+            AllocatorCommand(), lambda command: counts.append(self._allocator.take_over(command, peer, force=force))
         )
         # If the peer owned ranges, the commit has reported its removal.
         if name is not None and name != self._ourself and not counts[0]:
@@ -258,7 +258,7 @@ class Ipam:
 
     async def rejoin(self, spare: str | None = None) -> None:
         """Drop our ring durably, with the addresses of `spare`, and wait for the ring of others. Raises IpamError."""
-        await self._run_operation(Command(), lambda command: self._allocator.rejoin(command, spare))
+        await self._run_operation(AllocatorCommand(), lambda command: self._allocator.rejoin(command, spare))
 
     async def _run_operation(self, operation: Any, submit: Any, timeout: float | None = None) -> Cidr | None:
         future: asyncio.Future[Cidr | None] = self._loop.create_future()

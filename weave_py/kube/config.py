@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from weave_py.kube.errors import ConfigError
+from weave_py.kube.errors import ApiConfigError
 
 # The kubelet rotates the token and the CA bundle, so their files are read again after this time.
 _CREDENTIALS_RELOAD_S = 10.0
@@ -36,13 +36,13 @@ def in_cluster_config(environ: Mapping[str, str] = os.environ, directory: Path =
     """The configuration in a pod's environment and mounts. Raises ConfigError outside of a pod."""
     host, port = environ.get("KUBERNETES_SERVICE_HOST"), environ.get("KUBERNETES_SERVICE_PORT")
     if not host or not port:
-        raise ConfigError(
+        raise ApiConfigError(
             "no KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT: this program is not running in a Kubernetes pod"
         )
     token, ca_bundle = directory / "token", directory / "ca.crt"
     for path in (token, ca_bundle):
         if not path.is_file():
-            raise ConfigError(f"no {path}: the pod has no service account mounted")
+            raise ApiConfigError(f"no {path}: the pod has no service account mounted")
     return ApiConfig(f"https://{f'[{host}]' if ':' in host else host}:{port}", token_file=token, ca_file=ca_bundle)
 
 
@@ -96,7 +96,7 @@ class Credentials:
                     self._ca_bundle = ca_bundle
             except (OSError, ValueError, ssl.SSLError) as error:
                 if self._context is None:
-                    raise ConfigError(f"the CA bundle {path} cannot be used: {error}") from error
+                    raise ApiConfigError(f"the CA bundle {path} cannot be used: {error}") from error
         assert self._context is not None
         return self._context
 
@@ -108,5 +108,5 @@ class Credentials:
             self._token = path.read_text().strip()
         except (OSError, ValueError) as error:
             if not self._token:
-                raise ConfigError(f"the token in {path} cannot be read: {error}") from error
+                raise ApiConfigError(f"the token in {path} cannot be read: {error}") from error
         self._token_read_at = self._clock()

@@ -5,7 +5,7 @@ class KubeError(Exception):
     """The API server is unreachable, or its response is malformed. The message is one line."""
 
 
-class ConfigError(KubeError):
+class ApiConfigError(KubeError):
     """The address of the API server or our credentials are missing."""
 
 

@@ -8,7 +8,7 @@ from http import HTTPStatus
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
 from weave_py.kube.client import KubeClient
-from weave_py.kube.errors import ApiError, ConfigError, KubeError
+from weave_py.kube.errors import ApiConfigError, ApiError, KubeError
 from weave_py.kube.resource import CONFIG_MAPS, Object
 
 PodSubnets = tuple[IPv4Network | IPv6Network, ...]
@@ -28,14 +28,14 @@ def parse_pod_subnets(text: str) -> PodSubnets:
     except ValueError:
         subnets = ()
     if not subnets or len({subnet.version for subnet in subnets}) < len(subnets):
-        raise ConfigError(f"the cluster's podSubnet {text!r} is not one network for each family: {_REMEDY}")
+        raise ApiConfigError(f"the cluster's podSubnet {text!r} is not one network for each family: {_REMEDY}")
     return subnets
 
 
 def find_pod_subnets(configuration: str) -> PodSubnets:
     """The networks in the text of a ClusterConfiguration, the primary family first. Raises ConfigError."""
     if not (networks := _find_networks("podSubnet", configuration)):
-        raise ConfigError(f"the cluster does not state its pod network: {_NAME} has no podSubnet; {_REMEDY}")
+        raise ApiConfigError(f"the cluster does not state its pod network: {_NAME} has no podSubnet; {_REMEDY}")
     return parse_pod_subnets(networks)
 
 
@@ -60,10 +60,10 @@ async def read_pod_subnets(client: KubeClient) -> PodSubnets:
     except ApiError as error:
         if error.status == HTTPStatus.NOT_FOUND:
             text = f"the cluster does not state its pod network: there is no ConfigMap {_NAMESPACE}/{_NAME}; {_REMEDY}"
-            raise ConfigError(text) from None
+            raise ApiConfigError(text) from None
         if error.status == HTTPStatus.FORBIDDEN:
             text = f"the ConfigMap {_NAMESPACE}/{_NAME} may not be read: allow get in the Role, or {_REMEDY}"
-            raise ConfigError(text) from None
+            raise ApiConfigError(text) from None
         raise
     return find_pod_subnets(_read_configuration(config_map))
 

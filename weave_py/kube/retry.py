@@ -9,7 +9,7 @@ from random import Random
 from typing import TypeVar
 
 from weave_py.kube.backoff import retry_delay
-from weave_py.kube.errors import ConfigError, KubeError
+from weave_py.kube.errors import ApiConfigError, KubeError
 
 _T = TypeVar("_T")
 
@@ -25,7 +25,7 @@ async def retry_request(request: Callable[[], Awaitable[_T]], task: str, timeout
             for failures in itertools.count(1):
                 try:
                     return await request()
-                except ConfigError:
+                except ApiConfigError:
                     raise
                 except KubeError as error:
                     cause = str(error)

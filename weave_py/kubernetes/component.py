@@ -22,7 +22,7 @@ from weave_py.kubernetes.health import NodeHealth
 from weave_py.kubernetes.journal_events import JournalEvents
 from weave_py.kubernetes.manual_targets import ManualTargets
 from weave_py.kubernetes.membership import Membership
-from weave_py.kubernetes.node_status import Problem
+from weave_py.kubernetes.node_status import NodeProblem
 from weave_py.kubernetes.peers import kubelet_is_alive, name_of
 from weave_py.kubernetes.pods import LocalPods
 from weave_py.kubernetes.port_names import name_existing_ports
@@ -194,7 +194,7 @@ class ClusterMember(Component):
         text = f"took over {count} addresses of {label}, whose Node was deleted"
         self._events.record_node_event("AddressesReclaimed", text, warning=False)
 
-    def find_problem(self) -> Problem | None:
+    def find_problem(self) -> NodeProblem | None:
         nodes = self.list_nodes()
         has_others = any(name_of(node) != self.environment.node and kubelet_is_alive(node) for node in nodes)
         return self._health.find_problem(has_others=has_others)

@@ -11,7 +11,7 @@ from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.resource import PODS
-from weave_py.kubernetes.node_status import DOWN, EXHAUSTED, STARTING, Problem
+from weave_py.kubernetes.node_status import DOWN, EXHAUSTED, STARTING, NodeProblem
 from weave_py.links.problems.mesh import explain_failed_connections
 
 _KUBE_WAITING_PODS_S = 10.0  # between two checks for pods that wait for an address
@@ -25,18 +25,18 @@ class NodeHealth:
         self._ipam = ipam
         self._readiness = readiness
 
-    def find_problem(self, *, has_others: bool) -> Problem | None:
+    def find_problem(self, *, has_others: bool) -> NodeProblem | None:
         """The router's problem, if any. Having no connection is none unless other nodes are alive (`has_others`)."""
         if self._ipam.ready and has_others and (reason := self._readiness.find_unready_reason()):
-            return Problem(DOWN, "; ".join(filter(None, (reason, self._explain_connections()))))
+            return NodeProblem(DOWN, "; ".join(filter(None, (reason, self._explain_connections()))))
         return self._find_address_problem()
 
-    def _find_address_problem(self) -> Problem | None:
+    def _find_address_problem(self) -> NodeProblem | None:
         if not self._ipam.ready:
             cause = self._explain_connections()
             text = f"no addresses are available yet: {cause or self._ipam.explain_missing_ring()}"
             # In a new cluster, some routers always start before others listen.
-            return Problem(DOWN if cause and "connection refused" not in cause else STARTING, text, certain=True)
+            return NodeProblem(DOWN if cause and "connection refused" not in cause else STARTING, text, certain=True)
         reachable, unreachable = self._ipam.count_free_addresses()
         subnet = self._ipam.default_subnet
         if reachable:
@@ -44,9 +44,9 @@ class NodeHealth:
         if unreachable:
             # For a moment after each start, all peers are unreachable.
             text = f"the free addresses of {subnet} belong to unreachable nodes: start them, or delete their Nodes"
-            return Problem(EXHAUSTED, text)
+            return NodeProblem(EXHAUSTED, text)
         text = f"the range {subnet} is exhausted: delete pods, or uninstall and install again with a larger range"
-        return Problem(EXHAUSTED, text, certain=True)
+        return NodeProblem(EXHAUSTED, text, certain=True)
 
     def _explain_connections(self) -> str:
         rows = self._readiness.status().connections

@@ -17,7 +17,7 @@ from linux.errors import HostError
 from weave_py import __version__
 from weave_py.cni.conflist import read_permissions
 from weave_py.cni.directories import CniDirectories, find_cni_directories
-from weave_py.cni.install import InstallError, Problem, install_all
+from weave_py.cni.install import InstallError, InstallProblem, install_all
 
 _MODULES = (
     "tun",
@@ -57,7 +57,7 @@ def install_plugin(environment: Mapping[str, str], log: logging.Logger) -> None:
     try:
         permissions, locations = read_permissions(environment), open_cni_directories(environment)
         for line in install_all(locations, __version__, hairpin, replace=replace, permissions=permissions, root=root):
-            log.log(logging.WARNING if isinstance(line, Problem) else logging.INFO, "%s", line)
+            log.log(logging.WARNING if isinstance(line, InstallProblem) else logging.INFO, "%s", line)
     except (InstallError, ValueError) as error:
         raise HostError(f"Failed to install the Weave CNI plugin: {error}") from error
 

@@ -26,7 +26,7 @@ from weave_py.kube.timing import TIMING
 from weave_py.kube.watch import Deleted, watch
 from weave_py.kubernetes import node_status
 from weave_py.kubernetes.absent_routers import AbsentRouters
-from weave_py.kubernetes.node_status import STARTING, Condition, NodeStatus, Problem
+from weave_py.kubernetes.node_status import STARTING, Condition, NodeProblem, NodeStatus
 from weave_py.kubernetes.peers import DialTargets, trim_node
 from weave_py.kubernetes.reclaim import PeerRegistry
 
@@ -46,7 +46,7 @@ class RouterControl(Protocol):
     async def remove_peer(self, peer: str) -> None:
         """Take over the addresses of a peer. Raises KubeError if that fails; the call is then retried."""
 
-    def find_problem(self) -> Problem | None:
+    def find_problem(self) -> NodeProblem | None:
         """Why new pods would not work on this node; None if they would."""
 
     def get_ring_range(self) -> str:

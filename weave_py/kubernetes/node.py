@@ -34,7 +34,7 @@ from weave_py.store.store import Store, StoreError
 _LISTED_KEY, _LISTED = "peer-reclaim", "ok"
 
 
-class Node:
+class LocalNode:
     """This node, whose peer is called `name`. `config` locates the API server, and is None if that is not needed."""
 
     def __init__(

@@ -29,7 +29,7 @@ def strip_quantities(text: str) -> str:
     return _QUANTITY.sub("", text)
 
 
-class Problem(NamedTuple):
+class NodeProblem(NamedTuple):
     """Why new pods would not work on this node. A `certain` one is not the passing effect of a restart."""
 
     reason: str
@@ -66,7 +66,7 @@ class NodeStatus:
         self.written: Condition | None = None
         self._written_at = 0.0
 
-    def record_health(self, now: float, problem: Problem | None) -> None:
+    def record_health(self, now: float, problem: NodeProblem | None) -> None:
         """Record the router's problem, or None if it works."""
         if problem is None:
             self._unhealthy_since, self._desired = None, AVAILABLE

@@ -17,7 +17,7 @@ from weave_py.ipam.interfaces import IpamError
 from weave_py.kube import FROM_CLUSTER
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kube.errors import ConfigError, KubeError
+from weave_py.kube.errors import ApiConfigError, KubeError
 from weave_py.kube.pod_subnet import PodSubnets, parse_pod_subnets, read_pod_subnets
 from weave_py.kube.retry import retry_request
 from weave_py.kubernetes.environment import KubeEnvironment
@@ -33,7 +33,7 @@ async def resolve_ranges(
 ) -> KubeEnvironment:
     """Replace `cluster` by the cluster's networks. Raises KubeError, SettingsError, StoreError."""
     if config is None:
-        raise ConfigError(f"the range {FROM_CLUSTER!r} needs an API server: set IPALLOC_RANGE to a network")
+        raise ApiConfigError(f"the range {FROM_CLUSTER!r} needs an API server: set IPALLOC_RANGE to a network")
     ring_range, stored = _read_ring_range(store), store.flag(_SUBNETS_KEY)
     previous = parse_pod_subnets(stored) if stored else ()
     has_cluster_ring = bool(previous) and environment.with_pod_subnets(previous).range == str(ring_range)
@@ -53,7 +53,7 @@ async def resolve_ranges(
         subnets = previous
     resolved = environment.with_pod_subnets(subnets)
     if resolved.needs_pod_subnet:
-        raise ConfigError(
+        raise ApiConfigError(
             f"IPALLOC_RANGE6 is {FROM_CLUSTER!r}, but the cluster's podSubnet {_format_subnets(subnets)} has no IPv6 "
             "network: unset it, or set it to 'auto' or a prefix"
         )

@@ -25,7 +25,7 @@ from weave_py.kube.config import ApiConfig
 from weave_py.kubernetes import init
 from weave_py.kubernetes.environment import KubeEnvironment
 from weave_py.kubernetes.manual_targets import ManualTargets
-from weave_py.kubernetes.node import Node
+from weave_py.kubernetes.node import LocalNode
 from weave_py.kubernetes.ranges import check_ranges, resolve_ranges
 from weave_py.kubernetes.standby import answer_probes
 from weave_py.links.datapaths.encryption import forwards_cleartext
@@ -56,7 +56,7 @@ def run_router(
         name = choose_peer_name(initial_settings, store, log)
         if environment.needs_pod_subnet:
             environment = asyncio.run(resolve_ranges(environment, config, store, log))
-        node = Node(environment, config, name, log)
+        node = LocalNode(environment, config, name, log)
         peers, count = asyncio.run(node.join(store))
         manual = ManualTargets(store, peers)
         peers = list(dict.fromkeys([*peers, *manual.stored]))

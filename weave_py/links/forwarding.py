@@ -5,7 +5,7 @@ import logging
 
 from linux.errors import HostError
 from weave_py.config.settings import Settings
-from weave_py.http.messages import HttpError, Request, Response, Routes
+from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
 from weave_py.links.datapaths.assembly import DataPaths
 from weave_py.links.datapaths.setup import HostDatapath, fit_container_mtus
 from weave_py.runtime.component import Component, Tasks
@@ -31,7 +31,7 @@ class Forwarding(Component):
     async def stop(self) -> None:
         self._datapaths.close()
 
-    def add_routes(self, routes: Routes) -> None:
+    def add_routes(self, routes: HttpRoutes) -> None:
         routes.add("POST", "/bypass", self._enable_bypass)
 
     async def _enable_bypass(self, request: Request) -> Response:

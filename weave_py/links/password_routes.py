@@ -17,7 +17,7 @@ from weakref import WeakKeyDictionary
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.password_rotation import PasswordRotation, RotationError
 from mesh.router import Router
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes
+from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Response
 
 # How long to wait for the peers' answers, and how often to check for them.
 _ANSWER_TIMEOUT_S, _POLL_INTERVAL_S = 3.0, 0.05
@@ -25,7 +25,7 @@ _ANSWER_TIMEOUT_S, _POLL_INTERVAL_S = 3.0, 0.05
 _queried_at: WeakKeyDictionary[PasswordRotation, float] = WeakKeyDictionary()
 
 
-def add_routes(routes: Routes, router: Router, rotation: PasswordRotation) -> None:
+def add_routes(routes: HttpRoutes, router: Router, rotation: PasswordRotation) -> None:
     """Add the routes to a listener that permits changes."""
 
     async def report_progress(given: list[PeerName] | None = None, *, query: bool = True) -> Response:

@@ -8,7 +8,7 @@ from mesh.base.names import PeerName
 from mesh.password_rotation import PasswordRotation
 from mesh.router import Router
 from weave_py.config.settings import Settings
-from weave_py.http.messages import Routes
+from weave_py.http.messages import HttpRoutes
 from weave_py.links import password_routes
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report
 from weave_py.store.passwords import PasswordFile
@@ -43,7 +43,7 @@ class Passwords(Component):
     def open_channels(self, open_channel: OpenChannel) -> None:
         self.rotation.start(open_channel(PasswordRotation.CHANNEL, self.rotation))
 
-    def add_routes(self, routes: Routes) -> None:
+    def add_routes(self, routes: HttpRoutes) -> None:
         password_routes.add_routes(routes, self.router, self.rotation)
 
     def report(self, detail: Detail) -> Report:

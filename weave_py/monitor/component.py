@@ -3,10 +3,10 @@
 from collections.abc import Iterator
 
 from weave_py.daemon.core import Core
-from weave_py.http.messages import Routes
+from weave_py.http.messages import HttpRoutes
 from weave_py.monitor import routes as monitor_routes
 from weave_py.monitor.collect import MonitorSources
-from weave_py.monitor.journal import Journal
+from weave_py.monitor.journal import EventJournal
 from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.service import MeshMonitor
 from weave_py.runtime.component import Component, Detail, Report, SubjectDigest, Tasks
@@ -25,14 +25,14 @@ def create_components(core: Core) -> Iterator[Component]:
         PolicyPoller(expected=core.settings.expect_npc),
         on_kubernetes=core.is_node,
     )
-    journal = Journal(EventTable(core.store.file) if core.settings.events else None, core.log)
+    journal = EventJournal(EventTable(core.store.file) if core.settings.events else None, core.log)
     yield MonitorComponent(MeshMonitor(sources, journal, core.log), journal)
 
 
 class MonitorComponent(Component):
     """The monitor opens its gossip channel in its first task, so that it does not delay the router's start."""
 
-    def __init__(self, monitor: MeshMonitor, journal: Journal) -> None:
+    def __init__(self, monitor: MeshMonitor, journal: EventJournal) -> None:
         self.monitor = monitor
         self.journal = journal
 
@@ -42,10 +42,10 @@ class MonitorComponent(Component):
     def list_tasks(self) -> Tasks:
         return self.monitor.tasks()
 
-    def add_routes(self, routes: Routes) -> None:
+    def add_routes(self, routes: HttpRoutes) -> None:
         monitor_routes.add_routes(routes, self.monitor, read_only=False)
 
-    def add_status_routes(self, routes: Routes) -> None:
+    def add_status_routes(self, routes: HttpRoutes) -> None:
         monitor_routes.add_routes(routes, self.monitor, read_only=True)
 
     def report(self, detail: Detail) -> Report:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from mesh.base.names import PeerName
 from weave_py.http.messages import HttpError, Request
 from weave_py.monitor import journal
-from weave_py.monitor.mesh import Node
+from weave_py.monitor.mesh import MeshNode
 from weave_py.monitor.policy import query_npc
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages
 from weave_py.npc.flows.timing import TIMING
@@ -42,12 +42,12 @@ async def list_flows(monitor: "MeshMonitor", request: Request) -> dict[str, Any]
     return await request.client.run_in_thread(flows.encode)
 
 
-def _may_have_pods(node: Node) -> bool:
+def _may_have_pods(node: MeshNode) -> bool:
     """Only a router of ours can report that it expects no weave-npc."""
     return node.fields is None or "policy" in node.fields
 
 
-async def _read_pages(monitor: "MeshMonitor", node: Node, pages: NodePages) -> None:
+async def _read_pages(monitor: "MeshMonitor", node: MeshNode, pages: NodePages) -> None:
     if node.gone:
         pages.fail("it has left the mesh")
     elif node.fields is None:

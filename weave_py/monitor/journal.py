@@ -26,7 +26,7 @@ _MAX_AGE_S = 400 * 86400.0
 NodeAnswer = tuple[PeerName, Any, float]
 
 
-class Journal:
+class EventJournal:
     """This node's events. Without a table, nothing is stored (`--no-events`)."""
 
     def __init__(self, table: EventTable | None, log: logging.Logger) -> None:

@@ -1,6 +1,6 @@
 """Encodes the mesh for the web UI's event stream: first every node, then the nodes that changed. Sans-IO.
 
-Each distinct `LinkState` is sent once and gets a number. A node's links are then strings with one character for each
+Each distinct `ReportedLink` is sent once and gets a number. A node's links are then strings with one character for each
 other node, in the order of node numbers: one string for the link states, and others for statistics on a logarithmic
 scale. That fits 300 nodes with 45,000 links into 300 KB. `static/live.js` decodes it.
 """
@@ -12,7 +12,7 @@ from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.monitor import mesh
-from weave_py.monitor.mesh import LinkState, LinkStatistics, Node
+from weave_py.monitor.mesh import LinkStatistics, MeshNode, ReportedLink
 from weave_py.monitor.store import select_fields
 
 # Numbers map to the characters from "#" up to the backslash, which JSON would escape, and continue at U+0100.
@@ -45,7 +45,7 @@ class UpdateFeed:
     def __init__(self, ourself: PeerName) -> None:
         self._ourself = ourself
         self._numbers: dict[PeerName, int] = {}
-        self._link_states: dict[LinkState, int] = {}
+        self._link_states: dict[ReportedLink, int] = {}
         self._sent: dict[PeerName, object] = {}
         self._absent: set[PeerName] = set()
         self._ring: object = None
@@ -56,7 +56,7 @@ class UpdateFeed:
         """Whether the stream should end, so that the browser reconnects and gets a new feed."""
         return len(self._link_states) > _MAX_LINK_STATES
 
-    def update(self, nodes: Mapping[PeerName, Node], ring: Any, now: float) -> dict[str, Any] | None:
+    def update(self, nodes: Mapping[PeerName, MeshNode], ring: Any, now: float) -> dict[str, Any] | None:
         """The changes since the last call, or None. The IPAM `ring` is sent in full whenever it changes."""
         gone = [name for name in self._sent if name not in nodes]
         for name in gone:
@@ -87,7 +87,7 @@ class UpdateFeed:
             self._ring = update["ring"] = ring
         return {"now": round(now, 1), **update} if update else None
 
-    def _encode_node(self, node: Node, peers_by_host: Mapping[str, PeerName]) -> dict[str, Any]:
+    def _encode_node(self, node: MeshNode, peers_by_host: Mapping[str, PeerName]) -> dict[str, Any]:
         states = [_NO_LINK] * len(self._numbers)
         columns: list[list[str]] = [[encode_number(0)] * len(states) for _ in SCALES]
         for peer, state, statistics in mesh.list_node_links(node):
@@ -117,7 +117,12 @@ class UpdateFeed:
         return row
 
     def _set_link(
-        self, states: list[str], columns: list[list[str]], peer: PeerName, state: LinkState, statistics: LinkStatistics
+        self,
+        states: list[str],
+        columns: list[list[str]],
+        peer: PeerName,
+        state: ReportedLink,
+        statistics: LinkStatistics,
     ) -> None:
         index = self._numbers.get(peer)
         if index is None or peer in self._absent:

@@ -35,7 +35,7 @@ class Health(IntEnum):
     BROKEN = 2
 
 
-class LinkState(NamedTuple):
+class ReportedLink(NamedTuple):
     """The properties of a link as one end reports them. Many links have the same ones.
 
     `reason` explains why no better data path is in use, or none at all. `direct_reason` explains why packets are
@@ -77,8 +77,8 @@ class LinkStatistics(NamedTuple):
     sent: float = 0.0
 
 
-UNREPORTED = LinkState(Health.WELL, "")
-UNESTABLISHED = LinkState(Health.BROKEN, "none", "connected, but no data path works yet")
+UNREPORTED = ReportedLink(Health.WELL, "")
+UNESTABLISHED = ReportedLink(Health.BROKEN, "none", "connected, but no data path works yet")
 
 
 _IDLE = LinkStatistics()
@@ -95,7 +95,7 @@ class NodeFinding(NamedTuple):
 
 
 @dataclass(slots=True)
-class Node:
+class MeshNode:
     """One node. `fields` is None for a router that does not use the channel, such as Weave Net's.
 
     `revision` changes whenever the fields change. `skew` is the seconds by which the node's clock is ahead. A node is
@@ -143,9 +143,11 @@ def coerce_values(value: FieldValue | None, *defaults: str | int | float) -> tup
     return tuple(values)
 
 
-def build_node(entry: PeerEntry, fields: Fields | None, revision: tuple[int, int] = (0, 0), skew: float = 0.0) -> Node:
+def build_node(
+    entry: PeerEntry, fields: Fields | None, revision: tuple[int, int] = (0, 0), skew: float = 0.0
+) -> MeshNode:
     """Build a node from its topology entry and the fields that it reported."""
-    node = Node(entry.name, entry.nickname, fields, entry, revision, skew)
+    node = MeshNode(entry.name, entry.nickname, fields, entry, revision, skew)
     for _, value in select_fields("finding:", fields or _NO_FIELDS):
         severity, check, what, remedy, since = map(str, coerce_values(value, "warning", "", "", "", ""))
         node.problems.append(NodeFinding(severity, check, what, remedy, since))
@@ -155,16 +157,18 @@ def build_node(entry: PeerEntry, fields: Fields | None, revision: tuple[int, int
     return node
 
 
-def build_gone_node(entry: PeerEntry, *, is_fault: bool) -> Node:
+def build_gone_node(entry: PeerEntry, *, is_fault: bool) -> MeshNode:
     """Build a node that is silent, or that left the mesh but still owns addresses."""
-    node = Node(entry.name, entry.nickname, None, entry, revision=(0, is_fault), gone=True)
+    node = MeshNode(entry.name, entry.nickname, None, entry, revision=(0, is_fault), gone=True)
     if is_fault:
         remedy = f"start it again; if it is gone for good: weave rmpeer {format_peer_name(entry.name)}"
         node.problems.append(NodeFinding("error", "mesh", "cannot be reached", remedy))
     return node
 
 
-def blame_own_node(nodes: Mapping[PeerName, Node], ourself: PeerName, finding: NodeFinding) -> dict[PeerName, Node]:
+def blame_own_node(
+    nodes: Mapping[PeerName, MeshNode], ourself: PeerName, finding: NodeFinding
+) -> dict[PeerName, MeshNode]:
     """The nodes as a host that is cut off shows them: the others are gone without a fault, and it has the finding."""
     own = nodes[ourself]
     problems = [finding, *(problem for problem in own.problems if problem.what != finding.what)]
@@ -172,7 +176,7 @@ def blame_own_node(nodes: Mapping[PeerName, Node], ourself: PeerName, finding: N
     return others | {ourself: replace(own, problems=problems, revision=(-1, own.revision[1]))}
 
 
-def list_node_links(node: Node) -> Iterator[tuple[PeerName, LinkState, LinkStatistics]]:
+def list_node_links(node: MeshNode) -> Iterator[tuple[PeerName, ReportedLink, LinkStatistics]]:
     """A node's links, as that node reports them."""
     fields = node.fields or _NO_FIELDS
     for peer, link in node.links.items():
@@ -197,26 +201,26 @@ def _parse_statistics(reported: FieldValue) -> LinkStatistics:
 
 
 @lru_cache(maxsize=1024)
-def _parse_link_state(reported: FieldValue) -> LinkState:
+def _parse_link_state(reported: FieldValue) -> ReportedLink:
     phase, path, reason, mtu, encryption, direct, *texts = coerce_values(reported, "", "", "", 0, "", 0, "", "")
     if phase != "established":
         # The reason explains only why fastdp is not used, as on a kernel without ESP, and not why sleeve fails too.
         return UNESTABLISHED
     health = Health.POOR if reason else Health.WELL
     reason = reason or explain_translated_path(str(path), translated=texts[-1] == "nat")
-    return LinkState(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), *map(str, texts))
+    return ReportedLink(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), *map(str, texts))
 
 
-def list_failed_dials(node: Node, peers_by_host: Mapping[str, PeerName]) -> Iterator[tuple[PeerName, LinkState]]:
+def list_failed_dials(node: MeshNode, peers_by_host: Mapping[str, PeerName]) -> Iterator[tuple[PeerName, ReportedLink]]:
     """The peers of the mesh that a node fails to dial. `peers_by_host` is the result of `map_hosts_to_peers`."""
     for address, value in select_fields("call:", node.fields or _NO_FIELDS):
         peer = peers_by_host.get(strip_port(address))
         if peer is not None and peer != node.name and peer not in node.topology.links:
             reason = strip_addresses(str(coerce_values(value, "", "")[1]))
-            yield peer, LinkState(Health.BROKEN, "none", f"no connection: {reason}")
+            yield peer, ReportedLink(Health.BROKEN, "none", f"no connection: {reason}")
 
 
-def list_relayed_links(node: Node) -> Iterator[tuple[PeerName, LinkState]]:
+def list_relayed_links(node: MeshNode) -> Iterator[tuple[PeerName, ReportedLink]]:
     """The links that a node expects but lacks or does not use, each with the relay that takes its place."""
     for name, value in select_fields("via:", node.fields or _NO_FIELDS):
         relay, nickname, reason, across_nat = coerce_values(value, "", "", "", 0)
@@ -224,11 +228,13 @@ def list_relayed_links(node: Node) -> Iterator[tuple[PeerName, LinkState]]:
         health = Health.POOR if across_nat else Health.BROKEN
         with suppress(InvalidPeerNameError):
             if reason:
-                state = LinkState(health, "none", str(reason), nat="nat" * bool(across_nat), via=str(nickname or relay))
+                state = ReportedLink(
+                    health, "none", str(reason), nat="nat" * bool(across_nat), via=str(nickname or relay)
+                )
                 yield parse_peer_name(name), state
 
 
-def list_missing_links(node: Node, peers_by_host: Mapping[str, PeerName]) -> dict[PeerName, LinkState]:
+def list_missing_links(node: MeshNode, peers_by_host: Mapping[str, PeerName]) -> dict[PeerName, ReportedLink]:
     """The results of `list_failed_dials` and `list_relayed_links` together."""
     links = dict(list_failed_dials(node, peers_by_host))
     for peer, state in list_relayed_links(node):
@@ -261,17 +267,17 @@ def map_hosts_to_peers(entries: Iterable[PeerEntry]) -> dict[str, PeerName]:
 class MergedLink(NamedTuple):
     """A link that combines the reports of both ends: `state` is the worse one, and rates are those of `one`."""
 
-    one: Node
-    other: Node
-    state: LinkState
+    one: MeshNode
+    other: MeshNode
+    state: ReportedLink
     statistics: LinkStatistics
 
 
-def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
+def list_links(nodes: Mapping[PeerName, MeshNode]) -> list[MergedLink]:
     """List every link once, the worst first, then the busiest."""
-    merged: dict[tuple[PeerName, PeerName], tuple[LinkState, LinkStatistics]] = {}
+    merged: dict[tuple[PeerName, PeerName], tuple[ReportedLink, LinkStatistics]] = {}
 
-    def merge_link(source: PeerName, peer: PeerName, state: LinkState, statistics: LinkStatistics) -> None:
+    def merge_link(source: PeerName, peer: PeerName, state: ReportedLink, statistics: LinkStatistics) -> None:
         if peer not in nodes or nodes[peer].gone:
             return
         mirrored = source > peer
@@ -302,7 +308,7 @@ def list_links(nodes: Mapping[PeerName, Node]) -> list[MergedLink]:
     return links
 
 
-def _rank_end(end: LinkState) -> tuple[int, ...]:
+def _rank_end(end: ReportedLink) -> tuple[int, ...]:
     # The end that names a relay knows more than one that only fails to dial.
     return bool(end.via), end.health, bool(end.reason), bool(end.path), bool(end.direct_reason), bool(end.nat)
 

@@ -10,7 +10,7 @@ from itertools import pairwise
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.log import escape_unprintable
-from weave_py.monitor.mesh import UNREPORTED, Node, list_node_links
+from weave_py.monitor.mesh import UNREPORTED, MeshNode, list_node_links
 from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.text import STATES, format_quantity, format_statistics
 from weave_py.runtime.status_text import explain_direct_routing
@@ -26,7 +26,7 @@ class AmbiguousTargetError(UnknownTargetError):
     """A name matches several nodes or pods."""
 
 
-def resolve_node(nodes: Mapping[PeerName, Node], target_name: str) -> PeerName:
+def resolve_node(nodes: Mapping[PeerName, MeshNode], target_name: str) -> PeerName:
     """Find the node with this peer name or nickname. Raises UnknownTargetError."""
     matches = [node.name for node in nodes.values() if target_name in (node.nickname, format_peer_name(node.name))]
     if len(matches) == 1:
@@ -37,7 +37,7 @@ def resolve_node(nodes: Mapping[PeerName, Node], target_name: str) -> PeerName:
     raise UnknownTargetError(f"no node is called {target_name!r}: 'weave status mesh' lists them")
 
 
-def find_next_hop(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName) -> PeerName | None:
+def find_next_hop(nodes: Mapping[PeerName, MeshNode], start: PeerName, target: PeerName) -> PeerName | None:
     """The neighbour to which `start` sends frames for `target`.
 
     This is the breadth-first search of `mesh.topology.routes`, which visits each level in the order of peer names.
@@ -69,7 +69,7 @@ def find_next_hop(nodes: Mapping[PeerName, Node], start: PeerName, target: PeerN
 
 
 def trace_route(
-    nodes: Mapping[PeerName, Node], start: PeerName, target: PeerName, first_hop: PeerName | None = None
+    nodes: Mapping[PeerName, MeshNode], start: PeerName, target: PeerName, first_hop: PeerName | None = None
 ) -> list[PeerName]:
     """The nodes on the route, including both ends, or only `start` if there is no route."""
     route = [start] if first_hop is None else [start, first_hop]
@@ -81,7 +81,7 @@ def trace_route(
     return route
 
 
-def describe_route(nodes: Mapping[PeerName, Node], route: Sequence[PeerName], target: PeerName) -> str:
+def describe_route(nodes: Mapping[PeerName, MeshNode], route: Sequence[PeerName], target: PeerName) -> str:
     """Describe a route to `target`, hop by hop and in both directions."""
     start = route[0]
     ends = f"{nodes[start].label} to {nodes[target].label}"
@@ -111,7 +111,7 @@ def describe_route(nodes: Mapping[PeerName, Node], route: Sequence[PeerName], ta
     return "".join(f"{escape_unprintable(line)}\n" for line in lines)
 
 
-def find_pod(nodes: Mapping[PeerName, Node], target_name: str) -> tuple[PeerName, str] | None:
+def find_pod(nodes: Mapping[PeerName, MeshNode], target_name: str) -> tuple[PeerName, str] | None:
     """Find a pod by its address, NAMESPACE/NAME or a prefix of its container ID. Returns its node and its address."""
     for node in nodes.values():
         for pod in list_reported_pods(node):
@@ -120,7 +120,7 @@ def find_pod(nodes: Mapping[PeerName, Node], target_name: str) -> tuple[PeerName
     return None
 
 
-def find_pod_by_short_name(nodes: Mapping[PeerName, Node], target_name: str) -> tuple[PeerName, str] | None:
+def find_pod_by_short_name(nodes: Mapping[PeerName, MeshNode], target_name: str) -> tuple[PeerName, str] | None:
     """Find a pod by its name without the namespace, like `find_pod`. Raises AmbiguousTargetError."""
     pods = (pod for node in nodes.values() for pod in list_reported_pods(node))
     names = sorted({pod.name for pod in pods if pod.has_short_name(target_name)})

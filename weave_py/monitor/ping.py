@@ -15,7 +15,7 @@ from mesh.overlay.peer_paths import PathKind, PeerPath
 from weave_py.log import escape_unprintable
 from weave_py.monitor import probe, wire
 from weave_py.monitor.changes import PATH_LOCATIONS
-from weave_py.monitor.mesh import Node
+from weave_py.monitor.mesh import MeshNode
 from weave_py.monitor.paths import (
     AmbiguousTargetError,
     UnknownTargetError,
@@ -46,7 +46,7 @@ class PingContext(Protocol):
 
     def tick(self) -> None: ...
 
-    def list_nodes(self) -> dict[PeerName, Node]: ...
+    def list_nodes(self) -> dict[PeerName, MeshNode]: ...
 
     def resolve_dns_name(self, hostname: str) -> tuple[PeerName, str] | None: ...
 
@@ -71,7 +71,7 @@ async def _run_probe(call: Callable[[], T], for_root: bool) -> T:
     return await asyncio.get_running_loop().run_in_executor(_get_executor(for_root=for_root), call)
 
 
-class Reflector:
+class PingReflector:
     """Reflects the probes of one peer at a time, on request."""
 
     def __init__(self, bridge: str) -> None:
@@ -151,7 +151,7 @@ def _resolve_target(monitor: PingContext, target_name: str) -> tuple[PeerName, s
         return found or find_pod_by_short_name(nodes, target_name)
 
 
-def _describe_target(target_name: str, node: Node, address: str) -> str:
+def _describe_target(target_name: str, node: MeshNode, address: str) -> str:
     if not address:
         return f"{target_name} is {node.label}"
     name = next((pod.name for pod in list_reported_pods(node) if address in pod.addresses), "")
@@ -160,7 +160,7 @@ def _describe_target(target_name: str, node: Node, address: str) -> str:
 
 
 async def _ping_node(
-    monitor: PingContext, nodes: Mapping[PeerName, Node], target: PeerName, lines: list[str], for_root: bool
+    monitor: PingContext, nodes: Mapping[PeerName, MeshNode], target: PeerName, lines: list[str], for_root: bool
 ) -> bool:
     label, bridge = nodes[target].label, monitor.bridge
     way = monitor.find_path(target)
@@ -215,7 +215,7 @@ async def _ping_node(
     return works
 
 
-def _describe_kind(path: PeerPath, nodes: Mapping[PeerName, Node]) -> str:
+def _describe_kind(path: PeerPath, nodes: Mapping[PeerName, MeshNode]) -> str:
     text = _KINDS[path.kind]
     if path.via and path.instead_of and {path.via, path.instead_of} <= nodes.keys():
         text += f" via {nodes[path.via].label} in preference to {nodes[path.instead_of].label}"

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from weave_py.bridge.ports.pod_port import MAX_POD_NAME
-from weave_py.monitor.mesh import Node
+from weave_py.monitor.mesh import MeshNode
 from weave_py.monitor.store import select_fields
 
 _SHORT_ID_DIGITS, _MIN_ID_DIGITS = 12, 8
@@ -32,7 +32,7 @@ class ReportedPod(NamedTuple):
         return self.name == f"{self.name.partition('/')[0]}/{text}"[:MAX_POD_NAME]
 
 
-def list_reported_pods(node: Node) -> Iterator[ReportedPod]:
+def list_reported_pods(node: MeshNode) -> Iterator[ReportedPod]:
     """Yield the pods and containers of a node."""
     fields = node.fields or {}
     for ident, cidrs in select_fields("pod:", fields):

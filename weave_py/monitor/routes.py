@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.http.messages import JSON, NOT_FOUND, Client, HttpError, Request, Response, Routes
+from weave_py.http.messages import JSON, NOT_FOUND, Client, HttpError, HttpRoutes, Request, Response
 from weave_py.monitor.timing import TIMING
 from weave_py.runtime.report import to_json
 
 if TYPE_CHECKING:
-    from weave_py.monitor.mesh import Node
+    from weave_py.monitor.mesh import MeshNode
     from weave_py.monitor.service import MeshMonitor
 
 _STATIC = Path(__file__).with_name("static")
@@ -52,7 +52,7 @@ _MAX_REFUSED_ROWS = 1000
 _DROP_COLUMNS = ("time", "sourceName", "source", "destinationName", "destination", "protocol", "direction", "policies")
 
 
-def add_routes(routes: Routes, monitor: "MeshMonitor", *, read_only: bool) -> None:
+def add_routes(routes: HttpRoutes, monitor: "MeshMonitor", *, read_only: bool) -> None:
     """Add the routes to one listener."""
     routes.add("GET", "/status/mesh", partial(_show_mesh, monitor))
     routes.add("GET", "/status/mesh/{one}/{other}", partial(_show_path, monitor))
@@ -200,7 +200,7 @@ async def _list_refused(monitor: "MeshMonitor", request: Request) -> Response:
     return await request.client.run_in_thread(render)
 
 
-def _find_node(nodes: "Mapping[PeerName, Node]", name_or_nickname: str) -> PeerName:
+def _find_node(nodes: "Mapping[PeerName, MeshNode]", name_or_nickname: str) -> PeerName:
     from weave_py.monitor import paths
 
     try:

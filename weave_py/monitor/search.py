@@ -5,7 +5,7 @@ from ipaddress import IPv4Address, ip_address
 from typing import NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.monitor.mesh import Node
+from weave_py.monitor.mesh import MeshNode
 from weave_py.monitor.pods import ReportedPod, list_reported_pods
 
 _MAX_RESULTS = 30
@@ -27,7 +27,7 @@ OwnedRange = tuple[str, int, str, str]
 
 
 def search_mesh(
-    query: str, nodes: Mapping[PeerName, Node], names: Iterable[DnsRecord], ring: Iterable[OwnedRange]
+    query: str, nodes: Mapping[PeerName, MeshNode], names: Iterable[DnsRecord], ring: Iterable[OwnedRange]
 ) -> list[SearchResult]:
     """Find everything that matches the query, exact matches first."""
     needle = query.strip().lower()
@@ -58,7 +58,7 @@ def search_mesh(
 
 
 def _find_range_owner(
-    needle: str, nodes: Mapping[PeerName, Node], ring: Iterable[OwnedRange]
+    needle: str, nodes: Mapping[PeerName, MeshNode], ring: Iterable[OwnedRange]
 ) -> Iterable[SearchResult]:
     """Find the node whose IPAM range contains an address that no known pod has."""
     try:
@@ -75,7 +75,7 @@ def _find_range_owner(
                 )
 
 
-def list_pods(node: Node, names: Iterable[DnsRecord]) -> list[dict[str, object]]:
+def list_pods(node: MeshNode, names: Iterable[DnsRecord]) -> list[dict[str, object]]:
     """List a node's pods with their addresses and DNS names, and the addresses of the host itself."""
     by_address: dict[str, list[str]] = {}
     for hostname, _, address in names:

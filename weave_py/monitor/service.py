@@ -29,8 +29,8 @@ from weave_py.monitor import wire
 from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.codec import MonitorCodec
 from weave_py.monitor.collect import MonitorSources, StateCollector
-from weave_py.monitor.journal import Journal
-from weave_py.monitor.mesh import Node, NodeFinding, blame_own_node, build_gone_node, build_node
+from weave_py.monitor.journal import EventJournal
+from weave_py.monitor.mesh import MeshNode, NodeFinding, blame_own_node, build_gone_node, build_node
 from weave_py.monitor.readers import ReaderLimits
 from weave_py.monitor.relay_metrics import RelayMetrics
 from weave_py.monitor.silence import SilentPeers
@@ -41,7 +41,7 @@ from weave_py.runtime.finding import CUT_OFF
 from weave_py.store.events import StoredEvent
 
 if TYPE_CHECKING:
-    from weave_py.monitor.ping import Reflector
+    from weave_py.monitor.ping import PingReflector
     from weave_py.monitor.search import DnsRecord, OwnedRange
     from weave_py.runtime.report_types import SilentPeer
 
@@ -71,7 +71,7 @@ class MeshMonitor:
     def __init__(
         self,
         sources: MonitorSources,
-        journal: Journal,
+        journal: EventJournal,
         log: logging.Logger,
         clock: Callable[[], float] = time.time,
         call_later: Callable[[float, Callable[[], None]], object] = _call_later,
@@ -119,7 +119,7 @@ class MeshMonitor:
             "probe": self._answer_probe,
             "refused": sources.policy.list_drops,
         }
-        self._reflector: Reflector | None = None
+        self._reflector: PingReflector | None = None
         self._replies: dict[int, asyncio.Future[tuple[wire.Reply, float]]] = {}
         self._answering: set[asyncio.Task[None]] = set()
         self._peer_limit = SourceLimiter(_QUERY_BURST, QUERIES_PER_S, LIMITS.peers)
@@ -169,7 +169,7 @@ class MeshMonitor:
             return True
         return False
 
-    def list_nodes(self) -> dict[PeerName, Node]:
+    def list_nodes(self) -> dict[PeerName, MeshNode]:
         """All nodes of the mesh, as this node knows them."""
         topology, others = self._service.topology, self.store.others
         nodes = {}
@@ -187,7 +187,7 @@ class MeshMonitor:
             nodes[name] = build_gone_node(self._gone_entries[name], is_fault=self.collector.is_absence_a_fault)
         return nodes
 
-    def list_shown_nodes(self) -> dict[PeerName, Node]:
+    def list_shown_nodes(self) -> dict[PeerName, MeshNode]:
         """Like `list_nodes`, but silent peers are gone already, as they will be when their connections time out."""
         nodes, sources = self.list_nodes(), self._sources
         silent = self._silent.list_names()
@@ -385,7 +385,7 @@ class MeshMonitor:
         self._replies[number] = reply
         sent_at = self._clock()
         try:
-            if not self._send_message(name, wire.Query(number, kind, arguments)):
+            if not self._send_message(name, wire.MonitorQuery(number, kind, arguments)):
                 raise TimeoutError("no route to the node")
             async with asyncio.timeout(timeout):
                 message, received_at = await reply
@@ -395,18 +395,18 @@ class MeshMonitor:
 
     async def _answer_probe(self, arguments: Mapping[str, Any]) -> Any:
         if self._reflector is None:
-            from weave_py.monitor.ping import Reflector
+            from weave_py.monitor.ping import PingReflector
 
-            self._reflector = Reflector(self.bridge)
+            self._reflector = PingReflector(self.bridge)
         return await self._reflector.answer_query(arguments)
 
-    def _admit_query(self, sender: PeerName, query: wire.Query) -> bool:
+    def _admit_query(self, sender: PeerName, query: wire.MonitorQuery) -> bool:
         """Apply the rate limits. A peer that exceeds its own limit takes no token from the shared bucket."""
         kind, now = "probe" if query.kind == "probe" else "other", time.monotonic()
         allowed = self._peer_limit.take(f"{sender} {kind}", now) and self._shared_limit.take(kind, now)
         return allowed and len(self._answering) < _MAX_ANSWERING
 
-    async def _answer_query(self, sender: PeerName, query: wire.Query) -> None:
+    async def _answer_query(self, sender: PeerName, query: wire.MonitorQuery) -> None:
         try:
             answer = await self.handlers[query.kind](query.arguments)
             self._send_message(sender, wire.Reply(query.number, self._clock(), wire.fit_answer(answer)))
@@ -428,7 +428,7 @@ class MeshMonitor:
                     self.collector.round_trips[sender] = rtt
             case wire.EchoReply() as reply:
                 self._on_echo_reply(sender, reply)
-            case wire.Query() as query:
+            case wire.MonitorQuery() as query:
                 if self._admit_query(sender, query):
                     task = asyncio.get_running_loop().create_task(self._answer_query(sender, query))
                     self._answering.add(task)

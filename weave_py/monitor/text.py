@@ -5,7 +5,7 @@ from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.log import escape_unprintable
-from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, Node, list_links
+from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, MeshNode, list_links
 from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.store import select_fields
 from weave_py.runtime.status_text import format_table
@@ -14,7 +14,7 @@ _SHOWN_LINKS = 30
 STATES = {Health.WELL: "well", Health.POOR: "poor", Health.BROKEN: "broken"}
 
 
-def build_document(nodes: Mapping[PeerName, Node], ourself: PeerName, now: float) -> dict[str, Any]:
+def build_document(nodes: Mapping[PeerName, MeshNode], ourself: PeerName, now: float) -> dict[str, Any]:
     """The JSON document: nodes and links, the worst first."""
     links = list_links(nodes)
     return {
@@ -44,7 +44,7 @@ def build_document(nodes: Mapping[PeerName, Node], ourself: PeerName, now: float
     }
 
 
-def _describe_node(node: Node, nodes: Mapping[PeerName, Node], now: float) -> dict[str, Any]:
+def _describe_node(node: MeshNode, nodes: Mapping[PeerName, MeshNode], now: float) -> dict[str, Any]:
     version, kernel, started, machine = node.read_field("about", "", "", 0, "")
     cidr, owned, used, ipam_problem = node.read_field("space", "", 0, 0, "")
     behind_nat, public_address = node.read_field("nat", 0, "")
@@ -80,17 +80,17 @@ def _describe_node(node: Node, nodes: Mapping[PeerName, Node], now: float) -> di
     }
 
 
-def _count_links(node: Node, nodes: Mapping[PeerName, Node]) -> int:
+def _count_links(node: MeshNode, nodes: Mapping[PeerName, MeshNode]) -> int:
     """A link to a silent node is not shown, although the topology still lists it."""
     return sum(peer not in nodes or not nodes[peer].gone for peer in node.links)
 
 
-def sort_nodes(nodes: Mapping[PeerName, Node]) -> list[Node]:
+def sort_nodes(nodes: Mapping[PeerName, MeshNode]) -> list[MeshNode]:
     """Sort nodes by health, the worst first, then by display name."""
     return sorted(nodes.values(), key=lambda node: (-node.health, node.label, node.name))
 
 
-def summarize_mesh(nodes: Mapping[PeerName, Node], links: Sequence[MergedLink]) -> str:
+def summarize_mesh(nodes: Mapping[PeerName, MeshNode], links: Sequence[MergedLink]) -> str:
     """Summarize the health of the mesh in one line."""
     broken = sum(link.state.health is Health.BROKEN for link in links)
     poor = sum(link.state.health is Health.POOR for link in links)
@@ -109,7 +109,7 @@ def format_count(number: int, what: str) -> str:
     return f"{number} {what}{'' if number == 1 else 's'}"
 
 
-def format_overview(nodes: Mapping[PeerName, Node], now: float) -> str:
+def format_overview(nodes: Mapping[PeerName, MeshNode], now: float) -> str:
     """The text: a summary, then tables of nodes and links, the worst first."""
     links = list_links(nodes)
     rows = [("NODE", "STATE", "LINKS", "PODS", "ADDRESSES", "VERSION", "KERNEL", "UP")]

@@ -94,7 +94,7 @@ class EchoReply(NamedTuple):
     clock: float
 
 
-class Query(NamedTuple):
+class MonitorQuery(NamedTuple):
     """A query to one node. The form of its `arguments` and of its answer depend on its `kind`."""
 
     number: int
@@ -111,7 +111,7 @@ class Reply(NamedTuple):
 
 
 AnyUpdate = StateUpdate | PackedUpdate
-Message = StateUpdate | StateRequest | Echo | EchoReply | Query | Reply
+Message = StateUpdate | StateRequest | Echo | EchoReply | MonitorQuery | Reply
 
 
 def encode(message: Message) -> bytes:
@@ -134,7 +134,7 @@ def encode(message: Message) -> bytes:
                 body["trip"] = round(message.rtt, 6)
         case EchoReply():
             body = {"back": message.number, "clock": round(message.clock, 6)}
-        case Query():
+        case MonitorQuery():
             body = {"ask": message.number, "what": message.kind, "with": message.arguments}
         case Reply():
             body = {"reply": message.number, "clock": round(message.clock, 6), "answer": message.answer}
@@ -217,7 +217,7 @@ def _read_message(body: Any) -> Message:
     if "ask" in body:
         if not isinstance(body["with"], dict):
             raise ValueError("the arguments are not an object")
-        return Query(_read_number(body["ask"]), _read_key(body["what"]), body["with"])
+        return MonitorQuery(_read_number(body["ask"]), _read_key(body["what"]), body["with"])
     return Reply(_read_number(body["reply"]), read_seconds(body["clock"]), body["answer"])
 
 

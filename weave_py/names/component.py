@@ -21,7 +21,7 @@ from weave_py.addresses.component import IpamComponent
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
-from weave_py.http.messages import Routes
+from weave_py.http.messages import HttpRoutes
 from weave_py.log import create_prefixed_logger
 from weave_py.names import routes as names
 from weave_py.names.clients import list_mesh_hosts, scan_client_networks
@@ -29,7 +29,7 @@ from weave_py.names.networks import ContainerNetworks
 from weave_py.names.report import list_dns_families
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest, Tasks
 from weave_py.runtime.errors import ExposeError, StartError
-from weave_py.runtime.metrics import Family
+from weave_py.runtime.metrics import MetricFamily
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import repeat
 from weave_py.store.store import Store
@@ -107,13 +107,13 @@ class DnsComponent(Component):
     def on_peer_gone(self, name: PeerName) -> None:
         self.service.peer_gone(name)
 
-    def add_routes(self, routes: Routes) -> None:
+    def add_routes(self, routes: HttpRoutes) -> None:
         names.add_routes(routes, self.service)
 
     def report(self, detail: Detail) -> Report:
         return {"DNS": self.service.report(entries=detail is Detail.FULL)}
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         return list_dns_families(self.service.metrics())
 
     def digests(self) -> dict[str, SubjectDigest]:

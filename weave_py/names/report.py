@@ -4,20 +4,20 @@ import math
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from weave_py.runtime.metrics import Family, counter, gauge
+from weave_py.runtime.metrics import MetricFamily, counter, gauge
 
 if TYPE_CHECKING:
     from dns.service import DnsMetrics
 
 
-def list_dns_families(statistics: "DnsMetrics") -> Iterator[Family]:
+def list_dns_families(statistics: "DnsMetrics") -> Iterator[MetricFamily]:
     """The metrics of DNS: registered names, the server's counters, and the latency of upstream servers."""
     yield gauge("weave_dns_entries", "Number of DNS entries.", statistics.own)
     yield counter("weave_dns_events", "DNS queries, by result.", statistics.counts, "event")
     pending = statistics.pending
     yield gauge("weave_dns_upstream_pending", "Questions to upstream DNS servers without an answer yet.", pending)
     help_text = "Seconds until an upstream DNS server answered, including attempts at other servers."
-    latency = Family("histogram", "weave_dns_upstream_seconds", help_text, [])
+    latency = MetricFamily("histogram", "weave_dns_upstream_seconds", help_text, [])
     total = 0
     for bound, count in statistics.latency:
         total += count

@@ -3,11 +3,11 @@
 from dns.entries import VALID_TEXT, is_valid_text
 from dns.service import NameService
 from weave_py.addresses.routes import parse_address
-from weave_py.http.messages import JSON, HttpError, Request, Response, Routes
+from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Response
 from weave_py.runtime.report import to_json
 
 
-def add_routes(routes: Routes, names: NameService) -> None:
+def add_routes(routes: HttpRoutes, names: NameService) -> None:
     """Add the routes to a listener that permits changes."""
     handlers = _DnsHandlers(names)
     routes.add("GET", "/domain", handlers.domain)

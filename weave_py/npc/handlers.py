@@ -21,7 +21,7 @@ from weave_py.npc.kernel.drops import DroppedConnection
 from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import Policy
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import Connection, Exemption, Verdict
+from weave_py.npc.model.verdict import PolicyConnection, PolicyExemption, Verdict
 from weave_py.npc.names.service import EgressNames
 from weave_py.npc.node import NodeMonitor
 from weave_py.npc.publication import AddressPublisher
@@ -215,7 +215,7 @@ class RequestHandlers:
             documents.append(document)
         return documents
 
-    async def _describe_loaded_rules(self, connection: Connection, verdict: Verdict) -> str:
+    async def _describe_loaded_rules(self, connection: PolicyConnection, verdict: Verdict) -> str:
         """Describe what the rules loaded on this node do with the connection."""
         local = [
             pod
@@ -227,12 +227,12 @@ class RequestHandlers:
         differences = await self._controller.audit(repair=False)
         if not self._controller.synced or differences:
             return f"the kernel's rules differ from the policies: {'; '.join(differences[:3]) or 'not written yet'}"
-        if verdict.exemption is Exemption.OWN_NODE and not verdict.egress.tiers:
+        if verdict.exemption is PolicyExemption.OWN_NODE and not verdict.egress.tiers:
             return "the rules do not apply between a node and its own pods"
         model = self._controller.model
         if connection.loopback and model.cluster_policies:
             return "the rules do not apply inside a pod"
-        to_node = verdict.exemption is Exemption.OWN_NODE and verdict.ingress.pod is None
+        to_node = verdict.exemption is PolicyExemption.OWN_NODE and verdict.ingress.pod is None
         passes = plan_accepts(self._controller.planner.plan, connection, model.learned, to_node=to_node)
         if passes == verdict.allowed:
             return f"the loaded rules agree: {'accept' if passes else 'drop'}"

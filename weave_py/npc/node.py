@@ -20,7 +20,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
 from weave_py.npc.kernel import bridge
-from weave_py.npc.kernel.drops import DropLog, DroppedConnection, Endpoint
+from weave_py.npc.kernel.drops import DropEndpoint, DropLog, DroppedConnection
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Direction
 
@@ -125,16 +125,16 @@ class NodeMonitor:
         self._last_reading = (now, total)
 
 
-def _describe_address(model: Model, direction: Direction, address: bytes) -> Endpoint:
+def _describe_address(model: Model, direction: Direction, address: bytes) -> DropEndpoint:
     """Describe an address as a pod with the policies that isolate it, as a node, a cluster, or just the address."""
     pod = model.owner(address)
     if pod is not None:
         policies = (str(policy) for policy in model.policies_selecting(pod) if direction in policy.rules)
-        return Endpoint(str(pod), tuple(policies))
+        return DropEndpoint(str(pod), tuple(policies))
     if node := model.node_of(address):
-        return Endpoint(f"node:{node}")
+        return DropEndpoint(f"node:{node}")
     alias = model.find_alias(address)
-    return Endpoint(f"cluster:{alias.cluster}" if alias else str(ip_address(address)))
+    return DropEndpoint(f"cluster:{alias.cluster}" if alias else str(ip_address(address)))
 
 
 def choose_hook(requested: str, uses_ipvs: Callable[[], bool] = bridge.uses_ipvs) -> Hook:

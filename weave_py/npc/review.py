@@ -17,7 +17,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import PolicyConnection, judge
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.npc.statistics import Statistics
 
@@ -129,7 +129,7 @@ class ConnectionReview:
         """Whether policy allows a connection. Between this node and its pods, only cluster policies apply."""
         if flow.source in node_addresses:
             return True
-        connection = Connection(flow.source, flow.destination, flow.protocol, flow.port)
+        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
         verdict = judge(
             self._rules.model, connection, multicast=self._rules.options.multicast, closed=self._rules.options.closed
         )

@@ -29,11 +29,11 @@ from weave_py import __version__
 from weave_py.arguments.parser import UsageError
 from weave_py.daemon.routes import listen
 from weave_py.features import load_hooks
-from weave_py.http.messages import Request, Response, Routes
+from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.http.server import HttpServer
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig, in_cluster_config
-from weave_py.kube.errors import ApiError, ConfigError, KubeError
+from weave_py.kube.errors import ApiConfigError, ApiError, KubeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.pod_subnet import read_pod_subnets
 from weave_py.kube.resource import Object
@@ -103,7 +103,7 @@ def _run_program(arguments: list[str]) -> int:
     except UsageError as error:
         print(f"{error}\nSee 'weave-npc --help'.", file=sys.stderr)
         return EXIT_USAGE
-    except ConfigError as error:
+    except ApiConfigError as error:
         print(error, file=sys.stderr)
         return EXIT_USAGE
     log = configure_logging(settings.log_level)
@@ -424,8 +424,8 @@ class NpcDaemon:
 
     # --- metrics and readiness ---
 
-    def _make_routes(self) -> Routes:
-        routes = Routes()
+    def _make_routes(self) -> HttpRoutes:
+        routes = HttpRoutes()
         routes.add("GET", "/metrics", self._get_metrics)
         routes.add("GET", "/healthz", self._get_health)
         routes.add("GET", "/readyz", self._get_readiness)

@@ -6,8 +6,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from mesh.base.names import PeerName
 from mesh.gossip.channels import GossipChannel
-from weave_py.http.messages import Routes
-from weave_py.runtime.metrics import Family
+from weave_py.http.messages import HttpRoutes
+from weave_py.runtime.metrics import MetricFamily
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import Report as Report
@@ -63,17 +63,17 @@ class Component:
         """Return the tasks to supervise. A component with several overrides this method instead of `run`."""
         return {} if type(self).run is Component.run else {self.name: self.run}
 
-    def add_routes(self, routes: Routes) -> None:
+    def add_routes(self, routes: HttpRoutes) -> None:
         """Add the HTTP routes that only the control listeners serve."""
 
-    def add_status_routes(self, routes: Routes) -> None:
+    def add_status_routes(self, routes: HttpRoutes) -> None:
         """Add read-only HTTP routes. The status listener, which other hosts may reach, serves them too."""
 
     def report(self, detail: Detail) -> Mapping[str, object]:
         """Return the component's top-level sections of the report."""
         return {}
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         """Return the metrics that are not derived from the report."""
         return ()
 

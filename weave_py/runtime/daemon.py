@@ -6,9 +6,9 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import TypeVar, cast
 
 from mesh.base.names import PeerName
-from weave_py.http.messages import Routes
+from weave_py.http.messages import HttpRoutes
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
-from weave_py.runtime.metrics import Family
+from weave_py.runtime.metrics import MetricFamily
 from weave_py.runtime.supervisor import Supervisor
 from weave_py.runtime.timing import TIMING
 
@@ -76,7 +76,7 @@ class Daemon:
             with self._supervisor.isolate_failure(step, component):
                 yield read(component)
 
-    def add_routes(self, routes: Routes, read_only: bool) -> None:
+    def add_routes(self, routes: HttpRoutes, read_only: bool) -> None:
         """Add the routes of all components to one HTTP listener."""
         for component in self._components:
             component.add_status_routes(routes)
@@ -89,7 +89,7 @@ class Daemon:
     def report_overview(self) -> Report:
         return merge_reports((component for component in self._components if component.in_overview), Detail.OVERVIEW)
 
-    def metrics(self) -> list[Family]:
+    def metrics(self) -> list[MetricFamily]:
         parts = self._collect_parts("metrics", lambda component: list(component.metrics()))
         return [family for part in parts for family in part]
 

@@ -7,7 +7,7 @@ from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector,
 from prometheus_client.core import Metric
 from prometheus_client.registry import Collector
 
-from weave_py.runtime.metrics import Family, list_families
+from weave_py.runtime.metrics import MetricFamily, list_families
 from weave_py.runtime.totals import MonotonicCounters
 
 if TYPE_CHECKING:
@@ -16,12 +16,12 @@ if TYPE_CHECKING:
 _TOTALS = MonotonicCounters()
 
 
-def render_metrics(report: "Report", contributed: Iterable[Family] = ()) -> bytes:
+def render_metrics(report: "Report", contributed: Iterable[MetricFamily] = ()) -> bytes:
     """The body of `/metrics`: the metrics of the report, of the components (`contributed`) and of the process."""
     return render_families(list_families(report, contributed))
 
 
-def render_families(families: Iterable[Family]) -> bytes:
+def render_families(families: Iterable[MetricFamily]) -> bytes:
     """These metrics, and those of the process."""
     registry = CollectorRegistry(auto_describe=False)
     registry.register(_FamilyCollector(families))
@@ -31,7 +31,7 @@ def render_families(families: Iterable[Family]) -> bytes:
 
 
 class _FamilyCollector(Collector):
-    def __init__(self, families: Iterable[Family]) -> None:
+    def __init__(self, families: Iterable[MetricFamily]) -> None:
         self._families = families
 
     def collect(self) -> Iterator[Metric]:

@@ -22,7 +22,7 @@ _PATH_KINDS = ("direct", "punched", "tcp", "relayed", "none")
 _SLEEVE_REFUSALS = ("malformed", "replayed", "foreign-address")
 
 
-class Family(NamedTuple):
+class MetricFamily(NamedTuple):
     """A metric family. Each sample has a suffix for the name, labels and a value."""
 
     kind: str
@@ -31,21 +31,23 @@ class Family(NamedTuple):
     samples: list[tuple[str, dict[str, str], float]]
 
 
-def gauge(name: str, help_text: str, values: _Values, *labels: str) -> Family:
+def gauge(name: str, help_text: str, values: _Values, *labels: str) -> MetricFamily:
     """A gauge: `gauge(name, text, 3)`, or with labels `gauge(name, text, {"up": 3}, "state")`."""
     if not isinstance(values, Mapping):
-        return Family("gauge", name, help_text, [("", {}, values)])
+        return MetricFamily("gauge", name, help_text, [("", {}, values)])
     keys = ((key,) if isinstance(key, str) else key for key in values)
     label_sets = (dict(zip(labels, key, strict=True)) for key in keys)
-    return Family("gauge", name, help_text, [("", *sample) for sample in zip(label_sets, values.values(), strict=True)])
+    return MetricFamily(
+        "gauge", name, help_text, [("", *sample) for sample in zip(label_sets, values.values(), strict=True)]
+    )
 
 
-def counter(name: str, help_text: str, values: _Values, *labels: str) -> Family:
+def counter(name: str, help_text: str, values: _Values, *labels: str) -> MetricFamily:
     """A counter, with the arguments of `gauge`. Its name gets `_total`, and the exported value never falls."""
     return gauge(name, help_text, values, *labels)._replace(kind="counter")
 
 
-def list_families(report: "Report", contributed: Iterable[Family]) -> Iterator[Family]:
+def list_families(report: "Report", contributed: Iterable[MetricFamily]) -> Iterator[MetricFamily]:
     """The metrics that are derived from the report, together with those that components have `contributed`."""
     router = report["Router"]
     yield _count_connections(router)
@@ -79,7 +81,7 @@ def list_families(report: "Report", contributed: Iterable[Family]) -> Iterator[F
     yield from _list_health_gauges(report)
 
 
-def _count_connections(router: "RouterReport") -> Family:
+def _count_connections(router: "RouterReport") -> MetricFamily:
     """As in Weave Net, each existing pair of state and type has both values of `encryption`, even if one is 0."""
     counts: dict[tuple[str, ...], int] = {}
     for connection in router["Connections"] or ():
@@ -92,7 +94,7 @@ def _count_connections(router: "RouterReport") -> Family:
     return gauge("weave_connections", "Number of peer-to-peer connections.", dict(sorted(counts.items())), *labels)
 
 
-def _count_traffic(router: "RouterReport") -> Iterator[Family]:
+def _count_traffic(router: "RouterReport") -> Iterator[MetricFamily]:
     """The bytes and packets of each connection, in each direction."""
     volume: Counter[tuple[str, ...]] = Counter()
     packets: Counter[tuple[str, ...]] = Counter()
@@ -110,7 +112,7 @@ def _count_traffic(router: "RouterReport") -> Iterator[Family]:
     yield counter("weave_connection_packets", "Datagrams of a connection.", packets, "peer", "direction")
 
 
-def _count_paths(router: "RouterReport") -> Iterator[Family]:
+def _count_paths(router: "RouterReport") -> Iterator[MetricFamily]:
     """How peers are reached, the loss on links, and how often links were left."""
     paths = router.get("Paths") or ()
     kinds = Counter(path["Kind"] for path in paths)
@@ -131,7 +133,7 @@ def _name_cause(path: "PathReport") -> str:
     return "nat" if path["AcrossNAT"] else "udp-blocked" if path["Connected"] else "no-connection"
 
 
-def _count_fastdp_events(fastdp: "FastdpReport") -> Iterator[Family]:
+def _count_fastdp_events(fastdp: "FastdpReport") -> Iterator[MetricFamily]:
     """The counters of the eBPF programs, and the failovers between fastdp and sleeve."""
     events = {event: count for event, count in fastdp["Counts"].items() if event not in fastdp["Drops"]}
     yield counter("weave_fastdp_events", "Frames in the kernel, by event.", events, "event")
@@ -142,7 +144,7 @@ def _count_fastdp_events(fastdp: "FastdpReport") -> Iterator[Family]:
     yield counter("weave_fastdp_changes", "Changes of a link from fastdp to sleeve or back.", failovers, "peer")
 
 
-def _count_direct_routing(fastdp: "FastdpReport") -> Iterator[Family]:
+def _count_direct_routing(fastdp: "FastdpReport") -> Iterator[MetricFamily]:
     links = fastdp.get("DirectRouting") or ()
     states = Counter(("yes" if link["InUse"] else "no", link["Reason"]) for link in links)
     help_text = "Links on fastdp, by whether they route directly, and by the reason why not."
@@ -154,7 +156,7 @@ def _count_direct_routing(fastdp: "FastdpReport") -> Iterator[Family]:
     yield counter("weave_direct_routing_fallbacks", "Returns to VXLAN after lost probes.", fallbacks, "peer")
 
 
-def _count_sleeve_events(router: "RouterReport") -> Family:
+def _count_sleeve_events(router: "RouterReport") -> MetricFamily:
     events: Counter[str] = Counter()
     if sleeve := router.get("Sleeve"):
         events.update(sleeve.get("Counts", {}))
@@ -164,7 +166,7 @@ def _count_sleeve_events(router: "RouterReport") -> Family:
     return counter("weave_sleeve_events", help_text, events, "event")
 
 
-def _count_container_drops(report: "Report") -> Family:
+def _count_container_drops(report: "Report") -> MetricFamily:
     """The dropped packets of containers: those sent to the mesh's ports, and those with a spoofed source address."""
     drops = Counter(report.get("Exposure", {}).get("Drops", {}))
     if filters := report.get("CNI", {}).get("Guards"):
@@ -174,7 +176,7 @@ def _count_container_drops(report: "Report") -> Family:
     return counter("weave_container_drops", help_text, drops, "reason")
 
 
-def _list_health_gauges(report: "Report") -> Iterator[Family]:
+def _list_health_gauges(report: "Report") -> Iterator[MetricFamily]:
     """The peers whose state has not converged with ours, the doctor's findings, and the loss of stored state."""
     if agreement := report.get("Agreement"):
         differences = (difference for peer in agreement["Peers"] for difference in peer["Differs"])

@@ -23,7 +23,7 @@ from typing import Any
 from mesh.base.text import sanitise_text
 from mesh.base.timers import Backoff
 from weave_py.runtime.component import Component, Detail, Report, Tasks
-from weave_py.runtime.metrics import Family, counter
+from weave_py.runtime.metrics import MetricFamily, counter
 from weave_py.runtime.timing import TIMING
 
 _TASK_RESTART = Backoff(0.5, 30.0)
@@ -179,7 +179,7 @@ class Supervisor(Component):
     def report(self, detail: Detail) -> Report:
         return {"Problems": [problem for problem, until in self._problems.values() if self._clock() < until]}
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         yield counter("weave_task_failures", "Unexpected errors of background tasks.", self._failure_counts, "task")
 
     def list_failures(self) -> list[str]:

@@ -1,7 +1,7 @@
 """Fuzz targets for the connections, requests and templates of the HTTP API."""
 
 from tests.fuzz.target import Target
-from weave_py.http.messages import HttpError, Request, Response, Routes
+from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
 from weave_py.http.parser import ParsedRequest, RequestParser
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.runtime.template import TemplateError
@@ -24,7 +24,7 @@ def _parse_request(data: bytes) -> None:
     request.form("surrogateescape")
     request.form()
     gate: RequestPolicy[int] = RequestPolicy()
-    routes = Routes()
+    routes = HttpRoutes()
     routes.add("POST", "/ip/{ident}/{ip}", _empty_handler)
     for check in (lambda: gate.check_browser(headers), lambda: routes.find(request)):
         try:

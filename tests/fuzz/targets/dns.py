@@ -9,7 +9,7 @@ from ipaddress import ip_network
 from random import Random
 
 from dns.authoritative import Zone, reverse_name
-from dns.forwarder import Forwarder
+from dns.forwarder import QueryForwarder
 from dns.gossip_wire import NameFamily
 from dns.message import MessageError, Query, parse_query
 from dns.names_channel import NameChannel
@@ -110,7 +110,7 @@ class _Upstream:
 def _forward_query(data: bytes) -> None:
     """Two servers send this reply by UDP and TCP. Each query gets one valid answer, and no port stays open."""
     upstream, client, clock, query = _Upstream(), _Client(), Clock(), _parse_valid(b"\1a\0\0\1\0\1")
-    forwarder = Forwarder(
+    forwarder = QueryForwarder(
         upstream, clock, timeout=2, domain=b"\0", entropy=Random(1).randbytes, counts=Counter(), log=_LOG,
         charge=lambda client, size: None,
     )  # fmt: skip

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from linux.nft import readback
-from linux.nft.elements import Key, Member, parse_interval
+from linux.nft.elements import Key, SetMember, parse_interval
 from linux.nft.expressions import (
     Expression,
     TransportProtocol,
@@ -191,7 +191,7 @@ def test_set_elements_are_added_read_back_and_flushed(host: str) -> None:
     printed = listing(host)
     for expected in ("{ 10.0.0.1, 10.0.0.2 }", "{ fd00::1 }", "{ 53, 6784 }"):
         assert f"elements = {expected}" in printed
-    change(host, lambda transaction: transaction.delete_members("four", Key.IPV4, [Member(b"\x0a\0\0\1")]))
+    change(host, lambda transaction: transaction.delete_members("four", Key.IPV4, [SetMember(b"\x0a\0\0\1")]))
     assert [element.key for element in within(host, lambda: readback.list_elements("weave", "four"))] == [b"\x0a\0\0\2"]
     change(host, lambda transaction: transaction.flush_set("four"))
     assert within(host, lambda: readback.list_elements("weave", "four")) == ()

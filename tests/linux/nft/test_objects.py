@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 import pytest
 
 from linux.nft import audit
-from linux.nft.elements import Key, KeyType, Member, encode_key
+from linux.nft.elements import Key, KeyType, SetMember, encode_key
 from linux.nft.events import RulesetMonitor, TableChange, watch_tables
 from linux.nft.expressions import (
     ConntrackState,
@@ -58,12 +58,12 @@ def change(host: str, work: Callable[[Transaction], object]) -> None:
     namespaces.within(host, commit)
 
 
-def key(kind: KeyType, *values: str) -> Member:
-    return Member(encode_key(kind, *values))
+def key(kind: KeyType, *values: str) -> SetMember:
+    return SetMember(encode_key(kind, *values))
 
 
-def ports(protocol: int, first: int, last: int) -> Member:
-    return Member(encode_key(PORTS, str(protocol), str(first)), encode_key(PORTS, str(protocol), str(last)))
+def ports(protocol: int, first: int, last: int) -> SetMember:
+    return SetMember(encode_key(PORTS, str(protocol), str(first)), encode_key(PORTS, str(protocol), str(last)))
 
 
 def add_policy_objects(change: Transaction) -> None:
@@ -75,10 +75,10 @@ def add_policy_objects(change: Transaction) -> None:
     change.add_set("peers", Key.IPV4, comment="app=front")
     change.add_members("peers", Key.IPV4, [key(Key.IPV4, "10.32.0.1"), key(Key.IPV4, "10.32.0.2")])
     change.add_set("blocks", Key.IPV4, interval=True)
-    ranges = [Member(b"\x0a\0\0\0", b"\x0a\0\0\xff"), Member(b"\xff\xff\xff\0", b"\xff\xff\xff\xff")]
+    ranges = [SetMember(b"\x0a\0\0\0", b"\x0a\0\0\xff"), SetMember(b"\xff\xff\xff\0", b"\xff\xff\xff\xff")]
     change.add_members("blocks", Key.IPV4, ranges, interval=True)
     change.add_set("blocks6", Key.IPV6, interval=True)
-    change.add_members("blocks6", Key.IPV6, [Member(bytes(16), b"\xff" * 16)], interval=True)
+    change.add_members("blocks6", Key.IPV6, [SetMember(bytes(16), b"\xff" * 16)], interval=True)
     change.add_set("named", NAMED)
     change.add_members("named", NAMED, [key(NAMED, "10.32.0.1", "6", "80"), key(NAMED, "10.32.0.2", "132", "2905")])
     change.add_set("named6", NAMED6)
@@ -87,7 +87,7 @@ def add_policy_objects(change: Transaction) -> None:
     change.add_members("pairs", (Key.IPV6, Key.IPV6), [key((Key.IPV6, Key.IPV6), "fd00::1", "fd00::1")])
     change.add_verdict_map("in4", Key.IPV4)
     change.add_members(
-        "in4", Key.IPV4, [Member(encode_key(Key.IPV4, "10.32.0.9"), verdict=goto("class"), comment="a/b")]
+        "in4", Key.IPV4, [SetMember(encode_key(Key.IPV4, "10.32.0.9"), verdict=goto("class"), comment="a/b")]
     )
     few = change.add_anonymous_set(PORTS, [ports(6, 80, 90), ports(17, 53, 53), ports(132, 0, 65535)], interval=True)
     change.add_rule(
@@ -98,7 +98,7 @@ def add_policy_objects(change: Transaction) -> None:
     change.add_rule("class", in_set((PacketField.DESTINATION4, *PORT_FIELDS), "named"), accept())
     change.add_rule("class", named_counter("drops-1"), limit(50, 100), log("wnpc:i:class", 86, 96))
     change.add_rule("class", counter(), drop())
-    types = [Member(bytes((first,)), bytes((last,))) for first, last in ((130, 132), (133, 137), (143, 143))]
+    types = [SetMember(bytes((first,)), bytes((last,))) for first, last in ((130, 132), (133, 137), (143, 143))]
     change.add_rule("ingress", ct_state(ConntrackState.ESTABLISHED | ConntrackState.RELATED), accept())
     quiet = change.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
     change.add_rule("ingress", protocol(58), in_set((PacketField.ICMPV6_TYPE,), quiet), accept())

@@ -17,7 +17,7 @@ from lab.router import RANGE, Router, wait_until
 from lab.traffic import lookup
 from tests.clusters import cluster
 from tests.namespaces import namespace
-from weave_py.docker.podman_options import NetavarkError, Options, create_network, parse_attachment
+from weave_py.docker.podman_options import NetavarkError, PodmanOptions, create_network, parse_attachment
 
 MANUAL = Path(__file__).parents[3] / "docs/podman.md"
 NETWORK = {"name": "net", "id": "1" * 64, "driver": "weave", "dns_enabled": True, "internal": False}
@@ -68,7 +68,7 @@ def test_network_option_has_its_documented_result(option: str, result: str) -> N
     ports = [{"container_port": 80, "host_port": 8080}] if name == "ignore_published_ports" else None
     options, warnings = parse_attachment({**make_request(create_network(network)), "port_mappings": ports})
     equals_default = option in ("--driver weave", "--ipv6", "--label a=b", "--ignore", "--opt dns=true")
-    assert (options == Options(), warnings) == (equals_default, [])
+    assert (options == PodmanOptions(), warnings) == (equals_default, [])
 
 
 @pytest.mark.parametrize("option", [each for each, result in list_documented("podman run") if result == "refused"])
@@ -104,7 +104,7 @@ def test_network_of_an_earlier_release_works_as_before_with_warnings() -> None:
     network = {**NETWORK, **stored, "internal": True, "options": {"isolate": "true"}}
     container = {"static_ips": ["10.40.0.5", "10.40.0.6"], "options": {"host_interface_name": "port7"}}
     options, warnings = parse_attachment(make_request(network, **container))
-    assert options == Options("10.40.0.0/24", addresses=("10.40.0.5",))
+    assert options == PodmanOptions("10.40.0.0/24", addresses=("10.40.0.5",))
     assert all(word in " ".join(warnings) for word in ("--internal", "--opt isolate", "host_interface_name", "ip="))
     with pytest.raises(NetavarkError, match="several ip="):
         parse_attachment(make_request(create_network(NETWORK), **container))

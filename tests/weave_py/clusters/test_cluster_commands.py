@@ -13,12 +13,12 @@ from tests.weave_py.clusters.simulation import Cluster, Clusters, parse_networks
 from tests.weave_py.clusters.test_aliases import define_node
 from tests.weave_py.kube.api_server import serving
 from weave_py.arguments.parser import UsageError
-from weave_py.clusters.commands.changes import Plan, build_token, plan_change
+from weave_py.clusters.commands.changes import ChangePlan, build_token, plan_change
 from weave_py.clusters.commands.outcome import judge_status
 from weave_py.clusters.commands.request import parse_request
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.secret import ClusterSettings, encode_members, encode_settings, read_settings
-from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, Exports, Problem, State, encode_status
+from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, Exports, GatewayProblem, State, encode_status
 from weave_py.clusters.token import Token, decode_token, encode_token
 from weave_py.kube.resource import Object
 from weave_py.kubernetes.plugin import run_plugin_step
@@ -40,7 +40,7 @@ def format_input(line: str, *objects: Object) -> str:
     return "".join(f"{part}\0" for part in (json.dumps({"items": objects}), *line.split(" ")))
 
 
-def plan(line: str, *objects: Object) -> Plan | None:
+def plan(line: str, *objects: Object) -> ChangePlan | None:
     return plan_change(parse_request(format_input(line, *INSTALLATION, *objects)), lambda: PODS, os.urandom)
 
 
@@ -207,7 +207,12 @@ def test_join_in_the_inviting_cluster_itself_is_refused() -> None:
         ("invite", None, "no gateway has acted", False),
         ("remove north", replace(STATUS, revision=1), "no gateway has acted", False),
         ("join t", replace(STATUS, others=(replace(WEST, state=State.UNREACHABLE),)), "is not up yet", False),
-        ("join t", replace(STATUS, local=replace(EAST, problem=Problem("wrong-token", "why", "do"))), "why: do", True),
+        (
+            "join t",
+            replace(STATUS, local=replace(EAST, problem=GatewayProblem("wrong-token", "why", "do"))),
+            "why: do",
+            True,
+        ),
     ],
 )
 def test_command_fails_at_a_lasting_problem_or_else_at_its_timeout(
@@ -248,7 +253,7 @@ def test_status_fails_if_the_gateway_that_wrote_it_is_gone(
     pod = {"kind": "Pod", "metadata": {"name": "gateway-1"}, "status": {"containerStatuses": [{"ready": True}]}}
     assert run_step("status", format_input("status --json", config_map, pod), monkeypatch) == 0
     assert json.loads(capsys.readouterr().out)["others"][0]["state"] == "connected"
-    blamed = replace(WEST, problem=Problem("unreachable", "no gateway of west is connected", "remove it"))
+    blamed = replace(WEST, problem=GatewayProblem("unreachable", "no gateway of west is connected", "remove it"))
     config_map = define_object("ConfigMap", status=encode_status(replace(STATUS, others=(blamed,))))
     assert run_step("status", format_input("status", config_map), monkeypatch) == 1
     assert capsys.readouterr().out.splitlines()[-1].startswith("east: no gateway is active")

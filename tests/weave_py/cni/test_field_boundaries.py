@@ -11,7 +11,7 @@ from weave_py.cni.errors import CniError
 from weave_py.cni.exemptions import Exemption
 from weave_py.cni.fields import POD_ANNOTATIONS, read_list, read_number, read_text
 from weave_py.cni.options import BandwidthLimit, read_options
-from weave_py.cni.placement import Reservations, check_mac, plan_placement
+from weave_py.cni.placement import ReservedAddresses, check_mac, plan_placement
 from weave_py.cni.wire import MAGIC, MAX_INPUT_BYTES, ShimProtocolError, ShimRole, parse_request_size
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ranges import Subnet
@@ -89,7 +89,7 @@ def test_shim_request_of_another_version_or_beyond_the_limit_is_refused(version:
 def test_reserved_mac_address_is_admitted_for_its_namespace_or_by_an_exemption() -> None:
     mac = bytes.fromhex("00005e000101")
     annotations, sources = Annotations({"weave.works/mac": mac.hex(":")}, mac=mac), frozenset({mac})
-    check_mac(annotations, Reservations(own=sources), Exemption())
-    check_mac(annotations, Reservations(foreign=sources), Exemption(sources))
+    check_mac(annotations, ReservedAddresses(own=sources), Exemption())
+    check_mac(annotations, ReservedAddresses(foreign=sources), Exemption(sources))
     with pytest.raises(CniError, match="reserved for another namespace"):
-        check_mac(annotations, Reservations(foreign=sources), Exemption())
+        check_mac(annotations, ReservedAddresses(foreign=sources), Exemption())

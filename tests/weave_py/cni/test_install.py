@@ -17,7 +17,7 @@ from weave_py.cni.directories import CniDirectories, find_cni_directories
 from weave_py.cni.install import (
     CNI_SHIM,
     InstallError,
-    Problem,
+    InstallProblem,
     install,
     install_all,
     restore_configurations,
@@ -334,7 +334,9 @@ def test_edited_configuration_gets_a_warning_for_all_that_it_lacks(tmp_path: Pat
     text = earlier_default({"type": "tuning"}, BANDWIDTH)
     (tmp_path / "10-weave.conflist").write_text(text)
     problems = [
-        line for line in install(tmp_path, tmp_path, "1.2", None, permissions=PERMISSIONS) if isinstance(line, Problem)
+        line
+        for line in install(tmp_path, tmp_path, "1.2", None, permissions=PERMISSIONS)
+        if isinstance(line, InstallProblem)
     ]
     remedies = ('pod-annotations": true', '"bandwidth": true', "remove the plugin bandwidth", "to annotationSources")
     assert all(remedy in problem for remedy, problem in zip(remedies, problems, strict=True))

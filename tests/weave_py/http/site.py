@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Callable
 from tests.weave_py.daemon.control import LOG, free_port
 from weave_py.daemon import routes as server
 from weave_py.http import request_policy as gate
-from weave_py.http.messages import Request, Response, Routes
+from weave_py.http.messages import HttpRoutes, Request, Response
 
 
 class Site:
@@ -19,7 +19,7 @@ class Site:
         self.gate: gate.RequestPolicy = gate.RequestPolicy()
         self.release = asyncio.Event()
         self.waiting = self.cancelled = self.echoed = 0
-        self.routes = Routes()
+        self.routes = HttpRoutes()
         for method in ("GET", "POST"):
             self.routes.add(method, "/echo", self._echo_body)
         self.routes.add("GET", "/wait", self._wait_for_release)

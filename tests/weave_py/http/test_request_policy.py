@@ -19,7 +19,7 @@ from weave_py.console.client import DEFAULT_ADDRESS, find_api_address
 from weave_py.daemon import routes as server
 from weave_py.http import listeners
 from weave_py.http import server as http_server
-from weave_py.http.messages import ClientClass, ClientSource, Request, Response, Routes
+from weave_py.http.messages import ClientClass, ClientSource, HttpRoutes, Request, Response
 from weave_py.http.request_policy import ConnectionLimiter, RequestPolicy, identify_remote_source
 
 A, B, C = (ClientSource(ClientClass.REMOTE, f"192.0.2.{number}") for number in (1, 2, 3))
@@ -308,7 +308,7 @@ async def test_remote_source_is_throttled_to_its_share_of_cpu_time(monkeypatch: 
             pass
         return Response("done")
 
-    routes = Routes()
+    routes = HttpRoutes()
     routes.add("GET", "/", slow)
     gate: RequestPolicy = RequestPolicy()
     listener = await server.listen(routes, address := f"127.0.0.1:{free_port()}", LOG, gate)

@@ -23,7 +23,7 @@ from tests.weave_py.http.site import Site, list_statuses, wait_for
 from weave_py.console import client as cli
 from weave_py.daemon import routes as server
 from weave_py.http.clients import CpuAccount, MeteredCoroutine
-from weave_py.http.messages import ClientClass, ClientSource, Request, Response, Routes
+from weave_py.http.messages import ClientClass, ClientSource, HttpRoutes, Request, Response
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.links import password_routes
 from weave_py.links.commands import run_subcommand
@@ -49,7 +49,7 @@ async def request_as(user: int, port: int, line: str) -> int:
 
 
 @contextlib.asynccontextmanager
-async def serve_routes(routes: Routes, gate: RequestPolicy[Any]) -> AsyncIterator[int]:
+async def serve_routes(routes: HttpRoutes, gate: RequestPolicy[Any]) -> AsyncIterator[int]:
     listener = await server.listen(routes, f"127.0.0.1:{(port := free_port())}", LOG, gate)
     try:
         async with asyncio.timeout(60):
@@ -91,7 +91,7 @@ class Rotation:
     def __init__(self) -> None:
         self.passwords: list[bytes] = []
         self.queries = 0
-        self.routes = Routes()
+        self.routes = HttpRoutes()
         router: Any = SimpleNamespace(passwords=[b"old"], topology=[1])
         password_routes.add_routes(self.routes, router, self)  # type: ignore[arg-type]
 
@@ -200,7 +200,7 @@ async def test_computations_of_a_user_leave_threads_for_root_and_the_router() ->
         await request.client.run_in_thread(int if request.client.source.is_root else release.wait)
         return Response()
 
-    routes = Routes()
+    routes = HttpRoutes()
     routes.add("GET", "/", compute)
     async with serve_routes(routes, RequestPolicy()) as port:
         with contextlib.ExitStack() as stack:
@@ -227,7 +227,7 @@ async def test_time_in_threads_and_streams_is_charged() -> None:
         await request.client.run_in_thread(partial(use_processor, 0.02))
         return Response(stream=parts())
 
-    routes, gate, charged = Routes(), RequestPolicy[Any](), []
+    routes, gate, charged = HttpRoutes(), RequestPolicy[Any](), []
     routes.add("GET", "/", respond)
     gate.charge = lambda source, took, now: charged.append(took)  # type: ignore[method-assign]
     async with serve_routes(routes, gate) as port:

@@ -9,7 +9,7 @@ from tests.weave_py.ipam.test_disputes import both_use_it, together
 from tests.weave_py.ipam.world import UNIVERSE
 from weave_py.ipam.merge import merge
 from weave_py.ipam.nicknames import Nicknames
-from weave_py.ipam.operations import Command
+from weave_py.ipam.operations import AllocatorCommand
 from weave_py.ipam.ranges import Range
 from weave_py.ipam.ring import Ring, RingCopy, TokenEntry
 from weave_py.ipam.status import build_report
@@ -44,7 +44,7 @@ def test_takeover_of_ourselves_or_of_an_unknown_peer_changes_nothing(peer: str) 
     world = together(["seed=::1,::2"] * 2)
     allocator = world.core(world.peers[1])
     ring = allocator.ledger.ring
-    assert (allocator.take_over(Command(), peer), allocator.ledger.ring) == (0, ring)
+    assert (allocator.take_over(AllocatorCommand(), peer), allocator.ledger.ring) == (0, ring)
 
 
 def make_nicknames(others: dict[PeerName, str]) -> Nicknames:

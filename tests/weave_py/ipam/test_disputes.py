@@ -6,7 +6,7 @@ import pytest
 
 from tests.effort import effort
 from tests.weave_py.ipam.world import IDENTS, SUBNETS, UNIVERSE, Peer, World
-from weave_py.ipam.operations import Command
+from weave_py.ipam.operations import AllocatorCommand
 
 
 def together(inits: list[str], seed: int = 1) -> World:
@@ -19,7 +19,7 @@ def together(inits: list[str], seed: int = 1) -> World:
 def taken_over(world: World, victim: Peer, by: Peer) -> None:
     """An administrator believes that a peer is dead, which is only out of reach."""
     world.groups = {victim.number: 1}
-    world.core(by).take_over(Command(), f"host{victim.number}")
+    world.core(by).take_over(AllocatorCommand(), f"host{victim.number}")
     world.pump(by, commit=True)
     world.groups = {}
 
@@ -138,7 +138,7 @@ def test_dispute_is_detected_again_after_a_restart() -> None:
 def test_second_takeover_ends_a_dispute_with_a_dead_peer() -> None:
     world, one, two = both_use_it()
     world.wipe(one)
-    world.core(two).take_over(Command(), "00:00:00:00:00:01")
+    world.core(two).take_over(AllocatorCommand(), "00:00:00:00:00:01")
     world.pump(two, commit=True)
     assert not world.core(two).ledger.disputes()
     assert world.core(two).ledger.space.withheld.size == 0
@@ -149,7 +149,7 @@ def test_concurrent_takeovers_converge_on_one_owner() -> None:
     one, two, three = world.peers.values()
     world.groups = {1: 1, 2: 2, 3: 3}
     for peer in (two, three):
-        world.core(peer).take_over(Command(), "host1", force=True)
+        world.core(peer).take_over(AllocatorCommand(), "host1", force=True)
         world.pump(peer, commit=True)
     world.wipe(one)
     world.groups = {}

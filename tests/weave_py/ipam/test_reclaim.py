@@ -8,7 +8,7 @@ import pytest
 from mesh.base.names import PeerName
 from tests.effort import effort
 from tests.weave_py.ipam.world import IDENTS, UNIVERSE, World, advance_time
-from weave_py.ipam.operations import Command
+from weave_py.ipam.operations import AllocatorCommand
 from weave_py.ipam.reclaim import TakeoverPolicy
 
 FIVE = ["seed=::1,::2,::3,::4,::5"] * 5
@@ -131,7 +131,7 @@ def test_suspended_router_does_not_take_over_peers() -> None:
 
 def test_peer_that_left_the_ring_takes_nothing_over() -> None:
     world = begun()
-    world.core(world.peers[1]).shut_down(Command())
+    world.core(world.peers[1]).shut_down(AllocatorCommand())
     world.pump(world.peers[1], commit=True)
     world.die(world.peers[3])
     advance_time(world, 2 * AFTER)

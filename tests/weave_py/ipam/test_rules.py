@@ -17,7 +17,7 @@ from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_unicast
 from weave_py.ipam.interfaces import Cidr, JournalChange, JournalError, Lease, StoredState
 from weave_py.ipam.ledger import Ledger
-from weave_py.ipam.operations import Allocate, Claim, Command, Completion, Unicast
+from weave_py.ipam.operations import Allocate, AllocatorCommand, Claim, Completion, Unicast
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
 from weave_py.ipam.requests import SpaceRequests
 from weave_py.ipam.ring import Ring, RingCopy, TokenEntry
@@ -486,7 +486,7 @@ def test_free_counts_alone_are_stored_at_the_tick() -> None:
 def test_only_peer_leaves_without_an_heir() -> None:
     world = World(Random(1), ["seed=::1"])
     peer = world.peers[1]
-    world.core(peer).shut_down(Command())
+    world.core(peer).shut_down(AllocatorCommand())
     record, effects = world.core(peer).take_changes()
     assert [type(each) for each in effects] == [Completion]
     assert record.ring.owners() <= {US}

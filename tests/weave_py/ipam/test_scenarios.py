@@ -15,7 +15,7 @@ from tests.weave_py.ipam.values import copy, document
 from tests.weave_py.ipam.world import Peer, World
 from weave_py.ipam import wire
 from weave_py.ipam.interfaces import Cidr
-from weave_py.ipam.operations import Allocate, Claim, Command
+from weave_py.ipam.operations import Allocate, AllocatorCommand, Claim
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import RingCopy
 
@@ -57,7 +57,7 @@ class Conversation:
                 case "unicast_failed":
                     self.cut(event)
                 case "note" if "hands over" in event["text"]:
-                    self.world.core(self.peers["01:00:00:00:02:00"]).shut_down(Command())
+                    self.world.core(self.peers["01:00:00:00:02:00"]).shut_down(AllocatorCommand())
                     self.world.pump(self.peers["01:00:00:00:02:00"], commit=True)
                 case "note" if "rmpeer" in event["text"]:
                     self.remove()
@@ -86,7 +86,7 @@ class Conversation:
     def remove(self) -> None:
         self.world.groups = {1: 1}
         heir, dead = self.world.core(self.peers["02:00:00:00:02:00"]), self.world.peers[1].name
-        gained = heir.take_over(Command(), format_peer_name(dead))
+        gained = heir.take_over(AllocatorCommand(), format_peer_name(dead))
         assert gained == 128
 
     def result(self, event: dict[str, Any]) -> None:

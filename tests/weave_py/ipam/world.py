@@ -21,7 +21,16 @@ from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
 from weave_py.ipam.interfaces import Cidr, IpamError
 from weave_py.ipam.ledger import Ledger, Transaction
-from weave_py.ipam.operations import Allocate, Broadcast, Claim, Command, Completion, Effect, Operation, Unicast
+from weave_py.ipam.operations import (
+    Allocate,
+    AllocatorCommand,
+    Broadcast,
+    Claim,
+    Completion,
+    Effect,
+    Operation,
+    Unicast,
+)
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, RangeSet, Subnet
 from weave_py.ipam.ring import RingCopy, RingError
@@ -257,7 +266,7 @@ class World:
 
     def give_back(self, peer: Peer, ident: str, *, whole: bool) -> None:
         """Free one address or all of an identifier; from now on its clients use none."""
-        command, allocator = Command(), self.core(peer)
+        command, allocator = AllocatorCommand(), self.core(peer)
         self.forget(peer, ident)
         held = allocator.ledger.leases.get(ident)
         try:
@@ -443,7 +452,7 @@ class World:
         """A host is gone for good; an administrator gives its part to another, and a new host comes under its name."""
         self.settle()
         self.wipe(dead)
-        command = Command()
+        command = AllocatorCommand()
         gained = self.core(by).take_over(command, str(format_peer_name(dead.name)))
         before = sum(each.size for each in self.core(by).ledger.ring.ranges_of(by.name))
         assert gained <= before
@@ -456,7 +465,7 @@ class World:
     def hand_over(self, peer: Peer) -> None:
         """A peer leaves in order, is reset, and comes back with nothing."""
         self.settle()
-        self.core(peer).shut_down(Command())
+        self.core(peer).shut_down(AllocatorCommand())
         peer.held.clear()
         self.pump(peer, commit=True)
         self.flush()

@@ -8,7 +8,7 @@ from lab.net import load_factor
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.nodes import node
 from weave_py.kube.errors import KubeError
-from weave_py.kubernetes.node_status import DOWN, Problem
+from weave_py.kubernetes.node_status import DOWN, NodeProblem
 from weave_py.kubernetes.registry import RegistryEntry
 
 OWN, OTHER = RegistryEntry("00:00:00:00:00:01", "n1"), RegistryEntry("00:00:00:00:00:02", "n2")
@@ -32,8 +32,8 @@ class Router:
             raise KubeError("the router does not want to")
         self.calls.append(peer)
 
-    def find_problem(self) -> Problem | None:
-        return Problem(DOWN, self.problem) if self.problem else None
+    def find_problem(self) -> NodeProblem | None:
+        return NodeProblem(DOWN, self.problem) if self.problem else None
 
     def get_ring_range(self) -> str:
         return "10.32.0.0/12" if self.ring else ""

@@ -15,7 +15,7 @@ from tests.weave_py.kube.certificate import self_signed, signed_by
 from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig, Credentials, in_cluster_config
-from weave_py.kube.errors import ApiError, ConfigError, KubeError
+from weave_py.kube.errors import ApiConfigError, ApiError, KubeError
 from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import CONFIG_MAPS, NETWORK_POLICIES, NODES, PODS
 from weave_py.kube.timing import TIMING
@@ -42,10 +42,10 @@ def test_in_cluster_config_uses_the_service_account(tmp_path: Path) -> None:
         "https://10.96.0.1:443", token_file=tmp_path / "token", ca_file=tmp_path / "ca.crt"
     )
     assert in_cluster_config(environ | {"KUBERNETES_SERVICE_HOST": "fd00::1"}, tmp_path).url == "https://[fd00::1]:443"
-    with pytest.raises(ConfigError, match="not running in a Kubernetes pod"):
+    with pytest.raises(ApiConfigError, match="not running in a Kubernetes pod"):
         in_cluster_config({}, tmp_path)
     (tmp_path / "token").unlink()
-    with pytest.raises(ConfigError, match="no service account"):
+    with pytest.raises(ApiConfigError, match="no service account"):
         in_cluster_config(environ, tmp_path)
 
 
@@ -134,7 +134,7 @@ async def test_server_certificate_is_verified_with_the_cluster_ca(tmp_path: Path
                 await client.list(NODES)
         (tmp_path / "bad").write_text("nothing")
         async with KubeClient(ApiConfig(server.url, ca_file=tmp_path / "bad")) as client:
-            with pytest.raises(ConfigError, match="bad cannot be used"):
+            with pytest.raises(ApiConfigError, match="bad cannot be used"):
                 await client.list(NODES)
 
 
@@ -193,7 +193,7 @@ def test_unusable_ca_bundle_is_a_config_error_on_every_attempt_until_it_is_repai
     bundle.write_text(content)
     credentials = Credentials(ApiConfig("https://127.0.0.1:1", ca_file=bundle), lambda: 0.0)
     for _ in range(2):
-        with pytest.raises(ConfigError, match="cannot be used"):
+        with pytest.raises(ApiConfigError, match="cannot be used"):
             credentials.tls_context()
     bundle.write_bytes(self_signed(tmp_path)[0].read_bytes())
     assert isinstance(credentials.tls_context(), ssl.SSLContext)

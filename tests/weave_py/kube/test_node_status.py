@@ -13,8 +13,8 @@ from weave_py.kubernetes.node_status import (
     STARTING,
     UP,
     Condition,
+    NodeProblem,
     NodeStatus,
-    Problem,
     patch_condition,
 )
 from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of, trim_node
@@ -31,7 +31,9 @@ def test_condition_is_up_at_once_and_down_after_a_minute_of_failure() -> None:
     assert status.due(0.0, None) is None
     written = []
     for second in range(0, 400, 5):
-        status.record_health(second, None if second < 100 or second >= 300 else Problem(DOWN, f"silent for {second} s"))
+        status.record_health(
+            second, None if second < 100 or second >= 300 else NodeProblem(DOWN, f"silent for {second} s")
+        )
         condition = status.due(second, None)
         if condition is not None:
             written.append((second, condition.unavailable, condition.text))
@@ -48,7 +50,7 @@ def test_short_failure_does_not_change_the_condition() -> None:
     status.record_health(0.0, None)
     status.record_written(0.0, Condition(UP, ""))
     for second in range(1, 600):
-        status.record_health(second, Problem(DOWN, "trouble") if second % 50 else None)
+        status.record_health(second, NodeProblem(DOWN, "trouble") if second % 50 else None)
         condition = status.due(second, saying("False", UP))
         assert condition is None or not condition.unavailable
 
@@ -69,20 +71,20 @@ def test_failure_from_the_start_sets_the_condition() -> None:
     status = NodeStatus()
     rng = Random(1)
     for second in range(60):
-        status.record_health(second, Problem(DOWN, f"trouble {rng.random()}"))
+        status.record_health(second, NodeProblem(DOWN, f"trouble {rng.random()}"))
         assert status.due(second, None) is None
-    status.record_health(60.0, Problem(DOWN, "trouble"))
+    status.record_health(60.0, NodeProblem(DOWN, "trouble"))
     condition = status.due(60.0, None)
     assert condition is not None and condition.reason == DOWN and condition.text == "trouble"
 
 
 def test_certain_problem_is_written_at_once_and_follows_its_cause() -> None:
     problems = {
-        0: Problem(STARTING, "no ring", certain=True),
-        1: Problem(DOWN, "10.0.0.1:6783: connection refused", certain=True),
-        2: Problem(DOWN, "10.0.0.1:6783: the passwords differ", certain=True),
+        0: NodeProblem(STARTING, "no ring", certain=True),
+        1: NodeProblem(DOWN, "10.0.0.1:6783: connection refused", certain=True),
+        2: NodeProblem(DOWN, "10.0.0.1:6783: the passwords differ", certain=True),
         20: None,
-        30: Problem(EXHAUSTED, "exhausted", certain=True),
+        30: NodeProblem(EXHAUSTED, "exhausted", certain=True),
     }
     status, problem, written = NodeStatus(), None, []
     for second in range(40):

@@ -15,7 +15,7 @@ import pytest
 from tests.namespaces import namespace, run, within
 from weave_py.kubernetes.check import probes
 from weave_py.kubernetes.check.manifest import MAX_NODES, RELOAD_ANNOTATION, build_manifest, choose_nodes
-from weave_py.kubernetes.check.report import Check, Verdict, evaluate_checks, format_checks
+from weave_py.kubernetes.check.report import CheckVerdict, ClusterCheck, evaluate_checks, format_checks
 from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError, parse_plugin_input
 
 NOW = 1_000_000_000.0
@@ -182,7 +182,7 @@ def format_results(source: int, **errors: str) -> str:
     return f"@pod run-{source} probe\n{json.dumps({'Results': results})}\n"
 
 
-def evaluate(sections: str, objects: list[Object] | None = None, link: str = "well") -> dict[str, Check]:
+def evaluate(sections: str, objects: list[Object] | None = None, link: str = "well") -> dict[str, ClusterCheck]:
     mesh = {
         "Nodes": [{"Name": "1", "NickName": "a"}, {"Name": "2", "NickName": "b"}],
         "Links": [{"One": "2", "Other": "1", "State": link, "Reason": "nothing is received on UDP port 6784"}],
@@ -191,8 +191,8 @@ def evaluate(sections: str, objects: list[Object] | None = None, link: str = "we
     return {check.title: check for check in evaluate_checks(given, mesh)}
 
 
-def list_failures(checks: dict[str, Check]) -> dict[str, list[str]]:
-    return {title: list(check.problems) for title, check in checks.items() if check.verdict is Verdict.FAILED}
+def list_failures(checks: dict[str, ClusterCheck]) -> dict[str, list[str]]:
+    return {title: list(check.problems) for title, check in checks.items() if check.verdict is CheckVerdict.FAILED}
 
 
 def test_table_is_followed_by_problems_and_remedies() -> None:

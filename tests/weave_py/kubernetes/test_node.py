@@ -29,7 +29,9 @@ async def test_refused_certificate_is_reported_as_the_reason(
     )
     environment: Any = SimpleNamespace(node="n1", peers=None)
     async with ApiServer(tls=context) as server:
-        node = module.Node(environment, ApiConfig(server.url, ca_file=other), PeerName(1), logging.getLogger("node"))
+        node = module.LocalNode(
+            environment, ApiConfig(server.url, ca_file=other), PeerName(1), logging.getLogger("node")
+        )
         with pytest.raises(KubeError, match="certificate verify failed"):
             await node.join(store)
         ring.append(object())
@@ -46,5 +48,5 @@ async def test_node_with_a_ring_does_not_retry_before_it_starts(monkeypatch: pyt
     environment: Any = SimpleNamespace(node="n1", peers=None)
     async with ApiServer() as server:
         server.fail(503, times=1)
-        node = module.Node(environment, ApiConfig(server.url), PeerName(1), logging.getLogger("node"))
+        node = module.LocalNode(environment, ApiConfig(server.url), PeerName(1), logging.getLogger("node"))
         assert await node.join(store) == (["h2"], 1)

@@ -10,7 +10,7 @@ import pytest
 from tests.weave_py.kube.api_server import ApiServer
 from weave_py.config.settings import Settings
 from weave_py.kube.config import ApiConfig
-from weave_py.kube.errors import ConfigError
+from weave_py.kube.errors import ApiConfigError
 from weave_py.kube.pod_subnet import find_pod_subnets
 from weave_py.kubernetes import ranges
 from weave_py.kubernetes.environment import parse_environment
@@ -36,7 +36,7 @@ def test_pod_subnet_is_found_in_every_spelling(text: str) -> None:
     "text", ["", "podSubnet:\nserviceSubnet: 10.96.0.0/12", 'podSubnet: ""', "podSubnet: x", "podSubnet: ::/8,::/9"]
 )
 def test_missing_or_invalid_pod_subnet_is_one_line_with_a_remedy(text: str) -> None:
-    with pytest.raises(ConfigError, match=r"^.*podSubnet.*set IPALLOC_RANGE to a network.*$"):
+    with pytest.raises(ApiConfigError, match=r"^.*podSubnet.*set IPALLOC_RANGE to a network.*$"):
         find_pod_subnets(text)
 
 
@@ -101,9 +101,9 @@ async def test_ring_changes_when_the_variable_does_but_not_with_an_edited_pod_su
 
 
 async def test_cluster_that_does_not_state_the_range_is_an_error(node: Node) -> None:
-    with pytest.raises(ConfigError, match="there is no ConfigMap kube-system/kubeadm-config"):
+    with pytest.raises(ApiConfigError, match="there is no ConfigMap kube-system/kubeadm-config"):
         await node.start(None)
-    with pytest.raises(ConfigError, match="has no IPv6 network"):
+    with pytest.raises(ApiConfigError, match="has no IPv6 network"):
         await node.start("10.244.0.0/16", IPALLOC_RANGE6="cluster")
 
 

@@ -17,9 +17,9 @@ from mesh.overlay.datapath_selection import TCP_REASON
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from weave_py.daemon import routes as server
-from weave_py.http.messages import Routes
+from weave_py.http.messages import HttpRoutes
 from weave_py.monitor import routes, wire
-from weave_py.monitor.mesh import Node, build_node
+from weave_py.monitor.mesh import MeshNode, build_node
 from weave_py.monitor.readers import ReaderLimits
 from weave_py.store.events import StoredEvent
 
@@ -36,7 +36,7 @@ class SyntheticMesh:
         self.serial = 0
         self.readers = ReaderLimits()
         self.nicknames = {name: f"node{place + 1}" for place, name in enumerate(self.peers)}
-        self._known: tuple[int, dict[PeerName, Node]] = (-1, {})
+        self._known: tuple[int, dict[PeerName, MeshNode]] = (-1, {})
         self.parts: dict[PeerName, dict[str, tuple]] = {}
         # By how many seconds clocks are ahead, and what network policy refused on this node.
         self.ahead: dict[PeerName, float] = {}
@@ -135,16 +135,16 @@ class SyntheticMesh:
 
     # --- as the routes see it ---
 
-    def list_nodes(self) -> dict[PeerName, Node]:
+    def list_nodes(self) -> dict[PeerName, MeshNode]:
         """The same objects until something changes, as a router's are."""
         if self._known[0] != self.serial:
             self._known = self.serial, self._build_nodes()
         return self._known[1]
 
-    def list_shown_nodes(self) -> dict[PeerName, Node]:
+    def list_shown_nodes(self) -> dict[PeerName, MeshNode]:
         return self.list_nodes()
 
-    def _build_nodes(self) -> dict[PeerName, Node]:
+    def _build_nodes(self) -> dict[PeerName, MeshNode]:
         """Unchanged nodes keep their objects."""
         before, found = self._known[1], {}
         for number, name in enumerate(self.peers):
@@ -204,7 +204,7 @@ def _format_address(name: PeerName) -> str:
 
 async def serve(made: SyntheticMesh, address: str) -> server.HttpServer:
     """Serve its routes on an address, as a router does."""
-    table = Routes()
+    table = HttpRoutes()
     routes.add_routes(table, made, read_only=True)  # type: ignore[arg-type]
     return await server.listen(table, address, logging.getLogger("made-up"))
 

@@ -9,7 +9,7 @@ import pytest
 from mesh.base.names import PeerName
 from tests.weave_py.monitor.synthetic import RecordingChannel
 from weave_py.monitor import wire
-from weave_py.monitor.journal import Journal
+from weave_py.monitor.journal import EventJournal
 from weave_py.monitor.node_state import NodeState
 from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.service import MeshMonitor
@@ -25,7 +25,7 @@ def make_monitor(clock=lambda: 1000.0, *, dormant=False, crosses_nat=False):
     topology = SimpleNamespace(ourself=SimpleNamespace(uid=1), knows=lambda name: True)
     service = SimpleNamespace(router=router, topology=topology)
     source: Any = SimpleNamespace(service=service, bridge="none", policy=PolicyPoller(expected=False))
-    view = MeshMonitor(source, Journal(None, logging.getLogger("test")), logging.getLogger("test"), clock)
+    view = MeshMonitor(source, EventJournal(None, logging.getLogger("test")), logging.getLogger("test"), clock)
     channel: Any = RecordingChannel()
     replica: Any = SimpleNamespace(channel=channel)
     view.replica = replica

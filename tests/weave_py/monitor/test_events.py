@@ -15,7 +15,7 @@ from tests.weave_py.monitor.synthetic import SyntheticMesh
 from weave_py.monitor import journal as journal_module
 from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.component import MonitorComponent
-from weave_py.monitor.journal import Journal, merge_events, query_nodes
+from weave_py.monitor.journal import EventJournal, merge_events, query_nodes
 from weave_py.store import events
 from weave_py.store.events import EventTable, StoredEvent
 from weave_py.store.schema import find_damage, read_schema_version
@@ -123,7 +123,7 @@ def test_events_yield_to_other_commits(tmp_path: Path) -> None:
 async def test_stop_stores_waiting_events_although_the_file_is_busy(tmp_path: Path) -> None:
     store = Store(f"{tmp_path}/")
     table = EventTable(store.file)
-    journal = Journal(table, logging.getLogger("test"))
+    journal = EventJournal(table, logging.getLogger("test"))
     journal.record([StoredEvent(time.time(), "link", "b", "down")])
     store.set_direct_peers(["10.0.0.1"])
     await MonitorComponent(SyntheticMesh(1), journal).stop()
@@ -143,7 +143,7 @@ async def test_stop_during_a_write_stores_each_event_once(tmp_path: Path, monkey
 
     store = Store(f"{tmp_path}/")
     table = SlowTable(store.file)
-    journal = Journal(table, logging.getLogger("test"))
+    journal = EventJournal(table, logging.getLogger("test"))
     journal.record([StoredEvent(time.time(), "link", "b", "up")])
     task = asyncio.create_task(journal.run())
     assert await asyncio.to_thread(written.wait, 30)

@@ -6,19 +6,19 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from weave_py.monitor.changes import diff_states
-from weave_py.monitor.mesh import Health, LinkState, Node, build_node, coerce_values, list_links
+from weave_py.monitor.mesh import Health, MeshNode, ReportedLink, build_node, coerce_values, list_links
 from weave_py.monitor.paths import describe_route, trace_route
 
 ONE, TWO, THREE = map(PeerName, (1, 2, 3))
 LINK = ("established", "fastdp", "", 1376, "")
 
 
-def make_node(name: PeerName, *peers: PeerName, fields: dict | None = None) -> Node:
+def make_node(name: PeerName, *peers: PeerName, fields: dict | None = None) -> MeshNode:
     links = {peer: ListedLink(peer, f"10.0.0.{peer}:6783", True, True) for peer in peers}
     return build_node(PeerEntry(name, f"n{name}", name, 1, name, True, links), fields)
 
 
-def index_nodes(*nodes: Node) -> dict[PeerName, Node]:
+def index_nodes(*nodes: MeshNode) -> dict[PeerName, MeshNode]:
     return {node.name: node for node in nodes}
 
 
@@ -56,7 +56,7 @@ def test_broken_link_does_not_give_the_lack_of_esp_as_its_reason() -> None:
 
 
 def test_link_is_direct_only_if_both_ends_say_so_and_is_well_either_way() -> None:
-    def merge(*details: object) -> LinkState:
+    def merge(*details: object) -> ReportedLink:
         one = make_node(ONE, TWO, fields={f"link:{format_peer_name(TWO)}": (*LINK, "10.0.0.2:6783", 1, "")})
         two = make_node(TWO, ONE, fields={f"link:{format_peer_name(ONE)}": (*LINK, "10.0.0.1:6783", *details)})
         return list_links(index_nodes(one, two))[0].state

@@ -16,9 +16,9 @@ import pytest
 
 from mesh.base.names import PeerName, format_peer_name
 from tests.weave_py.monitor.synthetic import RecordingChannel, SyntheticMesh
-from weave_py.http.messages import ClientClass, ClientSource, HttpError, Request, Response, Routes
+from weave_py.http.messages import ClientClass, ClientSource, HttpError, HttpRoutes, Request, Response
 from weave_py.monitor import ping, probe, readers, routes, service, wire
-from weave_py.monitor.journal import Journal
+from weave_py.monitor.journal import EventJournal
 from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.timing import TIMING
 from weave_py.runtime.report import to_json
@@ -30,7 +30,7 @@ HOSTILE, ESCAPED = "\x1b[2J\x9b\u202e\n", "\\x1b[2J\\x9b\\u202e\\n"
 
 
 async def call(view: Any, target: str, source: ClientSource = ROOT, method: str = "GET") -> Response:
-    table, request = Routes(), Request(method, target, {})
+    table, request = HttpRoutes(), Request(method, target, {})
     routes.add_routes(table, view, read_only=False)
     client: Any = SimpleNamespace(source=source, run_in_thread=asyncio.to_thread)
     request.client = client
@@ -41,7 +41,7 @@ def make_view() -> tuple[service.MeshMonitor, RecordingChannel]:
     log, channel = logging.getLogger("test"), RecordingChannel()
     mesh = SimpleNamespace(router=SimpleNamespace(ourself=1), topology=SimpleNamespace(ourself=SimpleNamespace(uid=1)))
     source: Any = SimpleNamespace(service=mesh, bridge="none", policy=PolicyPoller(expected=False))
-    view = service.MeshMonitor(source, Journal(None, log), log)
+    view = service.MeshMonitor(source, EventJournal(None, log), log)
     replica: Any = SimpleNamespace(channel=channel)
     view.replica = replica
     return view, channel
@@ -88,7 +88,7 @@ async def test_readers_cause_few_queries_and_root_does_not_queue_behind_them(mon
 def test_queries_under_invented_names_are_bound_by_the_limit_of_all(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "time", SimpleNamespace(monotonic=lambda: 0.0))
     view, _ = make_view()
-    admitted = sum(view._admit_query(PeerName(name), wire.Query(1, "events", {})) for name in range(2, 1000))
+    admitted = sum(view._admit_query(PeerName(name), wire.MonitorQuery(1, "events", {})) for name in range(2, 1000))
     assert admitted == 2 * service.QUERIES_OF_ALL_PER_S
 
 
@@ -97,7 +97,7 @@ async def test_peer_over_its_rate_limit_blocks_neither_other_peers_nor_probes(mo
     view, channel = make_view()
     view.handlers["probe"] = view.handlers["refused"]
     for sender, what in [*[(2, "refused")] * 500, (3, "refused"), (2, "probe")]:
-        view.on_unicast(PeerName(sender), wire.encode(wire.Query(1, what, {})))
+        view.on_unicast(PeerName(sender), wire.encode(wire.MonitorQuery(1, what, {})))
     await asyncio.wait(view._answering)
     assert [name for name, _ in channel.sent] == [2] * 20 + [3, 2]
 
@@ -107,7 +107,7 @@ async def test_large_answer_keeps_its_newest_rows(text: str) -> None:
     view, channel = make_view()
     rows = [StoredEvent(float(number), "link", "", text, text) for number in range(2000)]
     view.handlers["events"] = lambda arguments: asyncio.sleep(0, rows)
-    await view._answer_query(PeerName(2), wire.Query(1 << 63, "events", {}))
+    await view._answer_query(PeerName(2), wire.MonitorQuery(1 << 63, "events", {}))
     reply = channel.sent[0][1]
     assert isinstance(reply, wire.Reply) and len(reply.answer) > 300
     assert reply.answer == [list(row) for row in rows[-len(reply.answer) :]]

@@ -15,7 +15,7 @@ from tests.weave_py.npc.names.packets import respond
 from weave_py.kube.resource import BRIDGE_ADDRESSES
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Protocol
-from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
+from weave_py.npc.model.verdict import ICMP, ICMP6, PolicyConnection
 from weave_py.npc.names.addresses import LearnedAddresses
 from weave_py.npc.names.patterns import make_set_name
 from weave_py.npc.names.responses import parse_response
@@ -109,14 +109,14 @@ class Cluster:
                 delete_object(self.model, "NetworkPolicy", policy[1], name)
         delete_object(self.model, kind, name, namespace)
 
-    def connection(self, probe: Document) -> Connection:
+    def connection(self, probe: Document) -> PolicyConnection:
         """What a probe sends first."""
         protocol = probe["protocol"]
         family = probe["family"]
         number = {"ICMP": ICMP if family == 4 else ICMP6}.get(protocol) or Protocol[protocol]
         source, destination = self.address(probe["src"], family), self.address(probe["dst"], family)
         loopback = source == destination and "via" not in probe
-        return Connection(source, destination, number, probe.get("port") or 0, loopback=loopback)
+        return PolicyConnection(source, destination, number, probe.get("port") or 0, loopback=loopback)
 
     def address(self, name: str, family: int) -> bytes:
         """The address of `ns/pod`, `node:NAME` or `ext:ADDRESS`, in network order."""

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from tests.weave_py.npc.models import apply_object, delete_object
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Protocol
-from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
+from weave_py.npc.model.verdict import ICMP, ICMP6, PolicyConnection
 
 Document = dict[str, Any]
 
@@ -169,13 +169,13 @@ kinds = st.sampled_from(
 
 
 @st.composite
-def connections(draw: st.DrawFn) -> Connection:
+def connections(draw: st.DrawFn) -> PolicyConnection:
     """A connection among pods' addresses and others, of one family."""
     ends = st.one_of(addresses, addresses, addresses, elsewhere)
     source = ip_address(draw(addresses if draw(st.booleans()) else ends))
     destination = ip_address(draw(ends.filter(lambda text: ip_address(text).version == source.version)))
     protocol, port = draw(kinds)
-    return Connection(source.packed, destination.packed, protocol, port)
+    return PolicyConnection(source.packed, destination.packed, protocol, port)
 
 
 _X = {"matchLabels": {"app": "x"}}
@@ -191,7 +191,7 @@ _POLICIES: dict[tuple[str, str], Document] = {
 
 # Every pod's address to every other's, in one family or the other.
 PAIRS = tuple(
-    Connection(
+    PolicyConnection(
         ip_address(source[family]).packed, ip_address(destination[family]).packed, Protocol.TCP, (80, 8080)[family]
     )
     for family in (0, 1)

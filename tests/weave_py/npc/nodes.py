@@ -5,7 +5,7 @@ from weave_py.npc.compiler.plan import Chain, Change, Count, ElementSet, InSet, 
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.verdict import Connection
+from weave_py.npc.model.verdict import PolicyConnection
 from weave_py.npc.names.patterns import is_name_set
 
 
@@ -25,7 +25,7 @@ class Nodes:
             apply(self.kernels[name], change)
         return changes
 
-    def passes(self, connection: Connection) -> bool:
+    def passes(self, connection: PolicyConnection) -> bool:
         """Whether a packet passes the nodes of both its ends. Packets from a node to itself are not filtered."""
         source, destination = self._find_node(connection.source), self._find_node(connection.destination)
         if self.model.node_of(connection.source) and self.model.owner(connection.destination) is None:

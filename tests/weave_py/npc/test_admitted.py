@@ -17,7 +17,7 @@ from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel.ports import Port
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import PolicyConnection, judge
 
 KEY = ("shop", "a")
 
@@ -107,7 +107,7 @@ def test_plan_closes_an_orphaned_address_only_while_there_is_one(hook: Hook) -> 
     model = Model()
     nodes = Nodes(model, "n1", options=Options(hook))
     link_local = ip_address("fe80::1").packed, ip_address("fe80::2").packed
-    connections = [Connection(*ends, 17, 53) for ends in ((ADDRESS, OTHER), (OTHER, ADDRESS), link_local)]
+    connections = [PolicyConnection(*ends, 17, 53) for ends in ((ADDRESS, OTHER), (OTHER, ADDRESS), link_local)]
     for orphaned in (frozenset([ADDRESS]), frozenset()):
         model.orphaned = orphaned
         nodes.update()
@@ -146,7 +146,7 @@ def test_unknown_address_matches_deny_rules_with_pods_as_peers(rules: list[Any],
     model.set_pod_networks((ip_network("10.32.0.0/12"),))
     nodes.update()
     ends = (ADDRESS, ip_address(peer).packed)
-    connection = Connection(*(ends if "to" in rules[0] else ends[::-1]), 6, 80)
+    connection = PolicyConnection(*(ends if "to" in rules[0] else ends[::-1]), 6, 80)
     assert (nodes.passes(connection), judge(model, connection).allowed) == (allowed, allowed)
 
 

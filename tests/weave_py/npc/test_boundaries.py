@@ -12,7 +12,7 @@ from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.policy import parse
 from weave_py.npc.model.traffic import Direction, Protocol
-from weave_py.npc.model.verdict import ICMP6, Connection, judge
+from weave_py.npc.model.verdict import ICMP6, PolicyConnection, judge
 
 Document = dict[str, Any]
 DB4, DB6 = "10.32.0.5", "fd00::5"
@@ -35,7 +35,7 @@ def is_allowed(rules: list[Document], source: str, protocol: int, port: int = 0,
     nodes = Nodes(model, "n1")
     nodes.update()
     destination = ip_address(DB6 if ":" in source else DB4)
-    connection = Connection(ip_address(source).packed, destination.packed, protocol, port, **icmp)
+    connection = PolicyConnection(ip_address(source).packed, destination.packed, protocol, port, **icmp)
     allowed = judge(model, connection).allowed
     assert nodes.passes(connection) == allowed
     return allowed

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from lab.net import run
-from linux.nft.elements import Key, Member
+from linux.nft.elements import Key, SetMember
 from linux.nft.readback import list_elements
 from linux.nft.ruleset import Transaction
 from tests.weave_py.npc.cases import CLUSTER_CASES, OUTSIDE6, Cluster
@@ -110,7 +110,7 @@ def _write_learned(node: Node, model: Model) -> None:
             for address in addresses:
                 if (name := make_set_name(pattern, len(address))) in node.plan.sets:
                     change.add_members(
-                        name, Key.IPV4 if len(address) == 4 else Key.IPV6, [Member(address, comment=pattern)]
+                        name, Key.IPV4 if len(address) == 4 else Key.IPV6, [SetMember(address, comment=pattern)]
                     )
 
 

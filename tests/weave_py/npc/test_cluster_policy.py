@@ -21,14 +21,14 @@ from weave_py.npc.model import cluster_policy as cluster_policies
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Direction, Protocol
-from weave_py.npc.model.verdict import Connection, Ends, judge
+from weave_py.npc.model.verdict import Ends, PolicyConnection, judge
 
 Document = dict[str, Any]
 FRONT, DB, OUTSIDE = "10.32.1.1", "10.32.1.3", "203.0.113.9"
 
 
-def connect(source: str, destination: str, port: int = 443, protocol: Protocol = Protocol.TCP) -> Connection:
-    return Connection(ip_address(source).packed, ip_address(destination).packed, protocol, port)
+def connect(source: str, destination: str, port: int = 443, protocol: Protocol = Protocol.TCP) -> PolicyConnection:
+    return PolicyConnection(ip_address(source).packed, ip_address(destination).packed, protocol, port)
 
 
 def isolate(annotations: Document, policy_type: str = "Egress") -> Document:

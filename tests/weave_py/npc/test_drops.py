@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from weave_py.npc.kernel.drops import OTHER, DropLog, Endpoint
+from weave_py.npc.kernel.drops import OTHER, DropEndpoint, DropLog
 from weave_py.npc.kernel.packet import PacketHeaders, parse_headers
 from weave_py.npc.model.traffic import Direction
 
@@ -57,7 +57,7 @@ def test_arbitrary_bytes_do_not_crash_the_parser(packet: bytes, start: bytes) ->
 
 
 def drops() -> DropLog:
-    return DropLog(lambda direction, address: Endpoint(str(ip_address(address)), (direction.name,)))
+    return DropLog(lambda direction, address: DropEndpoint(str(ip_address(address)), (direction.name,)))
 
 
 def test_retrying_connection_is_reported_once_a_minute() -> None:

@@ -12,10 +12,10 @@ from tests.weave_py.npc.cases import CASES, Cluster
 from tests.weave_py.npc.clusters import World, changes, connections
 from tests.weave_py.npc.models import apply_object
 from weave_py.npc.explain.explanation import Explanation, explain_query, format_lines
-from weave_py.npc.explain.query import End, Query, QueryError, parse_queries
-from weave_py.npc.explain.suggest_fix import Proposal
+from weave_py.npc.explain.query import End, ExplainQuery, QueryError, parse_queries
+from weave_py.npc.explain.suggest_fix import ProposedFix
 from weave_py.npc.model.cluster import Alias, Model
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import PolicyConnection, judge
 
 
 def ingress(name: str, target: dict[str, Any], *rules: dict[str, Any]) -> dict[str, Any]:
@@ -175,7 +175,7 @@ def test_explanations_of_the_cases_match_their_verdicts(case: dict[str, Any]) ->
 @settings(max_examples=60, deadline=None)
 @given(st.lists(changes, min_size=3, max_size=20), st.lists(connections(), min_size=5, max_size=15))
 def test_explanations_of_random_clusters_match_their_verdicts(
-    history: list[tuple[Any, ...]], probes: list[Connection]
+    history: list[tuple[Any, ...]], probes: list[PolicyConnection]
 ) -> None:
     world = World()
     world.populate()
@@ -188,13 +188,13 @@ def test_explanations_of_random_clusters_match_their_verdicts(
         check_proposals(world, found)
 
 
-def ask(model: Model, connection: Connection) -> Explanation:
+def ask(model: Model, connection: PolicyConnection) -> Explanation:
     """An explanation of a connection that is not named but given."""
     ends = [
         End(str(ip_address(each)), each, model.owner(each), model.node_of(each))
         for each in (connection.source, connection.destination)
     ]
-    return explain_query(model, Query(ends[0], ends[1], connection, ()), proposals=True)
+    return explain_query(model, ExplainQuery(ends[0], ends[1], connection, ()), proposals=True)
 
 
 def check(model: Model, found: Explanation) -> None:
@@ -222,7 +222,7 @@ def check_proposals(world: World, found: Explanation) -> None:
     assert judge(model, found.connection).allowed
 
 
-def amended(world: World, proposal: Proposal) -> dict[str, Any]:
+def amended(world: World, proposal: ProposedFix) -> dict[str, Any]:
     """The policy with what is proposed, in the objects too: both sides may be about one policy."""
     namespace, _, name = proposal.policy.partition("/")
     key = ("NetworkPolicy", namespace, name)

@@ -39,7 +39,7 @@ from weave_py.npc.compiler.plan import (
     Vmap,
 )
 from weave_py.npc.kernel import bridge, flows
-from weave_py.npc.kernel.drops import DropLog, Endpoint
+from weave_py.npc.kernel.drops import DropEndpoint, DropLog
 from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.model.traffic import Direction
 
@@ -142,7 +142,7 @@ def test_drops_are_logged_and_their_counters_survive_a_rewrite(place: str) -> No
             with contextlib.suppress(PermissionError):
                 within(place, lambda: send("127.0.0.6", "127.0.0.9"))
         within(place, lambda: send("127.0.0.7", "127.0.0.9"))
-        drops = DropLog(lambda direction, address: Endpoint("shop/db", ("shop/p",)))
+        drops = DropLog(lambda direction, address: DropEndpoint("shop/db", ("shop/p",)))
         deadline, reported = time.monotonic() + 60, []
         while sum(drops.blocked.values()) < 3 and time.monotonic() < deadline:
             reported += [

@@ -25,7 +25,7 @@ from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.link_local import LinkLocalFilter
 from weave_py.npc.model.traffic import Protocol
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import PolicyConnection, judge
 
 Document = dict[str, Any]
 
@@ -89,9 +89,9 @@ def _list_bypasses(place: Site) -> list[Probe]:
     ]
 
 
-def _make_connection(probe: Probe) -> Connection:
+def _make_connection(probe: Probe) -> PolicyConnection:
     source, destination = (ip_address(end.partition("%")[0]).packed for end in (probe.source, probe.destination))
-    return Connection(source, destination, Protocol.TCP, probe.port)
+    return PolicyConnection(source, destination, Protocol.TCP, probe.port)
 
 
 @pytest.mark.parametrize("hook", [Hook.FORWARD, pytest.param(Hook.POSTROUTING, marks=pytest.mark.slow)])

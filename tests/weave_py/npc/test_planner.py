@@ -13,7 +13,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change, Hook
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Protocol
-from weave_py.npc.model.verdict import Connection
+from weave_py.npc.model.verdict import PolicyConnection
 
 Document = dict[str, Any]
 
@@ -47,7 +47,7 @@ class Shop:
 
     def passes(self, source: str, destination: str, port: int = 80) -> bool:
         sender, receiver = (ip_address(each).packed for each in (source, destination))
-        return self.nodes.passes(Connection(sender, receiver, Protocol.TCP, port))
+        return self.nodes.passes(PolicyConnection(sender, receiver, Protocol.TCP, port))
 
 
 def test_a_pod_that_joins_a_class_costs_one_map_element_a_family() -> None:

@@ -13,7 +13,7 @@ from tests.weave_py.npc.nodes import Nodes
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.compiler.planner import Planner
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import PolicyConnection, judge
 
 RANGES = (ip_network("10.32.0.0/16"), ip_network("fd00::/64"))
 histories = st.lists(st.lists(changes, min_size=1, max_size=4), min_size=2, max_size=8)
@@ -33,7 +33,7 @@ probes = st.lists(connections(), min_size=5, max_size=15).map(lambda drawn: [*PA
 @given(histories | tiered_histories, probes, st.lists(st.integers(0, 99), max_size=10), options, st.booleans())
 def test_incremental_plan_equals_a_new_plan_and_agrees_with_the_model(
     history: list[list[tuple[Any, ...]]],
-    probes: list[Connection],
+    probes: list[PolicyConnection],
     order: list[int],
     options: Options,
     has_networks: bool,

@@ -14,7 +14,7 @@ from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import Probe, Site
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Protocol
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import PolicyConnection, judge
 
 Document = dict[str, Any]
 OUTSIDE = ("203.0.113.9", "2001:db8::9")
@@ -32,7 +32,7 @@ def worlds(draw: st.DrawFn) -> tuple[list[Document], list[tuple[str, Document]]]
     return pods, policies
 
 
-def connections(pods: list[Document]) -> list[Connection]:
+def connections(pods: list[Document]) -> list[PolicyConnection]:
     """All pairs of pods by TCP, and some of everything else."""
     found = []
     for number, one in enumerate(pods):
@@ -43,7 +43,7 @@ def connections(pods: list[Document]) -> list[Connection]:
         follower = pods[(number + 1) % len(pods)]
         found += [(one["ips"][0], follower["ips"][0], *kind) for kind in KINDS[1:]]
         found += [(OUTSIDE[0], one["ips"][0], *KINDS[0]), (one["ips"][1], OUTSIDE[1], *KINDS[0])]
-    return [Connection(ip_address(here).packed, ip_address(there).packed, *kind) for here, there, *kind in found]
+    return [PolicyConnection(ip_address(here).packed, ip_address(there).packed, *kind) for here, there, *kind in found]
 
 
 def check(place: Site, model: Model, pods: list[Document]) -> None:

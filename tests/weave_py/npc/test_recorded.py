@@ -10,7 +10,7 @@ from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kinds import NAMESPACE, NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Protocol
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import PolicyConnection, judge
 
 
 def recorded(name: str) -> dict[str, Any]:
@@ -72,5 +72,5 @@ def test_recorded_policy_allows_only_its_blocks_and_ports() -> None:
     sources = [("10.2.0.1", True), ("10.1.0.1", False)]
     for port, protocol in ((80, Protocol.TCP), (1500, Protocol.UDP)):
         for source, allowed in sources:
-            assert judge(model, Connection(ip_address(source).packed, target, protocol, port)).allowed == allowed
-    assert not judge(model, Connection(ip_address("10.2.0.1").packed, target, Protocol.UDP, 80)).allowed
+            assert judge(model, PolicyConnection(ip_address(source).packed, target, protocol, port)).allowed == allowed
+    assert not judge(model, PolicyConnection(ip_address("10.2.0.1").packed, target, Protocol.UDP, 80)).allowed

@@ -10,7 +10,7 @@ from lab.router import wait_until
 from mesh.base.names import PeerName
 from tests.clusters import cluster
 from tests.weave_py.daemon.injection import inject
-from weave_py.http.messages import Routes
+from weave_py.http.messages import HttpRoutes
 from weave_py.runtime.component import Component, Detail
 from weave_py.runtime.daemon import SECTION_ORDER, Daemon, merge_reports
 from weave_py.runtime.errors import StartError
@@ -120,7 +120,7 @@ async def test_components_load_concurrently():
 @pytest.mark.parametrize(("read_only", "expected"), [(True, ["status a"]), (False, ["status a", "control a"])])
 def test_only_control_listeners_get_control_routes(read_only, expected):
     calls = []
-    make_daemon(Recorder("a", calls)).add_routes(Routes(), read_only=read_only)
+    make_daemon(Recorder("a", calls)).add_routes(HttpRoutes(), read_only=read_only)
     assert calls == expected
 
 

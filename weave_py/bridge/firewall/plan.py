@@ -5,7 +5,7 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 from typing import NamedTuple
 
 from linux.nft import expressions as nf
-from weave_py.bridge.firewall.underlay_bridges import Underlay
+from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
 
 
 class PlannedRule(NamedTuple):
@@ -38,7 +38,7 @@ class FirewallPlan(NamedTuple):
     bridge: str
     control_port: int | None = None
     mesh_port: int | None = None
-    underlay: Underlay = Underlay()
+    underlay: UnderlayBridges = UnderlayBridges()
     exposed: Mapping[IPv4Interface, bool] | None = None
     dns_only: IPv4Interface | None = None
     docker: DockerBridge | None = None

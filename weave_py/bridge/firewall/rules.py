@@ -23,7 +23,7 @@ from itertools import product
 from linux.errors import HostError
 from linux.nft import expressions as nf
 from linux.nft import readback
-from linux.nft.elements import Key, Member, encode_key
+from linux.nft.elements import Key, SetMember, encode_key
 from linux.nft.ruleset import ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import forward_chain, nat_rules, router_cgroup, socket_rules, tunnel_guard
@@ -369,14 +369,14 @@ def _write_table(plan: FirewallPlan) -> None:
                 change.delete_chain(name)
 
 
-def _encode_mesh_ports(port: int) -> list[Member]:
+def _encode_mesh_ports(port: int) -> list[SetMember]:
     """Return the set elements for the ports of control connections, sleeve and VXLAN."""
     ports = (
         (nf.TransportProtocol.TCP, port),
         (nf.TransportProtocol.UDP, port),
         (nf.TransportProtocol.UDP, port + 1),
     )
-    return [Member(encode_key(_MESH_PORTS_KEY, str(int(protocol)), str(number))) for protocol, number in ports]
+    return [SetMember(encode_key(_MESH_PORTS_KEY, str(int(protocol)), str(number))) for protocol, number in ports]
 
 
 def _find_drifted_chains(plan: FirewallPlan) -> tuple[str, ...]:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from linux.nft import expressions as nf
 from linux.nft import readback
-from linux.nft.elements import Key, KeyType, Member, encode_key
+from linux.nft.elements import Key, KeyType, SetMember, encode_key
 from linux.nft.expressions import PacketField, TransportProtocol
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftSession
@@ -179,8 +179,8 @@ def change_elements(
     change.ensure_table()
     add_sets(change)
     for name in sorted({element.name for element in (*added, *removed)}):
-        old = [Member(element.key) for element in removed if element.name == name]
+        old = [SetMember(element.key) for element in removed if element.name == name]
         # The kernel refuses to delete an element that is missing.
-        change.add_members(name, _KEYS[name], [*old, *(Member(new.key) for new in added if new.name == name)])
+        change.add_members(name, _KEYS[name], [*old, *(SetMember(new.key) for new in added if new.name == name)])
         change.delete_members(name, _KEYS[name], old)
     session.commit(change.messages)

@@ -50,14 +50,16 @@ class BridgedPeer(NamedTuple):
     address: str
 
 
-class Underlay(NamedTuple):
+class UnderlayBridges(NamedTuple):
     """The exceptions from the rule that bridges cannot reach the mesh's ports."""
 
     bridges: tuple[OpenBridge, ...] = ()
     peers: tuple[BridgedPeer, ...] = ()
 
 
-def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, peers: Collection[str]) -> Underlay:
+def find_underlay(
+    overlay: str, declared: Sequence[str], listen_address: str, peers: Collection[str]
+) -> UnderlayBridges:
     """Find the exceptions. Raises OSError.
 
     `overlay`: our own bridge, which is never one. `declared`: bridges that are open, even before they exist.
@@ -85,7 +87,7 @@ def find_underlay(overlay: str, declared: Sequence[str], listen_address: str, pe
             else:
                 open_bridges.append(OpenBridge(bridge.name, reason, any(map(_leads_to_container, ports[bridge.index]))))
         routes = ((_find_interface(host, ip_address(peer)), peer) for peer in (sorted(peers) if closed else ()))
-        return Underlay(
+        return UnderlayBridges(
             tuple(open_bridges), tuple(BridgedPeer(closed[index], peer) for index, peer in routes if index in closed)
         )
 

@@ -15,7 +15,7 @@ import os
 import sys
 
 from weave_py.arguments.parser import UsageError
-from weave_py.clusters.commands.request import Request, parse_request
+from weave_py.clusters.commands.request import StepRequest, parse_request
 from weave_py.clusters.fields import Network
 from weave_py.clusters.names import ClusterError
 
@@ -34,7 +34,7 @@ def run_cluster_step(step: str) -> int:
         return 1
 
 
-def _print_plan(request: Request) -> int:
+def _print_plan(request: StepRequest) -> int:
     from weave_py.clusters.commands.changes import plan_change
 
     if (plan := plan_change(request, _fetch_pod_ranges, os.urandom)) is None:
@@ -57,7 +57,7 @@ def _fetch_pod_ranges() -> tuple[Network, ...]:
     return tuple(sorted(ranges, key=lambda network: network.version))
 
 
-def _await_gateway(request: Request) -> int:
+def _await_gateway(request: StepRequest) -> int:
     import asyncio
 
     from weave_py.clusters.commands.outcome import await_outcome
@@ -72,7 +72,7 @@ def _await_gateway(request: Request) -> int:
     return int(outcome.has_failed)
 
 
-def _print_token(request: Request) -> int:
+def _print_token(request: StepRequest) -> int:
     from weave_py.clusters.commands.changes import build_token
 
     token, explanation = build_token(request)
@@ -81,7 +81,7 @@ def _print_token(request: Request) -> int:
     return 0
 
 
-def _print_status(request: Request) -> int:
+def _print_status(request: StepRequest) -> int:
     from weave_py.clusters.commands.status import describe_clusters
 
     text, has_problem = describe_clusters(request)

@@ -5,9 +5,9 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from weave_py.clusters.aliases import AddressPlan, check_plan, find_overlap, parse_aliases
-from weave_py.clusters.commands.request import ADDRESS, ALIAS, LOAD_BALANCER, NAME, NOT_JOINED, PORT, Request
+from weave_py.clusters.commands.request import ADDRESS, ALIAS, LOAD_BALANCER, NAME, NOT_JOINED, PORT, StepRequest
 from weave_py.clusters.fields import Network
-from weave_py.clusters.gateway.manifest import LABEL, Exposure, build_manifest
+from weave_py.clusters.gateway.manifest import LABEL, GatewayExposure, build_manifest
 from weave_py.clusters.gateway.ports import MESH_PORT
 from weave_py.clusters.gateway.rbac import DAEMONSET
 from weave_py.clusters.members import Roster
@@ -39,31 +39,31 @@ FetchRanges = Callable[[], tuple[Network, ...]]
 Entropy = Callable[[int], bytes]
 
 
-class Plan(NamedTuple):
+class ChangePlan(NamedTuple):
     """The objects to apply. It is incomplete if Kubernetes has yet to give the gateways' Service its port."""
 
     objects: list[Object]
     is_complete: bool = True
 
 
-def plan_change(request: Request, fetch_ranges: FetchRanges, entropy: Entropy) -> Plan | None:
+def plan_change(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ChangePlan | None:
     """None if the Secret and the gateways are to be deleted first. Raises ClusterError and PluginInputError."""
     roster = _read_roster(request, entropy)
     if request.action == "invite":
         return _plan_invitation(request, roster, fetch_ranges, entropy)
     if request.action == "join":
         settings = _plan_join(request, roster, fetch_ranges, entropy)
-        return None if settings is None else Plan(_build_objects(request, settings, None))
+        return None if settings is None else ChangePlan(_build_objects(request, settings, None))
     if roster is None:
         raise ClusterError(NOT_JOINED)
     settings = _revise_settings(roster.settings)
     if request.action == "leave":
-        return Plan([_build_secret(request, replace(settings, is_leaving=True))])
+        return ChangePlan([_build_secret(request, replace(settings, is_leaving=True))])
     removed = tuple(dict.fromkeys((*settings.removed, *_find_keys(roster, check_cluster_name(request.operand)))))
-    return Plan([_build_secret(request, replace(settings, removed=removed))])
+    return ChangePlan([_build_secret(request, replace(settings, removed=removed))])
 
 
-def build_token(request: Request) -> tuple[str, str]:
+def build_token(request: StepRequest) -> tuple[str, str]:
     """The token, and lines for its reader. Raises ClusterError."""
     secret, service = request.find_object("Secret"), request.find_object("Service", GATEWAY_NAME)
     if secret is None or service is None or (stored := read_members(secret)) is None:
@@ -81,8 +81,8 @@ def build_token(request: Request) -> tuple[str, str]:
 
 
 def _plan_invitation(
-    request: Request, roster: Roster | None, fetch_ranges: FetchRanges, entropy: Entropy
-) -> Plan | None:
+    request: StepRequest, roster: Roster | None, fetch_ranges: FetchRanges, entropy: Entropy
+) -> ChangePlan | None:
     service = request.find_object("Service", GATEWAY_NAME)
     current = None if service is None else _read_exposure(service)
     exposure = _choose_exposure(request, current)
@@ -98,27 +98,27 @@ def _plan_invitation(
     else:
         settings = _confirm_settings(request, roster)
     if service is None or exposure != current:
-        return Plan(_build_objects(request, settings, exposure), is_complete=False)
+        return ChangePlan(_build_objects(request, settings, exposure), is_complete=False)
     if given:
         addresses = tuple(dict.fromkeys(parse_address(address, exposure.port) for address in given))
         settings = replace(settings, addresses=addresses, node_port=0)
     elif settings.node_port or not settings.addresses or request.values.keys() & {PORT, LOAD_BALANCER}:
         node_port = exposure.port if exposure.type == "NodePort" else 0
         settings = replace(settings, addresses=_find_addresses(request, service, exposure), node_port=node_port)
-    return Plan(_build_objects(request, settings, exposure))
+    return ChangePlan(_build_objects(request, settings, exposure))
 
 
-def _read_exposure(service: Object) -> Exposure:
+def _read_exposure(service: Object) -> GatewayExposure:
     spec = service["spec"]
     port = spec["ports"][0].get("nodePort" if spec["type"] == "NodePort" else "port", 0)
-    return Exposure(spec["type"], port, spec.get("externalTrafficPolicy") == "Local")
+    return GatewayExposure(spec["type"], port, spec.get("externalTrafficPolicy") == "Local")
 
 
-def _choose_exposure(request: Request, current: Exposure | None) -> Exposure:
+def _choose_exposure(request: StepRequest, current: GatewayExposure | None) -> GatewayExposure:
     """The Service stays as it is, unless an option changes it."""
-    exposure = current or Exposure()
+    exposure = current or GatewayExposure()
     if LOAD_BALANCER in request.values and exposure.type != "LoadBalancer":
-        exposure = Exposure("LoadBalancer", MESH_PORT)
+        exposure = GatewayExposure("LoadBalancer", MESH_PORT)
     if (port := request.get_value(PORT)) is None:
         return exposure
     if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) < 1 << 16):
@@ -126,7 +126,7 @@ def _choose_exposure(request: Request, current: Exposure | None) -> Exposure:
     return exposure._replace(port=int(port))
 
 
-def _find_addresses(request: Request, service: Object, exposure: Exposure) -> tuple[str, ...]:
+def _find_addresses(request: StepRequest, service: Object, exposure: GatewayExposure) -> tuple[str, ...]:
     if exposure.type == "NodePort":
         if addresses := choose_node_addresses(request.given.select_objects("Node"), exposure.port):
             return addresses
@@ -141,7 +141,7 @@ def _find_addresses(request: Request, service: Object, exposure: Exposure) -> tu
 
 
 def _plan_join(
-    request: Request, roster: Roster | None, fetch_ranges: FetchRanges, entropy: Entropy
+    request: StepRequest, roster: Roster | None, fetch_ranges: FetchRanges, entropy: Entropy
 ) -> ClusterSettings | None:
     token = decode_token(request.operand)
     if roster is not None and _is_member(roster) and len(roster.members) > 1:
@@ -184,7 +184,7 @@ def _find_keys(roster: Roster, name: str) -> list[bytes]:
 # --- settings ---
 
 
-def _read_roster(request: Request, entropy: Entropy) -> Roster | None:
+def _read_roster(request: StepRequest, entropy: Entropy) -> Roster | None:
     """The roster is only read here: nothing that it derives is kept."""
     if (secret := request.find_object("Secret")) is None:
         return None
@@ -203,7 +203,7 @@ def _revise_settings(settings: ClusterSettings) -> ClusterSettings:
 
 
 def _create_settings(
-    request: Request, mesh_id: bytes, secret: bytes, fetch_ranges: FetchRanges, entropy: Entropy
+    request: StepRequest, mesh_id: bytes, secret: bytes, fetch_ranges: FetchRanges, entropy: Entropy
 ) -> ClusterSettings:
     if (name := request.get_value(NAME)) is None:
         raise ClusterError(f"cluster {request.action} needs --name, by which the other clusters know this one")
@@ -219,7 +219,7 @@ def _create_settings(
     return ClusterSettings(name, entropy(KEY_BYTES), mesh_id, secret, *plan)
 
 
-def _confirm_settings(request: Request, roster: Roster) -> ClusterSettings:
+def _confirm_settings(request: StepRequest, roster: Roster) -> ClusterSettings:
     """The next revision of the settings. Other clusters rely on the name and the aliases, so these cannot change."""
     settings = roster.settings
     if request.get_value(NAME) not in (None, settings.name):
@@ -232,7 +232,7 @@ def _confirm_settings(request: Request, roster: Roster) -> ClusterSettings:
 # --- objects ---
 
 
-def _build_objects(request: Request, settings: ClusterSettings, exposure: Exposure | None) -> list[Object]:
+def _build_objects(request: StepRequest, settings: ClusterSettings, exposure: GatewayExposure | None) -> list[Object]:
     if (daemonset := request.find_object("DaemonSet", DAEMONSET)) is None:
         raise ClusterError("weave-net is not installed: kube-system has no DaemonSet of that name")
     crds = [crd for crd in build_crds(LABEL) if request.find_object(crd["kind"], crd["metadata"]["name"]) is None]
@@ -241,7 +241,7 @@ def _build_objects(request: Request, settings: ClusterSettings, exposure: Exposu
     return [_build_secret(request, settings), config_map, *crds, *gateway]
 
 
-def _build_secret(request: Request, settings: ClusterSettings) -> Object:
+def _build_secret(request: StepRequest, settings: ClusterSettings) -> Object:
     metadata = _build_metadata(request)
     if (current := request.find_object("Secret")) is not None:
         # A concurrent command makes this one start again.
@@ -254,7 +254,7 @@ def _build_secret(request: Request, settings: ClusterSettings) -> Object:
     }
 
 
-def _build_metadata(request: Request) -> Object:
+def _build_metadata(request: StepRequest) -> Object:
     metadata: Object = {"name": OBJECT_NAME, "namespace": NAMESPACE, "labels": LABEL}
     if (owner := request.find_object("ClusterRole", DAEMONSET)) is not None:
         reference = {"apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": DAEMONSET}

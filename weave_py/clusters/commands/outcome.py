@@ -4,7 +4,7 @@ import asyncio
 import time
 from typing import NamedTuple
 
-from weave_py.clusters.commands.request import TIMEOUT, Request
+from weave_py.clusters.commands.request import TIMEOUT, StepRequest
 from weave_py.clusters.commands.status import format_status
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, ClusterError
 from weave_py.clusters.secret import ClusterSettings, read_settings
@@ -35,7 +35,7 @@ def _build_failure(text: str, patience: float = float("inf")) -> Outcome:
     return Outcome(has_failed=True, errors=(f"kubectl weave: {text}",), patience=patience)
 
 
-async def await_outcome(request: Request) -> Outcome:
+async def await_outcome(request: StepRequest) -> Outcome:
     """Read the ConfigMap with the router's rights, which come with the gateway. Raises ClusterError and KubeError."""
     if (secret := request.find_object("Secret")) is None:
         raise ClusterError(f"the Secret {OBJECT_NAME} was deleted meanwhile: repeat the command")
@@ -58,7 +58,7 @@ async def await_outcome(request: Request) -> Outcome:
             await asyncio.sleep(_POLL_S)
 
 
-def judge_status(request: Request, settings: ClusterSettings, status: ClusterSetStatus | None) -> Outcome:
+def judge_status(request: StepRequest, settings: ClusterSettings, status: ClusterSetStatus | None) -> Outcome:
     """The outcome of the command if this status lasts."""
     if status is None or status.revision < settings.revision:
         return _build_failure(

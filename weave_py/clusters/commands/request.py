@@ -24,7 +24,7 @@ NOT_JOINED = "this cluster has joined no other: see 'invite' and 'join' in 'kube
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class StepRequest:
     """A command. `operand` is the token of `join`, or the name of `remove`."""
 
     action: str
@@ -42,7 +42,7 @@ class Request:
         return next((item for item in self.given.select_objects(kind) if item["metadata"]["name"] == name), None)
 
 
-def parse_request(text: str) -> Request:
+def parse_request(text: str) -> StepRequest:
     """Raises PluginInputError and UsageError."""
     objects, *arguments = text.removesuffix("\0").split("\0")
     if not arguments or (action := arguments[0]) not in _OPTIONS:
@@ -61,4 +61,4 @@ def parse_request(text: str) -> Request:
             raise UsageError(f"cluster {action} does not take {quote_value(value)}; see 'kubectl weave --help'")
     if action in _OPERANDS and not operands:
         raise UsageError(f"usage: kubectl weave cluster {action} {_OPERANDS[action]}; see 'kubectl weave --help'")
-    return Request(action, "".join(operands), values, parse_plugin_input(objects))
+    return StepRequest(action, "".join(operands), values, parse_plugin_input(objects))

@@ -3,9 +3,9 @@
 import json
 from dataclasses import replace
 
-from weave_py.clusters.commands.request import JSON, NOT_JOINED, Request
+from weave_py.clusters.commands.request import JSON, NOT_JOINED, StepRequest
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, ClusterError
-from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, Problem, State, encode_status, read_status
+from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, GatewayProblem, State, encode_status, read_status
 from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import pluralize
 from weave_py.runtime.status_text import format_table
@@ -13,7 +13,7 @@ from weave_py.runtime.status_text import format_table
 _SEE_PODS = f"see 'kubectl -n {NAMESPACE} describe pods -l name={GATEWAY_NAME}'"
 
 
-def describe_clusters(request: Request) -> tuple[str, bool]:
+def describe_clusters(request: StepRequest) -> tuple[str, bool]:
     """The text, and whether it has a problem. Raises ClusterError."""
     if (config_map := request.find_object("ConfigMap")) is None:
         raise ClusterError(NOT_JOINED)
@@ -21,12 +21,14 @@ def describe_clusters(request: Request) -> tuple[str, bool]:
         raise ClusterError(f"no gateway has started yet: {_SEE_PODS}")
     pod = request.find_object("Pod", status.gateway_pod) or {}
     if not any(container.get("ready") for container in pod.get("status", {}).get("containerStatuses", ())):
-        problem = Problem("no-gateway", "no gateway is active, so the table may be outdated", _SEE_PODS)
+        problem = GatewayProblem("no-gateway", "no gateway is active, so the table may be outdated", _SEE_PODS)
         # The last gateway may have blamed the other clusters for its own end.
         others = tuple(replace(other, problem=None) for other in status.others)
         status = replace(status, local=replace(status.local, problem=status.local.problem or problem), others=others)
     if status.local.state is State.LEFT:
-        problem = Problem("leaving", "this cluster has not finished leaving", "repeat 'kubectl weave cluster leave'")
+        problem = GatewayProblem(
+            "leaving", "this cluster has not finished leaving", "repeat 'kubectl weave cluster leave'"
+        )
         status = replace(status, local=replace(status.local, problem=problem))
     text = json.dumps(json.loads(encode_status(status)), indent=2) if JSON in request.values else format_status(status)
     return text, bool(status.list_problems())

@@ -13,7 +13,7 @@ from weave_py.kube.resource import Object
 Network = IPv4Network | IPv6Network
 
 
-class GatewayPod(NamedTuple):
+class OwnPod(NamedTuple):
     """This replica. `ranges` are the networks of its addresses, which are those of all pods; IPv4 comes first."""
 
     name: str
@@ -37,7 +37,7 @@ class ReplicaContext(NamedTuple):
     client: KubeClient
     namespace: str
     log: logging.Logger
-    pod: GatewayPod
+    pod: OwnPod
 
 
 class GatewayContext(NamedTuple):
@@ -49,7 +49,7 @@ class GatewayContext(NamedTuple):
     client: KubeClient
     namespace: str
     log: logging.Logger
-    pod: GatewayPod
+    pod: OwnPod
     secret: Object
     service: MeshService
     set_aliases: Callable[[Sequence[Network], Mapping[PeerName, Sequence[Network]]], None]

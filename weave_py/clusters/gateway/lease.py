@@ -25,7 +25,7 @@ from weave_py.kube.resource import LEASES, Object
 from weave_py.kube.watch import watch
 from weave_py.kubernetes.subcommand import find_object
 from weave_py.runtime.component import Component
-from weave_py.runtime.metrics import Family, gauge
+from weave_py.runtime.metrics import MetricFamily, gauge
 
 # The holder renews the Lease at this interval, and a standby reads it as often.
 _LEASE_INTERVAL_S = 1.0
@@ -34,7 +34,7 @@ _RESIGN_NOTICES_S = 60.0
 _MAX_NOTICE_BYTES = 256
 
 
-class Lease(Component):
+class LeaderLease(Component):
     """This replica's part in the election. Call `acquire`, then `hold`, and `release` when the process stops."""
 
     def __init__(self, context: ReplicaContext) -> None:
@@ -58,7 +58,7 @@ class Lease(Component):
         # Later failures do not count: an outage of the API server would otherwise make both replicas unready.
         return () if self._has_read else (f"the Lease has not been read: {self._failure or 'starting'}",)
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         yield gauge("weave_gateway_active", "1 while this replica is the active gateway.", self._is_active)
 
     # --- as the standby ---

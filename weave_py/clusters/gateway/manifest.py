@@ -33,7 +33,7 @@ _TOLERATIONS: list[Object] = [
 ]
 
 
-class Exposure(NamedTuple):
+class GatewayExposure(NamedTuple):
     """How other clusters reach the gateway: `type` is NodePort or LoadBalancer, and `port` 0 is the default.
 
     With `local`, only the active gateway's node accepts connections, and the gateway sees their source addresses.
@@ -50,7 +50,7 @@ def find_router_container(daemonset: Object) -> Object | None:
     return next((container for container in containers if container["name"] == "weave"), None)
 
 
-def build_manifest(daemonset: Object, exposure: Exposure | None, *, owner: Object | None = None) -> list[Object]:
+def build_manifest(daemonset: Object, exposure: GatewayExposure | None, *, owner: Object | None = None) -> list[Object]:
     """Return all objects in the order in which to apply them. Raises PluginInputError.
 
     Without an exposure no port is opened. The objects are deleted with `owner`, which has no namespace.
@@ -115,7 +115,7 @@ def _build_role(kind: str, name: str, rules: list[Object], account: str) -> list
     ]
 
 
-def _build_mesh_service_spec(exposure: Exposure) -> Object:
+def _build_mesh_service_spec(exposure: GatewayExposure) -> Object:
     """Kubernetes gives ports with one number the same node port, which the mesh needs."""
     numbers = {"port": MESH_PORT}
     if exposure.port:

@@ -12,15 +12,15 @@ from linux.nft.wire import NftError, NftSession, commit
 from mesh.base.names import PeerName, peer_name_to_bytes
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.gateway import rules
-from weave_py.clusters.gateway.context import GatewayPod, Network
+from weave_py.clusters.gateway.context import Network, OwnPod
 from weave_py.runtime.component import Component
-from weave_py.runtime.metrics import Family, counter
+from weave_py.runtime.metrics import MetricFamily, counter
 
 _POD_INTERFACE = "eth0"
 _FORWARDING = {4: "ipv4/ip_forward", 6: "ipv6/conf/all/forwarding"}
 
 
-def read_pod(name: str, node: str) -> GatewayPod:
+def read_pod(name: str, node: str) -> OwnPod:
     """Describe the pod in which this process runs. Raises HostError."""
     with as_host_error("unable to read the pod's addresses"), Rtnetlink() as host:
         link = host.get_link(_POD_INTERFACE)
@@ -29,10 +29,10 @@ def read_pod(name: str, node: str) -> GatewayPod:
         raise HostError(f"{_POD_INTERFACE} has no address: the gateway must run on the pod network")
     by_version = {address.version: address for address in map(ip_interface, reversed(cidrs))}
     addresses = [by_version[version] for version in sorted(by_version)]
-    return GatewayPod(name, node, tuple(a.ip for a in addresses), tuple(a.network for a in addresses), link.mtu)
+    return OwnPod(name, node, tuple(a.ip for a in addresses), tuple(a.network for a in addresses), link.mtu)
 
 
-def require_forwarding(pod: GatewayPod) -> None:
+def require_forwarding(pod: OwnPod) -> None:
     """Raises HostError unless the pod forwards packets. Only the CNI plugin can turn that on."""
     for address in pod.addresses:
         if sysctl.read(_FORWARDING[address.version]) != "1":
@@ -45,7 +45,7 @@ def require_forwarding(pod: GatewayPod) -> None:
 class PodNetwork(Component):
     """The rules and routes. The rules outlive the process, and the routes end with its TAP device."""
 
-    def __init__(self, pod: GatewayPod) -> None:
+    def __init__(self, pod: OwnPod) -> None:
         self._pod = pod
         self._translations: tuple[rules.Translation, ...] = ()
         self._routes: list[Route] = []
@@ -90,7 +90,7 @@ class PodNetwork(Component):
             for route in routes:
                 host.add_route(index, route)
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         with NftSession() as session:
             drops = {reason: packets for reason, (packets, _) in readback.read_counters(session, rules.TABLE).items()}
         yield counter("weave_gateway_drops", "Packets that the gateway's rules dropped.", drops, "reason")

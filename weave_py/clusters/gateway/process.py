@@ -20,7 +20,7 @@ import uvloop
 from linux.errors import HostError
 from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
-from weave_py.clusters.gateway.assemble import Replica
+from weave_py.clusters.gateway.assemble import GatewayReplica
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.network import read_pod, require_forwarding
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
@@ -70,7 +70,7 @@ async def _run_replica(name: str, node: str, log: logging.Logger) -> NoReturn:
         loop.add_signal_handler(number, stopping.set)
     async with KubeClient(locate_api_server(), agent="weave-gateway") as client:
         context = ReplicaContext(client, NAMESPACE, log, pod)
-        replica = Replica(context, supervisor)
+        replica = GatewayReplica(context, supervisor)
         async with replica.daemon.running():
             try:
                 await _run_until_first_ends(stopping.wait(), _take_over(replica, context))
@@ -84,13 +84,13 @@ async def _run_replica(name: str, node: str, log: logging.Logger) -> NoReturn:
     os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
-async def _take_over(replica: Replica, context: ReplicaContext) -> None:
+async def _take_over(replica: GatewayReplica, context: ReplicaContext) -> None:
     """Wait for the Lease, and be the active gateway until it is lost."""
     await replica.lease.acquire()
     await _run_until_first_ends(replica.lease.hold(), _run_active(replica, context))
 
 
-async def _run_active(replica: Replica, context: ReplicaContext) -> None:
+async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     read_secret = partial(context.client.get, SECRETS, OBJECT_NAME, context.namespace)
     secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
     async with replica.assemble_active(secret).running():

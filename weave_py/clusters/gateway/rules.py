@@ -21,7 +21,7 @@ from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER
 from sleeve.datagram import FRAME_OVERHEAD, SEALED_OVERHEAD
 from weave_py.bridge.tap import TAP_NAME
-from weave_py.clusters.gateway.context import GatewayPod, Network
+from weave_py.clusters.gateway.context import Network, OwnPod
 from weave_py.clusters.gateway.ports import DNS_PORT, RESIGN_PORT, STATUS_PORT
 
 TABLE = "weave_gateway"
@@ -75,7 +75,7 @@ class Translation(NamedTuple):
 
 
 def plan_translations(
-    pod: GatewayPod, own: Sequence[Network], others: Mapping[PeerName, Sequence[Network]]
+    pod: OwnPod, own: Sequence[Network], others: Mapping[PeerName, Sequence[Network]]
 ) -> tuple[Translation, ...]:
     """Return a translation for each IP version in which the gateway has an address, and the cluster an alias."""
     return tuple(
@@ -90,7 +90,7 @@ def plan_translations(
     )
 
 
-def build_transaction(pod: GatewayPod, translations: Sequence[Translation]) -> Transaction:
+def build_transaction(pod: OwnPod, translations: Sequence[Translation]) -> Transaction:
     """Return the change that replaces all rules, and keeps the counters. Without translations nothing is forwarded."""
     chains = {
         "prerouting": [(_FROM_MESH, nf.jump("from_mesh"))],
@@ -157,7 +157,7 @@ def _translate_inbound_errors(translations: Sequence[Translation]) -> Iterator[_
     yield (_drop_packet(DropReason.HEADER),)
 
 
-def _protect_listeners(pod: GatewayPod) -> Iterator[_Rule]:
+def _protect_listeners(pod: OwnPod) -> Iterator[_Rule]:
     """Other clusters reach the standby like any pod, so the source address decides."""
     yield _FROM_MESH, _drop_packet(DropReason.LISTENER)
     yield nf.in_interface("lo"), nf.accept()

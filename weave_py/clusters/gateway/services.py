@@ -10,7 +10,7 @@ from weave_py.clusters.gateway.ports import DNS_PORT
 from weave_py.clusters.services.controller import ServicesController
 from weave_py.clusters.services.name_server import NameServer
 from weave_py.runtime.component import Component, OpenChannel
-from weave_py.runtime.metrics import Family, counter, gauge
+from weave_py.runtime.metrics import MetricFamily, counter, gauge
 
 
 class Services(Component):
@@ -32,7 +32,7 @@ class Services(Component):
     async def run(self) -> None:
         await self._controller.run()
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         queue, writer = self._controller.queue, self._controller.writer
         yield gauge("weave_gateway_services_queued", "Services that wait to be imported or updated.", len(queue))
         yield gauge(
@@ -58,6 +58,6 @@ class ClusterSetDns(Component):
     def list_failures(self) -> Iterable[str]:
         return () if self._server.synced else ("the imported Services have not been listed yet",)
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         queries = {transport: self._server.counts[f"{transport}-queries"] for transport in ("udp", "tcp")}
         yield counter("weave_gateway_dns_queries", "Queries for clusterset.local.", queries, "transport")

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 from weave_py.clusters.gateway.ports import STATUS_PORT
 from weave_py.daemon import routes as server
-from weave_py.http.messages import JSON, Request, Response, Routes
+from weave_py.http.messages import JSON, HttpRoutes, Request, Response
 from weave_py.http.server import HttpServer
 from weave_py.runtime.component import Component, Detail
 from weave_py.runtime.daemon import Daemon
@@ -22,7 +22,7 @@ class StatusListener(Component):
         self._server: HttpServer | None = None
 
     async def start(self) -> None:
-        routes = Routes()
+        routes = HttpRoutes()
         routes.add("GET", "/healthz", self._show_liveness)
         routes.add("GET", "/ready", self._show_readiness)
         routes.add("GET", "/metrics", self._show_metrics)

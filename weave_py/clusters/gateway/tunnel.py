@@ -15,7 +15,7 @@ from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.bridge.device import MAX_TAP_MTU
 from weave_py.bridge.tap import open_routed_tap
-from weave_py.clusters.gateway.context import GatewayPod, MeshIdentity
+from weave_py.clusters.gateway.context import MeshIdentity, OwnPod
 from weave_py.clusters.gateway.ports import MESH_PORT
 from weave_py.clusters.gateway.timing import MESH_TIMING, TIMING
 from weave_py.config.settings import Settings
@@ -25,14 +25,14 @@ from weave_py.links.datapaths.assembly import UdpBindError, build_datapaths
 from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.errors import StartError
-from weave_py.runtime.metrics import Family, counter
+from weave_py.runtime.metrics import MetricFamily, counter
 from weave_py.runtime.report import build_report
 
 
-class Tunnel(Component):
+class GatewayTunnel(Component):
     """Creates the TAP device and the sockets. Raises StartError and HostError."""
 
-    def __init__(self, identity: MeshIdentity, pod: GatewayPod, log: logging.Logger) -> None:
+    def __init__(self, identity: MeshIdentity, pod: OwnPod, log: logging.Logger) -> None:
         if not identity.passwords or not all(identity.passwords):
             raise StartError("the gateways' mesh has no secret: run 'kubectl weave cluster leave', and join again")
         config = MeshConfig(
@@ -92,7 +92,7 @@ class Tunnel(Component):
         fields = router_report.build_fields(self.service, self._datapaths)
         return build_report(self.service.status(), fields, __version__)
 
-    def metrics(self) -> Iterable[Family]:
+    def metrics(self) -> Iterable[MetricFamily]:
         totals: dict[tuple[str, str], float] = {}
         for peer, traffic in self._datapaths.read_traffic().items():
             cluster = self.service.topology.nickname(peer)

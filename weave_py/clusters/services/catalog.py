@@ -26,9 +26,9 @@ from weave_py.clusters.member import Member, MemberView
 from weave_py.clusters.services.model import (
     FAMILIES,
     Changes,
-    Endpoint,
     Export,
     ExportedService,
+    ServiceEndpoint,
     ServiceKey,
     Slice,
     Source,
@@ -183,7 +183,7 @@ def _translate_slice(part: Slice, alias: Network | None, headless: bool) -> Slic
     endpoints = []
     for address, hostname, node in part.endpoints:
         translated = address if alias is None else str(_translate_address(ip_address(address), alias))
-        endpoints.append(Endpoint(translated, hostname or (derive_hostname(address) if headless else ""), node))
+        endpoints.append(ServiceEndpoint(translated, hostname or (derive_hostname(address) if headless else ""), node))
     return part._replace(endpoints=tuple(endpoints))
 
 

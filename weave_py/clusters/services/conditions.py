@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 
-from weave_py.clusters.services.exporter import Verdict
+from weave_py.clusters.services.exporter import ExportVerdict
 from weave_py.clusters.services.merge import NO_CONFLICTS, MergedService
 from weave_py.clusters.services.model import Condition
 from weave_py.clusters.services.objects import ExportObject
@@ -25,7 +25,9 @@ def update_conditions(
     return list(by_type.values())
 
 
-def plan_export_status(export: ExportObject, verdict: Verdict, merged: MergedService | None, now: float) -> list[Write]:
+def plan_export_status(
+    export: ExportObject, verdict: ExportVerdict, merged: MergedService | None, now: float
+) -> list[Write]:
     """`merged` is None for an exported Service only while this cluster is no member."""
     if verdict.service is None:
         wanted = verdict.valid, verdict.ready, NO_CONFLICTS

@@ -13,11 +13,11 @@ from weave_py.clusters.services.cache import ObjectCache
 from weave_py.clusters.services.model import (
     Changes,
     Condition,
-    Endpoint,
     Export,
     ExportedService,
     Pairs,
     ServiceChange,
+    ServiceEndpoint,
     ServiceKey,
     Slice,
 )
@@ -28,7 +28,7 @@ _VALID = Condition("Valid", True, "Valid", "The Service can be exported")
 _EXPORTED = Condition("Ready", True, "Exported", "The Service is exported to the other clusters")
 
 
-class Verdict(NamedTuple):
+class ExportVerdict(NamedTuple):
     """The outcome of a ServiceExport. `service` is for this cluster's own import, and has all ready endpoints."""
 
     valid: Condition
@@ -41,7 +41,7 @@ class Exporter:
 
     def __init__(self, cache: ObjectCache, pod_ranges: Sequence[Network]) -> None:
         self.table = ExportTable()
-        self.verdicts: dict[ServiceKey, Verdict] = {}
+        self.verdicts: dict[ServiceKey, ExportVerdict] = {}
         self._cache = cache
         self._pod_ranges = tuple(pod_ranges)
         self._without_room: set[ServiceKey] = set()
@@ -66,13 +66,15 @@ class Exporter:
             try:
                 self.verdicts[key] = self._export_service(export, changes)
             except ProtocolError as error:
-                self.verdicts[key] = Verdict(_VALID, Condition("Ready", False, "Failed", f"Not exported: {error}"))
+                self.verdicts[key] = ExportVerdict(
+                    _VALID, Condition("Ready", False, "Failed", f"Not exported: {error}")
+                )
         if key not in self.verdicts or self.verdicts[key].service is None:
             self.table.apply_change(key, None)
             if was_exported:
                 changes[key] = None
 
-    def _export_service(self, request: ExportObject, changes: dict[ServiceKey, ServiceChange | None]) -> Verdict:
+    def _export_service(self, request: ExportObject, changes: dict[ServiceKey, ServiceChange | None]) -> ExportVerdict:
         """Put a valid Service into the table. Raises ProtocolError if the other gateways would refuse it."""
         key = request.key
         service = self._cache.get_by_name("services", *key)
@@ -99,11 +101,11 @@ class Exporter:
                 self._without_room.add(key)
                 raise ProtocolError(f"this cluster's exports exceed {wire.MAX_STATE_BYTES >> 20} MiB; export fewer")
             changes[key] = change
-        return Verdict(_VALID, _judge_endpoints(bool(reachable), outside), ExportedService(export, slices))
+        return ExportVerdict(_VALID, _judge_endpoints(bool(reachable), outside), ExportedService(export, slices))
 
 
-def _refuse_export(reason: str, message: str) -> Verdict:
-    return Verdict(Condition("Valid", False, reason, message), Condition("Ready", False, "Failed", message))
+def _refuse_export(reason: str, message: str) -> ExportVerdict:
+    return ExportVerdict(Condition("Valid", False, reason, message), Condition("Ready", False, "Failed", message))
 
 
 def _judge_endpoints(has_reachable: bool, outside: Sequence[str]) -> Condition:
@@ -133,7 +135,7 @@ def _split_by_range(part: Slice, ranges: tuple[Network, ...]) -> tuple[Slice, tu
     inside, outside = [], []
     for address, hostname, _ in part.endpoints:
         if _is_in_ranges(address, ranges):
-            inside.append(Endpoint(address, hostname))
+            inside.append(ServiceEndpoint(address, hostname))
         else:
             outside.append(address)
     return part._replace(endpoints=tuple(inside)), tuple(outside)

@@ -15,7 +15,16 @@ from weave_py.clusters.services import objects
 from weave_py.clusters.services.cache import ObjectCache
 from weave_py.clusters.services.conditions import update_conditions
 from weave_py.clusters.services.merge import MergedService
-from weave_py.clusters.services.model import FAMILIES, Condition, Endpoint, Port, ServiceKey, ServiceSpec, Slice, Source
+from weave_py.clusters.services.model import (
+    FAMILIES,
+    Condition,
+    ExportedPort,
+    ServiceEndpoint,
+    ServiceKey,
+    ServiceSpec,
+    Slice,
+    Source,
+)
 from weave_py.clusters.services.objects import DerivedService, ImportedSlice, ImportObject
 from weave_py.clusters.services.wire import encode_exports
 from weave_py.clusters.services.writes import Write, plan_create, plan_delete, plan_patch
@@ -204,7 +213,7 @@ def _find_family(address: object) -> str:
         return ""
 
 
-def _name_ports(ports: tuple[Port, ...]) -> tuple[Port, ...]:
+def _name_ports(ports: tuple[ExportedPort, ...]) -> tuple[ExportedPort, ...]:
     """Give the unnamed port a name if there are others, as a Service requires."""
     if len(ports) == 1:
         return ports
@@ -223,12 +232,12 @@ def _render_common_spec(spec: ServiceSpec) -> Object:
     }
 
 
-def _render_port(port: Port) -> Object:
+def _render_port(port: ExportedPort) -> Object:
     fields = {"name": port.name, "protocol": port.protocol, "port": port.number, "appProtocol": port.app_protocol}
     return {name: value for name, value in fields.items() if value}
 
 
-def _render_endpoint(endpoint: Endpoint) -> Object:
+def _render_endpoint(endpoint: ServiceEndpoint) -> Object:
     fields = {"addresses": [endpoint.address], "hostname": endpoint.hostname, "nodeName": endpoint.node}
     return {name: value for name, value in fields.items() if value}
 

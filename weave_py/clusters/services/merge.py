@@ -6,7 +6,7 @@ Source: KEP-1645, "Constraints and Conflict Resolution".
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from weave_py.clusters.services.model import Condition, Export, Port, Source
+from weave_py.clusters.services.model import Condition, Export, ExportedPort, Source
 
 NO_CONFLICTS = Condition("Conflict", False, "NoConflicts", "No other export of this Service differs")
 
@@ -53,9 +53,9 @@ def merge_sources(sources: Iterable[Source]) -> MergedService | None:
     return MergedService(oldest._replace(spec=spec), ordered, _find_conflicts(ordered))
 
 
-def _unite_ports(ports: Iterable[Port]) -> tuple[Port, ...]:
+def _unite_ports(ports: Iterable[ExportedPort]) -> tuple[ExportedPort, ...]:
     """The ports without those whose name, or whose protocol and number, an earlier one has."""
-    by_name: dict[str, Port] = {}
+    by_name: dict[str, ExportedPort] = {}
     numbers = set()
     for port in ports:
         if port.name not in by_name and (port.protocol, port.number) not in numbers:

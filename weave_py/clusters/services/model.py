@@ -18,7 +18,7 @@ class ServiceKey(NamedTuple):
         return f"{self.namespace}/{self.name}"
 
 
-class Port(NamedTuple):
+class ExportedPort(NamedTuple):
     """A port of a Service, or in a slice the target port with the same name."""
 
     name: str
@@ -31,7 +31,7 @@ class ServiceSpec(NamedTuple):
     """What clients see of a Service. `affinity_s` is the timeout of ClientIP affinity, or 0 without affinity."""
 
     headless: bool = False
-    ports: tuple[Port, ...] = ()
+    ports: tuple[ExportedPort, ...] = ()
     families: tuple[str, ...] = ("IPv4",)
     affinity_s: int = 0
     internal_policy: str = "Cluster"
@@ -47,7 +47,7 @@ class Export(NamedTuple):
     annotations: Pairs = ()
 
 
-class Endpoint(NamedTuple):
+class ServiceEndpoint(NamedTuple):
     """A ready endpoint. Its node is known only in its own cluster."""
 
     address: str
@@ -59,8 +59,8 @@ class Slice(NamedTuple):
     """The ready endpoints of one EndpointSlice."""
 
     family: str
-    ports: tuple[Port, ...]
-    endpoints: tuple[Endpoint, ...]
+    ports: tuple[ExportedPort, ...]
+    endpoints: tuple[ServiceEndpoint, ...]
 
 
 class ExportedService(NamedTuple):

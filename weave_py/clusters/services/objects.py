@@ -11,7 +11,15 @@ from hashlib import blake2b
 from typing import Any, NamedTuple
 
 from mesh.base.errors import ProtocolError
-from weave_py.clusters.services.model import FAMILIES, Endpoint, Export, Port, ServiceKey, ServiceSpec, Slice
+from weave_py.clusters.services.model import (
+    FAMILIES,
+    Export,
+    ExportedPort,
+    ServiceEndpoint,
+    ServiceKey,
+    ServiceSpec,
+    Slice,
+)
 from weave_py.clusters.services.wire import decode_exports
 from weave_py.kube.resource import Object
 
@@ -141,7 +149,7 @@ def trim_slice(document: Object) -> LocalSlice | ImportedSlice | None:
     condition = "serving" if ONLY_SERVING in labels else "ready"
     # Kubernetes uses only the first address of an endpoint, and one without the condition counts as ready.
     endpoints = tuple(
-        Endpoint(endpoint["addresses"][0], endpoint.get("hostname") or "", endpoint.get("nodeName") or "")
+        ServiceEndpoint(endpoint["addresses"][0], endpoint.get("hostname") or "", endpoint.get("nodeName") or "")
         for endpoint in document.get("endpoints") or ()
         if endpoint.get("addresses") and (endpoint.get("conditions") or {}).get(condition) is not False
     )
@@ -207,9 +215,9 @@ def _read_conditions(document: Object) -> list[Object]:
     return [entry for entry in conditions if isinstance(entry, dict)] if isinstance(conditions, list) else []
 
 
-def _read_ports(holder: Object) -> tuple[Port, ...]:
+def _read_ports(holder: Object) -> tuple[ExportedPort, ...]:
     return tuple(
-        Port(port.get("name") or "", port.get("protocol") or "TCP", port["port"], port.get("appProtocol") or "")
+        ExportedPort(port.get("name") or "", port.get("protocol") or "TCP", port["port"], port.get("appProtocol") or "")
         for port in holder.get("ports") or ()
         if port.get("port")
     )

@@ -16,11 +16,11 @@ from mesh.base.text import quoted
 from mesh.gossip.replication import UPDATES_PER_MESSAGE, RepairRequest, Update, Updates, Version, VersionDigest
 from weave_py.clusters.services.model import (
     Changes,
-    Endpoint,
     Export,
+    ExportedPort,
     Pairs,
-    Port,
     ServiceChange,
+    ServiceEndpoint,
     ServiceKey,
     ServiceSpec,
     Slice,
@@ -202,9 +202,9 @@ def _parse_pairs(kind: str, rows: Any, pattern: re.Pattern[str]) -> Pairs:
     return pairs
 
 
-def _parse_ports(rows: Any) -> tuple[Port, ...]:
+def _parse_ports(rows: Any) -> tuple[ExportedPort, ...]:
     return tuple(
-        Port(
+        ExportedPort(
             _check_text("port name", name, _LABEL_OR_EMPTY),
             _check_text("protocol", protocol, _PROTOCOL),
             _check_number("port", number, 1, 65535),
@@ -218,7 +218,7 @@ def _parse_slice(document: Any) -> Slice:
     fields = _check_object("slice", document)
     family = _check_text("IP family", fields.get("family"), _FAMILY)
     endpoints = tuple(
-        Endpoint(_check_address(family, address), _check_text("hostname", hostname, _LABEL_OR_EMPTY))
+        ServiceEndpoint(_check_address(family, address), _check_text("hostname", hostname, _LABEL_OR_EMPTY))
         for address, hostname in _check_rows("endpoints", fields.get("endpoints"), _MAX_ENDPOINTS, 2)
     )
     return Slice(family, _parse_ports(fields.get("ports")), endpoints)

@@ -74,7 +74,7 @@ def _print_manifest(run: str, namespace: str, *, all_nodes: bool) -> int:
 
 def _print_report() -> int:
     from weave_py.console.client import JSON_TYPE, CliError, call_router
-    from weave_py.kubernetes.check.report import Verdict, evaluate_checks, format_checks
+    from weave_py.kubernetes.check.report import CheckVerdict, evaluate_checks, format_checks
 
     given = _read_input()
     try:
@@ -83,4 +83,4 @@ def _print_report() -> int:
         mesh = None
     checks = evaluate_checks(given, mesh)
     print(format_checks(checks))
-    return 1 if any(check.verdict is Verdict.FAILED for check in checks) else 0
+    return 1 if any(check.verdict is CheckVerdict.FAILED for check in checks) else 0

@@ -26,7 +26,7 @@ _REMEDIES = {
 }
 
 
-class Verdict(StrEnum):
+class CheckVerdict(StrEnum):
     """Only FAILED affects the exit code."""
 
     PASSED = "passed"
@@ -36,11 +36,11 @@ class Verdict(StrEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Check:
+class ClusterCheck:
     """A row of the table. Its problems and their remedy follow the table."""
 
     title: str
-    verdict: Verdict
+    verdict: CheckVerdict
     summary: str
     problems: Sequence[str] = ()
     remedy: str = ""
@@ -50,7 +50,7 @@ class Check:
 _Results = Mapping[tuple[str, str], Sequence[ProbeResult]]
 
 
-def evaluate_checks(given: PluginInput, mesh: Object | None) -> list[Check]:
+def evaluate_checks(given: PluginInput, mesh: Object | None) -> list[ClusterCheck]:
     """The rows of the table. `mesh` is the document of `/status/mesh`, if the router answered."""
     pods = given.select_objects("Pod")
     nodes = {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in pods}
@@ -72,11 +72,11 @@ def evaluate_checks(given: PluginInput, mesh: Object | None) -> list[Check]:
         _evaluate_probes("cluster DNS", "dns", results, nodes),
         _evaluate_probes(domain, "weavedns", results, nodes)
         if domain
-        else Check("weave.local", Verdict.SKIPPED, "WeaveDNS is off"),
+        else ClusterCheck("weave.local", CheckVerdict.SKIPPED, "WeaveDNS is off"),
         _evaluate_probes("MTU", "mtu", working, nodes),
         _evaluate_probes("network policy", "policy", working, nodes)
         if given.select_objects("NetworkPolicy")
-        else Check("network policy", Verdict.SKIPPED, "network policy is off"),
+        else ClusterCheck("network policy", CheckVerdict.SKIPPED, "network policy is off"),
     ]
 
 
@@ -88,27 +88,27 @@ def _group_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
     return [f"{abbreviate_names(list(names))}: {error}" for error, names in places.items()]
 
 
-def _build_check(title: str, summary: str, problems: Sequence[tuple[str, str]], remedy: str) -> Check:
+def _build_check(title: str, summary: str, problems: Sequence[tuple[str, str]], remedy: str) -> ClusterCheck:
     if not problems:
-        return Check(title, Verdict.PASSED, summary)
-    return Check(title, Verdict.FAILED, summary, _group_problems(problems), remedy)
+        return ClusterCheck(title, CheckVerdict.PASSED, summary)
+    return ClusterCheck(title, CheckVerdict.FAILED, summary, _group_problems(problems), remedy)
 
 
-def _evaluate_routers(given: PluginInput) -> Check:
+def _evaluate_routers(given: PluginInput) -> ClusterCheck:
     nodes = given.select_sections("node")
     problems = [(node.name, node.detail) for node in nodes if node.detail != "Ready"]
     summary = f"ready on {len(nodes) - len(problems)} of {pluralize(len(nodes), 'node')}"
     return _build_check("routers", summary, problems, _DOCTOR)
 
 
-def _evaluate_links(mesh: Object | None, nodes: set[str]) -> Check:
+def _evaluate_links(mesh: Object | None, nodes: set[str]) -> ClusterCheck:
     """A poor or broken link is only a warning, since frames may still pass over sleeve or through a relay."""
     if mesh is None:
-        return Check("links", Verdict.WARNING, "unknown", ["the router did not describe the mesh"], _DOCTOR)
+        return ClusterCheck("links", CheckVerdict.WARNING, "unknown", ["the router did not describe the mesh"], _DOCTOR)
     nicknames = {node["Name"]: node["NickName"] for node in mesh["Nodes"] if node["NickName"] in nodes}
     links = [link for link in mesh["Links"] if link["One"] in nicknames and link["Other"] in nicknames]
     if not links:
-        return Check("links", Verdict.SKIPPED, "none between the tested nodes")
+        return ClusterCheck("links", CheckVerdict.SKIPPED, "none between the tested nodes")
     problems = [
         (
             " <-> ".join(sorted((nicknames[link["One"]], nicknames[link["Other"]]))),
@@ -119,11 +119,11 @@ def _evaluate_links(mesh: Object | None, nodes: set[str]) -> Check:
     ]
     summary = f"{len(links) - len(problems)} of {len(links)} use their best data path without losses"
     if problems:
-        return Check("links", Verdict.WARNING, summary, _group_problems(problems), _DOCTOR)
-    return Check("links", Verdict.PASSED, summary)
+        return ClusterCheck("links", CheckVerdict.WARNING, summary, _group_problems(problems), _DOCTOR)
+    return ClusterCheck("links", CheckVerdict.PASSED, summary)
 
 
-def _evaluate_pods(given: PluginInput) -> Check:
+def _evaluate_pods(given: PluginInput) -> ClusterCheck:
     pods = given.select_objects("Pod")
     problems = {}
     for pod in pods:
@@ -135,7 +135,9 @@ def _evaluate_pods(given: PluginInput) -> Check:
         elif errors or not sections:
             problems[name] = pod["spec"]["nodeName"], f"its probes did not run: {errors[0] if errors else 'no output'}"
     if len(pods) < 2:
-        return Check("test pods", Verdict.FAILED, f"{len(pods)} exist", ["test pods were deleted"], "repeat the check")
+        return ClusterCheck(
+            "test pods", CheckVerdict.FAILED, f"{len(pods)} exist", ["test pods were deleted"], "repeat the check"
+        )
     nodes = sorted({pod["spec"]["nodeName"] for pod in pods})
     summary = f"{len(pods) - len(problems)} of {len(pods)} run, on {abbreviate_names(nodes)}"
     remedy = f"{_DOCTOR}; if the nodes are only slow, raise --timeout"
@@ -148,10 +150,10 @@ def _explain_unready_pod(pod: Object, events: Sequence[Object]) -> str:
     return str(status.get("message") or (messages[-1] if messages else f"not ready in time ({status.get('phase')})"))
 
 
-def _evaluate_probes(title: str, check: str, results: _Results, nodes: Mapping[str, str]) -> Check:
+def _evaluate_probes(title: str, check: str, results: _Results, nodes: Mapping[str, str]) -> ClusterCheck:
     rows = [(path, row) for path, path_rows in results.items() for row in path_rows if row["Check"] == check]
     if not rows:
-        return Check(title, Verdict.SKIPPED, "no two test pods reach each other")
+        return ClusterCheck(title, CheckVerdict.SKIPPED, "no two test pods reach each other")
     is_lookup = check in ("dns", "weavedns")
     problems = [
         (f"from {nodes[source]}" if is_lookup else f"{nodes[source]} -> {nodes[target]}", row["Error"])
@@ -167,7 +169,7 @@ def _evaluate_probes(title: str, check: str, results: _Results, nodes: Mapping[s
     return _build_check(title, summary, problems, remedy)
 
 
-def format_checks(checks: Sequence[Check]) -> str:
+def format_checks(checks: Sequence[ClusterCheck]) -> str:
     """The table, followed by the problems and the remedy of each row that has some."""
     width = max(len(check.title) for check in checks)
     lines = [f"{'CHECK':<{width}}  {'RESULT':<7}  DETAILS"]

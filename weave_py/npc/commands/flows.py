@@ -19,7 +19,7 @@ from weave_py.console.timing import TIMING as CLI_TIMING
 from weave_py.npc.commands.client import EXIT_FAILED, send_request
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
-from weave_py.npc.flows.records import Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 
 _EXIT_BREAKS, _EXIT_INCOMPLETE = 1, 3
@@ -134,7 +134,7 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     if namespace not in contents:
         raise CliError(f"the cluster has no namespace {namespace!r}; see 'kubectl get namespaces'")
     present = [
-        Endpoint(EndpointKind.WORKLOAD, its_namespace, name, tuple(sorted(labels.items())))
+        FlowEndpoint(EndpointKind.WORKLOAD, its_namespace, name, tuple(sorted(labels.items())))
         for its_namespace, content in contents.items()
         for name, labels in content["workloads"]
     ]
@@ -244,7 +244,7 @@ def _describe_flow(record: FlowRecord, is_trial: bool = False) -> dict[str, obje
     }
 
 
-def _describe_endpoint(endpoint: Endpoint) -> dict[str, object]:
+def _describe_endpoint(endpoint: FlowEndpoint) -> dict[str, object]:
     address = str(ip_address(endpoint.address)) if endpoint.address else ""
     return {**endpoint._asdict(), "labels": dict(endpoint.labels), "address": address, "text": str(endpoint)}
 

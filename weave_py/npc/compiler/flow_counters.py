@@ -11,7 +11,7 @@ limit changes no verdict: the packet only increments the counter of the last rul
 from typing import NamedTuple
 
 from linux.nft import expressions as nf
-from linux.nft.elements import Key, Member
+from linux.nft.elements import Key, SetMember
 from linux.nft.ruleset import Transaction
 from weave_py.npc.model.traffic import Protocol
 
@@ -102,7 +102,7 @@ def _add_counting_rules(transaction: Transaction, verdict: str, statement: nf.Ex
             transaction.add_rule(verdict, nf.in_set(flow_set.fields, flow_set.name, negate=True), nf.jump(new_flows))
             transaction.add_rule(verdict, count, statement)
             rate_limit = _add_source_limit(transaction, flow_set)
-        protocols = transaction.add_anonymous_set(Key.PROTOCOL, (Member(bytes((number,))) for number in Protocol))
+        protocols = transaction.add_anonymous_set(Key.PROTOCOL, (SetMember(bytes((number,))) for number in Protocol))
         belongs_here = nf.in_set((nf.PacketField.PROTOCOL,), protocols, negate=not flow_set.has_ports)
         transaction.add_rule(new_flows, belongs_here, rate_limit, count, statement)
     transaction.add_rule(new_flows, nf.counter(), statement, comment="no room for this flow")

@@ -20,7 +20,7 @@ import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping, Set
 
 from weave_py.npc.compiler import plan
-from weave_py.npc.compiler.plan import Chain, ElementSet, PodPort, Rule, UnknownPorts
+from weave_py.npc.compiler.plan import Chain, ElementSet, FilteredPodPort, Rule, UnknownPorts
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES
 from weave_py.npc.model.verdict import MULTICAST
@@ -43,7 +43,7 @@ def plan_ports(
     filtered: Set[bytes],
     isolated: Set[bytes],
     with_deny_rule: Set[bytes],
-) -> Iterator[PodPort]:
+) -> Iterator[FilteredPodPort]:
     """Yield the ports that have a `filtered` address. A tag follows from the name, so it outlasts other ports."""
     slots: set[int] = set()
     of_same_pod = {address: addresses for addresses in pods for address in addresses}
@@ -58,7 +58,7 @@ def plan_ports(
             slots.add(slot)
             tag = _TAG | (_HAS_DENY_RULE if has_deny_rule else 0) | slot << _SLOT_SHIFT
         siblings = frozenset(of_same_pod.get(addresses[0], ())).difference(addresses)
-        yield PodPort(name, tuple(address for address in addresses if address in filtered), tag, siblings)
+        yield FilteredPodPort(name, tuple(address for address in addresses if address in filtered), tag, siblings)
 
 
 def plan_unknown_ports(
@@ -71,7 +71,7 @@ def plan_unknown_ports(
     return UnknownPorts(frozenset(ports), multicast and deniable <= placed)
 
 
-def list_broadcast_addresses(port: PodPort) -> set[bytes]:
+def list_broadcast_addresses(port: FilteredPodPort) -> set[bytes]:
     """Both ends of all IPv4 subnets around the port's addresses. Before Linux 5.14, the lowest is a broadcast too."""
     numbers = [int.from_bytes(address, "big") for address in port.addresses if len(address) == 4]
     host_masks = [(1 << bits) - 1 for bits in range(2, 32)]
@@ -86,7 +86,7 @@ def match_chosen_groups(*, tracked: bool) -> Iterator[tuple[plan.Match, ...]]:
         yield match(groups), *(match(group, negate=True) for group in exceptions)
 
 
-def update_receiver_maps(editor: PlanEditor, receivers: Collection[PodPort]) -> None:
+def update_receiver_maps(editor: PlanEditor, receivers: Collection[FilteredPodPort]) -> None:
     """Map each tag to an address of its port in each family. The maps exist only while there are receivers."""
     for size, (_, name, key) in _MAPS.items():
         if not receivers:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import lru_cache
 
 from linux.nft import expressions as nf
-from linux.nft.elements import Key, KeyType, Member
+from linux.nft.elements import Key, KeyType, SetMember
 from linux.nft.ruleset import Hook, Transaction
 from weave_py.npc.compiler import flow_counters, plan
 from weave_py.npc.compiler.plan import Change, Plan, RangeSet, Rule
@@ -50,7 +50,7 @@ def full_table(
     counted: CounterValues | None = None,
     without: Collection[str] = (),
     table: str = plan.TABLE,
-    carried: Mapping[str, Iterable[Member]] | None = None,
+    carried: Mapping[str, Iterable[SetMember]] | None = None,
 ) -> Transaction:
     """The transaction that replaces the table with a plan.
 
@@ -110,7 +110,7 @@ def _update_objects(change: Change, after: Plan) -> Transaction:
     transaction = Transaction(plan.TABLE)
     # Removals come first, since a map's key may get another value.
     for name, elements in change.removed.items():
-        keys = (Member(member.key) for member in _make_members(after.sets[name], elements))
+        keys = (SetMember(member.key) for member in _make_members(after.sets[name], elements))
         transaction.delete_members(name, _key_type(after.sets[name].key), keys)
     for name, elements in change.added.items():
         if name not in change.new_sets:
@@ -120,7 +120,7 @@ def _update_objects(change: Change, after: Plan) -> Transaction:
             transaction.flush_chain(name)
             _add_rules(transaction, name, rules)
     for name, elements in change.unmapped.items():
-        transaction.delete_members(name, _key_type(after.maps[name].key), map(Member, elements))
+        transaction.delete_members(name, _key_type(after.maps[name].key), map(SetMember, elements))
     for name, chains in change.mapped.items():
         transaction.add_members(name, _key_type(after.maps[name].key), _goto_members(chains))
     return transaction
@@ -144,15 +144,15 @@ def _add_elements(transaction: Transaction, name: str, elements: Iterable[bytes]
     transaction.add_members(name, _key_type(after.sets[name].key), _make_members(after.sets[name], elements))
 
 
-def _make_members(planned_set: plan.Set, elements: Iterable[bytes]) -> Iterator[Member]:
+def _make_members(planned_set: plan.Set, elements: Iterable[bytes]) -> Iterator[SetMember]:
     if planned_set.key not in _MAP_VALUES:
-        return map(Member, elements)
+        return map(SetMember, elements)
     size = Key.TC_CLASS.value.size
-    return (Member(element[:size], value=element[size:]) for element in elements)
+    return (SetMember(element[:size], value=element[size:]) for element in elements)
 
 
-def _goto_members(chains: Mapping[bytes, str]) -> Iterator[Member]:
-    return (Member(key, verdict=nf.goto(chain)) for key, chain in chains.items())
+def _goto_members(chains: Mapping[bytes, str]) -> Iterator[SetMember]:
+    return (SetMember(key, verdict=nf.goto(chain)) for key, chain in chains.items())
 
 
 def _key_type(kind: plan.Key) -> KeyType:
@@ -169,7 +169,7 @@ def _add_set(transaction: Transaction, planned_set: plan.Set) -> None:
     interval = isinstance(planned_set, RangeSet)
     transaction.add_set(planned_set.name, _key_type(planned_set.key), interval=interval, comment=planned_set.comment)
     if isinstance(planned_set, RangeSet):
-        ranges = (Member(first, last) for first, last in planned_set.ranges)
+        ranges = (SetMember(first, last) for first, last in planned_set.ranges)
         transaction.add_members(planned_set.name, _key_type(planned_set.key), ranges, interval=True)
 
 
@@ -192,7 +192,7 @@ def _add_rules(transaction: Transaction, chain: str, rules: Iterable[Rule], with
 
 def _translate_match(transaction: Transaction, match: plan.Match) -> nf.Expression:
     if isinstance(match, plan.Icmp6Types):
-        types = [Member(bytes((first,)), bytes((last,))) for first, last in match.ranges]
+        types = [SetMember(bytes((first,)), bytes((last,))) for first, last in match.ranges]
         anonymous_set = transaction.add_anonymous_set(Key.ICMPV6_TYPE, types, interval=True)
         has_type = nf.protocol(ICMP6) + nf.in_set((nf.PacketField.ICMPV6_TYPE,), anonymous_set)
         return nf.hop_limit(match.hop_limit) + has_type
@@ -242,7 +242,7 @@ def _translate_plain_match(match: plan.Match) -> nf.Expression:
 def _translate_port_set(transaction: Transaction, ranges: tuple[PortRange, ...]) -> nf.Expression:
     """Single ports use a hash set, and ranges an interval set."""
     interval = any(ports.first != ports.last for ports in ranges)
-    members = [Member(_port_key(ports, ports.first), _port_key(ports, ports.last)) for ports in ranges]
+    members = [SetMember(_port_key(ports, ports.first), _port_key(ports, ports.last)) for ports in ranges]
     return nf.in_set(_PORT_FIELDS, transaction.add_anonymous_set(_PORTS, members, interval=interval))
 
 

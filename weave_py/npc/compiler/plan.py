@@ -328,7 +328,7 @@ class VerdictMap:
     chains: dict[bytes, str] = field(default_factory=dict)
 
 
-class PodPort(NamedTuple):
+class FilteredPodPort(NamedTuple):
     """A filtered pod's port on the bridge. `tag` is the tc priority of its copies of group traffic, or 0 (`groups`).
 
     `siblings` are the pod's addresses on its other interfaces, which it accepts on this one too.
@@ -358,7 +358,7 @@ class FramePlan:
 
     filtered: frozenset[bytes] = frozenset()
     orphaned: frozenset[bytes] = frozenset()
-    ports: frozenset[PodPort] = frozenset()
+    ports: frozenset[FilteredPodPort] = frozenset()
     pod_networks: tuple[Network, ...] = ()
     closed: tuple[Network, ...] = ()
     unknown_ports: UnknownPorts | None = None

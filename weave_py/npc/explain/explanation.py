@@ -10,9 +10,9 @@ from ipaddress import ip_address
 from json import dumps
 from typing import Any
 
-from weave_py.npc.explain.query import BACKEND, End, Query
+from weave_py.npc.explain.query import BACKEND, End, ExplainQuery
 from weave_py.npc.explain.reasons import explain_mismatch, format_port
-from weave_py.npc.explain.suggest_fix import Proposal, propose
+from weave_py.npc.explain.suggest_fix import ProposedFix, propose
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action
 from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
@@ -21,7 +21,7 @@ from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import (
     LINK_LOCAL_REASON,
     ORPHANED_REASON,
-    Connection,
+    PolicyConnection,
     RuleMatch,
     Side,
     TierMatch,
@@ -34,7 +34,7 @@ _PARTICIPLES = {Action.ACCEPT.value: "accepted", Action.DENY.value: "denied", Ac
 
 
 @dataclass(frozen=True, slots=True)
-class Candidate:
+class CandidateRule:
     """A rule, or a whole policy without rules, that does not match, and the reason."""
 
     rule: str
@@ -47,8 +47,8 @@ class ExplainedSide:
 
     end: End
     side: Side
-    candidates: tuple[Candidate, ...]
-    proposal: Proposal | None
+    candidates: tuple[CandidateRule, ...]
+    proposal: ProposedFix | None
 
     def document(self) -> dict[str, Any]:
         """The JSON form."""
@@ -74,7 +74,7 @@ class ExplainedSide:
 
 @dataclass(frozen=True, slots=True)
 class Explanation:
-    query: Query
+    query: ExplainQuery
     verdict: Verdict
     egress: ExplainedSide
     ingress: ExplainedSide
@@ -84,7 +84,7 @@ class Explanation:
         return self.verdict.allowed
 
     @property
-    def connection(self) -> Connection:
+    def connection(self) -> PolicyConnection:
         return self.query.connection
 
     def document(self) -> dict[str, Any]:
@@ -109,7 +109,7 @@ class Explanation:
 
 def explain_query(
     model: Model,
-    query: Query,
+    query: ExplainQuery,
     *,
     multicast: bool = True,
     closed: tuple[Network, ...] = (),
@@ -133,7 +133,7 @@ def explain_query(
 
 
 def _list_notes(
-    model: Model, query: Query, verdict: Verdict, multicast: bool, closed: tuple[Network, ...]
+    model: Model, query: ExplainQuery, verdict: Verdict, multicast: bool, closed: tuple[Network, ...]
 ) -> Iterator[str]:
     """Note where the verdict would be different: through a Service, or with the audited policies."""
     if query.connection.loopback:
@@ -146,7 +146,7 @@ def _list_notes(
         yield f"if the audited policies were enforced, it would be {outcome}: {audited.reason}"
 
 
-def _list_candidates(model: Model, side: Side, connection: Connection) -> tuple[Candidate, ...]:
+def _list_candidates(model: Model, side: Side, connection: PolicyConnection) -> tuple[CandidateRule, ...]:
     """List every rule of a denying end with the reasons why it does not match; empty if the end allows."""
     if side.allowed:
         return ()
@@ -156,27 +156,27 @@ def _list_candidates(model: Model, side: Side, connection: Connection) -> tuple[
     for policy in side.policies:
         rules = policy.rules[side.direction]
         if policy.error:
-            candidates.append(Candidate(str(policy), (f"cannot be used and allows nothing: {policy.error}",)))
+            candidates.append(CandidateRule(str(policy), (f"cannot be used and allows nothing: {policy.error}",)))
         elif not rules:
-            candidates.append(Candidate(str(policy), (f"allows no {side.direction.name.lower()} at all",)))
+            candidates.append(CandidateRule(str(policy), (f"allows no {side.direction.name.lower()} at all",)))
         for number, rule in enumerate(rules):
             peers, ports = explain_mismatch(model, rule, side.direction, connection)
-            candidates.append(Candidate(f"{policy}#{policy.label_rule(side.direction, number)}", (*peers, *ports)))
+            candidates.append(CandidateRule(f"{policy}#{policy.label_rule(side.direction, number)}", (*peers, *ports)))
         if policy.faults:
-            candidates.append(Candidate(str(policy), policy.faults))
+            candidates.append(CandidateRule(str(policy), policy.faults))
     return tuple(candidates)
 
 
 def _list_earlier_accepts(
-    model: Model, denial: TierMatch, direction: Direction, connection: Connection
-) -> Iterator[Candidate]:
+    model: Model, denial: TierMatch, direction: Direction, connection: PolicyConnection
+) -> Iterator[CandidateRule]:
     """The exceptions that precede a Deny rule in its policy, with the reasons why they do not match."""
     for number, rule in enumerate(denial.policy.rules[direction][: denial.number]):
         if rule.traffic is None:
-            yield Candidate(f"{denial.policy}#{number}", (rule.fault,))
+            yield CandidateRule(f"{denial.policy}#{number}", (rule.fault,))
         elif rule.action is not Action.DENY:
             peers, ports = explain_mismatch(model, rule.traffic, direction, connection)
-            yield Candidate(f"{denial.policy}#{number}", (*peers, *ports))
+            yield CandidateRule(f"{denial.policy}#{number}", (*peers, *ports))
 
 
 def _describe_tier_match(match: TierMatch) -> dict[str, object]:

@@ -12,7 +12,7 @@ from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.traffic import ALL_PORTS, Protocol
-from weave_py.npc.model.verdict import ICMP, ICMP6, Connection
+from weave_py.npc.model.verdict import ICMP, ICMP6, PolicyConnection
 
 BACKEND = "backend:"
 
@@ -41,12 +41,12 @@ class End:
 
 
 @dataclass(frozen=True, slots=True)
-class Query:
+class ExplainQuery:
     """A connection to explain. `notes` describe special properties of its ends."""
 
     source: End
     destination: End
-    connection: Connection
+    connection: PolicyConnection
     notes: tuple[str, ...]
 
     @property
@@ -59,7 +59,7 @@ def format_protocol_port(protocol: int, port: int) -> str:
     return "ICMP" if protocol in (ICMP, ICMP6) else f"{port}/{Protocol(protocol).name}"
 
 
-def parse_queries(model: Model, source: str, destination: str, port: str) -> tuple[Query, ...]:
+def parse_queries(model: Model, source: str, destination: str, port: str) -> tuple[ExplainQuery, ...]:
     """Return one query for each address family that both ends have. Raises QueryError."""
     sources, source_notes = _resolve_ends(model, source)
     destinations, destination_notes = _resolve_ends(model, destination.removeprefix(BACKEND))
@@ -71,7 +71,7 @@ def parse_queries(model: Model, source: str, destination: str, port: str) -> tup
         connection = _make_connection(sources[size], destinations[size], port)
         if connection.source == connection.destination and not destination.startswith(BACKEND):
             connection = replace(connection, loopback=True)
-        queries.append(Query(sources[size], destinations[size], connection, (*source_notes, *destination_notes)))
+        queries.append(ExplainQuery(sources[size], destinations[size], connection, (*source_notes, *destination_notes)))
     return tuple(queries)
 
 
@@ -120,16 +120,18 @@ def _pod_addresses(model: Model, pod: Pod) -> tuple[list[bytes], list[str]]:
     return addresses, notes
 
 
-def _make_connection(source: End, destination: End, port: str) -> Connection:
+def _make_connection(source: End, destination: End, port: str) -> PolicyConnection:
     port_text, _, protocol = port.partition("/")
     if protocol.lower() in ("icmp", "icmpv6"):
         number = ICMP if len(destination.address) == 4 else ICMP6
-        return Connection(source.address, destination.address, number)
+        return PolicyConnection(source.address, destination.address, number)
     try:
         transport = Protocol[protocol.upper() or "TCP"]
     except KeyError:
         raise QueryError(f"{protocol!r} is not one of tcp, udp, sctp, icmp") from None
-    return Connection(source.address, destination.address, transport, _resolve_port(destination, port_text, transport))
+    return PolicyConnection(
+        source.address, destination.address, transport, _resolve_port(destination, port_text, transport)
+    )
 
 
 def _resolve_port(destination: End, port_text: str, protocol: Protocol) -> int:

@@ -9,11 +9,11 @@ from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.policy import IpBlockPeer, NamedPort, NamePeer, NodePeer, PodPeer, PolicyRule
 from weave_py.npc.model.selector import Labels, Requirement, Selector
 from weave_py.npc.model.traffic import ALL_PORTS, Direction, PortRange, Protocol
-from weave_py.npc.model.verdict import Connection, peer_matches, port_matches
+from weave_py.npc.model.verdict import PolicyConnection, peer_matches, port_matches
 
 
 def explain_mismatch(
-    model: Model, rule: PolicyRule, direction: Direction, connection: Connection
+    model: Model, rule: PolicyRule, direction: Direction, connection: PolicyConnection
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Why none of the rule's peers match, and why none of its ports do; both empty if the rule matches."""
     address = connection.source if direction is Direction.INGRESS else connection.destination
@@ -67,7 +67,7 @@ def _describe_label(missing: Requirement, labels: Labels) -> str:
     return f"has no {missing.key}" if value is None else f"has {missing.key}={value}"
 
 
-def _explain_ports(model: Model, rule: PolicyRule, connection: Connection) -> Iterator[str]:
+def _explain_ports(model: Model, rule: PolicyRule, connection: PolicyConnection) -> Iterator[str]:
     destination = model.owner(connection.destination)
     entries: tuple[PortRange | NamedPort, ...] = (*rule.ports, *rule.named)
     if rule.portless or any(port_matches(entry, connection, destination) for entry in entries):

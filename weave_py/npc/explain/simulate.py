@@ -10,14 +10,16 @@ from ipaddress import ip_address, ip_network
 
 from weave_py.npc.compiler import plan as nft
 from weave_py.npc.compiler.plan import Chain, Field, Hook, Match, Plan, RangeSet, element
-from weave_py.npc.model.verdict import ICMP6, Connection
+from weave_py.npc.model.verdict import ICMP6, PolicyConnection
 
 _SOURCES = (Field.SOURCE4, Field.SOURCE6)
 # The addresses of each DNS name pattern, which the plan lacks.
 Learned = Mapping[str, Container[bytes]]
 
 
-def plan_accepts(plan: Plan, connection: Connection, learned: Learned | None = None, *, to_node: bool = False) -> bool:
+def plan_accepts(
+    plan: Plan, connection: PolicyConnection, learned: Learned | None = None, *, to_node: bool = False
+) -> bool:
     """Whether a packet passes that is forwarded or, with `to_node`, is for this node.
 
     A drop in any base chain is final, so their order does not matter.
@@ -26,7 +28,7 @@ def plan_accepts(plan: Plan, connection: Connection, learned: Learned | None = N
     return all(_evaluate_chain(plan, chain, connection, learned or {}) is not False for chain in chains)
 
 
-def _evaluate_chain(plan: Plan, chain: Chain, connection: Connection, learned: Learned) -> bool | None:
+def _evaluate_chain(plan: Plan, chain: Chain, connection: PolicyConnection, learned: Learned) -> bool | None:
     """Whether a chain accepts; None if the packet returns or reaches its end."""
     for rule in chain.rules:
         if not all(_evaluate_match(plan, match, connection, learned) for match in rule.matches):
@@ -46,7 +48,7 @@ def _evaluate_chain(plan: Plan, chain: Chain, connection: Connection, learned: L
     return None
 
 
-def _extract_field(field: Field, connection: Connection) -> bytes:
+def _extract_field(field: Field, connection: PolicyConnection) -> bytes:
     """The bytes of a field; empty if it is an address of the other family."""
     if field is Field.PROTOCOL:
         return bytes((connection.protocol,))
@@ -56,7 +58,7 @@ def _extract_field(field: Field, connection: Connection) -> bytes:
     return address if len(address) == field.size else b""
 
 
-def _evaluate_match(plan: Plan, match: Match, connection: Connection, learned: Learned) -> bool:
+def _evaluate_match(plan: Plan, match: Match, connection: PolicyConnection, learned: Learned) -> bool:
     match match:
         case nft.InSet(fields, name, negate):
             parts = [_extract_field(field, connection) for field in fields]

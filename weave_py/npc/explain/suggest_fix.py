@@ -14,7 +14,7 @@ from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
 from weave_py.npc.model.policy import Policy
 from weave_py.npc.model.traffic import Direction, Protocol
-from weave_py.npc.model.verdict import Connection, Side
+from weave_py.npc.model.verdict import PolicyConnection, Side
 
 # These labels change with each rollout, or belong to a single pod.
 _VOLATILE_LABELS = (
@@ -27,7 +27,7 @@ _SECTIONS = {Direction.INGRESS: ("ingress", "from"), Direction.EGRESS: ("egress"
 
 
 @dataclass(frozen=True, slots=True)
-class Proposal:
+class ProposedFix:
     """An addition to a policy: to the ports of the rule with the index `rule`, or a new rule if that is None."""
 
     policy: str
@@ -41,7 +41,7 @@ class Proposal:
         return {"policy": self.policy, "add to": f"spec.{where}", "value": self.addition}
 
 
-def propose(model: Model, side: Side, connection: Connection) -> Proposal | None:
+def propose(model: Model, side: Side, connection: PolicyConnection) -> ProposedFix | None:
     """A change that would make a denying end allow; None if it allows, or if no NetworkPolicy could make it."""
     usable = [policy for policy in side.policies if not policy.error]
     if side.allowed or side.denied_by_tier or not usable:
@@ -51,15 +51,17 @@ def propose(model: Model, side: Side, connection: Connection) -> Proposal | None
     for policy in usable if port else ():
         number = _find_rule_lacking_port(model, policy, side.direction, connection)
         if number is not None:
-            return Proposal(str(policy), section, number, port)
+            return ProposedFix(str(policy), section, number, port)
     address = connection.source if side.direction is Direction.INGRESS else connection.destination
     rule: dict[str, Any] = {peers: [_propose_peer(model, usable[0], address)]}
     if port:
         rule["ports"] = [port]
-    return Proposal(str(usable[0]), section, None, rule)
+    return ProposedFix(str(usable[0]), section, None, rule)
 
 
-def _find_rule_lacking_port(model: Model, policy: Policy, direction: Direction, connection: Connection) -> int | None:
+def _find_rule_lacking_port(
+    model: Model, policy: Policy, direction: Direction, connection: PolicyConnection
+) -> int | None:
     """Find a rule of the policy whose peers match, so that only the port is missing."""
     for number, rule in enumerate(policy.rules[direction]):
         peers, _ = explain_mismatch(model, rule, direction, connection)
@@ -68,7 +70,7 @@ def _find_rule_lacking_port(model: Model, policy: Policy, direction: Direction, 
     return None
 
 
-def _propose_port(connection: Connection) -> dict[str, Any]:
+def _propose_port(connection: PolicyConnection) -> dict[str, Any]:
     """The connection's port as a NetworkPolicyPort; empty for protocols that policies cannot name."""
     if connection.protocol not in list(Protocol):
         return {}

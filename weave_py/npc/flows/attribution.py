@@ -6,13 +6,13 @@ from weave_py.npc.flows.counters import Sighting
 from weave_py.npc.flows.evaluation import Decision, PolicySet
 from weave_py.npc.flows.history import FlowHistory
 from weave_py.npc.flows.owners import AddressOwners
-from weave_py.npc.flows.records import ALIAS, MAX_RECORDS, Endpoint, EndpointKind, FlowKey, FlowRecord
+from weave_py.npc.flows.records import ALIAS, MAX_RECORDS, EndpointKind, FlowEndpoint, FlowKey, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.flows.wire import MAX_DNS_NAMES, MAX_TEXT
 from weave_py.npc.flows.workloads import identify_workload
 from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import Connection, Ends
+from weave_py.npc.model.verdict import Ends, PolicyConnection
 
 # Returns the DNS names under which an address was given to this node's pods.
 FindNames = Callable[[bytes], Sequence[str]]
@@ -29,7 +29,7 @@ class FlowAttribution:
         self._node = node
         self._policies = policies
         self._find_names = find_names
-        self._workloads: dict[str, tuple[Pod, Endpoint]] = {}
+        self._workloads: dict[str, tuple[Pod, FlowEndpoint]] = {}
         # A flow is evaluated once for each version of the policies.
         self._decisions: dict[tuple[object, ...], Decision] = {}
         self._policy_version = -1
@@ -89,12 +89,12 @@ class FlowAttribution:
         if known is None or record.last - known.last > TIMING.renewal:
             self.history.add(record)
 
-    def _identify_endpoint(self, pod: Pod | None, address: bytes) -> Endpoint:
+    def _identify_endpoint(self, pod: Pod | None, address: bytes) -> FlowEndpoint:
         if pod is None:
             node = self._find_node(address)
             if not node and (alias := self._policies.model.find_alias(address)):
-                return Endpoint(EndpointKind.CLUSTER, name=alias.cluster, labels=((ALIAS, str(alias.network)),))
-            return Endpoint(EndpointKind.NODE if node else EndpointKind.ADDRESS, name=node, address=address)
+                return FlowEndpoint(EndpointKind.CLUSTER, name=alias.cluster, labels=((ALIAS, str(alias.network)),))
+            return FlowEndpoint(EndpointKind.NODE if node else EndpointKind.ADDRESS, name=node, address=address)
         cached = self._workloads.get(pod.uid)
         if cached is None or cached[0] is not pod:
             cached = self._workloads[pod.uid] = pod, identify_workload(pod)
@@ -112,7 +112,9 @@ class FlowAttribution:
         in_clusters = (ip for end, ip in zip(key[:2], sighting[:2], strict=True) if end.kind is EndpointKind.CLUSTER)
         case = (*key[:5], ends.names, sighting.source == sighting.destination, *in_clusters)
         if case not in self._decisions:
-            self._decisions[case] = self._policies.decide(Connection(*sighting[:4]), ends, to_own_node=to_own_node)
+            self._decisions[case] = self._policies.decide(
+                PolicyConnection(*sighting[:4]), ends, to_own_node=to_own_node
+            )
         return self._decisions[case]
 
     def expire(self, now: float) -> None:

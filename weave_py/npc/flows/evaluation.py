@@ -11,7 +11,7 @@ from sys import intern
 from typing import NamedTuple
 
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.flows.records import Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.wire import MAX_TEXT
 from weave_py.npc.flows.workloads import identify_workload
 from weave_py.npc.model.cluster import Model
@@ -19,7 +19,7 @@ from weave_py.npc.model.cluster_policy import ClusterPolicy
 from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
 from weave_py.npc.model.policy import NamedPort, Policy
 from weave_py.npc.model.traffic import Direction, Protocol
-from weave_py.npc.model.verdict import Connection, Ends, Exemption, judge
+from weave_py.npc.model.verdict import Ends, PolicyConnection, PolicyExemption, judge
 
 # The replicas of a workload that are evaluated, among those that differ in labels or named ports.
 _MAX_VARIANTS = 16
@@ -47,7 +47,7 @@ class PolicySet(NamedTuple):
         model.namespaces = {**{name: {NAMESPACE_LABEL: name} for name in names if name}, **model.namespaces}
         return self._replace(model=model)
 
-    def decide(self, connection: Connection, ends: Ends, *, to_own_node: bool) -> Decision:
+    def decide(self, connection: PolicyConnection, ends: Ends, *, to_own_node: bool) -> Decision:
         multicast, closed = self.options.multicast, self.options.closed
         if ends.source is not None:
             # The recorded pod may have run on another node than the one that represents it.
@@ -58,7 +58,7 @@ class PolicySet(NamedTuple):
         verdict = judge(self.model, connection, multicast=multicast, closed=closed, audit=self.audit, ends=ends)
         # A node has addresses that the cluster does not know, such as that of NodeLocal DNS.
         if to_own_node and not verdict.egress.denied_by_tier:
-            return Decision(True, Exemption.OWN_NODE.value, None)
+            return Decision(True, PolicyExemption.OWN_NODE.value, None)
         reason = verdict.reason
         text = f"{reason.direction.name.lower()}: {reason}" if reason.direction else str(reason)
         text = text.encode("ascii", "backslashreplace").decode()[:MAX_TEXT]
@@ -70,9 +70,9 @@ class WorkloadIndex:
 
     def __init__(self, model: Model) -> None:
         self._model = model
-        self._namespaces: dict[str, dict[Endpoint, list[Pod]]] = {}
+        self._namespaces: dict[str, dict[FlowEndpoint, list[Pod]]] = {}
 
-    def list_workloads(self, namespace: str) -> dict[Endpoint, list[Pod]]:
+    def list_workloads(self, namespace: str) -> dict[FlowEndpoint, list[Pod]]:
         """Each workload, with those of its pods that policies can tell apart."""
         if namespace not in self._namespaces:
             workloads = self._namespaces[namespace] = {}
@@ -95,17 +95,17 @@ class WorkloadIndex:
                 return decision
         return None
 
-    def _list_cases(self, record: FlowRecord) -> Iterator[tuple[Connection, Ends]]:
+    def _list_cases(self, record: FlowRecord) -> Iterator[tuple[PolicyConnection, Ends]]:
         key = record.key
         source, *other_sources = self._represent_endpoint(key.source, ())
         destinations = self._represent_endpoint(key.destination, _list_named_ports(record))
         # One end varies at a time, which keeps the cost linear.
         pairs = [(source, pod) for pod in destinations] + [(pod, destinations[0]) for pod in other_sources]
         for port in {record.lowest_port, record.highest_port}:
-            connection = Connection(record.source_address, record.destination_address, key.protocol, port)
+            connection = PolicyConnection(record.source_address, record.destination_address, key.protocol, port)
             yield from ((connection, Ends(*pair, record.dns_names)) for pair in pairs)
 
-    def _represent_endpoint(self, endpoint: Endpoint, ports: Iterable[tuple[NamedPort, int]]) -> list[Pod | None]:
+    def _represent_endpoint(self, endpoint: FlowEndpoint, ports: Iterable[tuple[NamedPort, int]]) -> list[Pod | None]:
         if endpoint.kind is not EndpointKind.WORKLOAD:
             return [None]
         if present := self.list_workloads(endpoint.namespace).get(endpoint):

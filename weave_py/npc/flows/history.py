@@ -12,7 +12,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from weave_py.npc.flows.records import MAX_RECORDS, OTHER_PORTS, WORLD, Endpoint, EndpointKind, FlowKey, FlowRecord
+from weave_py.npc.flows.records import MAX_RECORDS, OTHER_PORTS, WORLD, EndpointKind, FlowEndpoint, FlowKey, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 
 MAX_PORTS, MAX_OUTSIDE_PEERS = 64, 256
@@ -20,7 +20,7 @@ MAX_PORTS, MAX_OUTSIDE_PEERS = 64, 256
 _EVICTED_SHARE = 0.05
 
 # A workload, whether it is the source, and whether the flows were denied.
-_OutsideScope = tuple[Endpoint, bool, bool]
+_OutsideScope = tuple[FlowEndpoint, bool, bool]
 
 
 @dataclass(slots=True)
@@ -47,7 +47,7 @@ class FlowHistory:
         self._capacity = capacity
         self._serials = itertools.count(1)
         self._ports: Counter[FlowKey] = Counter()
-        self._outside_peers: defaultdict[_OutsideScope, set[Endpoint]] = defaultdict(set)
+        self._outside_peers: defaultdict[_OutsideScope, set[FlowEndpoint]] = defaultdict(set)
 
     def find(self, key: FlowKey) -> FlowRecord | None:
         """The record that a flow would be added to."""
@@ -92,7 +92,7 @@ class FlowHistory:
 
     def _evict_records(self, now: float) -> None:
         # A record's rank is the number of older ones from its source. Outside clients count as one source.
-        counts: Counter[tuple[Endpoint, bool, bool]] = Counter()
+        counts: Counter[tuple[FlowEndpoint, bool, bool]] = Counter()
         ranked = []
         for key, record in self.records.items():
             is_inside = key.source.kind in (EndpointKind.WORKLOAD, EndpointKind.NODE)
@@ -120,7 +120,7 @@ def _without_port(key: FlowKey) -> FlowKey:
     return FlowKey(key.source, key.destination, key.version, key.protocol, OTHER_PORTS, key.denied, key.provisional)
 
 
-def _find_outside_peer(key: FlowKey) -> tuple[_OutsideScope, Endpoint] | None:
+def _find_outside_peer(key: FlowKey) -> tuple[_OutsideScope, FlowEndpoint] | None:
     if key.destination.kind is EndpointKind.ADDRESS:
         return (key.source, True, key.denied), key.destination
     if key.source.kind is EndpointKind.ADDRESS:

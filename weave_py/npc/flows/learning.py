@@ -12,7 +12,7 @@ from hashlib import blake2b
 from ipaddress import ip_network
 from typing import Any, NamedTuple
 
-from weave_py.npc.flows.records import ALIAS, OTHER_PORTS, Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.records import ALIAS, OTHER_PORTS, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
 from weave_py.npc.model.objects import NAMESPACE_LABEL
 from weave_py.npc.model.traffic import PortRange, Protocol
@@ -42,7 +42,7 @@ class _Peer(NamedTuple):
 
 
 def learn_policies(
-    namespace: str, records: Iterable[FlowRecord], present: Collection[Endpoint], enforced: Collection[str] = ()
+    namespace: str, records: Iterable[FlowRecord], present: Collection[FlowEndpoint], enforced: Collection[str] = ()
 ) -> list[LearnedPolicy]:
     """Denied flows are ignored. `present` are the workloads of this and the peers' namespaces that have pods now.
 
@@ -72,11 +72,11 @@ def learn_policies(
     return policies
 
 
-def _name_policy(workload: Endpoint) -> str:
+def _name_policy(workload: FlowEndpoint) -> str:
     return f"learned-{re.sub('[^a-z0-9]+', '-', workload.name.lower()).strip('-')}"[:_MAX_NAME].rstrip("-")
 
 
-def _make_policy(name: str, subject: Endpoint, sections: dict[str, list[FlowRecord]]) -> dict[str, Any]:
+def _make_policy(name: str, subject: FlowEndpoint, sections: dict[str, list[FlowRecord]]) -> dict[str, Any]:
     spec: dict[str, Any] = {"podSelector": _make_selector(subject.labels), "policyTypes": ["Ingress", "Egress"]}
     for section, records in sections.items():
         if records:
@@ -100,11 +100,11 @@ def _make_rules(section: str, namespace: str, records: list[FlowRecord]) -> list
     ]
 
 
-def _find_peer(section: str, record: FlowRecord) -> Endpoint:
+def _find_peer(section: str, record: FlowRecord) -> FlowEndpoint:
     return record.key.source if section == "ingress" else record.key.destination
 
 
-def _make_peer(endpoint: Endpoint, version: int) -> _Peer:
+def _make_peer(endpoint: FlowEndpoint, version: int) -> _Peer:
     if endpoint.kind is EndpointKind.WORKLOAD:
         return _Peer("", endpoint.namespace, endpoint.labels)
     if endpoint.kind is EndpointKind.CLUSTER:
@@ -157,13 +157,13 @@ def _format_ports(ports: PortRange) -> dict[str, Any]:
 class _OverlapIndex:
     """Finds the other workloads that a workload's labels select."""
 
-    def __init__(self, workloads: Iterable[Endpoint]) -> None:
-        self._with_label: defaultdict[tuple[str, tuple[str, str] | None], set[Endpoint]] = defaultdict(set)
+    def __init__(self, workloads: Iterable[FlowEndpoint]) -> None:
+        self._with_label: defaultdict[tuple[str, tuple[str, str] | None], set[FlowEndpoint]] = defaultdict(set)
         for workload in workloads:
             for label in (None, *workload.labels):
                 self._with_label[workload.namespace, label].add(workload)
 
-    def describe_overlap(self, workload: Endpoint) -> Iterator[str]:
+    def describe_overlap(self, workload: FlowEndpoint) -> Iterator[str]:
         candidates = (self._with_label[workload.namespace, label] for label in workload.labels or (None,))
         others = sorted({other.name for other in set.intersection(*candidates) - {workload}})
         if not workload.labels:
@@ -176,7 +176,9 @@ def _list_briefly(names: list[str]) -> str:
     return ", ".join(names[:5]) + (f" and {len(names) - 5} more" if len(names) > 5 else "")
 
 
-def _list_warnings(subject: Endpoint, sections: dict[str, list[FlowRecord]], overlaps: _OverlapIndex) -> Iterator[str]:
+def _list_warnings(
+    subject: FlowEndpoint, sections: dict[str, list[FlowRecord]], overlaps: _OverlapIndex
+) -> Iterator[str]:
     yield from overlaps.describe_overlap(subject)
     if not any(sections.values()):
         yield f"no flow of {subject} was observed, so this policy allows nothing"

@@ -24,7 +24,7 @@ class EndpointKind(StrEnum):
     WORLD = "world"
 
 
-class Endpoint(NamedTuple):
+class FlowEndpoint(NamedTuple):
     """One end of a flow. A workload has sorted labels, and no address. A cluster has its alias as the label `ALIAS`."""
 
     kind: EndpointKind
@@ -46,7 +46,7 @@ class Endpoint(NamedTuple):
         return self.kind.value
 
 
-WORLD = Endpoint(EndpointKind.WORLD)
+WORLD = FlowEndpoint(EndpointKind.WORLD)
 
 
 class FlowKey(NamedTuple):
@@ -55,8 +55,8 @@ class FlowKey(NamedTuple):
     A `provisional` record comes from the source's node of a flow to a pod on another node, which has the last word.
     """
 
-    source: Endpoint
-    destination: Endpoint
+    source: FlowEndpoint
+    destination: FlowEndpoint
     version: int
     protocol: int
     port: int

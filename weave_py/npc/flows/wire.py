@@ -10,7 +10,7 @@ from sys import intern
 from typing import Any
 
 from mesh.base.text import sanitise_text
-from weave_py.npc.flows.records import ALIAS, OTHER_PORTS, Endpoint, EndpointKind, FlowKey, FlowRecord
+from weave_py.npc.flows.records import ALIAS, OTHER_PORTS, EndpointKind, FlowEndpoint, FlowKey, FlowRecord
 
 PAGE_RECORDS = 2000
 MAX_LABELS, MAX_DNS_NAMES, MAX_TEXT = 32, 4, 400
@@ -30,13 +30,13 @@ class FormatError(ValueError):
 
 
 def encode_table(records: Iterable[FlowRecord]) -> Table:
-    indexes: dict[Endpoint, int] = {}
+    indexes: dict[FlowEndpoint, int] = {}
     rows = [_encode_record(record, indexes) for record in records]
     endpoints = [[end.kind.value, end.namespace, end.name, dict(end.labels), end.address.hex()] for end in indexes]
     return {"endpoints": endpoints, "flows": rows}
 
 
-def _encode_record(record: FlowRecord, indexes: dict[Endpoint, int]) -> list[Any]:
+def _encode_record(record: FlowRecord, indexes: dict[FlowEndpoint, int]) -> list[Any]:
     key = record.key
     return [
         indexes.setdefault(key.source, len(indexes)),
@@ -59,7 +59,7 @@ def _encode_record(record: FlowRecord, indexes: dict[Endpoint, int]) -> list[Any
 def split_pages(records: Iterable[FlowRecord]) -> Iterator[list[FlowRecord]]:
     """Divide records into lists whose tables each fit into a message."""
     page: list[FlowRecord] = []
-    endpoints: set[Endpoint] = set()
+    endpoints: set[FlowEndpoint] = set()
     size = 0
     for record in records:
         if len(page) == PAGE_RECORDS or size > _PAGE_BYTES:
@@ -83,7 +83,7 @@ def decode_table(table: Any, max_records: int = PAGE_RECORDS) -> list[FlowRecord
         raise FormatError(f"malformed flows: {sanitise_text(str(error), 100)}") from None
 
 
-def _decode_endpoint(kind: Any, namespace: Any, name: Any, labels: Any, address: Any) -> Endpoint:
+def _decode_endpoint(kind: Any, namespace: Any, name: Any, labels: Any, address: Any) -> FlowEndpoint:
     if not isinstance(labels, Mapping) or len(labels) > MAX_LABELS:
         raise FormatError(f"expected at most {MAX_LABELS} labels")
     kind = EndpointKind(read_text(kind))
@@ -91,10 +91,10 @@ def _decode_endpoint(kind: Any, namespace: Any, name: Any, labels: Any, address:
     if kind is EndpointKind.CLUSTER:
         pairs = ((ALIAS, str(ip_network(read_text(labels[ALIAS]).partition("%")[0]))),)
     packed = _read_address(address) if kind in _KINDS_WITH_ADDRESS else b""
-    return Endpoint(kind, read_text(namespace), read_text(name), pairs, packed)
+    return FlowEndpoint(kind, read_text(namespace), read_text(name), pairs, packed)
 
 
-def _decode_record(endpoints: Sequence[Endpoint], row: Sequence[Any]) -> FlowRecord:
+def _decode_record(endpoints: Sequence[FlowEndpoint], row: Sequence[Any]) -> FlowRecord:
     source, destination, protocol, ports, flags, count, first, last, *details = row
     source_address, destination_address, port_name, dns_names, rule, audit_rule = details
     addresses = _read_address(source_address), _read_address(destination_address)

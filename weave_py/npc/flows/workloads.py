@@ -3,7 +3,7 @@
 import re
 from functools import lru_cache
 
-from weave_py.npc.flows.records import Endpoint, EndpointKind
+from weave_py.npc.flows.records import EndpointKind, FlowEndpoint
 from weave_py.npc.flows.wire import MAX_LABELS
 from weave_py.npc.model.objects import Pod
 
@@ -17,7 +17,7 @@ _NAME_LABELS = ("app.kubernetes.io/name", "app", "k8s-app", "name", "run")
 _SCHEDULED_TIME = re.compile(r"-\d{8,}$")
 
 
-def identify_workload(pod: Pod) -> Endpoint:
+def identify_workload(pod: Pod) -> FlowEndpoint:
     labels = tuple(sorted(pair for pair in pod.labels.items() if not _is_volatile(pair[0])))[:MAX_LABELS]
     own_names = (*(pod.labels.get(key) for key in _NAME_LABELS), *(value for _, value in labels))
     name = _name_controller(pod) or next(filter(None, own_names), pod.name)
@@ -30,9 +30,9 @@ def _is_volatile(label: str) -> bool:
 
 
 @lru_cache(maxsize=4096)
-def _make_workload(namespace: str, name: str, labels: tuple[tuple[str, str], ...]) -> Endpoint:
+def _make_workload(namespace: str, name: str, labels: tuple[tuple[str, str], ...]) -> FlowEndpoint:
     """The cache lets the records of a workload share one object."""
-    return Endpoint(EndpointKind.WORKLOAD, namespace, name, labels)
+    return FlowEndpoint(EndpointKind.WORKLOAD, namespace, name, labels)
 
 
 def _name_controller(pod: Pod) -> str:

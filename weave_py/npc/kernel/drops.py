@@ -26,7 +26,7 @@ OTHER = "other"
 
 
 @dataclass(frozen=True, slots=True)
-class Endpoint:
+class DropEndpoint:
     """The pod, node or address at one end of a connection, and the policies that isolate it."""
 
     name: str
@@ -34,7 +34,7 @@ class Endpoint:
 
 
 # Finds the owner of an address, and the policies that isolate it in a direction.
-DescribeAddress = Callable[[Direction, bytes], Endpoint]
+DescribeAddress = Callable[[Direction, bytes], DropEndpoint]
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
-from linux.nft.elements import Key, Member
+from linux.nft.elements import Key, SetMember
 from linux.nft.expressions import ConntrackState, PacketField, counter, ct_state, drop, in_set
 from linux.nft.readback import list_chains, list_elements
 from linux.nft.ruleset import Hook, Transaction
@@ -146,8 +146,8 @@ def _block_replies(replies: Iterable[FiveTuple], *, from_node: bool = False) -> 
             change.add_members(*_encode_reply(reply))
 
 
-def _encode_reply(reply: FiveTuple) -> tuple[str, tuple[Key, ...], list[Member]]:
+def _encode_reply(reply: FiveTuple) -> tuple[str, tuple[Key, ...], list[SetMember]]:
     """Return the name of the set, its key type, and the element."""
     transport = _TRANSPORT.pack(reply.protocol, reply.source_port, reply.destination_port)
     name = "ended4" if len(reply.source) == 4 else "ended6"
-    return name, _SETS[name][0], [Member(reply.source + reply.destination + transport)]
+    return name, _SETS[name][0], [SetMember(reply.source + reply.destination + transport)]

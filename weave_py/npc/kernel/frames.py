@@ -20,13 +20,13 @@ from ipaddress import ip_network
 
 from linux.nft import audit
 from linux.nft import expressions as nf
-from linux.nft.elements import Key, KeyType, Member
+from linux.nft.elements import Key, KeyType, SetMember
 from linux.nft.readback import list_tables
 from linux.nft.ruleset import Family, Hook, Transaction
 from linux.nft.wire import NftSession
 from weave_py.npc.compiler.groups import JOINED_BY_KERNEL, RECEIVERS, list_broadcast_addresses
 from weave_py.npc.compiler.orphans import ORPHANED
-from weave_py.npc.compiler.plan import TABLE, FramePlan, Log, PodPort, UnknownPorts
+from weave_py.npc.compiler.plan import TABLE, FilteredPodPort, FramePlan, Log, UnknownPorts
 from weave_py.npc.model.link_local import ANONYMOUS_SOURCES, LINK_LOCAL
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.model.traffic import Direction
@@ -163,24 +163,24 @@ def _fill_table(change: Transaction, plan: FramePlan) -> None:
         rules += _list_container_rules(knows_ports=plan.has_ports_of(plan.filtered))
         rules += _list_group_rules()
     if unknown := plan.unknown_ports:
-        change.add_members(_KNOWN_PORTS, Key.INTERFACE, (Member(nf.encode_ifname(name)) for name in unknown.known))
+        change.add_members(_KNOWN_PORTS, Key.INTERFACE, (SetMember(nf.encode_ifname(name)) for name in unknown.known))
         rules += _list_unknown_port_rules(unknown, plan.pod_networks)
     if orphans := [port for port in plan.ports if not plan.orphaned.isdisjoint(port.addresses)]:
-        change.add_members(_ORPHANS, Key.INTERFACE, (Member(nf.encode_ifname(port.name)) for port in orphans))
+        change.add_members(_ORPHANS, Key.INTERFACE, (SetMember(nf.encode_ifname(port.name)) for port in orphans))
         rules += _list_orphan_rules()
     for chain, expressions in rules:
         change.add_rule(chain, expressions)
     _add_pods(change, plan.filtered, plan.ports)
 
 
-def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collection[PodPort]) -> None:
+def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collection[FilteredPodPort]) -> None:
     """Behind a second tag, each address has its own rules: nft could not load a saved ruleset with a set look-up."""
     for size, name in _SETS.items():
-        change.add_members(name, _KEYS[name], (Member(address) for address in addresses if len(address) == size))
+        change.add_members(name, _KEYS[name], (SetMember(address) for address in addresses if len(address) == size))
     for address in addresses:
         for rule in _encode_pod_rules(address):
             change.add_rule(_TWO_TAGS_PODS, rule)
-    change.add_members(_PORTS, Key.INTERFACE, (Member(nf.encode_ifname(port.name)) for port in ports))
+    change.add_members(_PORTS, Key.INTERFACE, (SetMember(nf.encode_ifname(port.name)) for port in ports))
     change.add_members(_BROADCASTS, _KEYS[_BROADCASTS], (one for port in ports for one in _encode_broadcasts(port)))
     for port in ports:
         if port.tag:
@@ -188,9 +188,9 @@ def _add_pods(change: Transaction, addresses: Collection[bytes], ports: Collecti
 
 
 @lru_cache(_CACHED_ADDRESSES)
-def _encode_broadcasts(port: PodPort) -> tuple[Member, ...]:
+def _encode_broadcasts(port: FilteredPodPort) -> tuple[SetMember, ...]:
     name = nf.encode_ifname(port.name)
-    return tuple(Member(name + address) for address in list_broadcast_addresses(port))
+    return tuple(SetMember(name + address) for address in list_broadcast_addresses(port))
 
 
 @lru_cache(_CACHED_ADDRESSES)

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable, Collection
 
 from linux.nft import audit
-from linux.nft.elements import Member
+from linux.nft.elements import SetMember
 from linux.nft.events import RulesetMonitor
 from linux.nft.grace import wait_for_grace_period
 from linux.nft.readback import list_elements, list_tables, read_counters
@@ -94,9 +94,11 @@ class PolicyTable:
             self.refused = refused
             return
 
-    def _read_name_sets(self, plan: Plan) -> dict[str, list[Member]]:
+    def _read_name_sets(self, plan: Plan) -> dict[str, list[SetMember]]:
         return {
-            name: [Member(kept.key, comment=kept.comment) for kept in list_elements(TABLE, name, channel=self._channel)]
+            name: [
+                SetMember(kept.key, comment=kept.comment) for kept in list_elements(TABLE, name, channel=self._channel)
+            ]
             for name, planned in plan.sets.items()
             if isinstance(planned, ElementSet) and planned.external
         }

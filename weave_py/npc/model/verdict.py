@@ -34,7 +34,7 @@ ORPHANED_REASON = "an address belongs to a sandbox whose Pod is deleted or finis
 
 
 @dataclass(frozen=True, slots=True)
-class Connection:
+class PolicyConnection:
     """The first packet of a connection. Addresses are in network byte order, after the DNAT of Services.
 
     `port` is the destination port, or 0 for a protocol without ports. `icmp_type` and `hop_limit` apply to ICMPv6.
@@ -59,7 +59,7 @@ class Ends:
     names: tuple[str, ...] = ()
 
 
-class Exemption(Enum):
+class PolicyExemption(Enum):
     """Why a connection passes regardless of NetworkPolicies."""
 
     SELF = "a pod reaches itself"
@@ -157,7 +157,7 @@ class Verdict:
     `LinkLocalFilter` drops the connection. `orphaned` is set if one of its addresses is.
     """
 
-    exemption: Exemption | None
+    exemption: PolicyExemption | None
     egress: Side
     ingress: Side
     closed: bool = False
@@ -188,7 +188,7 @@ class Verdict:
 
 def judge(
     model: Model,
-    connection: Connection,
+    connection: PolicyConnection,
     *,
     multicast: bool = True,
     closed: tuple[Network, ...] = (),
@@ -206,30 +206,30 @@ def judge(
     ends = ends or Ends(model.owner(connection.source), model.owner(connection.destination))
     exemption = _find_exemption(model, connection, ends.source, ends.destination, multicast)
     # A pod's node always reaches the pod, or the kubelet's probes would fail.
-    from_own_node = exemption is Exemption.OWN_NODE and ends.source is None
-    tiered = not (from_own_node or connection.loopback or exemption is Exemption.DISCOVERY)
+    from_own_node = exemption is PolicyExemption.OWN_NODE and ends.source is None
+    tiered = not (from_own_node or connection.loopback or exemption is PolicyExemption.DISCOVERY)
     return Verdict(
         exemption,
         _evaluate_side(model, Direction.EGRESS, connection, ends, audit=audit, tiered=tiered),
         _evaluate_side(model, Direction.INGRESS, connection, ends, audit=audit, tiered=tiered),
         ends.destination is None and _is_closed_destination(model, connection, closed),
-        exemption is not Exemption.DISCOVERY and link_local.drops(connection.source, connection.destination),
+        exemption is not PolicyExemption.DISCOVERY and link_local.drops(connection.source, connection.destination),
         orphaned,
     )
 
 
-def _is_orphaned(model: Model, connection: Connection) -> bool:
+def _is_orphaned(model: Model, connection: PolicyConnection) -> bool:
     return connection.source in model.orphaned or connection.destination in model.orphaned
 
 
-def _is_closed_destination(model: Model, connection: Connection, closed: tuple[Network, ...]) -> bool:
+def _is_closed_destination(model: Model, connection: PolicyConnection, closed: tuple[Network, ...]) -> bool:
     ip = ip_address(connection.destination)
     if not any(ip in network for network in closed):
         return False
     return not model.node_of(connection.destination) and not model.node_of(connection.source)
 
 
-def _is_discovery(connection: Connection) -> bool:
+def _is_discovery(connection: PolicyConnection) -> bool:
     if connection.protocol != ICMP6:
         return False
     is_to_group = ip_address(connection.destination).is_multicast
@@ -238,22 +238,22 @@ def _is_discovery(connection: Connection) -> bool:
 
 
 def _find_exemption(
-    model: Model, connection: Connection, source: Pod | None, destination: Pod | None, multicast: bool
-) -> Exemption | None:
+    model: Model, connection: PolicyConnection, source: Pod | None, destination: Pod | None, multicast: bool
+) -> PolicyExemption | None:
     if _is_discovery(connection):
-        return Exemption.DISCOVERY
+        return PolicyExemption.DISCOVERY
     if multicast and ip_address(connection.destination).is_multicast:
-        return Exemption.MULTICAST
+        return PolicyExemption.MULTICAST
     if source is not None and connection.source == connection.destination:
-        return Exemption.SELF
+        return PolicyExemption.SELF
     for pod, other in ((source, connection.destination), (destination, connection.source)):
         if pod is not None and pod.node and model.node_of(other) == pod.node:
-            return Exemption.OWN_NODE
+            return PolicyExemption.OWN_NODE
     return None
 
 
 def _evaluate_side(
-    model: Model, direction: Direction, connection: Connection, ends: Ends, *, audit: bool, tiered: bool
+    model: Model, direction: Direction, connection: PolicyConnection, ends: Ends, *, audit: bool, tiered: bool
 ) -> Side:
     own = ends.destination if direction is Direction.INGRESS else ends.source
     if own is None:
@@ -272,7 +272,7 @@ def _evaluate_side(
 
 
 def _find_matches(
-    model: Model, direction: Direction, policies: tuple[Policy, ...], connection: Connection, ends: Ends
+    model: Model, direction: Direction, policies: tuple[Policy, ...], connection: PolicyConnection, ends: Ends
 ) -> Iterator[RuleMatch]:
     for policy in policies:
         for number, rule in enumerate(policy.rules[direction]):
@@ -281,7 +281,7 @@ def _find_matches(
 
 
 def _find_tier_match(
-    model: Model, direction: Direction, policies: list[ClusterPolicy], connection: Connection, ends: Ends
+    model: Model, direction: Direction, policies: list[ClusterPolicy], connection: PolicyConnection, ends: Ends
 ) -> TierMatch | None:
     is_ingress = direction is Direction.INGRESS
     address, other = (connection.source, ends.source) if is_ingress else (connection.destination, ends.destination)
@@ -297,7 +297,7 @@ def _find_tier_match(
 
 
 def _match_rule(
-    model: Model, rule: PolicyRule, direction: Direction, connection: Connection, ends: Ends
+    model: Model, rule: PolicyRule, direction: Direction, connection: PolicyConnection, ends: Ends
 ) -> tuple[Peer | None, PortRange | NamedPort | None] | None:
     """The matching peer and port of a rule, each None if the rule names none; None if the rule does not match."""
     port: PortRange | NamedPort | None = None
@@ -329,7 +329,7 @@ def peer_matches(model: Model, peer: Peer, address: bytes, pod: Pod | None, name
     return pod is not None and model.is_peer(peer, pod)
 
 
-def port_matches(entry: PortRange | NamedPort, connection: Connection, destination: Pod | None) -> bool:
+def port_matches(entry: PortRange | NamedPort, connection: PolicyConnection, destination: Pod | None) -> bool:
     """Whether the destination port matches the entry; a name is looked up in the destination pod."""
     if connection.protocol != entry.protocol:
         return False

@@ -9,7 +9,7 @@ from collections.abc import Collection
 
 from linux.nft import audit
 from linux.nft import expressions as nf
-from linux.nft.elements import Member
+from linux.nft.elements import SetMember
 from linux.nft.readback import list_tables
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import NftError, NftSession
@@ -91,7 +91,7 @@ class QueueTable:
             for name, addresses in (pod_set, pods), (server_set, servers):
                 change.add_set(name, ADDRESS_KEYS[size])
                 change.flush_set(name)
-                change.add_members(name, ADDRESS_KEYS[size], (Member(key) for key in addresses if len(key) == size))
+                change.add_members(name, ADDRESS_KEYS[size], (SetMember(key) for key in addresses if len(key) == size))
             is_selected = nf.in_set([destination], pod_set) + nf.in_set([source], server_set)
             change.add_rule(_SELECT, is_selected, nf.jump(_TRUST))
         self._add_trust_rules(change)

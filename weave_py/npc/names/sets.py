@@ -7,7 +7,7 @@ brought up to date by their difference.
 import errno
 from collections.abc import Collection, Iterable
 
-from linux.nft.elements import Key, Member
+from linux.nft.elements import Key, SetMember
 from linux.nft.readback import Element, list_elements, list_sets
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
@@ -72,6 +72,6 @@ class SetWriter:
         self, transaction: Transaction, set_name: str, removed: Iterable[bytes], added: Iterable[bytes]
     ) -> None:
         key = ADDRESS_KEYS[get_address_size(set_name)]
-        transaction.delete_members(set_name, key, map(Member, removed))
-        members = (Member(address, comment=self._learned.format_comment(set_name, address)) for address in added)
+        transaction.delete_members(set_name, key, map(SetMember, removed))
+        members = (SetMember(address, comment=self._learned.format_comment(set_name, address)) for address in added)
         transaction.add_members(set_name, key, members)

@@ -15,7 +15,13 @@ from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import expose_address
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall, remove_rules
-from weave_py.bridge.firewall.underlay_bridges import BridgedPeer, OpenBridge, OpenReason, Underlay, find_underlay
+from weave_py.bridge.firewall.underlay_bridges import (
+    BridgedPeer,
+    OpenBridge,
+    OpenReason,
+    UnderlayBridges,
+    find_underlay,
+)
 from weave_py.bridge.ports.attach import attach
 
 ONE = IPv4Interface("10.32.0.2/12")
@@ -165,7 +171,7 @@ def bridged(site: Site, bridge: str, number: int = 1) -> Iterator[Site]:
             yield replace(site, container=container)
         finally:
             ip(site.host, f"link del veth{number}", f"link del {bridge}")
-            within(site.host, lambda: site.rules.update_plan(underlay=Underlay()))
+            within(site.host, lambda: site.rules.update_plan(underlay=UnderlayBridges()))
 
 
 def reachable(site: Site, target: str, address: str) -> bool:
@@ -188,7 +194,7 @@ def test_new_bridge_is_closed_without_a_change_of_the_rules(site: Site, bridge: 
         for address in THERE:
             assert not reachable(new, site.other, address)
         apply_underlay(site)
-        assert site.rules.plan.underlay == Underlay()
+        assert site.rules.plan.underlay == UnderlayBridges()
 
 
 def test_containers_of_other_bridges_reach_each_other_but_not_the_overlay(site: Site) -> None:
@@ -210,7 +216,7 @@ def test_declared_bridge_is_open_and_protected_from_the_others(site: Site) -> No
 def test_direct_peer_in_a_container_is_admitted_by_its_address(site: Site) -> None:
     with bridged(site, "lxcbr0") as peer, bridged(site, "docker0", 2) as container:
         apply_underlay(site, peers=("172.30.1.3", *THERE, "10.32.0.9"))
-        assert site.rules.plan.underlay == Underlay(peers=(BridgedPeer("lxcbr0", "172.30.1.3"),))
+        assert site.rules.plan.underlay == UnderlayBridges(peers=(BridgedPeer("lxcbr0", "172.30.1.3"),))
         assert not reachable(peer, site.host, HERE[0])
         apply_underlay(site, peers=("172.30.1.2", "fd30:1::2"))
         for version in (0, 1):
@@ -246,7 +252,7 @@ def test_bridges_of_the_underlay_are_recognised(
         ip(host, f"link add {bridge} up type bridge", f"addr add 172.30.0.1/24 dev {bridge}")
         ip(host, *(command.format(bridge) for command in commands))
         found = within(host, lambda: find_underlay("weave", (), "192.0.2.1", ()))
-    assert found == Underlay(() if expected is None else (OpenBridge(bridge, *expected),))
+    assert found == UnderlayBridges(() if expected is None else (OpenBridge(bridge, *expected),))
 
 
 def test_rules_of_an_earlier_release_are_replaced_and_all_are_removed() -> None:

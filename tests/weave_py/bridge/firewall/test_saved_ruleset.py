@@ -8,7 +8,7 @@ from lab.net import inside, run
 from tests.namespaces import namespace, within
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import Firewall
-from weave_py.bridge.firewall.underlay_bridges import BridgedPeer, Underlay
+from weave_py.bridge.firewall.underlay_bridges import BridgedPeer, UnderlayBridges
 
 PLAN = FirewallPlan(
     "weave",
@@ -32,7 +32,7 @@ CHANGES = {
     "vxlan_port": 7001,
     "bridge": "br1",
     "docker": DockerBridge("docker1", "172.17.0.1"),
-    "underlay": Underlay(peers=(BridgedPeer("br0", "192.0.2.2"),)),
+    "underlay": UnderlayBridges(peers=(BridgedPeer("br0", "192.0.2.2"),)),
     "exposed": {ip_interface("10.32.0.1/12"): False},
     "exposed6": {ip_interface("fd34::a20:1/108"): True},
     "no_masq_local": False,

@@ -5,7 +5,7 @@ import pytest
 import yaml
 
 from tests.kube_nodes import MANIFEST
-from weave_py.clusters.gateway.manifest import LABEL, Exposure, build_manifest
+from weave_py.clusters.gateway.manifest import LABEL, GatewayExposure, build_manifest
 from weave_py.kube.resource import Object
 from weave_py.kubernetes.plugin_input import PluginInputError
 
@@ -23,7 +23,7 @@ def find_spec(manifest: list[Object], kind: str) -> Object | None:
 
 
 def test_objects_match_the_schema_and_have_the_label_and_the_owner(daemonset: Object) -> None:
-    for item in build_manifest(daemonset, Exposure(), owner=OWNER):
+    for item in build_manifest(daemonset, GatewayExposure(), owner=OWNER):
         # The API server accepts an EndpointSlice without the field, and applying it then keeps the endpoints.
         missing = {"endpoints": []} if item["kind"] == "EndpointSlice" else {}
         kubernetes_validate.validate(item | missing, "1.30", strict=True)
@@ -38,9 +38,9 @@ def test_joining_cluster_opens_no_port(daemonset: Object) -> None:
 @pytest.mark.parametrize(
     ("exposure", "port", "node_port", "policy"),
     [
-        (Exposure(), 7783, None, "Cluster"),
-        (Exposure(port=30001, local=True), 7783, 30001, "Local"),
-        (Exposure("LoadBalancer", 443), 443, None, "Cluster"),
+        (GatewayExposure(), 7783, None, "Cluster"),
+        (GatewayExposure(port=30001, local=True), 7783, 30001, "Local"),
+        (GatewayExposure("LoadBalancer", 443), 443, None, "Cluster"),
     ],
 )
 def test_service_has_one_port_for_tcp_and_udp(daemonset, exposure, port, node_port, policy) -> None:

@@ -18,7 +18,7 @@ from tests.mesh.sim import SimOverlay
 from tests.weave_py.clusters.simulation import parse_networks
 from tests.weave_py.clusters.test_aliases import define_node
 from tests.weave_py.kube.api_server import ApiServer
-from weave_py.clusters.gateway.context import GatewayContext, GatewayPod
+from weave_py.clusters.gateway.context import GatewayContext, OwnPod
 from weave_py.clusters.gateway.members import Members, read_identity
 from weave_py.clusters.gateway.timing import MESH_TIMING
 from weave_py.clusters.keys import ClusterKey
@@ -64,7 +64,7 @@ class Site:
         config = MeshConfig(*read_identity(secret), host="127.0.0.1", port=self.port, discovery=False)
         service = MeshService(config, uid=Random().getrandbits(63), rng=Random(), log=LOG, timing=MESH_TIMING)
         service.attach_overlay(SimOverlay(LoopScheduler(asyncio.get_running_loop()), 0.001))
-        pod = GatewayPod(pod_name, "n1", (IPv4Address("10.32.0.5"),), PODS, 1376)
+        pod = OwnPod(pod_name, "n1", (IPv4Address("10.32.0.5"),), PODS, 1376)
 
         def set_aliases(own: object, others: object) -> None:
             self.routed = own, others

@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator, Callable
 from ipaddress import ip_address
 
 from tests.weave_py.kube.api_server import ApiServer
-from weave_py.clusters.gateway.context import GatewayPod, ReplicaContext
+from weave_py.clusters.gateway.context import OwnPod, ReplicaContext
 from weave_py.clusters.gateway.publication import Publication
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.resource import Object
 
-POD = GatewayPod("gateway", "node1", (ip_address("10.32.0.2"),), (), 1376)
+POD = OwnPod("gateway", "node1", (ip_address("10.32.0.2"),), (), 1376)
 SLICE = f"{GATEWAY_NAME}-ipv4"
 
 

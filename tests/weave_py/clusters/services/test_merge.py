@@ -5,9 +5,9 @@ from typing import Any
 import pytest
 
 from weave_py.clusters.services.merge import merge_sources
-from weave_py.clusters.services.model import Export, Port, ServiceSpec, Source
+from weave_py.clusters.services.model import Export, ExportedPort, ServiceSpec, Source
 
-HTTP, ADMIN = Port("http", "TCP", 80), Port("admin", "TCP", 81)
+HTTP, ADMIN = ExportedPort("http", "TCP", 80), ExportedPort("admin", "TCP", 81)
 OLDEST = Export(1, ServiceSpec(ports=(HTTP, ADMIN), affinity_s=60))
 
 
@@ -33,7 +33,7 @@ def test_oldest_export_wins_a_conflict_with_its_reason(change: dict[str, Any], r
 
 
 def test_ports_and_families_are_united_in_the_order_of_names_if_exports_are_equally_old() -> None:
-    quic = Port("quic", "UDP", 80)
+    quic = ExportedPort("quic", "UDP", 80)
     other = Export(1, OLDEST.spec._replace(ports=(quic, HTTP), families=("IPv6",)))
     merged = merge_sources([Source("west", OLDEST, {}), Source("east", other, {})])
     assert merged is not None

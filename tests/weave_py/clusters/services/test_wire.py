@@ -13,19 +13,29 @@ from tests.vectors import load
 from weave_py.clusters.member import Member, MemberView
 from weave_py.clusters.services import table
 from weave_py.clusters.services.catalog import Catalog
-from weave_py.clusters.services.model import Endpoint, Export, Port, ServiceChange, ServiceKey, ServiceSpec, Slice
+from weave_py.clusters.services.model import (
+    Export,
+    ExportedPort,
+    ServiceChange,
+    ServiceEndpoint,
+    ServiceKey,
+    ServiceSpec,
+    Slice,
+)
 from weave_py.clusters.services.table import ExportTable
 from weave_py.clusters.services.wire import ExportsCodec, Message
 
 VECTORS = {vector["name"]: vector["text"] for vector in load("mesh", "exports.json")}
 CODEC, PEER = ExportsCodec(), PeerName(2)
 WEB, DB = ServiceKey("shop", "web"), ServiceKey("shop", "db")
-WEB_SLICE = Slice("IPv4", (Port("http", "TCP", 8080),), (Endpoint("10.32.0.5"),))
-WEB_CHANGE = ServiceChange(Export(1767225600, ServiceSpec(ports=(Port("http", "TCP", 80),))), {"0123456789": WEB_SLICE})
+WEB_SLICE = Slice("IPv4", (ExportedPort("http", "TCP", 8080),), (ServiceEndpoint("10.32.0.5"),))
+WEB_CHANGE = ServiceChange(
+    Export(1767225600, ServiceSpec(ports=(ExportedPort("http", "TCP", 80),))), {"0123456789": WEB_SLICE}
+)
 DB_SPEC = ServiceSpec(True, (), ("IPv6",), 60, "Local", "PreferClose")
 DB_CHANGE = ServiceChange(
     Export(1, DB_SPEC, (("example.org/tier", "a"),), (("note", "é"),)),
-    {"abcdef0123": None, "0123456789": Slice("IPv6", (), (Endpoint("fd32::5", "db-0"),))},
+    {"abcdef0123": None, "0123456789": Slice("IPv6", (), (ServiceEndpoint("fd32::5", "db-0"),))},
 )
 MESSAGES: dict[str, Message] = {
     "full": Updates([Update(Version(PEER, 7, 1), 0, {WEB: WEB_CHANGE})]),
@@ -88,10 +98,10 @@ def catalog() -> Catalog:
 
 
 def test_any_address_that_a_peer_sends_ends_up_in_its_alias(catalog: Catalog) -> None:
-    slices = {**DB_CHANGE.slices, "1111111111": WEB_SLICE._replace(endpoints=(Endpoint("192.0.2.1"),))}
+    slices = {**DB_CHANGE.slices, "1111111111": WEB_SLICE._replace(endpoints=(ServiceEndpoint("192.0.2.1"),))}
     catalog.apply(Update(Version(PEER, 7, 1), 0, {WEB: WEB_CHANGE._replace(slices=slices)}))
     (source,) = catalog.list_sources(WEB, None, {})
-    assert source.slices == {"1111111111": WEB_SLICE._replace(endpoints=(Endpoint("248.0.2.1"),))}
+    assert source.slices == {"1111111111": WEB_SLICE._replace(endpoints=(ServiceEndpoint("248.0.2.1"),))}
 
 
 def test_table_that_grows_beyond_the_limit_is_dropped_until_the_next_full_state(

@@ -9,7 +9,7 @@ from weave_py.npc.flows.attribution import FlowAttribution
 from weave_py.npc.flows.counters import Sighting
 from weave_py.npc.flows.evaluation import PolicySet
 from weave_py.npc.flows.history import Coverage, FlowHistory
-from weave_py.npc.flows.records import Endpoint, EndpointKind, FlowKey, FlowRecord
+from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowKey, FlowRecord
 from weave_py.npc.kinds import NETWORK_POLICY
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.objects import Pod
@@ -22,17 +22,17 @@ def pack(address: str) -> bytes:
     return ip_address(address).packed
 
 
-def make_endpoint(text: str) -> Endpoint:
+def make_endpoint(text: str) -> FlowEndpoint:
     """`NAMESPACE/NAME` is a workload with the label `app`; anything else is an address."""
     namespace, slash, name = text.partition("/")
     if not slash:
-        return Endpoint(EndpointKind.ADDRESS, address=pack(text))
-    return Endpoint(EndpointKind.WORKLOAD, namespace, name, (("app", name),))
+        return FlowEndpoint(EndpointKind.ADDRESS, address=pack(text))
+    return FlowEndpoint(EndpointKind.WORKLOAD, namespace, name, (("app", name),))
 
 
 def make_record(
-    source: str | Endpoint,
-    destination: str | Endpoint,
+    source: str | FlowEndpoint,
+    destination: str | FlowEndpoint,
     port: int = 80,
     *,
     protocol: int = TCP,

@@ -24,13 +24,13 @@ from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
 from weave_py.npc.flows.learning import format_policies, learn_policies
 from weave_py.npc.flows.policy_file import read_policy_file
-from weave_py.npc.flows.records import OTHER_PORTS, WORLD, Endpoint, EndpointKind, FlowRecord
+from weave_py.npc.flows.records import OTHER_PORTS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY, NODE
 from weave_py.npc.model.cluster import Alias, Model
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.traffic import Protocol
-from weave_py.npc.model.verdict import Connection, judge
+from weave_py.npc.model.verdict import PolicyConnection, judge
 
 
 def enforce(model: Model, documents: list[dict[str, Any]]) -> Model:
@@ -63,7 +63,7 @@ def test_learned_policies_allow_exactly_the_observed_flows_between_all_replicas(
     assert not any(is_changed(model, record, *documents) for record in node.records)
     for source, destination, port in [*possible, ("blog/w0", "shop/w0", 22)]:
         for one, other in itertools.product(replicas[source], replicas[destination]):
-            allowed = judge(enforced, Connection(pack(one), pack(other), TCP, port)).allowed
+            allowed = judge(enforced, PolicyConnection(pack(one), pack(other), TCP, port)).allowed
             assert one == other or allowed == ((source, destination, port) in observed), (one, other, port)
 
 
@@ -94,8 +94,8 @@ def test_each_rule_that_is_wider_than_its_flows_gets_a_warning() -> None:
         replace(scan, lowest_port=100, highest_port=9000),
         make_record("blog/ping", web, 0, protocol=1),
         make_record(WORLD, web),
-        make_record(Endpoint(EndpointKind.NODE, name="n2", address=pack("10.40.0.0")), web),
-        make_record(Endpoint(EndpointKind.WORKLOAD, "ops", "job"), web),
+        make_record(FlowEndpoint(EndpointKind.NODE, name="n2", address=pack("10.40.0.0")), web),
+        make_record(FlowEndpoint(EndpointKind.WORKLOAD, "ops", "job"), web),
         make_record(web, "203.0.113.1", dns_names=("api.example.com",)),
     ]
     idle, busy = learn_policies("shop", records, [canary], enforced=["learned-web"])
@@ -116,7 +116,7 @@ def test_named_addresses_share_one_warning() -> None:
 
 def test_labels_stay_text_and_policy_names_are_valid_and_unique() -> None:
     values = ("y", "no", "1e3", "0x1f", "null", "1.0", "12:30", "", "a: b # c", "True")
-    present = [Endpoint(EndpointKind.WORKLOAD, "shop", "My_App" * 20, (("on", value),)) for value in values]
+    present = [FlowEndpoint(EndpointKind.WORKLOAD, "shop", "My_App" * 20, (("on", value),)) for value in values]
     documents = read_policy_file(format_policies(learn_policies("shop", [], present)).encode(), "f", "x").policies
     assert sorted(one["spec"]["podSelector"]["matchLabels"]["on"] for one in documents) == sorted(values)
     names = {one["metadata"]["name"] for one in documents}
@@ -148,7 +148,7 @@ def test_flow_breaks_if_it_does_for_any_replica() -> None:
 def test_flow_to_a_node_is_exempt_only_if_it_came_from_that_node_and_no_cluster_policy_denies_it() -> None:
     model = make_model(make_pod("shop/web", "10.32.0.1"))
     NODE.apply(model, {"metadata": {"name": "n1"}, "status": {"addresses": [{"address": "192.0.2.1"}]}})
-    node = Endpoint(EndpointKind.NODE, name="n1", address=pack("192.0.2.1"))
+    node = FlowEndpoint(EndpointKind.NODE, name="n1", address=pack("192.0.2.1"))
     isolation = make_policy("closed", {"podSelector": {}, "policyTypes": ["Egress"]})
     rules = {"subject": {"namespaces": {}}, "egress": [{"action": "Deny", "to": [{"nodes": {}}]}]}
     denial = {

@@ -13,7 +13,7 @@ from tests.weave_py.monitor.browser import AXE, Page, browser, needed
 from tests.weave_py.monitor.served import Served
 from tests.weave_py.npc.flows.samples import UDP, make_page, make_record
 from weave_py.monitor import routes
-from weave_py.npc.flows.records import ALIAS, Endpoint, EndpointKind
+from weave_py.npc.flows.records import ALIAS, EndpointKind, FlowEndpoint
 
 # The router shows flows only to root.
 pytestmark = [needed, pytest.mark.root]
@@ -116,7 +116,7 @@ def test_status_port_explains_why_it_has_no_map(page: Page) -> None:
 
 def test_joined_cluster_has_one_box_for_both_aliases(page: Page) -> None:
     aliases = ("248.16.0.0/12", "fd48::/108")
-    ends = [Endpoint(EndpointKind.CLUSTER, name="east", labels=((ALIAS, alias),)) for alias in aliases]
+    ends = [FlowEndpoint(EndpointKind.CLUSTER, name="east", labels=((ALIAS, alias),)) for alias in aliases]
     served = serve_flows(
         [make_record(ends[0], "shop/db", at=time.time()), make_record("shop/api", ends[1], at=time.time())]
     )
