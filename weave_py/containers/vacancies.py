@@ -16,21 +16,24 @@ import asyncio
 import itertools
 import logging
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Set
 from ipaddress import ip_address, ip_interface
 from typing import Any, NamedTuple
 
+from linux.netlink.conntrack import Conntrack, ConntrackEntry, is_active
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Replica
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import BindingCodec
-from weave_py.containers.conntrack_entries import delete_entries
 from weave_py.containers.ipvs_entries import delete_former_endpoints
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, OpenChannel, Tasks
 from weave_py.runtime.waiting import wait_for_event
+
+# Up to this many addresses, searching each message for their bytes is faster than parsing it.
+_MAX_SEARCHED_ADDRESSES = 64
 
 _VACANCY_S = 600.0  # a router that returns within this time still deletes their conntrack entries
 _VACANCY_CHECK_S = 60.0  # between expiries, each of which makes every host dump its conntrack table
@@ -39,6 +42,28 @@ CHANNEL = "vacancies"
 MAX_VACANCIES = 256
 # After a dump of the conntrack table, the next one waits this many times as long as it took.
 _PAUSE_FACTOR = 10
+
+
+def delete_entries(endpoints: Set[bytes], targets: Set[bytes]) -> int:
+    """Delete the entries with one of the `endpoints` at either end, and those that DNAT leads to one of the `targets`.
+
+    Addresses are packed. Returns the number of entries. Blocks for a dump of the table. Raises OSError.
+    """
+    addresses = endpoints | targets
+
+    def may_match(payload: bytes) -> bool:
+        return len(addresses) > _MAX_SEARCHED_ADDRESSES or any(address in payload for address in addresses)
+
+    def is_stale(entry: ConntrackEntry) -> bool:
+        client, server = entry.original.source, entry.reply.source
+        return (
+            client in endpoints or server in endpoints or (server in targets and server != entry.original.destination)
+        )
+
+    if not is_active():
+        return 0
+    with Conntrack() as conntrack:
+        return sum(map(conntrack.delete_entry, list(filter(is_stale, conntrack.list_entries(may_match)))))
 
 
 class _Vacancy(NamedTuple):

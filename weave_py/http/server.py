@@ -9,19 +9,39 @@ import asyncio
 import contextlib
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import cast
+from typing import NamedTuple, cast
 from weakref import WeakValueDictionary
 
+from mesh.base.timers import Backoff
 from weave_py.http.clients import CpuAccount, MeteredCoroutine, has_closed, identify_source
 from weave_py.http.messages import ClientClass, ClientSource, HttpError, Request, Response, error_response
 from weave_py.http.parser import Continue, ParsedRequest, RequestParser
 from weave_py.http.request_policy import RequestPolicy
-from weave_py.http.timing import TIMING
 
 _MAX_HEAD_BYTES = 16 << 10
 _MAX_BODY_BYTES = 256 << 10
 # Reading pauses while more than this waits for the parser, or has been discarded after the last response.
 _MAX_UNPARSED_BYTES, _MAX_DISCARDED_BYTES = 16 << 10, 8 << 20
+
+
+class Timing(NamedTuple):
+    """All times are in seconds."""
+
+    # A connection that sends no request holds a descriptor for nothing (a Slowloris attack).
+    first_request: float = 10.0
+    # The idle timeout between two requests. It outlasts the usual scrape intervals of Prometheus.
+    keep_alive: float = 75.0
+    # For the client to read a response, or for a throttled request to get its turn.
+    write: float = 300.0
+    # For a refused client to read the error and close (lingering close).
+    linger: float = 5.0
+    # Between two checks of whether a half-closed connection has been closed completely.
+    half_close: Backoff = Backoff(0.01, 1.0)
+    # For requests in progress to finish when the server stops.
+    shutdown: float = 1.0
+
+
+TIMING = Timing()
 
 
 class HttpConnection(asyncio.Protocol):

@@ -3,7 +3,7 @@
 from random import Random
 
 from bench.topology import RandomMesh, create_topology, encode_entries
-from weave_py.daemon.abridged_peers import list_abridged_peers
+from weave_py.daemon.doctor import list_abridged_peers
 from weave_py.links.problems.mesh import find_one_sided_links
 from weave_py.runtime.check import CheckedHost
 

@@ -26,8 +26,7 @@ from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.populated import populated
 from tests.weave_py.npc.probing import count_received
 from tests.weave_py.npc.site import BRIDGE, Probe, Site
-from weave_py.containers.conntrack_entries import delete_entries
-from weave_py.containers.vacancies import delete_connections
+from weave_py.containers.vacancies import delete_connections, delete_entries
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.kernel.bridge import IPVS_DEVICE

@@ -20,22 +20,63 @@ import uvloop
 from linux.errors import HostError
 from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
-from weave_py.clusters.gateway.assemble import GatewayReplica
-from weave_py.clusters.gateway.context import ReplicaContext
-from weave_py.clusters.gateway.network import read_pod, require_forwarding
+from weave_py.clusters.gateway.context import GatewayContext, ReplicaContext
+from weave_py.clusters.gateway.lease import LeaderLease
+from weave_py.clusters.gateway.members import Members, read_identity
+from weave_py.clusters.gateway.network import PodNetwork, read_pod, require_forwarding
+from weave_py.clusters.gateway.publication import Publication
+from weave_py.clusters.gateway.services import ClusterSetDns, Services
+from weave_py.clusters.gateway.status import StatusListener
+from weave_py.clusters.gateway.tunnel import GatewayTunnel
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
-from weave_py.kube.resource import SECRETS
+from weave_py.kube.resource import SECRETS, Object
 from weave_py.kube.retry import retry_request
 from weave_py.kubernetes.subcommand import locate_api_server, parse_subcommand
 from weave_py.log import configure_logging
+from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.supervisor import Supervisor
 
 # How long the active gateway waits for its Secret.
 _SECRET_TIMEOUT_S = 30.0
 _DEBUG = Option("--debug", "log every step", "")
+
+
+class GatewayReplica:
+    """One gateway pod. `daemon` has the components that both replicas run."""
+
+    def __init__(self, context: ReplicaContext, supervisor: Supervisor) -> None:
+        self._context = context
+        self._supervisor = supervisor
+        self._network = PodNetwork(context.pod)
+        self.lease = LeaderLease(context)
+        self.daemon = Daemon(None, supervisor)
+        self._daemons = [self.daemon]
+        self.daemon.add(
+            self._network,
+            self.lease,
+            ClusterSetDns(context),
+            supervisor,
+            StatusListener(self._daemons, context.log),
+        )
+
+    def assemble_active(self, secret: Object) -> Daemon:
+        """Return the further components of the active gateway, not yet started. Raises StartError and HostError."""
+        tunnel = GatewayTunnel(read_identity(secret), self._context.pod, self._context.log)
+        context = GatewayContext(*self._context, secret, tunnel.service, self._network.set_aliases)
+        members = Members(context)
+        daemon = Daemon(tunnel.service.router.open_channel, self._supervisor)
+        # They stop in reverse order, so the last gossip still finds the mesh.
+        daemon.add(
+            tunnel,
+            Publication(self._context),
+            members,
+            Services(context, members),
+        )
+        self._daemons.append(daemon)
+        return daemon
 
 
 def run_gateway(arguments: Sequence[str]) -> int:

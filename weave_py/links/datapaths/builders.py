@@ -6,16 +6,18 @@ To add a data path, implement `mesh.overlay.interfaces.DataPath`, write a builde
 
 import asyncio
 import logging
+import socket
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
 from fastdp.datapath import EbpfDataPath
 from fastdp.per_peer import PerPeerDataPath
+from mesh.base.names import PeerName
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.interfaces import DataPath, ForwardingTopology
 from mesh.overlay.tcp_fallback import TcpFallback
-from mesh.overlay.tcp_path import TcpDataPath
+from mesh.overlay.tcp_path import TcpDataPath, has_room
 from mesh.tcp import LoopScheduler, MeshService
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import PacketPath
@@ -23,8 +25,27 @@ from weave_py.bridge.repair import Restorer
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.restorers import TapGuard, restore_control_tap
 from weave_py.links.datapaths.setup import HostDatapath, read_underlay_options
-from weave_py.links.datapaths.tcp_streams import TcpStreams
 from weave_py.links.datapaths.transmit_devices import TransmitDevices
+
+# Without this limit the kernel would queue megabytes of frames ahead of gossip and heartbeats.
+_KERNEL_BACKLOG = 32 << 10
+
+
+class TcpStreams:
+    """`mesh.overlay.tcp_path.Streams` on real sockets."""
+
+    def __init__(self, service: MeshService) -> None:
+        self._service = service
+
+    def has_room(self, peer: PeerName) -> bool:
+        return has_room(self._service.router.connections.get(peer))
+
+    def prepare_for_frames(self, peer: PeerName) -> None:
+        connection = self._service.router.connections.get(peer)
+        if connection is not None:
+            self._service.set_tcp_option(connection, socket.TCP_NOTSENT_LOWAT, _KERNEL_BACKLOG)
+            # Loss makes both the outer and the inner TCP back off, unless the outer one ignores it as BBR does.
+            self._service.set_tcp_option(connection, socket.TCP_CONGESTION, b"bbr")
 
 
 class BuildContext(NamedTuple):
