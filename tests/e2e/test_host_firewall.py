@@ -20,7 +20,7 @@ from weave_py.bridge.firewall.rules import has_rules
 from weave_py.bridge.ports.attach import attach
 from weave_py.bridge.problems.firewall import find_dropping_forward_chains
 from weave_py.config.settings import Settings
-from weave_py.daemon.assemble import plan_rules
+from weave_py.daemon.core import plan_rules
 from weave_py.runtime.check import CheckedHost
 from weave_py.store.store import Store
 

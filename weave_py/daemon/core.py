@@ -1,34 +1,58 @@
-"""What the router offers to optional features."""
+"""Constructs the parts of the router on which other components build."""
 
 import logging
-from collections.abc import Callable, Iterable
+import random
+import secrets
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
+from ipaddress import IPv4Address, ip_network
+from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from mesh.base.config import MeshConfig
+from mesh.base.names import PeerName
 from mesh.router import Router
 from mesh.tcp import MeshService
+from mesh.topology.short_ids import default_short_id
 from weave_py.addresses.component import IpamComponent
+from weave_py.agreement.component import AntiEntropy
 from weave_py.bridge.exposure import Exposure
-from weave_py.config.settings import Settings
+from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.firewall.underlay_bridges import find_underlay
+from weave_py.config.passwords import PasswordError
+from weave_py.config.settings import Settings, SettingsError
 from weave_py.containers.bindings import Bindings
 from weave_py.daemon.doctor import Doctor
+from weave_py.daemon.readiness import Readiness
 from weave_py.daemon.ready import ReadinessProbe
+from weave_py.http.listeners import find_port_to_block
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection
+from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
-from weave_py.links.datapaths.assembly import DataPaths
+from weave_py.links.component import explain_bind_error
+from weave_py.links.datapaths.assembly import DataPaths, UdpBindError, build_datapaths
 from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.links.direct_peers import DirectPeers
 from weave_py.links.passwords import Passwords
+from weave_py.links.raw_socket_guard import RawSocketGuard
+from weave_py.links.underlay import HostUnderlay
+from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.component import Component
 from weave_py.runtime.daemon import Daemon
+from weave_py.runtime.errors import StartError
+from weave_py.runtime.limits import list_host_names, raise_descriptor_limit
+from weave_py.runtime.supervisor import Supervisor
+from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store
 
 if TYPE_CHECKING:
     from dns.service import NameService
+    from weave_py.names.component import DnsComponent
 
 
 class Core(NamedTuple):
-    """The parts of the router from which optional features make their components. `is_node` means Kubernetes."""
+    """The parts of the router from which other components are made. `is_node` means Kubernetes."""
 
     settings: Settings
     is_node: bool
@@ -40,10 +64,12 @@ class Core(NamedTuple):
     passwords: Passwords
     host: HostDatapath
     datapaths: DataPaths
+    raw_sockets: RawSocketGuard
     exposure: Exposure
     bindings: Bindings
     addresses: IpamComponent | None
-    dns: "NameService | None"
+    names: "DnsComponent | None"
+    anti_entropy: AntiEntropy
     doctor: Doctor
     readiness: ReadinessProbe
     request_policy: RequestPolicy[HttpConnection]
@@ -56,5 +82,133 @@ class Core(NamedTuple):
     def ipam(self) -> Ipam | None:
         return None if self.addresses is None else self.addresses.service
 
+    @property
+    def dns(self) -> "NameService | None":
+        return None if self.names is None else self.names.service
+
 
 ComponentFactory = Callable[[Core], Iterable[Component]]
+
+
+class Prepared(NamedTuple):
+    """What the process has opened and decided before its event loop runs."""
+
+    name: PeerName
+    store: Store
+    passwords: PasswordFile
+    peers: Sequence[str]
+    host: HostDatapath
+    is_node: bool
+    features: Sequence[ComponentFactory]
+    own_addresses: Mapping[IPv4Address, bool]
+
+
+def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Core:
+    """Construct the parts, each after those that it uses. Raises StartError."""
+    store, bridge, is_node = prepared.store, settings.bridge, prepared.is_node
+    # The mesh derives its limits from the number of descriptors, so this comes first.
+    request_policy: RequestPolicy[HttpConnection] = RequestPolicy(
+        list_host_names(settings.http_names),
+        root_only=settings.http_users == "root",
+        distrusts_uid=is_node and bool(settings.socket_path),
+        descriptors=raise_descriptor_limit(),
+    )
+    try:
+        mesh = _create_mesh(settings, prepared, prepared.passwords.current(), log)
+        router = mesh.router
+        daemon = Daemon(router.open_channel, supervisor)
+        bindings = Bindings(bridge, router, log)
+        raw_sockets = RawSocketGuard(settings, prepared.host, log, is_node=is_node)
+        datapaths = build_datapaths(
+            settings,
+            prepared.host,
+            mesh,
+            log,
+            bindings=bindings.table,
+            tap_guards=[raw_sockets.restore_programs],
+            on_peer_gone=daemon.on_peer_gone,
+        )
+        peers = DirectPeers(prepared.peers, mesh, store, log)
+        underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
+        plan = plan_rules(settings, is_node=is_node)
+        exposure = Exposure(plan, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.own_addresses)
+        ipam = None
+        if settings.ipalloc_range is not None:
+            ipam = IpamComponent(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)
+    except UdpBindError as error:
+        raise explain_bind_error("udp", settings.host, settings.port, error) from error
+    except (PasswordError, SettingsError, IpamError) as error:
+        raise StartError(str(error)) from error
+    names = None
+    if settings.names is not None:
+        from weave_py.names.component import DnsComponent
+
+        names = DnsComponent(settings, router, store, exposure, ipam, log)
+    anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
+    symptoms = anti_entropy.gossip.count_differing_peers, bindings.list_duplicates
+    doctor = Doctor(_describe_host(settings, store), router, daemon.report, symptoms, log)
+    readiness = ReadinessProbe(
+        Readiness(settings.ready_patience),
+        peers.status,
+        lambda: ipam is None or ipam.service.ready,
+        daemon.list_failures,
+    )
+    list_members = dict if ipam is None else ipam.list_owners
+    passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
+    return Core(
+        settings, is_node, log, daemon, store, mesh, peers, passwords, prepared.host, datapaths, raw_sockets, exposure,
+        bindings, ipam, names, anti_entropy, doctor, readiness, request_policy,
+    )  # fmt: skip
+
+
+def _describe_host(settings: Settings, store: Store) -> CheckedHost:
+    prefix, root = store.path.removesuffix("data.sqlite"), Path(settings.host_root or "/")
+    return CheckedHost(
+        bridge=settings.bridge, port=settings.port, control=settings.http_address, prefix=prefix, files=root
+    )
+
+
+def plan_rules(settings: Settings, *, is_node: bool = False) -> FirewallPlan:
+    """Return the packet rules that follow from the flags alone. `is_node` means Kubernetes."""
+    is_node = is_node or settings.expect_npc
+    routes_for_all = not settings.route_from and (is_node or settings.export_routes or not settings.passwords)
+    return FirewallPlan(
+        settings.bridge,
+        control_port=find_port_to_block(settings.http_address),
+        mesh_port=settings.port,
+        expect_npc=settings.expect_npc,
+        no_masq_local=settings.no_masq_local,
+        no_masq_to=settings.no_masq_to,
+        vxlan_port=settings.port + 1 if settings.fastdp else None,
+        route_from=None if routes_for_all else tuple(dict.fromkeys((*settings.route_from, *settings.no_masq_to))),
+        is_node=is_node,
+        distrusts_net_raw=is_node or bool(settings.passwords),
+        dscp=settings.dscp,
+    )
+
+
+def _create_mesh(
+    settings: Settings, prepared: Prepared, passwords: tuple[bytes, ...], log: logging.Logger
+) -> MeshService:
+    config = MeshConfig(
+        name=prepared.name,
+        nickname=settings.nickname,
+        passwords=passwords,
+        password_optional=settings.password_optional,
+        host=settings.host,
+        port=settings.port,
+        conn_limit=settings.conn_limit,
+        min_protocol_version=settings.min_protocol_version,
+        discovery=settings.discovery,
+        trusted_subnets=settings.trusted_subnets,
+        mesh_degree=settings.mesh_degree,
+        nat_traversal=settings.nat_traversal,
+        overlay_subnets=() if settings.ipalloc_range is None else (ip_network(str(settings.ipalloc_range)),),
+    )
+    uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))
+    short_id = (
+        default_short_id(prepared.name) if prepared.host.previous_short_id is None else prepared.host.previous_short_id
+    )
+    service = MeshService(config, uid=uid, rng=rng, log=log, short_id=short_id)
+    service.router.underlay = HostUnderlay(settings.bridge, settings.host, settings.excluded_underlay)
+    return service

@@ -26,8 +26,8 @@ from weave_py import __version__
 from weave_py.bridge.firewall.rules import Firewall
 from weave_py.bridge.tap import lock_host
 from weave_py.config.settings import Settings, SettingsError
-from weave_py.daemon.assemble import Prepared, assemble, plan_rules
-from weave_py.daemon.core import ComponentFactory
+from weave_py.daemon.assemble import assemble
+from weave_py.daemon.core import ComponentFactory, Prepared, plan_rules
 from weave_py.daemon.startup import (
     choose_peer_name,
     choose_peers,

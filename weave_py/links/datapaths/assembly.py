@@ -35,7 +35,7 @@ from weave_py.config.settings import Settings, SettingsError
 from weave_py.links.datapaths import path_report
 from weave_py.links.datapaths.builders import BUILDERS, BuildContext, Builder
 from weave_py.links.datapaths.inherited import remove_devices, retire_datapath
-from weave_py.links.datapaths.restorers import restore_sleeve_tap
+from weave_py.links.datapaths.restorers import TapGuard, restore_sleeve_tap
 from weave_py.links.datapaths.setup import HostDatapath
 
 # How often old MAC addresses are aged out.
@@ -49,16 +49,21 @@ class UdpBindError(OSError):
 class DataPaths:
     """All data paths of a router, attached to the mesh and to the bridge. `build_datapaths` creates it."""
 
-    def __init__(self, paths: Sequence[DataPath], context: BuildContext, service: MeshService, tap: SleevePort) -> None:
+    def __init__(
+        self,
+        paths: Sequence[DataPath],
+        context: BuildContext,
+        service: MeshService,
+        tap: SleevePort,
+        on_peer_gone: Callable[[PeerName], None],
+    ) -> None:
         self._paths = paths
         self._context = context
         self._service = service
         self._tap = tap
         # The functions that repair the data paths' kernel objects, for `BridgeWatch`.
         self.restorers = context.restorers
-        self.tap_guards = context.tap_guards
-        # Called when a peer has left the topology.
-        self.on_peer_gone: Callable[[PeerName], None] = lambda name: None
+        self._on_peer_gone = on_peer_gone
         # Called when sleeve has learned a neighbour's address.
         self.on_sleeve_moved: Callable[[PeerName], None] = lambda name: None
         self._vxlan = [path for path in paths if isinstance(path, VxlanDataPath)]
@@ -119,7 +124,7 @@ class DataPaths:
 
     def _forget_peer(self, name: PeerName) -> None:
         self.frames.macs.forget_peer(name)
-        self.on_peer_gone(name)
+        self._on_peer_gone(name)
 
     @property
     def bridge_shape(self) -> BridgeSpec:
@@ -131,11 +136,6 @@ class DataPaths:
 
     def list_vxlan_ports(self) -> set[int]:
         return {port for path in self._vxlan for port in path.list_ports()}
-
-    def set_bindings(self, bindings: BindingTable) -> None:
-        """Let the data paths read the mesh's IP-to-MAC bindings."""
-        for read_bindings in self._context.binding_readers:
-            read_bindings(bindings)
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
         """Accept these passwords from now on."""
@@ -211,6 +211,10 @@ def build_datapaths(
     service: MeshService,
     log: logging.Logger,
     builders: Sequence[Builder] = BUILDERS,
+    *,
+    bindings: BindingTable | None = None,
+    tap_guards: Sequence[TapGuard] = (),
+    on_peer_gone: Callable[[PeerName], None] = lambda name: None,
 ) -> DataPaths:
     """Build every data path that this host can run, and start forwarding. Call it before the mesh starts.
 
@@ -226,13 +230,13 @@ def build_datapaths(
         raise UdpBindError(*error.args) from error
     except ValueError as error:
         raise SettingsError(str(error)) from error
-    context = BuildContext(loop, settings, host, service.router, packets, [], [], [], log, service)
+    context = BuildContext(loop, settings, host, service.router, packets, [], bindings, tap_guards, log, service)
     tap, tap_index = packets.open_port(host.tap), socket.if_nametoindex(TAP_NAME)
     context.restorers.append(
         partial(restore_sleeve_tap, loop, _describe_bridge(context), tap, host, tap_index, context.tap_guards)
     )
     paths = [path for build in builders if (path := build(context)) is not None]
-    return DataPaths(paths, context, service, tap)
+    return DataPaths(paths, context, service, tap, on_peer_gone)
 
 
 def _describe_bridge(context: BuildContext) -> BridgeSpec:

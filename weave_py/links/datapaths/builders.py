@@ -51,8 +51,7 @@ class TcpStreams:
 class BuildContext(NamedTuple):
     """What a builder may use.
 
-    It appends to `restorers` the functions that repair its kernel objects, and to `binding_readers` those that want the
-    mesh's bindings, which are created later. So are the `tap_guards`.
+    A builder appends to `restorers` what repairs its kernel objects. `tap_guards` run for each recreated TAP device.
     """
 
     loop: asyncio.AbstractEventLoop
@@ -61,8 +60,8 @@ class BuildContext(NamedTuple):
     topology: ForwardingTopology
     packets: PacketPath
     restorers: list[Restorer]
-    binding_readers: list[Callable[[BindingTable], None]]
-    tap_guards: list[TapGuard]
+    bindings: BindingTable | None
+    tap_guards: Sequence[TapGuard]
     log: logging.Logger
     service: MeshService
 
@@ -85,7 +84,8 @@ def _build_ebpf_vxlan(context: BuildContext) -> DataPath | None:
         (restore_tap, kernel.restore_programs, kernel.check_devices, path.tx_devices.check_devices)
     )
     context.restorers.extend((tx_backend.repair_devices, path.underlay.programs.restore))
-    context.binding_readers.append(path.underlay.set_bindings)
+    if context.bindings is not None:
+        path.underlay.set_bindings(context.bindings)
     return path
 
 
