@@ -13,6 +13,7 @@ from lab.environment import reset_environment
 from tests.effort import THOROUGH
 from tests.sandbox import enter_sandbox, list_router_files
 from tests.unprivileged import NEEDS_ROOT, skip_tests_that_need_root
+from weave_py.runtime import problems
 
 # Let child processes cache bytecode. Otherwise each router compiles 200 modules, which takes longer than its start-up.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -174,3 +175,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
     width = max(len(reason) for reason, _ in rows)
     for (reason, remedy), count in rows.most_common():
         terminalreporter.write_line(f"{count:5}  {reason:{width}}  {remedy}".rstrip())
+
+
+@pytest.fixture(autouse=True)
+def _forget_problems():
+    """The registry belongs to the process, which all tests share."""
+    problems._REGISTRY.clear()

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
 
 # Findings quote names of interfaces, processes and files, which may be any bytes. A remedy may list hundreds of routes.
-_MAX_CHARACTERS = 1 << 16
+MAX_CHARACTERS = 1 << 16
 
 
 class Severity(StrEnum):
@@ -36,12 +36,13 @@ class Finding:
     key: str = ""
     fix: Callable[[], str] | None = field(default=None, compare=False, repr=False)
     check: str = ""
+    code: str = ""
 
 
 def _create_finding(
     severity: Severity, what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None
 ) -> Finding:
-    return Finding(severity, sanitise_text(what, _MAX_CHARACTERS), sanitise_text(remedy, _MAX_CHARACTERS), key, fix)
+    return Finding(severity, sanitise_text(what, MAX_CHARACTERS), sanitise_text(remedy, MAX_CHARACTERS), key, fix)
 
 
 error, warning = partial(_create_finding, Severity.ERROR), partial(_create_finding, Severity.WARNING)

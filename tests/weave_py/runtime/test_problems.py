@@ -1,0 +1,40 @@
+"""The registry of problems."""
+
+import logging
+
+import pytest
+
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import Problem, ProblemType, list_problems
+
+FULL = ProblemType("disk-full", "state", Severity.ERROR, "{subject}: {error}", "free space on {subject}")
+LOG = logging.getLogger("test")
+
+
+def test_problem_is_logged_once_for_each_change(caplog):
+    caplog.set_level(logging.INFO)
+    problem = Problem(FULL, LOG, "/a")
+    for error in ("full", "full", "{read-only}"):
+        problem.set(error=error)
+    problem.clear()
+    problem.clear()
+    assert caplog.messages == ["/a: full", "/a: {read-only}", "Resolved: /a: {read-only}"]
+
+
+def test_subjects_are_cleared_separately_and_by_any_owner():
+    for subject in ("/a", "/b"):
+        Problem(FULL, LOG, subject).set(error="full")
+    Problem(FULL, LOG, "/a").clear()
+    assert [record.finding.remedy for record in list_problems()] == ["free space on /b"]
+
+
+def test_only_the_named_errors_are_caught():
+    problem = Problem(FULL, LOG)
+    with problem.catch_errors(OSError):
+        raise OSError("full")
+    with pytest.raises(KeyError), problem.catch_errors(OSError):
+        raise KeyError
+    assert problem.values == {"error": "full"}
+    with problem.catch_errors(OSError):
+        pass
+    assert list_problems() == []

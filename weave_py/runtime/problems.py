@@ -1,0 +1,96 @@
+"""Problems as records: each is declared once, and is set and cleared by the code that sees it.
+
+    UNWRITTEN = ProblemType("routes-unwritten", "routes", Severity.ERROR, "no routes: {error}", "free table {table}")
+
+    problem = Problem(UNWRITTEN, log)
+    with problem.catch_errors(HostError, table=table):
+        write_routes(table)
+
+A process has one registry, as it has one log, so that code which runs before any component exists can use it too.
+Programs decide by a problem's code. Its wording may change in any release.
+"""
+
+import contextlib
+import logging
+import time
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from mesh.base.text import sanitise_text
+from weave_py.runtime.finding import MAX_CHARACTERS, Finding, Severity
+
+
+class ProblemType(NamedTuple):
+    """A declaration. `text` and `remedy` are templates for `str.format`, and `check` is a subject of the doctor."""
+
+    code: str
+    check: str
+    severity: Severity
+    text: str
+    remedy: str
+    event_reason: str = "ProblemFound"
+    fails_ready: bool = False
+
+    def describe(self, subject: str = "", *, fix: Callable[[], str] | None = None, **values: object) -> Finding:
+        """Return one occurrence. `subject` tells it from others of this type, and stays while the values change."""
+        what, remedy = (
+            sanitise_text(template.format(subject=subject, **values), MAX_CHARACTERS)
+            for template in (self.text, self.remedy)
+        )
+        return Finding(self.severity, what, remedy, f"{self.code} {subject}", fix, self.check, self.code)
+
+
+class ProblemRecord(NamedTuple):
+    """A problem that is set, `since` a Unix time."""
+
+    type: ProblemType
+    finding: Finding
+    since: float
+
+
+# By code and subject. Threads may use it, since each access is one operation on the dictionary.
+_REGISTRY: dict[tuple[str, str], ProblemRecord] = {}
+
+
+def list_problems() -> list[ProblemRecord]:
+    """Return the problems that are set in this process, oldest first."""
+    return list(_REGISTRY.copy().values())
+
+
+class Problem:
+    """One problem in the hands of its owner. Each change is logged once."""
+
+    def __init__(self, type: ProblemType, log: logging.Logger, subject: str = "") -> None:
+        self._type = type
+        self._log = log
+        self._subject = subject
+        self._record: ProblemRecord | None = None
+        # Those of the last `set`; empty while the problem is cleared.
+        self.values: dict[str, object] = {}
+
+    @property
+    def is_set(self) -> bool:
+        return self._record is not None
+
+    def set(self, **values: object) -> None:
+        finding, previous = self._type.describe(self._subject, fix=None, **values), self._record
+        if previous is None or previous.finding != finding:
+            self._log.log(logging.ERROR if finding.severity is Severity.ERROR else logging.WARNING, "%s", finding.what)
+        self._record = ProblemRecord(self._type, finding, previous.since if previous else time.time())
+        _REGISTRY[self._type.code, self._subject], self.values = self._record, values
+
+    def clear(self) -> None:
+        """This also clears what an earlier owner has set, such as the last run of a restarted task."""
+        self._record, self.values = None, {}
+        if record := _REGISTRY.pop((self._type.code, self._subject), None):
+            self._log.info("Resolved: %s", record.finding.what)
+
+    @contextlib.contextmanager
+    def catch_errors(self, *errors: type[Exception], **values: object) -> Iterator[None]:
+        """Set the problem, with the value `error`, if the block raises one of these; clear it if it succeeds."""
+        try:
+            yield
+        except errors as error:
+            self.set(error=str(error), **values)
+        else:
+            self.clear()
