@@ -119,20 +119,22 @@ def _read_rss() -> float:
 async def measure_client(port: int) -> dict[str, float]:
     from weave_py.kube.client import KubeClient
     from weave_py.kube.config import ApiConfig
+    from weave_py.kube.informer import Applied, Change, Informer, Synced
     from weave_py.kube.resource import PODS
-    from weave_py.kube.watch import Applied, Synced, watch
     from weave_py.npc.kinds import POD
 
     figures = Round()
+    pods = Informer(PODS, POD.trim)
+
+    def on_change(change: Change) -> None:
+        if isinstance(change, Synced):
+            figures.finish_list()
+        elif isinstance(change, Applied) and pods.synced and figures.count_event():
+            raise EOFError
+
     async with KubeClient(ApiConfig(f"http://127.0.0.1:{port}")) as client:
-        synced = False
-        async with contextlib.aclosing(watch(client, PODS, POD.trim)) as events:
-            async for event in events:
-                if isinstance(event, Synced):
-                    figures.finish_list()
-                    synced = True
-                elif isinstance(event, Applied) and synced and figures.count_event():
-                    break
+        with contextlib.suppress(EOFError):
+            await pods.run(client, on_change)
     return figures.figures
 
 

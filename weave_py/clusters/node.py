@@ -26,7 +26,6 @@ from weave_py.clusters.names import NAMESPACE
 from weave_py.clusters.watch import GatewayWatch
 from weave_py.daemon.core import Core
 from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
 from weave_py.kube.pod_subnet import read_service_subnets
 from weave_py.kube.resource import Object
 from weave_py.kubernetes.component import ClusterMember
@@ -49,24 +48,24 @@ def create_components(core: Core, member: ClusterMember) -> Iterator[Component]:
     ring_range = ip_network(str(core.settings.ipalloc_range))
     routes = ClusterSetRoutes(member.environment.node, ring_range, core.exposure, member.list_nodes, core.log)
     core.daemon.get_component(MonitorComponent).monitor.report_cluster_set = routes.report
-    yield JoinedClusters(routes, member.config)
+    yield JoinedClusters(routes, member.client)
 
 
 class JoinedClusters(Component):
-    """Runs the routes. Without an API server's `config`, it only restores them."""
+    """Runs the routes. Without a `client` of the API server, it only restores them."""
 
-    def __init__(self, routes: "ClusterSetRoutes", config: ApiConfig | None) -> None:
+    def __init__(self, routes: "ClusterSetRoutes", client: KubeClient | None) -> None:
         self._routes = routes
-        self._config = config
+        self._client = client
 
     async def start(self) -> None:
         await self._routes.restore_routes()
 
     def list_tasks(self) -> Tasks:
-        return {} if self._config is None else {"kube-clusters": partial(self._routes.run, self._config)}
+        return {} if self._client is None else {"kube-clusters": partial(self._routes.run, self._client)}
 
     def report(self, detail: Detail) -> Report:
-        section = None if self._config is None else self._routes.report()
+        section = None if self._client is None else self._routes.report()
         return {} if section is None else {"ClusterSet": section}
 
 
@@ -107,18 +106,18 @@ class ClusterSetRoutes:
                 self._next_hops = await asyncio.to_thread(alias_routes.list_next_hops)
                 await self._write_routes()
 
-    async def run(self, config: ApiConfig) -> None:
+    async def run(self, client: KubeClient) -> None:
         """Run until cancelled."""
         self._watch = GatewayWatch(self._changed.set, self._log, was_joined=bool(self._exposure.aliases))
-        async with KubeClient(config) as client, asyncio.TaskGroup() as tasks:
+        async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._watch.run(client))
             while True:
                 if self._is_in_use:
-                    await self._maintain_routes(client, config)
+                    await self._maintain_routes(client)
                 self._changed.clear()
                 await self._changed.wait()
 
-    async def _maintain_routes(self, client: KubeClient, config: ApiConfig) -> None:
+    async def _maintain_routes(self, client: KubeClient) -> None:
         """Follow the ConfigMap and restore what others delete, until this cluster has no gateway."""
         loop, timer = asyncio.get_running_loop(), None
 
@@ -132,7 +131,7 @@ class ClusterSetRoutes:
             while True:
                 self._changed.clear()
                 if self._service_networks is None and self._watch.is_synced:
-                    self._service_networks = await _find_service_networks(client, config)
+                    self._service_networks = await _find_service_networks(client)
                 with self._record_failure():
                     await (self._apply_status() if self._watch.is_synced else self._write_routes())
                 if not self._is_in_use:
@@ -214,10 +213,10 @@ class ClusterSetRoutes:
         }
 
 
-async def _find_service_networks(client: KubeClient, config: ApiConfig) -> dict[Prefix, str]:
+async def _find_service_networks(client: KubeClient) -> dict[Prefix, str]:
     """Only kubeadm states the Service range. In other clusters, the first Service's address stands for it."""
     networks: dict[Prefix, str] = {net: f"the Service range {net}" for net in await read_service_subnets(client)}
-    for host in (os.environ.get("KUBERNETES_SERVICE_HOST"), urlsplit(config.url).hostname):
+    for host in (os.environ.get("KUBERNETES_SERVICE_HOST"), urlsplit(client.config.url).hostname):
         with contextlib.suppress(ValueError):
             networks[ip_network(ip_address(host or ""))] = f"the API server's address {host}"
     return networks

@@ -6,7 +6,6 @@ forbidden and no gateway is left. Source: docs/clusters.md.
 """
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
@@ -17,8 +16,8 @@ from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, Cluste
 from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError
+from weave_py.kube.informer import Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, PODS, Object
-from weave_py.kube.watch import Reflector, watch
 from weave_py.kubernetes.peers import condition_of
 
 if TYPE_CHECKING:
@@ -62,8 +61,11 @@ class GatewayWatch:
         self._was_joined = was_joined
         self._sleep = sleep
         self._rng = Random()
-        self._pods = Reflector(trim_gateway_pod, self._rng)
-        self._config_maps: Reflector | None = None
+        query = {"labelSelector": f"name={GATEWAY_NAME}"}
+        # The watch of the nodes already logs an outage of the API server.
+        quiet = logging.Logger(log.name, logging.ERROR)
+        self._pods = Informer(PODS, trim_gateway_pod, namespace=NAMESPACE, query=query, sleep=sleep, log=quiet)
+        self._config_maps: Informer | None = None
         self._pods_changed = asyncio.Event()
         self._refusal = ""
         self._format_error = ""
@@ -79,7 +81,7 @@ class GatewayWatch:
     @property
     def last_error(self) -> str:
         """Why the ConfigMap is needed and cannot be followed; empty otherwise."""
-        return "" if self._config_maps is None else self._refusal or self._config_maps.last_error or self._format_error
+        return "" if self._config_maps is None else str(self._refusal or self._config_maps.error or self._format_error)
 
     @property
     def remedy(self) -> str:
@@ -93,7 +95,7 @@ class GatewayWatch:
     async def run(self, client: KubeClient) -> None:
         """Run until cancelled; errors of the API server do not end it."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._watch_pods(client))
+            tasks.create_task(self._pods.run(client, self._on_pod_changed))
             await self._pods_changed.wait()
             while True:
                 if self._was_joined or self.pods:
@@ -104,26 +106,11 @@ class GatewayWatch:
                     self._pods_changed.clear()
                     await self._pods_changed.wait()
 
-    async def _watch_pods(self, client: KubeClient) -> None:
-        query = {"labelSelector": f"name={GATEWAY_NAME}"}
-        # The watch of the nodes already logs an outage of the API server.
-        quiet = logging.Logger(self._log.name, logging.ERROR)
-        events = watch(
-            client,
-            PODS,
-            trim_gateway_pod,
-            namespace=NAMESPACE,
-            query=query,
-            reflector=self._pods,
-            sleep=self._sleep,
-            log=quiet,
-        )
-        async with contextlib.aclosing(events):
-            async for _ in events:
-                if self._pods.synced:
-                    self._pods_changed.set()
-                    if self.is_synced:
-                        self._on_change()
+    def _on_pod_changed(self, change: Change) -> None:
+        if self._pods.synced:
+            self._pods_changed.set()
+            if self.is_synced:
+                self._on_change()
 
     async def _watch_until_left(self, client: KubeClient) -> None:
         failures = 0
@@ -142,23 +129,22 @@ class GatewayWatch:
 
     async def _watch_config_map(self, client: KubeClient) -> None:
         """Raises ApiError if that is forbidden."""
-        reflector = self._config_maps = Reflector(_trim_config_map, self._rng)
-        events = watch(
-            client,
+        informer = self._config_maps = Informer(
             CONFIG_MAPS,
             _trim_config_map,
             namespace=NAMESPACE,
-            query={"fieldSelector": f"metadata.name={OBJECT_NAME}"},
-            reflector=reflector,
+            name=OBJECT_NAME,
             sleep=self._sleep,
             log=self._log,
             raises=(HTTPStatus.FORBIDDEN,),
         )
-        async with contextlib.aclosing(events):
-            async for _ in events:
-                if reflector.synced:
-                    self._refusal = ""
-                    self._publish(reflector.objects.get((NAMESPACE, OBJECT_NAME)))
+
+        def on_change(change: Change) -> None:
+            if informer.synced:
+                self._refusal = ""
+                self._publish(informer.objects.get((NAMESPACE, OBJECT_NAME)))
+
+        await informer.run(client, on_change)
 
     def _publish(self, config_map: Object | None) -> None:
         try:

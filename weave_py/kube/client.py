@@ -21,7 +21,7 @@ from typing import Any, Self
 import aiohttp
 
 from weave_py.kube.config import ApiConfig, Credentials
-from weave_py.kube.errors import ApiError, KubeError, LimitError
+from weave_py.kube.errors import ApiError, KubeError, LimitError, RequestTimeoutError, TransportError
 from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import Object, Resource
 from weave_py.kube.timing import TIMING
@@ -43,11 +43,15 @@ _KEEPALIVE = ((socket.TCP_KEEPIDLE, 15), (socket.TCP_KEEPINTVL, 10), (socket.TCP
 
 
 class KubeClient:
-    """A client of one API server, used as an asynchronous context manager. `clock` returns monotonic seconds."""
+    """A client of one API server, used as an asynchronous context manager. `clock` returns monotonic seconds.
+
+    The tasks of a process share one. Each watch occupies one of the 100 connections in aiohttp's pool.
+    """
 
     def __init__(
         self, config: ApiConfig, *, agent: str = "weave-kube", clock: Callable[[], float] = time.monotonic
     ) -> None:
+        self.config = config
         self._proxy_socket = config.proxy_socket
         self._url = "http://localhost" if config.proxy_socket else config.url.rstrip("/")
         # The host and port, for messages.
@@ -229,7 +233,9 @@ class KubeClient:
                     continue
                 if not 200 <= response.status < 300:
                     error = _parse_api_error(response, await _read_body(response, _MAX_ERROR_BYTES))
-                    raise KubeError(error.message) if self._proxy_socket and error.status == PROXY_FAILURE else error
+                    if self._proxy_socket and error.status == PROXY_FAILURE:
+                        raise TransportError(error.message)
+                    raise error
                 yield response
                 return
 
@@ -242,11 +248,11 @@ def _translate_errors(server: str, path: str) -> Iterator[None]:
     except KubeError:
         raise
     except aiohttp.ConnectionTimeoutError as error:
-        raise KubeError(f"{server}: connection timed out") from error
+        raise TransportError(f"{server}: connection timed out") from error
     except TimeoutError as error:
-        raise LimitError(f"{path}: the request timed out") from error
+        raise RequestTimeoutError(f"{path}: the request timed out") from error
     except (aiohttp.ClientError, OSError) as error:
-        raise KubeError(f"{server}: {_describe_transport_error(error)}") from error
+        raise TransportError(f"{server}: {_describe_transport_error(error)}") from error
     except ValueError as error:
         raise KubeError(f"{path}: the response is not valid JSON: {error}") from error
 

@@ -4,6 +4,13 @@
 class KubeError(Exception):
     """The API server is unreachable, or its response is malformed. The message is one line."""
 
+    # The HTTP status; 0 unless the server has rejected the request.
+    status = 0
+
+
+class TransportError(KubeError):
+    """The connection failed or fell silent, which says nothing about the request."""
+
 
 class ApiConfigError(KubeError):
     """The address of the API server or our credentials are missing."""
@@ -11,6 +18,10 @@ class ApiConfigError(KubeError):
 
 class LimitError(KubeError):
     """A response exceeded the size limit or the timeout."""
+
+
+class RequestTimeoutError(LimitError, TransportError):
+    """A response took too long: it may be too large, or the connection may be dead."""
 
 
 class ApiError(KubeError):

@@ -2,7 +2,7 @@
 
     recorder = EventRecorder("node-1", log)
     recorder.record_node_event("LinkDown", "…")        returns at once, also before `run`
-    await recorder.run(config)                         writes them, until cancelled
+    await recorder.run(client)                         writes them, until cancelled
 
 `weave_py.kube.event_queue` aggregates and rate-limits them. Events wait while the API server is unreachable, and are
 dropped if it refuses them. Source: Kubernetes API reference, core/v1 Event.
@@ -18,7 +18,6 @@ from random import Random
 
 from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.event_queue import EventQueue, Series, Subject
 from weave_py.kube.resource import EVENTS, Object, format_time
@@ -66,20 +65,19 @@ class EventRecorder:
         self._queue.add(subject, reason, message, warning=warning, now=self._clock(), unix_time=time.time())
         self._recorded.set()
 
-    async def run(self, config: ApiConfig) -> None:
+    async def run(self, client: KubeClient) -> None:
         """Write the recorded Events until cancelled; errors of the API server do not end it."""
-        async with KubeClient(config, agent=self._component) as client:
-            failures = 0
-            while True:
-                series = await self._await_due_series()
-                try:
-                    await self._write_or_drop(client, series)
-                    failures = 0
-                except KubeError as error:
-                    failures += 1
-                    self._log.debug("[kube] writing an Event: %s", error)
-                    retry_after = error.retry_after if isinstance(error, ApiError) else None
-                    await asyncio.sleep(retry_delay(failures, self._rng, retry_after))
+        failures = 0
+        while True:
+            series = await self._await_due_series()
+            try:
+                await self._write_or_drop(client, series)
+                failures = 0
+            except KubeError as error:
+                failures += 1
+                self._log.debug("[kube] writing an Event: %s", error)
+                retry_after = error.retry_after if isinstance(error, ApiError) else None
+                await asyncio.sleep(retry_delay(failures, self._rng, retry_after))
 
     async def flush(self, client: KubeClient) -> None:
         """Write the Events that are due, for a process that ends without `run`. Raises KubeError."""

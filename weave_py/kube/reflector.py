@@ -3,12 +3,15 @@
 Theory of operation. `next_action` returns the request to make, and the `on_*` methods take its result:
 
     LIST, page by page  --last page: its resourceVersion-->  WATCH  --closed normally-->  WATCH from the last version
-         ^------- relist: 410 Gone, another 4xx, or three failures in a row -------'
+         ^------- relist: 410 Gone, another 4xx, or three invalid responses -------'
 
 Every event and bookmark advances the resourceVersion, so the next watch misses nothing. Each failure is followed by a
-backoff. 401, 403 and 429 never cause a relist, since it would fail too. A relist is compared with the cache and yields
-only the differences, so a consumer never sees an empty cluster. It holds them back until its last page and then reports
-deletions first, since a deleted pod's address may be in use again. An object whose UID changed is deleted and added.
+backoff. 401, 403 and 429 never cause a relist, since it would fail too. Nor does an error of the transport, or all
+nodes would send their lists to a server that has just restarted.
+
+A relist is compared with the cache and yields only the differences, so a consumer never sees an empty cluster. It holds
+them back until its last page and then reports deletions first, since a deleted pod's address may be in use again. An
+object whose UID changed is deleted and added.
 
 `trim` (client-go's transform) reduces objects before they are cached, and a change outside the trimmed part is no
 event. Lists set no resourceVersion: with "0" the server's watch cache ignores `limit` and sends everything at once.
@@ -22,7 +25,7 @@ from random import Random
 from typing import Any
 
 from weave_py.kube.backoff import retry_delay
-from weave_py.kube.errors import ApiError, KubeError, LimitError
+from weave_py.kube.errors import ApiError, KubeError, LimitError, TransportError
 from weave_py.kube.resource import Object
 from weave_py.kube.timing import TIMING
 
@@ -33,7 +36,7 @@ Trim = Callable[[Object], Any]
 Key = tuple[str, str]
 
 _RETRY_STATUSES = (401, 403, 429)
-_FAILURES_BEFORE_RELIST = 3
+_BAD_RESPONSES_BEFORE_RELIST = 3
 _PAGE_OBJECTS = 500
 _MIN_PAGE_OBJECTS, _MAX_PAGE_OBJECTS = 30, 32000
 _PAGE_FACTOR = 4
@@ -98,14 +101,14 @@ class _Listing:
 class Reflector:
     """Mirrors one resource. `objects` is the read-only cache of trimmed objects, by namespace and name.
 
-    `last_error` is empty while the reflector is healthy. `failures` counts consecutive failures, `lists` the completed
+    `error` is None while the reflector is healthy. `failures` counts consecutive failures, `lists` the completed
     lists, and `watches` the opened watches.
     """
 
     def __init__(self, trim: Trim, rng: Random) -> None:
         self.objects: dict[Key, Any] = {}
         self.synced = False
-        self.last_error = ""
+        self.error: KubeError | None = None
         self.failures = 0
         self.lists = 0
         self.watches = 0
@@ -115,6 +118,7 @@ class Reflector:
         self._resource_version = ""
         self._listing = _Listing()
         self._backoff = 0.0
+        self._bad_responses = 0
         self._watch_opened_at = 0.0
         self._watch_had_events = False
         self._has_bookmarks = False
@@ -168,7 +172,7 @@ class Reflector:
     def on_watch_opened(self, now: float) -> None:
         """Handle the start of a watch at `now`, in seconds. An open watch counts as healthy even without events."""
         self._watch_opened_at, self._watch_had_events = now, False
-        self.last_error = ""
+        self.error = None
         self.watches += 1
 
     def on_watch_line(self, raw: bytes) -> Iterator[Event]:
@@ -194,20 +198,23 @@ class Reflector:
     def on_watch_closed(self, now: float) -> None:
         """Handle the normal end of a watch. A very short watch without events counts as a failure."""
         if not self._watch_had_events and now - self._watch_opened_at < _MIN_WATCH_DURATION_S:
-            self._record_failure("watches are closed immediately")
+            self._record_failure(KubeError("watches are closed immediately"))
         else:
             self._record_success()
 
     def on_error(self, error: KubeError) -> None:
         """Handle a failed list or watch request."""
         api_error = error if isinstance(error, ApiError) else None
-        self._record_failure(str(error), api_error.retry_after if api_error else None)
-        if api_error and api_error.status in _RETRY_STATUSES:
+        self._record_failure(error, api_error.retry_after if api_error else None)
+        if error.status in _RETRY_STATUSES:
             return
         client_error = api_error is not None and api_error.status < 500
         listing = self._listing
         if self._resource_version:
-            if client_error or self.failures >= _FAILURES_BEFORE_RELIST:
+            if isinstance(error, TransportError):
+                return
+            self._bad_responses += 1
+            if client_error or self._bad_responses >= _BAD_RESPONSES_BEFORE_RELIST:
                 self._resource_version = ""
         elif isinstance(error, LimitError):
             # The same page would exceed the limit again. A continue token is valid for any page size.
@@ -237,15 +244,15 @@ class Reflector:
 
     # --- the cache ---
 
-    def _record_failure(self, text: str, retry_after: float | None = None) -> None:
+    def _record_failure(self, error: KubeError, retry_after: float | None = None) -> None:
         self.failures += 1
         self._has_bookmarks = False
-        self.last_error = text
+        self.error = error
         self._backoff = retry_delay(self.failures, self._rng, retry_after)
 
     def _record_success(self) -> None:
-        self.failures = 0
-        self.last_error = ""
+        self.failures = self._bad_responses = 0
+        self.error = None
         self._watch_had_events = True
 
     def _cache_object(self, key: Key, item: Object, trimmed: Any) -> bool:

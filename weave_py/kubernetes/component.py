@@ -1,6 +1,7 @@
 """Keeps a node's running router in step with its cluster."""
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
@@ -56,7 +57,9 @@ class ClusterMember(Component):
     ) -> None:
         assert core.ipam is not None, "IPALLOC_RANGE has a default"
         self.environment = environment
-        self.config = config
+        # It is open from `start` to `stop`, so it outlives every task, also those of later components.
+        self.client = None if config is None else KubeClient(config)
+        self._cleanup = contextlib.AsyncExitStack()
         self._own_entry = own_entry
         self._core = core
         self._ipam = core.ipam
@@ -77,25 +80,32 @@ class ClusterMember(Component):
         if environment.password_secret and isinstance(stored := core.passwords.stored, SecretPasswordFile):
             self._secret = SecretFollower(environment.password_secret, core.passwords, stored, self._events, log)
 
+    async def start(self) -> None:
+        if self.client is not None:
+            await self._cleanup.enter_async_context(self.client)
+
+    async def stop(self) -> None:
+        await self._cleanup.aclose()
+
     def list_tasks(self) -> Tasks:
         tasks: dict[str, Callable[[], Awaitable[None]]] = {"kube-expose": self._expose_host}
-        if self.config is not None:
-            tasks["kube-nodes"] = partial(self._watch_nodes, self.config)
-            tasks["kube-events"] = partial(self._events.run, self.config)
-            tasks["kube-waiting-pods"] = partial(self._health.notify_waiting_pods, self.config, self._events, self._log)
+        if self.client is not None:
+            tasks["kube-nodes"] = partial(self._watch_nodes, self.client)
+            tasks["kube-events"] = partial(self._events.run, self.client)
+            tasks["kube-waiting-pods"] = partial(self._health.notify_waiting_pods, self.client, self._events, self._log)
             tasks["kube-port-names"] = partial(
-                name_existing_ports, self.config, self.environment.node, self._core.exposure.bridge
+                name_existing_ports, self.client, self.environment.node, self._core.exposure.bridge
             )
-            tasks["kube-pods"] = partial(self._pods.run, self.config)
+            tasks["kube-pods"] = partial(self._pods.run, self.client)
             if self._secret is not None:
-                tasks["kube-secret"] = partial(self._secret.watch_secret, self.config)
+                tasks["kube-secret"] = partial(self._secret.watch_secret, self.client)
                 tasks["kube-password"] = self._secret.converge
         return tasks
 
     def report(self, detail: Detail) -> Report:
         if self._membership is None:
             return {}
-        report: Report = {"Cluster": {"Problem": self._membership.last_error}}
+        report: Report = {"Cluster": {"Problem": str(self._membership.error or "")}}
         if self._secret is not None:
             report["Cluster"]["Secret"] = self._secret.report()
         if self._pods.detached.confirmed:
@@ -128,21 +138,20 @@ class ClusterMember(Component):
         ]
         return map_holders(await asyncio.to_thread(scan_bridge, self._core.exposure.bridge), leased)
 
-    async def _watch_nodes(self, config: ApiConfig) -> None:
-        async with KubeClient(config) as api:
-            registry = PeerRegistry(api, self._own_entry, reachable=self._is_reachable, log=self._log)
-            local_ips, discover = await asyncio.to_thread(list_host_addresses), self.environment.peers is None
-            self._membership = Membership(
-                api,
-                registry,
-                self,
-                local_ips,
-                follow_nodes=discover,
-                events=self._events,
-                list_bridge_addresses=lambda: [str(cidr.ip) for cidr in self._core.exposure.list_addresses()],
-                log=self._log,
-            )
-            await self._membership.run()
+    async def _watch_nodes(self, api: KubeClient) -> None:
+        registry = PeerRegistry(api, self._own_entry, reachable=self._is_reachable, log=self._log)
+        local_ips, discover = await asyncio.to_thread(list_host_addresses), self.environment.peers is None
+        self._membership = Membership(
+            api,
+            registry,
+            self,
+            local_ips,
+            follow_nodes=discover,
+            events=self._events,
+            list_bridge_addresses=lambda: [str(cidr.ip) for cidr in self._core.exposure.list_addresses()],
+            log=self._log,
+        )
+        await self._membership.run()
 
     async def _expose_host(self) -> None:
         """Give this host an address in the overlay, the gateway of its pods, as soon as there is a ring."""

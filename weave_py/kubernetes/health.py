@@ -7,7 +7,6 @@ from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.daemon.ready import ReadinessProbe
 from weave_py.ipam.service import Ipam
 from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.resource import PODS
@@ -52,24 +51,23 @@ class NodeHealth:
         rows = self._readiness.status().connections
         return explain_failed_connections((row.address, row.state, row.info) for row in rows)
 
-    async def notify_waiting_pods(self, config: ApiConfig, events: EventRecorder, log: logging.Logger) -> None:
+    async def notify_waiting_pods(self, api: KubeClient, events: EventRecorder, log: logging.Logger) -> None:
         """Record an Event on each pod that waits for an address, until cancelled.
 
         The scheduler is not asked for a pod that names its node, and the kubelet reports only when CNI's ADD times out.
         """
         query = {"fieldSelector": f"spec.nodeName={self._node},status.phase=Pending"}
-        async with KubeClient(config) as api:
-            while True:
-                await asyncio.sleep(_KUBE_WAITING_PODS_S)
-                has_requests = any(ident != EXPOSED for ident in self._ipam.list_waiting())
-                if not has_requests or (problem := self._find_address_problem()) is None:
-                    continue
-                try:
-                    pods = (await api.list(PODS, query=query)).get("items") or ()
-                except KubeError as error:
-                    log.debug("[kube] listing the pods that wait: %s", error)
-                    continue
-                for pod in pods:
-                    if not pod["spec"].get("hostNetwork") and not pod["status"].get("podIP"):
-                        meta = pod["metadata"]
-                        events.record_pod_event(meta["namespace"], meta["name"], meta["uid"], "NoAddress", problem.text)
+        while True:
+            await asyncio.sleep(_KUBE_WAITING_PODS_S)
+            has_requests = any(ident != EXPOSED for ident in self._ipam.list_waiting())
+            if not has_requests or (problem := self._find_address_problem()) is None:
+                continue
+            try:
+                pods = (await api.list(PODS, query=query)).get("items") or ()
+            except KubeError as error:
+                log.debug("[kube] listing the pods that wait: %s", error)
+                continue
+            for pod in pods:
+                if not pod["spec"].get("hostNetwork") and not pod["status"].get("podIP"):
+                    meta = pod["metadata"]
+                    events.record_pod_event(meta["namespace"], meta["name"], meta["uid"], "NoAddress", problem.text)

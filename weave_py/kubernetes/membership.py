@@ -20,10 +20,9 @@ from weave_py.kube.bridge_addresses import publish_bridge_addresses
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.events import EventRecorder
-from weave_py.kube.reflector import Reflector
+from weave_py.kube.informer import Change, Deleted, Informer
 from weave_py.kube.resource import NODES
 from weave_py.kube.timing import TIMING
-from weave_py.kube.watch import Deleted, watch
 from weave_py.kubernetes import node_status
 from weave_py.kubernetes.absent_routers import AbsentRouters
 from weave_py.kubernetes.node_status import STARTING, Condition, NodeProblem, NodeStatus
@@ -89,20 +88,20 @@ class Membership:
         self._log = log
         self._targets = DialTargets(registry.own.node, own_addresses)
         self._status = NodeStatus()
-        self.nodes = Reflector(trim_node, self._rng)
+        self.nodes = Informer(NODES, trim_node, clock=clock, sleep=sleep)
         self._departed = asyncio.Event()
         # The operations that are being retried, each with its last error.
-        self._failing: dict[str, str] = {}
+        self._failing: dict[str, KubeError] = {}
 
     @property
-    def last_error(self) -> str:
-        """Why this node cannot follow its cluster; empty if it can."""
-        return next(iter(self._failing.values()), self.nodes.last_error)
+    def error(self) -> KubeError | None:
+        """Why this node cannot follow its cluster; None if it can."""
+        return next(iter(self._failing.values()), self.nodes.error)
 
     async def run(self) -> None:
         """Run until cancelled; errors of the API server do not end it."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._watch_nodes())
+            tasks.create_task(self.nodes.run(self._client, self._on_node_changed))
             tasks.create_task(self._reclaim_addresses())
             tasks.create_task(self._maintain_condition())
             tasks.create_task(self._record_ring())
@@ -116,15 +115,12 @@ class Membership:
                     )
                 )
 
-    async def _watch_nodes(self) -> None:
-        """Watch the nodes: dial new ones at once, and signal deletions to `_reclaim_addresses`."""
-        events = watch(self._client, NODES, trim_node, reflector=self.nodes, clock=self._clock, sleep=self._sleep)
-        async with contextlib.aclosing(events):
-            async for event in events:
-                if isinstance(event, Deleted):
-                    self._departed.set()
-                elif self.nodes.synced:
-                    await self._update_targets(dropping=not self._departed.is_set())
+    async def _on_node_changed(self, change: Change) -> None:
+        """Dial new nodes at once, and signal deletions to `_reclaim_addresses`."""
+        if isinstance(change, Deleted):
+            self._departed.set()
+        elif self.nodes.synced:
+            await self._update_targets(dropping=not self._departed.is_set())
 
     async def _update_targets(self, *, dropping: bool) -> None:
         if not self._follow_nodes:
@@ -222,7 +218,7 @@ class Membership:
                 return result
             except KubeError as error:
                 failures += 1
-                self._failing[description] = str(error)
+                self._failing[description] = error
                 await self._sleep(self._log_failure(description, error, failures))
 
     def _log_failure(self, description: str, error: KubeError, failures: int) -> float:

@@ -1,7 +1,6 @@
 """Watches the pods of this node: registers their DNS names, and records Events on those with a problem."""
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from ipaddress import IPv4Network
@@ -9,11 +8,10 @@ from typing import Any
 
 from dns.service import NameService
 from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
 from weave_py.kube.events import EventRecorder
+from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
 from weave_py.kube.resource import PODS, Object
 from weave_py.kube.timing import TIMING
-from weave_py.kube.watch import Applied, Deleted, Synced, watch
 from weave_py.kubernetes.detached import DetachedPods
 from weave_py.kubernetes.names import PodNames, PodRecord, list_ring_addresses, trim_pod
 from weave_py.kubernetes.unapplied import list_unapplied_annotations
@@ -44,30 +42,30 @@ class LocalPods:
         self._pods: dict[str, Object] = {}
         self.detached = DetachedPods()
 
-    async def run(self, config: ApiConfig) -> None:
+    async def run(self, client: KubeClient) -> None:
         """Run until cancelled. Raises HostError, OSError."""
         query, is_synced = {"fieldSelector": f"spec.nodeName={self._node}"}, False
         # A restarted task begins with a new list.
         self._pods, self._names, self.detached = {}, PodNames(self._universe, self._names.domain), DetachedPods()
-        async with (
-            KubeClient(config) as client,
-            contextlib.aclosing(watch(client, PODS, self._trim_pod, query=query)) as updates,
-            asyncio.TaskGroup() as tasks,
-        ):
-            async for update in updates:
-                match update:
-                    case Applied(pod):
-                        await self._on_applied(pod, is_synced=is_synced)
-                    case Deleted(pod):
-                        self._on_deleted(pod)
-                    case Synced():
-                        if not is_synced:
-                            is_synced = True
-                            await self._on_first_list()
-                            tasks.create_task(self._confirm_suspects())
-                        if self._dns is not None:
-                            stale = self._names.find_stale(self._dns.own_names())
-                            self._change_records((False, record) for record in stale)
+
+        async def on_change(change: Change) -> None:
+            nonlocal is_synced
+            match change:
+                case Applied(pod):
+                    await self._on_applied(pod, is_synced=is_synced)
+                case Deleted(pod):
+                    self._on_deleted(pod)
+                case Synced():
+                    if not is_synced:
+                        is_synced = True
+                        await self._on_first_list()
+                        tasks.create_task(self._confirm_suspects())
+                    if self._dns is not None:
+                        stale = self._names.find_stale(self._dns.own_names())
+                        self._change_records((False, record) for record in stale)
+
+        async with asyncio.TaskGroup() as tasks:
+            await Informer(PODS, self._trim_pod, query=query).run(client, on_change)
 
     def _trim_pod(self, pod: Mapping[str, Any]) -> Object | None:
         trimmed, problems = trim_pod(pod), list_unapplied_annotations(pod, has_dns=self._dns is not None)

@@ -11,62 +11,51 @@ from typing import Any
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, scan_bridge
 from weave_py.bridge.ports.pod_names import name_port
 from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
+from weave_py.kube.informer import Change, Informer, Synced
+from weave_py.kube.reflector import Key
 from weave_py.kube.resource import PODS
-from weave_py.kube.watch import Applied, Deleted, Synced, watch
 from weave_py.kubernetes.names import FINISHED_PHASES
 
 # A pod's status shows its address some seconds after its start. A port that is unnamed after this is not a pod's.
 _STATUS_TIMEOUT_S = 120.0
 
 
-async def name_existing_ports(config: ApiConfig, node: str, bridge: str) -> None:
+async def name_existing_ports(client: KubeClient, node: str, bridge: str) -> None:
     """Name the ports that have no name now. Returns when all have one, or are not pods'. Raises HostError, OSError."""
     attached = await asyncio.to_thread(scan_bridge, bridge)
     unnamed = [container for container in attached if not container.pod and container.ident != EXPOSED]
     if not unnamed:
         return
-    pods: dict[str, list[str]] = {}
+    pods = Informer(PODS, _read_addresses, query={"fieldSelector": f"spec.nodeName={node}"})
+
+    async def on_change(change: Change) -> None:
+        nonlocal unnamed
+        now = asyncio.get_running_loop().time()
+        if unnamed and isinstance(change, Synced):
+            deadline.reschedule(now + _STATUS_TIMEOUT_S)
+        if pods.synced:
+            unnamed = await asyncio.to_thread(_name_ports, unnamed, pods.objects)
+            if not unnamed:
+                deadline.reschedule(now)
+
     with contextlib.suppress(TimeoutError):
-        async with (
-            KubeClient(config) as client,
-            contextlib.aclosing(
-                watch(client, PODS, _trim_pod, query={"fieldSelector": f"spec.nodeName={node}"})
-            ) as events,
-            asyncio.timeout(None) as deadline,
-        ):
-            async for event in events:
-                match event:
-                    case Applied(pod):
-                        pods[_format_name(pod)] = pod["addresses"]
-                    case Deleted(pod):
-                        pods.pop(_format_name(pod), None)
-                    case Synced():
-                        deadline.reschedule(asyncio.get_running_loop().time() + _STATUS_TIMEOUT_S)
-                if deadline.when() is not None:
-                    unnamed = await asyncio.to_thread(_name_ports, unnamed, pods)
-                    if not unnamed:
-                        return
+        async with asyncio.timeout(None) as deadline:
+            await pods.run(client, on_change)
 
 
-def _trim_pod(pod: Mapping[str, Any]) -> dict[str, Any] | None:
+def _read_addresses(pod: Mapping[str, Any]) -> list[str] | None:
     status = pod.get("status", {})
     if pod.get("spec", {}).get("hostNetwork") or status.get("phase") in FINISHED_PHASES:
         return None
-    addresses = [entry.get("ip") for entry in status.get("podIPs") or ()] or [status.get("podIP")]
-    return {"metadata": {key: pod["metadata"][key] for key in ("name", "namespace")}, "addresses": addresses}
+    return [entry.get("ip") for entry in status.get("podIPs") or ()] or [status.get("podIP")]
 
 
-def _format_name(pod: Mapping[str, Any]) -> str:
-    return f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
-
-
-def _name_ports(containers: Iterable[AttachedContainer], pods: Mapping[str, list[str]]) -> list[AttachedContainer]:
+def _name_ports(containers: Iterable[AttachedContainer], pods: Mapping[Key, list[str]]) -> list[AttachedContainer]:
     """Name each port whose address exactly one pod has, since an ended pod may still list it. Returns the others."""
     unnamed = []
     for container in containers:
         addresses = {cidr.partition("/")[0] for cidr in container.cidrs}
-        names = [name for name, listed in pods.items() if not addresses.isdisjoint(listed)]
+        names = ["/".join(key) for key, listed in pods.items() if not addresses.isdisjoint(listed)]
         if len(names) == 1:
             name_port(container.port, names[0])
         else:

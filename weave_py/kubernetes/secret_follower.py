@@ -13,7 +13,7 @@ import base64
 import contextlib
 import logging
 import os
-from random import Random
+from http import HTTPStatus
 from typing import TYPE_CHECKING
 
 from mesh.base.names import peer_label
@@ -21,10 +21,9 @@ from mesh.base.passwords import NO_PASSWORD
 from mesh.base.timers import Backoff
 from weave_py.config.passwords import parse_password
 from weave_py.kube.client import KubeClient
-from weave_py.kube.config import ApiConfig
 from weave_py.kube.events import EventRecorder
+from weave_py.kube.informer import Change, Informer
 from weave_py.kube.resource import SECRETS, Object
-from weave_py.kube.watch import Reflector, watch
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
 from weave_py.kubernetes.registry import NAMESPACE
 from weave_py.links.passwords import Passwords
@@ -55,7 +54,7 @@ class SecretFollower:
         self._stored = stored
         self._events = events
         self._log = log
-        self._reflector = Reflector(self._read_password, Random())
+        self._informer = Informer(SECRETS, self._read_password, namespace=NAMESPACE, name=secret.name)
         # The Secret's password: None until the API server has answered, and empty if there is none.
         self._password: bytes | None = None
         # Whether the router's password came from the Secret. The variable may also be a literal, or another Secret's.
@@ -68,19 +67,16 @@ class SecretFollower:
         """The value byte for byte, as the kubelet puts it into a variable: a final line break is part of it."""
         return base64.b64decode((secret.get("data") or {}).get(self._secret.key) or "")
 
-    async def watch_secret(self, config: ApiConfig) -> None:
+    async def watch_secret(self, client: KubeClient) -> None:
         """Watch the Secret until cancelled."""
-        reflector = self._reflector = Reflector(self._read_password, Random())
-        query = {"fieldSelector": f"metadata.name={self._secret.name}"}
-        async with KubeClient(config) as api:
-            events = watch(api, SECRETS, self._read_password, namespace=NAMESPACE, query=query, reflector=reflector)
-            async with contextlib.aclosing(events):
-                async for _ in events:
-                    password = reflector.objects.get((NAMESPACE, self._secret.name), b"")
-                    if reflector.synced and password != self._password:
-                        self._on_secret_changed(password)
+        # A restarted task begins with a new list.
+        self._informer.restart_list()
+        await self._informer.run(client, self._on_secret_changed)
 
-    def _on_secret_changed(self, password: bytes) -> None:
+    def _on_secret_changed(self, change: Change) -> None:
+        password = self._informer.objects.get((NAMESPACE, self._secret.name), b"")
+        if not self._informer.synced or password == self._password:
+            return
         self._password = password
         self._is_source |= bool(password)
         self._changed.set()
@@ -157,7 +153,7 @@ class SecretFollower:
         passwords, source = self._router.passwords, self._stored.source
         if self._store_error:
             return SecretState.NOT_STORED
-        if "(403" in self._reflector.last_error:
+        if self._informer.error and self._informer.error.status == HTTPStatus.FORBIDDEN:
             return SecretState.FORBIDDEN
         if not passwords:
             return SecretState.UNUSED
@@ -175,5 +171,5 @@ class SecretFollower:
             "Name": str(self._secret),
             "State": self._find_state().value,
             "Waiting": self._waiting,
-            "Error": self._store_error or self._reflector.last_error,
+            "Error": self._store_error or str(self._informer.error or ""),
         }

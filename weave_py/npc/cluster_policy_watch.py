@@ -5,23 +5,20 @@ missing or forbidden, weave-npc is ready without it. What was read before a 403 
 """
 
 import asyncio
-import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
-from random import Random
 
 from weave_py.kube.client import KubeClient
-from weave_py.kube.custom_resources import Discovered, Failed, watch_custom_resource
-from weave_py.kube.errors import ApiError, KubeError
-from weave_py.kube.reflector import Applied, Deleted, Reflector, Synced
+from weave_py.kube.errors import KubeError
+from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Informer, Synced
 from weave_py.npc.controller import Controller
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
 
 WARNING = "cluster-policies"
 
 
-class ClusterPolicyWatch(Reflector):
+class ClusterPolicyWatch(Informer):
     """Reports problems in `controller.warnings`, and a missing RBAC rule also to `on_forbidden`."""
 
     def __init__(
@@ -32,33 +29,28 @@ class ClusterPolicyWatch(Reflector):
         on_forbidden: Callable[[str], None] = lambda text: None,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
-        super().__init__(CLUSTER_POLICY.trim, Random())
+        super().__init__(CLUSTER_POLICY.resource, CLUSTER_POLICY.trim, optional=True, sleep=sleep, log=log)
         self._client = client
         self._controller = controller
-        self._log = log
         self._on_forbidden = on_forbidden
-        self._sleep = sleep
         controller.expect_kind(CLUSTER_POLICY)
 
-    async def run(self) -> None:
+    async def feed_controller(self) -> None:
         """Run until cancelled."""
-        controller = self._controller
         # An API server that has just started forbids everything for a moment. After this list, a 403 is meant.
-        await controller.wait_until_listed(NETWORK_POLICY)
-        events = watch_custom_resource(self._client, CLUSTER_POLICY.resource, self, self._log, self._sleep)
-        async with contextlib.aclosing(events):
-            async for event in events:
-                match event:
-                    case Applied(trimmed):
-                        controller.apply(CLUSTER_POLICY, trimmed)
-                    case Deleted(trimmed):
-                        controller.delete(CLUSTER_POLICY, trimmed)
-                    case Synced():
-                        self._mark_listed()
-                    case Discovered(version):
-                        self._record_version(version)
-                    case Failed(error):
-                        self._record_problem(error)
+        await self._controller.wait_until_listed(NETWORK_POLICY)
+        await self.run(self._client, self._apply_change)
+
+    def _apply_change(self, change: Change) -> None:
+        match change:
+            case Applied(trimmed):
+                self._controller.apply(CLUSTER_POLICY, trimmed)
+            case Deleted(trimmed):
+                self._controller.delete(CLUSTER_POLICY, trimmed)
+            case Synced():
+                self._mark_listed()
+            case Discovered(version):
+                self._record_version(version)
 
     def on_watch_opened(self, now: float) -> None:
         super().on_watch_opened(now)
@@ -69,7 +61,7 @@ class ClusterPolicyWatch(Reflector):
         super().on_error(error)
         # A single failure is part of normal operation, such as an expired resourceVersion.
         if self.failures > 1:
-            self._record_problem(error)
+            self.report_unavailable(error)
 
     def _mark_listed(self) -> None:
         if CLUSTER_POLICY.name in self._controller.unlisted_kinds():
@@ -82,8 +74,8 @@ class ClusterPolicyWatch(Reflector):
         if not version:
             self._controller.warnings.pop(WARNING, None)
 
-    def _record_problem(self, error: KubeError) -> None:
-        if not isinstance(error, ApiError) or error.status != HTTPStatus.FORBIDDEN:
+    def report_unavailable(self, error: KubeError) -> None:
+        if error.status != HTTPStatus.FORBIDDEN:
             self._controller.warnings[WARNING] = f"changes of ClusterNetworkPolicies are not received: {error}"
             return
         resource = CLUSTER_POLICY.resource

@@ -11,12 +11,11 @@ import errno
 import gc
 import logging
 import os
-import random
 import signal
 import socket
 import sys
 import time
-from collections.abc import Collection, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -35,10 +34,9 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig, in_cluster_config
 from weave_py.kube.errors import ApiConfigError, ApiError, KubeError
 from weave_py.kube.events import EventRecorder
+from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
 from weave_py.kube.pod_subnet import read_pod_subnets
-from weave_py.kube.resource import Object
 from weave_py.kube.retry import retry_request
-from weave_py.kube.watch import Applied, Deleted, Event, Reflector, Synced, Trim, watch
 from weave_py.log import configure_logging
 from weave_py.npc import settings as npc_settings
 from weave_py.npc.admitted import AdmittedPods
@@ -153,7 +151,7 @@ async def _run_daemon(
         try:
             await daemon.start()
             await _run_until_stopped(
-                stop, [*daemon.jobs(), daemon.events.run(config), *([proxy.supervise()] if proxy else [])]
+                stop, [*daemon.jobs(), daemon.events.run(client), *([proxy.supervise()] if proxy else [])]
             )
         finally:
             await daemon.stop()
@@ -222,26 +220,6 @@ async def _run_disabled(log: logging.Logger, stop: asyncio.Event) -> int:
     return 0
 
 
-class _TimedReflector(Reflector):
-    """A reflector that records when the API server last sent anything for its resource."""
-
-    def __init__(self, trim: Trim, rng: random.Random) -> None:
-        super().__init__(trim, rng)
-        self._last_message_at = time.monotonic()
-
-    def age(self) -> float:
-        """Seconds since the last message."""
-        return time.monotonic() - self._last_message_at
-
-    def on_watch_line(self, raw: bytes) -> Iterator[Event]:
-        self._last_message_at = time.monotonic()
-        return super().on_watch_line(raw)
-
-    def on_page(self, document: Object) -> Iterator[Event]:
-        self._last_message_at = time.monotonic()
-        return super().on_page(document)
-
-
 def _create_egress_names(
     settings: NpcSettings, client: KubeClient, controller: Controller, log: logging.Logger
 ) -> EgressNames:
@@ -280,7 +258,7 @@ class NpcDaemon:
         self._client = client
         self._log = log
         self._metrics = NpcMetrics()
-        self._reflectors = {kind: _TimedReflector(kind.trim, random.Random()) for kind in KINDS}
+        self._informers = {kind: Informer(kind.resource, kind.trim, log=log) for kind in KINDS}
         self._table = PolicyTable()
         self.events = EventRecorder(settings.node_name, log, "weave-npc")
         self.controller = Controller(
@@ -332,10 +310,13 @@ class NpcDaemon:
             self._monitor_api_server(),
             self._record_refusals(),
             self._freeze_heap(),
-            self._cluster_policies.run(),
+            self._cluster_policies.feed_controller(),
             self._watch_aliases(),
             *([self._flows.run()] if self._flows else []),
-            *map(self._watch_kind, KINDS),
+            *(
+                informer.run(self._client, partial(self._apply_change, kind))
+                for kind, informer in self._informers.items()
+            ),
         ]
 
     async def stop(self) -> None:
@@ -349,16 +330,19 @@ class NpcDaemon:
 
     # --- the cluster ---
 
-    async def _watch_kind(self, kind: Kind[Any, Any]) -> None:
-        """Apply every event of a kind. An invalid object is logged and affects nothing else."""
-        events = watch(self._client, kind.resource, kind.trim, reflector=self._reflectors[kind], log=self._log)
-        async with contextlib.aclosing(events):
-            async for event in events:
-                try:
-                    self._dispatch_event(kind, event)
-                except Exception:
-                    self.controller.statistics.handler_errors += 1
-                    self._log.exception("unable to handle %.300r", event)
+    def _apply_change(self, kind: Kind[Any, Any], change: Change) -> None:
+        """An invalid object is logged and affects nothing else."""
+        try:
+            match change:
+                case Applied(trimmed):
+                    self.controller.apply(kind, trimmed)
+                case Deleted(trimmed):
+                    self.controller.delete(kind, trimmed)
+                case Synced():
+                    self.controller.mark_listed(kind)
+        except Exception:
+            self.controller.statistics.handler_errors += 1
+            self._log.exception("unable to handle %.300r", change)
 
     async def _watch_aliases(self) -> None:
         updates = load_hooks("policy", "update_model")
@@ -368,9 +352,9 @@ class NpcDaemon:
         """Report as degraded while the API server is unreachable. The rules then stay as they are."""
         while True:
             failing = {
-                kind.name: reflector.last_error
-                for kind, reflector in self._reflectors.items()
-                if reflector.last_error and reflector.age() > TIMING.api_unreachable_after
+                kind.name: informer.error
+                for kind, informer in self._informers.items()
+                if informer.error and informer.age > TIMING.api_unreachable_after
             }
             if failing:
                 kinds, error = ", ".join(failing), next(iter(failing.values()))
@@ -397,15 +381,6 @@ class NpcDaemon:
         gc.freeze()
         gc.set_threshold(*thresholds)
 
-    def _dispatch_event(self, kind: Kind[Any, Any], event: Event) -> None:
-        match event:
-            case Applied(trimmed):
-                self.controller.apply(kind, trimmed)
-            case Deleted(trimmed):
-                self.controller.delete(kind, trimmed)
-            case Synced():
-                self.controller.mark_listed(kind)
-
     async def _fetch_pod(self, namespace: str, name: str) -> Document | None:
         """Fetch a pod that starts before its event has arrived."""
         try:
@@ -420,7 +395,7 @@ class NpcDaemon:
             return None
 
     def _watch_ages(self) -> Mapping[str, float]:
-        return {kind.resource.plural: reflector.age() for kind, reflector in self._reflectors.items()}
+        return {kind.resource.plural: informer.age for kind, informer in self._informers.items()}
 
     # --- metrics and readiness ---
 

@@ -18,6 +18,7 @@ from tests.weave_py.cni.test_anti_spoofing import Nodes, Pod
 from tests.weave_py.kube.api_server import ApiServer
 from weave_py.cni.annotations import IP, MAC, SUBNET
 from weave_py.cni.fields import POD_ANNOTATIONS
+from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kubernetes.port_names import name_existing_ports
 
@@ -118,7 +119,8 @@ def test_pods_of_an_earlier_release_are_named_from_the_api_server(nodes: Nodes) 
             for name, phase in (("ended", "Succeeded"), ("old", "Running")):
                 metadata, status = {"namespace": "shop", "name": name}, {"phase": phase, "podIP": pod.address}
                 server.objects.put("pods", {"metadata": metadata, "spec": {"nodeName": "n1"}, "status": status})
-            await name_existing_ports(ApiConfig(server.url), "n1", "weave")
+            async with KubeClient(ApiConfig(server.url)) as client:
+                await name_existing_ports(client, "n1", "weave")
 
     ports = ("ip", "-n", pod.host, "-o", "link", "show", "master", "weave")
     wait_until("earlier pods are gone", lambda: run(*ports).count("vethwepl") == 1, 30)

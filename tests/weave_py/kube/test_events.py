@@ -9,6 +9,7 @@ import pytest
 
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import until
+from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.event_queue import COMBINED, MAX_SERIES, MESSAGE_BURST, WRITE_BURST, EventQueue, Subject
 from weave_py.kube.events import EventRecorder
@@ -72,11 +73,12 @@ def test_message_is_one_line_within_the_servers_limit() -> None:
 @contextlib.asynccontextmanager
 async def recording(server: ApiServer, clock: list[float]) -> AsyncIterator[EventRecorder]:
     recorder = EventRecorder("n1", LOG, clock=lambda: clock[0])
-    task = asyncio.create_task(recorder.run(ApiConfig(server.url, token="t")))
-    yield recorder
-    assert not task.done()
-    task.cancel()
-    await asyncio.wait([task])
+    async with KubeClient(ApiConfig(server.url, token="t")) as client:
+        task = asyncio.create_task(recorder.run(client))
+        yield recorder
+        assert not task.done()
+        task.cancel()
+        await asyncio.wait([task])
 
 
 async def test_event_is_created_then_patched_and_created_again_after_it_expired() -> None:

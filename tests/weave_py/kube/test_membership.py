@@ -186,9 +186,9 @@ async def test_peer_with_an_unknown_node_name_is_not_registered(caplog: pytest.L
         async with member(server, Router()) as made:
             await until(lambda: "the cluster has no node n1: HOSTNAME must be its name there" in caplog.text)
             assert OWN.peer not in annotations()
-            assert "the cluster has no node n1" in made.last_error
+            assert "the cluster has no node n1" in str(made.error)
             put(server, 1)
-            await until(lambda: OWN.peer in annotations() and not made.last_error)
+            await until(lambda: OWN.peer in annotations() and not made.error)
 
 
 async def test_unexpected_error_of_one_task_ends_the_membership() -> None:

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.vectors import ROOT
-from weave_py.kube.errors import ApiError, KubeError, LimitError
+from weave_py.kube.errors import ApiError, KubeError, LimitError, RequestTimeoutError, TransportError
 from weave_py.kube.reflector import Applied, Deleted, Event, ListRequest, Pause, Reflector, Synced, WatchRequest
 from weave_py.kube.resource import Object
 
@@ -177,7 +177,9 @@ def test_list_resumes_after_a_transport_error(reflector: Reflector) -> None:
         (ApiError(429, "TooManyRequests", "later", 5.0), None),
         (ApiError(401, "Unauthorized", "Unauthorized"), None),
         (ApiError(403, "Forbidden", "pods is forbidden"), None),
-        (KubeError("the connection broke"), 3),
+        (KubeError("an invalid event"), 3),
+        (TransportError("connection refused"), None),
+        (RequestTimeoutError("the request timed out"), None),
         (ApiError(410, "Expired", "too old"), 1),
         (ApiError(400, "BadRequest", "what?"), 1),
     ],
@@ -185,13 +187,13 @@ def test_list_resumes_after_a_transport_error(reflector: Reflector) -> None:
 def test_kind_of_watch_failure_decides_when_to_relist(
     reflector: Reflector, error: KubeError, lists_after: int | None
 ) -> None:
-    """At once if the watch cannot resume, never if the server asks us to wait, otherwise after three failures."""
+    """At once if the watch cannot resume, never if the server is busy or away, otherwise after three failures."""
     list(reflector.on_page(page(7)))
     reflector.on_watch_opened(0.0)
     list(reflector.on_watch_line(line("ADDED", item("a", 8))))
     for failures in range(1, 6):
         reflector.on_error(error)
-        assert reflector.last_error == str(error)
+        assert reflector.error is error
         pause = reflector.next_action()
         assert isinstance(pause, Pause) and pause.seconds >= (5.0 if "later" in str(error) else 0.5)
         assert isinstance(reflector.next_action(), ListRequest) == (lists_after is not None and failures >= lists_after)
@@ -213,10 +215,10 @@ def test_open_watch_is_healthy_without_events(reflector: Reflector) -> None:
     list(reflector.on_page(page(7)))
     for failures in (1, 2):
         reflector.on_error(KubeError("down"))
-        assert reflector.last_error == "down" and reflector.failures == failures
+        assert str(reflector.error) == "down" and reflector.failures == failures
         assert isinstance(reflector.next_action(), Pause) and isinstance(reflector.next_action(), WatchRequest)
         reflector.on_watch_opened(10.0 * failures)
-        assert not reflector.last_error
+        assert not reflector.error
 
 
 def test_idle_timeout_applies_only_after_a_bookmark(reflector: Reflector) -> None:
@@ -238,10 +240,10 @@ def test_watches_that_end_at_once_count_as_failures(reflector: Reflector) -> Non
     list(reflector.on_page(page(7)))
     reflector.on_watch_opened(10.0)
     reflector.on_watch_closed(10.1)
-    assert isinstance(reflector.next_action(), Pause) and reflector.last_error
+    assert isinstance(reflector.next_action(), Pause) and reflector.error
     reflector.on_watch_opened(20.0)
     reflector.on_watch_closed(320.0)
-    assert isinstance(reflector.next_action(), WatchRequest) and not reflector.last_error
+    assert isinstance(reflector.next_action(), WatchRequest) and not reflector.error
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ import pytest
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kubernetes.test_event_sources import Recorder
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer
+from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kubernetes import pods
 from weave_py.kubernetes.detached import map_holders
@@ -88,8 +89,8 @@ class Node:
 
     @contextlib.asynccontextmanager
     async def watch(self, server: ApiServer) -> AsyncIterator[None]:
-        async with asyncio.timeout(120), asyncio.TaskGroup() as tasks:
-            task = tasks.create_task(self.pods.run(ApiConfig(server.url)))
+        async with asyncio.timeout(120), KubeClient(ApiConfig(server.url)) as client, asyncio.TaskGroup() as tasks:
+            task = tasks.create_task(self.pods.run(client))
             yield
             task.cancel()
 

@@ -30,7 +30,7 @@ async def watching(server: ApiServer, table: MemoryTable, events: list[str] | No
         watch = ClusterPolicyWatch(client, controller, logging.getLogger("test"), report, lambda _: asyncio.sleep(0.01))
         for kind in KINDS:
             controller.mark_listed(kind)
-        running = asyncio.create_task(watch.run())
+        running = asyncio.create_task(watch.feed_controller())
         try:
             yield controller
         finally:

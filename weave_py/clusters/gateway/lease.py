@@ -21,8 +21,8 @@ from weave_py.clusters.gateway.ports import RESIGN_PORT
 from weave_py.clusters.gateway.timing import TIMING
 from weave_py.clusters.names import GATEWAY_NAME
 from weave_py.kube.errors import ApiError, KubeError
+from weave_py.kube.informer import Informer
 from weave_py.kube.resource import LEASES, Object
-from weave_py.kube.watch import watch
 from weave_py.kubernetes.subcommand import find_object
 from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import MetricFamily, gauge
@@ -76,11 +76,8 @@ class LeaderLease(Component):
 
     async def _watch_holder(self, changed: asyncio.Event) -> None:
         """A released Lease is noticed at once this way."""
-        query = {"fieldSelector": f"metadata.name={GATEWAY_NAME}"}
-        events = watch(self._client, LEASES, read_holder, namespace=self._namespace, query=query, log=self._log)
-        async with contextlib.aclosing(events):
-            async for _ in events:
-                changed.set()
+        lease = Informer(LEASES, read_holder, namespace=self._namespace, name=GATEWAY_NAME, log=self._log)
+        await lease.run(self._client, lambda change: changed.set())
 
     async def _await_expiry(self, changed: asyncio.Event) -> None:
         expiry, waited = Expiry(self._ourself.identity), 0.0

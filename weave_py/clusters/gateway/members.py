@@ -21,8 +21,8 @@ from weave_py.clusters.networks import choose_node_addresses
 from weave_py.clusters.secret import MEMBERS_KEY, encode_members, read_members, read_settings
 from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, Exports, encode_status
 from weave_py.kube.errors import KubeError
+from weave_py.kube.informer import Applied, Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, Object, Resource
-from weave_py.kube.watch import Applied, watch
 from weave_py.runtime.component import Component, OpenChannel, Tasks
 from weave_py.runtime.errors import StartError
 
@@ -63,13 +63,14 @@ class _WrittenKey:
     async def watch_object(self, on_applied: Callable[[Object], None] = lambda found: None) -> None:
         """Notice the writes of others. The next `set_value` undoes them."""
         client, namespace, log = self._context[:3]
-        query = {"fieldSelector": f"metadata.name={OBJECT_NAME}"}
-        events = watch(client, self._resource, lambda found: found, namespace=namespace, query=query, log=log)
-        async with contextlib.aclosing(events):
-            async for event in events:
-                if isinstance(event, Applied):
-                    self._stored = (event.object.get("data") or {}).get(self._key, "")
-                    on_applied(event.object)
+
+        def on_change(change: Change) -> None:
+            if isinstance(change, Applied):
+                self._stored = (change.object.get("data") or {}).get(self._key, "")
+                on_applied(change.object)
+
+        informer = Informer(self._resource, lambda found: found, namespace=namespace, name=OBJECT_NAME, log=log)
+        await informer.run(client, on_change)
 
     async def write_changes(self) -> None:
         client, namespace, log = self._context[:3]

@@ -1,7 +1,6 @@
 """What the active gateway keeps up to date: the endpoints of its Service, and the image of its Deployment."""
 
 import asyncio
-import contextlib
 import itertools
 import logging
 from collections.abc import Awaitable, Callable
@@ -13,8 +12,8 @@ from weave_py.clusters.gateway.rbac import DAEMONSET
 from weave_py.clusters.gateway.timing import TIMING
 from weave_py.clusters.names import GATEWAY_NAME
 from weave_py.kube.errors import ApiError, KubeError
+from weave_py.kube.informer import Applied, Change, Informer, Synced, Trim
 from weave_py.kube.resource import DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, Object, Resource
-from weave_py.kube.watch import Applied, Event, Synced, Trim, watch
 from weave_py.runtime.component import Component, Tasks
 
 
@@ -37,8 +36,8 @@ class Publication(Component):
         wanted: Object = build_endpoint_slice(version) | {"endpoints": endpoints}
         name = wanted["metadata"]["name"]
 
-        async def write_slice(event: Event | None) -> None:
-            if event == Applied(endpoints):
+        async def write_slice(change: Change | None) -> None:
+            if change == Applied(endpoints):
                 return
             try:
                 await self._client.merge(ENDPOINT_SLICES, name, {"endpoints": endpoints}, namespace=self._namespace)
@@ -52,25 +51,29 @@ class Publication(Component):
         await self._handle_events(ENDPOINT_SLICES, name, lambda found: found.get("endpoints") or [], write_slice)
 
     async def _follow_image(self) -> None:
-        async def write_image(event: Event) -> None:
-            if isinstance(event, Applied):
-                patch = {"spec": {"template": {"spec": {"containers": [{"name": CONTAINER, "image": event.object}]}}}}
+        async def write_image(change: Change) -> None:
+            if isinstance(change, Applied):
+                patch = {"spec": {"template": {"spec": {"containers": [{"name": CONTAINER, "image": change.object}]}}}}
                 await self._client.patch(DEPLOYMENTS, GATEWAY_NAME, patch, namespace=self._namespace)
 
         await self._handle_events(DAEMON_SETS, DAEMONSET, _read_image, write_image)
 
     async def _handle_events(
-        self, resource: Resource, name: str, trim: Trim, write: Callable[[Event], Awaitable[None]]
+        self, resource: Resource, name: str, trim: Trim, write: Callable[[Change], Awaitable[None]]
     ) -> None:
         """Write after each change. A newer change ends the retries, since the older write may be refused for good."""
-        query, writing = {"fieldSelector": f"metadata.name={name}"}, None
-        events = watch(self._client, resource, trim, namespace=self._namespace, query=query, log=self._log)
-        async with contextlib.aclosing(events), asyncio.TaskGroup() as tasks:
-            async for event in events:
-                if not isinstance(event, Synced):
-                    if writing is not None:
-                        writing.cancel()
-                    writing = tasks.create_task(self._retry_write(name, partial(write, event)))
+        writing: asyncio.Task[None] | None = None
+
+        def on_change(change: Change) -> None:
+            nonlocal writing
+            if not isinstance(change, Synced):
+                if writing is not None:
+                    writing.cancel()
+                writing = tasks.create_task(self._retry_write(name, partial(write, change)))
+
+        informer = Informer(resource, trim, namespace=self._namespace, name=name, log=self._log)
+        async with asyncio.TaskGroup() as tasks:
+            await informer.run(self._client, on_change)
 
     async def _retry_write(self, name: str, write: Callable[[], Awaitable[None]]) -> None:
         for failures in itertools.count(1):

@@ -7,11 +7,10 @@ published or written before every watch has delivered its first list.
 """
 
 import asyncio
-import contextlib
 import logging
 import time
-from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
-from random import Random
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 
 from mesh.base.names import PeerName
 from mesh.base.timers import CoalescedCall, Scheduler
@@ -40,9 +39,8 @@ from weave_py.clusters.services.work_queue import WorkQueue
 from weave_py.clusters.services.writer import Writer
 from weave_py.clusters.services.writes import Write
 from weave_py.kube.client import KubeClient
-from weave_py.kube.custom_resources import Discovered, Failed, watch_custom_resource
+from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Informer, Synced, Trim
 from weave_py.kube.resource import ENDPOINT_SLICES, NAMESPACES, SERVICE_EXPORTS, SERVICE_IMPORTS, SERVICES, Resource
-from weave_py.kube.watch import Applied, Deleted, Event, Reflector, Synced, Trim, watch
 
 # Changes of exports within this time travel in one message.
 _PUBLISH_DELAY_S = 0.02
@@ -79,7 +77,10 @@ class ServicesController:
         self.queue = WorkQueue()
         self._versions: dict[str, str] = {}
         self.writer = Writer(client, self._cache, self.queue, self._versions, log)
-        self._reflectors = {resource: Reflector(trim, Random()) for resource, trim in _WATCHED.items()}
+        self._informers = {
+            resource: Informer(resource, trim, optional=resource.group == SERVICE_EXPORTS.group, log=log)
+            for resource, trim in _WATCHED.items()
+        }
         self._is_synced = asyncio.Event()
         self._changed_exports: set[ServiceKey] = set()
         self._publication = CoalescedCall(scheduler, _PUBLISH_DELAY_S, self._publish_exports)
@@ -92,41 +93,30 @@ class ServicesController:
     async def run(self) -> None:
         """Run until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            for resource in _WATCHED:
-                tasks.create_task(self._watch_resource(resource))
+            for resource, informer in self._informers.items():
+                tasks.create_task(informer.run(self._client, partial(self._apply_change, resource)))
             await self._is_synced.wait()
             for _ in range(_WORKERS):
                 tasks.create_task(self._run_worker())
 
     # --- changes ---
 
-    async def _watch_resource(self, resource: Resource) -> None:
-        reflector, logged = self._reflectors[resource], ""
-        events: AsyncGenerator[Event | Discovered | Failed, None]
-        if resource.group == SERVICE_EXPORTS.group:
-            events = watch_custom_resource(self._client, resource, reflector, self._log)
-        else:
-            events = watch(self._client, resource, reflector.trim, reflector=reflector, log=self._log)
-        async with contextlib.aclosing(events):
-            async for event in events:
-                match event:
-                    case Applied(str(namespace)):
-                        self._queue_services(self._waiting.pop(namespace, ()))
-                    case Applied(item):
-                        self._on_objects_changed(self._cache.store(resource.plural, item))
-                    case Deleted(item) if resource is not NAMESPACES:
-                        self._on_objects_changed(self._cache.remove(resource.plural, item))
-                    case Synced() if not self._is_synced.is_set():
-                        self._start_when_synced()
-                    case Discovered(version) if version != self._versions.get(resource.plural):
-                        self._versions[resource.plural] = version
-                        self._queue_services(None)
-                    case Failed(error) if str(error) != logged:
-                        logged = str(error)
-                        self._log.warning("Failed to watch %s: %s; trying again", resource.plural, error)
+    def _apply_change(self, resource: Resource, change: Change) -> None:
+        match change:
+            case Applied(str(namespace)):
+                self._queue_services(self._waiting.pop(namespace, ()))
+            case Applied(item):
+                self._on_objects_changed(self._cache.store(resource.plural, item))
+            case Deleted(item) if resource is not NAMESPACES:
+                self._on_objects_changed(self._cache.remove(resource.plural, item))
+            case Synced() if not self._is_synced.is_set():
+                self._start_when_synced()
+            case Discovered(version) if version != self._versions.get(resource.plural):
+                self._versions[resource.plural] = version
+                self._queue_services(None)
 
     def _start_when_synced(self) -> None:
-        if all(reflector.synced for reflector in self._reflectors.values()):
+        if all(informer.synced for informer in self._informers.values()):
             self._is_synced.set()
             self._changed_exports.update(self._cache.list_keys(ExportObject))
             self._publish_exports()
@@ -184,7 +174,7 @@ class ServicesController:
         verdict, held = self._exporter.verdicts.get(key), self._cache.get_one(ImportObject, key)
         sources = self.catalog.list_sources(key, verdict.service if verdict else None, held.exports if held else {})
         merged, now = merge_sources(sources), time.time()
-        if ("", key.namespace) not in self._reflectors[NAMESPACES].objects:
+        if ("", key.namespace) not in self._informers[NAMESPACES].objects:
             self._wait_for_namespace(key, is_wanted=bool(merged or verdict))
             return []
         if merged is None:

@@ -7,7 +7,8 @@ import asyncio
 import contextlib
 import logging
 from collections import Counter
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import Iterable
+from functools import partial
 from ipaddress import ip_address, ip_network
 from random import Random
 
@@ -21,9 +22,8 @@ from weave_py.clusters.services.catalog import derive_hostname
 from weave_py.clusters.services.model import ServiceKey
 from weave_py.clusters.services.objects import ImportedSlice, ImportObject
 from weave_py.kube.client import KubeClient
-from weave_py.kube.custom_resources import Discovered, Failed, watch_custom_resource
+from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
 from weave_py.kube.resource import ENDPOINT_SLICES, SERVICE_IMPORTS
-from weave_py.kube.watch import Applied, Deleted, Event, Reflector, Synced, watch
 
 _HEADLESS_SLICES = {"labelSelector": f"{objects.MANAGED_BY}={objects.MANAGER},{objects.HEADLESS}"}
 # Only this cluster reaches the pod's address, and its resolvers may run on nodes.
@@ -37,10 +37,9 @@ class NameServer:
         self.counts: Counter[str] = Counter()
         self.listening: list[tuple[str, int]] = []
         self._client = client
-        self._log = log
         self._cache = ObjectCache()
-        self._imports = Reflector(objects.trim_import, Random())
-        self._slices = Reflector(objects.trim_slice, Random())
+        self._imports = Informer(SERVICE_IMPORTS, objects.trim_import, optional=True, log=log)
+        self._slices = Informer(ENDPOINT_SLICES, objects.trim_slice, query=_HEADLESS_SLICES, log=log)
         self.zone = ClusterSetZone(self._describe_service, Random())
 
     @property
@@ -59,14 +58,9 @@ class NameServer:
                 )
                 listeners.callback(listener.close)
                 self.listening.append(listener.address)
-            client, log = self._client, self._log
-            imports = watch_custom_resource(client, SERVICE_IMPORTS, self._imports, log)
-            slices = watch(
-                client, ENDPOINT_SLICES, objects.trim_slice, query=_HEADLESS_SLICES, reflector=self._slices, log=log
-            )
             async with asyncio.TaskGroup() as tasks:
-                tasks.create_task(self._apply_events(SERVICE_IMPORTS.plural, imports))
-                tasks.create_task(self._apply_events(ENDPOINT_SLICES.plural, slices))
+                tasks.create_task(self._imports.run(self._client, partial(self._apply_change, SERVICE_IMPORTS.plural)))
+                tasks.create_task(self._slices.run(self._client, partial(self._apply_change, ENDPOINT_SLICES.plural)))
 
     def _answer_datagram(self, datagram: bytes, client: bytes) -> bytes | None:
         return self.zone.answer(datagram, tcp=False)
@@ -76,20 +70,14 @@ class NameServer:
             client.send(response)
         return response is not None
 
-    async def _apply_events(self, plural: str, events: AsyncGenerator[Event | Discovered | Failed, None]) -> None:
-        logged = ""
-        async with contextlib.aclosing(events):
-            async for event in events:
-                match event:
-                    case Applied(item) | Deleted(item):
-                        change = self._cache.store if isinstance(event, Applied) else self._cache.remove
-                        for key in {changed.key for changed in change(plural, item)}:
-                            self.zone.invalidate(*key, exists=bool(self._cache.get_all(ImportObject, key)))
-                    case Synced():
-                        self.zone.is_loaded = self._imports.synced and self._slices.synced
-                    case Failed(error) if str(error) != logged:
-                        logged = str(error)
-                        self._log.warning("Failed to watch %s: %s; trying again", plural, error)
+    def _apply_change(self, plural: str, change: Change) -> None:
+        match change:
+            case Applied(item) | Deleted(item):
+                update = self._cache.store if isinstance(change, Applied) else self._cache.remove
+                for key in {changed.key for changed in update(plural, item)}:
+                    self.zone.invalidate(*key, exists=bool(self._cache.get_all(ImportObject, key)))
+            case Synced():
+                self.zone.is_loaded = self._imports.synced and self._slices.synced
 
     def _describe_service(self, namespace: str, name: str) -> ImportedService:
         key = ServiceKey(namespace, name)

@@ -73,11 +73,9 @@ class Cluster:
         if self.task is not None and self.task.done():
             self.task.result()
         controller = self.controller
-        for resource, reflector in controller._reflectors.items():
+        for resource, informer in controller._informers.items():
             served = next((r for r in self.objects.resources.values() if r.plural == resource.plural), None)
-            if not reflector.synced or (
-                served and self.objects.since(served, int(reflector._resource_version or 0))[0]
-            ):
+            if not informer.synced or (served and self.objects.since(served, int(informer._resource_version or 0))[0]):
                 return False
         return not controller.queue and not controller._changed_exports
 

@@ -44,7 +44,7 @@ async def test_new_gateway_publishes_nothing_before_its_lists_are_complete(
     await west.stop_gateway()
     west.server.hang(path="endpointslices")
     west.start_gateway()
-    await until(lambda: sum(reflector.synced for reflector in west.controller._reflectors.values()) == 4)
+    await until(lambda: sum(informer.synced for informer in west.controller._informers.values()) == 4)
     clusters.network.clock.run(60)
     east.deadlines.run(60)
     await until(east.is_idle)

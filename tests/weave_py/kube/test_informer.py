@@ -13,40 +13,37 @@ from tests.weave_py.kube.api_server import ApiServer
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
-from weave_py.kube.reflector import Reflector
+from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
 from weave_py.kube.resource import NODES, Object
 from weave_py.kube.timing import TIMING
-from weave_py.kube.watch import Applied, Deleted, Synced, watch
 
 
 def trim(node: Object) -> Object:
     return {"name": node["metadata"]["name"], "labels": node["metadata"].get("labels", {})}
 
 
+async def soon(seconds: float) -> None:
+    await asyncio.sleep(seconds / 100)
+
+
 @dataclass
 class Model:
     """A consumer of the events: it builds its own copy of the objects, and checks each event."""
 
-    reflector: Reflector = field(default_factory=lambda: Reflector(trim, Random(3)))
+    informer: Informer = field(default_factory=lambda: Informer(NODES, trim, sleep=soon))
     known: dict[str, Object] = field(default_factory=dict)
     clears: int = 0
     updated: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def listen(self, client: KubeClient) -> None:
-        async def soon(seconds: float) -> None:
-            await asyncio.sleep(seconds / 100)
-
-        events = watch(client, NODES, trim, reflector=self.reflector, sleep=soon)
-        async with contextlib.aclosing(events) as stream:
-            async for event in stream:
-                match event:
-                    case Applied(node):
-                        assert self.known.get(node["name"]) != node, "reported twice"
-                        self.known[node["name"]] = node
-                    case Deleted(node):
-                        assert self.known.pop(node["name"]) == node
-                        self.clears += not self.known
-                self.updated.set()
+    def on_change(self, change: Change) -> None:
+        match change:
+            case Applied(node):
+                assert self.known.get(node["name"]) != node, "reported twice"
+                self.known[node["name"]] = node
+            case Deleted(node):
+                assert self.known.pop(node["name"]) == node
+                self.clears += not self.known
+        self.updated.set()
 
     async def until(self, condition: Callable[[], bool], seconds: float = 20.0) -> None:
         async with asyncio.timeout(seconds * load_factor()):
@@ -62,9 +59,9 @@ async def followed() -> AsyncIterator[tuple[ApiServer, Model]]:
         for name in "abc":
             server.objects.put("nodes", {"metadata": {"name": name}})
         model = Model()
-        listening = asyncio.create_task(model.listen(client))
+        listening = asyncio.create_task(model.informer.run(client, model.on_change))
         try:
-            await model.until(lambda: model.reflector.synced and server.watching == 1)
+            await model.until(lambda: model.informer.synced and server.watching == 1)
             yield server, model
             assert not listening.done(), listening.exception()
         finally:
@@ -83,7 +80,7 @@ async def test_changes_arrive_without_a_relist() -> None:
         server.objects.remove("nodes", "a")
         put(server, "b", "new")
         await model.until(lambda: set(model.known) == {"b", "c", "d"} and model.known["b"]["labels"] == {"l": "new"})
-        assert model.reflector.lists == 1
+        assert model.informer.lists == 1
 
 
 Trouble = tuple[Callable[[ApiServer], None], ...]
@@ -108,14 +105,26 @@ def befall(server: ApiServer, trouble: Trouble) -> None:
 async def test_interrupted_watch_resumes_at_its_version(name: str) -> None:
     """There is no relist, and no event is missed or repeated."""
     async with followed() as (server, model):
-        begun = model.reflector.watches
+        begun = model.informer.watches
         befall(server, INTERRUPTIONS[name])
         put(server, "d")
         server.objects.remove("nodes", "a")
-        await model.until(lambda: set(model.known) == {"b", "c", "d"} and model.reflector.watches > begun)
-        assert model.reflector.lists == 1
+        await model.until(lambda: set(model.known) == {"b", "c", "d"} and model.informer.watches > begun)
+        assert model.informer.lists == 1
         asked = [asked for asked in server.requests if asked.verb == "watch"]
         assert all(asked.query["allowWatchBookmarks"] == "true" for asked in asked)
+
+
+async def test_watch_resumes_after_an_outage_of_the_server() -> None:
+    """The failed connections do not count towards a relist, even if the server then starts with an error."""
+    async with followed() as (server, model):
+        server.drop(path="watch=", times=8)
+        server.fail(503, path="watch=")
+        server.reset_watches()
+        await model.until(lambda: model.informer.watches == 2)
+        put(server, "d")
+        await model.until(lambda: "d" in model.known)
+        assert (model.informer.lists, model.informer.error) == (1, None)
 
 
 EXPIRIES: dict[str, Trouble] = {
@@ -144,7 +153,7 @@ async def test_relist_reports_only_differences(name: str) -> None:
         server.release()
         await model.until(lambda: set(model.known) == {"b", "c", "d"} and server.watching == 1)
         assert model.known["b"]["labels"] == {"l": "new"}
-        assert model.reflector.lists >= 2 and model.clears == 0
+        assert model.informer.lists >= 2 and model.clears == 0
 
 
 async def test_silent_watch_times_out() -> None:
@@ -165,13 +174,13 @@ async def test_watch_is_reopened_when_bookmarks_stop(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr("weave_py.kube.reflector.TIMING", TIMING._replace(bookmark_timeout=0.5))
     async with followed() as (server, model):
         await asyncio.sleep(1)
-        assert model.reflector.watches == 1, "without bookmarks it may be silent"
+        assert model.informer.watches == 1, "without bookmarks it may be silent"
         server.bookmark()
-        await model.until(lambda: model.reflector.idle_timeout is not None)
+        await model.until(lambda: model.informer.idle_timeout is not None)
         server.stall_watches()
         put(server, "d")
         await model.until(lambda: "d" in model.known)
-        assert (model.reflector.lists, model.reflector.watches, model.reflector.idle_timeout) == (1, 2, None)
+        assert (model.informer.lists, model.informer.watches, model.informer.idle_timeout) == (1, 2, None)
 
 
 async def test_cache_converges_after_random_faults() -> None:
@@ -205,12 +214,15 @@ async def many_nodes() -> AsyncIterator[tuple[ApiServer, KubeClient]]:
 
 async def list_by_watch(client: KubeClient) -> int:
     """The number of nodes after the first complete list."""
-    reflector = Reflector(trim, Random(1))
-    async with contextlib.aclosing(watch(client, NODES, trim, reflector=reflector, sleep=no_pause)) as events:
-        async for event in events:
-            if isinstance(event, Synced):
-                break
-    return len(reflector.objects)
+    informer = Informer(NODES, trim, sleep=no_pause)
+
+    def end_when_synced(change: Change) -> None:
+        if isinstance(change, Synced):
+            raise KubeError("an error of the consumer is not retried")
+
+    with pytest.raises(KubeError, match="of the consumer"):
+        await informer.run(client, end_when_synced)
+    return len(informer.objects)
 
 
 async def list_at_once(client: KubeClient) -> int:
