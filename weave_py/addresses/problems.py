@@ -5,24 +5,57 @@ from collections.abc import Iterator
 
 from weave_py.bridge.ports.pod_port import parse_pod_alias, replace_container_ids
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, abbreviate_names, error, is_absence_a_fault, pluralize, warning
+from weave_py.runtime.finding import Finding, Severity, abbreviate_names, is_absence_a_fault, pluralize
+from weave_py.runtime.problems import ProblemType
+
+DUPLICATE_ADDRESS = ProblemType(
+    "duplicate-address",
+    "ring",
+    Severity.ERROR,
+    "several containers have the address {subject}, {where}",
+    "give all but one of them another address; 'weave ps' lists the containers of a host",
+)
+DUPLICATE_MAC = ProblemType(
+    "duplicate-mac",
+    "ring",
+    Severity.ERROR,
+    "several containers have the MAC address {subject}, on {hosts}",
+    "give all but one of them another MAC address; 'weave ps' lists the containers of a host",
+)
+RANGE_OWNER_UNREACHABLE = ProblemType(
+    "range-owner-unreachable",
+    "ring",
+    Severity.WARNING,
+    "{share:.1%} of the range belongs to {subject}({nickname}), which cannot be reached",
+    "start it again; if it has left permanently, run 'weave rmpeer {subject}' on one host only",
+)
+RANGE_DISPUTED = ProblemType(
+    "range-disputed",
+    "ring",
+    Severity.ERROR,
+    "{subject}",
+    "{remedy}",
+    summary="peers disagree about the owner of addresses",
+)
+ADDRESS_REQUESTS_BLOCKED = ProblemType(
+    "address-requests-blocked", "ring", Severity.ERROR, "{requests} blocked: {subject}", "{remedy}"
+)
+ORPHANED_ADDRESSES = ProblemType(
+    "orphaned-addresses",
+    "state",
+    Severity.WARNING,
+    "these IDs hold addresses, but no such containers are on this host: {names}",
+    "if they no longer exist, free their addresses: curl -X DELETE 127.0.0.1:6784/ip/ID",
+)
 
 
 def find_duplicate_addresses(host: CheckedHost) -> Iterator[Finding]:
     """IP and MAC addresses that several containers have had for longer than a migration takes."""
     for address, hosts in sorted(host.sections.get("Bindings", {}).get("Duplicates", {}).items()):
         where = f"on {' and '.join(hosts)}"
-        yield error(
-            f"several containers have the address {address}, {where}",
-            "give all but one of them another address; 'weave ps' lists the containers of a host",
-            key=f"duplicate {address}",
-        )
+        yield DUPLICATE_ADDRESS.describe(address, where=where)
     for mac, hosts in sorted(host.sections.get("Bindings", {}).get("DuplicateMACs", {}).items()):
-        yield error(
-            f"several containers have the MAC address {mac}, on {' and '.join(hosts)}",
-            "give all but one of them another MAC address; 'weave ps' lists the containers of a host",
-            key=f"duplicate {mac}",
-        )
+        yield DUPLICATE_MAC.describe(mac, hosts=" and ".join(hosts))
 
 
 def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
@@ -38,20 +71,16 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
         if is_fault and (not entry["IsKnownPeer"] or entry["Peer"] in silent):
             unreachable[entry["Peer"], entry["Nickname"]] += entry["Size"]
     for (peer, nickname), size in sorted(unreachable.items()):
-        yield warning(
-            f"{size / ipam['RangeNumIPs']:.1%} of the range belongs to {peer}({nickname}), which cannot be reached",
-            f"start it again; if it has left permanently, run 'weave rmpeer {peer}' on one host only",
-            key=f"unreachable {peer}({nickname})",
-        )
+        yield RANGE_OWNER_UNREACHABLE.describe(peer, share=size / ipam["RangeNumIPs"], nickname=nickname)
     ports = host.sections.get("CNI", {}).get("Guards", {}).get("Ports", ())
     names = {pod.container: port.get("Pod", "") for port in ports if (pod := parse_pod_alias(port["Alias"]))}
     for line in ipam.get("Disputes") or ():
         what, _, remedy = replace_container_ids(line, names).partition("; ")
-        yield error(what, remedy)
+        yield RANGE_DISPUTED.describe(what, remedy=remedy)
     waiting = Counter(operation["Reason"] for operation in ipam.get("Waiting") or ())
     for reason, count in sorted(waiting.items()):
         remedy = "remove the cause; 'weave status ipam' shows the owners of addresses"
-        yield error(f"{pluralize(count, 'address request')} blocked: {reason}", remedy, key=f"waiting {reason}")
+        yield ADDRESS_REQUESTS_BLOCKED.describe(reason, requests=pluralize(count, "address request"), remedy=remedy)
 
 
 def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:
@@ -59,8 +88,4 @@ def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:
     idents = host.sections.get("IPAM", {}).get("Orphans")
     if idents:
         names = abbreviate_names(idents, 4)
-        yield warning(
-            f"these IDs hold addresses, but no such containers are on this host: {names}",
-            "if they no longer exist, free their addresses: curl -X DELETE 127.0.0.1:6784/ip/ID",
-            key="orphans",
-        )
+        yield ORPHANED_ADDRESSES.describe(names=names)

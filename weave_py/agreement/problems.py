@@ -4,10 +4,37 @@ from collections.abc import Iterator
 
 from weave_py.agreement.gossip import describe_prefix_difference
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, Severity, error
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 # The clock skews at which logs become hard to compare, and at which Weave Net closes connections.
 _SKEW_S, _FATAL_SKEW_S = 5.0, 900.0
+
+CLOCK_SKEW = ProblemType(
+    "clock-skew",
+    "clock",
+    Severity.WARNING,
+    "{subject} is {offset}",
+    "run chrony or systemd-timesyncd on that host",
+    summary="a clock is ahead or behind",
+    group="clock",
+)
+FATAL_CLOCK_SKEW = ProblemType(
+    "fatal-clock-skew",
+    "clock",
+    Severity.ERROR,
+    "{subject} is {offset}; its DNS records are ignored, and Weave Net 2.8 routers close its connections",
+    CLOCK_SKEW.remedy,
+    group="clock",
+)
+PEER_DIVERGED = ProblemType(
+    "peer-diverged",
+    "agreement",
+    Severity.ERROR,
+    "{name}({nick_name}) {what}{counts}",
+    "{remedy}",
+    summary="a peer's replicated state differs from ours",
+)
 
 
 def find_clock_skew(host: CheckedHost) -> Iterator[Finding]:
@@ -30,10 +57,7 @@ def find_clock_skew(host: CheckedHost) -> Iterator[Finding]:
 
 def _describe_skew(clock: str, seconds: float) -> Finding:
     offset = f"{abs(seconds):.0f} s {'ahead' if seconds > 0 else 'behind'}"
-    fatal = abs(seconds) > _FATAL_SKEW_S
-    effect = "; its DNS records are ignored, and Weave Net 2.8 routers close its connections" if fatal else ""
-    severity = Severity.ERROR if fatal else Severity.WARNING
-    return Finding(severity, f"{clock} is {offset}{effect}", "run chrony or systemd-timesyncd on that host", key=clock)
+    return (FATAL_CLOCK_SKEW if abs(seconds) > _FATAL_SKEW_S else CLOCK_SKEW).describe(clock, offset=offset)
 
 
 def find_diverged_peers(host: CheckedHost) -> Iterator[Finding]:
@@ -55,8 +79,11 @@ def find_diverged_peers(host: CheckedHost) -> Iterator[Finding]:
                 if subject == "prefix":
                     # For prefixes `Count` is 0 or 1.
                     what, counts = describe_prefix_difference(theirs["Count"], ours["Count"]), ""
-                yield error(
-                    f"{peer['Name']}({peer['NickName']}) {what}{counts}",
-                    remedies[subject],
-                    key=f"{subject} of {peer['Name']}",
+                yield PEER_DIVERGED.describe(
+                    f"{subject} of {peer['Name']}",
+                    name=peer["Name"],
+                    nick_name=peer["NickName"],
+                    what=what,
+                    counts=counts,
+                    remedy=remedies[subject],
                 )

@@ -7,9 +7,33 @@ from ipaddress import ip_interface, ip_network
 from linux import sysctl
 from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.finding import Finding, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 _STRICT = "1"
+
+ROUTES_NOT_EXPORTED = ProblemType(
+    "routes-not-exported",
+    "routes",
+    Severity.ERROR,
+    "routes are not exported: {problem}",
+    "free table {table}, or give another one to --export-routes and to the BGP daemon",
+)
+EXPORT_WITHOUT_EXPOSURE = ProblemType(
+    "export-without-exposure",
+    "routes",
+    Severity.WARNING,
+    "routes to containers are exported, but this host is not exposed, so other networks cannot reach them",
+    "weave expose",
+)
+STRICT_REVERSE_PATH = ProblemType(
+    "strict-reverse-path",
+    "routes",
+    Severity.ERROR,
+    "containers of other hosts cannot reach {address}: it is in --no-masq-to, and the strict reverse path filter "
+    "of {name} drops their packets",
+    "{command}, also in /etc/sysctl.d; or leave the hosts' networks out of --no-masq-to",
+)
 
 
 def find_export_problems(host: CheckedHost) -> Iterator[Finding]:
@@ -18,16 +42,9 @@ def find_export_problems(host: CheckedHost) -> Iterator[Finding]:
     if export is None:
         return
     if export["Problem"]:
-        yield error(
-            f"routes are not exported: {export['Problem']}",
-            f"free table {export['Table']}, or give another one to --export-routes and to the BGP daemon",
-            key="route export",
-        )
+        yield ROUTES_NOT_EXPORTED.describe(problem=export["Problem"], table=export["Table"])
     elif export["Prefixes"] and not host.sections.get("Exposure", {}).get("Addresses"):
-        yield warning(
-            "routes to containers are exported, but this host is not exposed, so other networks cannot reach them",
-            "weave expose",
-        )
+        yield EXPORT_WITHOUT_EXPOSURE.describe()
 
 
 def find_strict_path_filters(host: CheckedHost) -> Iterator[Finding]:
@@ -43,11 +60,11 @@ def find_strict_path_filters(host: CheckedHost) -> Iterator[Finding]:
                 continue
             for address in (ip_interface(cidr).ip for cidr in kernel.list_addresses(link.index)):
                 if address.version == 4 and any(address in network for network in networks):
-                    yield error(
-                        f"containers of other hosts cannot reach {address}: it is in --no-masq-to, and the strict "
-                        f"reverse path filter of {link.name} drops their packets",
-                        f"{shlex.join(('sysctl', '-w', f'net/ipv4/conf/{link.name}/rp_filter=2'))}, also in "
-                        "/etc/sysctl.d; or leave the hosts' networks out of --no-masq-to",
+                    yield STRICT_REVERSE_PATH.describe(
+                        f"{link.name} {address}",
+                        address=address,
+                        name=link.name,
+                        command=shlex.join(("sysctl", "-w", f"net/ipv4/conf/{link.name}/rp_filter=2")),
                     )
 
 

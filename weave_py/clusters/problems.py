@@ -4,10 +4,35 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.finding import Finding, error, pluralize
+from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ClusterSetReport, JoinedCluster
+
+CLUSTER_SET_FAULT = ProblemType(
+    "cluster-set-fault",
+    "cluster",
+    Severity.ERROR,
+    "{subject}",
+    "{remedy}",
+    summary="the gateway or this node cannot serve the joined clusters",
+)
+NO_ACTIVE_GATEWAY = ProblemType(
+    "no-active-gateway",
+    "cluster",
+    Severity.ERROR,
+    "no gateway is active, so other clusters are unreachable",
+    "see why its pods do not run: kubectl -n kube-system describe pods -l name=weave-gateway",
+)
+JOINED_CLUSTER_FAULT = ProblemType(
+    "joined-cluster-fault",
+    "cluster",
+    Severity.ERROR,
+    "{what}",
+    "{remedy}",
+    summary="the gateway reports a fault of one cluster",
+)
 
 
 def find_cluster_set_problems(host: CheckedHost) -> Iterator[Finding]:
@@ -15,16 +40,15 @@ def find_cluster_set_problems(host: CheckedHost) -> Iterator[Finding]:
     if (report := host.sections.get("ClusterSet")) is None:
         return
     for problem in report["Problems"]:
-        yield error(problem["Reason"], problem["Remedy"])
+        yield CLUSTER_SET_FAULT.describe(problem["Reason"], remedy=problem["Remedy"])
     if report["Stale"]:
-        yield error(
-            "no gateway is active, so other clusters are unreachable",
-            "see why its pods do not run: kubectl -n kube-system describe pods -l name=weave-gateway",
-        )
+        yield NO_ACTIVE_GATEWAY.describe()
         return
     for cluster in _list_clusters(report):
         if fault := cluster.get("Problem"):
-            yield error(fault["Reason"], fault["Remedy"], key=f"cluster {cluster['Name']} {fault['Code']}")
+            yield JOINED_CLUSTER_FAULT.describe(
+                f"cluster {cluster['Name']} {fault['Code']}", what=fault["Reason"], remedy=fault["Remedy"]
+            )
 
 
 def describe_clusters(host: CheckedHost) -> list[str]:

@@ -7,10 +7,26 @@ from weave_py.cni import competing as others
 from weave_py.cni.directories import find_cni_directories
 from weave_py.cni.install import CONFIGURATION
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 # The router's container can only read the node's CNI configurations; the init container writes them.
 _ON_KUBERNETES = "kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_CNI_REPLACE=1"
+
+OTHER_CNI_PREFERRED = ProblemType(
+    "other-cni-preferred",
+    "pods",
+    Severity.ERROR,
+    f"pods get {{network}}: the runtime prefers {{subject}} to {CONFIGURATION}",
+    "{remedy}",
+)
+CNI_PLUGIN_MISSING = ProblemType(
+    "cni-plugin-missing",
+    "pods",
+    Severity.ERROR,
+    "a container runtime looks for plugins in {subject}, where ours is missing",
+    "weave setup-cni",
+)
 
 
 def find_cni_conflicts(host: CheckedHost) -> Iterator[Finding]:
@@ -20,12 +36,11 @@ def find_cni_conflicts(host: CheckedHost) -> Iterator[Finding]:
     ]
     for directory in dict.fromkeys(location.configurations for location in installed):
         for path in others.list_preferred_files(directory, CONFIGURATION):
-            yield error(
-                f"pods get {others.describe_network(path)}: the runtime prefers {path} to {CONFIGURATION}",
-                "weave setup-cni --replace" if os.access(directory, os.W_OK) else _ON_KUBERNETES,
+            yield OTHER_CNI_PREFERRED.describe(
+                str(path),
+                network=others.describe_network(path),
+                remedy="weave setup-cni --replace" if os.access(directory, os.W_OK) else _ON_KUBERNETES,
             )
     for location in installed:
         if not (location.plugins / "weave-net").exists():
-            yield error(
-                f"a container runtime looks for plugins in {location.plugins}, where ours is missing", "weave setup-cni"
-            )
+            yield CNI_PLUGIN_MISSING.describe(str(location.plugins))

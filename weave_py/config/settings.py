@@ -8,6 +8,7 @@ from mesh.base.names import InvalidPeerNameError
 from weave_py.arguments.fields import Flag, InvalidValueError
 from weave_py.config.flags import FLAGS, DnsFlags, DockerFlags, Flags
 from weave_py.config.passwords import GivenPasswords, PasswordError, parse_password, read_password_file
+from weave_py.config.values import LogLevelError
 from weave_py.ipam.inet6 import FamilyConfig
 from weave_py.ipam.interfaces import IpamError
 from weave_py.systemd import is_socket_activated
@@ -30,7 +31,7 @@ class SettingsError(Exception):
     @property
     def advice(self) -> str:
         """A line to print after a text of Weave Net's that does not name its flag; otherwise empty."""
-        return f"--log-level takes {Flags.log_level.help}." if "logrus" in str(self) else ""
+        return f"--log-level takes {Flags.log_level.help}." if isinstance(self.__context__, LogLevelError) else ""
 
 
 class DockerSettings(NamedTuple):

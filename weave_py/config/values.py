@@ -188,9 +188,13 @@ def parse_http_users(text: str) -> str:
     return one_of("all", "root")(text or "all")
 
 
+class LogLevelError(InvalidValueError):
+    """Its text is Weave Net's, which does not name the flag."""
+
+
 def parse_log_level(text: str) -> str:
     if text.lower() not in _LOG_LEVELS:
-        raise InvalidValueError(f'not a valid logrus Level: "{text}"')
+        raise LogLevelError(f'not a valid logrus Level: "{text}"')
     return text.lower()
 
 

@@ -4,10 +4,55 @@ from collections.abc import Iterator
 
 from weave_py.bridge.ports.pod_port import parse_pod_alias
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 # Smaller numbers occur by chance, for example after a container's address changed.
 _MIN_DROPS = 10
+
+ANTI_SPOOFING_OFF = ProblemType(
+    "anti-spoofing-off",
+    "pods",
+    Severity.WARNING,
+    "pods can spoof their source address, and so bypass network policy: {problem}",
+    "use a kernel with eBPF, and give the router CAP_BPF",
+)
+CHECKSUM_DROPS = ProblemType(
+    "checksum-drops",
+    "pods",
+    Severity.WARNING,
+    "{checksums} {dropped}: they left a checksum to the device that the filter cannot compute",
+    "turn off checksum offload in the pod's sandbox or virtual machine ('ethtool -K eth0 tx off')",
+)
+SPOOFED_SOURCES = ProblemType(
+    "spoofed-sources",
+    "pods",
+    Severity.WARNING,
+    "{count} {dropped}: their source addresses are not the pod's",
+    "if it needs them, 'weave attach --any-source {target}' allows them for this pod, and {lasting} for new pods;"
+    " 'weave npc drops' shows the kinds of frames",
+)
+MESH_PORT_DROPS = ProblemType(
+    "mesh-port-drops",
+    "pods",
+    Severity.WARNING,
+    "containers of this host sent {count} packets to the mesh's ports, which are closed to them",
+    "'tcpdump -ni any port 6783 or udp port 6784' shows the senders; if they are peers, use --peer-bridges",
+)
+MAC_FLOODING = ProblemType(
+    "mac-flooding",
+    "connections",
+    Severity.WARNING,
+    "{count} MAC addresses were evicted: one host has more of them than its containers can need",
+    "MACs in 'weave report' shows the host: look there for a container that floods MAC addresses",
+)
+SPOOFED_DATAGRAMS = ProblemType(
+    "spoofed-datagrams",
+    "connections",
+    Severity.WARNING,
+    "{count} datagrams with the peer name {subject} came from another address and were dropped",
+    "frames are spoofed, or the peer's address changes: set a password, or allow only peers on UDP 6783",
+)
 
 
 def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
@@ -16,11 +61,7 @@ def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
     if filters is None:
         return
     if problem := filters["Problem"]:
-        yield warning(
-            f"pods can spoof their source address, and so bypass network policy: {problem}",
-            "use a kernel with eBPF, and give the router CAP_BPF",
-            key="unguarded",
-        )
+        yield ANTI_SPOOFING_OFF.describe(problem=problem)
     for port in filters.get("Ports", ()):
         if port["AnySource"]:
             continue
@@ -29,43 +70,26 @@ def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
         dropped = f"frames of {f'pod {name}' if name else 'a pod'} were dropped at {port['Port']}"
         checksums = port["Dropped"].get("checksum", 0)
         if checksums >= _MIN_DROPS:
-            yield warning(
-                f"{checksums} {dropped}: they left a checksum to the device that the filter cannot compute",
-                "turn off checksum offload in the pod's sandbox or virtual machine ('ethtool -K eth0 tx off')",
-                key=f"checksum {port['Port']}",
-            )
+            yield CHECKSUM_DROPS.describe(port["Port"], checksums=checksums, dropped=dropped)
         if (count := sum(port["Dropped"].values()) - checksums) >= _MIN_DROPS:
             lasting = (
                 "the annotation weave.works/allowed-sources" if name else "allowedSources in the CNI configuration"
             )
-            yield warning(
-                f"{count} {dropped}: their source addresses are not the pod's",
-                f"if it needs them, 'weave attach --any-source {target}' allows them for this pod, and {lasting} "
-                "for new pods; 'weave npc drops' shows the kinds of frames",
-                key=f"forged {port['Port']}",
-            )
+            yield SPOOFED_SOURCES.describe(port["Port"], count=count, dropped=dropped, target=target, lasting=lasting)
 
 
 def find_mesh_port_drops(host: CheckedHost) -> Iterator[Finding]:
     """Containers that try to connect to routers."""
     count = host.sections.get("Exposure", {}).get("Drops", {}).get("to-mesh-ports", 0)
     if count >= _MIN_DROPS:
-        yield warning(
-            f"containers of this host sent {count} packets to the mesh's ports, which are closed to them",
-            "'tcpdump -ni any port 6783 or udp port 6784' shows the senders; if they are peers, use --peer-bridges",
-            key="mesh-ports",
-        )
+        yield MESH_PORT_DROPS.describe(count=count)
 
 
 def find_mac_flooding(host: CheckedHost) -> Iterator[Finding]:
     """More MAC addresses behind one host than the table holds."""
     count = (host.sections["Router"].get("Frames") or {}).get("mac-evicted", 0)
     if count >= _MIN_DROPS:
-        yield warning(
-            f"{count} MAC addresses were evicted: one host has more of them than its containers can need",
-            "MACs in 'weave report' shows the host: look there for a container that floods MAC addresses",
-            key="mac-evicted",
-        )
+        yield MAC_FLOODING.describe(count=count)
 
 
 def find_spoofed_datagrams(host: CheckedHost) -> Iterator[Finding]:
@@ -73,8 +97,4 @@ def find_spoofed_datagrams(host: CheckedHost) -> Iterator[Finding]:
     for link in host.sections["Router"].get("Sleeve", {}).get("Links") or ():
         count = link["Counts"].get("foreign-address", 0) - link.get("ForeignBeforeMove", 0)
         if count >= _MIN_DROPS:
-            yield warning(
-                f"{count} datagrams with the peer name {link['Peer']} came from another address and were dropped",
-                "frames are spoofed, or the peer's address changes: set a password, or allow only peers on UDP 6783",
-                key=f"foreign {link['Peer']}",
-            )
+            yield SPOOFED_DATAGRAMS.describe(link["Peer"], count=count)

@@ -1,10 +1,12 @@
 """The table of all checks of `weave doctor`. An optional feature has its rows in its own `problems`.
 
-To add one, write a function that takes the `CheckedHost` and yields findings, and give it a row in the table:
+To add one, declare its problem, write a function that yields the findings, and give it a row in the table:
+
+    SWAPPED = ProblemType("ports-swapped", "ports", Severity.ERROR, "{subject} are swapped", "weave connect ...")
 
     def find_swapped_ports(host: CheckedHost) -> Iterator[Finding]:
         if ...:
-            yield error("ports 1 and 2 are swapped", "weave connect --replace ...", fix=swap_ports)
+            yield SWAPPED.describe("ports 1 and 2", fix=swap_ports)
 
     Check("ports", find_swapped_ports, root=True),
 
@@ -82,6 +84,7 @@ CHECKS: tuple[Check, ...] = (
     Check("state", addresses.find_orphaned_addresses, router=True),
     Check("state", inet6.find_ipv4_only_containers, router=True, root=True, watched=False),
     *(check for checks in load_hooks("problems", "CHECKS") for check in checks),
+    Check("state", tasks.find_registered_problems, router=True, watched=False),
 )
 
 # The order in which findings are shown.

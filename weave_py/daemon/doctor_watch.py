@@ -2,7 +2,7 @@
 
 Findings have hysteresis. One counts once two rounds have found it, which hides transient states during a change or a
 start. It is resolved once two successive rounds have missed it, since a connection that keeps failing is sometimes
-between two attempts.
+between two attempts. Problems in the registry are reported while they are set, and their owners log them.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from mesh.base.timers import interval_scale, until_aligned_tick
@@ -18,6 +19,7 @@ from weave_py.bridge.host_changes import HostChanges
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.check_timing import TIMING
 from weave_py.runtime.finding import Finding
+from weave_py.runtime.problems import list_problems
 from weave_py.runtime.report import format_time
 
 if TYPE_CHECKING:
@@ -119,7 +121,7 @@ class DoctorWatch:
     def record_round(self, findings: tuple[Finding, ...], now: float) -> None:
         """Record the findings of one round. `now` is a Unix time."""
         before, self._tracked = self._tracked, {}
-        for finding in findings:
+        for finding in filterfalse(_is_registered, findings):
             key = (finding.check, finding.key or finding.what)
             tracked = before.pop(key, None)
             if tracked is None:
@@ -135,19 +137,36 @@ class DoctorWatch:
             elif tracked.hits >= _ROUNDS_TO_CONFIRM:
                 self._log.info("Resolved: %s", tracked.finding.what)
 
-    def report(self) -> "list[FindingReport]":
-        """The confirmed findings."""
+    def _list_confirmed(self) -> list[_TrackedFinding]:
         return [
-            {
-                "Check": tracked.finding.check,
-                "Severity": tracked.finding.severity.value,
-                "What": tracked.finding.what,
-                "Remedy": tracked.finding.remedy,
-                "Since": format_time(tracked.since),
-            }
+            tracked
             for tracked in self._tracked.values()
-            if tracked.hits >= _ROUNDS_TO_CONFIRM
+            if tracked.hits >= _ROUNDS_TO_CONFIRM and not _is_registered(tracked.finding)
         ]
+
+    def list_findings(self) -> list[Finding]:
+        """The confirmed findings, and the problems that are set."""
+        return [tracked.finding for tracked in self._list_confirmed()] + [record.finding for record in list_problems()]
+
+    def report(self) -> "list[FindingReport]":
+        rows = [_build_row(tracked.finding, tracked.since) for tracked in self._list_confirmed()]
+        rows.extend({**_build_row(record.finding, record.since), "Registered": True} for record in list_problems())
+        return rows
+
+
+def _is_registered(finding: Finding) -> bool:
+    return any(record.finding.key == finding.key or record.finding.what == finding.what for record in list_problems())
+
+
+def _build_row(finding: Finding, since: float) -> "FindingReport":
+    return {
+        "Code": finding.code,
+        "Check": finding.check,
+        "Severity": finding.severity.value,
+        "What": finding.what,
+        "Remedy": finding.remedy,
+        "Since": format_time(since),
+    }
 
 
 def _run_quick_checks(host: CheckedHost, *, same_kernel: bool) -> "CheckResult":

@@ -2,7 +2,7 @@
 
 import errno
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import NotRequired, TypedDict
 
 from linux.errors import HostError
@@ -29,6 +29,7 @@ class CheckResult:
 
 
 class FindingRow(TypedDict):
+    Code: str
     Check: str
     Severity: str
     What: str
@@ -57,7 +58,9 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
         reason = _reason_to_skip(check, host)
         if not reason:
             try:
-                findings += [replace(finding, check=check.subject) for finding in check.run(host)]
+                # A problem that is set in the router may also have been found by a check.
+                known = {finding.what for finding in findings}
+                findings += [finding for finding in check.run(host) if finding.what not in known]
                 checked.add(check.subject)
                 continue
             except (HostError, NftError, OSError) as error:
@@ -65,7 +68,9 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
                 reason = "needs root: run it with sudo" if is_denied else str(error)
         skipped.setdefault(check.subject, reason)
     order = (Severity.ERROR, Severity.WARNING)
-    findings.sort(key=lambda finding: (order.index(finding.severity), SUBJECTS.index(finding.check)))
+    # A newer router may know more subjects.
+    ranks = {subject: rank for rank, subject in enumerate(SUBJECTS)}
+    findings.sort(key=lambda finding: (order.index(finding.severity), ranks.get(finding.check, len(ranks))))
     not_checked = {subject: skipped[subject] for subject in SUBJECTS if subject in skipped and subject not in checked}
     notes = {key: lines for read in load_hooks("problems", "list_notes") for key, lines in read(host).items()}
     return CheckResult(
@@ -96,6 +101,7 @@ def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorD
     document: DoctorDocument = {
         "Findings": [
             {
+                "Code": finding.code,
                 "Check": finding.check,
                 "Severity": finding.severity.value,
                 "What": finding.what,

@@ -7,8 +7,7 @@ from typing import NamedTuple
 from mesh.base.status import MeshStatus
 from weave_py.daemon.readiness import Readiness
 from weave_py.http.messages import Request, Response
-
-_OURSELF = "cannot connect to ourself"
+from weave_py.links.problems.failures import classify_failure
 
 
 class ReadinessProbe(NamedTuple):
@@ -24,7 +23,7 @@ class ReadinessProbe(NamedTuple):
 
     def find_unready_reason(self) -> str:
         """The reason why the router is not ready, or empty if it is."""
-        others = [row for row in self.status().connections if _OURSELF not in row.info]
+        others = [row for row in self.status().connections if classify_failure(row.info).type is not None]
         established = sum(row.state == "established" for row in others)
         mesh = self.readiness.find_unready_reason(len(others), established, addresses=self.ring(), now=time.monotonic())
         return "; ".join(self.failures()) or mesh

@@ -12,7 +12,8 @@ from linux.netlink.links import link_exists, list_bridge_ports
 from weave_py.bridge.ports.docker_port import derive_port_name
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.finding import Finding, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import PluginReport
@@ -25,6 +26,57 @@ _SERVICE, _SOCKET = "weave.service", "weave-docker.socket"
 # From this release on, the engine names the container for which it requests an address.
 _NAMING_RELEASE = 29
 
+DOCKER_PLUGIN_OFF = ProblemType(
+    "docker-plugin-off",
+    "docker",
+    Severity.WARNING,
+    "Docker is installed, and this router does not serve its network plugin",
+    "start the router with --plugin if containers use 'docker run --network weave'",
+)
+DOCKER_NETWORK_REFUSED = ProblemType(
+    "docker-network-refused",
+    "docker",
+    Severity.WARNING,
+    "the router cannot create Docker's network weave: {refusal}",
+    "correct what the engine reports; the router tries again twice a minute",
+)
+DOCKER_NETWORK_WITHOUT_IPV6 = ProblemType(
+    "docker-network-without-ipv6",
+    "docker",
+    Severity.WARNING,
+    "Docker's network weave has no IPv6: it was created before the router knew the prefix",
+    "remove its containers, then: docker network rm weave; the router creates it again with IPv6",
+)
+DOCKER_OTHER_DRIVER = ProblemType(
+    "docker-other-driver",
+    "docker",
+    Severity.WARNING,
+    "Docker's network {subject} has the mesh's IPAM driver and another network driver: a router that starts while"
+    " the engine does not answer frees its containers' addresses",
+    "create it again with -d weavemesh, or without --ipam-driver",
+)
+DOCKER_UNIT_ORDER = ProblemType(
+    "docker-unit-order",
+    "docker",
+    Severity.WARNING,
+    "{service} starts after Docker, which then cannot restart containers of the mesh",
+    f"install weave.service and {_SOCKET} of this release, then: systemctl enable --now {_SOCKET}",
+)
+DOCKER_POOL_OVERLAP = ProblemType(
+    "docker-pool-overlap",
+    "docker",
+    Severity.WARNING,
+    f"Docker creates networks from {{subject}} ({{name}} in /{_SETTINGS}), which overlaps the mesh's {{mesh_range}}",
+    "configure other networks there, and restart Docker; the mesh's range is --ipalloc-range {mesh_range}",
+)
+DOCKER_NO_LIVE_RESTORE = ProblemType(
+    "docker-no-live-restore",
+    "docker",
+    Severity.WARNING,
+    "Docker {version} runs without live-restore: when it restarts, containers may get other addresses",
+    f'add "live-restore": true to /{_SETTINGS}, then: systemctl reload docker',
+)
+
 
 def find_plugin_problems(host: CheckedHost) -> Iterator[Finding]:
     """An engine whose containers cannot use `--network weave`.
@@ -32,35 +84,18 @@ def find_plugin_problems(host: CheckedHost) -> Iterator[Finding]:
     An installed package alone is not a problem: Docker's bridge shows that an engine has run in this network namespace.
     """
     if "Plugin" not in host.sections and any((host.files / path).exists() for path in _ENGINE) and link_exists(_BRIDGE):
-        yield warning(
-            "Docker is installed, and this router does not serve its network plugin",
-            "start the router with --plugin if containers use 'docker run --network weave'",
-            key="docker-plugin",
-        )
+        yield DOCKER_PLUGIN_OFF.describe()
     if "Plugin" in host.sections:
         yield from _check_plugin_networks(host.sections["Plugin"])
 
 
 def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
     if refusal := section.get("NetworkRefusal"):
-        yield warning(
-            f"the router cannot create Docker's network weave: {refusal}",
-            "correct what the engine reports; the router tries again twice a minute",
-            key="docker-network",
-        )
+        yield DOCKER_NETWORK_REFUSED.describe(refusal=refusal)
     if section.get("NetworkLacksIPv6"):
-        yield warning(
-            "Docker's network weave has no IPv6: it was created before the router knew the prefix",
-            "remove its containers, then: docker network rm weave; the router creates it again with IPv6",
-            key="docker-network-ipv6",
-        )
+        yield DOCKER_NETWORK_WITHOUT_IPV6.describe()
     for name in section.get("NetworksOfOtherDrivers") or ():
-        yield warning(
-            f"Docker's network {name} has the mesh's IPAM driver and another network driver: "
-            "a router that starts while the engine does not answer frees its containers' addresses",
-            "create it again with -d weavemesh, or without --ipam-driver",
-            key=f"docker-driver {name}",
-        )
+        yield DOCKER_OTHER_DRIVER.describe(name)
 
 
 def find_wrong_unit_order(host: CheckedHost) -> Iterator[Finding]:
@@ -77,11 +112,7 @@ def find_wrong_unit_order(host: CheckedHost) -> Iterator[Finding]:
     if any(
         "docker.service" in line.partition("=")[2].split() for line in text.splitlines() if line.startswith("After=")
     ):
-        yield warning(
-            f"{service} starts after Docker, which then cannot restart containers of the mesh",
-            f"install weave.service and {_SOCKET} of this release, then: systemctl enable --now {_SOCKET}",
-            key="docker-order",
-        )
+        yield DOCKER_UNIT_ORDER.describe(service=service)
 
 
 def find_overlapping_pools(host: CheckedHost) -> Iterator[Finding]:
@@ -92,11 +123,7 @@ def find_overlapping_pools(host: CheckedHost) -> Iterator[Finding]:
     mesh_range = IPv4Network(ipam["Range"])
     for name, pool in _read_pools(host.files / _SETTINGS):
         if pool.overlaps(mesh_range):
-            yield warning(
-                f"Docker creates networks from {pool} ({name} in /{_SETTINGS}), which overlaps the mesh's {mesh_range}",
-                f"configure other networks there, and restart Docker; the mesh's range is --ipalloc-range {mesh_range}",
-                key=f"docker-pool {pool}",
-            )
+            yield DOCKER_POOL_OVERLAP.describe(str(pool), name=name, mesh_range=mesh_range)
 
 
 def find_missing_live_restore(host: CheckedHost) -> Iterator[Finding]:
@@ -111,11 +138,7 @@ def find_missing_live_restore(host: CheckedHost) -> Iterator[Finding]:
     # An engine refuses live-restore in a Swarm.
     in_swarm = (info.get("Swarm") or {}).get("LocalNodeState") == "active"
     if release.isdecimal() and int(release) < _NAMING_RELEASE and not (info.get("LiveRestoreEnabled") or in_swarm):
-        yield warning(
-            f"Docker {version} runs without live-restore: when it restarts, containers may get other addresses",
-            f'add "live-restore": true to /{_SETTINGS}, then: systemctl reload docker',
-            key="docker-live-restore",
-        )
+        yield DOCKER_NO_LIVE_RESTORE.describe(version=version)
 
 
 async def _query_engine(path: str) -> Mapping[str, Any]:

@@ -3,7 +3,8 @@
 from collections.abc import Iterator, Mapping, Sequence
 
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.finding import Finding, pluralize, warning
+from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.problems import ProblemType
 
 # With `auto`, uncached TCP is expected on most hosts, and worth a finding only once it has cost some CPU seconds.
 _MIN_FRAMES = 1_000_000
@@ -14,6 +15,59 @@ _PROTOCOL_DIFFERENCES = {
     "udp": "a datagram can overtake a fragmented one",
 }
 
+FLOW_CACHE_UNAVAILABLE = ProblemType(
+    "flow-cache-unavailable",
+    "kernel",
+    Severity.WARNING,
+    "the flow cache cannot run, which costs CPU time: {problem}",
+    "fix this and restart the router; or start it with --flow-cache off",
+)
+FLOW_CACHE_SUSPENDED = ProblemType(
+    "flow-cache-suspended",
+    "kernel",
+    Severity.WARNING,
+    "the flow cache is suspended, which costs CPU time: {suspended}",
+    "end that, or start the router with --flow-cache off",
+)
+FLOW_CACHE_FULL = ProblemType(
+    "flow-cache-full",
+    "kernel",
+    Severity.WARNING,
+    "the flow cache's table was full {count} times, which costs CPU time for new TCP connections",
+    "keep the host below 65,536 open connections between containers",
+)
+TCP_NOT_CACHED = ProblemType(
+    "tcp-not-cached", "kernel", Severity.WARNING, "TCP is not cached, which costs CPU time: {tcpproblem}", "{remedy}"
+)
+RULES_NOT_SCANNED = ProblemType(
+    "rules-not-scanned",
+    "kernel",
+    Severity.WARNING,
+    "the flow cache may bypass rules that judge single packets: {problem}",
+    "start the router with --flow-cache auto, which caches nothing that reaches the rule",
+)
+JUDGING_RULE_BYPASSED = ProblemType(
+    "judging-rule-bypassed",
+    "kernel",
+    Severity.WARNING,
+    "the flow cache bypasses {subject}, which judges single packets",
+    "start the router with --flow-cache auto, which caches nothing that reaches the rule",
+)
+COUNTING_RULE_BYPASSED = ProblemType(
+    "counting-rule-bypassed",
+    "kernel",
+    Severity.WARNING,
+    "the flow cache bypasses {subject}, which therefore counts or logs too few packets",
+    "if it must see every packet, start the router with --flow-cache off",
+)
+DIRECT_ROUTING_DROPS = ProblemType(
+    "direct-routing-drops",
+    "kernel",
+    Severity.WARNING,
+    "direct routing has dropped {count} packets that this host routed from its containers to those of a peer",
+    "let the overlay carry them; if the host's routes are wanted, start the router with --direct-routing off",
+)
+
 
 def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
     """Flows take the full path although the flow cache is not turned off."""
@@ -23,24 +77,14 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
     is_required = cache["Mode"] == "on"
     # If there is no fastdp at all, that was chosen or is another check's finding.
     if cache["Problem"] and fastdp and (is_required or "Ports" in cache):
-        yield warning(
-            f"the flow cache cannot run, which costs CPU time: {cache['Problem']}",
-            "fix this and restart the router; or start it with --flow-cache off",
-        )
+        yield FLOW_CACHE_UNAVAILABLE.describe(problem=cache["Problem"])
     if is_required and cache.get("Suspended"):
-        yield warning(
-            f"the flow cache is suspended, which costs CPU time: {cache['Suspended']}",
-            "end that, or start the router with --flow-cache off",
-        )
+        yield FLOW_CACHE_SUSPENDED.describe(suspended=cache["Suspended"])
     if count := cache.get("Counts", {}).get("table-full"):
-        yield warning(
-            f"the flow cache's table was full {count} times, which costs CPU time for new TCP connections",
-            "keep the host below 65,536 open connections between containers",
-            key="the flow cache's table was full",
-        )
+        yield FLOW_CACHE_FULL.describe(count=count)
     frames = sum(fastdp["Counts"].get(name, 0) for name in _FRAME_COUNTERS) if fastdp else 0
     if cache.get("TCPProblem") and (is_required or frames >= _MIN_FRAMES):
-        yield warning(f"TCP is not cached, which costs CPU time: {cache['TCPProblem']}", cache["TCPRemedy"])
+        yield TCP_NOT_CACHED.describe(tcpproblem=cache["TCPProblem"], remedy=cache["TCPRemedy"])
 
 
 def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
@@ -49,27 +93,19 @@ def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:
     if cache is None or not cache["Protocols"]:
         return
     if cache["Mode"] == "on":
-        remedy = "start the router with --flow-cache auto, which caches nothing that reaches the rule"
         if problem := cache.get("RulesProblem"):
-            yield warning(f"the flow cache may bypass rules that judge single packets: {problem}", remedy)
+            yield RULES_NOT_SCANNED.describe(problem=problem)
         for rule in cache.get("JudgingRules", ()):
-            yield warning(f"the flow cache bypasses {rule}, which judges single packets", remedy)
+            yield JUDGING_RULE_BYPASSED.describe(rule)
     for rule in cache.get("CountingRules", ()):
-        yield warning(
-            f"the flow cache bypasses {rule}, which therefore counts or logs too few packets",
-            "if it must see every packet, start the router with --flow-cache off",
-        )
+        yield COUNTING_RULE_BYPASSED.describe(rule)
 
 
 def find_dropped_routed_packets(host: CheckedHost) -> Iterator[Finding]:
     """Direct routing drops what the host itself routes from its containers to those of a peer."""
     fastdp = host.sections.get("Router", {}).get("Fastdp")
     if fastdp and (count := fastdp["Drops"].get("routed-by-host")):
-        yield warning(
-            f"direct routing has dropped {count} packets that this host routed from its containers to those of a peer",
-            "let the overlay carry them; if the host's routes are wanted, start the router with --direct-routing off",
-            key="direct routing has dropped packets",
-        )
+        yield DIRECT_ROUTING_DROPS.describe(count=count)
 
 
 def describe_differences(host: CheckedHost) -> list[str]:

@@ -73,7 +73,8 @@ class ClusterMember(Component):
         self._health = NodeHealth(environment.node, core.ipam, readiness)
         monitoring = core.daemon.get_component(MonitorComponent)
         self._find_nickname = monitoring.monitor.find_nickname
-        monitoring.journal.on_event = JournalEvents(self._events, self._find_nickname).on_entry
+        journal_events = JournalEvents(self._events, self._find_nickname, core.doctor.watch.list_findings)
+        monitoring.journal.on_event = journal_events.on_entry
         universe, dns = IPv4Network(str(core.ipam.universe)), core.dns if environment.registers_pod_names else None
         self._pods = LocalPods(environment.node, universe, dns, self._find_holders, self._events, log)
         self._secret = None

@@ -12,7 +12,8 @@ from typing import Any, NotRequired, TypedDict
 from weave_py.features import load_hooks
 from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInputError, Section, parse_plugin_input
 from weave_py.log import escape_unprintable
-from weave_py.runtime.finding import abbreviate_names, pluralize
+from weave_py.runtime.finding import Finding, Severity, abbreviate_names, pluralize
+from weave_py.runtime.problems import ProblemType
 
 _USAGE = """\
 Usage: weave-kube plugin summarise-doctor [--json] | redact | cluster <step>
@@ -31,11 +32,19 @@ _ROUTER_REMEDIES = {
 _DEFAULT_ROUTER_REMEDY = (
     "read the pod's log and events: kubectl weave logs --node NODE; kubectl -n kube-system get events"
 )
+_NO_ROUTER = ProblemType("router-not-running", "pod", Severity.ERROR, "no router runs: {state}", "{remedy}")
+_NO_DIAGNOSIS = ProblemType(
+    "doctor-did-not-run", "pod", Severity.ERROR, "'weave doctor' did not run: {error}", _DEFAULT_ROUTER_REMEDY
+)
+_UNREADY = ProblemType(
+    "router-not-ready", "pod", Severity.ERROR, "the router runs but is not ready", _DEFAULT_ROUTER_REMEDY
+)
 
 
 class ClusterFinding(TypedDict):
     """A finding of `weave doctor`, with all nodes that have it."""
 
+    Code: str
     Check: str
     Severity: str
     What: str
@@ -123,18 +132,29 @@ def _is_text_list(value: object) -> bool:
 
 
 def _list_findings(node: Section) -> Iterator[ClusterFinding]:
-    def build_error(what: str, remedy: str = _DEFAULT_ROUTER_REMEDY) -> ClusterFinding:
-        return ClusterFinding(Check="pod", Severity="error", What=what, Remedy=remedy, Fixable=False, Nodes=[])
+    def build_error(found: Finding) -> ClusterFinding:
+        return ClusterFinding(
+            Code=found.code,
+            Check=found.check,
+            Severity=found.severity.value,
+            What=found.what,
+            Remedy=found.remedy,
+            Fixable=False,
+            Nodes=[],
+        )
 
     if node.detail not in RUNNING_STATES:
-        yield build_error(f"no router runs: {node.detail}", _ROUTER_REMEDIES.get(node.detail, _DEFAULT_ROUTER_REMEDY))
+        remedy = _ROUTER_REMEDIES.get(node.detail, _DEFAULT_ROUTER_REMEDY)
+        yield build_error(_NO_ROUTER.describe(state=node.detail, remedy=remedy))
     elif (document := _read_diagnosis(node)) is None:
-        yield build_error(f"'weave doctor' did not run: {node.error}")
+        yield build_error(_NO_DIAGNOSIS.describe(error=node.error))
     else:
         if node.detail != "Ready":
-            yield build_error("the router runs but is not ready")
+            yield build_error(_UNREADY.describe())
         for row in document["Findings"]:
             yield ClusterFinding(
+                # The doctor of an older router has no codes.
+                Code=row.get("Code", ""),
                 Check=row["Check"],
                 Severity=row["Severity"],
                 What=row["What"],

@@ -4,7 +4,8 @@ from collections.abc import Iterator
 
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.finding import Finding, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 _REMEDIES = (
     ("the cluster has no node", "set HOSTNAME from spec.nodeName, as deploy/weave-daemonset.yaml does"),
@@ -15,23 +16,90 @@ _REMEDIES = (
 _DEFAULT_REMEDY = "check the API server and the node's connection to it: kubectl get --raw /readyz"
 _MAX_NAMES = 5
 
+CLUSTER_NOT_WATCHED = ProblemType(
+    "cluster-not-watched",
+    "cluster",
+    Severity.ERROR,
+    "this node does not learn of changes in its cluster: {problem}",
+    "{remedy}",
+)
+DETACHED_PODS = ProblemType(
+    "detached-pods",
+    "cluster",
+    Severity.ERROR,
+    "running pods have had no network since an uninstallation: {pods}",
+    "delete them, so that they are created again; until then other pods may get their addresses",
+)
+SECRET_STALE = ProblemType(
+    "secret-stale",
+    "password",
+    Severity.WARNING,
+    "the Secret {name} differs from the mesh's password, so new nodes cannot join",
+    "write the output of 'weave password show', without its line break, or a new password into the Secret",
+    event_reason="PasswordProblem",
+)
+SECRET_MISSING = ProblemType(
+    "secret-missing",
+    "password",
+    Severity.WARNING,
+    "the Secret {name} or its key is missing: this node stays encrypted, but new nodes cannot join",
+    "create it again, with any password in its key {key}; to turn encryption off, see docs/kubernetes-encryption.md",
+    event_reason="PasswordProblem",
+)
+OLD_PASSWORD_ACCEPTED = ProblemType(
+    "old-password-accepted",
+    "password",
+    Severity.WARNING,
+    "an old password is still accepted for {peers}",
+    "start or restart their routers, delete Nodes that are gone, or run 'weave password finish --force'",
+    event_reason="PasswordProblem",
+)
+UNENCRYPTED_ACCEPTED = ProblemType(
+    "unencrypted-accepted",
+    "password",
+    Severity.ERROR,
+    "unencrypted connections are still accepted for {peers}",
+    "start or restart their routers, delete Nodes that are gone, or run 'weave password finish --force'",
+    event_reason="PasswordProblem",
+)
+SECRET_FORBIDDEN = ProblemType(
+    "secret-forbidden",
+    "password",
+    Severity.WARNING,
+    "this node may not read the Secret {name}, so a change takes effect only when its pod restarts",
+    "allow get, list and watch of that Secret, as the Role in deploy/weave-daemonset.yaml does",
+    event_reason="PasswordProblem",
+)
+SECRET_NOT_STORED = ProblemType(
+    "secret-not-stored",
+    "password",
+    Severity.ERROR,
+    "the password in the Secret {name} cannot be stored: {error}",
+    "repair /var/lib/weave's disk",
+    event_reason="PasswordProblem",
+)
+RAW_SOCKETS_UNGUARDED = ProblemType(
+    "raw-sockets-unguarded",
+    "password",
+    Severity.WARNING,
+    "pods with hostNetwork and CAP_NET_RAW can have frames encrypted: {problem}",
+    "drop NET_RAW from such pods, or meet the requirements that docs/security.md lists for them",
+    event_reason="PasswordProblem",
+)
+
 
 def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
     """The API server refuses this node or does not answer, so new and deleted nodes are not noticed."""
     problem = host.sections.get("Cluster", {}).get("Problem")
     if problem:
         remedy = next((remedy for text, remedy in _REMEDIES if text in problem), _DEFAULT_REMEDY)
-        yield error(f"this node does not learn of changes in its cluster: {problem}", remedy, key="cluster")
+        yield CLUSTER_NOT_WATCHED.describe(problem=problem, remedy=remedy)
 
 
 def find_detached_pods(host: CheckedHost) -> Iterator[Finding]:
     """Pods that Kubernetes shows as running have no port on the bridge."""
     if pods := host.sections.get("Cluster", {}).get("DetachedPods"):
-        yield error(
-            f"running pods have had no network since an uninstallation: {_abbreviate_names(pods)}",
-            "delete them, so that they are created again; until then other pods may get their addresses",
-            key="detached",
-        )
+        yield DETACHED_PODS.describe(pods=_abbreviate_names(pods))
 
 
 def _abbreviate_names(names: list[str]) -> str:
@@ -46,32 +114,19 @@ def find_secret_problems(host: CheckedHost) -> Iterator[Finding]:
     secret = cluster["Secret"]
     name, waiting = secret["Name"], secret["Waiting"]
     peers = _abbreviate_names(waiting)
-    remedy = "start or restart their routers, delete Nodes that are gone, or run 'weave password finish --force'"
     match secret["State"]:
         case SecretState.STALE:
-            yield warning(
-                f"the Secret {name} differs from the mesh's password, so new nodes cannot join",
-                "write the output of 'weave password show', without its line break, or a new password into the Secret",
-            )
+            yield SECRET_STALE.describe(name=name)
         case SecretState.MISSING:
-            yield warning(
-                f"the Secret {name} or its key is missing: this node stays encrypted, but new nodes cannot join",
-                f"create it again, with any password in its key {SecretKey.parse(name).key}; "
-                "to turn encryption off, see docs/kubernetes-encryption.md",
-            )
+            yield SECRET_MISSING.describe(name=name, key=SecretKey.parse(name).key)
         case SecretState.ROTATING if waiting:
-            yield warning(f"an old password is still accepted for {peers}", remedy, key="rotating")
+            yield OLD_PASSWORD_ACCEPTED.describe(peers=peers)
         case SecretState.ENCRYPTING if waiting:
-            yield error(f"unencrypted connections are still accepted for {peers}", remedy, key="encrypting")
+            yield UNENCRYPTED_ACCEPTED.describe(peers=peers)
         case SecretState.FORBIDDEN:
-            yield warning(
-                f"this node may not read the Secret {name}, so a change takes effect only when its pod restarts",
-                "allow get, list and watch of that Secret, as the Role in deploy/weave-daemonset.yaml does",
-            )
+            yield SECRET_FORBIDDEN.describe(name=name)
         case SecretState.NOT_STORED:
-            yield error(
-                f"the password in the Secret {name} cannot be stored: {secret['Error']}", "repair /var/lib/weave's disk"
-            )
+            yield SECRET_NOT_STORED.describe(name=name, error=secret["Error"])
 
 
 def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
@@ -80,10 +135,7 @@ def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
     Without a password that is no finding, since such a pod can write the tunnel's packets to the underlay.
     """
     if (guard := host.sections.get("RawSocketGuard")) and guard["Problem"] and host.sections["Router"]["Encryption"]:
-        yield warning(
-            f"pods with hostNetwork and CAP_NET_RAW can have frames encrypted: {guard['Problem']}",
-            "drop NET_RAW from such pods, or meet the requirements that docs/security.md lists for them",
-        )
+        yield RAW_SOCKETS_UNGUARDED.describe(problem=guard["Problem"])
 
 
 CHECKS = (

@@ -28,7 +28,7 @@ def diff_states(
     current, previous = dict(select_fields("finding:", after)), dict(select_fields("finding:", before))
     for key in current.keys() - previous.keys():
         severity, check, what, remedy = coerce_values(current[key], "", "", "", "")
-        yield StoredEvent(now, "finding", "", f"{check}: {what}; remedy: {remedy}", "", str(severity))
+        yield StoredEvent(now, "finding", "", format_finding(str(check), str(what), str(remedy)), "", str(severity))
     for key in previous.keys() - current.keys():
         severity, check, what = coerce_values(previous[key], "", "", "")
         yield StoredEvent(now, "finding", "", f"no longer {check}: {what}", str(severity), "")
@@ -40,6 +40,10 @@ def diff_states(
         )
     if "policy" in before and new[2] != old[2]:
         yield StoredEvent(now, "policy", "", f"foreign changes of the rules were undone: {new[2]} so far")
+
+
+def format_finding(check: str, what: str, remedy: str) -> str:
+    return f"{check}: {what}; remedy: {remedy}"
 
 
 def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, str]) -> Iterator[StoredEvent]:
@@ -93,6 +97,12 @@ def _is_punched(link: FieldValue | None) -> bool:
 def _encode_link(link: FieldValue | None) -> str:
     """A link's state, data path, reason, MTU and encryption as JSON, from which the web UI replays the past."""
     return "" if link is None else json.dumps((*link[:5], "punched") if _is_punched(link) else link[:5])
+
+
+def has_data_path(event: StoredEvent) -> bool:
+    """Whether the link that has come up in this event carries frames."""
+    state, path = coerce_values(json.loads(event.after), "", "")
+    return state == "established" and path != "none"
 
 
 def _diff_address_space(before: FieldValue | None, after: FieldValue | None, now: float) -> Iterator[StoredEvent]:

@@ -25,6 +25,7 @@ from mesh.overlay.peer_paths import PeerPath, find_peer_path
 from mesh.topology.peers import PeerEntry
 from mesh.topology.relays import RelayChooser
 from weave_py import __version__
+from weave_py.links.problems.failures import CUT_OFF
 from weave_py.monitor import wire
 from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.codec import MonitorCodec
@@ -37,7 +38,6 @@ from weave_py.monitor.silence import SilentPeers
 from weave_py.monitor.store import StateStore
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import AnyUpdate, Fields
-from weave_py.runtime.finding import CUT_OFF
 from weave_py.store.events import StoredEvent
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ _DORMANT_ECHO_S = 600.0
 _ECHO_DELAY_S = 0.4
 _RTT_SAMPLES = 3
 # The monitor shows this finding at once: the doctor's rounds take a minute to confirm it.
-_CUT_OFF = NodeFinding("error", "connections", CUT_OFF.what, CUT_OFF.remedy)
+_CUT_OFF = NodeFinding("error", "connections", CUT_OFF.text, CUT_OFF.remedy)
 # The rate limits on queries: the burst and the rate for one peer, and the rate for all. Probes have their own buckets.
 _QUERY_BURST, QUERIES_PER_S, QUERIES_OF_ALL_PER_S = 20, 10, 50
 _MAX_ANSWERING = 256

@@ -3,7 +3,45 @@
 from collections.abc import Iterator
 
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error, pluralize, warning
+from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.problems import ProblemType
+
+NO_DNS_UPSTREAM = ProblemType(
+    "no-dns-upstream",
+    "names",
+    Severity.WARNING,
+    "there is no upstream name server: containers resolve only names of the overlay",
+    "launch with --dns-upstream, or with a --resolv-conf FILE that lists a server other than this router",
+)
+DNS_NOT_STARTED = ProblemType(
+    "dns-not-started",
+    "names",
+    Severity.ERROR,
+    "{what}",
+    "{remedy}; 'ss -lnp sport = 53' shows it",
+    summary="the DNS server cannot listen",
+)
+DNS_CLIENTS_REFUSED = ProblemType(
+    "dns-clients-refused",
+    "names",
+    Severity.WARNING,
+    "DNS queries from {clients} were refused: they are outside the container networks",
+    "to allow them, launch with --dns-clients NETWORK; otherwise block port 53 for these clients",
+)
+DNS_RECORDS_REFUSED = ProblemType(
+    "dns-records-refused",
+    "names",
+    Severity.WARNING,
+    "refused {records} of peers: there are too many, or they are not valid text",
+    "'weave status dns' shows which host registers them",
+)
+DNS_RATE_LIMIT = ProblemType(
+    "dns-rate-limit",
+    "names",
+    Severity.WARNING,
+    "{clients} exceeded the rate limit for DNS queries",
+    "check what runs there: it may query in a loop, or need its own cache",
+)
 
 
 def find_missing_upstream(host: CheckedHost) -> Iterator[Finding]:
@@ -14,10 +52,7 @@ def find_missing_upstream(host: CheckedHost) -> Iterator[Finding]:
         return
     # On any other port, the client is a DNS server rather than containers, and it resolves other names itself.
     if not dns["Upstream"] and str(dns.get("Address") or ":53").endswith(":53"):
-        yield warning(
-            "there is no upstream name server: containers resolve only names of the overlay",
-            "launch with --dns-upstream, or with a --resolv-conf FILE that lists a server other than this router",
-        )
+        yield NO_DNS_UPSTREAM.describe()
 
 
 def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
@@ -27,20 +62,10 @@ def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
         return
     if problem := dns.get("Error"):
         what, _, remedy = problem.partition("; ")
-        yield error(what, f"{remedy}; 'ss -lnp sport = 53' shows it")
+        yield DNS_NOT_STARTED.describe(what=what, remedy=remedy)
     if clients := dns.get("RefusedClients"):
-        yield warning(
-            f"DNS queries from {', '.join(clients)} were refused: they are outside the container networks",
-            "to allow them, launch with --dns-clients NETWORK; otherwise block port 53 for these clients",
-        )
+        yield DNS_CLIENTS_REFUSED.describe(clients=", ".join(clients))
     if refused := dns.get("Counts", {}).get("names-refused"):
-        yield warning(
-            f"refused {pluralize(refused, 'DNS record')} of peers: there are too many, or they are not valid text",
-            "'weave status dns' shows which host registers them",
-            key="names refused",
-        )
+        yield DNS_RECORDS_REFUSED.describe(records=pluralize(refused, "DNS record"))
     if clients := dns.get("LimitedClients"):
-        yield warning(
-            f"{', '.join(clients)} exceeded the rate limit for DNS queries",
-            "check what runs there: it may query in a loop, or need its own cache",
-        )
+        yield DNS_RATE_LIMIT.describe(clients=", ".join(clients))

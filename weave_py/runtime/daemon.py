@@ -9,13 +9,15 @@ from mesh.base.names import PeerName
 from weave_py.http.messages import HttpRoutes
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
 from weave_py.runtime.metrics import MetricFamily
+from weave_py.runtime.problems import list_problems
 from weave_py.runtime.supervisor import Supervisor
 from weave_py.runtime.timing import TIMING
 
 # The report's established order, which differs from the start order. Sections that are not listed come last.
 SECTION_ORDER = (
     *("Ready", "Version", "VersionCheck", "Router", "IPAM", "DNS", "Exposure", "Agreement", "Multicast", "Bindings"),
-    *("State", "HTTP", "Problems", "Log", "Findings", "Bridge", "Remarks", "Listener", "RawSocketGuard", "CNI"),
+    *("State", "HTTP", "Problems", "FailedTasks", "Log", "Findings"),
+    *("Bridge", "Remarks", "Listener", "RawSocketGuard", "CNI"),
     *("Plugin", "Cluster", "ClusterSet", "FlowCache", "RouteExport", "Silent", "CutOff"),
 )
 T = TypeVar("T")
@@ -97,7 +99,9 @@ class Daemon:
         return {subject: digest for component in self._components for subject, digest in component.digests().items()}
 
     def list_failures(self) -> list[str]:
-        return [failure for component in self._components for failure in component.list_failures()]
+        failures = [failure for component in self._components for failure in component.list_failures()]
+        problems = [record.finding.what for record in list_problems() if record.type.fails_ready]
+        return failures + [problem for problem in problems if problem not in failures]
 
     def on_peer_gone(self, name: PeerName) -> None:
         for component in self._components:

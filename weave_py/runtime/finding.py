@@ -3,16 +3,14 @@
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
-from functools import partial
 from typing import TYPE_CHECKING
-
-from mesh.base.text import sanitise_text
 
 if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
 
 # Findings quote names of interfaces, processes and files, which may be any bytes. A remedy may list hundreds of routes.
 MAX_CHARACTERS = 1 << 16
+DEFAULT_EVENT_REASON = "ProblemFound"
 
 
 class Severity(StrEnum):
@@ -27,7 +25,7 @@ class Finding:
     """`what` states the problem in one line, with its values. `remedy` is a single command where possible.
 
     `key` identifies the finding while numbers in `what` change; it defaults to `what`. `fix` repairs the problem safely
-    and returns what it did; `weave doctor --fix` calls it as root. `check` is filled in from the table.
+    and returns what it did; `weave doctor --fix` calls it as root. `ProblemType.describe` creates findings.
     """
 
     severity: Severity
@@ -37,15 +35,7 @@ class Finding:
     fix: Callable[[], str] | None = field(default=None, compare=False, repr=False)
     check: str = ""
     code: str = ""
-
-
-def _create_finding(
-    severity: Severity, what: str, remedy: str, *, key: str = "", fix: Callable[[], str] | None = None
-) -> Finding:
-    return Finding(severity, sanitise_text(what, MAX_CHARACTERS), sanitise_text(remedy, MAX_CHARACTERS), key, fix)
-
-
-error, warning = partial(_create_finding, Severity.ERROR), partial(_create_finding, Severity.WARNING)
+    event_reason: str = DEFAULT_EVENT_REASON
 
 
 def is_absence_a_fault(ipam: "IpamReport", *, on_kubernetes: bool) -> bool:
@@ -61,10 +51,3 @@ def pluralize(count: int, noun: str) -> str:
 def abbreviate_names(names: list[str], limit: int = 6) -> str:
     """`a, b, c`, or `a, b and 7 more`."""
     return ", ".join(names[:limit]) + (f" and {len(names) - limit} more" if len(names) > limit else "")
-
-
-# The mesh monitor shows this finding, too.
-CUT_OFF = error(
-    "all peers have stopped answering this host",
-    "check this host's uplink, gateway and firewall; if they work, the peers or their networks are down",
-)

@@ -6,6 +6,8 @@
     with problem.catch_errors(HostError, table=table):
         write_routes(table)
 
+A check of the doctor sets nothing: it yields `UNWRITTEN.describe(...)` for what it finds.
+
 A process has one registry, as it has one log, so that code which runs before any component exists can use it too.
 Programs decide by a problem's code. Its wording may change in any release.
 """
@@ -17,7 +19,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 from mesh.base.text import sanitise_text
-from weave_py.runtime.finding import MAX_CHARACTERS, Finding, Severity
+from weave_py.runtime.finding import DEFAULT_EVENT_REASON, MAX_CHARACTERS, Finding, Severity
 
 
 class ProblemType(NamedTuple):
@@ -28,8 +30,12 @@ class ProblemType(NamedTuple):
     severity: Severity
     text: str
     remedy: str
-    event_reason: str = "ProblemFound"
+    event_reason: str = DEFAULT_EVENT_REASON
     fails_ready: bool = False
+    # For the reference, if `text` consists of values only.
+    summary: str = ""
+    # The types of a group are states of one problem, which the doctor tracks as one while it alternates between them.
+    group: str = ""
 
     def describe(self, subject: str = "", *, fix: Callable[[], str] | None = None, **values: object) -> Finding:
         """Return one occurrence. `subject` tells it from others of this type, and stays while the values change."""
@@ -37,7 +43,8 @@ class ProblemType(NamedTuple):
             sanitise_text(template.format(subject=subject, **values), MAX_CHARACTERS)
             for template in (self.text, self.remedy)
         )
-        return Finding(self.severity, what, remedy, f"{self.code} {subject}", fix, self.check, self.code)
+        key = f"{self.group or self.code} {subject}"
+        return Finding(self.severity, what, remedy, key, fix, self.check, self.code, self.event_reason)
 
 
 class ProblemRecord(NamedTuple):

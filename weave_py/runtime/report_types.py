@@ -332,6 +332,8 @@ class StateReport(TypedDict):
 
 
 class FindingReport(TypedDict):
+    Code: str
+    Registered: NotRequired[bool]  # set by the code that has the problem, and not found by a check
     Check: str
     Severity: str
     What: str
@@ -411,6 +413,7 @@ class Report(TypedDict, total=False):
     HTTP: HttpReport
     Problems: list[str]  # one line for each task that failed
     Log: LogReport
+    FailedTasks: list[str]  # the task of each of `Problems`, if there are any
     Findings: list[FindingReport]
     Bridge: BridgeReport
     Remarks: list[str]  # settings that are valid but probably a mistake

@@ -177,7 +177,8 @@ class Supervisor(Component):
     # --- status ---
 
     def report(self, detail: Detail) -> Report:
-        return {"Problems": [problem for problem, until in self._problems.values() if self._clock() < until]}
+        problems = {name: text for name, (text, until) in self._problems.items() if self._clock() < until}
+        return {"Problems": list(problems.values()), "FailedTasks": list(problems)} if problems else {"Problems": []}
 
     def metrics(self) -> Iterable[MetricFamily]:
         yield counter("weave_task_failures", "Unexpected errors of background tasks.", self._failure_counts, "task")

@@ -32,10 +32,19 @@ from weave_py.npc import problems as policy
 from weave_py.runtime import status_text
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.exposition import render_metrics
-from weave_py.runtime.finding import Finding, Severity, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 from weave_py.runtime.report import format_time
 
 HEALTHY = "uniform-3"
+
+
+def warning(what: str, remedy: str, fix: Any = None) -> Finding:
+    return ProblemType("sample", "kernel", Severity.WARNING, what, remedy).describe(what, fix=fix)
+
+
+def error(what: str, remedy: str) -> Finding:
+    return ProblemType("sample", "ports", Severity.ERROR, what, remedy).describe(what)
 
 
 def report(name: str = HEALTHY, **parts: Any) -> dict[str, Any]:
@@ -302,7 +311,7 @@ def test_findings_are_sorted_by_severity_and_escaped() -> None:
     ]
     document = build_document(run_checks(CheckedHost(), checks))
     assert [finding["Severity"] for finding in document["Findings"]] == ["error", "warning"]
-    assert set(document["Findings"][0]) == {"Check", "Severity", "What", "Remedy", "Fixable"}
+    assert set(document["Findings"][0]) == {"Code", "Check", "Severity", "What", "Remedy", "Fixable"}
     lines = format_document(document).splitlines()
     assert len(lines) == 5 and "\x1b" not in format_document(document)
     assert json.loads(json.dumps(document)) == document

@@ -27,10 +27,10 @@ class Recorder(EventRecorder):
         self.events.append((subject.name, reason, message))
 
 
-def replay(*states: Any) -> list[tuple[str, str]]:
+def replay(*states: Any, findings: Any = ()) -> list[tuple[str, str]]:
     """The reasons and messages of the Events for a node's successive states."""
     recorder = Recorder()
-    journal = JournalEvents(recorder, {"p2": "n2"}.__getitem__)
+    journal = JournalEvents(recorder, {"p2": "n2"}.__getitem__, lambda: findings)
     for before, after in zip(({}, *states), states, strict=False):
         for entry in diff_states(before, after, 0, {} if "link:p2" in after else {"p2": "EOF"}):
             journal.on_entry(entry)
@@ -67,7 +67,7 @@ def failed(info: str) -> dict[str, Any]:
 def test_finding_becomes_an_event_with_its_remedy(find: Any, report: Any, reason: str) -> None:
     (finding,) = find(CheckedHost(report=report))
     (subject,) = [check.subject for check in CHECKS if find in check]
-    assert replay({"finding:1": ("error", subject, finding.what, finding.remedy)}, {}) == [
+    assert replay({"finding:1": ("error", subject, finding.what, finding.remedy)}, {}, findings=[finding]) == [
         (reason, f"{finding.what}; remedy: {finding.remedy}"),
         ("ProblemResolved", f"resolved: {finding.what}"),
     ]

@@ -11,13 +11,13 @@ from tests.mesh.faults import Shape
 from tests.mesh.nat.test_traversal import start_vpc
 from tests.weave_py.runtime.paths import BEHIND_NAT, ESTABLISHED, FAILED, make_path, make_report
 from weave_py.addresses.problems import find_ring_problems
+from weave_py.links.problems.failures import CUT_OFF
 from weave_py.links.problems.mesh import find_failed_connections, find_one_sided_links
 from weave_py.links.problems.paths import find_blocked_udp, find_lossy_links, find_nat_relays
 from weave_py.monitor.live import UpdateFeed
 from weave_py.monitor.mesh import Health
 from weave_py.monitor.text import build_document
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import CUT_OFF
 
 HUB, OFFICE, LAPTOP = 1, 2, 3
 SLEEPER = make_path("direct")["Peer"]
@@ -68,7 +68,7 @@ def test_host_that_reaches_nobody_is_broken_and_does_not_blame_the_others(on_kub
     isolate(mesh, LAPTOP)
     assert summarize(monitor).startswith("1 node, 0 links")
     assert not any(node["Links"] for node in build_document(monitor.list_shown_nodes(), LAPTOP, 0.0)["Nodes"])
-    assert list_problems(monitor) == [(LAPTOP, CUT_OFF.what)]
+    assert list_problems(monitor) == [(LAPTOP, CUT_OFF.text)]
     rows = feed.update(monitor.list_shown_nodes(), [], 0.0)["nodes"]
     assert [(row["health"], row["ways"].strip()) for row in rows if not row["gone"]] == [(Health.BROKEN, "")]
     mesh.heal()
@@ -213,4 +213,4 @@ def test_doctor_misses_the_range_of_a_silent_peer_if_scarce_or_on_kubernetes(ple
     entries = [{"Peer": SLEEPER, "Nickname": "b", "Size": 64, "IsKnownPeer": True}]
     report = make_report(ESTABLISHED) | {"IPAM": {"Entries": entries, "RangeNumIPs": 256, "Plentiful": plentiful}}
     assert not examine(report | cluster) and len(examine(report | cluster, "")) == missed
-    assert examine(report | cluster | {"CutOff": True}, "") == [CUT_OFF.what]
+    assert examine(report | cluster | {"CutOff": True}, "") == [CUT_OFF.text]

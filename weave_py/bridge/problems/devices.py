@@ -11,23 +11,65 @@ from weave_py.bridge.device import DEFAULT_BRIDGE, RESERVED_PREFIXES
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.bridge.vxlan import per_peer
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 # Repeated repairs of one kernel object within this time indicate interference by another program.
 _REPAIR_WINDOW_S = 3600.0
 # This many recent repairs of one object mean that another program keeps changing it.
 _MIN_REPAIRS = 3
 
+BRIDGE_NOT_RESTORED = ProblemType(
+    "bridge-not-restored",
+    "bridge",
+    Severity.ERROR,
+    "{subject}",
+    "remove the cause; the router then restores it by itself",
+    summary="the router cannot restore a device, an address or a rule",
+)
+BRIDGE_MISSING = ProblemType(
+    "bridge-missing",
+    "bridge",
+    Severity.ERROR,
+    "bridge {bridge} is missing",
+    "the router restores it within 2 s; if not, its log has the reason",
+)
+BRIDGE_ADDRESS_MISSING = ProblemType(
+    "bridge-address-missing", "bridge", Severity.ERROR, "bridge {bridge} lacks its address {subject}", "{remedy}"
+)
+ROUTER_PORT_MISSING = ProblemType(
+    "router-port-missing",
+    "bridge",
+    Severity.ERROR,
+    f"the router's port {TAP_NAME} was removed",
+    "the router restores it within 2 s; if not, its log has the reason",
+)
+INHERITED_ADDRESS = ProblemType(
+    "inherited-address",
+    "bridge",
+    Severity.WARNING,
+    "bridge {bridge} had {subject} before this router started, outside the range {range}: if a previous cluster "
+    "left it, another host may have it as well",
+    "if it is not needed: weave hide {subject}",
+)
+BRIDGE_INTERFERENCE = ProblemType(
+    "bridge-interference",
+    "bridge",
+    Severity.WARNING,
+    "another program keeps changing bridge {bridge}: {subject}, {count} times",
+    "if it is systemd-networkd: printf '[Match]\\nName={names}\\n[Link]\\nUnmanaged=yes\\n' > "
+    "/etc/systemd/network/05-weave.network && networkctl reload",
+)
+
 
 def find_missing_objects(host: CheckedHost) -> Iterator[Finding]:
     """The router's missing devices and addresses, and the kernel objects that it fails to restore."""
     failures = host.sections.get("Bridge", {}).get("Failures", [])
     for failure in failures:
-        yield error(failure, "remove the cause; the router then restores it by itself")
-    remedy = "the router restores it within 2 s; if not, its log has the reason"
+        yield BRIDGE_NOT_RESTORED.describe(failure)
     link = get_link(host.bridge)
     if link is None:
-        yield error(f"bridge {host.bridge} is missing", remedy)
+        yield BRIDGE_MISSING.describe(bridge=host.bridge)
         return
     exposure, present = host.sections.get("Exposure"), list_addresses(link.index)
     expected = [*(row["Address"] for row in exposure["Addresses"]), exposure["NamesAddress"]] if exposure else []
@@ -36,9 +78,11 @@ def find_missing_objects(host: CheckedHost) -> Iterator[Finding]:
     for address in dict.fromkeys(expected):
         if address and address not in present:
             choice = f"if it has moved to another host: weave hide {address}; otherwise: weave expose {address}"
-            yield error(f"bridge {host.bridge} lacks its address {address}", choice if address in found else remedy)
+            yield BRIDGE_ADDRESS_MISSING.describe(
+                address, bridge=host.bridge, remedy=choice if address in found else BRIDGE_MISSING.remedy
+            )
     if get_link(TAP_NAME) is None and not any(TAP_NAME in failure for failure in failures):
-        yield error(f"the router's port {TAP_NAME} was removed", remedy)
+        yield ROUTER_PORT_MISSING.describe()
 
 
 def find_inherited_addresses(host: CheckedHost) -> Iterator[Finding]:
@@ -48,11 +92,7 @@ def find_inherited_addresses(host: CheckedHost) -> Iterator[Finding]:
         return
     for address in host.sections.get("Exposure", {}).get("Found", ()):
         if not IPv4Interface(address).network.overlaps(IPv4Network(ipam["Range"])):
-            yield warning(
-                f"bridge {host.bridge} had {address} before this router started, outside the range {ipam['Range']}: "
-                "if a previous cluster left it, another host may have it as well",
-                f"if it is not needed: weave hide {address}",
-            )
+            yield INHERITED_ADDRESS.describe(address, bridge=host.bridge, range=ipam["Range"])
 
 
 def find_interference(host: CheckedHost) -> Iterator[Finding]:
@@ -64,12 +104,7 @@ def find_interference(host: CheckedHost) -> Iterator[Finding]:
     names = " ".join((DEFAULT_BRIDGE, *patterns, f"vxlan-{host.port + 1}"))
     for what, count in recent.items():
         if count >= _MIN_REPAIRS:
-            yield warning(
-                f"another program keeps changing bridge {host.bridge}: {what}, {count} times",
-                f"if it is systemd-networkd: printf '[Match]\\nName={names}\\n[Link]\\nUnmanaged=yes\\n' "
-                "> /etc/systemd/network/05-weave.network && networkctl reload",
-                key=f"disturbed {what}",
-            )
+            yield BRIDGE_INTERFERENCE.describe(what, bridge=host.bridge, count=count, names=names)
 
 
 def _seconds_since(timestamp: str) -> float:

@@ -6,8 +6,35 @@ from ipaddress import ip_address
 from linux.netlink.links import get_link, list_addresses, list_host_addresses
 from mesh.base.underlay import is_public
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, abbreviate_names, pluralize, warning
+from weave_py.runtime.finding import Finding, Severity, abbreviate_names, pluralize
+from weave_py.runtime.problems import ProblemType
 from weave_py.store.last_start import UNVERIFIED, UNVERIFIED_REMEDY, read_record
+
+ENCRYPTION_UNVERIFIED = ProblemType(
+    "encryption-unverified",
+    "password",
+    Severity.WARNING,
+    UNVERIFIED,
+    f"{UNVERIFIED_REMEDY}; otherwise this ends with the next start",
+    event_reason="PasswordProblem",
+)
+OPEN_MESH = ProblemType(
+    "open-mesh",
+    "password",
+    Severity.WARNING,
+    "the mesh is open to unencrypted peers on a public address: anybody who reaches port {port} of {public} can "
+    "join without a password",
+    "{remedy}",
+    event_reason="PasswordProblem",
+)
+PACKETS_NOT_ROUTED = ProblemType(
+    "packets-not-routed",
+    "routes",
+    Severity.WARNING,
+    "refused to route {packets} of other machines into the mesh",
+    "if they may enter it without the password, start the router with --route-from {networks}; otherwise remove "
+    "their route through this host",
+)
 
 
 def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
@@ -16,7 +43,7 @@ def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
     if listener is None or listener["RequiresPassword"]:
         return
     if (start := read_record(host.prefix)) is not None and start.is_unverified:
-        yield warning(UNVERIFIED, f"{UNVERIFIED_REMEDY}; otherwise this ends with the next start")
+        yield ENCRYPTION_UNVERIFIED.describe()
     is_bound = listener["Host"] and not ip_address(listener["Host"]).is_unspecified
     addresses = {listener["Host"]} if is_bound else _list_underlay_addresses(host.bridge)
     if (nat := router.get("NAT")) and nat["BehindNAT"] and nat["AcceptsConnections"]:
@@ -27,8 +54,7 @@ def find_open_mesh(host: CheckedHost) -> Iterator[Finding]:
             remedy = "once all peers have the password, restart this router without --password-optional"
         elif "Cluster" in host.sections:
             remedy = "turn encryption on: see docs/kubernetes-encryption.md"
-        what = f"anybody who reaches port {router['Port']} of {abbreviate_names(public)} can join without a password"
-        yield warning(f"the mesh is open to unencrypted peers on a public address: {what}", remedy, key="open mesh")
+        yield OPEN_MESH.describe(port=router["Port"], public=abbreviate_names(public), remedy=remedy)
 
 
 def find_unrouted_packets(host: CheckedHost) -> Iterator[Finding]:
@@ -36,12 +62,7 @@ def find_unrouted_packets(host: CheckedHost) -> Iterator[Finding]:
     exposure = host.sections.get("Exposure")
     if exposure is not None and (count := exposure.get("NotRouted")):
         networks = ",".join([*(exposure.get("RouteFrom") or ()), "NETWORK"])
-        yield warning(
-            f"refused to route {pluralize(count, 'packet')} of other machines into the mesh",
-            f"if they may enter it without the password, start the router with --route-from {networks}; "
-            "otherwise remove their route through this host",
-            key="not routed",
-        )
+        yield PACKETS_NOT_ROUTED.describe(packets=pluralize(count, "packet"), networks=networks)
 
 
 def _list_underlay_addresses(bridge: str) -> set[str]:

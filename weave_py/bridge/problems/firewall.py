@@ -18,11 +18,84 @@ from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.bridge.firewall.underlay_bridges import OpenReason
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.check_timing import TIMING
-from weave_py.runtime.finding import Finding, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 _DNS_PORT = 53
 _PERSIST = "add the rule to /etc/nftables.conf as well"
 _DELETE_UFW_RULE = "unless that is intended, find the rule with ufw status numbered, and run ufw delete NUMBER"
+
+FORWARD_CHAIN_DROPS = ProblemType(
+    "forward-chain-drops",
+    "forwarding",
+    Severity.WARNING,
+    "{subject}",
+    "{remedy}",
+    summary="another program's forward chain drops containers' packets",
+)
+SHARED_BRIDGE = ProblemType(
+    "shared-bridge",
+    "firewall",
+    Severity.WARNING,
+    "containers on {subject} reach the mesh's ports, since a virtual machine is on that bridge",
+    "move the containers to another bridge; if you trust them, use --peer-bridges {subject}",
+)
+BRIDGE_WITHOUT_ZONE = ProblemType(
+    "bridge-without-zone",
+    "firewall",
+    Severity.ERROR,
+    "firewalld has {bridge} in no zone: containers reach neither each other nor this host's DNS server",
+    "firewall-cmd {add} && firewall-cmd --permanent {add}",
+)
+UFW_POLICY_DROPS_DNS = ProblemType(
+    "ufw-policy-drops-dns",
+    "firewall",
+    Severity.ERROR,
+    "ufw drops containers' DNS queries to this host on {bridge}",
+    "{remedy}",
+)
+UFW_RULE_DROPS_DNS = ProblemType(
+    "ufw-rule-drops-dns",
+    "firewall",
+    Severity.ERROR,
+    "ufw drops containers' DNS queries to this host on {bridge}",
+    _DELETE_UFW_RULE,
+)
+IPTABLES_DROPS_DNS = ProblemType(
+    "iptables-drops-dns",
+    "firewall",
+    Severity.ERROR,
+    "chain ip filter INPUT drops containers' DNS queries to this host on {bridge}",
+    "{remedy}",
+)
+CHAIN_DROPS_DNS = ProblemType(
+    "chain-drops-dns",
+    "firewall",
+    Severity.ERROR,
+    "chain {subject} drops containers' DNS queries to this host",
+    f"{_PERSIST}: {{remedy}}",
+)
+CHAIN_BLOCKS_PEERS = ProblemType(
+    "chain-blocks-peers",
+    "firewall",
+    Severity.WARNING,
+    "chain {subject} blocks the routers of other hosts: TCP port {port} is closed",
+    f"{_PERSIST}: {{remedy}}",
+)
+FIREWALLD_BLOCKS_PEERS = ProblemType(
+    "firewalld-blocks-peers",
+    "firewall",
+    Severity.WARNING,
+    "firewalld blocks the routers of other hosts: TCP port {port} is closed",
+    "firewall-cmd {add} && firewall-cmd --permanent {add}",
+)
+UFW_BLOCKS_PEERS = ProblemType(
+    "ufw-blocks-peers",
+    "firewall",
+    Severity.WARNING,
+    "ufw blocks the routers of other hosts: TCP port {port} is closed",
+    "{remedy}",
+)
 
 
 def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
@@ -37,17 +110,14 @@ def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
     for line in lines:
         what, _, remedy = line.partition(": ")
         fix = partial(_run_commands, *remedy.split(" && ")) if remedy.startswith("nft ") else None
-        yield warning(what, remedy, fix=fix)
+        yield FORWARD_CHAIN_DROPS.describe(what, remedy=remedy, fix=fix)
 
 
 def find_shared_bridges(host: CheckedHost) -> Iterator[Finding]:
     """Bridges that are exempt from filtering for their virtual machines, and therefore for their containers too."""
     for bridge in host.sections.get("Exposure", {}).get("OpenBridges", ()):
         if bridge["Reason"] == OpenReason.VIRTUAL_MACHINE and bridge["HasContainers"]:
-            yield warning(
-                f"containers on {bridge['Name']} reach the mesh's ports, since a virtual machine is on that bridge",
-                f"move the containers to another bridge; if you trust them, use --peer-bridges {bridge['Name']}",
-            )
+            yield SHARED_BRIDGE.describe(bridge["Name"])
 
 
 def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
@@ -58,9 +128,9 @@ def find_unzoned_bridge(host: CheckedHost) -> Iterator[Finding]:
     if any(_matches_bridge(host.bridge, "firewalld", chain, Family.INET) for chain in chains):
         return
     add = f"--zone=trusted --add-interface={host.bridge}"
-    yield error(
-        f"firewalld has {host.bridge} in no zone: containers reach neither each other nor this host's DNS server",
-        f"firewall-cmd {add} && firewall-cmd --permanent {add}",
+    yield BRIDGE_WITHOUT_ZONE.describe(
+        bridge=host.bridge,
+        add=add,
         fix=partial(_run_commands, f"firewall-cmd {add}", f"firewall-cmd --permanent {add}"),
     )
 
@@ -71,18 +141,17 @@ def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
     chain = by_name.get("ip filter INPUT")
     if chain is None or (host.report is not None and not host.sections.get("DNS")):
         return
-    what = f"drops containers' DNS queries to this host on {host.bridge}"
     if ufw.is_active():
         obstacle = ufw.find_container_obstacle(host.bridge, _DNS_PORT)
         if obstacle is ufw.Obstacle.POLICY:
             command = f"ufw allow in on {host.bridge} to any port 53"
-            yield error(f"ufw {what}", command, fix=partial(_run_commands, command))
+            yield UFW_POLICY_DROPS_DNS.describe(bridge=host.bridge, remedy=command, fix=partial(_run_commands, command))
         elif obstacle:
-            yield error(f"ufw {what}", _DELETE_UFW_RULE)
+            yield UFW_RULE_DROPS_DNS.describe(bridge=host.bridge)
     elif drop := _find_dns_drop(chain, host.bridge):
         remedy = drop.format_iptables_remedy(*(f"-i {host.bridge} -p {name} --dport 53" for name in ("udp", "tcp")))
         fix = partial(_run_commands, *remedy.split(" && ")) if drop.is_policy else None
-        yield error(f"chain ip filter INPUT {what}", remedy, fix=fix)
+        yield IPTABLES_DROPS_DNS.describe(bridge=host.bridge, remedy=remedy, fix=fix)
 
 
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
@@ -92,32 +161,28 @@ def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
         name = foreign_filters.format_chain(chain)
         if host.sections.get("DNS") and (drop := _find_dns_drop(chain, host.bridge)):
             remedy = drop.format_nft_remedy(f"iifname {host.bridge} meta l4proto {{ tcp, udp }} th dport 53")
-            yield error(
-                f"chain {name} drops containers' DNS queries to this host",
-                f"{_PERSIST}: {remedy}",
-                fix=partial(_run_commands, remedy) if drop.is_policy else None,
+            yield CHAIN_DROPS_DNS.describe(
+                name, remedy=remedy, fix=partial(_run_commands, remedy) if drop.is_policy else None
             )
         may_block = unproven and not foreign_filters.accepts_peer_traffic(chain, host.bridge, host.port)
         if may_block and (drop := find_input_drop(chain, host.bridge, host.port, from_bridge=False)):
             remedy = drop.format_nft_remedy(f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
-            yield warning(
-                f"chain {name} blocks the routers of other hosts: TCP port {host.port} is closed",
-                f"{_PERSIST}: {remedy}",
-            )
+            yield CHAIN_BLOCKS_PEERS.describe(name, port=host.port, remedy=remedy)
 
 
 def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
     """firewalld or ufw block the routers of other hosts, as both do by default."""
     if _has_inbound(host):
         return
-    what = f"blocks the routers of other hosts: TCP port {host.port} is closed"
     udp_ports = f"{host.port}{{}}{host.port + 1}/udp"
     if "firewalld" in readback.list_tables(Family.INET) and not _firewalld_admits(host):
         add = f"--add-port={host.port}/tcp --add-port={udp_ports.format('-')}"
-        yield warning(f"firewalld {what}", f"firewall-cmd {add} && firewall-cmd --permanent {add}")
+        yield FIREWALLD_BLOCKS_PEERS.describe(port=host.port, add=add)
     if ufw.is_active() and (obstacle := ufw.find_peer_obstacle(host.bridge, host.port)):
         allow = f"ufw allow {host.port}/tcp && ufw allow {udp_ports.format(':')}"
-        yield warning(f"ufw {what}", allow if obstacle is ufw.Obstacle.POLICY else _DELETE_UFW_RULE)
+        yield UFW_BLOCKS_PEERS.describe(
+            port=host.port, remedy=allow if obstacle is ufw.Obstacle.POLICY else _DELETE_UFW_RULE
+        )
 
 
 def _find_dns_drop(chain: readback.BaseChain, bridge: str) -> Drop | None:

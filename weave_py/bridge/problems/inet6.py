@@ -7,12 +7,51 @@ from pathlib import Path
 from linux.netlink.routes6 import has_default_route6
 from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error, pluralize, warning
+from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.problems import ProblemType
 
 _FORWARDING = Path("/proc/sys/net/ipv6/conf/all/forwarding")
 _UNIQUE_LOCAL = IPv6Network("fc00::/7")
 # The smallest MTU for IPv6 (RFC 8200, section 5).
 _MIN_MTU = 1280
+
+IPV6_FORWARDING_OFF = ProblemType(
+    "ipv6-forwarding-off",
+    "routes",
+    Severity.ERROR,
+    "net.ipv6.conf.all.forwarding is 0: containers reach neither services nor other networks by IPv6",
+    "sysctl -w net.ipv6.conf.UPLINK.accept_ra=2 net.ipv6.conf.all.forwarding=1, in this order: the reverse order "
+    "removes this host's default route",
+)
+NO_IPV6_DEFAULT_ROUTE = ProblemType(
+    "no-ipv6-default-route",
+    "routes",
+    Severity.WARNING,
+    "this host has no IPv6 default route: its pods reach IPv6 services, but the host itself does not",
+    "ip -6 route add SERVICE_RANGE dev lo, with the API server's --service-cluster-ip-range",
+)
+PUBLIC_IPV6_PREFIX = ProblemType(
+    "public-ipv6-prefix",
+    "mtu",
+    Severity.WARNING,
+    "--ipalloc-range6 {text} is a public prefix: without an IPv6 route to the Internet, applications wait for a "
+    "timeout before they use IPv4",
+    "use a unique local prefix (fd…) on all hosts, or auto",
+)
+BRIDGE_MTU_BELOW_IPV6 = ProblemType(
+    "bridge-mtu-below-ipv6",
+    "mtu",
+    Severity.ERROR,
+    f"the MTU of {{bridge}} is {{mtu}}: IPv6 needs {_MIN_MTU}",
+    "raise the MTU of the network between the hosts, or remove --ipalloc-range6",
+)
+CONTAINERS_WITHOUT_IPV6 = ProblemType(
+    "containers-without-ipv6",
+    "state",
+    Severity.WARNING,
+    "{containers} without IPv6, such as {example}: IPv6 was enabled after they were attached",
+    "run 'weave attach CONTAINER' again; recreate pods",
+)
 
 
 def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
@@ -20,19 +59,11 @@ def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
     if not host.sections.get("Exposure", {}).get("IPv6"):
         return
     if _FORWARDING.exists() and _FORWARDING.read_text().strip() == "0":
-        yield error(
-            "net.ipv6.conf.all.forwarding is 0: containers reach neither services nor other networks by IPv6",
-            "sysctl -w net.ipv6.conf.UPLINK.accept_ra=2 net.ipv6.conf.all.forwarding=1, in this order: the reverse "
-            "order removes this host's default route",
-            fix=_enable_forwarding,
-        )
+        yield IPV6_FORWARDING_OFF.describe(fix=_enable_forwarding)
     # Only Kubernetes has service addresses, which need a route; podman uses CNI too.
     is_node = "Cluster" in host.sections or (host.files / "var/lib/kubelet").is_dir()
     if is_node and host.sections.get("CNI", {}).get("Calls", {}).get("ADD") and not has_default_route6():
-        yield warning(
-            "this host has no IPv6 default route: its pods reach IPv6 services, but the host itself does not",
-            "ip -6 route add SERVICE_RANGE dev lo, with the API server's --service-cluster-ip-range",
-        )
+        yield NO_IPV6_DEFAULT_ROUTE.describe()
 
 
 def _enable_forwarding() -> str:
@@ -47,18 +78,11 @@ def find_unusable_prefix(host: CheckedHost) -> Iterator[Finding]:
     if not text:
         return
     if not IPv6Network(text).subnet_of(_UNIQUE_LOCAL):
-        yield warning(
-            f"--ipalloc-range6 {text} is a public prefix: without an IPv6 route to the Internet, "
-            "applications wait for a timeout before they use IPv4",
-            "use a unique local prefix (fd…) on all hosts, or auto",
-        )
+        yield PUBLIC_IPV6_PREFIX.describe(text=text)
     fastdp = host.sections["Router"].get("Fastdp")
     mtu = fastdp["MTU"] if fastdp else _MIN_MTU
     if mtu < _MIN_MTU:
-        yield error(
-            f"the MTU of {host.bridge} is {mtu}: IPv6 needs {_MIN_MTU}",
-            "raise the MTU of the network between the hosts, or remove --ipalloc-range6",
-        )
+        yield BRIDGE_MTU_BELOW_IPV6.describe(bridge=host.bridge, mtu=mtu)
 
 
 def find_ipv4_only_containers(host: CheckedHost) -> Iterator[Finding]:
@@ -79,9 +103,4 @@ def find_ipv4_only_containers(host: CheckedHost) -> Iterator[Finding]:
         and not any(":" in cidr for cidr in container.cidrs)
     ]
     if idents:
-        yield warning(
-            f"{pluralize(len(idents), 'container')} without IPv6, such as {idents[0][:12]}: "
-            "IPv6 was enabled after they were attached",
-            "run 'weave attach CONTAINER' again; recreate pods",
-            key="only IPv4",
-        )
+        yield CONTAINERS_WITHOUT_IPV6.describe(containers=pluralize(len(idents), "container"), example=idents[0][:12])

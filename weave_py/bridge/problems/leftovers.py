@@ -18,12 +18,35 @@ from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
 from weave_py.bridge.firewall.iptables import list_legacy_chains
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 _PAGE = "docs/coming-from-other-networks.md"
 _DEFAULT_RANGE = "10.32.0.0/12"
 # The tables of iptables.
 _TABLES = ("filter", "nat", "mangle", "raw")
+
+OTHER_NETWORK_LEFTOVERS = ProblemType(
+    "other-network-leftovers",
+    "leftovers",
+    Severity.WARNING,
+    "{subject} was installed here and left {leftovers}",
+    f"if they are not used ({_PAGE}): {{removal}}",
+)
+DEFAULT_RANGE_OVERLAP = ProblemType(
+    "default-range-overlap",
+    "routes",
+    Severity.WARNING,
+    "{conflict}: 'weave launch' refuses its default range",
+    "{remedy}",
+)
+RANGE_OVERLAP = ProblemType(
+    "range-overlap",
+    "routes",
+    Severity.ERROR,
+    "{conflict}: this host cannot reach containers in that network",
+    "{remedy}",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,10 +99,8 @@ def find_other_networks(host: CheckedHost) -> Iterator[Finding]:
             leftovers.append("eBPF programs")
             removal.append(f"rm -r {host.files / network.programs}")
         if leftovers and not _is_running(network.agent):
-            yield warning(
-                f"{network.name} was installed here and left {' and '.join(leftovers)}",
-                f"if they are not used ({_PAGE}): {' && '.join(removal)}",
-                key=network.name,
+            yield OTHER_NETWORK_LEFTOVERS.describe(
+                network.name, leftovers=" and ".join(leftovers), removal=" && ".join(removal)
             )
 
 
@@ -119,7 +140,7 @@ def find_overlapping_routes(host: CheckedHost) -> Iterator[Finding]:
     if conflict is None:
         return
     if host.report is None:
-        yield warning(f"{conflict}: 'weave launch' refuses its default range", conflict.remedy)
+        yield DEFAULT_RANGE_OVERLAP.describe(conflict=conflict, remedy=conflict.remedy)
     else:
         remedy = conflict.remedy if conflict.is_underlay else conflict.removal
-        yield error(f"{conflict}: this host cannot reach containers in that network", remedy)
+        yield RANGE_OVERLAP.describe(conflict=conflict, remedy=remedy)

@@ -14,19 +14,50 @@ from weave_py.bridge.policy_routes import DivertedNetwork
 from weave_py.config.flags import Flags
 from weave_py.config.values import parse_fwmark
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 from weave_py.store.last_start import read_record
+
+CONTAINERS_DIVERTED = ProblemType(
+    "containers-diverted",
+    "routes",
+    Severity.ERROR,
+    "traffic from this host to containers in {subject} {where}, not by {bridge}: a rule of 'ip rule', perhaps of "
+    "a VPN, takes precedence",
+    "{remedy}",
+)
+PEER_BEHIND_BRIDGE = ProblemType(
+    "peer-behind-bridge",
+    "routes",
+    Severity.ERROR,
+    "the route to the peer {subject} enters {bridge}, so the mesh cannot use it",
+    "add --fwmark to WEAVE_FLAGS in /etc/default/weave, and exempt that mark with 'ip rule': see docs/exit-node.md",
+)
+ROUTE_GATEWAY_ABSENT = ProblemType(
+    "route-gateway-absent",
+    "routes",
+    Severity.WARNING,
+    "the route to {destination} leads through {gateway}, an address of {peer}({nickname}), which cannot be reached",
+    "start the router there, or delete the route; 'ip route show table all' lists it",
+)
+FORWARDING_OFF = ProblemType(
+    "forwarding-off",
+    "routes",
+    Severity.ERROR,
+    "{setting} is 0: containers reach each other, but neither services nor other networks",
+    "sysctl -w {setting}=1 && {command}",
+)
 
 
 def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
     """Policy routing, for example of a VPN, takes precedence over the route to the bridge."""
     for detour in policy_routes.find_diverted_networks(host.bridge):
         where = f"leaves by {detour.interface}" if detour.interface else "is dropped"
-        yield error(
-            f"traffic from this host to containers in {detour.network} {where}, not by {host.bridge}: "
-            "a rule of 'ip rule', perhaps of a VPN, takes precedence",
-            " ".join(detour.remedy),
-            key=f"detour {detour.network}",
+        yield CONTAINERS_DIVERTED.describe(
+            str(detour.network),
+            where=where,
+            bridge=host.bridge,
+            remedy=" ".join(detour.remedy),
             fix=partial(_add_bypass_rule, detour),
         )
 
@@ -47,11 +78,7 @@ def find_peers_behind_bridge(host: CheckedHost) -> Iterator[Finding]:
         with contextlib.suppress(ValueError), as_host_error("unable to look up routes"), Rtnetlink() as kernel:
             route = kernel.resolve_route(ip_address(host_of(row["Address"])), mark=mark)
             if route is not None and route.ifindex == link.index and route.gateway:
-                yield error(
-                    f"the route to the peer {row['Address']} enters {host.bridge}, so the mesh cannot use it",
-                    "add --fwmark to WEAVE_FLAGS in /etc/default/weave, and exempt that mark with 'ip rule': "
-                    "see docs/exit-node.md",
-                )
+                yield PEER_BEHIND_BRIDGE.describe(row["Address"], bridge=host.bridge)
 
 
 def find_absent_gateways(host: CheckedHost) -> Iterator[Finding]:
@@ -65,10 +92,12 @@ def find_absent_gateways(host: CheckedHost) -> Iterator[Finding]:
     for route in routes:
         for entry in absent:
             if route.gateway is not None and 0 <= int(route.gateway) - int(IPv4Address(entry["Token"])) < entry["Size"]:
-                yield warning(
-                    f"the route to {route.destination} leads through {route.gateway}, an address of "
-                    f"{entry['Peer']}({entry['Nickname']}), which cannot be reached",
-                    "start the router there, or delete the route; 'ip route show table all' lists it",
+                yield ROUTE_GATEWAY_ABSENT.describe(
+                    f"{route.destination} {route.gateway}",
+                    destination=route.destination,
+                    gateway=route.gateway,
+                    peer=entry["Peer"],
+                    nickname=entry["Nickname"],
                 )
 
 
@@ -82,10 +111,8 @@ def find_disabled_forwarding(host: CheckedHost) -> Iterator[Finding]:
     pods = host.sections.get("CNI", {}).get("Calls", {}).get("ADD")
     setting = policy_routes.find_disabled_forwarding(host.bridge) if is_gateway or pods else ""
     if setting:
-        yield error(
-            f"{setting} is 0: containers reach each other, but neither services nor other networks",
-            f"sysctl -w {setting}=1 && {_persist_command(setting)}",
-            fix=partial(_enable_forwarding, setting),
+        yield FORWARDING_OFF.describe(
+            setting=setting, command=_persist_command(setting), fix=partial(_enable_forwarding, setting)
         )
 
 

@@ -3,7 +3,37 @@
 from collections.abc import Iterator
 
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, pluralize, warning
+from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.problems import ProblemType
+
+HTTP_UNKNOWN_HOST = ProblemType(
+    "http-unknown-host",
+    "connections",
+    Severity.WARNING,
+    "refused {requests} with the unknown Host header {name!r}",
+    "if that is this host's name, use --http-names {pod}; otherwise a web page is attempting DNS rebinding",
+)
+HTTP_NOT_ROOT = ProblemType(
+    "http-not-root",
+    "connections",
+    Severity.WARNING,
+    "refused {changes} to this router, since only root may make changes",
+    "run these commands as root; --http-users all allows all changes except those of the password",
+)
+WEB_SESSION_LIMIT = ProblemType(
+    "web-session-limit",
+    "connections",
+    Severity.WARNING,
+    "refused {sessions}, since the limit of open sessions was reached",
+    "close some browser tabs, or open the web UI of another node",
+)
+HTTP_CONNECTION_LIMIT = ProblemType(
+    "http-connection-limit",
+    "connections",
+    Severity.WARNING,
+    "closed {connections} to make room for others",
+    "'ss -tn' shows clients with many connections to the addresses of --status-addr and --metrics-addr",
+)
 
 
 def find_refused_requests(host: CheckedHost) -> Iterator[Finding]:
@@ -13,27 +43,12 @@ def find_refused_requests(host: CheckedHost) -> Iterator[Finding]:
         return
     counts = http["Refused"]
     if name := http.get("ForeignHost"):
-        yield warning(
-            f"refused {pluralize(counts['foreign-host'], 'HTTP request')} with the unknown Host header {name!r}",
-            f"if that is this host's name, use --http-names {name.rpartition(':')[0] or name}; "
-            "otherwise a web page is attempting DNS rebinding",
-            key="foreign-host",
+        yield HTTP_UNKNOWN_HOST.describe(
+            requests=pluralize(counts["foreign-host"], "HTTP request"), name=name, pod=name.rpartition(":")[0] or name
         )
     if count := counts.get("not-root"):
-        yield warning(
-            f"refused {pluralize(count, 'change')} to this router, since only root may make changes",
-            "run these commands as root; --http-users all allows all changes except those of the password",
-            key="not-root",
-        )
+        yield HTTP_NOT_ROOT.describe(changes=pluralize(count, "change"))
     if count := counts.get("pages"):
-        yield warning(
-            f"refused {pluralize(count, 'web UI session')}, since the limit of open sessions was reached",
-            "close some browser tabs, or open the web UI of another node",
-            key="pages",
-        )
+        yield WEB_SESSION_LIMIT.describe(sessions=pluralize(count, "web UI session"))
     if count := counts.get("connections"):
-        yield warning(
-            f"closed {pluralize(count, 'idle HTTP connection')} to make room for others",
-            "'ss -tn' shows clients with many connections to the addresses of --status-addr and --metrics-addr",
-            key="connections",
-        )
+        yield HTTP_CONNECTION_LIMIT.describe(connections=pluralize(count, "idle HTTP connection"))

@@ -9,17 +9,45 @@ from pathlib import Path
 
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.check_timing import TIMING
-from weave_py.runtime.finding import Finding, Severity, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 _MIN_VERSION = (5, 4)
 _SAMPLE_SYSCTL = Path("/proc/sys/net/ipv4/ip_forward")
 _FEATURES = {
-    "tun": (Severity.ERROR, "load the module: modprobe tun; a container also needs the device /dev/net/tun"),
-    "bridge": (Severity.ERROR, "load the module: modprobe bridge"),
-    "veth": (Severity.ERROR, "load the module: modprobe veth"),
-    "nftables": (Severity.ERROR, "load the module: modprobe nf_tables"),
-    "vxlan": (Severity.WARNING, "load the module: modprobe vxlan; without it frames use sleeve, which costs CPU time"),
+    feature: ProblemType(
+        f"kernel-without-{feature}", "kernel", severity, f"this kernel does not support {feature}: {{reason}}", remedy
+    )
+    for feature, severity, remedy in (
+        ("tun", Severity.ERROR, "load the module: modprobe tun; a container also needs the device /dev/net/tun"),
+        ("bridge", Severity.ERROR, "load the module: modprobe bridge"),
+        ("veth", Severity.ERROR, "load the module: modprobe veth"),
+        ("nftables", Severity.ERROR, "load the module: modprobe nf_tables"),
+        (
+            "vxlan",
+            Severity.WARNING,
+            "load the module: modprobe vxlan; without it frames use sleeve, which costs CPU time",
+        ),
+    )
 }
+
+OLD_KERNEL = ProblemType(
+    "old-kernel", "kernel", Severity.ERROR, "the kernel is {major}.{minor}", "upgrade to Linux {min_version} or later"
+)
+FASTDP_UNAVAILABLE = ProblemType(
+    "fastdp-unavailable",
+    "kernel",
+    Severity.WARNING,
+    "frames use sleeve, which costs CPU time: {problem}",
+    "{remedy}; or start it with --no-fastdp",
+)
+SYSCTLS_READ_ONLY = ProblemType(
+    "sysctls-read-only",
+    "kernel",
+    Severity.WARNING,
+    "/proc/sys cannot be written ({strerror}): interfaces keep the kernel's settings",
+    "on Kubernetes, set appArmorProfile: {{type: Unconfined}} or privileged: true for the container weave",
+)
 
 
 def find_old_kernel(host: CheckedHost, release: str = "") -> Iterator[Finding]:
@@ -27,9 +55,7 @@ def find_old_kernel(host: CheckedHost, release: str = "") -> Iterator[Finding]:
     major, minor = (release or os.uname().release).split(".")[:2]
     version = int(major), int("".join(digit for digit in minor if digit.isdigit()) or 0)
     if version < _MIN_VERSION:
-        yield error(
-            f"the kernel is {major}.{version[1]}", f"upgrade to Linux {'.'.join(map(str, _MIN_VERSION))} or later"
-        )
+        yield OLD_KERNEL.describe(major=major, minor=version[1], min_version=".".join(map(str, _MIN_VERSION)))
 
 
 def find_missing_features(host: CheckedHost) -> Iterator[Finding]:
@@ -46,7 +72,7 @@ def find_disabled_fastdp(host: CheckedHost) -> Iterator[Finding]:
             if "ESP" in problem
             else "fix this and restart the router"
         )
-        yield warning(f"frames use sleeve, which costs CPU time: {problem}", f"{remedy}; or start it with --no-fastdp")
+        yield FASTDP_UNAVAILABLE.describe(problem=problem, remedy=remedy)
 
 
 def find_read_only_sysctls(host: CheckedHost, setting: Path = _SAMPLE_SYSCTL) -> Iterator[Finding]:
@@ -54,17 +80,13 @@ def find_read_only_sysctls(host: CheckedHost, setting: Path = _SAMPLE_SYSCTL) ->
     try:
         setting.open("r+").close()
     except OSError as failure:
-        yield warning(
-            f"/proc/sys cannot be written ({(failure.strerror or '').lower()}): interfaces keep the kernel's settings",
-            "on Kubernetes, set appArmorProfile: {type: Unconfined} or privileged: true for the container weave",
-        )
+        yield SYSCTLS_READ_ONLY.describe(strerror=(failure.strerror or "").lower())
 
 
 def describe_missing_features(reasons: Mapping[str, str]) -> Iterator[Finding]:
     """A finding for each missing feature, with the reason."""
     for feature, reason in reasons.items():
-        severity, remedy = _FEATURES[feature]
-        yield Finding(severity, f"this kernel does not support {feature}: {reason}", remedy)
+        yield _FEATURES[feature].describe(reason=reason)
 
 
 def _probe_features() -> dict[str, str]:

@@ -10,11 +10,27 @@ from linux.netlink.links import link_exists
 from mesh.base.text import sanitise_text
 from weave_py.bridge.vxlan import external
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 from weave_py.runtime.router_process import is_router_process
 
 # The states of a listening socket in /proc/net.
 _LISTEN = {"tcp": "0A", "udp": "07"}
+
+ROUTER_NOT_ANSWERING = ProblemType(
+    "router-not-answering",
+    "ports",
+    Severity.ERROR,
+    "a router (pid {subject}) holds {protocol} port {number}, but does not answer at {control}",
+    "read its log; check WEAVE_HTTP_ADDR; if it is suspended or hangs, continue or restart it",
+)
+PORT_IN_USE = ProblemType(
+    "port-in-use",
+    "ports",
+    Severity.ERROR,
+    "{protocol} port {number} is in use by {owner}",
+    "stop that program, or launch with another {setting}",
+)
 
 
 def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
@@ -35,14 +51,10 @@ def find_used_ports(host: CheckedHost) -> Iterator[Finding]:
             continue
         pid = _find_owner(inode)
         if is_router_process(pid):
-            yield error(
-                f"a router (pid {pid}) holds {protocol} port {number}, but does not answer at {host.control}",
-                "read its log; check WEAVE_HTTP_ADDR; if it is suspended or hangs, continue or restart it",
-            )
+            yield ROUTER_NOT_ANSWERING.describe(pid, protocol=protocol, number=number, control=host.control)
             return
-        yield error(
-            f"{protocol} port {number} is in use by {_describe_owner(pid)}",
-            f"stop that program, or launch with another {setting}",
+        yield PORT_IN_USE.describe(
+            f"{protocol} {number}", protocol=protocol, number=number, owner=_describe_owner(pid), setting=setting
         )
 
 

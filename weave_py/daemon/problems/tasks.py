@@ -3,22 +3,41 @@
 from collections.abc import Iterator
 
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
+
+TASK_FAILED = ProblemType(
+    "task-failed",
+    "state",
+    Severity.ERROR,
+    "in the router, {problem}",
+    "report this bug with the traceback in the router's log; restart the router if a feature has stopped",
+    event_reason="TaskFailed",
+)
+ROUTER_DIED = ProblemType(
+    "router-died",
+    "state",
+    Severity.ERROR,
+    "the router has ended without 'weave stop'",
+    "read the end of its log, then run 'weave launch --resume' with your flags, or 'weave stop' to leave it so",
+)
 
 
 def find_failed_tasks(host: CheckedHost) -> Iterator[Finding]:
     """Report the tasks that ended with an exception, whether or not the router has restarted them."""
-    for problem in host.sections.get("Problems") or ():
-        yield error(
-            f"in the router, {problem}",
-            "report this bug with the traceback in the router's log; restart the router if a feature has stopped",
-            key=problem.partition(" ended with ")[0],
-        )
+    problems = host.sections.get("Problems") or []
+    # Older routers do not name the tasks.
+    for name, problem in zip(host.sections.get("FailedTasks", problems), problems, strict=True):
+        yield TASK_FAILED.describe(name, problem=problem)
+
+
+def find_registered_problems(host: CheckedHost) -> Iterator[Finding]:
+    """The problems that are set in the router. Its other findings are from checks, which the caller runs anew."""
+    for row in host.sections.get("Findings") or ():
+        if row.get("Registered"):
+            yield Finding(Severity(row["Severity"]), row["What"], row["Remedy"], check=row["Check"], code=row["Code"])
 
 
 def find_dead_router(host: CheckedHost) -> Iterator[Finding]:
     if host.router_died:
-        yield error(
-            "the router has ended without 'weave stop'",
-            "read the end of its log, then run 'weave launch --resume' with your flags, or 'weave stop' to leave it so",
-        )
+        yield ROUTER_DIED.describe()

@@ -10,119 +10,138 @@ from ipaddress import ip_address, ip_network
 from typing import TYPE_CHECKING
 
 from mesh.base.names import host_of
-from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import (
+from weave_py.links.problems.failures import (
+    CONNECTION_FAILED,
     CUT_OFF,
-    Finding,
-    error,
-    pluralize,
-    warning,
+    PEER_IN_OVERLAY,
+    PEER_NAME_COLLISION,
+    PEER_SILENT,
+    classify_failure,
 )
+from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ConnectionReport
 
 
-# Parts of the errors of failed connections, with their remedies.
-_TWO_RINGS = "seeded by different peers"
-_SILENT = "it answers neither this host nor a relay"
-_REMEDIES = (
-    (_SILENT, "the host is down, or its uplink or that of this site has failed"),
-    ("connection refused", "check that the router is running there, and that the port is right"),
-    ("i/o timeout", "TCP 6783 is blocked, or the host is down: open the port on both hosts"),
-    ("no route to host", "the host is down, or its network is unreachable from here"),
-    ("network is unreachable", "this host has no route to that address"),
-    ("no such host", "this host cannot resolve the name: correct it, or use an IP address"),
-    ("Unable to decrypt TCP msg", "the passwords differ: give both the same password"),
-    ("no password specificed", "give this router the password that the peer has"),
-    ("peer requested an unencrypted", "give the peer the password"),
-    ("peer names collision", "two hosts have the same peer name: give one of them a --name"),
-    ("no working forwarders", "UDP 6783 is blocked between the hosts: open the port on both"),
-    ("Connection limit reached", "raise --conn-limit on the peer, or use --mesh-degree"),
-    ("Incompatible IP allocation ranges", "launch all hosts with the same --ipalloc-range"),
-    (_TWO_RINGS, "two separate clusters are connected: 'weave reset' and relaunch the hosts of one"),
-    ("Found unknown remote name", "a host changed its name: 'weave forget' the address, and 'weave connect' it again"),
-    ("[72 84 84 80 47]", "a web server has answered, such as a captive portal: sign in there, or correct the port"),
-    ("not dialled", "name an address of that peer with 'weave connect'; addresses that you give are always dialled"),
-    ("clock skew", "correct the clocks: run chrony or systemd-timesyncd on all hosts"),
-)
-_TWO_CLUSTERS_REMEDY = (
-    "two separate clusters are connected: 'weave forget' the address, and join them with 'kubectl weave cluster "
-    "invite'; if it is a node of this cluster, see docs/troubleshooting.md"
-)
-_DEFAULT_REMEDY = "see the log of the router at the other end"
-_OVERLAY_REMEDY = (
-    "this address is in the containers' range, and the overlay cannot carry its own connections: "
-    "'weave forget' it, and use the peer's address in the underlay"
-)
-# Errors that occur in normal operation.
-_HARMLESS = ("cannot connect to ourself",)
 _FAILED = ("failed", "retrying")
-# The mesh's refusal counters that call for action, with their meanings and remedies.
-_REFUSALS = (
-    (
-        "versions-lowered",
-        "a protocol downgrade was detected: something between this host and a peer alters the handshake",
+# The mesh's refusal counters that call for action.
+_REFUSALS = {
+    "versions-lowered": ProblemType(
+        "protocol-downgrade",
+        "connections",
+        Severity.WARNING,
+        "a protocol downgrade was detected: something between this host and a peer alters the handshake ({times})",
         "check proxies and other devices between them, and consider a man-in-the-middle attack",
     ),
-    (
-        "callers-replaced",
-        "idle connections to the mesh's port exhausted the limit of pending handshakes",
+    "callers-replaced": ProblemType(
+        "handshake-limit",
+        "connections",
+        Severity.WARNING,
+        "idle connections to the mesh's port exhausted the limit of pending handshakes ({times})",
         "the log has their addresses: allow only peers to reach TCP 6783",
     ),
-    (
-        "calls-refused",
-        "an address exceeded the rate limit for connections to the mesh's port",
+    "calls-refused": ProblemType(
+        "connection-rate-limit",
+        "connections",
+        Severity.WARNING,
+        "an address exceeded the rate limit for connections to the mesh's port ({times})",
         "the log has the address: allow only peers to reach TCP 6783",
     ),
-    (
-        "peers-refused",
-        "gossip contains more peers than a mesh can have",
+    "peers-refused": ProblemType(
+        "too-many-peers",
+        "connections",
+        Severity.WARNING,
+        "gossip contains more peers than a mesh can have ({times})",
         "a peer sends invalid data: find it in 'weave status peers', and change the password to exclude it",
     ),
-    (
-        "views-refused",
-        "nodes report more state than the mesh monitor can hold",
+    "views-refused": ProblemType(
+        "monitor-state-limit",
+        "connections",
+        Severity.WARNING,
+        "nodes report more state than the mesh monitor can hold ({times})",
         "a peer sends invalid data: find it in 'weave status mesh', and change the password to exclude it",
     ),
-    (
-        "messages-refused",
-        "a peer sent messages that are malformed or too large, and was disconnected",
+    "messages-refused": ProblemType(
+        "malformed-messages",
+        "connections",
+        Severity.WARNING,
+        "a peer sent messages that are malformed or too large, and was disconnected ({times})",
         "the log has its name: upgrade it, or check whether it is compromised",
     ),
-    (
-        "slow-peers",
-        "a peer did not read what this router sent, and was disconnected",
+    "slow-peers": ProblemType(
+        "slow-peer",
+        "connections",
+        Severity.WARNING,
+        "a peer did not read what this router sent, and was disconnected ({times})",
         "the log has its name: check the load of that host, and the network between the hosts",
     ),
+}
+
+CONNECTION_PENDING = ProblemType(
+    "connection-pending",
+    "connections",
+    Severity.WARNING,
+    "the connection to {subject} ({peer}) carries no frames yet",
+    "if this lasts for a minute, UDP 6783 is blocked between the hosts: open the port on both",
 )
-_COLLISION = "peer names collision"
+SUSPECT_PASSWORD = ProblemType(
+    "suspect-password",
+    "settings",
+    Severity.WARNING,
+    "{subject}",
+    "rewrite the password without it, {where}: printf %s 'PASSWORD' > FILE",
+    summary="the password has a character that is probably a mistake",
+)
+DUPLICATE_PEER_NAME = ProblemType(
+    "duplicate-peer-name",
+    "names",
+    Severity.ERROR,
+    "{what}",
+    PEER_NAME_COLLISION.remedy,
+    summary="two hosts have the same peer name",
+)
+ONE_SIDED_LINK = ProblemType(
+    "one-sided-link",
+    "agreement",
+    Severity.WARNING,
+    "{name} lists a connection to {other}, which does not list it",
+    "if this lasts for a minute, compare 'weave status connections' on both hosts",
+)
+DUPLICATE_NICKNAME = ProblemType(
+    "duplicate-nickname",
+    "names",
+    Severity.WARNING,
+    "{count} peers have the nickname {subject}: {names}",
+    "give each host its own --nickname; until then, use peer names with 'weave rmpeer'",
+)
 
 
 def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
     """Connections that have failed, or carry no frames yet. A silent peer is missed only if it was given."""
     silent, paths = host.silent_peers, host.sections["Router"].get("Paths") or ()
     if "CutOff" in host.sections:
-        yield CUT_OFF
+        yield CUT_OFF.describe()
     for address in filter(None, silent.values()):
-        yield _describe_failure(address, _SILENT)
+        yield PEER_SILENT.describe(address, error="it answers neither this host nor a relay")
     # Peers behind one gateway share its address.
     absent = {path["Address"] for path in paths} - {path["Address"] for path in paths if path["Peer"] not in silent}
     for row in _list_connections(host):
         if row["Address"] in absent:
             continue
         info = str(row["Info"])
-        # A peer behind NAT cannot be dialled, which is no error while a relay reaches it.
-        if row["State"] in _FAILED and "dial tcp" in info and _is_relayed_across_nat(row):
-            continue
-        if row["State"] in _FAILED and not any(text in info for text in (*_HARMLESS, _COLLISION)):
-            remedy = _OVERLAY_REMEDY if _is_in_overlay(host, row["Address"]) else ""
-            yield _describe_failure(row["Address"], info, remedy, on_kubernetes="Cluster" in host.sections)
+        if row["State"] in _FAILED:
+            problem, error, while_dialling = classify_failure(info, on_kubernetes="Cluster" in host.sections)
+            # A peer behind NAT cannot be dialled, which is no error while a relay reaches it.
+            if problem is None or problem is PEER_NAME_COLLISION or (while_dialling and _is_relayed_across_nat(row)):
+                continue
+            if _is_in_overlay(host, row["Address"]):
+                problem = PEER_IN_OVERLAY
+            yield problem.describe(row["Address"], error=error)
         elif row["State"] == "pending":
-            yield warning(
-                f"the connection to {row['Address']} ({info.split()[-1]}) carries no frames yet",
-                "if this lasts for a minute, UDP 6783 is blocked between the hosts: open the port on both",
-            )
+            yield CONNECTION_PENDING.describe(row["Address"], peer=info.split()[-1])
 
 
 def _is_in_overlay(host: CheckedHost, address: str) -> bool:
@@ -140,13 +159,13 @@ def _is_relayed_across_nat(row: "ConnectionReport") -> bool:
 
 def explain_failed_connections(rows: Iterable[tuple[str, str, str]]) -> str:
     """One line on the most informative failure among a Kubernetes node's connections (address, state, text), if any."""
-    findings = [
-        _describe_failure(address, info, on_kubernetes=True)
-        for address, state, info in rows
-        if state in _FAILED and not any(text in info for text in _HARMLESS)
-    ]
-    # A peer that answers and refuses reveals more about this router than one that is down.
-    cause = min(findings, key=lambda found: ("dial tcp" in found.what, found.remedy == _DEFAULT_REMEDY), default=None)
+    ranks: dict[Finding, tuple[bool, bool]] = {}
+    for address, state, info in rows:
+        problem, error, while_dialling = classify_failure(info, on_kubernetes=True)
+        if state in _FAILED and problem is not None:
+            # A peer that answers and refuses reveals more about this router than one that is down.
+            ranks[problem.describe(address, error=error)] = while_dialling, problem is CONNECTION_FAILED
+    cause = min(ranks, key=ranks.__getitem__, default=None)
     return "" if cause is None else f"{cause.what}; {cause.remedy}"
 
 
@@ -154,14 +173,14 @@ def find_suspect_settings(host: CheckedHost) -> Iterator[Finding]:
     """Settings that are valid but probably a mistake."""
     where = "in the Secret" if "Secret" in host.sections.get("Cluster", {}) else "on all hosts"
     for remark in host.sections.get("Remarks") or ():
-        yield warning(remark, f"rewrite the password without it, {where}: printf %s 'PASSWORD' > FILE")
+        yield SUSPECT_PASSWORD.describe(remark, where=where)
 
 
 def find_collision_errors(host: CheckedHost) -> Iterator[Finding]:
     """Connections that failed because both ends have the same peer name."""
     for row in _list_connections(host):
-        if row["State"] in _FAILED and _COLLISION in row["Info"]:
-            yield _describe_failure(row["Address"], row["Info"])
+        if row["State"] in _FAILED and (failure := classify_failure(row["Info"])).type is PEER_NAME_COLLISION:
+            yield PEER_NAME_COLLISION.describe(row["Address"], error=failure.error)
 
 
 def find_name_collisions(host: CheckedHost) -> Iterator[Finding]:
@@ -171,24 +190,15 @@ def find_name_collisions(host: CheckedHost) -> Iterator[Finding]:
         name, hosts = row["Name"], " and ".join(row["Addresses"])
         ours = name == router["Name"]
         what = f"{hosts} has the peer name of this host, {name}" if ours else f"{hosts} both have the peer name {name}"
-        yield error(what, _find_remedy(_COLLISION), key=f"namesake {name}")
+        yield DUPLICATE_PEER_NAME.describe(name, what=what)
 
 
 def find_refusals(host: CheckedHost) -> Iterator[Finding]:
     """Refused connections and messages that an operator should know about."""
     counts = host.sections["Router"].get("Guards") or {}
-    for counter, what, remedy in _REFUSALS:
+    for counter, problem in _REFUSALS.items():
         if count := counts.get(counter):
-            yield warning(f"{what} ({pluralize(count, 'time')})", remedy, key=f"guard {counter}")
-
-
-def _find_remedy(info: str) -> str:
-    return next((remedy for text, remedy in _REMEDIES if text in info), _DEFAULT_REMEDY)
-
-
-def _describe_failure(address: str, info: str, remedy: str = "", *, on_kubernetes: bool = False) -> Finding:
-    remedy = remedy or (_TWO_CLUSTERS_REMEDY if on_kubernetes and _TWO_RINGS in info else _find_remedy(info))
-    return error(f"no connection to {address}: {info.partition(', retry: ')[0]}", remedy, key=f"connection {address}")
+            yield problem.describe(times=pluralize(count, "time"))
 
 
 def _list_connections(host: CheckedHost) -> "list[ConnectionReport]":
@@ -205,10 +215,7 @@ def find_one_sided_links(host: CheckedHost) -> Iterator[Finding]:
     for name, links in sorted(lists.items()):
         for other in sorted(links & lists.keys()):
             if name not in lists[other]:
-                yield warning(
-                    f"{labels[name]} lists a connection to {labels[other]}, which does not list it",
-                    "if this lasts for a minute, compare 'weave status connections' on both hosts",
-                )
+                yield ONE_SIDED_LINK.describe(f"{name} {other}", name=labels[name], other=labels[other])
 
 
 def find_duplicate_nicknames(host: CheckedHost) -> Iterator[Finding]:
@@ -217,7 +224,4 @@ def find_duplicate_nicknames(host: CheckedHost) -> Iterator[Finding]:
     for nickname, count in sorted(Counter(peer["NickName"] for peer in peers).items()):
         if count > 1:
             names = ", ".join(sorted(peer["Name"] for peer in peers if peer["NickName"] == nickname))
-            yield warning(
-                f"{count} peers have the nickname {nickname}: {names}",
-                "give each host its own --nickname; until then, use peer names with 'weave rmpeer'",
-            )
+            yield DUPLICATE_NICKNAME.describe(nickname, count=count, names=names)

@@ -1,5 +1,6 @@
 """Checks that the connections carry packets of the bridge's MTU, and that peers take them. Sizes are in bytes."""
 
+import re
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -10,7 +11,8 @@ from mesh.overlay.icmp import IPV6_MIN_MTU
 from sleeve.pmtu import MIN_MTU
 from weave_py.bridge.device import MAX_TAP_MTU
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, error, warning
+from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ConnectionReport
@@ -18,6 +20,42 @@ if TYPE_CHECKING:
 # What sleeve adds to a packet over IPv4, without and with encryption (docs/protocol/sleeve.md, "Path MTU").
 _SLEEVE_BYTES, _ENCRYPTED_SLEEVE_BYTES = 62, 86
 _UNDERLAY = "the MTU of the network between the hosts, or of the tunnel that connects them"
+
+BRIDGE_MTU_TOO_LARGE = ProblemType(
+    "bridge-mtu-too-large",
+    "mtu",
+    Severity.WARNING,
+    "the bridge has MTU {bridge_mtu}, but {connection} carries {mtu} bytes",
+    "{remedy}",
+)
+MTU_BLACK_HOLE = ProblemType(
+    "mtu-black-hole",
+    "mtu",
+    Severity.ERROR,
+    "{subject} carries small packets only: probes of {mtu} bytes are lost",
+    f"allow large UDP packets between the hosts: check firewalls, and {_UNDERLAY}",
+)
+LINK_MTU_BELOW_IPV6 = ProblemType(
+    "link-mtu-below-ipv6",
+    "mtu",
+    Severity.WARNING,
+    f"{{subject}} carries {{mtu}} bytes; IPv6 needs {IPV6_MIN_MTU}, so its packets are fragmented",
+    f"raise {_UNDERLAY}, from {{path_mtu}} to {{needed}} or more",
+)
+PEER_MTU_SMALLER = ProblemType(
+    "peer-mtu-smaller",
+    "mtu",
+    Severity.ERROR,
+    "{mtus}: that host drops larger packets",
+    "launch both hosts with --mtu {mtu}, or upgrade that router",
+)
+PEER_MTU_LARGER = ProblemType(
+    "peer-mtu-larger",
+    "mtu",
+    Severity.ERROR,
+    "{mtus}: without eBPF, this host drops larger packets",
+    PEER_MTU_SMALLER.remedy,
+)
 
 
 def find_oversized_bridge(host: CheckedHost) -> Iterator[Finding]:
@@ -39,8 +77,8 @@ def compare_bridge_mtu(host: CheckedHost, bridge_mtu: int) -> Iterator[Finding]:
         remedy = f"launch all hosts with --mtu {largest_mtu}, or {remedy}"
     else:
         remedy += f"; an --mtu below {IPV6_MIN_MTU} would disable IPv6 in containers"
-    yield warning(
-        f"the bridge has MTU {bridge_mtu}, but {_describe_connection(row)} carries {_read_mtu(row)} bytes", remedy
+    yield BRIDGE_MTU_TOO_LARGE.describe(
+        bridge_mtu=bridge_mtu, connection=_describe_connection(row), mtu=_read_mtu(row), remedy=remedy
     )
 
 
@@ -50,16 +88,14 @@ def find_narrow_links(host: CheckedHost) -> Iterator[Finding]:
     unverified = {link["Peer"] for link in links if not link["MTUVerified"]}
     for row in _list_established(host):
         mtu = _read_mtu(row)
-        if mtu <= MIN_MTU and row["Info"].split()[-1].partition("(")[0] in unverified:
-            yield error(
-                f"{_describe_connection(row)} carries small packets only: probes of {mtu} bytes are lost",
-                f"allow large UDP packets between the hosts: check firewalls, and {_UNDERLAY}",
-            )
+        if mtu <= MIN_MTU and _read_peer_name(row) in unverified:
+            yield MTU_BLACK_HOLE.describe(_describe_connection(row), mtu=mtu)
         elif mtu < IPV6_MIN_MTU:
-            yield warning(
-                f"{_describe_connection(row)} carries {mtu} bytes; IPv6 needs {IPV6_MIN_MTU}, "
-                "so its packets are fragmented",
-                f"raise {_UNDERLAY}, from {_path_mtu(row)} to {IPV6_MIN_MTU + _preferred_overhead(host, row)} or more",
+            yield LINK_MTU_BELOW_IPV6.describe(
+                _describe_connection(row),
+                mtu=mtu,
+                path_mtu=_path_mtu(row),
+                needed=IPV6_MIN_MTU + _preferred_overhead(host, row),
             )
 
 
@@ -73,11 +109,10 @@ def find_unequal_mtus(host: CheckedHost) -> Iterator[Finding]:
         # A router of an earlier release may have made the report.
         peer_mtu = link.get("PeerMTU", 0)
         mtus = f"{link['Peer']} at {link['Address']} has MTU {peer_mtu}, and this host {own_mtu}"
-        remedy = f"launch both hosts with --mtu {min(own_mtu, peer_mtu)}, or upgrade that router"
         if 0 < peer_mtu < own_mtu and not link["PeerFitsPackets"]:
-            yield error(f"{mtus}: that host drops larger packets", remedy)
+            yield PEER_MTU_SMALLER.describe(link["Peer"], mtus=mtus, mtu=peer_mtu)
         elif peer_mtu > own_mtu and fastdp["Problem"]:
-            yield error(f"{mtus}: without eBPF, this host drops larger packets", remedy)
+            yield PEER_MTU_LARGER.describe(link["Peer"], mtus=mtus, mtu=own_mtu)
 
 
 def _list_established(host: CheckedHost) -> "list[ConnectionReport]":
@@ -85,6 +120,12 @@ def _list_established(host: CheckedHost) -> "list[ConnectionReport]":
     rows = host.sections["Router"]["Connections"] or ()
     established = [row for row in rows if row["State"] == "established" and _read_mtu(row)]
     return sorted(established, key=lambda row: (_read_mtu(row), row["Address"]))
+
+
+def _read_peer_name(row: "ConnectionReport") -> str:
+    """As in Weave Net, only `Info` names the peer. Find the name by its form, whatever words surround it."""
+    match = re.search(r"[0-9a-f]{2}(:[0-9a-f]{2}){5}", row["Info"])
+    return match[0] if match else ""
 
 
 def _read_mtu(row: "ConnectionReport") -> int:
@@ -114,7 +155,7 @@ def _ipv6_overhead(row: "ConnectionReport") -> int:
 
 def _preferred_overhead(host: CheckedHost, row: "ConnectionReport") -> int:
     """The bytes that the connection's preferred data path adds to a packet."""
-    peer, fastdp = row["Info"].split()[-1].partition("(")[0], host.sections["Router"].get("Fastdp")
+    peer, fastdp = _read_peer_name(row), host.sections["Router"].get("Fastdp")
     link = next((link for link in (fastdp["Links"] if fastdp else None) or () if link["Peer"] == peer), None)
     if link is None:
         return _sleeve_overhead(row)

@@ -8,7 +8,8 @@ from mesh.base.underlay import is_public
 from mesh.failover.status import LOSSY
 from mesh.nat.status import SAME_NAT_REASON
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, abbreviate_names, warning
+from weave_py.runtime.finding import Finding, Severity, abbreviate_names
+from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import NatReport, PathReport
@@ -21,6 +22,37 @@ _UNKNOWN_MAPPING = "NAT (it takes a second peer outside to determine its kind)"
 _HAIRPIN_REMEDY = (
     "for a direct link, let the hosts reach each other's private addresses, or turn on hairpinning (NAT loopback) on "
     "that gateway; if it is a carrier's, the relay has to stay"
+)
+
+LOSSY_LINK = ProblemType(
+    "lossy-link",
+    "connections",
+    Severity.WARNING,
+    "the link to {label} loses {loss:.0%} of its probes, there and back",
+    "check for a saturated uplink or a faulty hop: mtr --udp {address}; routes do not avoid lossy links",
+)
+FRAMES_OVER_TCP = ProblemType(
+    "frames-over-tcp",
+    "connections",
+    Severity.WARNING,
+    "frames to {label} go over TCP, which is slow: {reason}",
+    "let UDP {port} pass in both directions between the hosts",
+    group="udp",
+)
+RELAYED_WITHOUT_UDP = ProblemType(
+    "relayed-without-udp",
+    "connections",
+    Severity.WARNING,
+    "frames to {label} are relayed via {via}: {reason}",
+    "let UDP {port} pass in both directions between the hosts",
+    group="udp",
+)
+RELAYED_ACROSS_NAT = ProblemType(
+    "relayed-across-nat",
+    "connections",
+    Severity.WARNING,
+    "frames to {names} are relayed via {via}: {reason}",
+    "{remedy}",
 )
 
 
@@ -38,11 +70,7 @@ def find_lossy_links(host: CheckedHost) -> Iterator[Finding]:
     for path in _list_paths(host):
         if path["Kind"] in ("direct", "punched") and (loss := path["Loss"] or 0.0) >= LOSSY:
             address = host_of(path["Address"])
-            yield warning(
-                f"the link to {_format_label(path)} loses {loss:.0%} of its probes, there and back",
-                f"check for a saturated uplink or a faulty hop: mtr --udp {address}; routes do not avoid lossy links",
-                key=f"loss {path['Peer']}",
-            )
+            yield LOSSY_LINK.describe(path["Peer"], label=_format_label(path), loss=loss, address=address)
 
 
 def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
@@ -50,13 +78,14 @@ def find_blocked_udp(host: CheckedHost) -> Iterator[Finding]:
     router = host.sections["Router"]
     # A pending connection has a finding of its own.
     established = {row["Address"] for row in router["Connections"] or () if row["State"] == "established"}
-    remedy = f"let UDP {router['Port']} pass in both directions between the hosts"
     for path in _list_paths(host):
-        label, key = _format_label(path), f"udp {path['Peer']}"
+        label = _format_label(path)
         if path["Kind"] == "tcp":
-            yield warning(f"frames to {label} go over TCP, which is slow: {path['Reason']}", remedy, key=key)
+            yield FRAMES_OVER_TCP.describe(path["Peer"], label=label, reason=path["Reason"], port=router["Port"])
         elif path["Kind"] == "relayed" and path["Reason"] and path["Address"] in established:
-            yield warning(f"frames to {label} are relayed via {path['Via']}: {path['Reason']}", remedy, key=key)
+            yield RELAYED_WITHOUT_UDP.describe(
+                path["Peer"], label=label, via=path["Via"], reason=path["Reason"], port=router["Port"]
+            )
 
 
 def find_nat_relays(host: CheckedHost) -> Iterator[Finding]:
@@ -66,7 +95,9 @@ def find_nat_relays(host: CheckedHost) -> Iterator[Finding]:
     for same_nat, remedy, key in ((False, forward, "nat relays"), (True, _HAIRPIN_REMEDY, "same nat relays")):
         if group := [path for path in paths if (SAME_NAT_REASON in path["Reason"]) == same_nat]:
             names = abbreviate_names([*map(_format_label, group)])
-            yield warning(f"frames to {names} are relayed via {group[0]['Via']}: {group[0]['Reason']}", remedy, key=key)
+            yield RELAYED_ACROSS_NAT.describe(
+                key, names=names, via=group[0]["Via"], reason=group[0]["Reason"], remedy=remedy
+            )
 
 
 def describe_nat(host: CheckedHost) -> list[str]:

@@ -1,0 +1,106 @@
+"""Why a connection fails. The errors' texts are mostly Weave Net's, and may come from a router of any release."""
+
+from typing import NamedTuple
+
+from weave_py.runtime.finding import DEFAULT_EVENT_REASON, Severity
+from weave_py.runtime.problems import ProblemType
+
+
+def _declare_failure(
+    code: str, remedy: str, event_reason: str = "ConnectionFailed", check: str = "connections"
+) -> ProblemType:
+    text = "no connection to {subject}: {error}"
+    return ProblemType(code, check, Severity.ERROR, text, remedy, event_reason, group="connection")
+
+
+CUT_OFF = ProblemType(
+    "cut-off",
+    "connections",
+    Severity.ERROR,
+    "all peers have stopped answering this host",
+    "check this host's uplink, gateway and firewall; if they work, the peers or their networks are down",
+)
+PEER_SILENT = _declare_failure("peer-silent", "the host is down, or its uplink or that of this site has failed")
+PEER_NAME_COLLISION = _declare_failure(
+    "peer-name-collision", "two hosts have the same peer name: give one of them a --name", DEFAULT_EVENT_REASON, "names"
+)
+SEPARATE_RINGS = _declare_failure(
+    "separate-rings", "two separate clusters are connected: 'weave reset' and relaunch the hosts of one"
+)
+SEPARATE_CLUSTERS = _declare_failure(
+    "separate-clusters",
+    "two separate clusters are connected: 'weave forget' the address, and join them with 'kubectl weave cluster "
+    "invite'; if it is a node of this cluster, see docs/troubleshooting.md",
+)
+PEER_IN_OVERLAY = _declare_failure(
+    "peer-in-overlay",
+    "this address is in the containers' range, and the overlay cannot carry its own connections: 'weave forget' "
+    "it, and use the peer's address in the underlay",
+)
+CONNECTION_FAILED = _declare_failure("connection-failed", "see the log of the router at the other end")
+# By a part of the error. The first match counts.
+_FAILURES = {
+    "cannot connect to ourself": None,
+    "connection refused": _declare_failure(
+        "connection-refused", "check that the router is running there, and that the port is right"
+    ),
+    "i/o timeout": _declare_failure(
+        "connection-timeout", "TCP 6783 is blocked, or the host is down: open the port on both hosts"
+    ),
+    "no route to host": _declare_failure(
+        "host-unreachable", "the host is down, or its network is unreachable from here"
+    ),
+    "network is unreachable": _declare_failure("network-unreachable", "this host has no route to that address"),
+    "no such host": _declare_failure(
+        "peer-name-unresolved", "this host cannot resolve the name: correct it, or use an IP address"
+    ),
+    "Unable to decrypt TCP msg": _declare_failure(
+        "password-mismatch", "the passwords differ: give both the same password", "PasswordMismatch"
+    ),
+    "no password specificed": _declare_failure(
+        "password-missing", "give this router the password that the peer has", "PasswordMismatch"
+    ),
+    "peer requested an unencrypted": _declare_failure(
+        "peer-password-missing", "give the peer the password", "PasswordMismatch"
+    ),
+    "peer names collision": PEER_NAME_COLLISION,
+    "no working forwarders": _declare_failure(
+        "no-data-path", "UDP 6783 is blocked between the hosts: open the port on both"
+    ),
+    "Connection limit reached": _declare_failure(
+        "peer-connection-limit", "raise --conn-limit on the peer, or use --mesh-degree"
+    ),
+    "Incompatible IP allocation ranges": _declare_failure(
+        "ranges-differ", "launch all hosts with the same --ipalloc-range"
+    ),
+    "seeded by different peers": SEPARATE_RINGS,
+    "Found unknown remote name": _declare_failure(
+        "peer-renamed", "a host changed its name: 'weave forget' the address, and 'weave connect' it again"
+    ),
+    "[72 84 84 80 47]": _declare_failure(
+        "web-server-answered", "a web server has answered, such as a captive portal: sign in there, or correct the port"
+    ),
+    "not dialled": _declare_failure(
+        "address-not-dialled",
+        "name an address of that peer with 'weave connect'; addresses that you give are always dialled",
+    ),
+    "clock skew": _declare_failure(
+        "connection-clock-skew", "correct the clocks: run chrony or systemd-timesyncd on all hosts"
+    ),
+}
+
+
+class ConnectionFailure(NamedTuple):
+    """`type` is None if the router has dialled itself, which is normal. `error` lacks the time of the next attempt."""
+
+    type: ProblemType | None
+    error: str
+    while_dialling: bool
+
+
+def classify_failure(info: str, *, on_kubernetes: bool = False) -> ConnectionFailure:
+    """Classify the text of a failed connection."""
+    problem = next((problem for part, problem in _FAILURES.items() if part in info), CONNECTION_FAILED)
+    if on_kubernetes and problem is SEPARATE_RINGS:
+        problem = SEPARATE_CLUSTERS
+    return ConnectionFailure(problem, info.partition(", retry: ")[0], "dial tcp" in info)
