@@ -1,0 +1,319 @@
+"""The components of `weave-npc`. `assemble` lists them in start order."""
+
+import asyncio
+import gc
+import logging
+import socket
+from collections.abc import Collection, Iterator
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from weave_py.daemon.routes import listen
+from weave_py.features import load_hooks
+from weave_py.http.messages import HttpRoutes, Request, Response
+from weave_py.http.server import HttpServer
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import ApiError, KubeError
+from weave_py.kube.events import EventRecorder
+from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
+from weave_py.npc.admitted import AdmittedPods
+from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
+from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.plan import Hook
+from weave_py.npc.controller import Controller
+from weave_py.npc.flows.recorder import FlowRecorder
+from weave_py.npc.flows.requests import FlowRequests
+from weave_py.npc.handlers import RequestHandlers
+from weave_py.npc.kernel.flows import list_tracked_flows
+from weave_py.npc.kernel.table import PolicyTable
+from weave_py.npc.kinds import KINDS, POD, Kind
+from weave_py.npc.metrics import CONTENT_TYPE, NpcMetrics, list_flow_families, list_name_families, list_policy_families
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.objects import Document
+from weave_py.npc.names.patterns import NameRules
+from weave_py.npc.names.servers import TrustedServers
+from weave_py.npc.names.service import EgressNames, Enforcement
+from weave_py.npc.node import NodeMonitor
+from weave_py.npc.policy_events import PolicyEvents
+from weave_py.npc.publication import AddressPublisher
+from weave_py.npc.server import ControlServer
+from weave_py.npc.settings import NpcSettings
+from weave_py.npc.timing import TIMING
+from weave_py.runtime.component import Component, Tasks
+from weave_py.runtime.daemon import Daemon
+from weave_py.runtime.metrics import MetricFamily, gauge
+from weave_py.runtime.supervisor import Supervisor
+
+# Between two searches for invalid policies, which get Events.
+_REFUSAL_CHECK_INTERVAL_S = 5.0
+_NO_VOLUME = (
+    "the history of flows ends when the node reboots, since the pod lacks the volume /var/lib/weave/npc and "
+    "WEAVE_FLOW_HISTORY: apply the current manifest"
+)
+_GC_THRESHOLDS_UNTIL_SYNCED = (5000, 10, 1000)
+_RESOLV_CONF = Path("/etc/resolv.conf")
+
+
+class NodeFiles(NamedTuple):
+    control_socket: socket.socket
+    admitted: Path
+    flow_history: Path
+
+
+def assemble(
+    settings: NpcSettings, hook: Hook, files: NodeFiles, client: KubeClient, supervisor: Supervisor, log: logging.Logger
+) -> Daemon:
+    daemon = Daemon(None, supervisor)
+    metrics = NpcMetrics(daemon.metrics)
+    options = Options(hook, settings.bridge, settings.allow_multicast, settings.closed_networks, settings.counts_flows)
+    controller = Controller(
+        Model(),
+        settings.node_name,
+        options,
+        PolicyTable(),
+        log,
+        keep_established=settings.keep_established,
+        admitted=AdmittedPods(files.admitted),
+        fetch=partial(_fetch_pod, client, log),
+        observe=metrics.observe,
+    )
+    node = NodeMonitor(controller, options, settings.hook, log)
+    names = _create_egress_names(settings, client, controller, log)
+    recorder = None
+    if settings.counts_flows:
+        recorder = FlowRecorder(controller, options, files.flow_history, names.find_names, log)
+        if not settings.flow_history and not settings.api_server_url:
+            controller.warnings["flow volume"] = _NO_VOLUME
+    cluster = ClusterWatch(client, controller, log)
+    flows = FlowRequests(controller, options, recorder)
+    handlers = RequestHandlers(controller, node, names, flows, cluster.publisher, log, closed=settings.startup_closed)
+    server = ControlServer(files.control_socket, handlers.answer, handlers.follow, log)
+    daemon.add(
+        PolicyRules(controller, node, names, log),
+        cluster,
+        FlowRecording(recorder) if recorder else None,
+        NpcListeners(server, settings.metrics_address, controller, names, metrics, log),
+    )
+    return daemon
+
+
+async def _fetch_pod(client: KubeClient, log: logging.Logger, namespace: str, name: str) -> Document | None:
+    """Fetch a pod that starts before its event has arrived."""
+    try:
+        async with asyncio.timeout(TIMING.pod_fetch_timeout):
+            return await client.get(POD.resource, name, namespace)
+    except ApiError as error:
+        if error.status == 404:
+            return None
+        raise
+    except (KubeError, TimeoutError) as error:
+        log.warning("unable to read pod %s/%s: %s", namespace, name, error)
+        return None
+
+
+def _create_egress_names(
+    settings: NpcSettings, client: KubeClient, controller: Controller, log: logging.Logger
+) -> EgressNames:
+    def list_connections(addresses: Collection[bytes]) -> set[tuple[bytes, bytes]]:
+        flows = (tracked.flow for tracked in list_tracked_flows(addresses))
+        return {(flow.source, flow.destination) for flow in flows if flow.destination in addresses}
+
+    def list_patterns(address: bytes) -> Collection[str]:
+        pod = controller.model.owner(address)
+        return () if pod is None or pod.node != controller.node else controller.model.name_patterns_of(pod)
+
+    async def update_names() -> None:
+        planner = controller.planner
+        await names.update(NameRules(frozenset(planner.name_patterns), frozenset(planner.name_clients)))
+
+    # Only in a pod has the kubelet written this file.
+    resolv_conf = None if settings.api_server_url else _RESOLV_CONF
+    servers = TrustedServers(client, settings.dns_servers, resolv_conf)
+    enforcement = Enforcement(controller.warnings, lambda: controller.cleared, list_connections, list_patterns)
+    names = EgressNames(servers, settings.dns_min_ttl, enforcement, log)
+    controller.after_commit.append(update_names)
+    controller.table.pause_learning = names.pause_learning
+    return names
+
+
+class PolicyRules(Component):
+    """Keeps the kernel's rules in step with the model. They stay after `stop`."""
+
+    def __init__(self, controller: Controller, node: NodeMonitor, names: EgressNames, log: logging.Logger) -> None:
+        self._controller = controller
+        self._node = node
+        self._names = names
+        self._log = log
+
+    async def start(self) -> None:
+        if self._controller.table.exists():
+            self._log.info("the rules of the previous process stay in force until the cluster has been listed")
+        await self._node.check_node()
+
+    async def stop(self) -> None:
+        self._controller.table.close()
+
+    def list_tasks(self) -> Tasks:
+        return {
+            "names": self._names.run,
+            "rules": self._controller.run,
+            "node": self._node.run,
+            "heap": self._freeze_heap,
+        }
+
+    def metrics(self) -> Iterator[MetricFamily]:
+        yield from list_policy_families(self._controller, self._node)
+        yield from list_name_families(self._names)
+
+    async def _freeze_heap(self) -> None:
+        """Exclude the complete model from garbage collection, since a full collection would delay a change.
+
+        Until then, full collections are rare: they would traverse the growing model repeatedly, and free nothing.
+        """
+        thresholds = gc.get_threshold()
+        gc.set_threshold(*_GC_THRESHOLDS_UNTIL_SYNCED)
+        while not self._controller.synced:
+            await asyncio.sleep(TIMING.api_check_interval)
+        gc.freeze()
+        gc.set_threshold(*thresholds)
+
+
+class ClusterWatch(Component):
+    """Keeps the model in step with the API server, and writes Events and pods' addresses to it."""
+
+    def __init__(self, client: KubeClient, controller: Controller, log: logging.Logger) -> None:
+        self._client = client
+        self._controller = controller
+        self._log = log
+        self._informers = {kind: Informer(kind.resource, kind.trim, log=log) for kind in KINDS}
+        self._events = EventRecorder(controller.node, log, "weave-npc")
+        report_forbidden = partial(self._events.record_node_event, "PolicyForbidden")
+        self._cluster_policies = ClusterPolicyWatch(client, self._controller, log, report_forbidden)
+        self.publisher = AddressPublisher(client, controller, log)
+
+    def list_tasks(self) -> Tasks:
+        watches = {
+            kind.name: partial(informer.run, self._client, partial(self._apply_change, kind))
+            for kind, informer in self._informers.items()
+        }
+        return {
+            "addresses": self.publisher.run,
+            "api-server": self._monitor_api_server,
+            "refusals": self._record_refusals,
+            "cluster-policies": self._cluster_policies.feed_controller,
+            "aliases": self._watch_aliases,
+            "events": partial(self._events.run, self._client),
+            **watches,
+        }
+
+    def metrics(self) -> Iterator[MetricFamily]:
+        ages = {kind.resource.plural: informer.age for kind, informer in self._informers.items()}
+        yield gauge("weavenpc_watch_age_seconds", "Seconds since the API server's last message.", ages, "resource")
+
+    def _apply_change(self, kind: Kind[Any, Any], change: Change) -> None:
+        """An invalid object is logged and affects nothing else."""
+        try:
+            match change:
+                case Applied(trimmed):
+                    self._controller.apply(kind, trimmed)
+                case Deleted(trimmed):
+                    self._controller.delete(kind, trimmed)
+                case Synced():
+                    self._controller.mark_listed(kind)
+        except Exception:
+            self._controller.statistics.handler_errors += 1
+            self._log.exception("unable to handle %.300r", change)
+
+    async def _watch_aliases(self) -> None:
+        updates = load_hooks("policy", "update_model")
+        await asyncio.gather(*(update(self._controller.model, self._client, self._log) for update in updates))
+
+    async def _monitor_api_server(self) -> None:
+        """Report as degraded while the API server is unreachable. The rules then stay as they are."""
+        while True:
+            failing = {
+                kind.name: informer.error
+                for kind, informer in self._informers.items()
+                if informer.error and informer.age > TIMING.api_unreachable_after
+            }
+            if failing:
+                kinds, error = ", ".join(failing), next(iter(failing.values()))
+                self._controller.degraded["api"] = f"changes of {kinds} are not received: {error}"
+            else:
+                self._controller.degraded.pop("api", None)
+            await asyncio.sleep(TIMING.api_check_interval)
+
+    async def _record_refusals(self) -> None:
+        refusals = PolicyEvents(self._controller.model, self._controller.node, self._events)
+        while True:
+            await asyncio.sleep(_REFUSAL_CHECK_INTERVAL_S)
+            refusals.record_new_refusals()
+
+
+class FlowRecording(Component):
+    name = "flows"
+
+    def __init__(self, recorder: FlowRecorder) -> None:
+        self._recorder = recorder
+
+    async def run(self) -> None:
+        await self._recorder.run()
+
+    async def stop(self) -> None:
+        await self._recorder.stop()
+
+    def metrics(self) -> Iterator[MetricFamily]:
+        return list_flow_families(self._recorder.history)
+
+
+class NpcListeners(Component):
+    """The control socket, and the HTTP listener at `address` for metrics and readiness."""
+
+    def __init__(
+        self,
+        server: ControlServer,
+        address: str,
+        controller: Controller,
+        names: EgressNames,
+        metrics: NpcMetrics,
+        log: logging.Logger,
+    ) -> None:
+        self._server = server
+        self._address = address
+        self._controller = controller
+        self._names = names
+        self._metrics = metrics
+        self._log = log
+        self._http_server: HttpServer | None = None
+
+    async def start(self) -> None:
+        """Raises OSError."""
+        await self._server.start()
+        if self._address:
+            self._http_server = await listen(self._make_routes(), self._address, self._log)
+
+    async def stop(self) -> None:
+        # The port is closed last, since a successor binds its control socket as soon as the port is free.
+        await self._server.stop()
+        if self._http_server is not None:
+            await self._http_server.cleanup()
+
+    def _make_routes(self) -> HttpRoutes:
+        routes = HttpRoutes()
+        routes.add("GET", "/metrics", self._get_metrics)
+        routes.add("GET", "/healthz", self._get_health)
+        routes.add("GET", "/readyz", self._get_readiness)
+        return routes
+
+    async def _get_metrics(self, request: Request) -> Response:
+        await self._names.collect_counts()
+        return Response(self._metrics.render(), kind=CONTENT_TYPE)
+
+    async def _get_health(self, request: Request) -> Response:
+        return Response("ok\n")
+
+    async def _get_readiness(self, request: Request) -> Response:
+        reasons = self._controller.degraded or dict.fromkeys(self._controller.unlisted_kinds(), "not all known yet")
+        text = "".join(f"{reason}: {text}\n" for reason, text in reasons.items())
+        return Response(text or "ok\n", 200 if self._controller.ready else 503)
