@@ -13,6 +13,7 @@ from linux.netlink.rtnetlink.events import ROUTE_GROUPS, watch_interfaces
 from mesh.base.names import PeerName
 from weave_py.bgp import exported_routes
 from weave_py.bgp.prefixes import compute_prefixes
+from weave_py.bgp.problems import ROUTES_NOT_EXPORTED
 from weave_py.bridge.device import Prefix
 from weave_py.daemon.core import Core
 from weave_py.ipam.inet6 import Families
@@ -20,6 +21,7 @@ from weave_py.ipam.ring import Ring
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.metrics import MetricFamily, gauge
+from weave_py.runtime.problems import Problem
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import repeat
 
@@ -55,7 +57,8 @@ class RouteExport(Component):
         self._ownership: list[tuple[int, PeerName]] = []
         self._wanted: list[Prefix] = []
         self._exported: list[Prefix] = []
-        self._problem = ""
+        self._conflict = Problem(ROUTES_NOT_EXPORTED, log, "conflict", log_text="No routes are exported: {problem}")
+        self._failure = Problem(ROUTES_NOT_EXPORTED, log, log_text="{problem}; trying again", threshold=3)
 
     async def load(self) -> None:
         """Refuse a table that is in use. Otherwise keep the previous router's routes until the ring is known."""
@@ -81,7 +84,7 @@ class RouteExport(Component):
                 is_current &= not await self._update_wanted(ring)
             if not is_current:
                 await self._write_routes()
-                is_current = True
+                is_current = not self._failure.is_set
 
         with watch_interfaces(*ROUTE_GROUPS) as notifications:
             await repeat(update_routes, lambda: TIMING.ring_poll_waiting, self._log)
@@ -101,17 +104,21 @@ class RouteExport(Component):
             prefixes = [] if conflict else self._wanted
             changed = await asyncio.to_thread(exported_routes.write_prefixes, self._table, prefixes)
         except HostError as error:
-            self._problem = str(error)
-            raise
-        if conflict and conflict != self._problem:
-            self._log.error("No routes are exported: %s", conflict)
-        elif changed:
+            self._failure.set(problem=str(error), table=self._table)
+            return
+        self._failure.clear()
+        self._exported = prefixes
+        if conflict:
+            self._conflict.set(problem=conflict, table=self._table)
+            return
+        self._conflict.clear()
+        if changed:
             self._log.info("Updated the exported routes: table %d has %d", self._table, len(prefixes))
-        self._exported, self._problem = prefixes, conflict
 
     def report(self, detail: Detail) -> Report:
         prefixes = sorted(self._exported, key=lambda prefix: (prefix.version, prefix))
-        return {"RouteExport": {"Table": self._table, "Prefixes": list(map(str, prefixes)), "Problem": self._problem}}
+        problem = str((self._failure.values or self._conflict.values).get("problem", ""))
+        return {"RouteExport": {"Table": self._table, "Prefixes": list(map(str, prefixes)), "Problem": problem}}
 
     def metrics(self) -> Iterable[MetricFamily]:
         versions: list[int] = [prefix.version for prefix in self._exported]

@@ -13,8 +13,18 @@ from fastdp.offload import Offload
 from fastdp.offload_maps import KernelBinding
 from weave_py.containers.bindings import Bindings
 from weave_py.runtime.component import Component
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import Problem, ProblemType
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import wait_for_event
+
+_UNWRITTEN = ProblemType(
+    "kernel-bindings-unwritten",
+    "kernel",
+    Severity.WARNING,
+    "the flow cache and direct routing lack the containers' addresses: {error}",
+    "remove the cause; the router then writes them by itself",
+)
 
 
 class KernelBindings(Component):
@@ -23,7 +33,7 @@ class KernelBindings(Component):
     name = "kernel-bindings"
 
     def __init__(self, bindings: Bindings, offload: Offload, log: logging.Logger) -> None:
-        self._log = log
+        self._problem = Problem(_UNWRITTEN, log, threshold=3)
         self._bindings = bindings
         self._offload = offload
         self._entries: dict[bytes, KernelBinding] = {}
@@ -39,15 +49,12 @@ class KernelBindings(Component):
 
     async def run(self) -> None:
         await asyncio.sleep(TIMING.startup_deferral)
-        logged = ""
         while True:
             try:
                 await self._maintain_map()
             except KernelError as error:
                 # The router works without the map, so this is no failure of the task.
-                if str(error) != logged:
-                    self._log.warning("the flow cache and direct routing lack the containers' addresses: %s", error)
-                logged = str(error)
+                self._problem.set(error=str(error))
                 await asyncio.sleep(TIMING.binding_retry)
 
     async def _maintain_map(self) -> None:
@@ -57,6 +64,7 @@ class KernelBindings(Component):
         while True:
             self._write_due.clear()
             self._write_changes(loop.time())
+            self._problem.clear()
             next_at = min(self._retained_until.values(), default=None)
             await wait_for_event(self._write_due, None if next_at is None else next_at - loop.time())
 

@@ -12,6 +12,8 @@ from typing import Any
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.monitor import wire
 from weave_py.monitor.timing import TIMING
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import Problem, ProblemType
 from weave_py.store.events import EventTable, StoredEvent
 from weave_py.store.store import StoreError
 
@@ -25,20 +27,27 @@ _MAX_AGE_S = 400 * 86400.0
 # A node, its answer, and the seconds by which its clock is ahead.
 NodeAnswer = tuple[PeerName, Any, float]
 
+_NOT_STORED = ProblemType(
+    "events-not-stored",
+    "state",
+    Severity.WARNING,
+    "cannot store events: {error}",
+    "free some space on the disk of the state file, or repair it",
+)
+
 
 class EventJournal:
     """This node's events. Without a table, nothing is stored (`--no-events`)."""
 
     def __init__(self, table: EventTable | None, log: logging.Logger) -> None:
         self._table = table
-        self._log = log
         self._waiting: deque[StoredEvent] = deque(maxlen=_MAX_WAITING)
         # Set while events wait to be written.
         self._has_waiting = asyncio.Event()
         # Reads use at most one thread, since IPAM needs the others for its commits.
         self._reading = asyncio.Lock()
         self._writing = asyncio.Lock()
-        self._logged_error = ""
+        self._problem = Problem(_NOT_STORED, log, threshold=3)
         # Called with each new event, also if none is stored.
         self.on_event: Callable[[StoredEvent], None] = lambda event: None
 
@@ -66,13 +75,9 @@ class EventJournal:
             if self._table is None or not self._waiting:
                 return
             batch = list(self._waiting)
-            try:
+            written = False
+            with self._problem.catch_errors(StoreError, OSError):
                 written = await asyncio.to_thread(self._table.add, batch, time.time(), force=force)
-                self._logged_error = ""
-            except (StoreError, OSError) as error:
-                if str(error) != self._logged_error:
-                    self._log.warning("cannot store events: %s", error)
-                self._logged_error, written = str(error), False
             if written:
                 for row in batch:
                     # The full queue may have dropped some events meanwhile.

@@ -65,12 +65,21 @@ def list_problems() -> list[ProblemRecord]:
 
 
 class Problem:
-    """One problem in the hands of its owner. Each change is logged once."""
+    """One problem in the hands of its owner. Each change is logged once.
 
-    def __init__(self, type: ProblemType, log: logging.Logger, subject: str = "") -> None:
+    `log_text` replaces the type's text in the log. An error that may be transient is logged at once, but enters the
+    registry only when it has been set `threshold` times in a row.
+    """
+
+    def __init__(
+        self, type: ProblemType, log: logging.Logger, subject: str = "", *, log_text: str = "", threshold: int = 1
+    ) -> None:
         self._type = type
         self._log = log
         self._subject = subject
+        self._logged_type = type._replace(text=log_text or type.text)
+        self._threshold = threshold
+        self._count = 0
         self._record: ProblemRecord | None = None
         # Those of the last `set`; empty while the problem is cleared.
         self.values: dict[str, object] = {}
@@ -82,13 +91,17 @@ class Problem:
     def set(self, **values: object) -> None:
         finding, previous = self._type.describe(self._subject, fix=None, **values), self._record
         if previous is None or previous.finding != finding:
-            self._log.log(logging.ERROR if finding.severity is Severity.ERROR else logging.WARNING, "%s", finding.what)
+            line = self._logged_type.describe(self._subject, fix=None, **values).what
+            self._log.log(logging.ERROR if finding.severity is Severity.ERROR else logging.WARNING, "%s", line)
         self._record = ProblemRecord(self._type, finding, previous.since if previous else time.time())
-        _REGISTRY[self._type.code, self._subject], self.values = self._record, values
+        self.values = values
+        self._count += 1
+        if self._count >= self._threshold:
+            _REGISTRY[self._type.code, self._subject] = self._record
 
     def clear(self) -> None:
         """This also clears what an earlier owner has set, such as the last run of a restarted task."""
-        self._record, self.values = None, {}
+        self._record, self.values, self._count = None, {}, 0
         if record := _REGISTRY.pop((self._type.code, self._subject), None):
             self._log.info("Resolved: %s", record.finding.what)
 

@@ -11,7 +11,18 @@ from linux.errors import HostError
 from mesh.base.timers import until_aligned_tick
 from weave_py.ipam.interfaces import IpamError
 from weave_py.runtime.errors import ExposeError
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import Problem, ProblemType
 from weave_py.store.store import StoreError
+
+_STEP_FAILING = ProblemType(
+    "step-failing",
+    "state",
+    Severity.ERROR,
+    "{error}; trying again",
+    "remove the cause; the router then recovers by itself",
+    summary="a periodic task keeps failing with an error of the host or the state file",
+)
 
 
 async def wait_for_event(event: asyncio.Event, timeout: float | None) -> None:
@@ -33,14 +44,13 @@ def watch_readable(descriptor: int, callback: Callable[[], None]) -> Iterator[No
 
 
 async def repeat(step: Callable[[], Awaitable[None]], interval: Callable[[], float], log: logging.Logger) -> NoReturn:
-    """Run `step` at intervals. An error of the host or the store is logged once; any other is for the supervisor."""
-    logged = ""
-    while True:
-        try:
-            await step()
-            logged = ""
-        except (HostError, StoreError, ExposeError, IpamError, OSError) as error:
-            if str(error) != logged:
-                log.error("%s; trying again", error)
-            logged = str(error)
-        await asyncio.sleep(until_aligned_tick(interval(), time.time()))
+    """Run `step` at intervals. A lasting error of the host or the store is a problem; others are for the supervisor."""
+    problem = Problem(_STEP_FAILING, log, str(id(step)), threshold=3)
+    try:
+        while True:
+            with problem.catch_errors(HostError, StoreError, ExposeError, IpamError, OSError):
+                await step()
+            await asyncio.sleep(until_aligned_tick(interval(), time.time()))
+    finally:
+        # A restarted task has another subject, and could not clear it.
+        problem.clear()

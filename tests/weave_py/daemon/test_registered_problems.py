@@ -7,8 +7,10 @@ from weave_py.daemon.doctor_watch import DoctorWatch
 from weave_py.daemon.examine import build_document, run_checks
 from weave_py.daemon.problems.tasks import find_registered_problems
 from weave_py.runtime.check import Check, CheckedHost
+from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import Problem, ProblemType
+from weave_py.runtime.supervisor import Supervisor
 
 FULL = ProblemType("disk-full", "state", Severity.ERROR, "the disk is full", "free space")
 LOG = logging.getLogger("test")
@@ -42,3 +44,11 @@ def test_doctor_ignores_what_checks_of_this_or_an_older_router_found_earlier():
         watch.record_round((FULL.describe(),), now)
     (row,) = watch.report()
     assert list_codes([row, {key: value for key, value in row.items() if key != "Code"}]) == []
+
+
+def test_only_a_problem_declared_so_fails_readiness():
+    daemon = Daemon(None, Supervisor(lambda: None, LOG))
+    Problem(FULL, LOG).set()
+    assert daemon.list_failures() == []
+    Problem(FULL._replace(fails_ready=True), LOG).set()
+    assert daemon.list_failures() == ["the disk is full"]

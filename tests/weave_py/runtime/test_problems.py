@@ -38,3 +38,13 @@ def test_only_the_named_errors_are_caught():
     with problem.catch_errors(OSError):
         pass
     assert list_problems() == []
+
+
+def test_transient_error_is_logged_and_only_a_lasting_one_is_registered(caplog):
+    problem = Problem(FULL, LOG, "/a", log_text="{error}; trying again", threshold=2)
+    problem.set(error="full")
+    problem.clear()
+    problem.set(error="full")
+    assert (list_problems(), caplog.messages) == ([], ["full; trying again"] * 2)
+    problem.set(error="full")
+    assert [record.finding.what for record in list_problems()] == ["/a: full"]
