@@ -16,7 +16,7 @@ from weave_py.runtime.timing import TIMING
 # The report's established order, which differs from the start order. Sections that are not listed come last.
 SECTION_ORDER = (
     *("Ready", "Version", "VersionCheck", "Router", "IPAM", "DNS", "Exposure", "Agreement", "Multicast", "Bindings"),
-    *("State", "HTTP", "Problems", "FailedTasks", "Log", "Findings"),
+    *("State", "HTTP", "Problems", "Log", "FailedTasks", "Findings"),
     *("Bridge", "Remarks", "Listener", "RawSocketGuard", "CNI"),
     *("Plugin", "Cluster", "ClusterSet", "FlowCache", "RouteExport", "Silent", "CutOff"),
 )
