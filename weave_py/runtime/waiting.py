@@ -15,6 +15,8 @@ from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import Problem, ProblemType
 from weave_py.store.store import StoreError
 
+# A step that watches something never returns. It has recovered once it has run for this long.
+_RECOVERY_S = 20.0
 _STEP_FAILING = ProblemType(
     "step-failing",
     "state",
@@ -48,8 +50,10 @@ async def repeat(step: Callable[[], Awaitable[None]], interval: Callable[[], flo
     problem = Problem(_STEP_FAILING, log, str(id(step)), threshold=3)
     try:
         while True:
+            recovery = asyncio.get_running_loop().call_later(_RECOVERY_S, problem.clear)
             with problem.catch_errors(HostError, StoreError, ExposeError, IpamError, OSError):
                 await step()
+            recovery.cancel()
             await asyncio.sleep(until_aligned_tick(interval(), time.time()))
     finally:
         # A restarted task has another subject, and could not clear it.

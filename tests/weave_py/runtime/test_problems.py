@@ -1,9 +1,11 @@
 """The registry of problems."""
 
+import asyncio
 import logging
 
 import pytest
 
+from weave_py.runtime import waiting
 from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import Problem, ProblemType, list_problems
 
@@ -48,3 +50,21 @@ def test_transient_error_is_logged_and_only_a_lasting_one_is_registered(caplog):
     assert (list_problems(), caplog.messages) == ([], ["full; trying again"] * 2)
     problem.set(error="full")
     assert [record.finding.what for record in list_problems()] == ["/a: full"]
+
+
+def test_failing_step_is_a_problem_until_it_keeps_running(monkeypatch):
+    monkeypatch.setattr(waiting, "_RECOVERY_S", 0)
+    monkeypatch.setattr(waiting, "until_aligned_tick", lambda interval, now: 0)
+    counts = []
+
+    async def watch():
+        counts.append(len(list_problems()))
+        if len(counts) <= 3:
+            raise OSError("full")
+        await asyncio.sleep(0.01)
+        counts.append(len(list_problems()))
+        raise KeyError
+
+    with pytest.raises(KeyError):
+        asyncio.run(waiting.repeat(watch, lambda: 0, LOG))
+    assert counts == [0, 0, 0, 1, 0]
