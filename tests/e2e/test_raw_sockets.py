@@ -79,12 +79,12 @@ class Mesh:
 
 
 @contextlib.contextmanager
-def start_mesh(kind, *node_flags):
+def start_mesh(kind, *node_flags, without=()):
     secret = {} if kind in _WITHOUT_PASSWORD else {"password": "secret"}
     with create_cgroup() as cgroup, cluster(fastdp=True) as testbed:
         testbed.start(PLAIN_HOST, [], *_FLAGS[kind], "--route-from=0.0.0.0/0", **secret)
         with enter_cgroup(cgroup):
-            testbed.start(NODE, [PLAIN_HOST], *_FLAGS[kind], *node_flags, "--expect-npc", **secret)
+            testbed.start(NODE, [PLAIN_HOST], *_FLAGS[kind], *node_flags, "--expect-npc", without=without, **secret)
         testbed.await_links({1: {2}, 2: {1}})
         containers = {number: testbed.container(number) for number in (1, 2)}
         for number in containers:
@@ -181,6 +181,22 @@ def test_fast_path_serves_a_pod_but_no_frame_that_imitates_it(kind):
             assert not mesh.delivers(
                 NODE, raw_senders.send_plainly, interface, source=get_mac(mesh.containers[NODE], "ethwe")
             )
+
+
+def test_filter_of_the_guard_does_not_suspend_the_flow_cache():
+    """Without CAP_SYS_ADMIN the router uses tc in place of tcx, as it does before Linux 6.6."""
+    with start_mesh("flow cache", without=["sys_admin"]) as mesh:
+        list_filters = inside(mesh.get_host(NODE), "tc", "filter", "show", "dev", "vethwe-w0", "egress")
+        wait_until("the guard has its filter", lambda: "bpf" in run(*list_filters, check=False), TIMEOUT_S)
+
+        def read_cache():
+            return mesh.testbed.routers[NODE].report()["FlowCache"]
+
+        # The router examines the transmit device no later than this port.
+        mesh.testbed.attach(NODE, "10.32.0.3/12", container=3)
+        wait_until("both ports are examined", lambda: len(read_cache()["Ports"]) == 2, TIMEOUT_S)
+        wait_until("the cache has decided", lambda: read_cache()["Protocols"] or read_cache()["Suspended"], TIMEOUT_S)
+        assert read_cache()["Suspended"] == ""
 
 
 def test_untracked_port_is_not_routed_from_the_loopback_interface_either():

@@ -47,14 +47,15 @@ def find_shared_setting(filters: TrafficControl, link: Link, bridge: int, qdiscs
     """Return what the bridge or one of its VXLAN devices does to the packets of all ports, or "". Raises OSError."""
     if link.index == bridge:
         # A mirror on a promiscuous bridge gets all of its frames.
-        foreign = [entry for entry in filters.list_filters(bridge, INGRESS) if entry.name != FILTER_NAME]
+        entries = filters.list_filters(bridge, INGRESS)
     elif not is_tunnel(link, bridge):
         return ""
     elif setting := find_transmit_setting(link, qdiscs):
         return setting
     else:
         # The device on the bridge has filters of our own.
-        foreign = [] if link.master == bridge else list(filters.list_filters(link.index, EGRESS))
+        entries = [] if link.master == bridge else filters.list_filters(link.index, EGRESS)
+    foreign = [entry for entry in entries if entry.name != FILTER_NAME]
     return f"the tc filter {foreign[0].name or foreign[0].kind}" if foreign else ""
 
 
