@@ -43,6 +43,7 @@ markdown_extensions:
 
 nav:
   - Overview: README.md
+  - docs/concepts.md
   - Tutorials:
       - Your first mesh: docs/tutorial.md
       - One network across sites: docs/sites.md
@@ -74,7 +75,9 @@ nav:
           - From Flannel, Calico or Cilium: docs/coming-from-other-networks.md
       - docs/troubleshooting.md
   - Reference:
+      - docs/reference/commands.md
       - docs/configuration.md
+      - docs/reference/report.md
       - docs/firewall.md
       - docs/mesh-view.md
       - docs/dns.md
@@ -87,6 +90,7 @@ nav:
           - Events and conditions: docs/kubernetes-events.md
           - docs/network-policy.md
           - docs/cluster-policy.md
+          - docs/reference/npc-flags.md
       - Protocol:
           - Overview: docs/protocol/README.md
           - docs/protocol/handshake.md

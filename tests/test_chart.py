@@ -152,7 +152,11 @@ def test_plain_manifests_are_those_of_the_chart(helm: str, tmp_path: Path) -> No
     """If this fails, change the chart and not the manifests, and run script/generate."""
     script = DEPLOY / "helm/render-manifests"
     subprocess.run([script, tmp_path], env={**os.environ, "HELM": helm}, timeout=300, check=True)
-    committed = [DEPLOY / "weave-daemonset.yaml", *(DEPLOY / "monitoring").iterdir()]
+    committed = [
+        DEPLOY / "weave-daemonset.yaml",
+        DEPLOY / "monitoring/pod-monitor.yaml",
+        DEPLOY / "monitoring/prometheus-rule.yaml",
+    ]
     assert {path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.yaml")} == {
         path.relative_to(DEPLOY): path.read_text() for path in committed
     }

@@ -1,7 +1,7 @@
 """Tracks the peers' incarnations for replicated state, and detects whether the mesh has routers of older releases.
 
 Older routers do not carry digests reliably: a relay that does not use a channel drops gossip that it has seen before,
-and a41a6b5 has no digests of the mesh monitor. A router with such a neighbour therefore broadcasts a notice, and while
+and 0.1.0 has no digests of the mesh monitor. A router with such a neighbour therefore broadcasts a notice, and while
 notices arrive the mesh is *mixed*. Source: docs/protocol/extensions.md, "Replication".
 """
 

@@ -1,16 +1,25 @@
-"""Generates files from the tables of commands and flags. `script/generate` writes them, and a test compares them."""
+"""Generates files from the commands, flags and types. `script/generate` writes them, and a test compares them."""
 
+import inspect
+import re
 import textwrap
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args, get_origin, get_type_hints, is_typeddict
 
 from weave_py.arguments.fields import Flag
-from weave_py.cli import completion, manual
+from weave_py.arguments.help import append_default
+from weave_py.cli import commands, completion, manual
+from weave_py.cli.help import format_usage
 from weave_py.config.flags import GROUPS, WITHOUT_EFFECT
 from weave_py.config.variables import VARIABLES
+from weave_py.npc.settings import NpcSettings
+from weave_py.runtime.report_types import Report
 
 _ROOT = Path(__file__).parents[2]
+_CHART_FILES = _ROOT / "deploy/helm/weave-net/files"
+_JSON_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", type(None): "null", object: "anything"}
+_HEADING = "# {}\n\n<!-- Written by script/generate from weave_py/{}. -->\n\n{}\n"
 _CONFIGURATION = """# Configuration
 
 <!-- Written by script/generate from weave_py/config/flags.py. -->
@@ -21,8 +30,8 @@ Flags of the router, `weaver`. Give them to
 - every start on a host, by `weave launch` or systemd, in [`/etc/default/weave`](operating.md#the-hosts-configuration);
 - Kubernetes, in `EXTRA_ARGS` of the DaemonSet. Its other variables: [reference](kubernetes-reference.md#variables).
 
-`--flag value` and `--flag=value` are the same. Durations have a unit: `90s`, `1h30m`. The flags of `weave-npc` are in
-[network-policy.md](network-policy.md#flags), options of commands in `weave COMMAND --help`.
+`--flag value` and `--flag=value` are the same. Durations have a unit: `90s`, `1h30m`. Other pages have the
+[flags of `weave-npc`](reference/npc-flags.md) and the [options of commands](reference/commands.md).
 
 `weaver`, and so the systemd unit, does not read `WEAVE_PORT`, `WEAVE_MTU`, `WEAVE_NO_FASTDP` and `WEAVE_STATUS_ADDR`,
 and logs a warning if one is set. Any value of `WEAVE_NO_FASTDP` turns fastdp off, even `false`, as in Weave Net.
@@ -37,6 +46,13 @@ def generate_files() -> dict[str, str]:
         "deploy/completion/weave.fish": completion.generate_fish(),
         "deploy/man/weave.1": manual.generate_page(),
         "docs/configuration.md": _generate_configuration(),
+        "docs/reference/commands.md": _generate_commands(),
+        "docs/reference/npc-flags.md": _generate_npc_flags(),
+        "docs/reference/report.md": _generate_report(),
+        # Scripts load these two from where 0.1.0 had them. A download of a symbolic link would not give the file.
+        **{
+            f"deploy/monitoring/{name}": (_CHART_FILES / name).read_text() for name in ("alerts.yaml", "dashboard.json")
+        },
     }
 
 
@@ -58,6 +74,68 @@ def _generate_configuration() -> str:
     names = ", ".join(f"`{flag.name}`" for flag in WITHOUT_EFFECT if flag.name not in refused)
     sections.append(textwrap.fill(names, 118, break_on_hyphens=False) + "\n")
     return "\n".join(sections)
+
+
+def _generate_commands() -> str:
+    sections = [_HEADING.format("Commands", "cli/commands.py", "`weave help COMMAND` prints the same.")]
+    rows = [(f"`{name}`", _escape_text(text)) for name, text in commands.PLACEHOLDERS.items()]
+    sections.append(_format_table(("argument", "meaning"), rows))
+    for title, group in commands.GROUPS.items():
+        sections.append(f"## {title}\n")
+        sections += (part for command in group for part in _format_command(command))
+    return "\n".join(sections)
+
+
+def _format_command(command: commands.Command) -> Iterator[str]:
+    yield f"### weave {command.name}\n"
+    yield textwrap.indent(format_usage(command, every_option=True).removeprefix("Usage: "), "    ") + "\n"
+    yield _escape_text("\n".join((f"{command.help[0].upper()}{command.help[1:]}.", *command.notes))) + "\n"
+    options = {
+        option.synopsis: append_default(option.help, option.default_text) for option in command.options if option.help
+    }
+    if rows := [(f"`{name}`", _escape_text(text)) for name, text in {**command.subcommands, **options}.items()]:
+        yield _format_table(("argument", "meaning"), rows)
+    yield "For example:\n\n" + "".join(f"    {line}\n" for line in command.examples)
+
+
+def _generate_npc_flags() -> str:
+    heading = _HEADING.format("Flags of weave-npc", "npc/settings.py", "The variable `EXTRA_ARGS` is appended to them.")
+    rows = [(name, default, meaning) for name, default, _, meaning in map(_format_flag_row, NpcSettings.list_flags())]
+    return f"{heading}\n{_format_table(('flag', 'default', 'meaning'), rows)}"
+
+
+def _generate_report() -> str:
+    purpose = "The fields of `weave report` and `GET /report`. Most empty lists are `null`, and times follow RFC 3339."
+    sections = [_HEADING.format("Fields of the report", "runtime/report_types.py", purpose)]
+    objects: list[Any] = [Report]
+    for kind in objects:
+        comments = dict(re.findall(r"(?m)^    (\w+): .*  # (.*)$", inspect.getsource(kind)))
+        rows = [
+            (
+                f"`{name}`",
+                _format_type(hint, objects) + ", optional" * (name in kind.__optional_keys__),
+                comments.get(name, ""),
+            )
+            for name, hint in get_type_hints(kind).items()
+        ]
+        sections += (f"## {kind.__name__}\n", _format_table(("field", "type", "remark"), rows))
+    return "\n".join(sections)
+
+
+def _format_type(hint: Any, objects: list[Any]) -> str:
+    """Describe a type in the terms of JSON, and append the object types that are new."""
+    if is_typeddict(hint):
+        if hint not in objects:
+            objects.append(hint)
+        return f"[{hint.__name__}](#{hint.__name__.lower()})"
+    parts = [_format_type(argument, objects) for argument in get_args(hint)]
+    if get_origin(hint) in (list, dict):
+        return f"{'list' if get_origin(hint) is list else 'map'} of {parts[-1]}"
+    return " or ".join(parts) or _JSON_TYPES[hint]
+
+
+def _escape_text(text: str) -> str:
+    return text.replace("<", "&lt;")
 
 
 def _format_flag_row(flag: Flag[Any]) -> Sequence[str]:

@@ -118,7 +118,7 @@ async def _wait_readable(connection: socket.socket) -> None:
 
 
 async def _receive_request(connection: socket.socket, descriptors: list[int]) -> bytes:
-    """Receive a request, and append its file descriptors to `descriptors` for the caller to close. Raises WireError."""
+    """Receive a request, and append its descriptors to the list for the caller to close. Raises ShimProtocolError."""
     message = bytearray()
     size = wire.HEADER_SIZE
     while len(message) < size:

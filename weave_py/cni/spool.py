@@ -50,7 +50,7 @@ class Spool:
         return os.path.lexists(self._directory / name)
 
     def read(self, name: str) -> wire.ShimRequest:
-        """Read a stored release. Raises OSError, and WireError if the file is malformed."""
+        """Read a stored release. Raises OSError, and ShimProtocolError if the file is malformed."""
         make_private(self._directory / name)
         with (self._directory / name).open("rb") as file:
             content = file.read(wire.MAX_REQUEST_BYTES + 1)

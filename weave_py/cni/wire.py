@@ -66,7 +66,7 @@ class ShimResponse(NamedTuple):
 
 
 def parse_request_size(header: bytes) -> int:
-    """Validate a header, and return the size of its whole request. Raises WireError."""
+    """Validate a header, and return the size of its whole request. Raises ShimProtocolError."""
     magic, version, role, _, environment, configuration = _HEADER.unpack(header)
     if magic != MAGIC or version != _VERSION:
         raise ShimProtocolError(f"not a request of the CNI shim, or not of version {_VERSION}")
@@ -78,7 +78,7 @@ def parse_request_size(header: bytes) -> int:
 
 
 def decode_request(message: bytes, netns_fd: int | None = None) -> ShimRequest:
-    """Decode a whole request. Raises WireError."""
+    """Decode a whole request. Raises ShimProtocolError."""
     if len(message) < HEADER_SIZE or len(message) != parse_request_size(message[:HEADER_SIZE]):
         raise ShimProtocolError("the size of the request does not match its header")
     _, _, role, error, size, _ = _HEADER.unpack_from(message)

@@ -67,12 +67,12 @@ class Engine:
         return await self._list_containers({"all": "true", "filters": json.dumps({"network": [network]})})
 
     async def inspect_container(self, identifier: str) -> Mapping[str, Any]:
-        """The engine's description of a container. Raises NotThereError."""
+        """The engine's description of a container. Raises ObjectNotFoundError."""
         description: Mapping[str, Any] = await self._get_json(f"/containers/{quote(identifier, safe='')}/json")
         return description
 
     async def inspect_image(self, container: Mapping[str, Any]) -> Mapping[str, Any]:
-        """The engine's description of a container's image. Raises NotThereError."""
+        """The engine's description of a container's image. Raises ObjectNotFoundError."""
         # With containerd's image store, one identifier stands for the images of all platforms.
         platform = (container.get("ImageManifestDescriptor") or {}).get("platform")
         query = f"?{urlencode({'platform': json.dumps(platform)})}" if platform else ""
@@ -90,7 +90,7 @@ class Engine:
         await self._call_api("DELETE", f"{self._prefix}/networks/{quote(identifier, safe='')}")
 
     async def inspect_network(self, identifier: str) -> Mapping[str, Any]:
-        """The engine's description of a network. Raises NotThereError."""
+        """The engine's description of a network. Raises ObjectNotFoundError."""
         description: Mapping[str, Any] = await self._get_json(f"/networks/{quote(identifier, safe='')}")
         return description
 
@@ -195,7 +195,7 @@ async def _read_events(reader: asyncio.StreamReader, response: ResponseParser) -
 
 
 def _raise_for_status(response: ResponseParser, path: str) -> None:
-    """Raises NotThereError or EngineError if the engine refused the request."""
+    """Raises ObjectNotFoundError or EngineError if the engine refused the request."""
     if response.status < 400:
         return
     try:

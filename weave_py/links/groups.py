@@ -1,4 +1,4 @@
-"""Advertises to routers of a41a6b5 that this host wants the frames of all multicast groups.
+"""Advertises to routers of 0.1.0 that this host wants the frames of all multicast groups.
 
 Those routers do IGMP/MLD snooping: they send a group only to hosts that have joined it, and remember a host's list
 across its restarts. We flood every group to every host. In a mixed mesh, each peer gets the advertisement when it or we
