@@ -78,6 +78,7 @@ nav:
       - docs/reference/commands.md
       - docs/configuration.md
       - docs/reference/report.md
+      - docs/reference/problems.md
       - docs/firewall.md
       - docs/mesh-view.md
       - docs/dns.md

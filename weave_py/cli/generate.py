@@ -11,6 +11,7 @@ from weave_py.arguments.fields import Flag
 from weave_py.arguments.help import append_default
 from weave_py.cli import commands, completion, manual
 from weave_py.cli.help import format_usage
+from weave_py.cli.problem_reference import format_problem_reference
 from weave_py.config.flags import GROUPS, WITHOUT_EFFECT
 from weave_py.config.variables import VARIABLES
 from weave_py.npc.settings import NpcSettings
@@ -48,6 +49,7 @@ def generate_files() -> dict[str, str]:
         "docs/configuration.md": _generate_configuration(),
         "docs/reference/commands.md": _generate_commands(),
         "docs/reference/npc-flags.md": _generate_npc_flags(),
+        "docs/reference/problems.md": format_problem_reference(),
         "docs/reference/report.md": _generate_report(),
         # Scripts load these two from where 0.1.0 had them. A download of a symbolic link would not give the file.
         **{
