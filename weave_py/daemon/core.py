@@ -52,9 +52,13 @@ if TYPE_CHECKING:
 
 
 class Core(NamedTuple):
-    """The parts of the router from which other components are made. `is_node` means Kubernetes."""
+    """The parts of the router from which other components are made.
+
+    `on_kubernetes`: `weave-kube` has started it. `is_node`: it distrusts pods, which `--expect-npc` also asks for.
+    """
 
     settings: Settings
+    on_kubernetes: bool
     is_node: bool
     log: logging.Logger
     daemon: Daemon
@@ -98,19 +102,20 @@ class Prepared(NamedTuple):
     passwords: PasswordFile
     peers: Sequence[str]
     host: HostDatapath
-    is_node: bool
+    on_kubernetes: bool
     features: Sequence[ComponentFactory]
     own_addresses: Mapping[IPv4Address, bool]
 
 
 def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Core:
     """Construct the parts, each after those that it uses. Raises StartError."""
-    store, bridge, is_node = prepared.store, settings.bridge, prepared.is_node
+    store, bridge = prepared.store, settings.bridge
+    plan = plan_rules(settings, is_node=prepared.on_kubernetes)
     # The mesh derives its limits from the number of descriptors, so this comes first.
     request_policy: RequestPolicy[HttpConnection] = RequestPolicy(
         list_host_names(settings.http_names),
         root_only=settings.http_users == "root",
-        distrusts_uid=is_node and bool(settings.socket_path),
+        distrusts_uid=prepared.on_kubernetes and bool(settings.socket_path),
         descriptors=raise_descriptor_limit(),
     )
     try:
@@ -118,7 +123,7 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
         router = mesh.router
         daemon = Daemon(router.open_channel, supervisor)
         bindings = Bindings(bridge, router, log)
-        raw_sockets = RawSocketGuard(settings, prepared.host, log, is_node=is_node)
+        raw_sockets = RawSocketGuard(settings, prepared.host, log, is_node=plan.is_node)
         datapaths = build_datapaths(
             settings,
             prepared.host,
@@ -130,7 +135,6 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
         )
         peers = DirectPeers(prepared.peers, mesh, store, log)
         underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
-        plan = plan_rules(settings, is_node=is_node)
         exposure = Exposure(plan, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.own_addresses)
         ipam = None
         if settings.ipalloc_range is not None:
@@ -156,8 +160,8 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
     list_members = dict if ipam is None else ipam.list_owners
     passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
     return Core(
-        settings, is_node, log, daemon, store, mesh, peers, passwords, prepared.host, datapaths, raw_sockets, exposure,
-        bindings, ipam, names, anti_entropy, doctor, readiness, request_policy,
+        settings, prepared.on_kubernetes, plan.is_node, log, daemon, store, mesh, peers, passwords, prepared.host,
+        datapaths, raw_sockets, exposure, bindings, ipam, names, anti_entropy, doctor, readiness, request_policy,
     )  # fmt: skip
 
 

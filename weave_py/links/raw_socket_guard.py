@@ -37,8 +37,7 @@ class RawSocketGuard(Component):
         self._kernel = host.kernel
         self._taps = {TAP_NAME: host.tap} | ({} if host.kernel is None else {CONTROL_NAME: host.kernel.control_fd})
         self._log = log
-        # As for the packet rules, a host with network policy counts as a node.
-        self._is_node = is_node or settings.expect_npc
+        self._is_node = is_node
         self._programs: senders.SenderPrograms | None = None
         self._lock = threading.Lock()
         self._problem = ""

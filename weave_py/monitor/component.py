@@ -23,7 +23,7 @@ def create_components(core: Core) -> Iterator[Component]:
         core.doctor.watch.report,
         core.settings.bridge,
         PolicyPoller(expected=core.settings.expect_npc),
-        on_kubernetes=core.is_node,
+        on_kubernetes=core.on_kubernetes,
     )
     journal = EventJournal(EventTable(core.store.file) if core.settings.events else None, core.log)
     yield MonitorComponent(MeshMonitor(sources, journal, core.log), journal)
