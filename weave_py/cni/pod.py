@@ -1,6 +1,6 @@
 """Creates, inspects and removes a pod's veth pair. The functions block, so the service calls them in threads.
 
-The alias of the bridge port names the pod (`weave_py.bridge.ports.parse_pod_alias`), so the port can be found even
+The alias of the bridge port names the pod (see `parse_pod_alias`), so the port can be found even
 when the pod's network namespace is gone. Ports that Weave Net created have no alias, and are found by their names.
 """
 

@@ -37,7 +37,7 @@ FLOW_CACHE_FULL = ProblemType(
     "keep the host below 65,536 open connections between containers",
 )
 TCP_NOT_CACHED = ProblemType(
-    "tcp-not-cached", "kernel", Severity.WARNING, "TCP is not cached, which costs CPU time: {tcpproblem}", "{remedy}"
+    "tcp-not-cached", "kernel", Severity.WARNING, "TCP is not cached, which costs CPU time: {problem}", "{remedy}"
 )
 RULES_NOT_SCANNED = ProblemType(
     "rules-not-scanned",
@@ -84,7 +84,7 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
         yield FLOW_CACHE_FULL.describe(count=count)
     frames = sum(fastdp["Counts"].get(name, 0) for name in _FRAME_COUNTERS) if fastdp else 0
     if cache.get("TCPProblem") and (is_required or frames >= _MIN_FRAMES):
-        yield TCP_NOT_CACHED.describe(tcpproblem=cache["TCPProblem"], remedy=cache["TCPRemedy"])
+        yield TCP_NOT_CACHED.describe(problem=cache["TCPProblem"], remedy=cache["TCPRemedy"])
 
 
 def find_bypassed_rules(host: CheckedHost) -> Iterator[Finding]:

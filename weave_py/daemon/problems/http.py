@@ -11,7 +11,7 @@ HTTP_UNKNOWN_HOST = ProblemType(
     "connections",
     Severity.WARNING,
     "refused {requests} with the unknown Host header {name!r}",
-    "if that is this host's name, use --http-names {pod}; otherwise a web page is attempting DNS rebinding",
+    "if that is this host's name, use --http-names {host}; otherwise a web page is attempting DNS rebinding",
 )
 HTTP_NOT_ROOT = ProblemType(
     "http-not-root",
@@ -44,7 +44,7 @@ def find_refused_requests(host: CheckedHost) -> Iterator[Finding]:
     counts = http["Refused"]
     if name := http.get("ForeignHost"):
         yield HTTP_UNKNOWN_HOST.describe(
-            requests=pluralize(counts["foreign-host"], "HTTP request"), name=name, pod=name.rpartition(":")[0] or name
+            requests=pluralize(counts["foreign-host"], "HTTP request"), name=name, host=name.rpartition(":")[0] or name
         )
     if count := counts.get("not-root"):
         yield HTTP_NOT_ROOT.describe(changes=pluralize(count, "change"))
