@@ -138,14 +138,16 @@ class LocalContainers(Component):
         def identifiers_at(path: str) -> set[str]:
             return namespaces().get(path, set())
 
-        def compare() -> tuple[list[AttachedContainer], bool, _Leases, list[Record]]:
+        def compare() -> tuple[list[AttachedContainer], list[AttachedContainer], bool, _Leases, list[Record]]:
             attached = discovery.scan_bridge(self._bridge, self._proc)
-            leases = [] if ipam is None else find_stale_leases(owned, attached, ipam.service.universe, identifiers_at)
+            pods = _index_pod_cidrs(discovery.list_endpoints()) if self._is_node else {}
+            holders = [found._replace(cidrs=pods.get(found.ident, found.cidrs)) for found in attached]
+            leases = [] if ipam is None else find_stale_leases(owned, holders, ipam.service.universe, identifiers_at)
             complete = bool(records) and not list_undiscovered_ports(self._bridge, attached)
-            return attached, complete, leases, find_stale_names(records, owned, attached, identifiers_at)
+            return attached, holders, complete, leases, find_stale_names(records, owned, attached, identifiers_at)
 
         try:
-            attached, complete, stale_leases, stale_records = await asyncio.to_thread(compare)
+            attached, holders, complete, stale_leases, stale_records = await asyncio.to_thread(compare)
         except HostError as error:
             self._log.error("%s; the addresses of containers on this host are not claimed", error)
             return
@@ -153,7 +155,7 @@ class LocalContainers(Component):
         for ident, address in stale_leases:
             self._log.warning("%s no longer holds %s: the stored state is older than the bridge", ident, address)
         if ipam is not None:
-            self._claim_addresses(ipam.service, attached, stale_leases)
+            self._claim_addresses(ipam.service, holders, stale_leases)
             # These records must not wait for a commit, which fails on a full disk.
             ipam.remove_names(address for _, address in stale_leases)
         if dns is not None:
@@ -310,9 +312,8 @@ class LocalContainers(Component):
         interfaces = [(container.ident, container.cidrs + container.bridge_cidrs) for container in attached]
         # `scan_bridge` has the pods of this bridge already, from their ports.
         interfaces += [(port.ident, (port.cidr,)) for port in endpoints if isinstance(port, DockerPort) and port.cidr]
-        in_use = _index_addresses(interfaces)
-        # On Kubernetes, a pod's author must not get a lease by adding an address to its interface.
-        pods = {port.ident: (port.cidr,) for port in endpoints if self._is_node and isinstance(port, PodPort)}
+        pods = _index_pod_cidrs(endpoints) if self._is_node else {}
+        in_use = _index_addresses([*interfaces, *pods.items()])
         self._claim_unleased(ipam, [(ident, pods.get(ident, cidrs)) for ident, cidrs in interfaces], leased)
         if not is_complete:
             ipam.confirm_holders(in_use)
@@ -338,6 +339,11 @@ class LocalContainers(Component):
 
 def _list_leased(ipam: Ipam) -> set[Address]:
     return {cidr.addr for lease in ipam.owned().values() for cidr in lease.cidrs}
+
+
+def _index_pod_cidrs(endpoints: Iterable[DockerPort | PodPort]) -> dict[str, tuple[str, ...]]:
+    """Return what ADD gave each pod. On a node, a pod must not gain or lose a lease by changing its interface."""
+    return {port.ident: (port.cidr,) for port in endpoints if isinstance(port, PodPort)}
 
 
 def _index_addresses(interfaces: Iterable[tuple[str, Sequence[str]]]) -> dict[str, list[Address]]:

@@ -188,6 +188,18 @@ async def test_pod_of_kubernetes_gets_no_lease_for_an_address_that_it_added(tmp_
         assert await host.scan() == {"pod": [str(cidr)]}
 
 
+async def test_pod_of_kubernetes_keeps_an_adopted_lease_without_the_address(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        reserved = await host.ipam.allocate("reserved")
+        cidr = str(reserved._replace(addr=reserved.addr + 1))
+        host.endpoints.append(PodPort("weave", "pod", "eth0", cidr))
+        host.attached.append(make_container("pod", cidr))
+        await host.start(is_node=True)
+        host.attached[:] = [make_container("pod")]
+        for _ in range(3):
+            assert (await host.scan()).get("pod") == [cidr]
+
+
 async def test_address_that_has_moved_to_another_host_keeps_its_connections():
     async with hub("consensus=1") as made:
         ipam, published = made.peers[1], []

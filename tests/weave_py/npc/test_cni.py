@@ -161,3 +161,16 @@ def test_repeated_add_for_an_unknown_pod_opens_no_address(place: Place) -> None:
         for arguments in (POD.replace("=db", "=unknown"), f"{POD}another"):
             assert "no known pod" in place.plugin.call("ADD", "a1", pod, arguments=arguments).document["msg"]
             assert not place.reaches(other, to, False)
+
+
+@pytest.mark.parametrize("keeps_own", [True, False], ids=["added", "replaced"])
+def test_pod_cannot_change_its_leases_by_its_addresses_at_a_restart(place: Place, keeps_own: bool) -> None:
+    with namespace() as pod:
+        given = address(place.plugin.add("a1", pod))
+        if not keeps_own:
+            run("ip", "-n", pod, "address", "flush", "dev", "eth0")
+        run("ip", "-n", pod, "address", "add", "10.32.7.7/12", "dev", "eth0")
+        place.made.routers[1].stop()
+        router = place.made.start(1, [], "--socket", str(place.made.directory / "h1/weaver.sock"), "--expect-npc")
+        assert router.allocate("a1") == f"{given}/12"
+        router.claim("other", "10.32.7.7/12")
