@@ -45,52 +45,52 @@ nav:
   - Overview: README.md
   - docs/concepts.md
   - Tutorials:
-      - Your first mesh: docs/tutorial.md
-      - One network across sites: docs/sites.md
-      - Policies from real traffic: docs/policy-tutorial.md
-      - Join clusters: docs/clusters.md
+      - Your first mesh: docs/hosts/tutorial.md
+      - One network across sites: docs/hosts/sites.md
+      - Policies from real traffic: docs/policy/tutorial.md
+      - Join clusters: docs/clusters/tutorial.md
       - examples/README.md
   - How-to guides:
       - Hosts:
-          - docs/install.md
-          - docs/operating.md
-          - docs/docker.md
-          - docs/podman.md
-          - docs/ipv6.md
-          - docs/bgp.md
-          - docs/subnet-router.md
-          - docs/exit-node.md
-          - docs/host-names.md
+          - docs/hosts/install.md
+          - docs/hosts/operating.md
+          - docs/hosts/docker.md
+          - docs/hosts/podman.md
+          - docs/hosts/ipv6.md
+          - docs/hosts/bgp.md
+          - docs/hosts/subnet-router.md
+          - docs/hosts/exit-node.md
+          - docs/hosts/host-names.md
       - Kubernetes:
-          - Install and upgrade: docs/kubernetes.md
-          - Encryption: docs/kubernetes-encryption.md
-          - Names for pods: docs/kubernetes-dns.md
-          - Annotations of pods: docs/kubernetes-pods.md
-          - docs/egress-by-name.md
-          - docs/flows.md
-          - docs/cluster-services.md
-          - Monitoring: docs/kubernetes-monitoring.md
+          - Install and upgrade: docs/kubernetes/install.md
+          - Encryption: docs/kubernetes/encryption.md
+          - Names for pods: docs/kubernetes/dns.md
+          - Annotations of pods: docs/kubernetes/pods.md
+          - docs/policy/egress-by-name.md
+          - docs/policy/flows.md
+          - docs/clusters/services.md
+          - Monitoring: docs/kubernetes/monitoring.md
       - Migration:
-          - From Weave Net: docs/kubernetes-migration.md
-          - From Flannel, Calico or Cilium: docs/coming-from-other-networks.md
+          - From Weave Net: docs/kubernetes/migration.md
+          - From Flannel, Calico or Cilium: docs/kubernetes/coming-from-other-networks.md
       - docs/troubleshooting.md
   - Reference:
       - docs/reference/commands.md
-      - docs/configuration.md
+      - docs/reference/configuration.md
       - docs/reference/report.md
       - docs/reference/problems.md
-      - docs/firewall.md
-      - docs/mesh-view.md
-      - docs/dns.md
-      - docs/api.md
-      - docs/cni.md
-      - docs/state.md
+      - docs/reference/firewall.md
+      - docs/reference/monitor.md
+      - docs/reference/dns.md
+      - docs/reference/api.md
+      - docs/reference/cni.md
+      - docs/reference/state.md
       - Kubernetes:
-          - Variables and readiness: docs/kubernetes-reference.md
-          - docs/kubectl-weave.md
-          - Events and conditions: docs/kubernetes-events.md
-          - docs/network-policy.md
-          - docs/cluster-policy.md
+          - Variables and readiness: docs/kubernetes/reference.md
+          - docs/kubernetes/kubectl-weave.md
+          - Events and conditions: docs/kubernetes/events.md
+          - docs/policy/network-policy.md
+          - docs/policy/cluster-policy.md
           - docs/reference/npc-flags.md
       - Protocol:
           - Overview: docs/protocol/README.md
@@ -110,14 +110,14 @@ nav:
           - docs/protocol/clusters.md
           - docs/protocol/exports.md
           - docs/protocol/extensions.md
-      - docs/compatibility.md
-      - docs/glossary.md
+      - docs/reference/compatibility.md
+      - docs/reference/glossary.md
   - Explanation:
-      - docs/architecture.md
-      - docs/data-paths.md
-      - docs/flow-cache.md
-      - docs/direct-routing.md
-      - docs/cluster-gateway.md
+      - docs/internals/architecture.md
+      - docs/internals/data-paths.md
+      - docs/internals/flow-cache.md
+      - docs/internals/direct-routing.md
+      - docs/clusters/gateway.md
       - docs/security.md
       - docs/performance.md
   - Project:

@@ -1,6 +1,6 @@
 # Refuses a ClusterNetworkPolicy that has domainNames in a Deny or Pass rule: kubectl apply -f cluster-policy-admission.yaml
 # The CRD accepts such a rule, and weave-npc then fails closed: the rule denies all egress of its pods.
-# Needs Kubernetes 1.30 or later. See docs/egress-by-name.md.
+# Needs Kubernetes 1.30 or later. See docs/policy/egress-by-name.md.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

@@ -1,7 +1,8 @@
 """The firewall mark of `--fwmark`, by which routing rules tell the router's packets from those of other processes.
 
 It is a property of the process, set before the first socket exists. Every socket that reaches peers without a source
-address of its own has it, and so has every lookup of a route to a peer. Source: socket(7), SO_MARK; docs/exit-node.md.
+address of its own has it, and so has every lookup of a route to a peer.
+Source: socket(7), SO_MARK; docs/hosts/exit-node.md.
 """
 
 import socket

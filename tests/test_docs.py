@@ -12,7 +12,7 @@ from weave_py.daemon.routes import StatusApi
 
 ROOT = Path(__file__).parents[1]
 PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/**/*.md")])
-API = (ROOT / "docs/api.md").read_text()
+API = (ROOT / "docs/reference/api.md").read_text()
 CODE = ("dns", "fastdp", "linux", "mesh", "sleeve", "weave_py")
 SOURCES = [path for folder in ("sleeve", "weave_py") for path in (ROOT / folder).rglob("*.py")]
 
@@ -97,9 +97,9 @@ def test_every_variable_is_described() -> None:
 @pytest.mark.parametrize(
     ("page", "warning"),
     [
-        ("install.md", r"0\.1\.0 starts [^.]* crashed[^.]* twice"),
+        ("hosts/install.md", r"0\.1\.0 starts [^.]* crashed[^.]* twice"),
         ("protocol/nat.md", r"RFC 7675 asks for a random period"),
-        ("bgp.md", r"MetalLB[^.]*\. A router accepts one BGP session from an address"),
+        ("hosts/bgp.md", r"MetalLB[^.]*\. A router accepts one BGP session from an address"),
     ],
     ids=["duplicate in a rollback", "period of consent checks", "two BGP speakers"],
 )

@@ -1,4 +1,4 @@
-"""Follows README's quick starts and docs/tutorial.md, and compares the output that they show."""
+"""Follows README's quick starts and docs/hosts/tutorial.md, and compares the output that they show."""
 
 import contextlib
 import os
@@ -61,13 +61,13 @@ def test_quick_start_for_docker_works_as_written(tmp_path: Path) -> None:
 
 
 def test_quick_start_for_kubernetes_has_the_commands_that_run_on_a_cluster() -> None:
-    """tests/kubernetes/test_pages.py follows docs/kubernetes.md."""
+    """tests/kubernetes/test_pages.py follows docs/kubernetes/install.md."""
     commands = re.findall(r"(?m)^    (?:podman|helm|kubectl|    --set) .*$", read_quick_start("Kubernetes"))
     assert len(commands) == 4
-    assert set(commands) <= set((ROOT / "docs/kubernetes.md").read_text().splitlines())
+    assert set(commands) <= set((ROOT / "docs/kubernetes/install.md").read_text().splitlines())
 
 
 @pytest.mark.slow
 def test_tutorial_works_as_written(tmp_path: Path) -> None:
     with open_hosts(3, tmp_path) as shells:
-        follow_session((ROOT / "docs/tutorial.md").read_text(), shells)
+        follow_session((ROOT / "docs/hosts/tutorial.md").read_text(), shells)

@@ -1,4 +1,4 @@
-"""Runs the pages on subnet routers, exit nodes and names for hosts, in the encrypted mesh of docs/sites.md."""
+"""Runs the pages on subnet routers, exit nodes and names for hosts, in the encrypted mesh of docs/hosts/sites.md."""
 
 import contextlib
 import os
@@ -81,16 +81,16 @@ def follow_page(name: str, shells: dict[str, Shell], *hosts: str) -> str:
 
 
 def recreate_bridge(laptop: Shell, page: str, commands: str) -> None:
-    """Delete the bridge, and do what systemd does with the unit of docs/operating.md: run the script until it works."""
+    """Delete the bridge, and act as the unit of docs/hosts/operating.md: run the script until it works."""
     script = "\n".join(re.findall(rf"(?m)^laptop# ((?:{commands}).*)", page))
-    (start,) = re.findall(r"(?m)^ExecStart=(.*weave-up.sh)$", (DOCS / "operating.md").read_text())
+    (start,) = re.findall(r"(?m)^ExecStart=(.*weave-up.sh)$", (DOCS / "hosts/operating.md").read_text())
     run_ok(laptop, f"cat > /etc/weave-up.sh <<'END'\n{script}\nEND\nip link del weave")
     await_success(laptop, start)
 
 
 def test_subnet_router_connects_mesh_and_lan(tmp_path: Path) -> None:
     with start_sites(tmp_path) as (_, shells):
-        page = follow_page("subnet-router.md", shells, "office1", "laptop", "printer")
+        page = follow_page("hosts/subnet-router.md", shells, "office1", "laptop", "printer")
         address = run_ok(shells["laptop"], "weave expose").strip()
         await_success(shells["printer"], f"ping -c 1 -W 1 {address}")
         await_success(shells["office1"], "weave doctor | grep 'no findings'")
@@ -103,7 +103,7 @@ def test_exit_node_carries_traffic_but_not_the_routers_own(tmp_path: Path) -> No
         laptop = shells["laptop"]
         # Only the exit node reaches the Internet.
         run_ip(wan.hosts[2].gateway.namespace, f"route add blackhole {INTERNET}")
-        page = follow_page("exit-node.md", shells, "office1", "laptop")
+        page = follow_page("hosts/exit-node.md", shells, "office1", "laptop")
         await_success(laptop, f"ping -c 1 -W 1 -s 1400 {INTERNET}")
         # With the rules in force, a new router has to dial and punch its links.
         run_ok(laptop, "weave launch --replace")
@@ -121,7 +121,7 @@ def test_rules_of_the_exit_node_keep_a_link_in_the_kernel(tmp_path: Path) -> Non
             run_ip(wan.core, f"rule add from {INTERNET} to {client.public} blackhole")
             run_ok(office, "weave launch && weave expose -h office1 && sysctl -w net.ipv4.ip_forward=1")
             run_ok(laptop, f"weave launch --fwmark 0x57 {wan.hosts[0].public} && weave expose")
-            recreate_bridge(laptop, (DOCS / "exit-node.md").read_text(), "ip route replace|ip rule")
+            recreate_bridge(laptop, (DOCS / "hosts/exit-node.md").read_text(), "ip route replace|ip rule")
             run_ok(laptop, f"weave launch --replace --fwmark 0x57 {wan.hosts[0].public}")
             await_success(laptop, "weave status connections | grep 'established.*fastdp'")
             await_success(laptop, f"ping -c 1 -W 1 -s 1400 {INTERNET}")
@@ -131,7 +131,7 @@ def test_systemd_resolved_resolves_the_names_of_hosts(tmp_path: Path) -> None:
     with start_sites(tmp_path) as (_, shells):
         laptop = shells["laptop"]
         start_resolved(laptop)
-        page = follow_page("host-names.md", shells, "office1", "laptop")
+        page = follow_page("hosts/host-names.md", shells, "office1", "laptop")
         # On a Docker host, the server's address is not one of the bridge.
         run_ok(laptop, "ip link add docker0 up type bridge && ip address add 172.17.0.1/16 dev docker0")
         await_success(laptop, "weave dns-args | grep 172.17.0.1")

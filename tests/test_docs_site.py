@@ -50,7 +50,7 @@ def test_broken_link_broken_anchor_and_unlisted_page_fail_the_build(tmp_path: Pa
     shutil.copytree(ROOT / "docs", tmp_path / "docs")
     for path in set(ROOT.iterdir()) - {ROOT / "docs", ROOT / "site"}:
         (tmp_path / path.name).symlink_to(path)
-    (tmp_path / "docs/stray.md").write_text("# Stray\n\n[one](nowhere.md) [other](glossary.md#nothing)\n")
+    (tmp_path / "docs/stray.md").write_text("# Stray\n\n[one](nowhere.md) [other](reference/glossary.md#nothing)\n")
     done = build_site(tmp_path, tmp_path / "site")
     assert done.returncode == 1
     warnings = "".join(re.findall(r"WARNING +- .*\n(?: +- .*\n)*", done.stderr))

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/sites.md on the hosts that their prompts name, and compares the output that it shows."""
+"""Runs the commands of docs/hosts/sites.md on the hosts that their prompts name, and compares the output."""
 
 import contextlib
 import json
@@ -12,7 +12,7 @@ from lab.wan.gateway import Nat
 from lab.wan.testbed import create_wan
 from tests.console_sessions import Shell, enter_namespace, follow_session, open_shell
 
-PAGE = Path(__file__).parents[1] / "docs/sites.md"
+PAGE = Path(__file__).parents[1] / "docs/hosts/sites.md"
 
 
 def is_well_without_laptop(shell: Shell) -> bool:

@@ -75,7 +75,7 @@ def test_wheel_has_one_top_level_package_with_both_shims(sdist, wheel):
     with tarfile.open(sdist) as archive:
         sources = {name.partition("/")[2] for name in archive.getnames()}
     assert {"weave_py/cni/cni_shim.c", "weave_py/docker/swarm_shim.c", "fastdp/fastdp.bpf.c"} <= sources
-    assert {"deploy/systemd/weave.service", "deploy/kubectl-weave", "docs/configuration.md"} <= sources
+    assert {"deploy/systemd/weave.service", "deploy/kubectl-weave", "docs/reference/configuration.md"} <= sources
     with zipfile.ZipFile(wheel) as archive:
         names = set(archive.namelist())
     assert {name.partition("/")[0] for name in names} == {"weave_py", f"weave_py-{__version__}.dist-info"}

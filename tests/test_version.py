@@ -21,7 +21,12 @@ def test_all_copies_of_the_version_are_current() -> None:
 
 
 def test_new_version_reaches_the_chart_the_image_and_the_lab(tmp_path: Path) -> None:
-    copies = ["Dockerfile", "deploy/helm/weave-net/Chart.yaml", "lab/kubernetes/artifacts.py", "docs/kubernetes.md"]
+    copies = [
+        "Dockerfile",
+        "deploy/helm/weave-net/Chart.yaml",
+        "lab/kubernetes/artifacts.py",
+        "docs/kubernetes/install.md",
+    ]
     for name in (*copies, "script/copy-version", "weave_py/__init__.py"):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)

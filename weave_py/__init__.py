@@ -1,4 +1,4 @@
-"""weave_py, a mesh overlay router for containers. docs/architecture.md describes its packages."""
+"""weave_py, a mesh overlay router for containers. docs/internals/architecture.md describes its packages."""
 
 import os
 import sys

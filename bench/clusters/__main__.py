@@ -1,8 +1,8 @@
-"""Measures two joined Kubernetes clusters with equal pod ranges, of which east is behind NAT (docs/clusters.md).
+"""Measures two joined clusters with equal pod ranges, of which east is behind NAT (docs/clusters/tutorial.md).
 
     script/bench clusters                          all parts; about six minutes
     script/bench clusters --only traffic,failover  some parts
-    script/bench clusters --write                  also put the results into docs/clusters.md
+    script/bench clusters --write                  also put the results into docs/clusters/tutorial.md
 
 Parts:
   join       from the start of `kubectl weave cluster join` to the first answer, by address and by name
@@ -36,7 +36,7 @@ from lab.kubernetes.sites import prepare_sites
 from lab.net import LabError
 
 _PARTS = ("join", "traffic", "endpoints", "failover", "services")
-_PAGE = ROOT / "docs/clusters.md"
+_PAGE = ROOT / "docs/clusters/tutorial.md"
 _SETTINGS = Settings(nodes=2)
 
 
@@ -85,7 +85,7 @@ def main() -> int:
     )
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--only", default=",".join(_PARTS), metavar="PARTS", help="separated by commas")
-    choice.add_argument("--write", action="store_true", help="replace the figures in docs/clusters.md")
+    choice.add_argument("--write", action="store_true", help="replace the figures in docs/clusters/tutorial.md")
     options = parser.parse_args()
     parts = options.only.split(",")
     if unknown := [part for part in parts if part not in _PARTS]:

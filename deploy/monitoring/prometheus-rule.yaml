@@ -10,7 +10,7 @@ metadata:
     app.kubernetes.io/name: weave-net
     name: weave-net
 spec:
-  # Prometheus alert rules for weave_py. What each metric means: docs/api.md.
+  # Prometheus alert rules for weave_py. What each metric means: docs/reference/api.md.
   groups:
     - name: weave
       rules:

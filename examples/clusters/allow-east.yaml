@@ -1,4 +1,4 @@
-# Lets the pods of the cluster east connect to web, by east's alias range. See docs/clusters.md.
+# Lets the pods of the cluster east connect to web, by east's alias range. See docs/clusters/tutorial.md.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: allow-east, namespace: shop}

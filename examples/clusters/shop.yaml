@@ -1,4 +1,4 @@
-# The application of docs/clusters.md, for each cluster. Replace CLUSTER by the cluster's name.
+# The application of docs/clusters/tutorial.md, for each cluster. Replace CLUSTER by the cluster's name.
 # Both pods use the image of weave_py, for its Python.
 apiVersion: v1
 kind: List

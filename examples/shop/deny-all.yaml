@@ -1,4 +1,4 @@
-# Lets nobody connect to the pods of the shop. See docs/policy-tutorial.md.
+# Lets nobody connect to the pods of the shop. See docs/policy/tutorial.md.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata: {name: deny-all, namespace: shop}

@@ -1,4 +1,4 @@
-# Keeps other namespaces away from the shop's database, whatever its owner allows. See docs/policy-tutorial.md.
+# Keeps other namespaces away from the shop's database, whatever its owner allows. See docs/policy/tutorial.md.
 apiVersion: policy.networking.k8s.io/v1alpha2
 kind: ClusterNetworkPolicy
 metadata: {name: protect-db}

@@ -1,4 +1,4 @@
-# The application of docs/policy-tutorial.md: front calls api, and api calls db. The namespace town has two clients.
+# The application of docs/policy/tutorial.md: front calls api, and api calls db. The namespace town has two clients.
 # All pods use the image of weave_py, for its Python.
 apiVersion: v1
 kind: List

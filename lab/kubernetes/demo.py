@@ -38,7 +38,7 @@ Stop and remove:                          {_COMMAND} --down"""
 _NEXT_STEPS_OF_SEVERAL = f"""\
 The clusters are running, and are not joined yet. In your shell:
   export KUBECONFIG={{kubeconfig}} PATH={{path}}:"$PATH"
-Each has a context of its name. Follow docs/clusters.md, or try:
+Each has a context of its name. Follow docs/clusters/tutorial.md, or try:
   kubectl --context {{first}} get pods --all-namespaces --output wide
 Power a node off, and on:                  {_COMMAND} --power-off {{first}}/node1, --power-on {{first}}/node1
 Cut the link, and restore it:              {_COMMAND} --cut {{first}},{{second}}, --heal

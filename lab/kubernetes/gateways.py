@@ -1,4 +1,4 @@
-"""Observes the gateways of joined clusters (docs/clusters.md), and the Services that they import."""
+"""Observes the gateways of joined clusters (docs/clusters/tutorial.md), and the Services that they import."""
 
 import json
 from ipaddress import ip_address, ip_network

@@ -10,7 +10,7 @@ import pytest
 from lab.router import RANGE, socket_in
 from tests.clusters import Cluster, cluster, mesh_links
 
-PAGE = (Path(__file__).parents[2] / "docs/api.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/api.md").read_text()
 # These would take the router out of the mesh, or wait for its peers.
 LEFT_OUT = ("DELETE /peer", "DELETE /ring")
 ROUTES = sorted(set(re.findall(r"`((?:GET|POST|PUT|DELETE) /[^`]*)`", PAGE)) - {*LEFT_OUT, "GET /ui/live"})

@@ -1,4 +1,4 @@
-"""Joins two clusters with equal pod ranges, one behind NAT, as docs/clusters.md says; checks what the page leaves out.
+"""Joins two clusters with equal pod ranges, one behind NAT, as docs/clusters/tutorial.md says, and checks more.
 
 The nodes of east have a password, and those of west have none.
 """
@@ -33,7 +33,7 @@ from tests.kubernetes.tutorial import TutorialReader
 from weave_py.clusters.token import decode_token
 from weave_py.flow_cache.conntrack_rules import TABLE as FLOW_CACHE_TABLE
 
-PAGE = "clusters.md"
+PAGE = "clusters/tutorial.md"
 # Addresses of pods and Services; the IPv6 aliases, which the page's clusters lack; counts and ages of flows.
 _VARYING = r"(?<=248\.)\d+\.\d+\.\d+(?![\d/])|\b10(\.\d+){3}|,? ?fd[0-9a-f:]+/\d+|\d+ +\d+[sm] ago"
 _MARK = b"plaintext between clusters"

@@ -24,7 +24,8 @@ from lab.kubernetes.product import (
 )
 from lab.router import wait_until
 
-MAIN_PAGE, DNS_PAGE, MIGRATION_PAGE = "kubernetes.md", "kubernetes-dns.md", "kubernetes-migration.md"
+MAIN_PAGE, DNS_PAGE, MIGRATION_PAGE = "kubernetes/install.md", "kubernetes/dns.md", "kubernetes/migration.md"
+PLUGIN_PAGE, OTHER_NETWORKS_PAGE = "kubernetes/kubectl-weave.md", "kubernetes/coming-from-other-networks.md"
 OLD_CLUSTERS = "With the manifest, before Kubernetes 1.30"
 _BLOCK_COMMAND = re.compile(r"(?m)^ {4,}((?:kubectl|helm|sed|cp) .*)$")
 _CHECK_NAME = re.compile(r"(?m)^ *(\S.*?) {2,}(?:passed|warning) ")
@@ -110,7 +111,7 @@ def test_one_helm_install_gives_a_working_network(start_cluster: Callable[..., C
     assert checked.returncode == 0, checked.stdout + checked.stderr
     assert _CHECK_NAME.findall(checked.stdout) == _CHECK_NAME.findall(read_sections("../README.md")["Kubernetes"])
     (cluster.enclosure.directory / "home/.local/bin").mkdir(parents=True)
-    reader.follow_page("kubectl-weave.md")
+    reader.follow_page(PLUGIN_PAGE)
 
     reader.follow_section(MAIN_PAGE, "Values")
     reader.follow_section(MAIN_PAGE, "Upgrade", _INLINE_HELM_COMMAND)
@@ -123,8 +124,8 @@ def test_installation_by_manifest_takes_all_changes(start_cluster: Callable[...,
     cluster = start_cluster(nodes=1)
     reader = Reader(cluster, tmp_path)
     reader.follow_section(MAIN_PAGE, "With the manifest")
-    for page in sorted(path.name for path in CHECKOUT.glob("docs/kubernetes-*.md")):
-        if page not in (DNS_PAGE, MIGRATION_PAGE):
+    for page in sorted(f"kubernetes/{path.name}" for path in CHECKOUT.glob("docs/kubernetes/*.md")):
+        if page not in (MAIN_PAGE, DNS_PAGE, MIGRATION_PAGE, PLUGIN_PAGE, OTHER_NETWORKS_PAGE):
             reader.follow_page(page)
     reader.follow_page(MAIN_PAGE, without=("With the manifest", "With Helm", "Values", "Remove it", OLD_CLUSTERS))
     reader.follow_section(MAIN_PAGE, OLD_CLUSTERS)

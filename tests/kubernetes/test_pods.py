@@ -1,4 +1,4 @@
-"""Pods' annotations and names, as a real kubelet and containerd pass them (docs/kubernetes-pods.md)."""
+"""Pods' annotations and names, as a real kubelet and containerd pass them (docs/kubernetes/pods.md)."""
 
 import json
 from ipaddress import ip_address, ip_network

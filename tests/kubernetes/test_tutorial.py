@@ -1,4 +1,4 @@
-"""Follows docs/policy-tutorial.md as written, and then checks what the page leaves out.
+"""Follows docs/policy/tutorial.md as written, and then checks what the page leaves out.
 
 The CRD is the file that WEAVE_TEST_POLICY_CRD names, else a schemaless one.
 """
@@ -23,7 +23,7 @@ from lab.kubernetes.product import await_network, find_router_pod, run_weave
 from lab.router import wait_until
 from tests.kubernetes.tutorial import TutorialReader
 
-PAGE = "policy-tutorial.md"
+PAGE = "policy/tutorial.md"
 REAL_CRD = os.environ.get("WEAVE_TEST_POLICY_CRD", "")
 _GROUP, _PLURAL = "policy.networking.k8s.io", "clusternetworkpolicies"
 _ADMISSION_POLICY = "deploy/cluster-policy-admission.yaml"

@@ -1,7 +1,8 @@
 """The routes of IPAM: /ip, /ring, /peer and /ipinfo.
 
 A request that waits for an address is cancelled if its client closes the connection. With `timeout` (in seconds; an
-addition to Weave Net's API), it ends by itself, and the response explains what it waited for. Source: docs/api.md.
+addition to Weave Net's API), it ends by itself, and the response explains what it waited for.
+Source: docs/reference/api.md.
 """
 
 import contextlib

@@ -1,4 +1,7 @@
-"""`weave bgp-config`: prints a configuration for BIRD 2 that announces the exported routes. Source: docs/bgp.md."""
+"""`weave bgp-config`: prints a configuration for BIRD 2 that announces the exported routes.
+
+Source: docs/hosts/bgp.md.
+"""
 
 import contextlib
 import re

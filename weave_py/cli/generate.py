@@ -28,11 +28,12 @@ _CONFIGURATION = """# Configuration
 Flags of the router, `weaver`. Give them to
 
 - `weave launch`, which passes them on: `weave launch --mtu 8950 192.168.1.11`;
-- every start on a host, by `weave launch` or systemd, in [`/etc/default/weave`](operating.md#the-hosts-configuration);
-- Kubernetes, in `EXTRA_ARGS` of the DaemonSet. Its other variables: [reference](kubernetes-reference.md#variables).
+- every start on a host, by `weave launch` or systemd, in
+  [`/etc/default/weave`](../hosts/operating.md#the-hosts-configuration);
+- Kubernetes, in `EXTRA_ARGS` of the DaemonSet. Its other variables: [reference](../kubernetes/reference.md#variables).
 
 `--flag value` and `--flag=value` are the same. Durations have a unit: `90s`, `1h30m`. Other pages have the
-[flags of `weave-npc`](reference/npc-flags.md) and the [options of commands](reference/commands.md).
+[flags of `weave-npc`](npc-flags.md) and the [options of commands](commands.md).
 
 `weaver`, and so the systemd unit, does not read `WEAVE_PORT`, `WEAVE_MTU`, `WEAVE_NO_FASTDP` and `WEAVE_STATUS_ADDR`,
 and logs a warning if one is set. Any value of `WEAVE_NO_FASTDP` turns fastdp off, even `false`, as in Weave Net.
@@ -46,7 +47,7 @@ def generate_files() -> dict[str, str]:
         "deploy/completion/_weave": completion.generate_zsh(),
         "deploy/completion/weave.fish": completion.generate_fish(),
         "deploy/man/weave.1": manual.generate_page(),
-        "docs/configuration.md": _generate_configuration(),
+        "docs/reference/configuration.md": _generate_configuration(),
         "docs/reference/commands.md": _generate_commands(),
         "docs/reference/npc-flags.md": _generate_npc_flags(),
         "docs/reference/problems.md": format_problem_reference(),

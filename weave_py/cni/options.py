@@ -1,8 +1,8 @@
 """Parses what a runtime requests for one interface in ADD, and refuses what this plugin does not implement.
 
 Only ADD refuses options, so an existing pod can always be checked and deleted. Unknown keys only cause a warning,
-because the specification lets configurations and CNI_ARGS carry keys for other plugins. docs/cni.md lists all keys.
-Source: CNI specification 1.1 and its CONVENTIONS.md; Multus' `NetworkSelectionElement`; libcni's `LoadArgs`.
+because the specification lets configurations and CNI_ARGS carry keys for other plugins. docs/reference/cni.md lists all
+keys. Source: CNI specification 1.1 and its CONVENTIONS.md; Multus' `NetworkSelectionElement`; libcni's `LoadArgs`.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,8 @@
 """The router's flags: all of Weave Net 2.8, and those that weave_py adds. Each class is one section of the help.
 
 A new flag is one field here. `Settings` inherits and validates it, and `script/generate` adds it to the shell
-completion, the manual page and docs/configuration.md. A flag whose default is an `int` has Go's integer syntax.
+completion, the manual page and docs/reference/configuration.md. A flag whose default is an `int` has Go's integer
+syntax.
 """
 
 import re

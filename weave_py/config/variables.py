@@ -1,4 +1,4 @@
-"""The environment variables that have no flag, for the manual page and docs/configuration.md."""
+"""The environment variables that have no flag, for the manual page and docs/reference/configuration.md."""
 
 from typing import NamedTuple
 

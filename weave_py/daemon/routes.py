@@ -1,7 +1,7 @@
 """The status routes of the HTTP API, `/connect` and `/forget`, and the server that checks permissions for all routes.
 
 Paths, texts and status codes are those of Weave Net. With `Accept: application/json`, every status is JSON. The
-read-only listener has no route that changes anything. Source: docs/api.md.
+read-only listener has no route that changes anything. Source: docs/reference/api.md.
 """
 
 import logging

@@ -2,7 +2,8 @@
 
 podman stores what `create_network` returns, and passes it to every later call. Earlier releases accepted all options
 and ignored most. Their networks lack the marker `options_checked` and keep that behaviour, with a warning, so that
-their containers still start. Sources: podman-network-create(1), podman-run(1), netavark's plugin API, docs/podman.md.
+their containers still start. Sources: podman-network-create(1), podman-run(1), netavark's plugin API,
+docs/hosts/podman.md.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,4 +1,4 @@
-"""The routes of the DNS service: /name, /domain and /dns-address. Source: docs/api.md."""
+"""The routes of the DNS service: /name, /domain and /dns-address. Source: docs/reference/api.md."""
 
 from dns.entries import VALID_TEXT, is_valid_text
 from dns.service import NameService

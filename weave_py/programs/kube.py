@@ -69,7 +69,7 @@ def _run_command(arguments: Sequence[str]) -> int:
         usage = ["Usage: weave-kube [--<router flag>=<value> ...] [<peer> ...]", "       weave-kube <command> [--help]"]
         rows = [(name, subcommand.help) for name, subcommand in _SUBCOMMANDS.items()]
         commands = format_rows([("init", "prepare the node: kernel modules, sysctls, CNI plugin"), *rows])
-        notes = ["The router's flags: weaver --help. Variables: docs/kubernetes-reference.md."]
+        notes = ["The router's flags: weaver --help. Variables: docs/kubernetes/reference.md."]
         print_help(format_help("weave-kube", "the router of this Kubernetes node", usage, commands, notes))
         return 0
     from weave_py.kubernetes.start_status import report_failure

@@ -1,4 +1,6 @@
-"""The router's Prometheus metrics. Those that Weave Net has keep its names and help texts. Source: docs/api.md.
+"""The router's Prometheus metrics. Those that Weave Net has keep its names and help texts.
+
+Source: docs/reference/api.md.
 
 Most metrics are derived from the report. A component contributes any other by returning a `counter` or a `gauge` from
 its `metrics` method. Families are plain records, so that only `exposition` needs prometheus_client.

@@ -1,6 +1,7 @@
 """Builds the report: one document with the whole state of the router, using the field names of Weave Net.
 
-`/report` serves it as JSON, templates are filled from it, and status texts are written from it. Source: docs/api.md.
+`/report` serves it as JSON, templates are filled from it, and status texts are written from it.
+Source: docs/reference/api.md.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Formats the status texts from the report. Scripts parse them, so every byte matters: see docs/compatibility.md.
+"""Formats the status texts. Scripts parse them, so each byte matters (docs/reference/compatibility.md).
 
 Control characters in nicknames are escaped, since they could forge lines or control a terminal.
 """

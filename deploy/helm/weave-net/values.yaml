@@ -14,13 +14,13 @@ ipam:
   # The IPv4 range of pods, or `cluster` for the cluster's podSubnet. Empty: 10.32.0.0/12.
   # It cannot be changed once pods have addresses.
   range: ""
-  # The IPv6 prefix of pods, of 48 to 96 bits; `auto` for a unique local one; or `cluster` (docs/ipv6.md).
+  # The IPv6 prefix of pods, of 48 to 96 bits; `auto` for a unique local one; or `cluster` (docs/hosts/ipv6.md).
   # Empty: no IPv6, unless the range is `cluster` and the podSubnet is dual stack.
   range6: ""
   # The families of pods: [IPv4, IPv6], [IPv6, IPv4] or [IPv6]. Empty: IPv4, and IPv6 if it has a range.
   families: []
   # For each namespace, or "*" for all: IPv4 addresses, IPv4 networks and MAC addresses that only its pods may request
-  # by annotation (docs/kubernetes-pods.md). For example:
+  # by annotation (docs/kubernetes/pods.md). For example:
   #   databases: [10.32.200.0/24]
   reservedAddresses: {}
 
@@ -29,19 +29,19 @@ ipam:
 mtu: ""
 
 # Lets the packets of known flows skip the bridge and netfilter. `on` also changes a conntrack setting of the node, which
-# TCP needs for that; `auto` changes none; `off` (docs/flow-cache.md).
+# TCP needs for that; `auto` changes none; `off` (docs/internals/flow-cache.md).
 flowCache: "on"
 
 # Sends pods' packets without encapsulation on unencrypted links: `auto` between nodes on one segment; `routed` also
 # through routers that know the pods' addresses, as from BGP; `off`. The underlay must pass all of the pods' packets
-# (docs/direct-routing.md).
+# (docs/internals/direct-routing.md).
 directRouting: "off"
 
 # Networks whose routes lead to each pod's own node, and that pods therefore reach with their own source address instead
-# of the node's (docs/bgp.md). For example: [10.1.0.0/16]
+# of the node's (docs/hosts/bgp.md). For example: [10.1.0.0/16]
 noMasqueradeTo: []
 
-# Announces each node's pod addresses to your routers (docs/bgp.md).
+# Announces each node's pod addresses to your routers (docs/hosts/bgp.md).
 bgp:
   # Keep the node's prefixes in the routing table `table`, which nothing else on the node may use.
   enabled: false
@@ -56,7 +56,7 @@ bgp:
     requests: {cpu: 10m, memory: 20Mi}
 
 encryption:
-  # Links are encrypted once the Secret weave-passwd exists (docs/kubernetes-encryption.md). true: create it with a
+  # Links are encrypted once the Secret weave-passwd exists (docs/kubernetes/encryption.md). true: create it with a
   # random password if it is missing. The chart never changes or deletes it, so false does not turn encryption off.
   enabled: false
   # Also accept peers without a password. This is a step in turning encryption off.
@@ -64,7 +64,7 @@ encryption:
 
 dns:
   # Resolve the mesh's names from every pod: adds the Service weave-dns and a block in CoreDNS's Corefile
-  # (docs/kubernetes-dns.md). Switching it off and `helm uninstall` remove both.
+  # (docs/kubernetes/dns.md). Switching it off and `helm uninstall` remove both.
   enabled: false
   domain: weave.local
   # CoreDNS's ConfigMap in kube-system. Empty: add only the Service, and leave the cluster's DNS server to you.
@@ -96,7 +96,7 @@ updates:
   overlap: false
 
 monitoring:
-  # These two need the CRDs of the Prometheus operator (docs/kubernetes-monitoring.md).
+  # These two need the CRDs of the Prometheus operator (docs/kubernetes/monitoring.md).
   podMonitor: false
   prometheusRule: false
   # A ConfigMap with the label grafana_dashboard, which Grafana's sidecar loads.
@@ -106,9 +106,9 @@ monitoring:
 
 # The container `weave`.
 router:
-  # Flags (docs/configuration.md). For example: [--mesh-degree=16]
+  # Flags (docs/reference/configuration.md). For example: [--mesh-degree=16]
   extraArgs: []
-  # Variables (docs/kubernetes-reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "400"}]
+  # Variables (docs/kubernetes/reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "400"}]
   extraEnv: []
   resources:
     requests: {cpu: 50m, memory: 100Mi}
@@ -121,14 +121,14 @@ router:
 networkPolicy:
   # false: policies have no effect. The container removes its rules and stays idle.
   enabled: true
-  # Count who talks to whom, for `weave npc flows`, `try` and `learn` (docs/policy-tutorial.md).
+  # Count who talks to whom, for `weave npc flows`, `try` and `learn` (docs/policy/tutorial.md).
   flows: true
-  # The addresses of the DNS servers that rules with domain names trust (docs/egress-by-name.md).
+  # The addresses of the DNS servers that rules with domain names trust (docs/policy/egress-by-name.md).
   # Empty: the cluster's DNS Service and NodeLocal DNS.
   dnsServers: []
   # The seconds for which an address stays allowed after a lookup, if its TTL is shorter.
   dnsMinTtl: 300
-  # Flags (docs/network-policy.md). For example: [--established=keep]
+  # Flags (docs/policy/network-policy.md). For example: [--established=keep]
   extraArgs: []
   extraEnv: []
   resources:

@@ -1,4 +1,4 @@
-"""Remains of other networks are found, and removed by the commands in docs/coming-from-other-networks.md."""
+"""Remains of other networks are found, and removed by the commands in docs/kubernetes/coming-from-other-networks.md."""
 
 import re
 import textwrap
@@ -13,7 +13,7 @@ from weave_py.bridge.problems import leftovers
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding
 
-PAGE = (Path(__file__).parents[3] / "docs/coming-from-other-networks.md").read_text()
+PAGE = (Path(__file__).parents[3] / "docs/kubernetes/coming-from-other-networks.md").read_text()
 # Of a host that nobody changed.
 RULES = """0:\tfrom all lookup local
 32766:\tfrom all lookup main

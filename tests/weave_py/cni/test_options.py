@@ -1,4 +1,4 @@
-"""Every key of CNI 1.1, of its conventions and of Multus is implemented or refused, as docs/cni.md says."""
+"""Every key of CNI 1.1, of its conventions and of Multus is implemented or refused, as docs/reference/cni.md says."""
 
 import json
 import re
@@ -60,7 +60,7 @@ def pod() -> Iterator[str]:
 
 
 def test_documentation_lists_every_key_and_every_refusal() -> None:
-    page = (Path(__file__).parents[3] / "docs/cni.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs/reference/cni.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| (`.*`) \| (implemented|refused|runtime|information) \|", page, re.MULTILINE)
     support = {key: word for keys, word in rows for key in re.findall(r"`(.*?)`", keys)}
     assert set(UPSTREAM.split()) <= support.keys()

@@ -1,9 +1,9 @@
-"""The text of docs/docker.md, and its table of options."""
+"""The text of docs/hosts/docker.md, and its table of options."""
 
 import re
 from pathlib import Path
 
-PAGE = (Path(__file__).parents[3] / "docs/docker.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs/hosts/docker.md").read_text(encoding="utf-8")
 _SECTION = PAGE.partition("\n## Options\n")[2].partition("\n## ")[0]
 # The result's first word by each text in code style of the other columns.
 TABLE = {

@@ -1,4 +1,4 @@
-"""The examples of docs/docker.md, each taken from the page and run on a real engine."""
+"""The examples of docs/hosts/docker.md, each taken from the page and run on a real engine."""
 
 from pathlib import Path
 
@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("real_engine")]
 
 def example(text):
     """Split a text into arguments, after checking that the manual contains it."""
-    assert text in (DOCS / "docker.md").read_text() + (DOCS / "dns.md").read_text()
+    assert text in (DOCS / "hosts/docker.md").read_text() + (DOCS / "reference/dns.md").read_text()
     return text.split()
 
 

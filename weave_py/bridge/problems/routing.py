@@ -31,7 +31,8 @@ PEER_BEHIND_BRIDGE = ProblemType(
     "routes",
     Severity.ERROR,
     "the route to the peer {subject} enters {bridge}, so the mesh cannot use it",
-    "add --fwmark to WEAVE_FLAGS in /etc/default/weave, and exempt that mark with 'ip rule': see docs/exit-node.md",
+    "add --fwmark to WEAVE_FLAGS in /etc/default/weave, and exempt that mark with 'ip rule': see "
+    "docs/hosts/exit-node.md",
 )
 ROUTE_GATEWAY_ABSENT = ProblemType(
     "route-gateway-absent",

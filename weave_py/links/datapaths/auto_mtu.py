@@ -1,4 +1,4 @@
-"""Chooses the bridge's MTU for `--mtu auto`. Source: docs/data-paths.md, "MTU"."""
+"""Chooses the bridge's MTU for `--mtu auto`. Source: docs/internals/data-paths.md, "MTU"."""
 
 from collections.abc import Sequence
 

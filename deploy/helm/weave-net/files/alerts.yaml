@@ -1,4 +1,4 @@
-# Prometheus alert rules for weave_py. What each metric means: docs/api.md.
+# Prometheus alert rules for weave_py. What each metric means: docs/reference/api.md.
 groups:
   - name: weave
     rules:
