@@ -126,6 +126,8 @@ class Releaser:
             addresses, missing = await self._run_in_thread(pod.detach_pod, netns_fd, bridge, container, interface)
             warnings += missing
             await self._filters.reconcile_filters()
+            # After a loss of state, the claim for this port may still wait for the ring. No other DEL would follow it.
+            self._addresses.container_died(derive_owner_id(container, interface))
         owned = self._addresses.owned()
         ident = next((candidate for candidate in list_identifiers(request) if candidate in owned), "")
         try:

@@ -174,3 +174,21 @@ def test_pod_cannot_change_its_leases_by_its_addresses_at_a_restart(place: Place
         router = place.made.start(1, [], "--socket", str(place.made.directory / "h1/weaver.sock"), "--expect-npc")
         assert router.allocate("a1") == f"{given}/12"
         router.claim("other", "10.32.7.7/12")
+
+
+def test_del_ends_a_claim_that_waits_for_the_ring(place: Place) -> None:
+    made = place.made
+    with namespace() as ended, namespace() as running:
+        place.plugin.add("a1", ended)
+        place.plugin.add("b1", running)
+        made.start(2, [1]).allocate("remote")
+        for router in made.routers.values():
+            router.stop()
+        for file in [*(made.directory / "h1").rglob("*.db*"), *(made.directory / "h1").rglob("*sqlite*")]:
+            file.unlink(missing_ok=True)
+        router = made.start(1, [2], "--socket", str(made.directory / "h1/weaver.sock"), "--expect-npc")
+        assert not router.list_allocations()
+        place.plugin.delete("a1", ended)
+        made.start(2, [1])
+        wait_until("the running pod has its lease", lambda: "b1" in router.list_allocations(), 60)
+        assert "a1" not in router.list_allocations()
