@@ -28,10 +28,11 @@ from weave_py.addresses.component import IpamComponent
 from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
 from weave_py.bridge.ports.docker_port import DockerPort
-from weave_py.bridge.ports.pod_port import PodPort
+from weave_py.bridge.ports.pod_port import PodPort, derive_weave_net_port_name
 from weave_py.containers.stale_state import Record, find_stale_leases, find_stale_names, list_lease_mismatches
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
-from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError
+from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError, Lease
+from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.errors import StartError
@@ -83,6 +84,8 @@ class LocalContainers(Component):
         # The containers on the bridge at the last scan, and other containers whose records must end with them.
         self._attached: set[str] = set()
         self._watched: set[str] = set()
+        # On a node, the pods at the last scan. Only DEL ends their leases.
+        self._pods: set[str] = set()
         # The holders of adopted addresses, here and in the store, and those addresses that the last scan missed.
         self._adopted: dict[str, str] = {}
         self._stored_adopted: dict[str, str] = {}
@@ -140,8 +143,7 @@ class LocalContainers(Component):
 
         def compare() -> tuple[list[AttachedContainer], list[AttachedContainer], bool, _Leases, list[Record]]:
             attached = discovery.scan_bridge(self._bridge, self._proc)
-            pods = _index_pod_cidrs(discovery.list_endpoints()) if self._is_node else {}
-            holders = [found._replace(cidrs=pods.get(found.ident, found.cidrs)) for found in attached]
+            holders = [] if ipam is None else self._find_holders(attached, owned, ipam.service.universe)
             leases = [] if ipam is None else find_stale_leases(owned, holders, ipam.service.universe, identifiers_at)
             complete = bool(records) and not list_undiscovered_ports(self._bridge, attached)
             return attached, holders, complete, leases, find_stale_names(records, owned, attached, identifiers_at)
@@ -167,13 +169,29 @@ class LocalContainers(Component):
                     _format_addresses(_index_addresses((found.ident, found.cidrs) for found in attached)),
                 )
 
+    def _find_holders(
+        self, attached: Sequence[AttachedContainer], owned: Mapping[str, Lease], universe: Subnet
+    ) -> list[AttachedContainer]:
+        """Return the containers with the addresses that they must hold, and note which are pods. Blocks."""
+        endpoints = discovery.list_endpoints()
+        pods = _index_weave_net_pod_cidrs(attached, owned) | _index_pod_cidrs(endpoints) if self._is_node else {}
+        self._pods = set(pods)
+        holders = [found._replace(cidrs=pods.get(found.ident, found.cidrs)) for found in attached]
+        return holders + _list_pods_of_other_bridges(endpoints, attached, universe)
+
+    def _ends_with_container(self, ident: str) -> bool:
+        return ident != EXPOSED and ident not in self._pods
+
     def _claim_addresses(self, ipam: Ipam, attached: Sequence[AttachedContainer], stale: _Leases) -> None:
         """Claim the addresses that containers already have, whatever is stored."""
         if self._store.imported is not None:
             for line in list_lease_mismatches(self._store.owned(), attached):
                 self._log.warning("Taken over: %s", line)
+        # Earlier releases, when they restarted, made these leases end with their containers.
+        for ident in self._pods:
+            ipam.keep_until_deleted(ident)
         claims = [
-            (holder, cidr, container.ident != EXPOSED)
+            (holder, cidr, self._ends_with_container(container.ident))
             for container in attached
             for cidr in map(Cidr.parse, ring_cidrs(container.cidrs, ipam.universe))
             if (holder := self._choose_holder(container.ident, cidr.addr)) == container.ident
@@ -194,7 +212,9 @@ class LocalContainers(Component):
             for cidr in map(Cidr.parse, ring_cidrs(texts, ipam.universe)[:_MAX_ADOPTED_PER_INTERFACE]):
                 if ipam.universe.contains(cidr.addr) and cidr.addr not in leased:
                     holder = self._choose_holder(ident, cidr.addr)
-                    unleased.setdefault(cidr.addr, (holder, cidr, ident != EXPOSED and ident not in owned))
+                    unleased.setdefault(
+                        cidr.addr, (holder, cidr, self._ends_with_container(ident) and ident not in owned)
+                    )
         self._unleased = {address: self._unleased.get(address, -1) + 1 for address in unleased}
         claims = [
             (ident, cidr, is_container)
@@ -309,10 +329,11 @@ class LocalContainers(Component):
         *,
         is_complete: bool,
     ) -> None:
-        interfaces = [(container.ident, container.cidrs + container.bridge_cidrs) for container in attached]
-        # `scan_bridge` has the pods of this bridge already, from their ports.
+        holders = [*attached, *_list_pods_of_other_bridges(endpoints, attached, ipam.universe)]
+        interfaces = [(container.ident, container.cidrs + container.bridge_cidrs) for container in holders]
         interfaces += [(port.ident, (port.cidr,)) for port in endpoints if isinstance(port, DockerPort) and port.cidr]
         pods = _index_pod_cidrs(endpoints) if self._is_node else {}
+        self._pods = set(pods)
         in_use = _index_addresses([*interfaces, *pods.items()])
         self._claim_unleased(ipam, [(ident, pods.get(ident, cidrs)) for ident, cidrs in interfaces], leased)
         if not is_complete:
@@ -344,6 +365,34 @@ def _list_leased(ipam: Ipam) -> set[Address]:
 def _index_pod_cidrs(endpoints: Iterable[DockerPort | PodPort]) -> dict[str, tuple[str, ...]]:
     """Return what ADD gave each pod. On a node, a pod must not gain or lose a lease by changing its interface."""
     return {port.ident: (port.cidr,) for port in endpoints if isinstance(port, PodPort)}
+
+
+def _index_weave_net_pod_cidrs(
+    attached: Iterable[AttachedContainer], owned: Mapping[str, Lease]
+) -> dict[str, tuple[str, ...]]:
+    """Return the addresses of the pods that Weave Net attached: only the lease tells what ADD gave them.
+
+    Their ports have no anti-spoofing filter, so the addresses that they have added are in use too.
+    """
+    return {
+        found.ident: (*map(str, lease.cidrs), *found.cidrs)
+        for found in attached
+        if (lease := owned.get(found.ident))
+        and not lease.is_container
+        and found.port == derive_weave_net_port_name(found.ident)
+    }
+
+
+def _list_pods_of_other_bridges(
+    endpoints: Iterable[DockerPort | PodPort], attached: Iterable[AttachedContainer], universe: Subnet
+) -> list[AttachedContainer]:
+    """Return the pods that have an address of our range on a bridge which their CNI configuration has named."""
+    known = {container.ident for container in attached}
+    return [
+        AttachedContainer(port.ident, "", "", None, port.interface, "", (port.cidr,))
+        for port in endpoints
+        if isinstance(port, PodPort) and port.ident not in known and universe.contains(ip_interface(port.cidr).ip)
+    ]
 
 
 def _index_addresses(interfaces: Iterable[tuple[str, Sequence[str]]]) -> dict[str, list[Address]]:

@@ -28,9 +28,13 @@ class Leases:
         return lease is not None and lease.is_container
 
     def add(self, ident: str, cidr: Cidr, *, is_container: bool) -> None:
-        """Lease a free address to an identifier. Once true, `is_container` stays true."""
+        """Lease a free address to an identifier. This never clears `is_container`."""
         self._set_lease(ident, Lease(is_container or self.is_container(ident), (*self.get(ident), cidr)))
         self._by_address[cidr.addr] = ident
+
+    def unmark_container(self, ident: str) -> None:
+        if self.is_container(ident):
+            self._set_lease(ident, Lease(False, self.get(ident)))
 
     def mark_container(self, ident: str) -> None:
         if not self.is_container(ident):

@@ -321,6 +321,12 @@ class Ipam:
         self._allocator.retry_pending()
         self._schedule_commit()
 
+    def keep_until_deleted(self, ident: str) -> None:
+        """Make an identifier's lease outlast its container."""
+        self._allocator.containers.mark_alive(ident)
+        self._allocator.ledger.leases.unmark_container(ident)
+        self._schedule_commit()
+
     def container_died(self, ident: str) -> None:
         self._allocator.container_died(ident, self._loop.time())
         self._schedule_commit()

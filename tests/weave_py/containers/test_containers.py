@@ -242,3 +242,41 @@ async def test_cni_holder_is_stored_at_once_and_off_the_event_loop(tmp_path, mon
         host.component.watch_cni_port("brief")
         assert await asyncio.to_thread(threads.get, timeout=60) is not threading.current_thread()
         task.cancel()
+
+
+@pytest.mark.parametrize("leased_by", ["ADD", "an earlier release", "the start", "a scan"])
+async def test_pod_of_kubernetes_keeps_its_lease_without_a_port_until_del(leased_by, tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        await host.start(is_node=True)
+        cidr = str(await host.ipam.allocate("pod", is_container=leased_by == "an earlier release"))
+        if leased_by in ("the start", "a scan"):
+            await host.ipam.delete("pod")
+        host.endpoints.append(PodPort("weave", "pod", "eth0", cidr))
+        host.attached.append(make_container("pod", cidr))
+        await (host.scan() if leased_by == "a scan" else host.start(is_node=True))
+        host.attached[:], host.endpoints[:] = [], []
+        await host.start(is_node=True)
+        assert await host.scan(5) == {"pod": [cidr]}
+
+
+@pytest.mark.parametrize("is_node", [False, True])
+async def test_pod_on_another_bridge_regains_a_lost_lease_of_our_range(is_node, tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        cidr = await host.ipam.allocate("pod")
+        await host.ipam.delete("pod")
+        host.endpoints += [PodPort("second", "pod", "eth0", str(cidr)), PodPort("x", "foreign", "eth0", "192.0.2.1/24")]
+        await host.start(is_node=is_node)
+        assert list(host.ipam.owned()) == ["pod"]
+        assert await host.scan(5) == {"pod": [str(cidr)]}
+
+
+async def test_pod_of_weave_net_keeps_its_lease_when_it_replaces_its_address(tmp_path, monkeypatch):
+    sandbox = "a" * 64
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        cidr = await host.ipam.allocate(sandbox)
+        pod = make_container(sandbox, cidr._replace(addr=cidr.addr + 1))
+        host.attached.append(pod._replace(port="vethweplaaaaaaa"))
+        await host.start(is_node=True)
+        assert str(cidr) in (await host.scan(3))[sandbox]
+        host.attached.clear()
+        assert str(cidr) in (await host.scan(3))[sandbox]
