@@ -103,6 +103,8 @@ class Vacancies(Component):
         self._log = log
         self._table = BindingTable(ourself, self._on_vacancy_changed)
         self._own: dict[bytes, _Vacancy] = {}
+        # Until this monotonic time, any free address may have had an owner of which there is no record.
+        self._unrecorded_until = 0.0
         self._serials = itertools.count(1)
         # The addresses whose vacancy has begun or ended since their last deletion.
         self._begun: set[bytes] = set()
@@ -117,6 +119,8 @@ class Vacancies(Component):
 
     async def start(self) -> None:
         """Begin the vacancies again that the previous router may have had."""
+        if self._ipam.is_history_unknown():
+            self._unrecorded_until = time.monotonic() + _VACANCY_S
         released = [address for address in self._ipam.list_released() if self._ipam.is_free(int(address))]
         self._update_own(released[-MAX_VACANCIES:])
 
@@ -126,6 +130,8 @@ class Vacancies(Component):
     async def clear_address(self, address: Address) -> None:
         """Delete now what a recent owner has left on this host, before a new one uses the address. Raises OSError."""
         packed = address.packed
+        if time.monotonic() < self._unrecorded_until:
+            self._update_own([address])
         if self._table.claims(packed) or packed in self._begun or packed in self._ended or packed in self._deleting:
             self._begun.add(packed)
             await self._delete_pending()

@@ -169,3 +169,26 @@ def test_restart_of_a_router_deletes_only_the_entries_of_pods_that_have_ended() 
         hosts.start_router(2, 1)
         wait_until("the entries are gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
         assert hosts.count_entries(2, *staying) == 3
+
+
+@pytest.mark.slow
+def test_address_is_cleared_for_its_next_owner_after_a_loss_of_state() -> None:
+    with start_hosts(2, "10.32.0.0/12") as hosts:
+        old, staying = hosts.add(1, "old"), hosts.add(1, "staying")
+        hosts.add(2, "gives-the-host-an-address")
+        for host in (1, 2):
+            hosts.route_service(host, old[0])
+            for address in (SERVICE, *old, *staying):
+                hosts.open_flow(host, address)
+        hosts.made.routers[1].stop()
+        run("ip", "-n", hosts.netns["old"], "link", "delete", "eth0")
+        home = hosts.made.directory / "h1"
+        for file in [*home.rglob("*.db*"), *home.rglob("*sqlite*")]:
+            file.unlink(missing_ok=True)
+        hosts.start_router(1, 2)
+        hosts.made.await_links(mesh_links(2))
+        hosts.made.await_routes()
+        assert hosts.add(1, "heir") == old
+        assert hosts.count_entries(1, *old) == 0
+        wait_until("the other host's entries are gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
+        assert [hosts.count_entries(host, *staying) for host in (1, 2)] == [2, 2]
