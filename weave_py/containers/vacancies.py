@@ -8,6 +8,9 @@ therefore replicates its *vacancies*: the addresses that it has released recentl
 
 Both events also end the connections that kube-proxy's IPVS still leads to the address as a former endpoint.
 
+Nobody has released the addresses of a node that died or lost its state. So an address also gets a momentary vacancy
+before a router first gives it to a pod, together with the next ones, since each such event costs every host a dump.
+
 A router that was away finds the vacancies when it returns. Bindings cannot serve here, since they also end with their
 router or with a link, while the container's connections go on. Source: docs/protocol/extensions.md, "Vacancies".
 """
@@ -17,7 +20,7 @@ import itertools
 import logging
 import time
 from collections.abc import Callable, Collection, Set
-from ipaddress import ip_address, ip_interface
+from ipaddress import IPv4Address, ip_address, ip_interface
 from typing import Any, NamedTuple
 
 from linux.netlink.conntrack import Conntrack, ConntrackEntry, is_active
@@ -28,6 +31,8 @@ from mesh.overlay.bindings_wire import BindingCodec
 from weave_py.containers.ipvs_entries import delete_former_endpoints
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
+from weave_py.ipam.ranges import Range
+from weave_py.ipam.ring import Ring
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, OpenChannel, Tasks
 from weave_py.runtime.waiting import wait_for_event
@@ -40,6 +45,7 @@ _VACANCY_CHECK_S = 60.0  # between expiries, each of which makes every host dump
 CHANNEL = "vacancies"
 # A host's oldest vacancies end early beyond this number.
 MAX_VACANCIES = 256
+_CLEARED_AHEAD = 64
 # After a dump of the conntrack table, the next one waits this many times as long as it took.
 _PAUSE_FACTOR = 10
 
@@ -103,8 +109,10 @@ class Vacancies(Component):
         self._log = log
         self._table = BindingTable(ourself, self._on_vacancy_changed)
         self._own: dict[bytes, _Vacancy] = {}
-        # Until this monotonic time, any free address may have had an owner of which there is no record.
-        self._unrecorded_until = 0.0
+        # The addresses whose every owner this router has seen, while it has had these ranges of this ring.
+        self._known: set[Address] = set()
+        self._ring: Ring | None = None
+        self._ranges: list[Range] = []
         self._serials = itertools.count(1)
         # The addresses whose vacancy has begun or ended since their last deletion.
         self._begun: set[bytes] = set()
@@ -112,15 +120,13 @@ class Vacancies(Component):
         self._deleting: set[bytes] = set()
         self._deletion_lock = asyncio.Lock()
         self._deletion_due, self._reused, self._has_own = asyncio.Event(), asyncio.Event(), asyncio.Event()
-        ipam.on_commit = self._update_own
+        ipam.on_commit = self._on_commit
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table)
 
     async def start(self) -> None:
         """Begin the vacancies again that the previous router may have had."""
-        if self._ipam.is_history_unknown():
-            self._unrecorded_until = time.monotonic() + _VACANCY_S
         released = [address for address in self._ipam.list_released() if self._ipam.is_free(int(address))]
         self._update_own(released[-MAX_VACANCIES:])
 
@@ -130,13 +136,28 @@ class Vacancies(Component):
     async def clear_address(self, address: Address) -> None:
         """Delete now what a recent owner has left on this host, before a new one uses the address. Raises OSError."""
         packed = address.packed
-        if time.monotonic() < self._unrecorded_until:
-            self._update_own([address])
+        if address not in self._known:
+            self._clear_ahead(address)
         if self._table.claims(packed) or packed in self._begun or packed in self._ended or packed in self._deleting:
             self._begun.add(packed)
             await self._delete_pending()
 
     # --- this host's vacancies ---
+
+    def _on_commit(self, vacated: Collection[Address]) -> None:
+        if self._ipam.ring is not self._ring:
+            previous, self._ring, self._ranges = self._ranges, self._ipam.ring, self._ipam.ring.ranges_of(self._ourself)
+            if self._ranges != previous:
+                self._known.clear()
+        self._update_own(vacated)
+
+    def _clear_ahead(self, first: Address) -> None:
+        """Begin and end the vacancies of a new pod's address, and of the unused ones that follow it."""
+        free = map(IPv4Address, filter(self._ipam.is_free, range(int(first) + 1, int(first) + _CLEARED_AHEAD)))
+        unused = {address for address in (first, *free) if not self._bindings.claims(address.packed)} - self._known
+        self._known |= unused
+        self._publish_own(momentary=unused)
+        self._publish_own()
 
     def _update_own(self, vacated: Collection[Address]) -> None:
         """Begin the vacancies of these addresses, and end those of the addresses that are no longer free here."""
@@ -160,8 +181,10 @@ class Vacancies(Component):
             self._own = lasting
             self._publish_own()
 
-    def _publish_own(self) -> None:
-        if changes := self._table.set_own({address: vacancy.serial for address, vacancy in self._own.items()}):
+    def _publish_own(self, momentary: Collection[Address] = ()) -> None:
+        serials = {address.packed: next(self._serials).to_bytes(6, "big") for address in momentary}
+        serials |= {address: vacancy.serial for address, vacancy in self._own.items()}
+        if changes := self._table.set_own(serials):
             self._replica.publish(changes)
 
     async def _expire_own(self) -> None:

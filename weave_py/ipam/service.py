@@ -308,10 +308,6 @@ class Ipam:
         waits = any((claim.ident, claim.cidr.addr) == (ident, address) for claim in self._allocator.claims)
         return waits or self._allocator.ledger.leases.holder(address) == ident
 
-    def is_history_unknown(self) -> bool:
-        """Whether addresses are in use here, but no release is on record, as after an upgrade or a loss of state."""
-        return bool(self.owned() or self._allocator.claims) and not self.list_released()
-
     def await_bindings(self) -> None:
         """After a restart, make allocations wait for `resume_allocations`. Leases and claims are still served."""
         self._allocator.ledger.awaits_bindings = self._allocator.has_stored_ring

@@ -192,3 +192,25 @@ def test_address_is_cleared_for_its_next_owner_after_a_loss_of_state() -> None:
         assert hosts.count_entries(1, *old) == 0
         wait_until("the other host's entries are gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
         assert [hosts.count_entries(host, *staying) for host in (1, 2)] == [2, 2]
+
+
+@pytest.mark.slow
+def test_addresses_are_cleared_after_a_reboot_without_state() -> None:
+    """Nothing on such a node shows that it has had pods."""
+    with start_hosts(2, "10.32.0.0/12") as hosts:
+        old = [*hosts.add(1, "first"), *hosts.add(1, "second")]
+        hosts.add(2, "gives-the-host-an-address")
+        for address in old:
+            hosts.open_flow(2, address)
+        assert hosts.count_entries(2, *old) == len(old)
+        hosts.made.routers[1].stop()
+        for pod in ("first", "second"):
+            run("ip", "-n", hosts.netns[pod], "link", "delete", "eth0")
+        run("ip", "-n", hosts.made.underlay.host(1).namespace, "link", "delete", "weave")
+        for file in (hosts.made.directory / "h1").rglob("*sqlite*"):
+            file.unlink()
+        hosts.start_router(1, 2)
+        hosts.made.await_links(mesh_links(2))
+        hosts.made.await_routes()
+        assert [*hosts.add(1, "heir"), *hosts.add(1, "next")] == old
+        wait_until("the other host's entries are gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
