@@ -7,6 +7,7 @@ pod gets it while the interface exists.
 
 import asyncio
 import contextlib
+import json
 import logging
 import os
 import re
@@ -14,7 +15,14 @@ from collections.abc import Awaitable, Callable
 from ipaddress import IPv4Interface
 from typing import ParamSpec, Protocol, TypeVar
 
-from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, derive_owner_id, derive_weave_net_port_name, parse_pod_name
+from linux.netlink.links import list_links
+from weave_py.bridge.ports.pod_port import (
+    FIRST_INTERFACE,
+    derive_owner_id,
+    derive_weave_net_port_name,
+    parse_pod_alias,
+    parse_pod_name,
+)
 from weave_py.cni import pod
 from weave_py.cni.config import NetworkConfig, decode_config, read_pod_name
 from weave_py.cni.errors import INVALID_CONFIGURATION, TRY_AGAIN_LATER, CniError
@@ -209,25 +217,28 @@ class Releaser:
         if valid is None:
             raise CniError("cni.dev/valid-attachments is missing: nothing is released", INVALID_CONFIGURATION)
         ports = await self._run_in_thread(pod.list_pod_ports, network.bridge)
-        aliases = [alias for _, alias in ports if alias is not None]
         for link, alias in ports:
             if alias and alias.belongs_to(network.name) and (alias.container, alias.interface) not in valid:
-                await self._release_stale_attachment(alias.container, alias.interface, parse_pod_name(link.altnames))
+                name = parse_pod_name(link.altnames)
+                await self._release_stale_attachment(network.bridge, alias.container, alias.interface, name)
         # Also release addresses whose container has no port, and those of Weave Net's ports, which have no alias.
-        alive = {container for container, _ in valid} | {alias.container for alias in aliases}
-        unaliased = {link.name for link, alias in ports if alias is None}
+        # A lease names no network, so the ports of every bridge count.
+        aliases = {link.name: parse_pod_alias(link.alias) for link in await self._run_in_thread(list_links)}
+        alive = {container for container, _ in valid} | {alias.container for alias in aliases.values() if alias}
+        unaliased = {port for port, alias in aliases.items() if alias is None}
         for ident, leases in list(self._addresses.owned().items()):
             container, _, interface = ident.partition("@")
             if not _SANDBOX_ID.fullmatch(container) or leases.is_container or container in alive:
                 continue
             is_foreign = derive_weave_net_port_name(container) in unaliased and network.name != _WEAVE_NET_NETWORK
             if not is_foreign and not self._locks.is_held(container):
-                await self._release_stale_attachment(container, interface or FIRST_INTERFACE)
+                await self._release_stale_attachment(network.bridge, container, interface or FIRST_INTERFACE)
 
-    async def _release_stale_attachment(self, container: str, interface: str, name: str = "") -> None:
+    async def _release_stale_attachment(self, bridge: str, container: str, interface: str, name: str = "") -> None:
         variables = {"CNI_COMMAND": "DEL", "CNI_CONTAINERID": container, "CNI_IFNAME": interface}
+        configuration = json.dumps({"cniVersion": "1.1.0", "bridge": bridge}).encode()
         async with self._locks.hold(container):
-            await self._remove_attachment(ShimRequest(ShimRole.NET, variables, b""), None)
+            await self._remove_attachment(ShimRequest(ShimRole.NET, variables, configuration), None)
         self._log.info("[cni] released %s of %s, which the runtime does not know", interface, name or container)
 
 

@@ -16,7 +16,7 @@ from linux.netlink.conntrack import Conntrack
 from linux.netns import run_in_namespace
 from tests.clusters import Cluster, cluster, mesh_links
 from tests.namespaces import namespace
-from tests.weave_py.cni.plugin import Plugin
+from tests.weave_py.cni.plugin import CONFLIST, Plugin
 
 TIMEOUT_S = 60
 SERVICE, PORT = "10.96.0.7", 5300
@@ -214,3 +214,18 @@ def test_addresses_are_cleared_after_a_reboot_without_state() -> None:
         hosts.made.await_routes()
         assert [*hosts.add(1, "heir"), *hosts.add(1, "next")] == old
         wait_until("the other host's entries are gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
+
+
+@pytest.mark.parametrize("collected", [0, 1])
+def test_gc_releases_only_the_pods_of_its_own_bridge(collected: int) -> None:
+    with start_hosts(1, "10.32.0.0/12") as hosts, namespace() as one, namespace() as two:
+        run("ip", "-n", hosts.made.underlay.host(1).namespace, "link", "add", "second", "up", "type", "bridge")
+        second = {**CONFLIST, "name": "second", "bridge": "second", "ipam": {"gateway": "10.32.0.200"}}
+        pods = [("a" * 64, one, CONFLIST), ("b" * 64, two, second)]
+        for sandbox, netns, network in pods:
+            hosts.plugins[1].add(sandbox, netns, configuration=network)
+        request = {**pods[collected][2], "cniVersion": "1.1.0", "cni.dev/valid-attachments": []}
+        assert hosts.plugins[1].call("GC", configuration=request).status == 0
+        leases = hosts.made.routers[1].list_allocations()
+        kept = [(sandbox in leases, "eth0" in run("ip", "-n", netns, "link")) for sandbox, netns, _ in pods]
+        assert (kept[collected], kept[1 - collected]) == ((False, False), (True, True))
