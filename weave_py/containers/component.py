@@ -302,6 +302,9 @@ class LocalContainers(Component):
         ipam = None if self._ipam is None else self._ipam.service
         leased = set() if ipam is None else _list_leased(ipam)
         endpoints = await asyncio.to_thread(discovery.list_endpoints)
+        if ipam is not None:
+            # A pod that has just been added may get its DEL during the scan. Nothing would end a second lease.
+            leased |= _list_leased(ipam)
         attached = await asyncio.to_thread(discovery.scan_bridge, self._bridge, self._proc)
         await asyncio.to_thread(discovery.disable_hairpin, attached)
         live = _index_addresses((container.ident, container.cidrs) for container in attached)

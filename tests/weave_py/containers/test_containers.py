@@ -280,3 +280,23 @@ async def test_pod_of_weave_net_keeps_its_lease_when_it_replaces_its_address(tmp
         assert str(cidr) in (await host.scan(3))[sandbox]
         host.attached.clear()
         assert str(cidr) in (await host.scan(3))[sandbox]
+
+
+async def test_pod_that_comes_and_goes_during_a_scan_leaves_no_lease(tmp_path, monkeypatch):
+    loop = asyncio.get_running_loop()
+
+    def list_after_add():
+        cidr = asyncio.run_coroutine_threadsafe(host.ipam.allocate("pod"), loop).result()
+        return [PodPort("weave", "pod", "eth0", str(cidr))]
+
+    def scan_after_del(bridge, proc):
+        asyncio.run_coroutine_threadsafe(host.ipam.delete("pod"), loop).result()
+        return []
+
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        await host.start(is_node=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(discovery, "list_endpoints", list_after_add)
+            patch.setattr(discovery, "scan_bridge", scan_after_del)
+            await host.scan()
+        assert await host.scan(5) == {}
