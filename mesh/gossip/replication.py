@@ -203,6 +203,11 @@ class Replica(Generic[Content]):
         self._set_version(base._replace(number=base.number + 1))
         self.channel.broadcast(self._codec.encode(Updates([Update(self.version, base.number, changes)])))
 
+    def broadcast_state(self) -> None:
+        """Broadcast this router's full state, which also a router that has missed earlier changes can apply."""
+        if (state := self._encode_own_state()) is not None:
+            self.channel.broadcast(state)
+
     # --- receiving ---
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:

@@ -109,7 +109,7 @@ class Vacancies(Component):
         self._log = log
         self._table = BindingTable(ourself, self._on_vacancy_changed)
         self._own: dict[bytes, _Vacancy] = {}
-        # The addresses whose every owner this router has seen, while it has had these ranges of this ring.
+        # The addresses whose every owner this router has seen, while it has had these peers and these ranges.
         self._known: set[Address] = set()
         self._ring: Ring | None = None
         self._ranges: list[Range] = []
@@ -124,6 +124,15 @@ class Vacancies(Component):
 
     def open_channels(self, open_channel: OpenChannel) -> None:
         self._replica = Replica(CHANNEL, open_channel, BindingCodec(), self._table)
+        self._replica.channel.membership.subscribe(CHANNEL, self)
+
+    def on_peers(self, appeared: Collection[PeerName], ended: Collection[PeerName]) -> None:
+        """A router that was away has missed the momentary vacancies."""
+        if appeared:
+            self._known.clear()
+
+    def on_heartbeat(self) -> None:
+        """Vacancies expire by a timer of their own."""
 
     async def start(self) -> None:
         """Begin the vacancies again that the previous router may have had."""
@@ -155,7 +164,11 @@ class Vacancies(Component):
         """Begin and end the vacancies of a new pod's address, and of the unused ones that follow it."""
         free = map(IPv4Address, filter(self._ipam.is_free, range(int(first) + 1, int(first) + _CLEARED_AHEAD)))
         unused = {address for address in (first, *free) if not self._bindings.claims(address.packed)} - self._known
+        # A floating address has no binding while its host's router is away, but IPAM remembers it.
+        unused = {address for address in unused if address == first or not self._ipam.is_bound(address, None)}
         self._known |= unused
+        # A router that has just come back would drop the two changes, and its repair would show neither.
+        self._replica.broadcast_state()
         self._publish_own(momentary=unused)
         self._publish_own()
 

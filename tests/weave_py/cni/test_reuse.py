@@ -216,6 +216,22 @@ def test_addresses_are_cleared_after_a_reboot_without_state() -> None:
         wait_until("the other host's entries are gone", lambda: not hosts.count_entries(2, *old), TIMEOUT_S)
 
 
+@pytest.mark.slow
+def test_unused_addresses_are_cleared_again_for_a_router_that_was_away() -> None:
+    with start_hosts(2, "10.32.0.0/12") as hosts:
+        hosts.add(2, "gives-the-host-an-address")
+        hosts.route_service(2, "10.32.0.9")
+        hosts.open_flow(2, SERVICE)
+        hosts.made.routers[2].stop()
+        hosts.add(1, "first")
+        hosts.start_router(2, 1)
+        hosts.made.await_links(mesh_links(2))
+        hosts.made.await_routes()
+        assert hosts.count_entries(2, "10.32.0.9") == 1
+        hosts.add(1, "heir", "10.32.0.9")
+        wait_until("the other host's entry is gone", lambda: not hosts.count_entries(2, "10.32.0.9"), TIMEOUT_S)
+
+
 @pytest.mark.parametrize("collected", [0, 1])
 def test_gc_releases_only_the_pods_of_its_own_bridge(collected: int) -> None:
     with start_hosts(1, "10.32.0.0/12") as hosts, namespace() as one, namespace() as two:
