@@ -200,6 +200,7 @@ def test_addresses_are_cleared_after_a_reboot_without_state() -> None:
     with start_hosts(2, "10.32.0.0/12") as hosts:
         old = [*hosts.add(1, "first"), *hosts.add(1, "second")]
         hosts.add(2, "gives-the-host-an-address")
+        hosts.route_service(2, "")
         for address in old:
             hosts.open_flow(2, address)
         assert hosts.count_entries(2, *old) == len(old)
