@@ -28,8 +28,14 @@ from weave_py.addresses.component import IpamComponent
 from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
 from weave_py.bridge.ports.docker_port import DockerPort
-from weave_py.bridge.ports.pod_port import PodPort, derive_weave_net_port_name
-from weave_py.containers.stale_state import Record, find_stale_leases, find_stale_names, list_lease_mismatches
+from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name
+from weave_py.containers.stale_state import (
+    RUNTIME_ID,
+    Record,
+    find_stale_leases,
+    find_stale_names,
+    list_lease_mismatches,
+)
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError, Lease
 from weave_py.ipam.ranges import Subnet
@@ -377,13 +383,14 @@ def _index_weave_net_pod_cidrs(
 
     Their ports have no anti-spoofing filter, so the addresses that they have added are in use too.
     """
-    return {
-        found.ident: (*map(str, lease.cidrs), *found.cidrs)
-        for found in attached
-        if (lease := owned.get(found.ident))
-        and not lease.is_container
-        and found.port == derive_weave_net_port_name(found.ident)
-    }
+    pods = {}
+    for found in attached:
+        lease = owned.get(found.ident, Lease(True, ()))
+        # The lease may be lost, or an earlier release has made it end with its container.
+        is_sandbox = found.interface == FIRST_INTERFACE and RUNTIME_ID.fullmatch(found.ident)
+        if found.port == derive_weave_net_port_name(found.ident) and (is_sandbox or not lease.is_container):
+            pods[found.ident] = (*map(str, lease.cidrs), *found.cidrs)
+    return pods
 
 
 def _list_pods_of_other_bridges(

@@ -25,7 +25,7 @@ _HOST, _ENDPOINT, _POD = "weave:", "docker:", "pod:"
 _ATTACHED_PORT, _DOCKER_PORT = "vethwepl", "vethwl"
 # Weave Net names a pod's port after this many digits of its id.
 _PORT_DIGITS = 7
-_RUNTIME_ID = re.compile(r"[0-9a-f]{64}")
+RUNTIME_ID = re.compile(r"[0-9a-f]{64}")
 
 
 def find_stale_leases(
@@ -41,9 +41,11 @@ def find_stale_leases(
         leased = addresses & holders.keys()
         own = {address for address in leased if _may_hold(holders[address], address, container, identifiers)}
         confirmed |= own
+        # A pod on another bridge is listed without its port.
+        needs_lease = not container.port or container.port.startswith((_ATTACHED_PORT, _DOCKER_PORT))
         # A container with none of its own leases is newer than the state. Otherwise a further address that is leased
         # to no container is a reservation, such as a floating address.
-        newer = bool(addresses) and not own and container.port.startswith((_ATTACHED_PORT, _DOCKER_PORT))
+        newer = bool(addresses) and not own and needs_lease
         stale.update(address for address in leased if newer or owned[holders[address]].is_container)
         if newer and container.ident in owned:
             stale.update(cidr.addr for cidr in owned[container.ident].cidrs if cidr.addr not in on_bridge)
@@ -73,7 +75,7 @@ def find_stale_names(
             return False
         holder = holders.get(extract_ipv4(address) if isinstance(address, IPv6Address) else address)
         # A record under any label would have ended with the lease. Only Docker's leases do not name the container.
-        if holder is not None and (owner in (holder, *attached_idents) or not _RUNTIME_ID.fullmatch(owner)):
+        if holder is not None and (owner in (holder, *attached_idents) or not RUNTIME_ID.fullmatch(owner)):
             return False
         return not any(_is_identifier(owner, container, identifiers) for container in users[address])
 

@@ -300,3 +300,26 @@ async def test_pod_that_comes_and_goes_during_a_scan_leaves_no_lease(tmp_path, m
             patch.setattr(discovery, "scan_bridge", scan_after_del)
             await host.scan()
         assert await host.scan(5) == {}
+
+
+@pytest.mark.parametrize("interface", ["eth0", "ethwe"])
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_pod_of_weave_net_keeps_a_lease_that_a_router_has_claimed(is_lost, interface, tmp_path, monkeypatch):
+    """No DEL follows for `ethwe`, which `weave attach` has made."""
+    sandbox = "a" * 64
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        cidr = await host.ipam.allocate(sandbox, is_container=True)
+        if is_lost:
+            await host.ipam.delete(sandbox)
+        host.attached.append(make_container(sandbox, cidr)._replace(port="vethweplaaaaaaa", interface=interface))
+        await host.start(is_node=True)
+        host.attached.clear()
+        assert await host.scan(5) == ({sandbox: [str(cidr)]} if interface == "eth0" else {})
+
+
+async def test_pod_on_another_bridge_takes_its_address_from_an_outdated_lease(tmp_path, monkeypatch):
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        cidr = str(await host.ipam.allocate("ended"))
+        host.endpoints.append(PodPort("second", "pod", "eth0", cidr))
+        await host.start(is_node=True)
+        assert await host.scan(5) == {"pod": [cidr]}
