@@ -180,9 +180,16 @@ class LocalContainers(Component):
     ) -> list[AttachedContainer]:
         """Return the containers with the addresses that they must hold, and note which are pods. Blocks."""
         endpoints = discovery.list_endpoints()
-        pods = _index_weave_net_pod_cidrs(attached, owned) | _index_pod_cidrs(endpoints) if self._is_node else {}
-        self._pods = set(pods)
-        holders = [found._replace(cidrs=pods.get(found.ident, found.cidrs)) for found in attached]
+        pods = _index_pod_cidrs(endpoints) if self._is_node else {}
+        sandboxes = _index_weave_net_sandboxes(attached, owned) if self._is_node else {}
+        self._pods = {*pods, *sandboxes.values()}
+        holders = []
+        for found in attached:
+            # Only the lease tells what Weave Net's ADD gave a pod. Its port has no anti-spoofing filter, so the
+            # addresses that it has added are in use too.
+            lease = owned.get(sandboxes.get(found.port, ""))
+            cidrs = found.cidrs if lease is None else (*map(str, lease.cidrs), *found.cidrs)
+            holders.append(found._replace(cidrs=pods.get(found.ident, cidrs)))
         return holders + _list_pods_of_other_bridges(endpoints, attached, universe)
 
     def _ends_with_container(self, ident: str) -> bool:
@@ -376,21 +383,19 @@ def _index_pod_cidrs(endpoints: Iterable[DockerPort | PodPort]) -> dict[str, tup
     return {port.ident: (port.cidr,) for port in endpoints if isinstance(port, PodPort)}
 
 
-def _index_weave_net_pod_cidrs(
-    attached: Iterable[AttachedContainer], owned: Mapping[str, Lease]
-) -> dict[str, tuple[str, ...]]:
-    """Return the addresses of the pods that Weave Net attached: only the lease tells what ADD gave them.
+def _index_weave_net_sandboxes(attached: Sequence[AttachedContainer], owned: Mapping[str, Lease]) -> dict[str, str]:
+    """Return the sandbox ID for each port that Weave Net's ADD made.
 
-    Their ports have no anti-spoofing filter, so the addresses that they have added are in use too.
+    A scan finds that ID only if the pod's processes are visible, and the lease may be lost, so both are consulted.
     """
-    pods = {}
-    for found in attached:
-        lease = owned.get(found.ident, Lease(True, ()))
-        # The lease may be lost, or an earlier release has made it end with its container.
-        is_sandbox = found.interface == FIRST_INTERFACE and RUNTIME_ID.fullmatch(found.ident)
-        if found.port == derive_weave_net_port_name(found.ident) and (is_sandbox or not lease.is_container):
-            pods[found.ident] = (*map(str, lease.cidrs), *found.cidrs)
-    return pods
+    idents = filter(RUNTIME_ID.fullmatch, (*owned, *(found.ident for found in attached)))
+    by_port = {derive_weave_net_port_name(ident): ident for ident in idents}
+    return {
+        found.port: ident
+        for found in attached
+        if (ident := by_port.get(found.port))
+        and (found.interface == FIRST_INTERFACE or (ident in owned and not owned[ident].is_container))
+    }
 
 
 def _list_pods_of_other_bridges(

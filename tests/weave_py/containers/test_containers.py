@@ -323,3 +323,16 @@ async def test_pod_on_another_bridge_takes_its_address_from_an_outdated_lease(tm
         host.endpoints.append(PodPort("second", "pod", "eth0", cidr))
         await host.start(is_node=True)
         assert await host.scan(5) == {"pod": [cidr]}
+
+
+@pytest.mark.parametrize("is_container", [False, True])
+async def test_pod_of_weave_net_is_recognised_without_its_processes(is_container, tmp_path, monkeypatch):
+    """It keeps its own lease, and does not gain that of a pod which awaits DEL by taking its address."""
+    async with scanned_host(tmp_path, monkeypatch) as host:
+        own = await host.ipam.allocate("a" * 64, is_container=is_container)
+        taken = await host.ipam.allocate("b" * 64)
+        host.attached.append(make_container("netns:1", taken)._replace(port="vethweplaaaaaaa", interface="eth0"))
+        await host.start(is_node=True)
+        await host.scan(3)
+        host.attached.clear()
+        assert await host.scan(5) == {"a" * 64: [str(own)], "b" * 64: [str(taken)]}
