@@ -46,6 +46,8 @@ CHANNEL = "vacancies"
 # A host's oldest vacancies end early beyond this number.
 MAX_VACANCIES = 256
 _CLEARED_AHEAD = 64
+# The serial number of a momentary vacancy, which stands for no release.
+_PRECAUTION = bytes.fromhex("feffffffffff")
 # After a dump of the conntrack table, the next one waits this many times as long as it took.
 _PAUSE_FACTOR = 10
 
@@ -118,6 +120,8 @@ class Vacancies(Component):
         self._begun: set[bytes] = set()
         self._ended: set[bytes] = set()
         self._deleting: set[bytes] = set()
+        # The addresses that a host has released, until the deletion after their vacancy has succeeded.
+        self._released: set[bytes] = set()
         self._deletion_lock = asyncio.Lock()
         self._deletion_due, self._reused, self._has_own = asyncio.Event(), asyncio.Event(), asyncio.Event()
         ipam.on_commit = self._on_commit
@@ -143,13 +147,29 @@ class Vacancies(Component):
         return {"vacancies": self._expire_own, "conntrack-deletion": self._run_deletions}
 
     async def clear_address(self, address: Address) -> None:
-        """Delete now what a recent owner has left on this host, before a new one uses the address. Raises OSError."""
+        """Delete now what a recent owner has left on this host, before a new one uses the address.
+
+        Raises OSError only if such an owner is known, so that a host that cannot dump its table still starts pods.
+        """
         packed = address.packed
         if address not in self._known:
             self._clear_ahead(address)
-        if self._table.claims(packed) or packed in self._begun or packed in self._ended or packed in self._deleting:
+        if self._awaits_deletion(packed) or packed in self._deleting:
             self._begun.add(packed)
-            await self._delete_pending()
+            try:
+                await self._delete_pending()
+            except OSError as error:
+                if packed in self._released:
+                    raise
+                # A later attempt would hit the new owner's connections.
+                self._begun.discard(packed)
+                self._ended.discard(packed)
+                self._log.warning(
+                    "unable to delete the conntrack entries of %s before its first use: %s; "
+                    "check that the kernel has the module nf_conntrack_netlink",
+                    address,
+                    error,
+                )
 
     # --- this host's vacancies ---
 
@@ -195,7 +215,7 @@ class Vacancies(Component):
             self._publish_own()
 
     def _publish_own(self, momentary: Collection[Address] = ()) -> None:
-        serials = {address.packed: next(self._serials).to_bytes(6, "big") for address in momentary}
+        serials = {address.packed: _PRECAUTION for address in momentary}
         serials |= {address: vacancy.serial for address, vacancy in self._own.items()}
         if changes := self._table.set_own(serials):
             self._replica.publish(changes)
@@ -210,11 +230,16 @@ class Vacancies(Component):
 
     # --- deletions ---
 
+    def _awaits_deletion(self, address: bytes) -> bool:
+        return bool(self._table.claims(address)) or address in self._begun or address in self._ended
+
     def _on_vacancy_changed(self, address: bytes) -> None:
         if not self._ipam.universe.contains(ip_address(address)):
             return
-        if self._table.claims(address):
+        if hosts := self._table.claims(address):
             self._begun.add(address)
+            if any(self._table.full_state(host)[address] != _PRECAUTION for host in hosts):
+                self._released.add(address)
         else:
             self._ended.add(address)
             if address in self._begun:
@@ -244,6 +269,7 @@ class Vacancies(Component):
                 if self._deleting:
                     count = await asyncio.to_thread(delete_connections, self._add_ipv6(begun), self._add_ipv6(ended))
                     self._log.debug("deleted %d conntrack entries of %d addresses", count, len(self._deleting))
+                    self._released -= {address for address in self._deleting if not self._awaits_deletion(address)}
             except BaseException:
                 self._begun |= begun
                 self._ended |= ended
