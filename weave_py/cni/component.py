@@ -17,6 +17,7 @@ from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.cni.anti_spoofing import PodFilters
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
+from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.policy_client import PolicyClient
 from weave_py.cni.server import CniServer
 from weave_py.cni.service import CniService
@@ -29,18 +30,19 @@ from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.errors import ExposeError, StartError
+from weave_py.store.store import Store, StoreError
 
 _CNI_STOP_TIMEOUT_S = 5.0
 _GATEWAY_TIMEOUT_S = 60.0  # for allocating the host's own address, the gateway of pods
 
 
 class Pods(Component):
-    """The CNI service. Pending releases are spooled next to the `state_file`."""
+    """The CNI service. Pending releases are spooled next to the file of the `store`."""
 
     def __init__(
         self,
         settings: Settings,
-        state_file: str,
+        store: Store,
         ipam: Ipam | None,
         vacancies: Vacancies | None,
         exposure: Exposure,
@@ -56,13 +58,15 @@ class Pods(Component):
         self._create_http_server = create_http_server
         self._gateway_lock = asyncio.Lock()
         self.filters = PodFilters(exposure.bridge, log, find_mac_owner, exposure.families)
-        spool = Spool(Path(state_file).absolute().parent / DIRECTORY)
+        spool = Spool(Path(store.path).absolute().parent / DIRECTORY)
         policy = PolicyClient() if settings.expect_npc else None
+        self._networks = LeaseNetworks(store, log)
         self._service = CniService(
             exposure.bridge,
             ipam,
             self._choose_gateway,
             spool,
+            self._networks,
             log,
             self.filters,
             policy,
@@ -75,8 +79,11 @@ class Pods(Component):
     async def start(self) -> None:
         """Attach anti-spoofing filters to existing pods, and listen."""
         try:
+            self._networks.load()
             await self.filters.reconcile_filters()
             listener = open_unix_listener(self._path)
+        except StoreError as error:
+            raise StartError(str(error)) from error
         except OSError as error:
             raise StartError(f"unable to listen for HTTP control messages on {self._path}: {error}") from error
         http = self._create_http_server()
@@ -86,7 +93,11 @@ class Pods(Component):
 
     def list_tasks(self) -> Tasks:
         assert self._servers is not None, "tasks begin after the start"
-        return {"cni-listener": self._servers[0].accept_connections, "cni-releases": self._service.run_releases}
+        return {
+            "cni-listener": self._servers[0].accept_connections,
+            "cni-releases": self._service.run_releases,
+            "cni-networks": self._networks.run,
+        }
 
     async def stop(self) -> None:
         """Complete the releases that were acknowledged. The socket's file stays: it shows that a router will return."""
@@ -95,6 +106,7 @@ class Pods(Component):
                 async with asyncio.timeout(_CNI_STOP_TIMEOUT_S):
                     await self._servers[0].stop()
                     await self._service.stop()
+                    await self._networks.save()
                     await self._servers[1].cleanup()
 
     def report(self, detail: Detail) -> Report:

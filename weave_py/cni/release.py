@@ -29,6 +29,7 @@ from weave_py.cni.errors import INVALID_CONFIGURATION, TRY_AGAIN_LATER, CniError
 from weave_py.cni.fields import read_text
 from weave_py.cni.interfaces import AntiSpoofing
 from weave_py.cni.locks import ContainerLocks
+from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
 from weave_py.ipam.interfaces import IpamError, Unavailable
@@ -211,7 +212,7 @@ class Releaser:
 
     # --- GC ---
 
-    async def collect_garbage(self, network: NetworkConfig) -> None:
+    async def collect_garbage(self, network: NetworkConfig, networks: LeaseNetworks) -> None:
         """GC: release the attachments of this network that the runtime does not list as valid. Raises CniError."""
         valid = network.valid_attachments
         if valid is None:
@@ -222,7 +223,7 @@ class Releaser:
                 name = parse_pod_name(link.altnames)
                 await self._release_stale_attachment(network.bridge, alias.container, alias.interface, name)
         # Also release addresses whose container has no port, and those of Weave Net's ports, which have no alias.
-        # A lease names no network, so the ports of every bridge count.
+        # A lease's network may be unknown, so the ports of every bridge count.
         aliases = {link.name: parse_pod_alias(link.alias) for link in await self._run_in_thread(list_links)}
         alive = {container for container, _ in valid} | {alias.container for alias in aliases.values() if alias}
         unaliased = {port for port, alias in aliases.items() if alias is None}
@@ -230,8 +231,9 @@ class Releaser:
             container, _, interface = ident.partition("@")
             if not _SANDBOX_ID.fullmatch(container) or leases.is_container or container in alive:
                 continue
-            is_foreign = derive_weave_net_port_name(container) in unaliased and network.name != _WEAVE_NET_NETWORK
-            if not is_foreign and not self._locks.is_held(container):
+            has_weave_net_port = derive_weave_net_port_name(container) in unaliased
+            owner = _WEAVE_NET_NETWORK if has_weave_net_port else networks.find_network(ident)
+            if owner in (None, network.name) and not self._locks.is_held(container):
                 await self._release_stale_attachment(network.bridge, container, interface or FIRST_INTERFACE)
 
     async def _release_stale_attachment(self, bridge: str, container: str, interface: str, name: str = "") -> None:

@@ -36,6 +36,7 @@ from weave_py.cni.config import (
 from weave_py.cni.errors import INVALID_VARIABLE, NOT_AVAILABLE, TRY_AGAIN_LATER, UNSUPPORTED_FIELD, CniError
 from weave_py.cni.interfaces import AntiSpoofing, ChooseGateway, PodPolicy, PreviousOwners
 from weave_py.cni.locks import ContainerLocks
+from weave_py.cni.networks import LeaseNetworks
 from weave_py.cni.options import InterfaceOptions, read_ipam_options, read_options
 from weave_py.cni.release import Releaser, list_identifiers
 from weave_py.cni.result import AddResult, render_error, render_result
@@ -76,6 +77,7 @@ class CniService:
         addresses: Ipam | None,
         gateway: ChooseGateway,
         spool: Spool,
+        networks: LeaseNetworks,
         log: logging.Logger,
         filters: AntiSpoofing,
         policy: PodPolicy | None = None,
@@ -87,6 +89,7 @@ class CniService:
         self._addresses = addresses
         self._gateway = gateway
         self._spool = spool
+        self._networks = networks
         self._log = log
         self._filters = filters
         self._policy = policy
@@ -171,7 +174,7 @@ class CniService:
         elif command == "CHECK":
             await self._handle_check(request, network)
         elif creates_interface:
-            await self._releaser.collect_garbage(network)
+            await self._releaser.collect_garbage(network, self._networks)
         return ShimResponse()
 
     async def _handle_del(self, request: ShimRequest, attachment: tuple[str, str, str]) -> ShimResponse:
@@ -216,7 +219,7 @@ class CniService:
             if is_new:
                 await self._clear_address(cidr)
             async with self._macs.hold(addresses, options, is_new=not existing):
-                return await self._attach_interface(request, network, options, cidr)
+                result = await self._attach_interface(request, network, options, cidr)
         except BaseException:
             if is_new:
                 with contextlib.suppress(IpamError):
@@ -224,6 +227,9 @@ class CniService:
             if not existing and request.role is ShimRole.NET:
                 await self._withdraw_announcement(request, network.bridge)
             raise
+        if request.role is ShimRole.NET:
+            self._networks.record_attachment(ident, network.name, addresses.owned())
+        return result
 
     async def _withdraw_announcement(self, request: ShimRequest, bridge: str) -> None:
         """Have the rules of a failed ADD removed, unless they are those of an interface that exists."""

@@ -89,7 +89,7 @@ def _create_pods(core: Core, containers: LocalContainers, vacancies: Vacancies |
 
     return Pods(
         core.settings,
-        core.store.path,
+        core.store,
         core.ipam,
         vacancies,
         core.exposure,

@@ -19,7 +19,7 @@ from weave_py.store import weave_net
 from weave_py.store.file import StateFile, StoreError, query_read_only
 from weave_py.store.schema import LATEST, Value, checksum, migrate
 
-__all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "default_prefix", "read_peer_name"]
+__all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "StoredNetworks", "default_prefix", "read_peer_name"]
 
 _IMAGE_PREFIX = Path("/weavedb/weave")
 _HOST_PREFIX = Path("/var/lib/weave/weave")
@@ -28,7 +28,7 @@ _DOCKER_NETWORK, _NO_HAIRPIN = "docker network ", "no hairpin in docker network 
 _PEER_NAME, _RUNNING, _LOST, _RING = "peer name", "running", "lost", "ring"
 _REJOINS = "the ring of this host was discarded to join that of others"
 _ADOPTED, _RELEASES, _CNI_HOLDERS = "adopted addresses", "last releases", "cni holders"
-_FLOATING = "floating addresses"
+_FLOATING, _CNI_NETWORKS = "floating addresses", "cni networks"
 _HANDED_BACK, _WEAVE_NET = "handed back", "weave net file"
 
 
@@ -45,6 +45,13 @@ class StoredExposure(NamedTuple):
 
     cidr: str
     masquerade: bool
+
+
+class StoredNetworks(NamedTuple):
+    """The network of the latest CNI ADD, and the holders of leases that have another one. None means unknown."""
+
+    latest: str | None
+    exceptions: Mapping[str, str | None]
 
 
 def default_prefix() -> str:
@@ -258,6 +265,13 @@ class Store:
 
     def set_cni_holders(self, idents: Iterable[str]) -> None:
         self._set_fact(_CNI_HOLDERS, json.dumps(sorted(idents)))
+
+    def cni_networks(self) -> StoredNetworks:
+        """The CNI networks of the leases. Releases up to 0.2.0 ignore them."""
+        return StoredNetworks(*json.loads(self._read_text_fact(_CNI_NETWORKS) or "[null, {}]"))
+
+    def set_cni_networks(self, networks: StoredNetworks) -> None:
+        self._set_fact(_CNI_NETWORKS, json.dumps(networks))
 
     # --- Docker's networks ---
 

@@ -246,3 +246,24 @@ def test_gc_releases_only_the_pods_of_its_own_bridge(collected: int) -> None:
         leases = hosts.made.routers[1].list_allocations()
         kept = [(sandbox in leases, "eth0" in run("ip", "-n", netns, "link")) for sandbox, netns, _ in pods]
         assert (kept[collected], kept[1 - collected]) == ((False, False), (True, True))
+
+
+@pytest.mark.parametrize("order", [("weave", "second"), ("second", "weave")])
+def test_gc_keeps_the_lease_of_another_network_whose_port_is_gone(order: tuple[str, str]) -> None:
+    sandboxes = {"weave": "a" * 64, "second": "b" * 64, "unknown": "c" * 64}
+    with start_hosts(1, "10.32.0.0/12") as hosts, namespace() as netns:
+
+        def collect(network: str) -> set[str]:
+            request = {**CONFLIST, "name": network, "cniVersion": "1.1.0", "cni.dev/valid-attachments": []}
+            assert hosts.plugins[1].call("GC", configuration=request).status == 0
+            leases = hosts.made.routers[1].list_allocations()
+            return {name for name, sandbox in sandboxes.items() if sandbox in leases}
+
+        # This is a lease as earlier releases stored it.
+        hosts.made.routers[1].post(f"/ip/{sandboxes['unknown']}")
+        for name in ("weave", "second"):
+            hosts.plugins[1].add(sandboxes[name], netns, configuration={**CONFLIST, "name": name})
+            run("ip", "-n", netns, "link", "delete", "eth0")
+        hosts.made.routers[1].stop()
+        hosts.start_router(1)
+        assert [collect(network) for network in order] == [{order[1]}, set()]
