@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 
 class Feature(NamedTuple):
-    """A package and its `files` with hooks. Unless it `runs`, a starting router imports none of them."""
+    """A package and its `files` with hooks. Unless it `runs`, the router does not import its `component`."""
 
     package: str
     files: tuple[str, ...]
