@@ -44,7 +44,8 @@ def test_region_without_a_text_is_an_error() -> None:
 
 def test_pages_have_a_region_for_each_table() -> None:
     assert list(read_regions(README)) == ["headline"]
-    assert sorted(read_regions(PERFORMANCE)) == sorted(["run", *(name for part in PARTS for name in part.regions)])
+    measured = [name for part in PARTS for name in part.regions]
+    assert sorted(read_regions(PERFORMANCE)) == sorted(["run", "clusters", *measured])
 
 
 def test_prose_has_no_measured_figure() -> None:
@@ -134,6 +135,7 @@ def test_run_rewrites_every_region_of_both_pages(machine: Machine) -> None:
     assert machine.run() == 0
     regions = machine.read_regions()
     assert "on 2026-12-27 at commit 0123abcd" in regions.pop("run")
+    assert regions.pop("clusters") == read_regions(PERFORMANCE)["clusters"]
     assert [name for name, text in regions.items() if " 2.00 |" not in text] == []
     _, _, *headlines = regions["headline"].splitlines()
     assert [line for line in headlines if not re.search(r" 2\.00 \| +8\.00 \| 0\.250 \| (Flannel|Weave)", line)] == []

@@ -27,7 +27,7 @@ from bench.all.parts import PARTS, REFERENCE_VARIABLES, Part, list_missing
 from bench.all.results import Origin, Result, SavedResults
 from bench.all.texts import build_texts
 from bench.machine import ROOT, describe_machine, list_product_changes, read_product_commit
-from bench.regions import fill_regions
+from bench.regions import fill_regions, read_regions
 from bench.tables import OUTPUT_VARIABLE, decode_tables
 from lab.environment import reset_environment
 from lab.net import ISOLATE, LabError, require_root
@@ -138,6 +138,8 @@ def _run_parts(options: argparse.Namespace) -> bool:
     if not any(isinstance(outcome, Result) for outcome in outcomes.values()):
         raise LabError("no part has a result, so the pages are unchanged")
     texts = build_texts(origin, outcomes)
+    # `script/bench clusters --write` measures this region, which names its own commit.
+    texts["clusters"] = read_regions(PAGES[0].read_text())["clusters"]
     pages = {page: fill_regions(page.read_text(), texts) for page in PAGES}
     for page, text in () if quick else pages.items():
         page.write_text(text)

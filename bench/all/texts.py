@@ -17,6 +17,7 @@ _POD_HEADLINES = {
     "CPU time of a request and its response between pods, µs": ("request/response", "Flannel vxlan"),
     "the same, where Flannel needs no encapsulation, µs": ("request/response", "Flannel host-gw"),
     "CPU time of a new connection between pods, µs": ("new connections", "Flannel vxlan"),
+    "a new connection, against unencapsulated Flannel, µs": ("new connections", "Flannel host-gw"),
 }
 # A table whose columns begin with weave_py, another program and their ratio, and its row, by measurement.
 _PROGRAM_HEADLINES = {

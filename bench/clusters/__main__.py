@@ -2,7 +2,7 @@
 
     script/bench clusters                          all parts; about six minutes
     script/bench clusters --only traffic,failover  some parts
-    script/bench clusters --write                  also put the results into docs/clusters/tutorial.md
+    script/bench clusters --write                  also put the results into docs/performance.md
 
 Parts:
   join       from the start of `kubectl weave cluster join` to the first answer, by address and by name
@@ -24,7 +24,7 @@ from collections.abc import Collection, Iterator
 from bench.clusters import endpoints, failover, join, traffic
 from bench.clusters.targets import MISSED
 from bench.machine import ROOT, describe_machine, read_product_commit
-from bench.regions import fill_regions
+from bench.regions import fill_regions, read_regions
 from bench.tables import Table, format_table, report_tables
 from lab.environment import reset_environment
 from lab.kubernetes.artifacts import find_missing_prerequisite, prepare_artifacts
@@ -36,7 +36,7 @@ from lab.kubernetes.sites import prepare_sites
 from lab.net import LabError
 
 _PARTS = ("join", "traffic", "endpoints", "failover", "services")
-_PAGE = ROOT / "docs/clusters/tutorial.md"
+_PAGE = ROOT / "docs/performance.md"
 _SETTINGS = Settings(nodes=2)
 
 
@@ -72,11 +72,19 @@ def _measure_parts(parts: Collection[str]) -> Iterator[Table]:
         yield tabulate_cost(measure_services())
 
 
+def _format_without_targets(table: Table) -> str:
+    """Format a table for the manual, whose readers need only the results."""
+    if table.header[-1] == "target":
+        table = table._replace(header=table.header[:-1], rows=[row[:-1] for row in table.rows])
+    return format_table(table)
+
+
 def _write_page(tables: list[Table]) -> None:
     date = datetime.datetime.now(datetime.UTC).date()
     origin = f"Measured on {date} at commit {read_product_commit()} with Kubernetes {DEFAULT_VERSION}"
-    text = "\n\n".join([f"{origin}, on {describe_machine()}.", *map(format_table, tables)])
-    _PAGE.write_text(fill_regions(_PAGE.read_text(), {"clusters": text}))
+    text = "\n\n".join([f"{origin}, on {describe_machine()}.", *map(_format_without_targets, tables)])
+    page = _PAGE.read_text()
+    _PAGE.write_text(fill_regions(page, read_regions(page) | {"clusters": text}))
 
 
 def main() -> int:
@@ -85,7 +93,7 @@ def main() -> int:
     )
     choice = parser.add_mutually_exclusive_group()
     choice.add_argument("--only", default=",".join(_PARTS), metavar="PARTS", help="separated by commas")
-    choice.add_argument("--write", action="store_true", help="replace the figures in docs/clusters/tutorial.md")
+    choice.add_argument("--write", action="store_true", help="replace the figures in docs/performance.md")
     options = parser.parse_args()
     parts = options.only.split(",")
     if unknown := [part for part in parts if part not in _PARTS]:
