@@ -73,7 +73,9 @@ nav:
       - Migration:
           - From Weave Net: docs/kubernetes/migration.md
           - From Flannel, Calico or Cilium: docs/kubernetes/coming-from-other-networks.md
-      - docs/troubleshooting.md
+      - Troubleshooting:
+          - Hosts: docs/troubleshooting.md
+          - Kubernetes: docs/kubernetes/troubleshooting.md
   - Reference:
       - docs/reference/commands.md
       - docs/reference/configuration.md
@@ -85,13 +87,32 @@ nav:
       - docs/reference/api.md
       - docs/reference/cni.md
       - docs/reference/state.md
+      - Hosts:
+          - docs/reference/service.md
+          - docs/reference/passwords.md
+          - docs/reference/links.md
+          - docs/reference/bridge.md
+          - docs/reference/docker.md
+          - docs/reference/podman.md
+          - docs/reference/ipv6.md
+          - docs/reference/bgp.md
+          - docs/reference/releases.md
       - Kubernetes:
           - Variables and readiness: docs/kubernetes/reference.md
           - docs/kubernetes/kubectl-weave.md
           - Events and conditions: docs/kubernetes/events.md
+          - docs/reference/chart.md
+          - docs/reference/pods.md
+          - docs/reference/pod-dns.md
+      - Policy:
           - docs/policy/network-policy.md
           - docs/policy/cluster-policy.md
           - docs/reference/npc-flags.md
+          - docs/reference/egress-by-name.md
+          - docs/reference/flows.md
+      - Clusters:
+          - docs/reference/clusters.md
+          - docs/reference/cluster-services.md
       - Protocol:
           - Overview: docs/protocol/README.md
           - docs/protocol/handshake.md

@@ -1,7 +1,8 @@
 """The zone clusterset.local, with the names of Services that clusters export to each other. Sans-IO.
 
 A Service's records are built at the first query after a change, so a change costs nothing until somebody asks.
-Source: KEP-1645, "Kubernetes DNS-Based Multicluster Service Discovery"; RFC 2782; RFC 8020; docs/clusters/services.md.
+Source: KEP-1645, "Kubernetes DNS-Based Multicluster Service Discovery"; RFC 2782; RFC 8020;
+docs/reference/cluster-services.md.
 """
 
 import contextlib

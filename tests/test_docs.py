@@ -97,7 +97,7 @@ def test_every_variable_is_described() -> None:
 @pytest.mark.parametrize(
     ("page", "warning"),
     [
-        ("hosts/install.md", r"0\.1\.0 starts [^.]* crashed[^.]* twice"),
+        ("reference/compatibility.md", r"0\.1\.0 starts [^.]* crashed[^.]* twice"),
         ("protocol/nat.md", r"RFC 7675 asks for a random period"),
         ("hosts/bgp.md", r"MetalLB[^.]*\. A router accepts one BGP session from an address"),
     ],

@@ -24,7 +24,7 @@ from tests.weave_py.cni.plugin import CNI_SHIM
 from weave_py.cni.conflist import render_configuration
 from weave_py.docker.netavark import install_driver
 
-MANUAL = Path(__file__).parents[2] / "docs/hosts/podman.md"
+MANUAL = Path(__file__).parents[2] / "docs/reference/podman.md"
 _RELEASE = os.environ.get("WEAVE_TEST_PODMAN", "")
 _PROGRAMS = f"{_RELEASE}/bin:{os.environ['PATH']}" if _RELEASE else os.environ["PATH"]
 

@@ -1,4 +1,4 @@
-"""The netavark plugin, called as netavark calls it: every option in docs/hosts/podman.md is implemented or refused."""
+"""The netavark plugin, as netavark calls it: each option in docs/reference/podman.md is implemented or refused."""
 
 import contextlib
 import itertools
@@ -19,7 +19,7 @@ from tests.clusters import cluster
 from tests.namespaces import namespace
 from weave_py.docker.podman_options import NetavarkError, PodmanOptions, create_network, parse_attachment
 
-MANUAL = Path(__file__).parents[3] / "docs/hosts/podman.md"
+MANUAL = Path(__file__).parents[3] / "docs/reference/podman.md"
 NETWORK = {"name": "net", "id": "1" * 64, "driver": "weave", "dns_enabled": True, "internal": False}
 SUBNET = {"subnet": "10.40.0.0/24"}
 _numbers = itertools.count(1)

@@ -14,7 +14,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("real_engine")]
 
 def example(text):
     """Split a text into arguments, after checking that the manual contains it."""
-    assert text in (DOCS / "hosts/docker.md").read_text() + (DOCS / "reference/dns.md").read_text()
+    pages = ("hosts/docker.md", "reference/docker.md", "reference/dns.md")
+    assert any(text in (DOCS / page).read_text() for page in pages)
     return text.split()
 
 
