@@ -69,6 +69,7 @@ _MAX_PODS, _MAX_POD_ADDRESSES, _MAX_ID_LENGTH = 2000, 4, 80
 _MAX_FINDINGS_PER_CHECK = 5
 _MAX_RELAYED = _MAX_STALLED = 64
 _Statistics = tuple[float, ...]
+_parse_owner = lru_cache(maxsize=4096)(parse_peer_name)
 _SPI = re.compile(r"association [0-9a-f]{8}\b")
 
 
@@ -119,8 +120,8 @@ class StateCollector:
         # For each link, the sample from which loss is computed now, and the one that will replace it.
         self._segments: dict[PeerName, tuple[_Sample, _Sample]] = {}
         self._statistics: dict[PeerName, _Statistics] = {}
-        # The nicknames of unreachable peers that own addresses.
-        self.unreachable: dict[PeerName, str] = {}
+        # The nicknames of the peers that own addresses.
+        self.owners: dict[PeerName, str] = {}
         self.is_absence_a_fault = True
         # The fields of all links, the link fields that are reported, and the inputs that both were computed from.
         self.links: Fields = {}
@@ -262,11 +263,7 @@ class StateCollector:
         report = ipam.report()
         ourself = format_peer_name(self._sources.service.router.ourself)
         owned = sum(entry["Size"] for entry in report["Entries"] or () if entry["Peer"] == ourself)
-        self.unreachable = {
-            parse_peer_name(entry["Peer"]): entry["Nickname"]
-            for entry in report["Entries"] or ()
-            if entry["Size"] and not entry["IsKnownPeer"]
-        }
+        self.owners = {_parse_owner(row["Peer"]): row["Nickname"] for row in report["Entries"] or () if row["Size"]}
         self.is_absence_a_fault = is_absence_a_fault(report, on_kubernetes=self._sources.on_kubernetes)
         host, pods = group_leases(ipam.owned())
         names = self._pod_names.find_names(pods, now)

@@ -183,17 +183,24 @@ class MeshMonitor:
                 nodes[name] = build_node(entry, state.fields, (state.incarnation, state.version), state.skew)
             else:
                 nodes[name] = build_node(entry, None)
-        for name in self.collector.unreachable.keys() - nodes.keys():
-            nodes[name] = build_gone_node(self._gone_entries[name], is_fault=self.collector.is_absence_a_fault)
+        # The entries are kept, since readers compare them by identity.
+        self._gone_entries = {
+            name: self._gone_entries.get(name) or PeerEntry(name, self.collector.owners[name])
+            for name in self._list_absent_owners()
+        }
+        for name, entry in self._gone_entries.items():
+            nodes[name] = build_gone_node(entry, is_fault=self.collector.is_absence_a_fault)
         return nodes
+
+    def _list_absent_owners(self) -> set[PeerName]:
+        return self.collector.owners.keys() - self._service.topology.names()
 
     def list_shown_nodes(self) -> dict[PeerName, MeshNode]:
         """Like `list_nodes`, but silent peers are gone already, as they will be when their connections time out."""
         nodes, sources = self.list_nodes(), self._sources
         silent = self._silent.list_names()
-        owners = {owner for _, _, owner, _ in self.list_ranges()} if silent else set()
         for name in silent & nodes.keys():
-            is_missed = format_peer_name(name) in owners and self.collector.is_absence_a_fault
+            is_missed = name in self.collector.owners and self.collector.is_absence_a_fault
             nodes[name] = build_gone_node(nodes[name].topology, is_fault=is_missed or sources.on_kubernetes)
         return blame_own_node(nodes, self.ourself, _CUT_OFF) if self.check_cut_off() else nodes
 
@@ -206,7 +213,7 @@ class MeshMonitor:
 
     def check_cut_off(self) -> bool:
         """Whether all peers have fallen silent together, and none has answered since."""
-        return self._silent.check_cut_off(self.collector.unreachable, self._clock())
+        return self._silent.check_cut_off(self._list_absent_owners(), self._clock())
 
     def _read_fields(self, name: PeerName) -> Fields:
         state = self.store.others.get(name)
@@ -234,10 +241,6 @@ class MeshMonitor:
             self._next_measure = now + self.store.statistics_interval
         self._choose_relays()
         fields = self.collector.collect_fields(now, measure=measure)
-        self._gone_entries = {
-            name: self._gone_entries.get(name) or PeerEntry(name, nickname)
-            for name, nickname in self.collector.unreachable.items()
-        }
         self.store.set_own_fields(fields)
         self._record_events(fields, now)
         self.check_cut_off()
@@ -290,7 +293,7 @@ class MeshMonitor:
         except InvalidPeerNameError:
             return ""
         nickname = self._service.topology.nickname(peer)
-        return nickname or self._nicknames.get(peer) or self.collector.unreachable.get(peer, "")
+        return nickname or self._nicknames.get(peer) or self.collector.owners.get(peer, "")
 
     def list_dns_records(self) -> "list[DnsRecord]":
         """The DNS records of the whole mesh, as this node knows them."""

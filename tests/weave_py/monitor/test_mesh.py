@@ -61,6 +61,9 @@ def test_ping_reaches_nodes_and_pods_and_events_survive_a_restart() -> None:
         assert "answers (ARP)" in first.weave("ping", fresh.namespace), "attached a moment ago"
         assert first.weave("status", "mesh", "host3", "host2").startswith("host3 to host2: direct\n")
         assert "no node is called" in first.request("GET", "/status/mesh/host1/host9").text
+        # Two routers can agree on a ring without the third.
+        made.attach(3)
+        wait_until("host 1 knows that host 3 owns addresses", lambda: "(host3)" in first.get("/status/ipam"), 30)
         # One timeline of everybody, also of what was before a restart.
         made.routers[3].stop()
         events = "host1 [host3]  link down: "

@@ -55,6 +55,16 @@ def test_silent_host_is_gone_without_a_fault_until_it_answers():
     assert mesh.clock.run(30, lambda: not any("gone" in summarize(monitor) for monitor in monitors.values()))
 
 
+def test_owner_of_addresses_is_shown_from_the_moment_that_it_leaves_the_topology():
+    mesh, monitors = start_mesh()
+    monitor, topology = monitors[HUB], mesh.nodes[HUB].router.topology
+    monitor.collector.owners = {PeerName(number): f"host{number}" for number in mesh.nodes}
+    isolate(mesh, LAPTOP)
+    monitor.tick = lambda: None
+    assert mesh.clock.run(120, lambda: len(topology) == 2)
+    assert summarize(monitor) == "2 nodes, 1 link: 1 node gone"
+
+
 def list_problems(monitor):
     return [(name, found.what) for name, node in monitor.list_shown_nodes().items() for found in node.problems]
 
@@ -111,7 +121,7 @@ def test_host_stays_cut_off_after_the_timeouts_while_a_lost_peer_owns_addresses(
     isolate(mesh, HUB)
     assert mesh.clock.run(90, lambda: not mesh.nodes[HUB].router.connections)
     assert not monitors[HUB].check_cut_off()
-    monitors[HUB].collector.unreachable = {PeerName(OFFICE): "office"}
+    monitors[HUB].collector.owners = {PeerName(OFFICE): "office"}
     assert monitors[HUB].check_cut_off()
 
 
