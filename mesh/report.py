@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from mesh.base.status import ConnectionRow, PeerLinkRow, PeerRow
-from mesh.nat.status import explain_translated_path
+from mesh.overlay.link_status import LinkStatus
 from mesh.session.connection import Connection
 from mesh.topology.peers import Topology
 
@@ -18,20 +18,16 @@ def peer_rows(topology: Topology) -> Iterator[PeerRow]:
         yield PeerRow(entry.name, entry.nickname, entry.uid, entry.short_id, entry.version, links)
 
 
-def connection_row(connection: Connection, *, show_encryption: bool, crosses_nat: bool) -> ConnectionRow:
-    attrs = connection.overlay.attrs() if connection.overlay is not None else {"name": "none"}
-    reason = explain_translated_path(str(attrs.get("name")), translated=crosses_nat and not connection.punched)
-    if reason and "reason" in attrs:
-        attrs = {**attrs, "reason": reason}
-    info = f"{attrs.get('name', 'none')!s:<6} {connection.label}"
+def connection_row(connection: Connection, link: LinkStatus, *, show_encryption: bool) -> ConnectionRow:
+    info = f"{link.path:<6} {connection.label}"
     if show_encryption:
-        info = f"{'encrypted' if connection.encrypted_overlay else 'unencrypted':<11} {info}"
+        info = f"{'encrypted' if link.is_encrypted else 'unencrypted':<11} {info}"
     return ConnectionRow(
         address=connection.address,
         outbound=connection.outbound,
-        state="established" if connection.established else "pending",
+        state=link.state,
         info=info,
-        attrs=attrs,
+        attrs=link.attrs,
         peer=connection.name,
         bytes_in=connection.bytes_in,
         bytes_out=connection.bytes_out,

@@ -27,6 +27,7 @@ from mesh.gossip.channels import Channels, GossipChannel, RevisionReader
 from mesh.handshakes import HandshakeFactory
 from mesh.nat.traversal import NatTraversal
 from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
+from mesh.overlay.link_status import LinkStatus, describe_link
 from mesh.peering import admission
 from mesh.peering.connection_maker import ConnectionMaker
 from mesh.peering.lost_connections import LostConnection
@@ -498,6 +499,10 @@ class Router:
 
     # --- status ---
 
+    def describe_link(self, connection: Connection) -> LinkStatus:
+        probes = self.failover.read_status(connection.name)
+        return describe_link(connection, probes, crosses_nat=self.nat.crosses_nat(connection.name))
+
     def status(self, format_time: Callable[[float], str]) -> MeshStatus:
         """The full status. `format_time` turns the scheduler's time into a date."""
         routes = self.fresh_routes()
@@ -514,8 +519,7 @@ class Router:
         config, connections = self.config, map(self.connections.__getitem__, sorted(self.connections))
         encrypted = bool(self.passwords)
         rows = (
-            report.connection_row(each, show_encryption=encrypted, crosses_nat=self.nat.crosses_nat(each.name))
-            for each in connections
+            report.connection_row(each, self.describe_link(each), show_encryption=encrypted) for each in connections
         )
         return MeshStatus(
             protocol_min_version=config.min_protocol_version,

@@ -21,7 +21,7 @@ from mesh.base.names import PeerName
 from mesh.base.probing import ProbeKind, Prober, has_failover
 from mesh.failover.detector import EchoState, LinkDetector
 from mesh.failover.echo import ECHO_CHANNEL, encode_echo
-from mesh.failover.status import LinkState, LinkStatus
+from mesh.failover.status import LinkState, ProbeStatus
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, encode_gossip_unicast
 
@@ -83,10 +83,10 @@ class MonitoredLink:
         idle_s = self._scheduler.now() - max(self.detector.used_at, self.connection.opened_at)
         return self.state is LinkState.UP and idle_s >= self._timing.dormancy
 
-    def read_status(self) -> LinkStatus:
+    def read_status(self) -> ProbeStatus:
         history = self.detector.history
         reason = "" if self.state is LinkState.UP else self.explain_silence()
-        return LinkStatus(self.state, reason, history.round_trip, history.estimate_current_loss(self._scheduler.now()))
+        return ProbeStatus(self.state, reason, history.round_trip, history.estimate_current_loss(self._scheduler.now()))
 
     def explain_silence(self) -> str:
         if self.detector.is_recovering:

@@ -14,7 +14,7 @@ from mesh.base.probing import Probed, ProbeKind
 from mesh.base.timers import CoalescedCall, Timer
 from mesh.failover.echo import ECHO_CHANNEL, decode_echo, encode_echo
 from mesh.failover.link import MonitoredLink, Relays
-from mesh.failover.status import LinkState, LinkStatus
+from mesh.failover.status import LinkState, ProbeStatus
 from mesh.peering.connection_maker import ConnectionMaker
 from mesh.peering.discovery import with_port
 from mesh.session.connection import Connection
@@ -72,7 +72,7 @@ class Failover:
 
     # --- status ---
 
-    def read_status(self, name: PeerName) -> LinkStatus | None:
+    def read_status(self, name: PeerName) -> ProbeStatus | None:
         """The state of the link to a neighbour; None if it is not established."""
         link = self._links.get(name)
         return None if link is None else link.read_status()

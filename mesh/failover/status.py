@@ -15,7 +15,7 @@ class LinkState(StrEnum):
     WITHDRAWN = "withdrawn"
 
 
-class LinkStatus(NamedTuple):
+class ProbeStatus(NamedTuple):
     """`reason` is empty while the link is up.
 
     `round_trip` is in seconds, and `loss` is the share of probes lost in either direction. Both are None until enough

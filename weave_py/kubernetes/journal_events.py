@@ -4,10 +4,10 @@ from collections import Counter
 from collections.abc import Callable
 
 from weave_py.kube.events import EventRecorder
-from weave_py.kubernetes.node_status import strip_quantities
-from weave_py.monitor.changes import format_finding, has_data_path
+from weave_py.monitor.changes import has_data_path
+from weave_py.monitor.collect import MAX_FINDINGS_PER_CHECK
 from weave_py.monitor.wire import truncate_text
-from weave_py.runtime.finding import DEFAULT_EVENT_REASON, Finding
+from weave_py.runtime.finding import Finding
 from weave_py.store.events import StoredEvent
 
 
@@ -21,8 +21,8 @@ class JournalEvents:
         self._find_nickname = find_nickname
         self._list_findings = list_findings
         self._lost_peers: set[str] = set()
-        # The journal replaces a finding when a number in it changes, which is no new Event.
-        self._findings: Counter[str] = Counter()
+        # By code and key, since a change of a finding's values is no new Event.
+        self._recorded: dict[tuple[str, str], Finding] = {}
 
     def on_entry(self, entry: StoredEvent) -> None:
         """Record the Event for a new entry, if it deserves one."""
@@ -30,7 +30,7 @@ class JournalEvents:
             case "link":
                 self._on_link(entry)
             case "finding":
-                self._on_finding(entry)
+                self._compare_findings()
 
     def _on_link(self, entry: StoredEvent) -> None:
         text = f"{self._find_nickname(entry.peer) or entry.peer}: {entry.text}"
@@ -42,19 +42,16 @@ class JournalEvents:
             self._lost_peers.remove(entry.peer)
             self._events.record_node_event("LinkUp", text, warning=False)
 
-    def _on_finding(self, entry: StoredEvent) -> None:
-        line = entry.text if entry.after else entry.text.removeprefix("no longer ")
-        key, message = strip_quantities(line.partition("; remedy: ")[0]), line.partition(": ")[2]
-        self._findings[key] += 1 if entry.after else -1
-        if entry.after and self._findings[key] == 1:
-            self._events.record_node_event(self._find_reason(line), message)
-        elif self._findings[key] <= 0:
-            del self._findings[key]
-            self._events.record_node_event("ProblemResolved", f"resolved: {message}", warning=False)
-
-    def _find_reason(self, line: str) -> str:
-        """The journal stores no codes, so look for the current finding from which it has made this line."""
-        for finding in self._list_findings():
-            if line == format_finding(finding.check, truncate_text(finding.what), truncate_text(finding.remedy)):
-                return finding.event_reason
-        return DEFAULT_EVENT_REASON
+    def _compare_findings(self) -> None:
+        current = {(finding.code, finding.key): finding for finding in self._list_findings()}
+        resolved = [finding for key, finding in self._recorded.items() if key not in current]
+        self._recorded = {key: current[key] for key in self._recorded if key in current}
+        counts = Counter(finding.check for finding in self._recorded.values())
+        for key, finding in current.items():
+            if key not in self._recorded and counts[finding.check] < MAX_FINDINGS_PER_CHECK:
+                self._recorded[key] = finding
+                counts[finding.check] += 1
+                text = f"{truncate_text(finding.what)}; remedy: {truncate_text(finding.remedy)}"
+                self._events.record_node_event(finding.event_reason, text)
+        for finding in resolved:
+            self._events.record_node_event("ProblemResolved", f"resolved: {truncate_text(finding.what)}", warning=False)

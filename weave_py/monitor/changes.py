@@ -5,13 +5,11 @@ from collections.abc import Iterator, Mapping
 
 from mesh.base.names import PeerName, format_peer_name
 from mesh.overlay.datapath_selection import PUNCHED_REASON
-from weave_py.monitor.mesh import coerce_values, strip_addresses, strip_port
+from weave_py.monitor.mesh import LinkField, coerce_values, strip_addresses, strip_port
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
 from weave_py.store.events import StoredEvent
 
-# The defaults of a link's field: state, data path, reason, MTU, encryption, address.
-_LINK = ("", "", "", 0, "", "")
 # Where a data path runs. One that is not listed here is described by its name.
 PATH_LOCATIONS = {"fastdp": "in the kernel", "sleeve": "in user space", "tcp": "over TCP"}
 
@@ -28,7 +26,7 @@ def diff_states(
     current, previous = dict(select_fields("finding:", after)), dict(select_fields("finding:", before))
     for key in current.keys() - previous.keys():
         severity, check, what, remedy = coerce_values(current[key], "", "", "", "")
-        yield StoredEvent(now, "finding", "", format_finding(str(check), str(what), str(remedy)), "", str(severity))
+        yield StoredEvent(now, "finding", "", f"{check}: {what}; remedy: {remedy}", "", str(severity))
     for key in previous.keys() - current.keys():
         severity, check, what = coerce_values(previous[key], "", "", "")
         yield StoredEvent(now, "finding", "", f"no longer {check}: {what}", str(severity), "")
@@ -42,10 +40,6 @@ def diff_states(
         yield StoredEvent(now, "policy", "", f"foreign changes of the rules were undone: {new[2]} so far")
 
 
-def format_finding(check: str, what: str, remedy: str) -> str:
-    return f"{check}: {what}; remedy: {remedy}"
-
-
 def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, str]) -> Iterator[StoredEvent]:
     old, new = dict(select_fields("link:", before)), dict(select_fields("link:", after))
     reasons = {
@@ -54,28 +48,27 @@ def _diff_links(before: Fields, after: Fields, now: float, ended: Mapping[str, s
     for peer in sorted(old.keys() | new.keys()):
         old_link, new_link = old.get(peer), new.get(peer)
         if old_link is not None and (new_link is None or peer in ended):
-            cause = ended.get(peer) or reasons.get(strip_port(str(coerce_values(old_link, *_LINK)[-1])), "")
+            cause = ended.get(peer) or reasons.get(strip_port(LinkField.parse_value(old_link).address), "")
             text = "link down" + (f": {strip_addresses(cause)}" if cause else "")
             yield StoredEvent(now, "link", peer, text, _encode_link(old_link), "")
             old_link = None
         if old_link == new_link:
             continue
-        state, path, reason, mtu, *_ = coerce_values(new_link, *_LINK)
-        old_state, old_path, old_reason, old_mtu, *_ = coerce_values(old_link, *_LINK)
+        link, previous = LinkField.parse_value(new_link), LinkField.parse_value(old_link)
         transition = _encode_link(old_link), _encode_link(new_link)
-        location, why = PATH_LOCATIONS.get(str(path), path), f": {reason}" if reason else ""
-        if _is_punched(new_link):
+        location, why = PATH_LOCATIONS.get(link.path, link.path), f": {link.reason}" if link.reason else ""
+        if link.nat == "punched":
             location = f"{location}, hole-punched"
             why = f": {PUNCHED_REASON}"
-        if old_link is None or state != old_state:
-            how = location if state == "established" and path != "none" else "no data path yet"
+        if old_link is None or link.state != previous.state:
+            how = location if link.state == "established" and link.path != "none" else "no data path yet"
             yield StoredEvent(now, "link", peer, f"link up, {how}{why}", *transition)
-        elif path != old_path:
+        elif link.path != previous.path:
             yield StoredEvent(now, "path", peer, f"path changed: {location}{why}", *transition)
-        elif mtu != old_mtu:
-            yield StoredEvent(now, "mtu", peer, f"MTU {old_mtu} became {mtu}", *transition)
-        elif reason != old_reason:
-            yield StoredEvent(now, "path", peer, f"still {location}: {reason or 'no reason left'}", *transition)
+        elif link.mtu != previous.mtu:
+            yield StoredEvent(now, "mtu", peer, f"MTU {previous.mtu} became {link.mtu}", *transition)
+        elif link.reason != previous.reason:
+            yield StoredEvent(now, "path", peer, f"still {location}: {link.reason or 'no reason left'}", *transition)
 
 
 def _diff_relays(before: Fields, after: Fields, now: float) -> Iterator[StoredEvent]:
@@ -90,13 +83,10 @@ def _diff_relays(before: Fields, after: Fields, now: float) -> Iterator[StoredEv
             yield StoredEvent(now, "relay", peer, text, str(old_relay), str(relay))
 
 
-def _is_punched(link: FieldValue | None) -> bool:
-    return link is not None and link[8:9] == ("punched",)
-
-
 def _encode_link(link: FieldValue | None) -> str:
     """A link's state, data path, reason, MTU and encryption as JSON, from which the web UI replays the past."""
-    return "" if link is None else json.dumps((*link[:5], "punched") if _is_punched(link) else link[:5])
+    is_punched = LinkField.parse_value(link).nat == "punched"
+    return "" if link is None else json.dumps((*link[:5], "punched") if is_punched else link[:5])
 
 
 def has_data_path(event: StoredEvent) -> bool:

@@ -3,8 +3,7 @@
 about           version, kernel, start time, machine
 space           the IPAM range, addresses owned, addresses in use, problems
 policy          state, problems, repairs
-link:PEER       state, data path, the reason why no better one is used, MTU, encryption, address; on fastdp also
-                whether it routes directly (1 or 0), and why not; last, `punched` or `nat` if it crosses NAT
+link:PEER       see `weave_py.monitor.mesh.LinkField`
 via:PEER        the relay of frames to this peer, its nickname, why there is no direct link, whether NAT is the cause
 stalled:PEER    1: the link answers neither UDP nor TCP
 nat             whether this host is behind NAT, its public address, the kind of mapping
@@ -30,10 +29,9 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.failover.status import LOSSY
-from mesh.nat.status import explain_translated_path
 from mesh.overlay.interfaces import LinkTraffic
+from mesh.overlay.link_status import LinkStatus
 from mesh.overlay.peer_paths import list_peer_paths, list_stalled_neighbours
-from mesh.session.connection import Connection
 from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.bridge.ports.pod_names import read_port_names
@@ -41,6 +39,7 @@ from weave_py.bridge.ports.pod_port import replace_container_ids
 from weave_py.containers.leases import PodNameCache, group_leases
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Cidr
+from weave_py.links.problems.failures import classify_failure
 from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.silence import format_stalled_key
 from weave_py.monitor.store import NO_STATISTICS
@@ -66,7 +65,7 @@ _MIN_BYTES_PER_S, _MIN_RTT_S = 2000.0, 0.0005
 # only its most important links.
 _MAX_TOTAL_LINKS, _MIN_LINKS = 150_000, 32
 _MAX_PODS, _MAX_POD_ADDRESSES, _MAX_ID_LENGTH = 2000, 4, 80
-_MAX_FINDINGS_PER_CHECK = 5
+MAX_FINDINGS_PER_CHECK = 5
 _MAX_RELAYED = _MAX_STALLED = 64
 _Statistics = tuple[float, ...]
 _parse_owner = lru_cache(maxsize=4096)(parse_peer_name)
@@ -153,25 +152,21 @@ class StateCollector:
 
     def _collect_links(self, now: float, *, measure: bool) -> dict[str, FieldValue]:
         router, datapaths = self._sources.service.router, self._sources.datapaths
-        if measure:
-            self._measure_links(now)
         limit = max(_MIN_LINKS, _MAX_TOTAL_LINKS // max(1, len(router.topology)))
         revisions = datapaths.revision, router.failover.revision, router.nat.revision
         inputs = router.topology.ourself.version, revisions, limit
         if measure or inputs != self._inputs:
             self._inputs = inputs
-            links = {
-                peer: _describe_link(link, datapaths.find_cipher(peer), translated=router.nat.crosses_nat(peer))
-                for peer, link in router.connections.items()
-            }
+            links = {peer: router.describe_link(connection) for peer, connection in router.connections.items()}
+            if measure:
+                self._measure_links(links, now)
             self._select_links(links, limit)
             self._relay_inputs = None
         fields: dict[str, FieldValue] = {}
         for target in router.connection_maker.status_rows(lambda when: ""):
             if target.state in ("failed", "retrying"):
-                reason = target.info.rpartition(", retry: ")[0] if target.state == "failed" else target.info
                 # An attempt that is in progress is not reported.
-                fields[f"call:{target.address}"] = ("failed", truncate_text(reason))
+                fields[f"call:{target.address}"] = ("failed", truncate_text(classify_failure(target.info).error))
         if (router.routes.unicast, fields) != self._relay_inputs:
             self._relay_inputs, self._relays = (router.routes.unicast, fields), self._collect_relays()
         stalled = list_stalled_neighbours(router)
@@ -191,34 +186,34 @@ class StateCollector:
                 fields[f"via:{format_peer_name(path.peer)}"] = *relay, truncate_text(path.reason), int(path.across_nat)
         return fields
 
-    def _select_links(self, links: Mapping[PeerName, FieldValue], limit: int) -> None:
+    def _select_links(self, links: Mapping[PeerName, LinkStatus], limit: int) -> None:
         """Select the links that this node reports."""
         rows: list[tuple[float, str, FieldValue, FieldValue]] = []
         for peer, link in links.items():
             statistics = self._statistics.get(peer, NO_STATISTICS)
-            rows.append((_rank_link(link, statistics), format_peer_name(peer), link, statistics))
+            value = _encode_link(link, self._sources.datapaths.find_cipher(peer))
+            rows.append((_rank_link(link, statistics), format_peer_name(peer), value, statistics))
         rows.sort(key=lambda row: (-row[0], row[1]))
-        self.links = {f"link:{name}": link for _, name, link, _ in rows}
+        self.links = {f"link:{name}": value for _, name, value, _ in rows}
         self._reported = {}
-        for _, name, link, statistics in rows[:limit]:
-            self._reported[f"link:{name}"] = link
+        for _, name, value, statistics in rows[:limit]:
+            self._reported[f"link:{name}"] = value
             if any(statistics):
                 self._reported[f"rate:{name}"] = statistics
 
-    def _measure_links(self, now: float) -> None:
+    def _measure_links(self, links: Mapping[PeerName, LinkStatus], now: float) -> None:
         """Update the statistics of all links."""
-        connections, traffic = self._sources.service.router.connections, self._sources.datapaths.read_traffic()
+        traffic = self._sources.datapaths.read_traffic()
         self._statistics = {
             peer: _apply_hysteresis(self._statistics.get(peer), self._measure_link(peer, link, traffic.get(peer), now))
-            for peer, link in connections.items()
+            for peer, link in links.items()
         }
         for by_peer in (self._samples, self._segments, self.round_trips):
-            for peer in by_peer.keys() - connections.keys():
+            for peer in by_peer.keys() - links.keys():
                 del by_peer[peer]
 
-    def _measure_link(
-        self, peer: PeerName, connection: Connection, traffic: LinkTraffic | None, now: float
-    ) -> _Statistics:
+    def _measure_link(self, peer: PeerName, link: LinkStatus, traffic: LinkTraffic | None, now: float) -> _Statistics:
+        connection = self._sources.service.router.connections[peer]
         sample = _Sample(now, 0, 0) if traffic is None else _Sample(now, traffic.bytes_in, traffic.bytes_out)
         # The probes of a new link's path MTU discovery do not count as traffic.
         before = self._samples.get(peer, sample)
@@ -227,7 +222,9 @@ class StateCollector:
         elapsed = now - before.at
         transferred = sample.bytes_in - before.bytes_in, sample.bytes_out - before.bytes_out
         rates = [max(0, number) / elapsed if elapsed > 0 else 0.0 for number in transferred]
-        info, lost_probes = self._sources.service.tcp_info(connection), self._read_probe_loss(peer)
+        # Per thousand, and only what the doctor reports.
+        lost_probes = round(1000 * link.loss) if link.loss and link.loss >= LOSSY else 0
+        info = self._sources.service.tcp_info(connection)
         if len(info) < _TCP_INFO.size:
             return (_round_statistic(self.round_trips.get(peer, 0.0)), lost_probes, *map(_round_statistic, rates))
         smoothed_rtt, retransmitted, min_rtt, segments = _TCP_INFO.unpack_from(info)
@@ -235,13 +232,10 @@ class StateCollector:
         # that answers no echoes, use TCP's minimum.
         tcp_rtt = smoothed_rtt if peer in self.round_trips else min_rtt
         round_trip = min(self.round_trips.get(peer, math.inf), tcp_rtt / 1e6)
-        loss = max(lost_probes, self._measure_loss(peer, _Sample(now, 0, 0, retransmitted, segments)))
+        lost_segments = self._measure_loss(peer, _Sample(now, 0, 0, retransmitted, segments))
+        # Probes take the frames' way, so TCP counts only for a link that has none.
+        loss = lost_segments if link.loss is None else lost_probes
         return (_round_statistic(round_trip), loss, *map(_round_statistic, rates))
-
-    def _read_probe_loss(self, peer: PeerName) -> int:
-        """The lost probes per thousand, if the doctor reports them. They take the frames' way, unlike TCP."""
-        status = self._sources.service.router.failover.read_status(peer)
-        return round(1000 * status.loss) if status is not None and status.loss and status.loss >= LOSSY else 0
 
     def _measure_loss(self, peer: PeerName, sample: _Sample) -> int:
         """The retransmitted segments of the control connection, per thousand."""
@@ -296,9 +290,9 @@ def _cap_findings(findings: "list[FindingReport]") -> "Iterator[FindingReport]":
     for finding in findings:
         check = finding["Check"]
         counts[check] += 1
-        if counts[check] <= _MAX_FINDINGS_PER_CHECK:
+        if counts[check] <= MAX_FINDINGS_PER_CHECK:
             yield finding
-        elif counts[check] == _MAX_FINDINGS_PER_CHECK + 1:
+        elif counts[check] == MAX_FINDINGS_PER_CHECK + 1:
             yield {**finding, "What": "there are more findings", "Remedy": "run 'weave doctor' on this node"}
 
 
@@ -308,20 +302,14 @@ def _format_addresses(families: Families, cidr: Cidr) -> tuple[str, ...]:
     return tuple(map(str, families.interfaces(ip_interface(str(cidr)))))
 
 
-def _describe_link(connection: Connection, cipher: str, *, translated: bool) -> FieldValue:
-    attrs = connection.overlay.attrs() if connection.overlay is not None else {}
-    path = str(attrs.get("name", "none"))
-    encryption = cipher or "encrypted" if connection.encrypted_overlay else ""
-    state = "established" if connection.established else "pending"
-    # A reason makes the link poor, so the best path through NAT has none. Nor has a link on which no data path works.
-    is_best = connection.punched or explain_translated_path(path, translated=translated)
-    has_reason = connection.established and not is_best
-    reason = _strip_spi(str(attrs.get("reason", ""))) if has_reason else ""
-    link = state, path, reason, attrs.get("mtu", 0), encryption, connection.address
-    direct = int(attrs.get("direct", 0)), truncate_text(str(attrs.get("direct-reason", "")))
-    if connection.punched or translated:
-        return *link, *direct, "punched" if connection.punched else "nat"
-    return (*link, *direct) if "direct" in attrs else link
+def _encode_link(link: LinkStatus, cipher: str) -> FieldValue:
+    """Return the values of a `LinkField`."""
+    encryption = cipher or "encrypted" if link.is_encrypted else ""
+    values = link.state, link.path, _strip_spi(link.cause), link.attrs.get("mtu", 0), encryption, link.address
+    direct = int(link.attrs.get("direct", 0)), truncate_text(str(link.attrs.get("direct-reason", "")))
+    if link.nat:
+        return *values, *direct, link.nat
+    return (*values, *direct) if "direct" in link.attrs else values
 
 
 @lru_cache(maxsize=256)
@@ -330,9 +318,9 @@ def _strip_spi(reason: str) -> str:
     return truncate_text(_SPI.sub("association", reason))
 
 
-def _rank_link(link: FieldValue, statistics: FieldValue) -> float:
+def _rank_link(link: LinkStatus, statistics: FieldValue) -> float:
     """The importance of a link, for nodes that report only some of their links."""
-    severity = (link[0] != "established") * 4 + bool(link[2]) * 2 + bool(statistics[1])
+    severity = (link.state != "established") * 4 + bool(link.cause) * 2 + bool(statistics[1])
     transferred = sum(rate for rate in statistics[2:] if isinstance(rate, int | float))
     return severity * 100 + math.log1p(transferred)
 

@@ -35,6 +35,24 @@ class Health(IntEnum):
     BROKEN = 2
 
 
+class LinkField(NamedTuple):
+    """The field `link:PEER`: a `mesh.overlay.link_status.LinkStatus` on the wire. Values may be missing at its end."""
+
+    state: str = ""
+    path: str = ""
+    reason: str = ""
+    mtu: int = 0
+    encryption: str = ""
+    address: str = ""
+    direct: int = 0
+    direct_reason: str = ""
+    nat: str = ""
+
+    @classmethod
+    def parse_value(cls, value: FieldValue | None) -> "LinkField":
+        return cls._make(coerce_values(value, *cls()))
+
+
 class ReportedLink(NamedTuple):
     """The properties of a link as one end reports them. Many links have the same ones.
 
@@ -188,7 +206,7 @@ def list_node_links(node: MeshNode) -> Iterator[tuple[PeerName, ReportedLink, Li
         rate = fields.get(f"rate:{name}")
         statistics = _IDLE if rate is None else _parse_statistics(rate[:4])
         # The address is omitted, since it differs between links and would defeat the cache.
-        state = _parse_link_state(reported[:5] + reported[6:9])
+        state = _parse_link_state((*reported[:5], "", *reported[6:9]))
         if state.health is Health.WELL and statistics.loss >= _LOSSY:
             state = state._replace(health=Health.POOR)
         yield peer, state, statistics
@@ -202,13 +220,14 @@ def _parse_statistics(reported: FieldValue) -> LinkStatistics:
 
 @lru_cache(maxsize=1024)
 def _parse_link_state(reported: FieldValue) -> ReportedLink:
-    phase, path, reason, mtu, encryption, direct, *texts = coerce_values(reported, "", "", "", 0, "", 0, "", "")
-    if phase != "established":
+    link = LinkField.parse_value(reported)
+    if link.state != "established":
         # The reason explains only why fastdp is not used, as on a kernel without ESP, and not why sleeve fails too.
         return UNESTABLISHED
-    health = Health.POOR if reason else Health.WELL
-    reason = reason or explain_translated_path(str(path), translated=texts[-1] == "nat")
-    return ReportedLink(health, str(path), str(reason), int(mtu), str(encryption), bool(direct), *map(str, texts))
+    health = Health.POOR if link.reason else Health.WELL
+    reason = link.reason or explain_translated_path(link.path, translated=link.nat == "nat")
+    routing = bool(link.direct), link.direct_reason, link.nat
+    return ReportedLink(health, link.path, reason, int(link.mtu), link.encryption, *routing)
 
 
 def list_failed_dials(node: MeshNode, peers_by_host: Mapping[str, PeerName]) -> Iterator[tuple[PeerName, ReportedLink]]:

@@ -321,8 +321,7 @@ class MeshMonitor:
     def find_active_path(self, neighbour: PeerName) -> str:
         """The name of the data path that carries frames to a neighbour."""
         connection = self._service.router.connections.get(neighbour)
-        overlay = None if connection is None else connection.overlay
-        return "none" if overlay is None else str(overlay.attrs().get("name", "none"))
+        return "none" if connection is None else self._service.router.describe_link(connection).path
 
     def _wake_readers(self) -> None:
         self.serial += 1

@@ -13,7 +13,7 @@ from unittest import mock
 from mesh.base.interfaces import ConnectionEvents, ConnectionParams
 from mesh.base.names import PeerName
 from mesh.base.probing import FAILOVER_FEATURE, Activity, ProbeKind, has_failover
-from mesh.failover.status import LinkState, LinkStatus
+from mesh.failover.status import LinkState, ProbeStatus
 from mesh.session.messages import Tag
 from sleeve.link import ControlTag, build_heartbeat
 from sleeve.probes import SleeveProber, encode_probe, parse_probe
@@ -253,7 +253,7 @@ class ProbedMesh(Mesh):
             table.clear()
         self.review()
 
-    def read_status(self, number: int, peer: int) -> LinkStatus:
+    def read_status(self, number: int, peer: int) -> ProbeStatus:
         status = self.nodes[number].router.failover.read_status(PeerName(peer))
         assert status is not None
         return status

@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.base.names import PeerName
-from mesh.failover.status import LinkState, LinkStatus
+from mesh.failover.status import LinkState, ProbeStatus
 from tests.mesh.failover.probed import FASTDP, SLEEVE, ProbedMesh
 from tests.mesh.faults import Shape
 from tests.mesh.test_faults import run_steps
@@ -271,7 +271,7 @@ def test_idle_links_get_no_probes_and_no_ticks():
     assert all(node.router.failover._timer is None for node in mesh.nodes.values())
 
 
-def lose_packets_for_ten_minutes(seed: int, older: tuple[int, ...]) -> LinkStatus:
+def lose_packets_for_ten_minutes(seed: int, older: tuple[int, ...]) -> ProbeStatus:
     mesh = ProbedMesh(seed=seed, older=older, round_trip=0.15)
     mesh.loss = 0.05
     mesh.stream(SENDER, RECEIVER, mesh.rng.choice((0.15, 0.5, 1.0)), answered=seed % 2 == 0)

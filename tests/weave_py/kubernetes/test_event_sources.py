@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from weave_py.daemon.checks import CHECKS
 from weave_py.daemon.problems.tasks import find_failed_tasks
 from weave_py.kube.events import EventRecorder, Subject
 from weave_py.kubernetes.journal_events import JournalEvents
@@ -16,6 +15,11 @@ from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.policy_events import PolicyEvents
 from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import ProblemType
+from weave_py.store.events import StoredEvent
+
+WAITING = ProblemType("waiting", "ring", Severity.ERROR, "{count} requests wait", "wait")
 
 
 class Recorder(EventRecorder):
@@ -27,13 +31,21 @@ class Recorder(EventRecorder):
         self.events.append((subject.name, reason, message))
 
 
-def replay(*states: Any, findings: Any = ()) -> list[tuple[str, str]]:
+def replay(*states: Any) -> list[tuple[str, str]]:
     """The reasons and messages of the Events for a node's successive states."""
     recorder = Recorder()
-    journal = JournalEvents(recorder, {"p2": "n2"}.__getitem__, lambda: findings)
+    journal = JournalEvents(recorder, {"p2": "n2"}.__getitem__, list)
     for before, after in zip(({}, *states), states, strict=False):
         for entry in diff_states(before, after, 0, {} if "link:p2" in after else {"p2": "EOF"}):
             journal.on_entry(entry)
+    return [event[1:] for event in recorder.events]
+
+
+def replay_findings(*rounds):
+    recorder = Recorder()
+    journal = JournalEvents(recorder, str, iter(rounds).__next__)
+    for _ in rounds:
+        journal.on_entry(StoredEvent(0, "finding", "", ""))
     return [event[1:] for event in recorder.events]
 
 
@@ -66,16 +78,20 @@ def failed(info: str) -> dict[str, Any]:
 )
 def test_finding_becomes_an_event_with_its_remedy(find: Any, report: Any, reason: str) -> None:
     (finding,) = find(CheckedHost(report=report))
-    (subject,) = [check.subject for check in CHECKS if find in check]
-    assert replay({"finding:1": ("error", subject, finding.what, finding.remedy)}, {}, findings=[finding]) == [
+    assert replay_findings([finding], []) == [
         (reason, f"{finding.what}; remedy: {finding.remedy}"),
         ("ProblemResolved", f"resolved: {finding.what}"),
     ]
 
 
 def test_finding_whose_count_changes_is_one_event() -> None:
-    states = [{f"finding:{count}": ("error", "ring", f"{count} requests wait", "x")} for count in (2, 3, 4)]
-    assert [reason for reason, _ in replay(*states, {})] == ["ProblemFound", "ProblemResolved"]
+    rounds = [[WAITING.describe(count=count)] for count in (2, 3, 4)]
+    assert [reason for reason, _ in replay_findings(*rounds, [])] == ["ProblemFound", "ProblemResolved"]
+
+
+def test_one_check_causes_at_most_five_events() -> None:
+    findings = [WAITING.describe(str(number), count=1) for number in range(50)]
+    assert len(replay_findings(findings, findings[::-1])) == 5
 
 
 def test_invalid_policy_gets_one_event_on_the_node_and_on_each_local_pod_that_it_selects() -> None:

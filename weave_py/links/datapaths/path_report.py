@@ -32,7 +32,8 @@ def _describe_path(router: Router, path: PeerPath) -> "PathReport":
     def format_label(name: PeerName | None) -> str:
         return "" if name is None else router.nickname(name) or format_peer_name(name)
 
-    status = router.failover.read_status(path.peer)
+    connection = router.connections.get(path.peer)
+    status = None if connection is None else router.describe_link(connection)
     return {
         "Peer": format_peer_name(path.peer),
         "NickName": router.nickname(path.peer),
@@ -41,7 +42,7 @@ def _describe_path(router: Router, path: PeerPath) -> "PathReport":
         "InsteadOf": format_label(path.instead_of),
         "Reason": path.reason,
         "Address": path.address,
-        "Connected": path.peer in router.connections,
+        "Connected": connection is not None,
         "AcrossNAT": path.across_nat,
         "RoundTripSeconds": None if status is None else status.round_trip,
         "Loss": None if status is None else status.loss,
