@@ -70,7 +70,8 @@ case "$*" in
     *"old "*"weave doctor"* | *"old "*"weave report --bundle"*) exec sleep 600 ;;
     *summarise-doctor*) cat ;;
     "config view "*) echo of-context ;;
-    *" one "*"weave npc explain shop/web shop/db"*) echo "deny; only node n2 knows the addresses that DNS"; exit 1 ;;
+    *" one "*"weave npc explain shop/web shop/db 80 --json") echo '"askNode": "n2",'; exit 1 ;;
+    *" one "*"weave npc explain shop/web shop/db"*) echo deny; exit 1 ;;
     *"weave npc explain"*) echo allow ;;
     *"weave npc try"*) cat; exit 1 ;;
     *" one "*"test -e"*) exit "${IMAGE_TEST:-${NEWEST_ROUTER_TEST:-0}}" ;;

@@ -12,14 +12,14 @@ from http import HTTPStatus
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Informer, Synced
+from weave_py.npc import problems
 from weave_py.npc.controller import Controller
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
-
-WARNING = "cluster-policies"
+from weave_py.runtime.problems import Problem
 
 
 class ClusterPolicyWatch(Informer):
-    """Reports problems in `controller.warnings`, and a missing RBAC rule also to `on_forbidden`."""
+    """A missing RBAC rule is also reported to `on_forbidden`."""
 
     def __init__(
         self,
@@ -33,6 +33,8 @@ class ClusterPolicyWatch(Informer):
         self._client = client
         self._controller = controller
         self._on_forbidden = on_forbidden
+        # Clearing it also clears the other problem of its group.
+        self._forbidden = Problem(problems.CLUSTER_POLICIES_FORBIDDEN, log)
         controller.expect_kind(CLUSTER_POLICY)
 
     async def feed_controller(self) -> None:
@@ -54,8 +56,7 @@ class ClusterPolicyWatch(Informer):
 
     def on_watch_opened(self, now: float) -> None:
         super().on_watch_opened(now)
-        if self._controller.warnings.pop(WARNING, ""):
-            self._log.info("ClusterNetworkPolicies can be read now")
+        self._forbidden.clear()
 
     def on_error(self, error: KubeError) -> None:
         super().on_error(error)
@@ -72,20 +73,20 @@ class ClusterPolicyWatch(Informer):
             self._log.info("ClusterNetworkPolicy: %s", f"version {version}" if version else "no longer installed")
         self._controller.cluster_policy_version = version
         if not version:
-            self._controller.warnings.pop(WARNING, None)
+            self._forbidden.clear()
 
     def report_unavailable(self, error: KubeError) -> None:
         if error.status != HTTPStatus.FORBIDDEN:
-            self._controller.warnings[WARNING] = f"changes of ClusterNetworkPolicies are not received: {error}"
+            Problem(problems.CLUSTER_POLICIES_UNREAD, self._log).set(error=error)
             return
         resource = CLUSTER_POLICY.resource
-        effect = "changes of ClusterNetworkPolicies are" if self.objects else "ClusterNetworkPolicies are"
+        objects = "changes of ClusterNetworkPolicies" if self.objects else "ClusterNetworkPolicies"
         rule = f"{{apiGroups: [{resource.group}], resources: [{resource.plural}], verbs: [list, watch]}}"
         if not self._controller.cluster_policy_version:
             rule = f"{{nonResourceURLs: [/apis/*], verbs: [get]}} and {rule}"
-        text = f"{effect} not enforced, only NetworkPolicies are: add {rule} to the ClusterRole of weave-npc"
-        if self._controller.warnings.get(WARNING) != text:
-            self._log.error("%s: %s", text, error)
-            self._on_forbidden(text)
-        self._controller.warnings[WARNING] = text
+        values = {"objects": objects, "rule": rule}
+        is_new = values != self._forbidden.values
+        self._forbidden.set(**values)
+        if is_new:
+            self._on_forbidden(problems.CLUSTER_POLICIES_FORBIDDEN.line.format(**values))
         self._mark_listed()

@@ -17,6 +17,7 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
+from weave_py.npc import problems
 from weave_py.npc.admitted import AdmittedPods
 from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.compiler.base_chains import Options
@@ -43,14 +44,11 @@ from weave_py.npc.timing import TIMING
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.metrics import MetricFamily, gauge
+from weave_py.runtime.problems import Problem
 from weave_py.runtime.supervisor import Supervisor
 
 # Between two searches for invalid policies, which get Events.
 _REFUSAL_CHECK_INTERVAL_S = 5.0
-_NO_VOLUME = (
-    "the history of flows ends when the node reboots, since the pod lacks the volume /var/lib/weave/npc and "
-    "WEAVE_FLOW_HISTORY: apply the current manifest"
-)
 _GC_THRESHOLDS_UNTIL_SYNCED = (5000, 10, 1000)
 _RESOLV_CONF = Path("/etc/resolv.conf")
 
@@ -84,7 +82,7 @@ def assemble(
     if settings.counts_flows:
         recorder = FlowRecorder(controller, options, files.flow_history, names.find_names, log)
         if not settings.flow_history and not settings.api_server_url:
-            controller.warnings["flow volume"] = _NO_VOLUME
+            Problem(problems.NO_FLOW_VOLUME, log).set()
     cluster = ClusterWatch(client, controller, log)
     flows = FlowRequests(controller, options, recorder)
     handlers = RequestHandlers(controller, node, names, flows, cluster.publisher, log, closed=settings.startup_closed)
@@ -130,7 +128,7 @@ def _create_egress_names(
     # Only in a pod has the kubelet written this file.
     resolv_conf = None if settings.api_server_url else _RESOLV_CONF
     servers = TrustedServers(client, settings.dns_servers, resolv_conf)
-    enforcement = Enforcement(controller.warnings, lambda: controller.cleared, list_connections, list_patterns)
+    enforcement = Enforcement(lambda: controller.cleared, list_connections, list_patterns)
     names = EgressNames(servers, settings.dns_min_ttl, enforcement, log)
     controller.after_commit.append(update_names)
     controller.table.pause_learning = names.pause_learning
@@ -231,6 +229,7 @@ class ClusterWatch(Component):
 
     async def _monitor_api_server(self) -> None:
         """Report as degraded while the API server is unreachable. The rules then stay as they are."""
+        problem = Problem(problems.API_UNREACHABLE, self._log)
         while True:
             failing = {
                 kind.name: informer.error
@@ -238,10 +237,9 @@ class ClusterWatch(Component):
                 if informer.error and informer.age > TIMING.api_unreachable_after
             }
             if failing:
-                kinds, error = ", ".join(failing), next(iter(failing.values()))
-                self._controller.degraded["api"] = f"changes of {kinds} are not received: {error}"
+                problem.set(kinds=", ".join(failing), error=next(iter(failing.values())))
             else:
-                self._controller.degraded.pop("api", None)
+                problem.clear()
             await asyncio.sleep(TIMING.api_check_interval)
 
     async def _record_refusals(self) -> None:

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from linux.nft.wire import NftError
+from weave_py.npc import problems
 from weave_py.npc.admitted import AdmittedPod, AdmittedPods
 from weave_py.npc.compiler.base_chains import TO_NODE, Options
 from weave_py.npc.compiler.plan import Change
@@ -32,6 +33,7 @@ from weave_py.npc.model.objects import Document, Node, PodAddresses, PodKey
 from weave_py.npc.review import ConnectionReview
 from weave_py.npc.statistics import Statistics
 from weave_py.npc.timing import TIMING
+from weave_py.runtime.problems import Problem
 
 # Changes within this time after a commit are batched, so that a burst of events costs few transactions.
 _BATCH_WINDOW_S = 0.03
@@ -70,8 +72,6 @@ class Controller:
         self.planner = Planner(model, node, options)
         self.table = table
         self.statistics = Statistics()
-        self.degraded: dict[str, str] = {}
-        self.warnings: dict[str, str] = {}
         self.cleared = False
         # The version in which the cluster serves ClusterNetworkPolicy; empty if it lacks the resource.
         self.cluster_policy_version = ""
@@ -84,6 +84,7 @@ class Controller:
         self.before_table_replaced: Callable[[], None] = lambda: None
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         self._log = log
+        self._unknown_node = Problem(problems.UNKNOWN_NODE, log)
         self._review = ConnectionReview(self, log, keep_established=keep_established)
         self._fetch = fetch
         self._observe = observe
@@ -101,6 +102,14 @@ class Controller:
         self._last_commit_at = 0.0
 
     # --- watch events ---
+
+    @property
+    def degraded(self) -> dict[str, str]:
+        return problems.describe_problems(fails_ready=True)
+
+    @property
+    def warnings(self) -> dict[str, str]:
+        return problems.describe_problems(fails_ready=False)
 
     @property
     def ready(self) -> bool:
@@ -141,13 +150,9 @@ class Controller:
     def _check_own_node(self) -> None:
         """Check that the cluster has a node with our name. Otherwise no pod counts as local, and none is filtered."""
         if NODE.name in self._unlisted or self.node in self.model.nodes:
-            if self.degraded.pop("node", ""):
-                self._log.info("the cluster has a node %s now", self.node)
-            return
-        text = f"the cluster has no node {self.node}: HOSTNAME or --node-name must be its name there (spec.nodeName)"
-        if self.degraded.get("node") != text:
-            self._log.error("%s; no pod is filtered", text)
-        self.degraded["node"] = text
+            self._unknown_node.clear()
+        else:
+            self._unknown_node.set(node=self.node)
 
     def unlisted_kinds(self) -> list[str]:
         """The kinds whose initial list is not complete yet."""
@@ -318,7 +323,9 @@ class Controller:
             link_local = self.planner.link_local
             change = self.planner.update(dirty)
             full = self._needs_rebuild
-            self._save_admitted()
+            # For the next process. A full disk must not delay the rules.
+            with Problem(problems.ADMISSIONS_NOT_STORED, self._log).catch_errors(OSError):
+                self._admitted.save()
             try:
                 if not full and change:
                     full = not await self._write_change(change)
@@ -342,19 +349,6 @@ class Controller:
                 await callback()
             return True
 
-    def _save_admitted(self) -> None:
-        """Store the admitted pods for the next process. A full disk must not delay the rules."""
-        try:
-            self._admitted.save()
-        except OSError as error:
-            text = f"{error}: a pod that has just started loses its rules for a while if weave-npc ends now"
-            if self.warnings.get("admitted") != text:
-                self._log.error("unable to store which pods have started: %s", text)
-            self.warnings["admitted"] = text
-        else:
-            if self.warnings.pop("admitted", ""):
-                self._log.info("the pods that have started can be stored again")
-
     async def _write_change(self, change: Change) -> bool:
         """Commit a change; returns whether the kernel accepted it."""
         write = partial(self.table.apply, change, self.planner.plan)
@@ -376,21 +370,16 @@ class Controller:
             await asyncio.to_thread(self.table.replace, plan)
         # The options may have changed during the write.
         self._needs_rebuild, self.synced = self.planner is not planner, True
-        self.degraded.pop("kernel", None)
+        Problem(problems.COMMIT_REFUSED, self._log).clear()
         for name, text in self.table.refused.items():
             self._log.error("refused by the kernel, its pods stay isolated: %s: %s", name, text)
-        if self.table.refused:
-            self.degraded["refused"] = "; ".join(self.table.refused.values())
-        else:
-            self.degraded.pop("refused", None)
+        Problem(problems.RULES_REFUSED, self._log).update("; ".join(self.table.refused.values()))
         self._review.schedule(self.planner.list_filtered_addresses())
 
     def _on_commit_refused(self, error: Exception) -> None:
         self.statistics.count_failure(error)
         self._needs_rebuild = True
-        self.degraded["kernel"] = str(error)
-        delay = TIMING.commit_retry.delay(self._failed_commits + 1)
-        self._log.error("%s; the old rules stay, next attempt in %.0f s", error, delay)
+        Problem(problems.COMMIT_REFUSED, self._log).set(error=error)
 
     def _count_commit(self, seconds: float, full: bool) -> None:
         self.statistics.commits += 1
@@ -401,7 +390,7 @@ class Controller:
         """Remove the table until the next start; returns whether it existed. Raises NftError."""
         async with self._table_lock:
             self.cleared = True
-            self.degraded["cleared"] = "rules were removed by hand: nothing is filtered until weave-npc starts again"
+            Problem(problems.CLEARED, self._log).set()
             return await asyncio.to_thread(self.table.remove)
 
     # --- changes by other programs ---

@@ -24,6 +24,7 @@ from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import PolicyConnection, PolicyExemption, Verdict
 from weave_py.npc.names.service import EgressNames
 from weave_py.npc.node import NodeMonitor
+from weave_py.npc.problems import encode_findings
 from weave_py.npc.publication import AddressPublisher
 from weave_py.npc.server import Answer, Request, RequestError
 from weave_py.npc.timing import TIMING
@@ -143,8 +144,9 @@ class RequestHandlers:
             "node": controller.node,
             "ready": controller.ready,
             "state": "ready" if controller.ready else "degraded" if controller.degraded else "starting",
-            "degraded": dict(controller.degraded),
-            "warnings": dict(controller.warnings),
+            "degraded": controller.degraded,
+            "warnings": controller.warnings,
+            "problems": encode_findings(),
             "awaited": controller.unlisted_kinds(),
             "unpublishedNodes": controller.model.list_unpublished_nodes(),
             "hook": self._node.options.hook.value,
@@ -201,7 +203,8 @@ class RequestHandlers:
             document: dict[str, object] = explanation.document()
             sender = explanation.verdict.egress.pod
             if sender and sender.node != controller.node and controller.model.name_patterns_of(sender):
-                # deploy/kubectl-weave looks for these words.
+                document["askNode"] = sender.node
+                # The kubectl-weave of 0.2.0 looks for these words.
                 note = f"only node {sender.node} knows the addresses that DNS has given to {sender}: ask there"
                 document["notes"] = [*explanation.query.notes, note]
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)

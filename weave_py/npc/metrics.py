@@ -4,8 +4,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 
 from prometheus_client import CollectorRegistry, Histogram, ProcessCollector, generate_latest
-from prometheus_client.core import Metric
-from prometheus_client.registry import Collector
 
 from weave_py.npc.compiler.base_chains import LINK_LOCAL_DROPS, UNKNOWN
 from weave_py.npc.compiler.orphans import ORPHANED
@@ -15,19 +13,17 @@ from weave_py.npc.flows.history import FlowHistory
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.names.service import EVENTS, EgressNames
 from weave_py.npc.node import NodeMonitor
+from weave_py.runtime.exposition import FamilyCollector
 from weave_py.runtime.metrics import MetricFamily, counter, gauge
-from weave_py.runtime.totals import MonotonicCounters
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
 
-class NpcMetrics(Collector):
+class NpcMetrics:
     """The components' metric families, the durations of commits, and the metrics of the process."""
 
     def __init__(self, list_families: Callable[[], Iterable[MetricFamily]]) -> None:
-        self._list_families = list_families
-        self._totals = MonotonicCounters()
         self._registry = CollectorRegistry(auto_describe=False)
         self._seconds = Histogram(
             "weavenpc_sync_seconds",
@@ -37,18 +33,11 @@ class NpcMetrics(Collector):
             registry=self._registry,
         )
         ProcessCollector(registry=self._registry)
-        self._registry.register(self)
+        self._registry.register(FamilyCollector(list_families))
 
     def observe(self, seconds: float, full: bool) -> None:
         """Record the duration of a commit."""
         self._seconds.labels("full" if full else "incremental").observe(seconds)
-
-    def collect(self) -> Iterator[Metric]:
-        for family in self._list_families():
-            metric = Metric(family.name, family.help, family.kind)
-            for suffix, labels, value in family.samples:
-                metric.add_sample(family.name + suffix, labels, value)
-            yield self._totals.accumulate(metric)
 
     def render(self) -> bytes:
         """All metrics in the Prometheus text format."""

@@ -1,8 +1,7 @@
 """The node's part of network policy: chooses the netfilter hook, keeps bridged packets filtered, and logs drops.
 
 The bridge's attributes are checked and repaired periodically, and so is the hook, which depends on kube-proxy's mode.
-Dropped packets are read continuously from NFLOG, logged, and kept for queries. Problems go to `Controller.degraded`;
-each is logged once and makes weave-npc unready.
+Dropped packets are read continuously from NFLOG, logged, and kept for queries.
 """
 
 import asyncio
@@ -16,6 +15,7 @@ from ipaddress import ip_address
 
 from linux.nft.nflog import PacketLog
 from linux.nft.wire import NftError
+from weave_py.npc import problems
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.controller import Controller
@@ -23,6 +23,7 @@ from weave_py.npc.kernel import bridge
 from weave_py.npc.kernel.drops import DropEndpoint, DropLog, DroppedConnection
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.traffic import Direction
+from weave_py.runtime.problems import Problem
 
 # Other programs can change the bridge's attributes and kube-proxy's mode, so both are polled.
 _NODE_CHECK_INTERVAL_S = 10.0
@@ -39,6 +40,7 @@ class NodeMonitor:
         self._controller = controller
         self._hook = hook
         self._log = log
+        self._unfiltered = Problem(problems.BRIDGE_UNFILTERED, log)
         self._packet_log: PacketLog | None = None
         self._last_reading: tuple[float, int] | None = None
 
@@ -63,12 +65,12 @@ class NodeMonitor:
     async def ensure_bridge_filtering(self) -> str:
         """Make bridged packets traverse the rules. Returns the reason if they do not, or an empty string."""
         if bridge.is_br_netfilter_enabled(self.options.bridge):
-            self._set_degraded("bridge", "")
+            self._unfiltered.clear()
             return ""
         repaired, problem = await asyncio.to_thread(bridge.ensure_br_netfilter, self.options.bridge)
         if repaired:
             self._log.info("packets between ports of bridge %s are now filtered", self.options.bridge)
-        self._set_degraded("bridge", problem)
+        self._unfiltered.update(problem)
         return problem
 
     async def _choose_hook(self) -> None:
@@ -80,27 +82,14 @@ class NodeMonitor:
             self.options = replace(self.options, hook=hook)
             self._controller.change_options(self.options)
 
-    def _set_degraded(self, reason: str, text: str) -> None:
-        if text and self._controller.degraded.get(reason) != text:
-            self._log.error("%s", text)
-        if text:
-            self._controller.degraded[reason] = text
-        elif self._controller.degraded.pop(reason, None):
-            self._log.info("%s: recovered", reason)
-
     # --- drops ---
 
     def _open_packet_log(self) -> None:
         if self._packet_log is not None:
             return
-        try:
+        with Problem(problems.DROPS_NOT_LOGGED, self._log).catch_errors(NftError, OSError):
             self._packet_log = PacketLog()
-        except (NftError, OSError) as error:
-            # The rules are in force without the log of drops.
-            self._controller.warnings["log"] = f"{error}: drops are counted, but not logged (is ulogd running?)"
-            return
-        self._controller.warnings.pop("log", None)
-        asyncio.get_running_loop().add_reader(self._packet_log.fileno(), self._read_drops)
+            asyncio.get_running_loop().add_reader(self._packet_log.fileno(), self._read_drops)
 
     def _read_drops(self) -> None:
         assert self._packet_log is not None

@@ -1,4 +1,4 @@
-"""Checks whether network policy is enforced on this node, according to weave-npc."""
+"""The problems of weave-npc, and the check by which the router's doctor fetches them from that process."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -6,9 +6,12 @@ from pathlib import Path
 from weave_py.runtime import npc_client
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity, abbreviate_names
-from weave_py.runtime.problems import ProblemType
+from weave_py.runtime.problems import ProblemType, list_problems
 
 _NPC_TIMEOUT_S = 2.0
+_FINDING_FIELDS = ("code", "check", "key", "severity", "what", "remedy", "event_reason")
+_SEE_LOG = "see 'weave npc status' and its log"
+_ONLY_NETWORK_POLICIES = "{objects} are not enforced, only NetworkPolicies are"
 
 NPC_NOT_ANSWERING = ProblemType(
     "npc-not-answering",
@@ -17,24 +20,6 @@ NPC_NOT_ANSWERING = ProblemType(
     "weave-npc does not answer at {path} ({failure}): network policy is not kept up to date",
     "restart it; its log shows why it exited",
     event_reason="PolicyNotEnforced",
-)
-CLUSTER_POLICIES_UNREAD = ProblemType(
-    "cluster-policies-unread",
-    "policy",
-    Severity.ERROR,
-    "{what}",
-    "{remedy}",
-    event_reason="PolicyNotEnforced",
-    summary="weave-npc cannot read the cluster-wide policies",
-)
-OWN_PODS_UNPUBLISHED = ProblemType(
-    "own-pods-unpublished",
-    "policy",
-    Severity.WARNING,
-    "{what}",
-    "{remedy}",
-    event_reason="PolicyNotEnforced",
-    summary="weave-npc cannot publish or read the addresses of pods",
 )
 NODES_UNPUBLISHED = ProblemType(
     "nodes-unpublished",
@@ -45,14 +30,67 @@ NODES_UNPUBLISHED = ProblemType(
     "upgrade weave-net on these nodes, or read the log of their weave-npc",
     event_reason="PolicyNotEnforced",
 )
-POLICY_NOT_ENFORCED = ProblemType(
-    "policy-not-enforced",
-    "policy",
-    Severity.ERROR,
-    "network policy is not enforced: {what}",
-    "{remedy}",
-    event_reason="PolicyNotEnforced",
+
+
+def _declare_failure(key: str, text: str = "{error}", remedy: str = "", summary: str = "") -> ProblemType:
+    """Declare a problem that makes weave-npc unready. `key` names it in the status and the metrics."""
+    what, line = f"network policy is not enforced: {text}", f"{text}: {remedy}" if remedy else text
+    problem = ProblemType(f"npc-{key}", "policy", Severity.ERROR, what, remedy or _SEE_LOG, "PolicyNotEnforced")
+    return problem._replace(fails_ready=True, summary=summary, group=key, line=line)
+
+
+def _declare_warning(key: str, text: str = "{error}", remedy: str = "", summary: str = "") -> ProblemType:
+    code, line = f"npc-{key.replace(' ', '-')}", f"{text}: {remedy}" if remedy else text
+    problem = ProblemType(code, "policy", Severity.WARNING, text, remedy or _SEE_LOG)
+    return problem._replace(summary=summary, group=key, line=line)
+
+
+UNKNOWN_NODE = _declare_failure(
+    "node", "the cluster has no node {node}", "HOSTNAME or --node-name must be its name there (spec.nodeName)"
 )
+API_UNREACHABLE = _declare_failure("api", "changes of {kinds} are not received: {error}")
+BRIDGE_UNFILTERED = _declare_failure("bridge", summary="packets between the pods of this node pass no rule")
+COMMIT_REFUSED = _declare_failure("kernel", summary="the kernel refuses the new rules, so the old ones stay")
+RULES_REFUSED = _declare_failure("refused", summary="the kernel refuses some rules, whose pods stay isolated")
+CLEARED = _declare_failure("cleared", "rules were removed by hand", "nothing is filtered until weave-npc starts again")
+DEGRADED = _declare_failure("degraded", summary="the weave-npc of an earlier release is not ready")
+CLUSTER_POLICIES_FORBIDDEN = _declare_failure(
+    "cluster-policies", _ONLY_NETWORK_POLICIES, "add {rule} to the ClusterRole of weave-npc"
+)._replace(text=_ONLY_NETWORK_POLICIES, fails_ready=False)
+CLUSTER_POLICIES_UNREAD = CLUSTER_POLICIES_FORBIDDEN._replace(
+    code="npc-cluster-policies-unread",
+    text="changes of ClusterNetworkPolicies are not received: {error}",
+    remedy=_SEE_LOG,
+    line="",
+)
+OWN_PODS_UNPUBLISHED = _declare_warning(
+    "pod-addresses", "other nodes learn late of this node's pods", "check the right to patch nodes/status ({error})"
+)._replace(event_reason="PolicyNotEnforced")
+ADMISSIONS_NOT_STORED = _declare_warning(
+    "admitted", "{error}: a pod that has just started loses its rules for a while if weave-npc ends now"
+)
+DROPS_NOT_LOGGED = _declare_warning("log", "{error}: drops are counted, but not logged (is ulogd running?)")
+NAMES_NOT_LEARNED = _declare_warning("names", "{error}; DNS works, but new addresses of names are not allowed")
+DNS_SERVERS_UNKNOWN = _declare_warning("dns-servers", summary="the cluster's DNS servers are unknown")
+FLOWS_MISSING = _declare_warning("flows", "{error}; flows may be missing")
+FLOWS_NOT_STORED = _declare_warning("flow history", summary="the history of flows cannot be read or saved")
+NO_FLOW_VOLUME = _declare_warning(
+    "flow volume",
+    "the history of flows ends when the node reboots, since the pod lacks the volume /var/lib/weave/npc and "
+    "WEAVE_FLOW_HISTORY",
+    "apply the current manifest",
+)
+
+
+def describe_problems(*, fails_ready: bool) -> dict[str, str]:
+    """Return the status's `degraded` or `warnings`: the lines of the problems that are set, by key."""
+    records = (record for record in list_problems() if record.type.fails_ready == fails_ready)
+    return {record.type.group or record.type.code: record.line for record in records}
+
+
+def encode_findings() -> list[dict[str, str]]:
+    """Return the status's `problems`, from which the doctor restores the findings."""
+    return [{name: getattr(record.finding, name) for name in _FINDING_FIELDS} for record in list_problems()]
 
 
 def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Finding]:
@@ -66,17 +104,12 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
     except (OSError, ValueError, KeyError) as failure:
         yield NPC_NOT_ANSWERING.describe(path=path, failure=failure)
         return
-    if unread := status.get("warnings", {}).get("cluster-policies"):
-        what, _, remedy = unread.partition(": ")
-        yield CLUSTER_POLICIES_UNREAD.describe(what=what, remedy=remedy)
-    if unpublished := status.get("warnings", {}).get("pod-addresses"):
-        what, _, remedy = unpublished.partition(": ")
-        yield OWN_PODS_UNPUBLISHED.describe(what=what, remedy=remedy)
+    for row in status.get("problems", ()):
+        yield Finding(**{name: row[name] for name in _FINDING_FIELDS} | {"severity": Severity(row["severity"])})
+    if "problems" not in status:
+        yield from (DEGRADED.describe(key, error=text) for key, text in degraded.items())
     if nodes := status.get("unpublishedNodes"):
         yield NODES_UNPUBLISHED.describe(nodes=abbreviate_names(nodes))
-    for reason, text in degraded.items():
-        what, _, remedy = text.partition(": ")
-        yield POLICY_NOT_ENFORCED.describe(reason, what=what, remedy=remedy or "see 'weave npc status' and its log")
 
 
 CHECKS = (Check("policy", find_unenforced_policy),)

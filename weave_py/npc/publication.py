@@ -11,12 +11,11 @@ from collections.abc import Collection, Mapping
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import NODES, POD_ADDRESSES
+from weave_py.npc import problems
 from weave_py.npc.controller import Controller
 from weave_py.npc.model.objects import Node, PodAddresses, PodKey, format_pod_addresses_annotation
 from weave_py.npc.timing import TIMING
-
-# The key of a failure among the controller's warnings.
-_WARNING = "pod-addresses"
+from weave_py.runtime.problems import Problem
 
 
 class AddressPublisher:
@@ -25,7 +24,7 @@ class AddressPublisher:
     def __init__(self, client: KubeClient, controller: Controller, log: logging.Logger) -> None:
         self._client = client
         self._controller = controller
-        self._log = log
+        self._problem = Problem(problems.OWN_PODS_UNPUBLISHED, log)
         # The content of the annotation according to our last write or the last event, whichever came later.
         self._published: Mapping[PodKey, PodAddresses] | None = None
         self._observed: Node | None = None
@@ -56,14 +55,13 @@ class AddressPublisher:
             try:
                 await self._write_annotation()
             except KubeError as error:
-                text = f"other nodes learn late of this node's pods: check the right to patch nodes/status ({error})"
-                self._log.log(logging.DEBUG if failures else logging.WARNING, "%s", text)
-                self._controller.warnings[_WARNING], failures = text, failures + 1
+                self._problem.set(error=error)
+                failures += 1
                 self._check_due.set()
                 await asyncio.sleep(TIMING.publication_retry.delay(failures))
                 continue
             failures = 0
-            self._controller.warnings.pop(_WARNING, None)
+            self._problem.clear()
             async with self._checked:
                 self._checked.notify_all()
 

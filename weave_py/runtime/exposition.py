@@ -1,6 +1,6 @@
 """Writes metrics in Prometheus's text format. Import it late: prometheus_client is slow to load."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, GCCollector, PlatformCollector, ProcessCollector, generate_latest
@@ -24,18 +24,18 @@ def render_metrics(report: "Report", contributed: Iterable[MetricFamily] = ()) -
 def render_families(families: Iterable[MetricFamily]) -> bytes:
     """These metrics, and those of the process."""
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(_FamilyCollector(families))
+    registry.register(FamilyCollector(lambda: families))
     for collector in (ProcessCollector, PlatformCollector, GCCollector):
         collector(registry=registry)
     return generate_latest(registry)
 
 
-class _FamilyCollector(Collector):
-    def __init__(self, families: Iterable[MetricFamily]) -> None:
-        self._families = families
+class FamilyCollector(Collector):
+    def __init__(self, list_families: Callable[[], Iterable[MetricFamily]]) -> None:
+        self._list_families = list_families
 
     def collect(self) -> Iterator[Metric]:
-        for family in self._families:
+        for family in self._list_families():
             metric = Metric(family.name, family.help, family.kind)
             for suffix, labels, value in family.samples:
                 metric.add_sample(family.name + suffix, labels, value)

@@ -36,6 +36,8 @@ class ProblemType(NamedTuple):
     summary: str = ""
     # The types of a group are states of one problem, which the doctor tracks as one while it alternates between them.
     group: str = ""
+    # The template for the log and other places with a single line, if it differs from `text`.
+    line: str = ""
 
     def describe(self, subject: str = "", *, fix: Callable[[], str] | None = None, **values: object) -> Finding:
         """Return one occurrence. `subject` tells it from others of this type, and stays while the values change."""
@@ -53,9 +55,10 @@ class ProblemRecord(NamedTuple):
     type: ProblemType
     finding: Finding
     since: float
+    line: str
 
 
-# By code and subject. Threads may use it, since each access is one operation on the dictionary.
+# By group or code, and subject. Threads may use it, since each access is one operation on the dictionary.
 _REGISTRY: dict[tuple[str, str], ProblemRecord] = {}
 
 
@@ -65,7 +68,7 @@ def list_problems() -> list[ProblemRecord]:
 
 
 class Problem:
-    """One problem in the hands of its owner. Each change is logged once.
+    """One problem in the hands of its owner. Each change is logged once, even if the owner keeps no instance.
 
     `log_text` replaces the type's text in the log. An error that may be transient is logged at once, but enters the
     registry only when it has been set `threshold` times in a row.
@@ -77,7 +80,8 @@ class Problem:
         self._type = type
         self._log = log
         self._subject = subject
-        self._logged_type = type._replace(text=log_text or type.text)
+        self._logged_type = type._replace(text=log_text or type.line or type.text)
+        self._key = type.group or type.code, subject
         self._threshold = threshold
         self._count = 0
         self._record: ProblemRecord | None = None
@@ -89,21 +93,29 @@ class Problem:
         return self._record is not None
 
     def set(self, **values: object) -> None:
-        finding, previous = self._type.describe(self._subject, fix=None, **values), self._record
+        finding = self._type.describe(self._subject, fix=None, **values)
+        line = self._logged_type.describe(self._subject, fix=None, **values).what
+        previous = _REGISTRY.get(self._key, self._record)
         if previous is None or previous.finding != finding:
-            line = self._logged_type.describe(self._subject, fix=None, **values).what
             self._log.log(logging.ERROR if finding.severity is Severity.ERROR else logging.WARNING, "%s", line)
-        self._record = ProblemRecord(self._type, finding, previous.since if previous else time.time())
+        self._record = ProblemRecord(self._type, finding, previous.since if previous else time.time(), line)
         self.values = values
         self._count += 1
         if self._count >= self._threshold:
-            _REGISTRY[self._type.code, self._subject] = self._record
+            _REGISTRY[self._key] = self._record
 
     def clear(self) -> None:
         """This also clears what an earlier owner has set, such as the last run of a restarted task."""
         self._record, self.values, self._count = None, {}, 0
-        if record := _REGISTRY.pop((self._type.code, self._subject), None):
+        if record := _REGISTRY.pop(self._key, None):
             self._log.info("Resolved: %s", record.finding.what)
+
+    def update(self, error: str) -> None:
+        """Set the problem with the value `error`, or clear it if that is empty."""
+        if error:
+            self.set(error=error)
+        else:
+            self.clear()
 
     @contextlib.contextmanager
     def catch_errors(self, *errors: type[Exception], **values: object) -> Iterator[None]:

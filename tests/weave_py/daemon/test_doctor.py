@@ -33,7 +33,7 @@ from weave_py.runtime import status_text
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.exposition import render_metrics
 from weave_py.runtime.finding import Finding, Severity
-from weave_py.runtime.problems import ProblemType
+from weave_py.runtime.problems import Problem, ProblemType, list_problems
 from weave_py.runtime.report import format_time
 
 HEALTHY = "uniform-3"
@@ -433,26 +433,25 @@ def test_firewall_that_blocks_peers_is_reported_until_it_is_configured() -> None
 def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "npc.sock"
     assert [*policy.find_unenforced_policy(CheckedHost(), str(path))] == [], "there is no weave-npc here"
-    degraded = {"node": "the cluster has no node HOST1: HOSTNAME must be its name there", "other": "no memory"}
-    warnings = {"cluster-policies": "ClusterNetworkPolicies are not enforced: add a rule", "log": "no log"}
+    Problem(policy.UNKNOWN_NODE, logging.getLogger()).set(node="HOST1")
+    Problem(policy.DROPS_NOT_LOGGED, logging.getLogger()).set(error="busy")
+    older = {"degraded": policy.describe_problems(fails_ready=True)}
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as server:
         server.bind(str(path))
         server.listen()
 
         def answer() -> None:
-            caller, _ = server.accept()
-            with caller:
-                assert caller.recv(100) == b'{"ask": "status"}\n'
-                caller.sendall(json.dumps({"answer": {"degraded": degraded, "warnings": warnings}}).encode() + b"\n")
+            for status in (older | {"problems": policy.encode_findings()}, older):
+                with server.accept()[0] as caller:
+                    assert caller.recv(100) == b'{"ask": "status"}\n'
+                    caller.sendall(json.dumps({"answer": status}).encode() + b"\n")
 
         thread = threading.Thread(target=answer)
         thread.start()
-        forbidden, node, other = policy.find_unenforced_policy(CheckedHost(), str(path))
+        found, (of_older,) = ([*policy.find_unenforced_policy(CheckedHost(), str(path))] for _ in range(2))
         thread.join()
-    assert node.what == "network policy is not enforced: the cluster has no node HOST1"
-    assert (forbidden.what, forbidden.remedy) == ("ClusterNetworkPolicies are not enforced", "add a rule")
-    assert node.remedy == "HOSTNAME must be its name there"
-    assert other.remedy.startswith("see 'weave npc status'")
+    assert found == [record.finding for record in list_problems()]
+    assert of_older.what == f"{found[0].what}: {found[0].remedy}"
     (gone,) = policy.find_unenforced_policy(CheckedHost(), str(path))
     assert "weave-npc does not answer" in gone.what
 

@@ -13,7 +13,7 @@ from tests.weave_py.npc.cluster_policies import cluster_policy
 from tests.weave_py.npc.test_controller import MemoryTable, make_controller, table
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.npc.cluster_policy_watch import WARNING, ClusterPolicyWatch
+from weave_py.npc.cluster_policy_watch import ClusterPolicyWatch
 from weave_py.npc.controller import Controller
 from weave_py.npc.kinds import KINDS
 
@@ -91,12 +91,12 @@ async def test_forbidden_resource_is_reported_once_with_its_rbac_rule(table: Mem
             await until(lambda: len(server.refused) >= 3)
             assert (controller.unlisted_kinds(), controller.degraded) == ([], {})
             rule = "{apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}"
-            assert events == [controller.warnings[WARNING]] and f"add {rule} to the ClusterRole" in events[0]
+            assert events == [controller.warnings["cluster-policies"]] and f"add {rule} to the ClusterRole" in events[0]
 
             server.disallow("token")
             await until(lambda: "first" in controller.model.cluster_policies and not controller.warnings)
 
             server.allow("token")
             server.end_watches()
-            await until(lambda: WARNING in controller.warnings)
+            await until(lambda: "cluster-policies" in controller.warnings)
             assert "first" in controller.model.cluster_policies

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from linux.nft.wire import NftError
+from weave_py.npc import problems
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.flow_counters import DENIED
 from weave_py.npc.controller import Controller
@@ -27,6 +28,7 @@ from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.kernel import bridge
 from weave_py.npc.model.cluster import DirtyKeys
 from weave_py.npc.slices import iterate_in_slices
+from weave_py.runtime.problems import Problem
 
 T = TypeVar("T")
 
@@ -54,6 +56,8 @@ class FlowRecorder:
         self._controller = controller
         self._path = path
         self._log = log
+        self._not_stored = Problem(problems.FLOWS_NOT_STORED, log)
+        self._missing = Problem(problems.FLOWS_MISSING, log)
         self._may_save = True
         self.history, self._reader = self._load_history()
         policies = PolicySet(controller.model, options)
@@ -76,13 +80,13 @@ class FlowRecorder:
         try:
             loaded = storage.load_history(self._path)
         except storage.UnreadableHistoryError as error:
-            self._set_warning("flow history", f"{error}; a new history begins")
+            self._not_stored.set(error=f"{error}; a new history begins")
         except OSError as error:
             # The file may be intact, and must not be replaced by a shorter history.
             self._may_save = False
-            self._set_warning("flow history", f"{error}; flows are kept in memory only")
+            self._not_stored.set(error=f"{error}; flows are kept in memory only")
         if not os.access(self._path.parent, os.W_OK):
-            self._set_warning("flow history", f"{self._path.parent} is no writable directory: flows are not saved")
+            self._not_stored.set(error=f"{self._path.parent} is no writable directory: flows are not saved")
         history, baselines = loaded or (FlowHistory(Coverage(time.time())), {})
         return history, CounterReader(baselines)
 
@@ -132,12 +136,12 @@ class FlowRecorder:
                 tracked = await self._dump_connections() if is_dump_due else []
                 await self._read_counters(tracked)
             except (NftError, OSError) as error:
-                self._set_warning("flows", f"{error}; flows may be missing")
+                self._missing.set(error=error)
             except Exception:
                 self._log.exception("unexpected error while recording flows")
                 self.history.coverage.record_loss(time.time(), denied=False)
             else:
-                self._set_warning("flows", "")
+                self._missing.clear()
 
     async def _dump_connections(self) -> list[Sighting]:
         """Find what the counters miss: connections that are older than the sets, and those to this node."""
@@ -180,17 +184,9 @@ class FlowRecorder:
             try:
                 await asyncio.to_thread(storage.save_history, self._path, self.history.coverage, records, baselines)
             except OSError as error:
-                self._set_warning("flow history", f"unable to save {self._path}: {error.strerror or error}")
+                self._not_stored.set(error=f"unable to save {self._path}: {error.strerror or error}")
             else:
-                self._set_warning("flow history", "")
-
-    def _set_warning(self, subject: str, text: str) -> None:
-        warnings = self._controller.warnings
-        if text and warnings.get(subject) != text:
-            self._log.warning("%s", text)
-            warnings[subject] = text
-        elif not text:
-            warnings.pop(subject, None)
+                self._not_stored.clear()
 
 
 def _drain_list(items: list[T]) -> Iterable[T]:

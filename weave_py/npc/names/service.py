@@ -9,7 +9,7 @@ import contextlib
 import logging
 import time
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, MutableMapping
+from collections.abc import Callable, Collection, Iterable, Iterator
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ from linux.netlink.session import Session
 from linux.nft.events import watch_tables
 from linux.nft.ruleset import DELSET, DELTABLE
 from linux.nft.wire import NftError
+from weave_py.npc import problems
 from weave_py.npc.names.index import NameIndex, find_changed_set
 from weave_py.npc.names.patterns import SET_PREFIXES, NameRules, make_set_name
 from weave_py.npc.names.process import LearnerError, LearnerProcess
@@ -25,11 +26,11 @@ from weave_py.npc.names.queue_table import TABLE, QueueTable
 from weave_py.npc.names.servers import TrustedServers
 from weave_py.npc.names.sets import POLICY_TABLE
 from weave_py.npc.timing import TIMING
+from weave_py.runtime.problems import Problem
 
 # A commit of policies waits this long for the learner, which leaves a starting pod time within `admit_timeout`.
 _LEARNER_WAIT_S = 2.0
 EVENTS = ("responses", "malformed", "evictions", "restarts")
-_WARNING, _SERVERS_WARNING = "names", "dns-servers"
 
 
 class Enforcement(NamedTuple):
@@ -39,7 +40,6 @@ class Enforcement(NamedTuple):
     `list_patterns` returns the patterns in the rules of the local pod with an address.
     """
 
-    warnings: MutableMapping[str, str]
     is_cleared: Callable[[], bool]
     list_connections: Callable[[Collection[bytes]], set[tuple[bytes, bytes]]]
     list_patterns: Callable[[bytes], Collection[str]]
@@ -54,6 +54,8 @@ class EgressNames:
         self._min_ttl = min_ttl
         self._enforcement = enforcement
         self._log = log
+        self._not_learned = Problem(problems.NAMES_NOT_LEARNED, log)
+        self._servers_unknown = Problem(problems.DNS_SERVERS_UNKNOWN, log)
         self._loop = asyncio.get_running_loop()
         self._table = QueueTable()
         # None until the cluster has been listed. The previous process's table and sets apply meanwhile.
@@ -176,8 +178,8 @@ class EgressNames:
         if not is_needed or self._enforcement.is_cleared():
             await self._stop_learning()
             self._table.remove()
-            self._set_warning(_WARNING, "")
-            self._set_warning(_SERVERS_WARNING, "")
+            self._not_learned.clear()
+            self._servers_unknown.clear()
             return
         if self._index is None:
             self._start_monitors()
@@ -205,7 +207,7 @@ class EgressNames:
             self._synced_patterns = patterns
         if self._learner is not None and not self._is_paused:
             self.is_learning = True
-            self._set_warning(_WARNING, "")
+            self._not_learned.clear()
 
     async def _start_learner(self) -> None:
         self._learner = await LearnerProcess.start(self._min_ttl, self.counts)
@@ -237,19 +239,11 @@ class EgressNames:
         delay = TIMING.learner_retry.delay(self._failures)
         self._retry_at = time.monotonic() + delay
         self._loop.call_later(delay, self._retry)
-        self._set_warning(_WARNING, f"{reason}; DNS works, but new addresses of names are not allowed")
+        self._not_learned.set(error=reason)
 
     def _retry(self) -> None:
         self._retry_at = 0.0
         self._schedule_reconcile()
-
-    def _set_warning(self, topic: str, text: str) -> None:
-        warnings = self._enforcement.warnings
-        if text and warnings.get(topic) != text:
-            self._log.warning("%s: %s", topic, text)
-            warnings[topic] = text
-        elif not text and warnings.pop(topic, ""):
-            self._log.info("%s: recovered", topic)
 
     # --- notifications ---
 
@@ -301,7 +295,7 @@ class EgressNames:
 
     async def _refresh_servers(self) -> None:
         await self._servers.refresh()
-        self._set_warning(_SERVERS_WARNING, self._servers.problem)
+        self._servers_unknown.update(self._servers.problem)
 
     async def _expire_addresses(self, learner: LearnerProcess) -> None:
         if candidates := (await learner.ask("candidates"))["candidates"]:
