@@ -27,7 +27,6 @@ from mesh.gossip.channels import Channels, GossipChannel, RevisionReader
 from mesh.handshakes import HandshakeFactory
 from mesh.nat.traversal import NatTraversal
 from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
-from mesh.overlay.link_status import LinkStatus, describe_link
 from mesh.peering import admission
 from mesh.peering.connection_maker import ConnectionMaker
 from mesh.peering.lost_connections import LostConnection
@@ -499,9 +498,9 @@ class Router:
 
     # --- status ---
 
-    def describe_link(self, connection: Connection) -> LinkStatus:
+    def describe_link(self, connection: Connection) -> report.LinkStatus:
         probes = self.failover.read_status(connection.name)
-        return describe_link(connection, probes, crosses_nat=self.nat.crosses_nat(connection.name))
+        return report.describe_link(connection, probes, crosses_nat=self.nat.crosses_nat(connection.name))
 
     def status(self, format_time: Callable[[float], str]) -> MeshStatus:
         """The full status. `format_time` turns the scheduler's time into a date."""

@@ -6,6 +6,9 @@ from typing import NamedTuple
 from mesh.base.interfaces import AttrValue
 from mesh.base.names import PeerName
 
+# Begins the only error of a target whose words are not Weave Net's.
+NOT_DIALLED = "not dialled"
+
 
 class PeerLinkRow(NamedTuple):
     """One connection, as a peer lists it in gossip."""

@@ -15,7 +15,7 @@ from math import inf
 from mesh.base.context import Context
 from mesh.base.errors import AddressGoneError, MeshError, PeerTimeoutError
 from mesh.base.names import PeerName, host_of
-from mesh.base.status import ConnectionRow
+from mesh.base.status import NOT_DIALLED, ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
 from mesh.base.underlay import is_public_ipv6
 from mesh.peering.address_book import AddressBook
@@ -383,7 +383,7 @@ class ConnectionMaker:
             target.back_off(now, self._timing, self._rng)
             return
         if objection := self._find_objection(target.address):
-            target.last_error, target.quiet = f"not dialled: {objection}", False
+            target.last_error, target.quiet = f"{NOT_DIALLED}: {objection}", False
             target.back_off(now, self._timing, self._rng)
             return
         target.state, target.dialled_at = TargetState.ATTEMPTING, now

@@ -5,7 +5,15 @@ import sys
 from weave_py import __version__
 from weave_py.arguments.parser import UsageError
 from weave_py.cli.commands import COMMANDS
-from weave_py.console.client import JSON_TYPE, CliError, SynopsisError, build_path, call_router, fetch_report
+from weave_py.console.client import (
+    JSON_TYPE,
+    CliError,
+    ServerError,
+    SynopsisError,
+    build_path,
+    call_router,
+    fetch_report,
+)
 from weave_py.console.timing import TIMING
 
 
@@ -71,8 +79,8 @@ def show_report(*, template: str | None = None, bundle: bool = False, output: st
         return 0
     try:
         sys.stdout.write(call_router("GET", build_path("report", format=template)))
-    except CliError as error:
-        if "template execution" in str(error) and sys.stderr.isatty():
+    except ServerError as error:
+        if sys.stderr.isatty():
             print(error, file=sys.stderr)
             raise CliError(_explain_template_error(template)) from error
         raise

@@ -7,17 +7,10 @@ from weave_py.clusters.members import MAX_CLUSTERS
 from weave_py.clusters.members_channel import TIMING, MembersChannel
 from weave_py.clusters.records import Record
 from weave_py.clusters.state import ClusterStatus, Exports, GatewayProblem, State
+from weave_py.links.problems.failures import classify_failure
 
 _WRONG_SECRET = "refuses the secret"
-# Constant words for the router's errors, whose texts have changing port numbers. The first match counts.
-_FAULTS = {
-    "Unable to decrypt": _WRONG_SECRET,
-    "lookup ": "cannot be resolved",
-    "connection refused": "refuses connections",
-    "dial tcp": "does not answer",
-    "ourself": "is this cluster's own gateway",
-    "": "is not a gateway's port",
-}
+_FAULTS_BY_CODE = {"password-mismatch": _WRONG_SECRET, "connection-refused": "refuses connections"}
 _REJOIN = "get a new token with 'kubectl weave cluster invite' in a member, and join again"
 
 
@@ -51,10 +44,8 @@ class Diagnosis:
     def _update_faults(self, lookup_errors: Mapping[str, str]) -> None:
         maker, now = self._router.connection_maker, self._router.now()
         errors = {given: error for ip, error in maker.list_errors().items() for given in maker.find_direct_peers(ip)}
-        self._faults = {
-            address: next(fault for text, fault in _FAULTS.items() if text in error)
-            for address, error in {**errors, **lookup_errors}.items()
-        }
+        self._faults = {address: _describe_fault(error) for address, error in errors.items()}
+        self._faults |= dict.fromkeys(lookup_errors, "cannot be resolved")
         unreachable = (record.key for record in self._roster.members if not self._channel.is_reachable(record))
         self._unreachable_since = {key: self._unreachable_since.get(key, now) for key in unreachable}
         if not self._router.connections:
@@ -129,3 +120,11 @@ class Diagnosis:
             f"or join with the token of 'kubectl weave cluster invite --address HOST:PORT' in {name}"
         )
         return GatewayProblem("closed-port", reason, remedy)
+
+
+def _describe_fault(error: str) -> str:
+    """Return constant words for a router's error, whose text has changing port numbers."""
+    problem, _, while_dialling = classify_failure(error)
+    if problem is None:
+        return "is this cluster's own gateway"
+    return _FAULTS_BY_CODE.get(problem.code, "does not answer" if while_dialling else "is not a gateway's port")

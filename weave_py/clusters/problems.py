@@ -33,6 +33,22 @@ JOINED_CLUSTER_FAULT = ProblemType(
     "{remedy}",
     summary="the gateway reports a fault of one cluster",
 )
+GATEWAY_RULES_UNWRITTEN = ProblemType(
+    "gateway-rules-unwritten",
+    "cluster",
+    Severity.ERROR,
+    "{error}",
+    "delete the gateway's pod, so that the other one takes over",
+    fails_ready=True,
+    summary="the gateway cannot write its packet rules or routes",
+)
+GATEWAY_LEASE_FAILED = ProblemType(
+    "gateway-lease-failed",
+    "cluster",
+    Severity.WARNING,
+    "Lease {subject}: {error}",
+    "check the API server and the gateway's Role: kubectl get --raw /readyz",
+)
 
 
 def find_cluster_set_problems(host: CheckedHost) -> Iterator[Finding]:

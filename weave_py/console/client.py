@@ -29,6 +29,10 @@ class CliError(Exception):
         self.code = code
 
 
+class ServerError(CliError):
+    """The router has answered with status 500."""
+
+
 class NoRouterError(CliError):
     """No router listens at the API's address."""
 
@@ -169,7 +173,8 @@ def call_router(
     if response.status == 404:
         raise NotServedError(_explain_not_found(method, path, text), _EXIT_NOT_SERVED)
     if response.status >= 300:
-        raise CliError(text.rstrip("\n") or f"the router answers {response.status} {response.reason}")
+        kind = ServerError if response.status == 500 else CliError
+        raise kind(text.rstrip("\n") or f"the router answers {response.status} {response.reason}")
     return text
 
 

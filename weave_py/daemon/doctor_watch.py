@@ -20,7 +20,7 @@ from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.check_timing import TIMING
 from weave_py.runtime.finding import Finding
 from weave_py.runtime.problems import list_problems
-from weave_py.runtime.report import format_time
+from weave_py.runtime.report import build_finding_row
 
 if TYPE_CHECKING:
     from weave_py.daemon.examine import CheckResult
@@ -149,24 +149,15 @@ class DoctorWatch:
         return [tracked.finding for tracked in self._list_confirmed()] + [record.finding for record in list_problems()]
 
     def report(self) -> "list[FindingReport]":
-        rows = [_build_row(tracked.finding, tracked.since) for tracked in self._list_confirmed()]
-        rows.extend({**_build_row(record.finding, record.since), "Registered": True} for record in list_problems())
+        rows = [build_finding_row(tracked.finding, tracked.since) for tracked in self._list_confirmed()]
+        rows.extend(
+            {**build_finding_row(record.finding, record.since), "Registered": True} for record in list_problems()
+        )
         return rows
 
 
 def _is_registered(finding: Finding) -> bool:
     return any(record.finding.key == finding.key or record.finding.what == finding.what for record in list_problems())
-
-
-def _build_row(finding: Finding, since: float) -> "FindingReport":
-    return {
-        "Code": finding.code,
-        "Check": finding.check,
-        "Severity": finding.severity.value,
-        "What": finding.what,
-        "Remedy": finding.remedy,
-        "Since": format_time(since),
-    }
 
 
 def _run_quick_checks(host: CheckedHost, *, same_kernel: bool) -> "CheckResult":

@@ -21,7 +21,7 @@ from typing import Any, Self
 import aiohttp
 
 from weave_py.kube.config import ApiConfig, Credentials
-from weave_py.kube.errors import ApiError, KubeError, LimitError, RequestTimeoutError, TransportError
+from weave_py.kube.errors import ApiError, CertificateError, KubeError, LimitError, RequestTimeoutError, TransportError
 from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import Object, Resource
 from weave_py.kube.timing import TIMING
@@ -252,7 +252,8 @@ def _translate_errors(server: str, path: str) -> Iterator[None]:
     except TimeoutError as error:
         raise RequestTimeoutError(f"{path}: the request timed out") from error
     except (aiohttp.ClientError, OSError) as error:
-        raise TransportError(f"{server}: {_describe_transport_error(error)}") from error
+        kind = CertificateError if isinstance(error, ssl.SSLError) else TransportError
+        raise kind(f"{server}: {_describe_transport_error(error)}") from error
     except ValueError as error:
         raise KubeError(f"{path}: the response is not valid JSON: {error}") from error
 

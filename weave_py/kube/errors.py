@@ -6,10 +6,20 @@ class KubeError(Exception):
 
     # The HTTP status; 0 unless the server has rejected the request.
     status = 0
+    # Names a cause that has a remedy of its own.
+    code = ""
 
 
 class TransportError(KubeError):
     """The connection failed or fell silent, which says nothing about the request."""
+
+
+class CertificateError(TransportError):
+    code = "certificate"
+
+
+class UnknownNodeError(KubeError):
+    code = "unknown-node"
 
 
 class ApiConfigError(KubeError):
@@ -33,6 +43,7 @@ class ApiError(KubeError):
     def __init__(self, status: int, reason: str, message: str, retry_after: float | None = None) -> None:
         super().__init__(f"{message or 'no message'} ({status}{' ' if reason else ''}{reason})")
         self.status = status
+        self.code = f"http-{status}"
         self.reason = reason
         self.message = message
         self.retry_after = retry_after

@@ -107,6 +107,8 @@ class ClusterMember(Component):
         if self._membership is None:
             return {}
         report: Report = {"Cluster": {"Problem": str(self._membership.error or "")}}
+        if self._membership.error:
+            report["Cluster"]["Code"] = self._membership.error.code
         if self._secret is not None:
             report["Cluster"]["Secret"] = self._secret.report()
         if self._pods.detached.confirmed:

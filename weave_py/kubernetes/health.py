@@ -11,7 +11,7 @@ from weave_py.kube.errors import KubeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.resource import PODS
 from weave_py.kubernetes.node_status import DOWN, EXHAUSTED, STARTING, NodeProblem
-from weave_py.links.problems.mesh import explain_failed_connections
+from weave_py.links.problems.mesh import find_main_failure
 
 _KUBE_WAITING_PODS_S = 10.0  # between two checks for pods that wait for an address
 
@@ -27,15 +27,15 @@ class NodeHealth:
     def find_problem(self, *, has_others: bool) -> NodeProblem | None:
         """The router's problem, if any. Having no connection is none unless other nodes are alive (`has_others`)."""
         if self._ipam.ready and has_others and (reason := self._readiness.find_unready_reason()):
-            return NodeProblem(DOWN, "; ".join(filter(None, (reason, self._explain_connections()))))
+            return NodeProblem(DOWN, "; ".join(filter(None, (reason, self._explain_connections()[1]))))
         return self._find_address_problem()
 
     def _find_address_problem(self) -> NodeProblem | None:
         if not self._ipam.ready:
-            cause = self._explain_connections()
+            code, cause = self._explain_connections()
             text = f"no addresses are available yet: {cause or self._ipam.explain_missing_ring()}"
             # In a new cluster, some routers always start before others listen.
-            return NodeProblem(DOWN if cause and "connection refused" not in cause else STARTING, text, certain=True)
+            return NodeProblem(STARTING if code in ("", "connection-refused") else DOWN, text, certain=True)
         reachable, unreachable = self._ipam.count_free_addresses()
         subnet = self._ipam.default_subnet
         if reachable:
@@ -47,9 +47,10 @@ class NodeHealth:
         text = f"the range {subnet} is exhausted: delete pods, or uninstall and install again with a larger range"
         return NodeProblem(EXHAUSTED, text, certain=True)
 
-    def _explain_connections(self) -> str:
-        rows = self._readiness.status().connections
-        return explain_failed_connections((row.address, row.state, row.info) for row in rows)
+    def _explain_connections(self) -> tuple[str, str]:
+        """Return the code and the line of the most informative failure; both are empty if there is none."""
+        found = find_main_failure((row.address, row.state, row.info) for row in self._readiness.status().connections)
+        return ("", "") if found is None else (found.code, f"{found.what}; {found.remedy}")
 
     async def notify_waiting_pods(self, api: KubeClient, events: EventRecorder, log: logging.Logger) -> None:
         """Record an Event on each pod that waits for an address, until cancelled.

@@ -18,7 +18,7 @@ from typing import Protocol, TypeVar
 from weave_py.kube.backoff import retry_delay
 from weave_py.kube.bridge_addresses import publish_bridge_addresses
 from weave_py.kube.client import KubeClient
-from weave_py.kube.errors import ApiError, KubeError
+from weave_py.kube.errors import ApiError, KubeError, UnknownNodeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.informer import Change, Deleted, Informer
 from weave_py.kube.resource import NODES
@@ -153,7 +153,8 @@ class Membership:
         except ApiError as error:
             if error.status != _NOT_FOUND:
                 raise
-            raise KubeError(f"the cluster has no node {own}: HOSTNAME must be its name there (spec.nodeName)") from None
+            text = f"the cluster has no node {own}: HOSTNAME must be its name there (spec.nodeName)"
+            raise UnknownNodeError(text) from None
         await self._registry.register_own_peer()
 
     async def _reclaim_once(self) -> bool:

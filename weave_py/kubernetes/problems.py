@@ -7,12 +7,12 @@ from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
-_REMEDIES = (
-    ("the cluster has no node", "set HOSTNAME from spec.nodeName, as deploy/weave-daemonset.yaml does"),
-    ("certificate", "correct the certificate of the API server, or the service account's ca.crt"),
-    ("(401", "delete the node's weave-net pod, so that it gets a new token"),
-    ("(403", "restore the RBAC rules of the manifest: kubectl apply -f deploy/weave-daemonset.yaml"),
-)
+_REMEDIES = {
+    "unknown-node": "set HOSTNAME from spec.nodeName, as deploy/weave-daemonset.yaml does",
+    "certificate": "correct the certificate of the API server, or the service account's ca.crt",
+    "http-401": "delete the node's weave-net pod, so that it gets a new token",
+    "http-403": "restore the RBAC rules of the manifest: kubectl apply -f deploy/weave-daemonset.yaml",
+}
 _DEFAULT_REMEDY = "check the API server and the node's connection to it: kubectl get --raw /readyz"
 _MAX_NAMES = 5
 
@@ -92,7 +92,7 @@ def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
     """The API server refuses this node or does not answer, so new and deleted nodes are not noticed."""
     problem = host.sections.get("Cluster", {}).get("Problem")
     if problem:
-        remedy = next((remedy for text, remedy in _REMEDIES if text in problem), _DEFAULT_REMEDY)
+        remedy = _REMEDIES.get(host.sections["Cluster"].get("Code", ""), _DEFAULT_REMEDY)
         yield CLUSTER_NOT_WATCHED.describe(problem=problem, remedy=remedy)
 
 

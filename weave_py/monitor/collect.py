@@ -30,8 +30,8 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.failover.status import LOSSY
 from mesh.overlay.interfaces import LinkTraffic
-from mesh.overlay.link_status import LinkStatus
 from mesh.overlay.peer_paths import list_peer_paths, list_stalled_neighbours
+from mesh.report import LinkStatus
 from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.bridge.ports.pod_names import read_port_names

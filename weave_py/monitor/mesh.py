@@ -36,7 +36,7 @@ class Health(IntEnum):
 
 
 class LinkField(NamedTuple):
-    """The field `link:PEER`: a `mesh.overlay.link_status.LinkStatus` on the wire. Values may be missing at its end."""
+    """The field `link:PEER`: a `mesh.report.LinkStatus` on the wire. Values may be missing at its end."""
 
     state: str = ""
     path: str = ""

@@ -105,7 +105,8 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
         yield NPC_NOT_ANSWERING.describe(path=path, failure=failure)
         return
     for row in status.get("problems", ()):
-        yield Finding(**{name: row[name] for name in _FINDING_FIELDS} | {"severity": Severity(row["severity"])})
+        fields = {name: row[name] for name in _FINDING_FIELDS}
+        yield Finding(Severity(fields.pop("severity")), **fields)
     if "problems" not in status:
         yield from (DEGRADED.describe(key, error=text) for key, text in degraded.items())
     if nodes := status.get("unpublishedNodes"):

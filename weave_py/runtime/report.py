@@ -11,9 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 from mesh.base.names import format_peer_name
 from mesh.base.status import MeshStatus
+from weave_py.runtime.finding import Finding
 
 if TYPE_CHECKING:
-    from weave_py.runtime.report_types import ForwardingReport, MeshReport, Report
+    from weave_py.runtime.report_types import FindingReport, ForwardingReport, MeshReport, Report
 
 # For templates: the sections that exist only if their service runs, and the maps whose keys vary.
 OPTIONAL = frozenset(("VersionCheck", "IPAM", "DNS", "Proxy", "Plugin"))
@@ -120,3 +121,14 @@ def to_json(value: Any, *, indent: bool) -> str:
     separators = (",", ": ") if indent else (",", ":")
     text = json.dumps(value, indent=4 if indent else None, separators=separators, ensure_ascii=False)
     return re.sub(_ESCAPED, lambda match: f"\\u{ord(match[0]):04x}", text)
+
+
+def build_finding_row(finding: Finding, since: float) -> "FindingReport":
+    return {
+        "Code": finding.code,
+        "Check": finding.check,
+        "Severity": finding.severity.value,
+        "What": finding.what,
+        "Remedy": finding.remedy,
+        "Since": format_time(since),
+    }

@@ -356,6 +356,7 @@ class SecretReport(TypedDict):
 
 class ClusterReport(TypedDict):
     Problem: str
+    Code: NotRequired[str]  # of `Problem`: unknown-node, certificate, http-STATUS, or empty
     Secret: NotRequired[SecretReport]
     DetachedPods: NotRequired[list[str]]  # running pods without a port, as NAMESPACE/NAME
 

@@ -27,6 +27,7 @@ from weave_py.daemon.checks import CHECKS, SUBJECTS
 from weave_py.daemon.doctor_watch import DoctorWatch
 from weave_py.daemon.examine import CheckResult, apply_fixes, build_document, format_document, run_checks
 from weave_py.daemon.problems import kernel, ports, state
+from weave_py.kube.errors import ApiError, CertificateError, KubeError, UnknownNodeError
 from weave_py.kubernetes import problems as cluster
 from weave_py.npc import problems as policy
 from weave_py.runtime import status_text
@@ -457,17 +458,17 @@ def test_degraded_or_silent_policy_controller_is_reported(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize(
-    ("problem", "remedy"),
+    ("error", "remedy"),
     [
-        ("the cluster has no node HOST1: HOSTNAME must be its name there (spec.nodeName)", "spec.nodeName"),
-        ("/api/v1/nodes: [SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed: self-signed", "ca.crt"),
-        ('nodes is forbidden: User "x" cannot list resource "nodes" (403 Forbidden)', "kubectl apply"),
-        ("/api/v1/nodes: no answer in time", "readyz"),
+        (UnknownNodeError("any words"), "spec.nodeName"),
+        (CertificateError("any words"), "ca.crt"),
+        (ApiError(403, "Forbidden", "any words"), "kubectl apply"),
+        (KubeError("a certificate (403)"), "readyz"),
     ],
 )
-def test_failed_cluster_watch_gets_the_remedy_for_its_error(problem: str, remedy: str) -> None:
-    (finding,) = cluster.find_failed_watch(CheckedHost(report(Cluster={"Problem": problem})))
-    assert finding.what.endswith(problem) and remedy in finding.remedy
+def test_failed_cluster_watch_gets_the_remedy_for_its_error(error: KubeError, remedy: str) -> None:
+    (finding,) = cluster.find_failed_watch(CheckedHost(report(Cluster={"Problem": str(error), "Code": error.code})))
+    assert finding.what.endswith(str(error)) and remedy in finding.remedy
     for document in (report(), report(Cluster={"Problem": ""})):
         assert [*cluster.find_failed_watch(CheckedHost(document))] == []
 

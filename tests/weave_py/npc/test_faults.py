@@ -306,7 +306,7 @@ def test_full_disk_does_not_delay_rules(place: Site, api: tuple[ApiServer, str],
             wait_until("the change is in force", lambda: not reaches(place, ALLOWED_CLIENT), 10)
             status = daemon.status()
             assert status["ready"] and "No space left on device" in status["warnings"]["admitted"]
-            assert daemon.log.count("unable to store which pods have started: ") == 1
+            assert daemon.log.partition("Resolved")[0].count("a pod that has just started loses its rules") == 1
             assert not kept.exists() and not kept.with_suffix(".new").exists()
             (disk / "ballast").unlink()
             wait_until("it is kept", kept.exists, 10)

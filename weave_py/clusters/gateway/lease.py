@@ -7,7 +7,6 @@ datagram with the token that it found in the Lease, which other pods cannot read
 import asyncio
 import contextlib
 import hmac
-import logging
 import secrets
 import socket
 import time
@@ -20,12 +19,14 @@ from weave_py.clusters.gateway.manifest import build_lease
 from weave_py.clusters.gateway.ports import RESIGN_PORT
 from weave_py.clusters.gateway.timing import TIMING
 from weave_py.clusters.names import GATEWAY_NAME
+from weave_py.clusters.problems import GATEWAY_LEASE_FAILED
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.informer import Informer
 from weave_py.kube.resource import LEASES, Object
 from weave_py.kubernetes.subcommand import find_object
 from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import MetricFamily, gauge
+from weave_py.runtime.problems import Problem
 
 # The holder renews the Lease at this interval, and a standby reads it as often.
 _LEASE_INTERVAL_S = 1.0
@@ -45,7 +46,7 @@ class LeaderLease(Component):
         self._predecessor: Holder | None = None
         # The Lease as we last wrote it; None after a failed request.
         self._written: Object | None = None
-        self._failure = ""
+        self._problem = Problem(GATEWAY_LEASE_FAILED, context.log, GATEWAY_NAME)
         self._has_read = self._is_active = False
 
     async def start(self) -> None:
@@ -56,7 +57,8 @@ class LeaderLease(Component):
 
     def list_failures(self) -> Iterable[str]:
         # Later failures do not count: an outage of the API server would otherwise make both replicas unready.
-        return () if self._has_read else (f"the Lease has not been read: {self._failure or 'starting'}",)
+        cause = self._problem.values.get("error", "starting")
+        return () if self._has_read else (f"the Lease has not been read: {cause}",)
 
     def metrics(self) -> Iterable[MetricFamily]:
         yield gauge("weave_gateway_active", "1 while this replica is the active gateway.", self._is_active)
@@ -91,9 +93,10 @@ class LeaderLease(Component):
                             self._predecessor = holder
                         await self._write_claim(lease)
                         return
+                self._problem.clear()
             except (KubeError, TimeoutError) as error:
                 expiry.on_failure()
-                self._log_failure(error)
+                self._record_failure(error)
                 remaining = _LEASE_INTERVAL_S
             started, waited = time.monotonic(), min(remaining, _LEASE_INTERVAL_S)
             with contextlib.suppress(TimeoutError):
@@ -123,7 +126,7 @@ class LeaderLease(Component):
                         return
                     await self._write_claim(lease)
             except (KubeError, TimeoutError) as error:
-                self._log_failure(error)
+                self._record_failure(error)
 
     async def _await_resign_notice(self) -> None:
         loop, token = asyncio.get_running_loop(), self._ourself.resign_token.encode()
@@ -152,7 +155,7 @@ class LeaderLease(Component):
                         if not error.conflict:
                             raise
         except (KubeError, TimeoutError) as error:
-            self._log_failure(error)
+            self._record_failure(error)
 
     # --- requests ---
 
@@ -168,10 +171,8 @@ class LeaderLease(Component):
             self._written = await self._client.update(LEASES, claimed)
         else:
             self._written = await self._client.create(LEASES, claimed, self._namespace)
-        self._failure = ""
+        self._problem.clear()
 
-    def _log_failure(self, error: Exception) -> None:
-        text = str(error) or "the API server does not answer"
-        is_expected = text == self._failure or (isinstance(error, ApiError) and error.conflict)
-        self._log.log(logging.DEBUG if is_expected else logging.WARNING, "[kube] Lease %s: %s", GATEWAY_NAME, text)
-        self._failure = text
+    def _record_failure(self, error: Exception) -> None:
+        if not (isinstance(error, ApiError) and error.conflict):
+            self._problem.set(error=str(error) or "the API server does not answer")

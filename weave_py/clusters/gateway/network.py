@@ -1,5 +1,6 @@
 """The network of a gateway pod: reads its addresses, and writes its packet rules and its routes into the mesh."""
 
+import logging
 import socket
 from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import ip_interface, ip_network
@@ -13,8 +14,10 @@ from mesh.base.names import PeerName, peer_name_to_bytes
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.gateway import rules
 from weave_py.clusters.gateway.context import Network, OwnPod
+from weave_py.clusters.problems import GATEWAY_RULES_UNWRITTEN
 from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import MetricFamily, counter
+from weave_py.runtime.problems import Problem
 
 _POD_INTERFACE = "eth0"
 _FORWARDING = {4: "ipv4/ip_forward", 6: "ipv6/conf/all/forwarding"}
@@ -45,11 +48,11 @@ def require_forwarding(pod: OwnPod) -> None:
 class PodNetwork(Component):
     """The rules and routes. The rules outlive the process, and the routes end with its TAP device."""
 
-    def __init__(self, pod: OwnPod) -> None:
+    def __init__(self, pod: OwnPod, log: logging.Logger) -> None:
         self._pod = pod
         self._translations: tuple[rules.Translation, ...] = ()
         self._routes: list[Route] = []
-        self._failure = ""
+        self._problem = Problem(GATEWAY_RULES_UNWRITTEN, log)
 
     async def load(self) -> None:
         self._write_rules(())
@@ -57,18 +60,16 @@ class PodNetwork(Component):
     def set_aliases(self, own: Sequence[Network], others: Mapping[PeerName, Sequence[Network]]) -> None:
         """Translate to our aliases, and exchange packets with those of these peers. Raises HostError."""
         translations = rules.plan_translations(self._pod, own, others)
-        if translations == self._translations and not self._failure:
+        if translations == self._translations and not self._problem.is_set:
             return
         try:
             self._write_rules(translations)
             self._write_routes([member for each in translations for member in each.others.items()])
         except HostError as error:
-            self._failure = str(error)
+            self._problem.set(error=error)
             raise
-        self._translations, self._failure = translations, ""
-
-    def list_failures(self) -> Iterable[str]:
-        return filter(None, [self._failure])
+        self._translations = translations
+        self._problem.clear()
 
     def _write_rules(self, translations: Sequence[rules.Translation]) -> None:
         try:

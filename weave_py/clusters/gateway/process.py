@@ -50,7 +50,7 @@ class GatewayReplica:
     def __init__(self, context: ReplicaContext, supervisor: Supervisor) -> None:
         self._context = context
         self._supervisor = supervisor
-        self._network = PodNetwork(context.pod)
+        self._network = PodNetwork(context.pod, context.log)
         self.lease = LeaderLease(context)
         self.daemon = Daemon(None, supervisor)
         self._daemons = [self.daemon]

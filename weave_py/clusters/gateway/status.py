@@ -10,7 +10,8 @@ from weave_py.http.server import HttpServer
 from weave_py.runtime.component import Component, Detail
 from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.errors import StartError
-from weave_py.runtime.report import to_json
+from weave_py.runtime.problems import list_problems
+from weave_py.runtime.report import build_finding_row, to_json
 
 
 class StatusListener(Component):
@@ -41,7 +42,7 @@ class StatusListener(Component):
 
     async def _show_readiness(self, request: Request) -> Response:
         """The links to other clusters do not count, since no other replica could do better."""
-        failures = [failure for daemon in self._daemons for failure in daemon.list_failures()]
+        failures = dict.fromkeys(failure for daemon in self._daemons for failure in daemon.list_failures())
         return Response("".join(f"{line}\n" for line in failures or ["ready"]), 503 if failures else 200)
 
     async def _show_metrics(self, request: Request) -> Response:
@@ -53,4 +54,5 @@ class StatusListener(Component):
 
     async def _show_report(self, request: Request) -> Response:
         report = {key: section for daemon in self._daemons for key, section in daemon.report(Detail.FULL).items()}
+        report["Findings"] = [build_finding_row(record.finding, record.since) for record in list_problems()]
         return Response(to_json(report, indent=True), kind=JSON)

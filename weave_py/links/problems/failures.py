@@ -1,7 +1,8 @@
-"""Why a connection fails. The errors' texts are mostly Weave Net's, and may come from a router of any release."""
+"""Gives a code to the error of a connection. Those texts are Weave Net's interface, and equal in every release."""
 
 from typing import NamedTuple
 
+from mesh.base.status import NOT_DIALLED
 from weave_py.runtime.finding import DEFAULT_EVENT_REASON, Severity
 from weave_py.runtime.problems import ProblemType
 
@@ -80,7 +81,7 @@ _FAILURES = {
     "[72 84 84 80 47]": _declare_failure(
         "web-server-answered", "a web server has answered, such as a captive portal: sign in there, or correct the port"
     ),
-    "not dialled": _declare_failure(
+    NOT_DIALLED: _declare_failure(
         "address-not-dialled",
         "name an address of that peer with 'weave connect'; addresses that you give are always dialled",
     ),

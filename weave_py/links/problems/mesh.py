@@ -157,16 +157,15 @@ def _is_relayed_across_nat(row: "ConnectionReport") -> bool:
     return any(path["Kind"] == "relayed" and path["AcrossNAT"] for path in row.get("Paths", ()))
 
 
-def explain_failed_connections(rows: Iterable[tuple[str, str, str]]) -> str:
-    """One line on the most informative failure among a Kubernetes node's connections (address, state, text), if any."""
+def find_main_failure(rows: Iterable[tuple[str, str, str]]) -> Finding | None:
+    """The most informative failure among a Kubernetes node's connections (address, state, text), if any."""
     ranks: dict[Finding, tuple[bool, bool]] = {}
     for address, state, info in rows:
         problem, error, while_dialling = classify_failure(info, on_kubernetes=True)
         if state in _FAILED and problem is not None:
             # A peer that answers and refuses reveals more about this router than one that is down.
             ranks[problem.describe(address, error=error)] = while_dialling, problem is CONNECTION_FAILED
-    cause = min(ranks, key=ranks.__getitem__, default=None)
-    return "" if cause is None else f"{cause.what}; {cause.remedy}"
+    return min(ranks, key=ranks.__getitem__, default=None)
 
 
 def find_suspect_settings(host: CheckedHost) -> Iterator[Finding]:
