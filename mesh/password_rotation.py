@@ -23,11 +23,11 @@ import struct
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from mesh.base.config import MAX_PASSWORDS
 from mesh.base.counters import RefusalReason
 from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import Gossip, GossipError
 from mesh.base.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
-from mesh.base.passwords import MAX_PASSWORDS
 from mesh.gossip.channels import PASSWORDS_CHANNEL
 from mesh.router import Router
 

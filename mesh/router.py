@@ -10,14 +10,13 @@ from random import Random
 
 from mesh import report
 from mesh.base import errors
-from mesh.base.config import LIMITS, MAX_PROTOCOL_VERSION, Limits, MeshConfig
+from mesh.base.config import LIMITS, MAX_PROTOCOL_VERSION, NO_PASSWORD, Limits, MeshConfig
 from mesh.base.congestion import Congestion
 from mesh.base.context import Context
 from mesh.base.counters import RefusalReason, zeroed_counters
 from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, address_text
-from mesh.base.passwords import NO_PASSWORD
 from mesh.base.status import MeshStatus, PeerCounts
 from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
 from mesh.base.timing import TIMING, Timing

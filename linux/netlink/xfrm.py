@@ -10,7 +10,7 @@ import socket
 import struct
 from collections.abc import Iterator
 from enum import IntEnum
-from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_address, ip_network
+from ipaddress import IPv4Address, ip_address
 from typing import NamedTuple
 
 from linux.netlink.codec import NLM_F_CREATE, NLM_F_EXCL, attribute, decode_be, parse_attributes
@@ -259,19 +259,4 @@ def _parse_policy(payload: bytes) -> XfrmPolicy | None:
     addresses = _decode_address(source, family), _decode_address(target, family)
     return XfrmPolicy(
         XfrmDirection(direction), *addresses, _PORTS.unpack(ports)[0], decode_be(spi), reqid, (mark, mask)
-    )
-
-
-def _parse_outbound_selector(payload: bytes) -> tuple[IPv4Network | IPv6Network, IPv4Network | IPv6Network] | None:
-    selector, _lifetime, _priority, _index, direction, action, _flags, _share = _POLICY.unpack_from(payload)
-    target, source, _, family, target_length, source_length, protocol, _, _ = _SELECTOR.unpack(selector)
-    attributes = parse_attributes(payload, _POLICY.size)
-    # A policy with an interface ID applies only to packets that are routed into that XFRM interface.
-    if direction != XfrmDirection.OUT or protocol not in (0, _UDP) or _XFRMA_IF_ID in attributes:
-        return None
-    if not action and _XFRMA_TMPL not in attributes:
-        return None
-    return (
-        ip_network((_decode_address(source, family), source_length), strict=False),
-        ip_network((_decode_address(target, family), target_length), strict=False),
     )

@@ -1,10 +1,15 @@
 """The settings of the mesh (`MeshConfig`), and its fixed limits (`Limits`). Intervals are in `timing.py`."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import NamedTuple
 
 from mesh.base.names import PeerName
+
+MAX_PASSWORDS = 8
+# In the list of a router that had no password until now: it still accepts unencrypted connections. It is never sent.
+NO_PASSWORD = b""
 
 MIN_PROTOCOL_VERSION = 1
 MAX_PROTOCOL_VERSION = 2
@@ -13,6 +18,12 @@ DEFAULT_CONNECTION_LIMIT = 200
 # The priority by which packet rules know the router's datagrams. An unprivileged process can set none above 6. Unlike a
 # mark it affects no route, and its lowest bits select the same band of a qdisc as those of other packets.
 ROUTER_PRIORITY = 0x7E300000
+
+
+def prefer_password(password: bytes, passwords: Sequence[bytes]) -> tuple[bytes, ...]:
+    """Put a password first. A full list keeps its oldest entry, which may be the only one that some peers have."""
+    merged = tuple(dict.fromkeys((password, *passwords)))
+    return merged if len(merged) <= MAX_PASSWORDS else (*merged[: MAX_PASSWORDS - 1], merged[-1])
 
 
 @dataclass(frozen=True, slots=True)

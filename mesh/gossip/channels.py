@@ -6,21 +6,23 @@ until the end of the event loop's iteration, or for as long as the connection is
 Source: docs/protocol/gossip.md, "Channels".
 """
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from functools import partial
+from hashlib import blake2b
 from typing import Protocol, runtime_checkable
 
+from mesh.base.config import Limits
 from mesh.base.context import Context
 from mesh.base.counters import RefusalReason
 from mesh.base.errors import MeshError, ProtocolError
 from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name
-from mesh.base.timers import CoalescedCall
+from mesh.base.timers import CoalescedCall, Scheduler
 from mesh.failover.echo import ECHO_CHANNEL
 from mesh.failover.links import Failover
 from mesh.gossip.isolation import isolate_channel
 from mesh.gossip.membership import MIXED_CHANNEL, MeshMembership
-from mesh.gossip.surrogate import Surrogate
 from mesh.session.connection import Connection
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast, encode_gossip, encode_gossip_unicast
 from mesh.topology.gossip import TOPOLOGY_CHANNEL, TopologyGossip
@@ -32,6 +34,47 @@ PASSWORDS_CHANNEL = "passwords"
 # Gets a neighbour's name, a channel, and the messages with its state. Returns None unless the neighbour's digest agrees
 # with ours; else a value that changes with the state, also with those parts that the digest omits.
 RevisionReader = Callable[[PeerName, str, Sequence[bytes]], object]
+
+
+class Surrogate:
+    """Relays the gossip of an unknown channel, without reading it (`mesh.base.interfaces.Gossiper`).
+
+    A message is relayed once: duplicates within 30 s are dropped. The hashes of messages are remembered, limited in age
+    and number; the oldest are evicted first. Source: docs/protocol/gossip.md, "Unknown channels".
+    """
+
+    __slots__ = ("_limits", "_memory", "_scheduler", "_seen")
+
+    def __init__(self, scheduler: Scheduler, memory: float, limits: Limits) -> None:
+        self._scheduler = scheduler
+        self._memory = memory
+        self._limits = limits
+        self._seen: OrderedDict[bytes, float] = OrderedDict()
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        """Ignore the message, since the channel has no gossiper here."""
+
+    def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
+        return message
+
+    def on_gossip(self, message: bytes) -> bytes | None:
+        digest = blake2b(message, digest_size=16).digest()
+        if digest in self._seen:
+            return None
+        now = self._scheduler.now()
+        self._seen[digest] = now
+        self._expire_digests(now)
+        return message
+
+    def gossip(self) -> bytes | None:
+        return None
+
+    def _expire_digests(self, now: float) -> None:
+        while self._seen:
+            digest, seen_at = next(iter(self._seen.items()))
+            if len(self._seen) <= self._limits.surrogate_messages and now - seen_at <= self._memory:
+                return
+            del self._seen[digest]
 
 
 @runtime_checkable

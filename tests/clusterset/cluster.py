@@ -28,8 +28,7 @@ from tests.weave_py.kube.api_server import serving
 from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import Object, Resource
 from weave_py.clusters.gateway.manifest import GatewayExposure, build_manifest
-from weave_py.clusters.gateway.ports import STATUS_PORT
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME
+from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, STATUS_PORT
 from weave_py.clusters.secret import KEY_BYTES, SETTINGS_KEY, ClusterSettings, encode_settings
 from weave_py.clusters.state import ClusterSetStatus, read_status
 from weave_py.clusters.token import MESH_ID_BYTES, SECRET_BYTES

@@ -9,8 +9,7 @@ from lab.net import inside, run
 from linux.netlink.conntrack import delete_udp_entries
 from linux.netns import run_in_namespace
 from tests.weave_py.kube.objects import Objects
-from weave_py.clusters.gateway.ports import MESH_PORT
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
+from weave_py.clusters.names import GATEWAY_NAME, MESH_PORT, NAMESPACE
 
 NODE_PORT = 30783
 _POLL_INTERVAL_S = 0.05

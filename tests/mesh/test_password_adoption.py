@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from mesh.base.passwords import MAX_PASSWORDS, NO_PASSWORD, prefer_password
+from mesh.base.config import MAX_PASSWORDS, NO_PASSWORD, prefer_password
 from tests.mesh.sim import Network
 from tests.mesh.test_password_rotation import Mesh, mesh
 

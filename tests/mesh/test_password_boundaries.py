@@ -2,9 +2,9 @@
 
 import pytest
 
+from mesh.base.config import MAX_PASSWORDS
 from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
-from mesh.base.passwords import MAX_PASSWORDS
 from mesh.password_rotation import (
     MAX_PASSWORD_BYTES,
     PasswordChange,

@@ -4,7 +4,7 @@ import pytest
 
 from mesh.base.config import LIMITS
 from mesh.base.names import PeerName
-from mesh.gossip.surrogate import Surrogate
+from mesh.gossip.channels import Surrogate
 from mesh.session.messages import Tag
 from tests.mesh.sim import Clock, Network, SimOverlayConnection
 

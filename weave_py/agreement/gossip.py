@@ -21,8 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from mesh.base.config import LIMITS
 from mesh.base.names import PeerName, format_peer_name
-from mesh.base.timers import interval_scale
-from weave_py.agreement.timing import TIMING
+from mesh.base.timers import Backoff, ScaledWait, interval_scale
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.wire import decode_state
 from weave_py.log import escape_unprintable
@@ -59,6 +58,22 @@ _QUERIES_PER_TICK = 4
 
 
 Digests = Mapping[str, SubjectDigest]
+
+
+class Timing(NamedTuple):
+    """All times are in seconds."""
+
+    # Between two records of a router whose state changes, and of an idle one, whose records only carry its clock. Each
+    # is the larger of a minimum and a time per peer, so a router receives at most ten a second, or one in four seconds.
+    busy: float = 5.0
+    idle: float = 120.0
+    # State that has not changed for so long counts as stable.
+    stable: ScaledWait = ScaledWait(4.0, 1 / 20)
+    # Between two queries to one peer. The first waits until our own state has been unchanged for `initial`.
+    query: Backoff = Backoff(2.0, 120.0)
+
+
+TIMING = Timing()
 
 
 class DigestRecord(NamedTuple):

@@ -2,6 +2,15 @@
 
 import re
 
+# TCP and UDP: the only port that other clusters reach.
+MESH_PORT = 7783
+# UDP: the new holder of the Lease tells the previous one to resign.
+RESIGN_PORT = 7784
+# TCP: probes and metrics.
+STATUS_PORT = 6782
+# TCP and UDP: the zone clusterset.local.
+DNS_PORT = 5353
+
 NAMESPACE = "kube-system"
 # The name of both the Secret and the ConfigMap.
 OBJECT_NAME = "weave-clusters"

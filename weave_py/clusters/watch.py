@@ -13,11 +13,11 @@ from random import Random
 from typing import TYPE_CHECKING, NamedTuple
 
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, ClusterError
-from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError
 from weave_py.kube.informer import Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, PODS, Object
+from weave_py.kube.timing import retry_delay
 from weave_py.kubernetes.peers import condition_of
 
 if TYPE_CHECKING:

@@ -16,8 +16,7 @@ from typing import TYPE_CHECKING
 
 from mesh.base.timers import interval_scale, until_aligned_tick
 from weave_py.bridge.host_changes import HostChanges
-from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.check_timing import TIMING
+from weave_py.runtime.check import TIMING, CheckedHost
 from weave_py.runtime.finding import Finding
 from weave_py.runtime.problems import list_problems
 from weave_py.runtime.report import build_finding_row

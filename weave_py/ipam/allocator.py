@@ -11,7 +11,7 @@ ledger's changes are durable, so no crash can make us allocate or donate an addr
 """
 
 import logging
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from random import Random
 
 from mesh.base.names import PeerName, format_peer_name
@@ -28,10 +28,25 @@ from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.rebalance import Rebalancer
 from weave_py.ipam.reclaim import TakeoverPolicy
 from weave_py.ipam.requests import SpaceRequests
-from weave_py.ipam.unreachable import UnreachableOwners
 from weave_py.ipam.wire import MessageKind
 
 _CLAIM_ATTEMPTS = 5
+
+
+class UnreachableOwners:
+    """The unreachable owners. It is updated at every tick, with a monotonic time in seconds."""
+
+    def __init__(self) -> None:
+        self._since: dict[PeerName, float] = {}
+        self._now = 0.0
+
+    def update(self, owners: Iterable[PeerName], is_known: Callable[[PeerName], bool], now: float) -> None:
+        self._now = now
+        self._since = {owner: self._since.get(owner, now) for owner in owners if not is_known(owner)}
+
+    def list_absences(self) -> list[tuple[PeerName, float]]:
+        """The unreachable owners with their seconds of absence, the longest first."""
+        return sorted(((peer, self._now - since) for peer, since in self._since.items()), key=lambda row: -row[1])
 
 
 class Allocator:

@@ -16,11 +16,11 @@ from collections.abc import Callable
 from http import HTTPStatus
 from random import Random
 
-from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.event_queue import EventQueue, Series, Subject
 from weave_py.kube.resource import EVENTS, Object, format_time
+from weave_py.kube.timing import retry_delay
 
 __all__ = ["EventRecorder", "Subject"]
 

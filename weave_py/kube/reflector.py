@@ -24,10 +24,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any
 
-from weave_py.kube.backoff import retry_delay
 from weave_py.kube.errors import ApiError, KubeError, LimitError, TransportError
 from weave_py.kube.resource import Object
-from weave_py.kube.timing import TIMING
+from weave_py.kube.timing import TIMING, retry_delay
 
 # A watch that ends sooner than this without an event counts as failed, which prevents a busy loop.
 _MIN_WATCH_DURATION_S = 1.0

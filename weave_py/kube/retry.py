@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 from random import Random
 from typing import TypeVar
 
-from weave_py.kube.backoff import retry_delay
 from weave_py.kube.errors import ApiConfigError, KubeError
+from weave_py.kube.timing import retry_delay
 
 _T = TypeVar("_T")
 

@@ -1,5 +1,6 @@
 """The intervals, timeouts and backoffs of the Kubernetes client."""
 
+from random import Random
 from typing import NamedTuple
 
 from mesh.base.timers import Backoff
@@ -40,3 +41,9 @@ class Timing(NamedTuple):
 
 
 TIMING = Timing()
+
+
+def retry_delay(failures: int, rng: Random, retry_after: float | None = None) -> float:
+    """The seconds to wait after this many consecutive failures (1 or more), and at least the server's Retry-After."""
+    backoff = TIMING.retry.delay(failures, rng)
+    return backoff if retry_after is None else max(backoff, min(retry_after, TIMING.max_retry_after) + rng.random())

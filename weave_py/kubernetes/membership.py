@@ -15,14 +15,13 @@ from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
 
-from weave_py.kube.backoff import retry_delay
 from weave_py.kube.bridge_addresses import publish_bridge_addresses
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError, UnknownNodeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.informer import Change, Deleted, Informer
 from weave_py.kube.resource import NODES
-from weave_py.kube.timing import TIMING
+from weave_py.kube.timing import TIMING, retry_delay
 from weave_py.kubernetes import node_status
 from weave_py.kubernetes.absent_routers import AbsentRouters
 from weave_py.kubernetes.node_status import STARTING, Condition, NodeProblem, NodeStatus

@@ -16,8 +16,8 @@ import os
 from http import HTTPStatus
 from typing import TYPE_CHECKING
 
+from mesh.base.config import NO_PASSWORD
 from mesh.base.names import peer_label
-from mesh.base.passwords import NO_PASSWORD
 from mesh.base.timers import Backoff
 from weave_py.config.passwords import parse_password
 from weave_py.kube.client import KubeClient

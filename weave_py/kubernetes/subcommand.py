@@ -9,11 +9,11 @@ from random import Random
 
 from weave_py.arguments.help import format_help, format_options, print_help
 from weave_py.arguments.parser import Option, Other, Syntax, UsageError, scan_arguments
-from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig, in_cluster_config
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.resource import Object, Resource
+from weave_py.kube.timing import retry_delay
 
 # With the client's backoff, these attempts span one to two minutes.
 _MAX_ATTEMPTS = 8

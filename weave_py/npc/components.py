@@ -31,12 +31,11 @@ from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, POD, Kind
 from weave_py.npc.metrics import CONTENT_TYPE, NpcMetrics, list_flow_families, list_name_families, list_policy_families
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.objects import Document
+from weave_py.npc.model.objects import Document, Pod
 from weave_py.npc.names.patterns import NameRules
 from weave_py.npc.names.servers import TrustedServers
 from weave_py.npc.names.service import EgressNames, Enforcement
 from weave_py.npc.node import NodeMonitor
-from weave_py.npc.policy_events import PolicyEvents
 from weave_py.npc.publication import AddressPublisher
 from weave_py.npc.server import ControlServer
 from weave_py.npc.settings import NpcSettings
@@ -47,10 +46,48 @@ from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.supervisor import Supervisor
 
+_REASON = "PolicyRefused"
+
 # Between two searches for invalid policies, which get Events.
 _REFUSAL_CHECK_INTERVAL_S = 5.0
 _GC_THRESHOLDS_UNTIL_SYNCED = (5000, 10, 1000)
 _RESOLV_CONF = Path("/etc/resolv.conf")
+
+
+class PolicyEvents:
+    """Each policy's error is recorded once for each object."""
+
+    def __init__(self, model: Model, node: str, events: EventRecorder) -> None:
+        self._model = model
+        self._node = node
+        self._events = events
+        self._recorded: set[tuple[str, str]] = set()
+
+    def record_new_refusals(self) -> None:
+        """Record the Events that are new since the last call."""
+        current: dict[tuple[str, str], Pod | None] = {}
+        for policy in self._model.policies.values():
+            if not policy.error or policy.audit:
+                continue
+            text = f"the NetworkPolicy {policy} is invalid, so it isolates its pods and allows nothing: {policy.error}"
+            current["", text] = None
+            for pod in map(self._model.pods.__getitem__, self._model.pods_in.get(policy.namespace, ())):
+                if pod.node == self._node and policy in self._model.policies_selecting(pod):
+                    current[pod.uid, text] = pod
+        for kind, policies in (
+            ("NetworkPolicy", self._model.policies),
+            ("ClusterNetworkPolicy", self._model.cluster_policies),
+        ):
+            for faulty in policies.values():
+                current |= {("", f"the {kind} {faulty} has a fault: {fault}"): None for fault in faulty.faults[:1]}
+        for (uid, text), subject in current.items():
+            if (uid, text) in self._recorded:
+                continue
+            if subject is None:
+                self._events.record_node_event(_REASON, text)
+            else:
+                self._events.record_pod_event(subject.namespace, subject.name, uid, _REASON, text)
+        self._recorded = set(current)
 
 
 class NodeFiles(NamedTuple):

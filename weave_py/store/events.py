@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from weave_py.store.file import StateFile, StoreError
-from weave_py.store.timing import TIMING
 
 _TABLE = (
     "CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY, at REAL NOT NULL, kind TEXT NOT NULL,"
@@ -21,6 +20,15 @@ _TABLE = (
 )
 MAX_EVENTS = 5000
 _MIN_FREE_BYTES = 16 << 20
+
+
+class Timing(NamedTuple):
+    # Events are written only after this time without another commit, and are deleted at the retention age.
+    idle_before_events: float = 1.0
+    event_retention: float = 14 * 86400.0
+
+
+TIMING = Timing()
 
 
 class StoredEvent(NamedTuple):

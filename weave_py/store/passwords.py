@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from linux.files import rename_durably, write_new
-from mesh.base.passwords import NO_PASSWORD, prefer_password
+from mesh.base.config import NO_PASSWORD, prefer_password
 from weave_py.config.passwords import PasswordError
 
 # Values of `secret` in the file: whether the passwords stay in use if the Secret is gone at the next start.

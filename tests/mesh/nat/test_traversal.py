@@ -8,9 +8,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from mesh.base.config import Limits
+from mesh.base.config import NO_PASSWORD, Limits
 from mesh.base.names import PeerName
-from mesh.base.passwords import NO_PASSWORD
 from mesh.failover.links import Failover
 from mesh.nat.status import NatMapping, NatStatus
 from mesh.nat.wire import DatagramKind

@@ -12,13 +12,12 @@ import pytest
 
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.certificate import self_signed, signed_by
-from weave_py.kube.backoff import retry_delay
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig, Credentials, in_cluster_config
 from weave_py.kube.errors import ApiConfigError, ApiError, KubeError
 from weave_py.kube.lines import LineSplitter
 from weave_py.kube.resource import CONFIG_MAPS, NETWORK_POLICIES, NODES, PODS
-from weave_py.kube.timing import TIMING
+from weave_py.kube.timing import TIMING, retry_delay
 
 MAP = {"metadata": {"name": "weave-net", "namespace": "kube-system"}}
 

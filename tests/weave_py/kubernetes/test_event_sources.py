@@ -11,9 +11,9 @@ from weave_py.kubernetes.journal_events import JournalEvents
 from weave_py.kubernetes.problems import find_secret_problems
 from weave_py.links.problems.mesh import find_failed_connections
 from weave_py.monitor.changes import diff_states
+from weave_py.npc.components import PolicyEvents
 from weave_py.npc.kinds import NETWORK_POLICY, POD
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.policy_events import PolicyEvents
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import ProblemType

@@ -17,10 +17,9 @@ from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.component import MonitorComponent
 from weave_py.monitor.journal import EventJournal, merge_events, query_nodes
 from weave_py.store import events
-from weave_py.store.events import EventTable, StoredEvent
+from weave_py.store.events import TIMING, EventTable, StoredEvent
 from weave_py.store.schema import find_damage, read_schema_version
 from weave_py.store.store import Store, StoreError
-from weave_py.store.timing import TIMING
 
 NOW = 1_800_000_000.0
 UP = ("established", "fastdp", "", 1376, "", "10.0.0.2:6783")

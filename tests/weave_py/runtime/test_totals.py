@@ -2,7 +2,7 @@
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-from weave_py.runtime.totals import MonotonicCounters
+from weave_py.runtime.exposition import MonotonicCounters
 
 
 def test_total_is_the_sum_of_the_increases() -> None:

@@ -8,10 +8,17 @@ from weave_py.clusters.aliases import AddressPlan, check_plan, find_overlap, par
 from weave_py.clusters.commands.request import ADDRESS, ALIAS, LOAD_BALANCER, NAME, NOT_JOINED, PORT, StepRequest
 from weave_py.clusters.fields import Network
 from weave_py.clusters.gateway.manifest import LABEL, GatewayExposure, build_manifest
-from weave_py.clusters.gateway.ports import MESH_PORT
 from weave_py.clusters.gateway.rbac import DAEMONSET
 from weave_py.clusters.members import Roster
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, ClusterError, check_cluster_name, quote_value
+from weave_py.clusters.names import (
+    GATEWAY_NAME,
+    MESH_PORT,
+    NAMESPACE,
+    OBJECT_NAME,
+    ClusterError,
+    check_cluster_name,
+    quote_value,
+)
 from weave_py.clusters.networks import choose_node_addresses, list_other_networks
 from weave_py.clusters.secret import (
     KEY_BYTES,

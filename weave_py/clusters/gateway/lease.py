@@ -16,9 +16,8 @@ from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.election import Expiry, Holder, claim_lease, read_holder, release_lease
 from weave_py.clusters.gateway.manifest import build_lease
-from weave_py.clusters.gateway.ports import RESIGN_PORT
 from weave_py.clusters.gateway.timing import TIMING
-from weave_py.clusters.names import GATEWAY_NAME
+from weave_py.clusters.names import GATEWAY_NAME, RESIGN_PORT
 from weave_py.clusters.problems import GATEWAY_LEASE_FAILED
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.informer import Informer

@@ -5,9 +5,8 @@ The plugin of 0.2.0 applies them. deploy/kubectl-weave trusts no node and compos
 
 from typing import NamedTuple
 
-from weave_py.clusters.gateway.ports import DNS_PORT, MESH_PORT, RESIGN_PORT, STATUS_PORT
 from weave_py.clusters.gateway.rbac import DAEMONSET, GATEWAY_RULES, NODE_LIST_RULE, ROUTER_RULES, build_image_policy
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
+from weave_py.clusters.names import DNS_PORT, GATEWAY_NAME, MESH_PORT, NAMESPACE, RESIGN_PORT, STATUS_PORT
 from weave_py.clusters.services.manifest import CLUSTER_RULES
 from weave_py.kube.resource import Object
 from weave_py.kubernetes.plugin_input import PluginInputError

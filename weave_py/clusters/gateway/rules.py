@@ -22,7 +22,7 @@ from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER
 from sleeve.datagram import FRAME_OVERHEAD, SEALED_OVERHEAD
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.gateway.context import Network, OwnPod
-from weave_py.clusters.gateway.ports import DNS_PORT, RESIGN_PORT, STATUS_PORT
+from weave_py.clusters.names import DNS_PORT, RESIGN_PORT, STATUS_PORT
 
 TABLE = "weave_gateway"
 _BASE_CHAINS = {

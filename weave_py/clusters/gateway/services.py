@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from mesh.tcp import LoopScheduler
 from weave_py.clusters.gateway.context import GatewayContext, ReplicaContext
 from weave_py.clusters.gateway.members import Members
-from weave_py.clusters.gateway.ports import DNS_PORT
+from weave_py.clusters.names import DNS_PORT
 from weave_py.clusters.services.controller import ServicesController
 from weave_py.clusters.services.name_server import NameServer
 from weave_py.runtime.component import Component, OpenChannel

@@ -16,8 +16,8 @@ from weave_py import __version__
 from weave_py.bridge.device import MAX_TAP_MTU
 from weave_py.bridge.tap import open_routed_tap
 from weave_py.clusters.gateway.context import MeshIdentity, OwnPod
-from weave_py.clusters.gateway.ports import MESH_PORT
 from weave_py.clusters.gateway.timing import MESH_TIMING, TIMING
+from weave_py.clusters.names import MESH_PORT
 from weave_py.config.settings import Settings
 from weave_py.links import router_report
 from weave_py.links.component import explain_bind_error

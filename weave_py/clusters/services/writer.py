@@ -7,11 +7,12 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from http import HTTPStatus
+from typing import NamedTuple
 
+from mesh.base.timers import Backoff
 from weave_py.clusters.services.cache import ObjectCache
 from weave_py.clusters.services.model import ServiceKey
 from weave_py.clusters.services.objects import LocalService, LocalSlice
-from weave_py.clusters.services.timing import TIMING
 from weave_py.clusters.services.work_queue import WorkQueue
 from weave_py.clusters.services.writes import Write
 from weave_py.kube.client import KubeClient
@@ -22,6 +23,15 @@ _MANAGER = "weave-gateway"
 # Earlier failures are expected: a cache may be behind, and the address of a deleted Service is freed a moment later.
 _LASTING_FAILURES = 3
 _REFUSALS = (HTTPStatus.BAD_REQUEST, HTTPStatus.FORBIDDEN, HTTPStatus.CONFLICT, HTTPStatus.UNPROCESSABLE_ENTITY)
+
+
+class Timing(NamedTuple):
+    # A Service is examined again only when the watches show our writes, or after this time.
+    confirm_timeout: float = 1.0
+    retry: Backoff = Backoff(0.25, 30.0)
+
+
+TIMING = Timing()
 
 
 @dataclass(slots=True)

@@ -7,8 +7,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.check_timing import TIMING
+from weave_py.runtime.check import TIMING, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 

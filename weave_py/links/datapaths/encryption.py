@@ -9,7 +9,7 @@ from fastdp.ipsec import EncryptionPlan, IpsecError
 from linux.errors import HostError
 from linux.nft import readback
 from linux.nft.wire import NftError
-from mesh.base.passwords import NO_PASSWORD
+from mesh.base.config import NO_PASSWORD
 from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings
 

@@ -20,12 +20,13 @@ an update. `PlanEditor` reduces the edits to their net effect. The cost depends 
 result always equals the plan that a new planner would compute.
 """
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 
 from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler import groups, plan
-from weave_py.npc.compiler.known_addresses import KnownAddresses
+from weave_py.npc.compiler.base_chains import KNOWN
 from weave_py.npc.compiler.name_sets import NameSets
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.orphans import update_orphans
@@ -39,6 +40,42 @@ from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.objects import PodKey
 from weave_py.npc.model.policy import PolicyKey
 from weave_py.npc.model.traffic import Direction
+
+
+class KnownAddresses:
+    def __init__(self, model: Model, editor: PlanEditor) -> None:
+        self._model = model
+        self._editor = editor
+        self._by_owner: dict[PodKey | str, tuple[bytes, ...]] = {}
+        # Addresses are reference-counted, since a new pod may have the address of a terminating one.
+        self._references: Counter[bytes] = Counter()
+
+    def update(self, dirty: DirtyKeys) -> None:
+        """Apply the changes of pods and nodes."""
+        for key in dirty.pods:
+            self._replace_addresses(key, self._model.addresses(key))
+        for name in dirty.nodes:
+            self._replace_addresses(name, self._model.node_addresses(name))
+
+    def _replace_addresses(self, owner: PodKey | str, addresses: Iterable[bytes]) -> None:
+        after = tuple(addresses)
+        before = self._by_owner.pop(owner, ())
+        if after:
+            self._by_owner[owner] = after
+        for address in after:
+            self._references[address] += 1
+            if self._references[address] == 1:
+                self._editor.add_element(self._set_for(address), address)
+        for address in before:
+            self._references[address] -= 1
+            if not self._references[address]:
+                del self._references[address]
+                self._editor.remove_element(self._set_for(address), address)
+
+    def _set_for(self, address: bytes) -> ElementSet:
+        known = self._editor.plan.sets[KNOWN[len(address)]]
+        assert isinstance(known, ElementSet)
+        return known
 
 
 @dataclass(slots=True, eq=False)

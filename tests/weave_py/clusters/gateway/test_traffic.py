@@ -16,7 +16,7 @@ from mesh.overlay.frames import checksum
 from tests.clusterset import TIMEOUT_S, ClusterSet, GatewayPod, KubeCluster, Pod, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, open_socket, run_stream
 from weave_py.bridge.tap import TAP_NAME
-from weave_py.clusters.gateway.ports import DNS_PORT, MESH_PORT, RESIGN_PORT, STATUS_PORT
+from weave_py.clusters.names import DNS_PORT, MESH_PORT, RESIGN_PORT, STATUS_PORT
 
 pytestmark = pytest.mark.slow
 both_families = pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])

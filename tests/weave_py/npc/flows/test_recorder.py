@@ -19,6 +19,7 @@ from weave_py.npc.flows import recorder, storage
 from weave_py.npc.flows.counters import CounterReader, Sighting
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.problems import describe_problems
 
 
 def make_recorder(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[recorder.FlowRecorder, Any]:
@@ -29,7 +30,7 @@ def make_recorder(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[recorder
     monkeypatch.setattr(recorder, "list_tracked_flows", lambda addresses: [])
     monkeypatch.setattr(recorder, "time", SimpleNamespace(**{**vars(recorder.time), "time": lambda: NOW}))
     model = make_model(make_pod("shop/web", "10.32.0.1"))
-    controller: Any = SimpleNamespace(model=model, node="n1", synced=True, warnings={})
+    controller: Any = SimpleNamespace(model=model, node="n1", synced=True)
     made = recorder.FlowRecorder(controller, Options(), path, lambda address: (), logging.getLogger("test"))
     controller.on_model_changed(model.take_dirty())
     return made, controller
@@ -56,7 +57,7 @@ async def test_damaged_file_is_reported_and_a_new_history_begins(
 ) -> None:
     (tmp_path / "flows").write_text("damaged")
     made, controller = make_recorder(tmp_path / "flows", monkeypatch)
-    assert "renamed to flows.unreadable" in controller.warnings["flow history"]
+    assert "renamed to flows.unreadable" in describe_problems(fails_ready=False)["flow history"]
     await made.stop()
     assert len(make_recorder(tmp_path / "flows", monkeypatch)[0].history.records) == 1
 
@@ -65,7 +66,7 @@ async def test_flows_are_recorded_without_a_usable_file(tmp_path: Path, monkeypa
     (tmp_path / "file").touch()
     made, controller = make_recorder(tmp_path / "file/flows", monkeypatch)
     await made.stop()
-    assert ("flow history" in controller.warnings, len(made.history.records)) == (True, 1)
+    assert ("flow history" in describe_problems(fails_ready=False), len(made.history.records)) == (True, 1)
 
 
 @pytest.mark.slow
