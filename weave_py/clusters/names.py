@@ -1,4 +1,4 @@
-"""The names of clusters and of the feature's Kubernetes objects, and its error."""
+"""The names of clusters and of the feature's Kubernetes objects, its ports, and its error."""
 
 import re
 

@@ -56,7 +56,7 @@ async def test_damaged_file_is_reported_and_a_new_history_begins(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "flows").write_text("damaged")
-    made, controller = make_recorder(tmp_path / "flows", monkeypatch)
+    made, _ = make_recorder(tmp_path / "flows", monkeypatch)
     assert "renamed to flows.unreadable" in describe_problems(fails_ready=False)["flow history"]
     await made.stop()
     assert len(make_recorder(tmp_path / "flows", monkeypatch)[0].history.records) == 1
@@ -64,7 +64,7 @@ async def test_damaged_file_is_reported_and_a_new_history_begins(
 
 async def test_flows_are_recorded_without_a_usable_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "file").touch()
-    made, controller = make_recorder(tmp_path / "file/flows", monkeypatch)
+    made, _ = make_recorder(tmp_path / "file/flows", monkeypatch)
     await made.stop()
     assert ("flow history" in describe_problems(fails_ready=False), len(made.history.records)) == (True, 1)
 
