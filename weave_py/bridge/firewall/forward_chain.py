@@ -26,10 +26,11 @@ from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import foreign_filters
-from weave_py.bridge.firewall.remedies import find_forward_drop, list_range_ends
+from weave_py.bridge.firewall.own_tables import is_own_table
+from weave_py.bridge.firewall.remedies import Drop, find_forward_drop, find_link_index, list_range_ends
 from weave_py.bridge.firewall.underlay_bridges import find_default_interface
 from weave_py.bridge.packet_rules import xtables
-from weave_py.bridge.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules
+from weave_py.bridge.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules, SuspectedRules
 from weave_py.bridge.packet_rules.model import ESTABLISHED, NEW, Rule, Traffic, Verdict
 from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
 from weave_py.bridge.programs import IPTABLES, WAIT_FOR_LOCK, find_legacy_iptables, run_iptables
@@ -128,8 +129,8 @@ class _Chain(NamedTuple):
     policy: Verdict
     read_chain: Callable[[str], Sequence[Rule]]
 
-    def create_model(self, bridge: str) -> ForwardRules:
-        return ForwardRules(
+    def create_model(self, bridge: str, kind: type[ForwardRules] = ForwardRules) -> ForwardRules:
+        return kind(
             lambda name: () if name in _SERVICE_CHAINS else self.read_chain(name), self.version, bridge, self.policy
         )
 
@@ -184,13 +185,14 @@ def describe_blocking_chains(
             with _open_nft_chain(family) as forward:
                 problems += describe(forward, IPTABLES[family], bridge)
         if program := _find_active_legacy_program(family):
-            with _open_legacy_chain(program, family) as forward:
+            with _open_legacy_chain(program, family, "-v") as forward:
                 problems += describe(forward, Path(program).name, bridge)
     for chain in readback.list_base_chains(Hook.FORWARD):
         handled = chain.family in (Family.IP, Family.IP6) and (chain.table, chain.name) == (TABLE, CHAIN)
         # firewalld has a check of its own, and discards rules that others add.
         if not handled and chain.table not in (*own_tables, "firewalld") and (ipv6 or chain.family is not Family.IP6):
-            problems += _describe_native_chain(chain, bridge, ipv6)
+            closing = list(_describe_native_chain(chain, bridge, ipv6))
+            problems += _describe_native_node_rules(chain, bridge, ipv6) if is_node and not closing else closing
     return problems
 
 
@@ -234,13 +236,15 @@ def _describe_closing_rule(chain: _Chain, program: str, bridge: str) -> Iterator
 def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[str]:
     """Describe the rules before ours that cut off all pods, and the drops behind ours that pods never meet."""
     model, preceding = chain.create_model(bridge), _list_preceding(chain)
+    suspected = chain.create_model(bridge, SuspectedRules)
     for kind, match, samples in _list_pod_traffic(bridge, chain.version):
-        index, *others = {model.find_dropping(preceding, sample) for sample in samples}
-        if index is not None and not others:
-            yield (
-                f"rule {index + 1} of {program}'s {CHAIN} chain drops {kind}: unless that is intended, "
-                f"accept them before it, with {program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
-            )
+        for verb, rules in (("drops", model), ("may drop", suspected)):
+            if (index := _find_common_drop(rules, preceding, samples)) is not None:
+                yield (
+                    f"rule {index + 1} of {program}'s {CHAIN} chain {verb} {kind}: unless that is intended, "
+                    f"accept them before it, with {program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
+                )
+                break
     behind = max((number for number, rule in enumerate(chain.rules, 1) if rule.is_ours), default=len(chain.rules))
     for number, rule in enumerate(chain.rules[behind:], behind + 1):
         if model.drops_selectively(rule.entry):
@@ -251,13 +255,41 @@ def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[s
             )
 
 
+def _describe_native_node_rules(chain: readback.BaseChain, bridge: str, ipv6: bool) -> Iterator[str]:
+    """Describe the first rule of a chain of nftables that may cut off all pods."""
+    if chain.table == "kube-proxy" or is_own_table(chain.family, chain.table):
+        return
+    name = foreign_filters.format_chain(chain)
+    with as_host_error(f"unable to read chain {name}", *PARSER_ERRORS), NftSession() as session:
+        table = NftTable(session, chain.family, chain.table)
+        entries = table.read_by_handle(chain.name)
+        for version in (4, 6) if ipv6 and chain.family is Family.INET else (_VERSIONS.get(chain.family, 4),):
+            model = SuspectedRules(table.read_chain, version, bridge, Verdict.ACCEPT)
+            for kind, _, samples in _list_pod_traffic(bridge, version):
+                index = _find_common_drop(model, list(entries.values()), samples)
+                if index is not None and not foreign_filters.has_bridge_in_set(chain, bridge):
+                    remedy = Drop(chain, list(entries), index, index).format_nft_remedy(
+                        f"iifname {bridge}", f"oifname {bridge}"
+                    )
+                    yield f"chain {name} may drop {kind}: unless that is intended, {remedy}"
+                    return
+
+
+def _find_common_drop(model: ForwardRules, entries: Sequence[Entry], samples: Sequence[Traffic]) -> int | None:
+    """Return the index of the entry that drops all these samples."""
+    index = model.find_dropping(entries, samples[0])
+    return index if index is None or all(model.find_dropping(entries, each) == index for each in samples[1:]) else None
+
+
 def _list_pod_traffic(bridge: str, version: int) -> Iterator[tuple[str, str, list[Traffic]]]:
     """Yield each kind of pods' traffic, with its match for iptables, and samples from both ends of the range."""
     pods = list_range_ends(bridge, version)
-    between = [Traffic(version, None, NEW, input=bridge, output=bridge, source=pod, destination=pod) for pod in pods]
     uplink = find_default_interface(version) or OTHER_INTERFACE
-    leaving = [sample._replace(output=uplink, destination=None) for sample in between]
-    replies = [sample._replace(input=uplink, source=None, state=ESTABLISHED) for sample in between]
+    inner, outer = find_link_index(bridge), find_link_index(uplink)
+    bridged = Traffic(version, None, NEW, input=bridge, input_index=inner, output=bridge, output_index=inner)
+    between = [bridged._replace(source=pod, destination=pod) for pod in pods]
+    leaving = [sample._replace(output=uplink, output_index=outer, destination=None) for sample in between]
+    replies = [sample._replace(input=uplink, input_index=outer, source=None, state=ESTABLISHED) for sample in between]
     yield "connections between pods", f"-i {bridge} -o {bridge}", between
     yield "pods' connections to the outside", f"-i {bridge} ! -o {bridge}", leaving
     yield "replies to pods from the outside", f"-o {bridge} -m conntrack --ctstate RELATED,ESTABLISHED", replies
@@ -363,8 +395,8 @@ def _ensure_legacy_rules(accepts: Sequence[AcceptRule], program: str, family: Fa
 
 
 @contextlib.contextmanager
-def _open_legacy_chain(program: str, family: Family) -> Iterator[_Chain]:
-    listing = run_iptables(program, *WAIT_FOR_LOCK, "-S")
+def _open_legacy_chain(program: str, family: Family, *options: str) -> Iterator[_Chain]:
+    listing = run_iptables(program, *WAIT_FOR_LOCK, "-S", *options)
     with as_host_error(_UNREADABLE, *PARSER_ERRORS):
         policies, chains = xtables.parse_table(listing, program)
         commands = (words for words in xtables.split_commands(listing) if words[:2] == ["-A", CHAIN])

@@ -44,7 +44,7 @@ class Drop(NamedTuple):
 
 def find_forward_drop(chain: BaseChain, bridge: str, version: int) -> Drop | None:
     """Return what drops everybody's new connections, unless a rule exempts containers."""
-    source, index = list_range_ends(bridge, version)[0], _find_link_index(bridge)
+    source, index = list_range_ends(bridge, version)[0], find_link_index(bridge)
     return _find_drop(chain, bridge, version, lambda model, entries: model.find_dropping_all(entries, source, index))
 
 
@@ -52,7 +52,7 @@ def find_input_drop(chain: BaseChain, bridge: str, port: int, *, from_bridge: bo
     """Return what closes a port to all containers or to other hosts, in a chain that drops IPv4 by default."""
     traffic = Traffic(4, state=NEW, port=port, input=OTHER_INTERFACE, output="", packet_type=PACKET_HOST)
     if from_bridge:
-        traffic = traffic._replace(input=bridge, input_index=_find_link_index(bridge))
+        traffic = traffic._replace(input=bridge, input_index=find_link_index(bridge))
     sources = list_range_ends(bridge, 4) if from_bridge else [None]
 
     def find_index(model: ForwardRules, entries: Sequence[Entry]) -> int | None:
@@ -72,7 +72,7 @@ def list_range_ends(bridge: str, version: int) -> Sequence[bytes | None]:
     return [network[end].packed for network in networks if network.version == version for end in (0, -1)] or [None]
 
 
-def _find_link_index(name: str) -> int | None:
+def find_link_index(name: str) -> int | None:
     return link.index if (link := get_link(name)) else None
 
 

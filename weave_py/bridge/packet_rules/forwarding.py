@@ -3,10 +3,14 @@
 Rules are judged by what they do to *ordinary* packets, so their spelling does not matter. Such a packet has no address,
 port, mark or other property that a rule names, and exceeds no rate. The *closing rule* is the first that drops ordinary
 packets of containers and those of an unrelated interface alike. It stands for the chain's policy.
+
+A rule can name what most packets have, as `--mark 0` does, or test something that is not modelled. It then keeps its
+place before ours, and `SuspectedRules` finds it for a report.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache
+from dataclasses import replace
+from functools import cache, lru_cache
 from itertools import product
 from socket import IPPROTO_ICMPV6, IPPROTO_TCP, IPPROTO_UDP
 
@@ -144,12 +148,46 @@ class ForwardRules:
 
     def _evaluate(self, rules: Iterable[Rule], traffic: Traffic) -> Verdict:
         for rule in rules:
-            if _matches(rule, traffic):
+            if self._applies(rule, traffic):
                 inner = self._evaluate_chain(rule.jump, traffic)
                 verdict = inner if inner in (Verdict.ACCEPT, Verdict.DROP) else rule.verdict
                 if verdict is not Verdict.CONTINUE:
                     return verdict
         return Verdict.CONTINUE
+
+    def _applies(self, rule: Rule, traffic: Traffic) -> bool:
+        return _matches(rule, traffic)
+
+
+class SuspectedRules(ForwardRules):
+    """Also applies the rules that half of all packets match, and those that cannot be judged and have matched some."""
+
+    def _applies(self, rule: Rule, traffic: Traffic) -> bool:
+        undecided = []
+        for condition in rule.conditions:
+            if (result := condition(traffic)) is False:
+                return False
+            if result is None:
+                results = [condition(sample) for sample in _spread_samples(traffic)]
+                if results.count(False) > len(results) / 2:
+                    return False
+                undecided += [condition] * (None in results)
+        if _matches(replace(rule, conditions=undecided), traffic):
+            return True
+        is_specific = rule.selects_few or rule.per_packet == "TCP flags" or traffic.protocol == IPPROTO_ICMPV6
+        return rule.has_matched and not is_specific and (rule.verdict is Verdict.DROP or bool(rule.jump))
+
+
+@lru_cache
+def _spread_samples(traffic: Traffic) -> list[Traffic]:
+    """Return unmarked, unencrypted packets of this traffic, spread over the ports and the public addresses."""
+    samples = []
+    for quarter in range(4):
+        port = quarter << 14 | 0x1357
+        address = bytes((port >> 8, 1, 1, 1)) if traffic.version == 4 else bytes((0x20 + 4 * quarter, *[1] * 15))
+        addressed = traffic._replace(source=traffic.source or address, destination=traffic.destination or address)
+        samples.append(addressed._replace(port=port, source_port=port, mark=0, has_ipsec=False))
+    return samples
 
 
 def _matches(rule: Rule, traffic: Traffic) -> bool:

@@ -37,6 +37,10 @@ class Traffic(NamedTuple):
     source: bytes | None = None
     destination: bytes | None = None
     packet_type: int | None = None
+    source_port: int | None = None
+    # Of the packet and of its connection.
+    mark: int | None = None
+    has_ipsec: bool | None = None
 
 
 # Returns whether traffic matches, or None if some of its flows may.
@@ -66,7 +70,8 @@ class Rule:
 
     It `remembers` if it writes what other rules can read, such as a set of banned addresses. With `tests_link`, it
     depends on a MAC address or a bridge port. It `excepts_interface` if it matches all interfaces but some, as
-    `! -o wg0` does; loopback, which forwards nothing, does not count.
+    `! -o wg0` does; loopback, which forwards nothing, does not count. It `selects_few` if it looks for listed hosts,
+    excessive rates or unusual headers. It `has_matched` if its counter is above zero.
     """
 
     name: str
@@ -81,6 +86,8 @@ class Rule:
     may_untrack: bool = False
     tests_link: bool = False
     excepts_interface: bool = False
+    selects_few: bool = False
+    has_matched: bool = False
 
     def require(self, attribute: str, test: Callable[..., bool], *, inverted: bool = False) -> None:
         """Add a condition on a field of `Traffic`. `inverted` says that the test excludes the values that it names."""

@@ -17,16 +17,21 @@ from weave_py.bridge.packet_rules.model import Rule, Traffic, Verdict
 _FLAGS = "flags"
 _META_FIELDS = {
     1: "ethertype", 4: "input_index", 5: "output_index", 6: "input", 7: "output", 15: "version",
-    16: "protocol", 19: "packet_type",
+    16: "protocol", 19: "packet_type", 3: "mark", 25: "has_ipsec",
 }  # fmt: skip
 _PER_PACKET_META = {0: "length", 20: "cpu", 24: "random"}
 # A checkpoint also has another priority and packet type.
 _LINK_META = (2, 19)
-_CT_STATE = 0
+_CT_FIELDS = {0: "state", 3: "mark"}
 _PER_PACKET_CT = {5: "ct expiration", 14: "ct packets", 15: "ct bytes", 16: "ct avgpkt"}
 _LINK_LAYER, _NETWORK, _TRANSPORT = 0, 1, 2
 # By base, offset and size.
-_PAYLOAD_FIELDS = {(_LINK_LAYER, 12, 2): "ethertype", (_TRANSPORT, 2, 2): "port", (_TRANSPORT, 13, 1): _FLAGS}
+_PAYLOAD_FIELDS = {
+    (_LINK_LAYER, 12, 2): "ethertype",
+    (_TRANSPORT, 0, 2): "source_port",
+    (_TRANSPORT, 2, 2): "port",
+    (_TRANSPORT, 13, 1): _FLAGS,
+}
 # By IP version: the protocol's offset, and the bytes that a flow shares (also the fragment field and the addresses).
 _PROTOCOL_OFFSETS = {4: 9, 6: 6}
 _SHARED_IP_BYTES = {4: frozenset((6, 7, 9, *range(12, 20))), 6: frozenset((6, *range(8, 40)))}
@@ -38,9 +43,9 @@ _ENCODERS: dict[str, Callable[..., bytes]] = {
     "ethertype": {4: b"\x08\x00", 6: b"\x86\xdd"}.__getitem__,
     "version": {4: b"\x02", 6: b"\x0a"}.__getitem__,
     **dict.fromkeys(("input_index", "output_index"), lambda index: index.to_bytes(4, sys.byteorder)),
-    **dict.fromkeys(("protocol", "packet_type"), lambda number: bytes((number,))),
-    "state": lambda state: state.to_bytes(4, sys.byteorder),
-    "port": lambda port: port.to_bytes(2, "big"),
+    **dict.fromkeys(("protocol", "packet_type", "has_ipsec"), lambda number: bytes((number,))),
+    **dict.fromkeys(("state", "mark"), lambda bits: bits.to_bytes(4, sys.byteorder)),
+    **dict.fromkeys(("port", "source_port"), lambda port: port.to_bytes(2, "big")),
     **dict.fromkeys(("input", "output"), lambda name: name.encode().ljust(16, b"\0")),
     **dict.fromkeys(("source", "destination"), bytes),
     _FLAGS: lambda flags: bytes((flags,)),
@@ -58,6 +63,7 @@ _PER_PACKET_OBJECTS = {_QUOTA_OBJECT: "quota", _LIMIT_OBJECT: "limit"}
 _FLOW_LOADS = frozenset(("byteorder", "fib", "hash", "rt", "socket", "xfrm", "tunnel"))
 _FLOW_TESTS = frozenset(("connlimit",))
 _FLOW_ACTIONS = frozenset(("notrack", "tproxy"))
+_SELECTIVE = frozenset(("connlimit", "dynset", "exthdr", "limit"))
 _OBSERVERS = frozenset(("counter", "log", "last"))
 # Any other expression may have an effect of its own.
 _PER_PACKET_TESTS = frozenset(("quota", "numgen"))
@@ -107,6 +113,7 @@ class _RuleParser:
 
     def add_expression(self, kind: str, options: Attributes) -> None:
         rule = self.rule
+        rule.selects_few |= kind in _SELECTIVE
         if handler := getattr(self, f"_add_{kind}", None):
             handler(options)
         elif kind in _FLOW_LOADS:
@@ -116,6 +123,7 @@ class _RuleParser:
         elif kind in _OBSERVERS:
             rule.counts = True
             rule.logs |= kind == "log"
+            rule.has_matched |= kind == "counter" and bool(decode_be(options.get(2)))
         elif kind == "reject":
             rule.verdict = Verdict.DROP
         elif kind in _FLOW_ACTIONS:
@@ -183,7 +191,7 @@ class _RuleParser:
     def _add_ct(self, options: Attributes) -> None:
         key = decode_be(options[2])
         if 1 in options:
-            self._load("state" if key == _CT_STATE else "", _PER_PACKET_CT.get(key, ""))
+            self._load(_CT_FIELDS.get(key, ""), _PER_PACKET_CT.get(key, ""))
         else:
             self.rule.alters = True
 
@@ -241,6 +249,7 @@ class _RuleParser:
     def _add_lookup(self, options: Attributes) -> None:
         name = decode_string(options[1])
         self._add_element_state(self._sets.read_expressions(name))
+        self.rule.selects_few |= not name.startswith("__set")
         # A named set may be large, and rules can change it without a new generation.
         entries = self._sets.list_entries(name) if self._field and name.startswith("__set") else None
         inverted = bool(decode_be(options.get(5)))

@@ -26,6 +26,7 @@ _PER_PACKET_TESTS = frozenset((
 ))  # fmt: skip
 # A set can hold MAC addresses and ports, but sets of IP addresses are too common to count.
 _LINK_MATCHES = frozenset(("mac", "physdev", "pkttype"))
+_SELECTIVE_MATCHES = frozenset(("connlimit", "frag", "hashlimit", "hbh", "mac", "recent", "rt", "set", "tcpmss"))
 _COUNTING_TARGETS = frozenset(("LOG", "NFLOG", "TRACE", "AUDIT"))
 _VERDICTS = {"ACCEPT": Verdict.ACCEPT, "DROP": Verdict.DROP, "REJECT": Verdict.DROP}
 # A cached flow keeps their result, or is not learned because of it.
@@ -40,20 +41,22 @@ _NAT_STATES = 0xC0
 _UNTRACKED_STATE = 0x100
 # struct xt_tcp: the ports, the option, the flags' mask and value, and what is inverted. xt_udp has only the ports.
 _TCP, _UDP = struct.Struct("=4H4B"), struct.Struct("=4HB")
-_INVERTS_PORT, _INVERTS_FLAGS = 2, 4
+_INVERTS_SOURCE_PORT, _INVERTS_PORT, _INVERTS_FLAGS = 1, 2, 4
 # struct xt_multiport_v1: the direction, the count, the ports, which of them begin a range, and whether it is inverted.
-_MULTIPORT, _MULTIPORT_DESTINATION = struct.Struct("=BB30s15s?"), 1
+_MULTIPORT, _MULTIPORT_FIELDS = struct.Struct("=BB30s15s?"), {0: "source_port", 1: "port"}
 # struct xt_set_info_match_v4: the operators that compare an element's packets and bytes.
 _SET_COUNTERS = struct.Struct("=16xB15xB")
 # struct xt_hashlimit_mtinfo2 and 3: the mode, and its bit for `--hashlimit-above`.
 _HASHLIMIT, _HASHLIMIT_ABOVE = struct.Struct("=272xI"), 1 << 4
+# struct xt_mark_mtinfo1 and xt_connmark_mtinfo1: the value, the mask, and whether it is inverted.
+_MARK = struct.Struct("=II?")
+# struct xt_policy_info: the flags, and their bit for `--pol none`.
+_POLICY, _POLICY_NONE = struct.Struct("=304xH"), 4
 # The field and the bits by which the struct of a match says that it is inverted.
 _INVERSIONS = {
     "addrtype": (slice(4, 8), 3),
-    "connmark": (slice(8, 9), 1),
     "conntrack": (slice(148, 150), 0xFFFF),
     "iprange": (slice(64, 65), 0x30),
-    "mark": (slice(8, 9), 1),
     "physdev": (slice(64, 65), 0xFF),
     "set": (slice(3, 4), 1),
 }
@@ -85,13 +88,23 @@ def _add_match(rule: Rule, name: str) -> None:
         rule.remembers |= name not in _PER_PACKET_TESTS
     rule.remembers |= name == "connlabel"
     rule.tests_link |= name in _LINK_MATCHES
+    rule.selects_few |= name in _SELECTIVE_MATCHES
 
 
-def _require_ports(rule: Rule, ranges: Sequence[Sequence[int]], inverted: bool) -> None:
+def _require_ports(rule: Rule, field: str, ranges: Sequence[Sequence[int]], inverted: bool) -> None:
     if ranges != [_ALL_PORTS]:
         rule.require(
-            "port", lambda port: any(span[0] <= port <= span[-1] for span in ranges) != inverted, inverted=inverted
+            field, lambda port: any(span[0] <= port <= span[-1] for span in ranges) != inverted, inverted=inverted
         )
+
+
+def _require_mark(rule: Rule, value: int, mask: int, inverted: bool) -> None:
+    # To exclude the mark 0 is to select a few packets.
+    rule.require("mark", lambda mark: (mark & mask == value) != inverted, inverted=inverted and value != 0)
+
+
+def _require_ipsec(rule: Rule, wanted: bool) -> None:
+    rule.require("has_ipsec", lambda has_ipsec: has_ipsec == wanted)
 
 
 def _require_flags(rule: Rule, mask: int, value: int, inverted: bool) -> None:
@@ -115,18 +128,22 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
             return _require_states(rule, states, bool(inverted & _CONNTRACK_STATE))
     elif name in _PROTOCOLS and len(options) >= (layout := _TCP if name == "tcp" else _UDP).size:
         first_source, last_source, first, last, *tcp, inverted = layout.unpack_from(options)
-        _require_ports(rule, [(first, last)], bool(inverted & _INVERTS_PORT))
+        _require_ports(rule, "port", [(first, last)], bool(inverted & _INVERTS_PORT))
         if any(tcp[1:]):
             _require_flags(rule, tcp[1], tcp[2], bool(inverted & _INVERTS_FLAGS))
         if any(tcp[:1]):
             rule.per_packet = "a TCP option"
-        if (first_source, last_source) == _ALL_PORTS:
-            return None
+        return _require_ports(rule, "source_port", [(first_source, last_source)], bool(inverted & _INVERTS_SOURCE_PORT))
+    elif name in ("mark", "connmark") and len(options) >= _MARK.size:
+        return _require_mark(rule, *_MARK.unpack_from(options))
+    elif name == "policy" and len(options) >= _POLICY.size:
+        return _require_ipsec(rule, not _POLICY.unpack_from(options)[0] & _POLICY_NONE)
     elif name == "multiport" and len(options) >= _MULTIPORT.size:
         direction, count, packed, begins_range, inverted = _MULTIPORT.unpack_from(options)
         ports = struct.unpack("=15H", packed)[:count]
-        if direction == _MULTIPORT_DESTINATION:
-            return _require_ports(rule, [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))], inverted)
+        if direction in _MULTIPORT_FIELDS:
+            ranges = [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))]
+            return _require_ports(rule, _MULTIPORT_FIELDS[direction], ranges, inverted)
     elif name == "set" and len(options) >= _SET_COUNTERS.size and any(_SET_COUNTERS.unpack_from(options)):
         rule.per_packet = "the counters of a set"
     elif name == "hashlimit" and len(options) >= _HASHLIMIT.size:
@@ -145,13 +162,16 @@ def parse_table(listing: str, description: str) -> tuple[dict[str, Verdict], dic
     chains: dict[str, list[Rule]] = {}
     for words in split_commands(listing):
         match words:
-            case ["-P", chain, policy]:
+            case ["-P", chain, policy, *_]:
                 policies[chain], chains[chain] = _VERDICTS[policy], []
             case ["-N", chain]:
                 chains[chain] = []
             case ["-A", chain, *options]:
                 chains[chain].append(rule := Rule(f"{description} {' '.join(words)}", counts=True))
-                for option, values, inverted in _group_options(options):
+                grouped = _group_options(options)
+                # The counters, which `-v` adds.
+                rule.has_matched = any(option == "-c" and values != ["0", "0"] for option, values, _ in grouped)
+                for option, values, inverted in grouped:
                     if option in ("-j", "-g") and values:
                         _add_jump(rule, values[0], is_chain=values[0] in chains, is_goto=option == "-g")
                         break
@@ -208,8 +228,14 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             rule.require(field, lambda packed: (ip_address(packed) in network) != inverted, inverted=inverted)
         case "--ctstate" | "--state", [names] if "NAT" not in names:
             _require_states(rule, sum(_STATES.get(name, 0) for name in names.split(",")), inverted)
-        case "--dport" | "--dports", [ports] if ports.replace(",", "").replace(":", "").isdecimal():
-            _require_ports(rule, [tuple(map(int, span.split(":"))) for span in ports.split(",")], inverted)
+        case "--dport" | "--dports" | "--sport" | "--sports", [ports] if re.fullmatch("[0-9,:]+", ports):
+            field = "port" if option.startswith("--d") else "source_port"
+            _require_ports(rule, field, [tuple(map(int, span.split(":"))) for span in ports.split(",")], inverted)
+        case "--mark", [text]:
+            mark, _, bits = text.partition("/")
+            _require_mark(rule, int(mark, 0), int(bits or "0xffffffff", 0), inverted)
+        case "--pol", [name]:
+            _require_ipsec(rule, name != "none")
         case "--tcp-flags", [_, _]:
             mask, value = (sum(_FLAG_BITS.get(name, 0) for name in names.split(",")) for names in values)
             _require_flags(rule, mask, value, inverted)
@@ -217,10 +243,12 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             rule.per_packet = "a TCP option"
         case _ if option.startswith(("--packets-", "--bytes-")):
             rule.per_packet = "the counters of a set"
-        case _ if option.startswith(("--comment", "--limit", "--hashlimit")) and option != "--hashlimit-above":
+        case _ if (
+            option.startswith(("-c", "--comment", "--dir", "--limit", "--hashlimit")) and option != "--hashlimit-above"
+        ):
             pass
         case _:
-            # To exclude the usual segment sizes or the mark 0 is to select a few packets.
+            # To exclude the usual segment sizes or a value of 0 is to select a few packets.
             names_usual = option == "--mss" or any(value.partition("/")[0] == "0x0" for value in values)
             rule.require_unknown(inverted=inverted and not names_usual)
 

@@ -1,5 +1,7 @@
 """The place of the accept rules on a node of Kubernetes, and the report of rules that cut off pods."""
 
+import socket
+
 import pytest
 
 from tests.namespaces import namespace, run, within
@@ -48,6 +50,12 @@ class Node:
             self.change(f"-A FORWARD {rule}")
             self.ensure()
         return self.list_places()
+
+    def set_counters(self, packets):
+        """Some versions of ip6tables-nft ignore these values."""
+        script = f'echo "$1" | {self.program}-restore --counters'
+        saved = run("ip", "netns", "exec", self.host, f"{self.program}-save")
+        run("ip", "netns", "exec", self.host, "sh", "-c", script, "sh", saved.replace("\n-A", f"\n[{packets}:0] -A"))
 
     def list_places(self):
         assert not self.ensure()
@@ -115,6 +123,11 @@ def test_doctor_names_a_rule_that_cuts_off_pods_and_its_remedy_works(node):
         (["-i eth0 -j DROP"], ["replies"]),
         (["-d {pods} -j DROP"], ["between", "replies"]),
         (["-i weave -p udp -j DROP"], ["between", "to the outside"]),
+        (["-m mark --mark 0 -j DROP"], ["between", "to the outside", "replies"]),
+        (["-m connmark --mark 0/0xff -j LOG-AND-DROP"], ["between", "to the outside", "replies"]),
+        (["-m policy --dir in --pol none -j REJECT"], ["between", "to the outside", "replies"]),
+        (["-p tcp --dport 1:65535 -j REJECT"], ["between", "to the outside", "replies"]),
+        (["-i weave -p udp -m multiport --sports 53,1024:65535 -j DROP"], ["between", "to the outside"]),
         (["-j DOCKER-USER"], ["between", "to the outside", "replies"]),
     ):
         assert node.write_chain([*rules, "-j REJECT"])[0] == len(rules), rules
@@ -122,6 +135,48 @@ def test_doctor_names_a_rule_that_cuts_off_pods_and_its_remedy_works(node):
             assert finding.what.startswith("rule 1 of ") and kind in finding.what
             node.change(finding.remedy.partition(", with ")[2].split(maxsplit=1)[1])
         assert node.list_findings() == []
+
+
+def test_rule_that_cannot_be_judged_is_named_once_it_has_dropped_packets(node):
+    def send_datagram():
+        family, address = (socket.AF_INET6, "::1") if "6" in node.program else (socket.AF_INET, "127.0.0.1")
+        with socket.socket(family, socket.SOCK_DGRAM) as sender, pytest.raises(PermissionError):
+            sender.sendto(b"", (address, 9))
+
+    run("ip", "-n", node.host, "link", "set", "lo", "up")
+    node.change("-A OUTPUT -p udp -j EMPTY")
+    for rule in ("-m length --length 20:9000 -j DROP", "-m addrtype --src-type LOCAL -j LOG-AND-DROP"):
+        node.change("-F EMPTY")
+        node.change(f"-A EMPTY {rule}")
+        assert node.write_chain([NO_MAIL, "-j EMPTY"]) == [2, 3] and node.list_findings() == []
+        within(node.host, send_datagram)
+        texts = [finding.what for finding in node.list_findings()]
+        assert len(texts) == 3 and all(text.startswith("rule 2 of ") and "may drop" in text for text in texts)
+
+
+def test_selective_rules_are_not_named_although_they_have_dropped_packets(node):
+    matches = (
+        "-m mark --mark 0x8000/0x8000",
+        "-m policy --dir in --pol ipsec",
+        "-p udp --sport 137:139",
+        "-p tcp --dport 22 -m length --length 20:9000",
+        "-i docker0 -m addrtype --src-type UNICAST",
+    )
+    node.write_chain([f"{match} -j DROP" for match in matches])
+    node.set_counters(5)
+    assert node.list_findings() == []
+
+
+@pytest.mark.parametrize("node", ["iptables-nft"], indirect=True)
+@pytest.mark.parametrize("match", ["meta mark 0", "tcp dport 1-65535", "meta length > 20 counter packets 1 bytes 60"])
+def test_rule_in_another_table_that_cuts_off_pods_is_named_and_its_remedy_works(node, match):
+    inside = ("ip", "netns", "exec", node.host)
+    chain = f"type filter hook forward priority 0; tcp dport 25 drop; {match} drop;"
+    run(*inside, "nft", f"table inet theirs {{ chain through {{ {chain} }}; }}")
+    (finding,) = node.list_findings()
+    assert "inet theirs through may drop" in finding.what and "handle 3" in finding.remedy
+    run(*inside, "sh", "-c", finding.remedy.partition(", with ")[2])
+    assert node.list_findings() == []
 
 
 def test_doctor_names_a_closing_rule_that_contains_other_drops(node):
@@ -199,6 +254,7 @@ def test_place_and_findings_in_real_rulesets(node):
             lines += [f"-A {chain} {rule.removeprefix(NAMED)}" for rule in rules if rule != OURS]
         network = "2001:db8::/64" if "6" in node.program else "192.0.2.0/24"
         restore(node.host, node.program, "\n".join(["*filter", *lines, "COMMIT", ""]).replace("NETWORK", network))
+        node.set_counters(5)
         assert node.ensure(), name
         place = forward.index(OURS)
         assert node.list_places() == [place, place + 1], name
