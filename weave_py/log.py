@@ -147,6 +147,11 @@ def _on_sighup(file: LogFile | None) -> None:
     os.write(2, f"{Formatter().format(record)}\n".encode())
 
 
+def find_default_log() -> Path:
+    """The router's log, unless `--log-file` names another."""
+    return Path(os.environ.get("WEAVE_LOG_DIR", "/var/log/weave"), "weaver.log")
+
+
 def configure_logging(level: str) -> logging.Logger:
     """Set up the program's logger, which writes to stderr."""
     path = os.environ.get(FILE_VARIABLE)

@@ -18,7 +18,7 @@ from weave_py.config.hide_argv import hide_argument
 from weave_py.console.client import CliError, build_path, call_router, find_api_address, is_router_running
 from weave_py.console.terminal import print_hint
 from weave_py.console.timing import TIMING
-from weave_py.log import FILE_VARIABLE
+from weave_py.log import FILE_VARIABLE, find_default_log
 from weave_py.runtime.router_process import is_router_process
 
 if TYPE_CHECKING:
@@ -43,11 +43,6 @@ _MAX_REASON_LINES = 5
 def get_run_dir() -> Path:
     """The directory with the router's pid file and socket."""
     return Path(os.environ.get("WEAVE_RUN_DIR", "/run/weave"))
-
-
-def find_default_log() -> Path:
-    """The router's log, unless `--log-file` names another."""
-    return Path(os.environ.get("WEAVE_LOG_DIR", "/var/log/weave"), "weaver.log")
 
 
 def launch(
@@ -97,6 +92,7 @@ def _explain_write_error(error: OSError) -> CliError:
 
 
 def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *, replacing: bool) -> int:
+    from weave_py.store.last_start import keep_record
     from weave_py.store.store import default_prefix
 
     address, previous_pid = flags.http_address, _read_router_pid()
@@ -109,6 +105,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
         environment["WEAVE_REPLACE"] = "1"
     else:
         _forget_previous_peers(db_prefix)
+    keep_record(db_prefix, previous_start)
     resume = ["--resume"] if replacing and not flags.operands else []
     process, log_offset = _spawn_router([*flags.arguments, *resume], environment, log_path)
 
@@ -137,7 +134,7 @@ def _start_router(flags: "Flags", environment: dict[str, str], log_path: Path, *
 
 def _check_replaceable(db_prefix: str, address: str) -> None:
     """Raise CliError unless the running router has locked this state, since that is how the new one finds it."""
-    from weave_py.cli.earlier_start import find_encrypted_weave_net, is_locked
+    from weave_py.daemon.earlier_start import find_encrypted_weave_net, is_locked
 
     if is_locked(f"{db_prefix}data.db"):
         password = " with its password" if find_encrypted_weave_net(db_prefix, address) else ""
@@ -153,8 +150,8 @@ def _check_previous_start(
     flags: "Flags", environment: Mapping[str, str], db_prefix: str, log_path: Path
 ) -> "StartRecord | None":
     """Return the previous start. Raises CliError if its password was lost."""
-    from weave_py.cli.earlier_start import find_previous_start
     from weave_py.config.settings import SettingsError
+    from weave_py.daemon.earlier_start import find_previous_start
     from weave_py.store import last_start
 
     previous = find_previous_start(db_prefix, log_path, find_default_log())
@@ -162,20 +159,15 @@ def _check_previous_start(
     try:
         if not last_start.verify_encryption(flags, db_prefix, previous, has_password=has_password):
             print(f"WARNING: {last_start.UNVERIFIED}: {last_start.UNVERIFIED_REMEDY}.", file=sys.stderr)
-        # Once this launch has opened the state, the log no longer counts as that of the last start.
-        if previous is not None and previous != last_start.read_record(db_prefix):
-            last_start.write_record(db_prefix, previous)
     except SettingsError as error:
         raise CliError(f"weave launch: {error}") from None
-    except OSError as error:
-        print(f"WARNING: {_explain_write_error(error)}. The previous settings are not recorded.", file=sys.stderr)
     return previous
 
 
 def _print_differences(previous: "StartRecord | None", db_prefix: str) -> None:
-    from weave_py.store.last_start import list_differences, read_record
+    from weave_py.store.last_start import is_record_current, list_differences, read_record
 
-    current = read_record(db_prefix)
+    current = read_record(db_prefix) if is_record_current(db_prefix) else None
     if previous is not None and current is not None and (lines := list(list_differences(previous, current))):
         print(*(f"WARNING: {line}." for line in lines), sep="\n", file=sys.stderr)
         print_hint("Flags and variables count for one launch. Settings in /etc/default/weave count for all.")

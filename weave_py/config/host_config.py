@@ -11,7 +11,6 @@ import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from itertools import islice, pairwise
 from pathlib import Path
 
@@ -192,8 +191,14 @@ def _mentions_password(assignment: Statement) -> bool:
     # A stray character splits the word in two.
     candidates = [*words, *map("".join, pairwise(words))]
     has_stem = any(re.search("passw(?:[dor]|$)", word) for word in words)
-    is_spelt = has_stem or get_close_matches("password", candidates, cutoff=0.8)
-    return bool(is_spelt or _PASSWORD_SYNONYMS.intersection(assignment.name.lower().split("_")))
+    if has_stem or _PASSWORD_SYNONYMS.intersection(assignment.name.lower().split("_")):
+        return True
+    # A close match has six letters of the word. Few files have one, and the import would delay each start.
+    if not any(sum(letter in word for letter in "password") >= 6 for word in candidates):
+        return False
+    from difflib import get_close_matches
+
+    return bool(get_close_matches("password", candidates, cutoff=0.8))
 
 
 def _exports_variables(line: str, variables: Mapping[str, str]) -> bool:

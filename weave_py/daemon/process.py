@@ -44,6 +44,7 @@ from weave_py.links.datapaths import setup as datapath_setup
 from weave_py.log import format_options_line
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.supervisor import Supervisor
+from weave_py.store.last_start import StartRecord, keep_record
 from weave_py.store.passwords import PasswordFile
 from weave_py.store.store import Store, StoreError
 
@@ -59,12 +60,13 @@ def run_router(
     preloaded: LoadedPrograms | None = None,
     passwords: PasswordFile | None = None,
     tap: int | None = None,
+    previous: StartRecord | None = None,
     is_unverified: bool = False,
 ) -> int:
     """Run a router, and exit the process when it stops. If it cannot start, log the reason and return the exit code.
 
     `store` and `passwords` are its state, if the caller has opened them. `preloaded` is the result of `preload`, and
-    `tap` that of `lock_host`. `is_unverified` goes into the `StartRecord`.
+    `tap` that of `lock_host`. `previous` is the start before this one, and `is_unverified` goes into this one's record.
     """
     gc.set_threshold(_OBJECTS_PER_COLLECTION)
     log.info("%s", format_options_line(dict(settings.given)))
@@ -75,6 +77,7 @@ def run_router(
             if isinstance(problem, str):
                 raise StartError(problem)
         store = store or open_store(settings, log)
+        keep_record(store.path.removesuffix("data.sqlite"), previous)
         tap = lock_host() if tap is None else tap
         features = _prepare_features(settings, create_cluster)
         own_addresses = find_own_addresses(settings, store)
@@ -95,7 +98,7 @@ def run_router(
         peers = choose_peers(settings, store, log)
         await_port(settings.host, settings.port)
         if create_cluster is None:
-            record_start(settings, store, log, is_unverified=is_unverified)
+            record_start(settings, store, log, previous, is_unverified=is_unverified)
         passwords = passwords or PasswordFile(store.path, settings.passwords)
         prepared = Prepared(name, store, passwords, peers, host, create_cluster is not None, features, own_addresses)
         uvloop.run(_run_daemon(settings, prepared, log))

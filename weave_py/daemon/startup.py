@@ -138,19 +138,22 @@ def store_presumed_addresses(store: Store, own: Mapping[IPv4Address, bool]) -> N
         store.set_adopted_addresses(store.adopted_addresses() | presumed)
 
 
-def record_start(settings: Settings, store: Store, log: logging.Logger, *, is_unverified: bool) -> None:
+def record_start(
+    settings: Settings,
+    store: Store,
+    log: logging.Logger,
+    previous: last_start.StartRecord | None = None,
+    *,
+    is_unverified: bool,
+) -> None:
     """Log the settings that differ from the previous start, and record them for the next."""
     prefix = store.path.removesuffix("data.sqlite")
-    previous = last_start.read_record(prefix)
     current = last_start.describe_start(settings, previous)._replace(is_unverified=is_unverified)
     current = current.dismiss_links(read_last_links(store.file.rows))
     for line in last_start.list_differences(previous or current, current):
         log.info("Changed since the previous start: %s", line)
     try:
-        if current == previous:
-            last_start.renew_record(prefix)
-        else:
-            last_start.write_record(prefix, current)
+        last_start.write_record(prefix, current)
     except OSError as error:
         log.error("unable to record the settings beside %s: %s", store.path, error.strerror)
 

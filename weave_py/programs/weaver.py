@@ -32,7 +32,7 @@ def _run_command(arguments: list[str]) -> int:
     from weave_py.config.hide_argv import hide_argument
     from weave_py.config.host_config import ConfigError
     from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
-    from weave_py.log import configure_logging
+    from weave_py.log import configure_logging, find_default_log
 
     try:
         flags = Flags(arguments)
@@ -71,9 +71,8 @@ def _run_command(arguments: list[str]) -> int:
     # Imported late, so that --help and errors in flags are shown at once.
     from linux.errors import HostError
     from mesh.base.names import format_peer_name
-    from weave_py.cli.earlier_start import find_encrypted_weave_net, find_previous_start
-    from weave_py.cli.launch import find_default_log
     from weave_py.daemon import process, startup
+    from weave_py.daemon.earlier_start import find_encrypted_weave_net, find_previous_start
     from weave_py.store import last_start
     from weave_py.store.store import default_prefix
 
@@ -105,11 +104,13 @@ def _run_command(arguments: list[str]) -> int:
         try:
             await_previous_router(prefix, log, terminate=True)
             with lock_weave_net_state(f"{prefix}data.db", log):
-                return process.run_router(settings, log, preloaded=preloaded, is_unverified=not is_verified)
+                return process.run_router(
+                    settings, log, preloaded=preloaded, previous=previous, is_unverified=not is_verified
+                )
         except HostError as error:
             log.critical("%s", error)
             return 1
-    return process.run_router(settings, log, is_unverified=not is_verified)
+    return process.run_router(settings, log, previous=previous, is_unverified=not is_verified)
 
 
 if __name__ == "__main__":

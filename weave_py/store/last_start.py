@@ -3,6 +3,7 @@
 The record is a file beside the state, because it must be read while the router that is being replaced locks the state.
 """
 
+import contextlib
 import hashlib
 import json
 import os
@@ -26,6 +27,7 @@ class Encryption(StrEnum):
     OFF = "off"
     OPTIONAL = "optional"
     ON = "on"
+    UNKNOWN = "unknown"
 
 
 class StartRecord(NamedTuple):
@@ -33,18 +35,29 @@ class StartRecord(NamedTuple):
 
     `dismissed_link` identifies, by its time, the last event of an encrypted link before a start without a password.
     `is_unverified` means that this start had no password, and that the one before it is unknown.
+    `was_encrypted` means that this start was an earlier release's, and followed an encrypted one.
     """
 
-    flags: Mapping[str, str]
+    flags: Mapping[str, str] | None
     encryption: Encryption
     peers: str | None = None
     password: str | None = None
     dismissed_link: float | None = None
     is_unverified: bool = False
+    was_encrypted: bool = False
+
+    @property
+    def has_password(self) -> bool:
+        return self.encryption in (Encryption.ON, Encryption.OPTIONAL)
+
+    @property
+    def needs_password(self) -> bool:
+        """Whether the next start is refused without one."""
+        return self.encryption is Encryption.ON or self.was_encrypted
 
     def dismiss_links(self, links: LastLinks) -> "StartRecord":
-        """Return this record with a note that these links say nothing about its start, if that was unencrypted."""
-        return self._replace(dismissed_link=links.encrypted_at) if self.encryption is Encryption.OFF else self
+        """Return this record with a note that these links say nothing about its start, unless it had a password."""
+        return self if self.has_password else self._replace(dismissed_link=links.encrypted_at)
 
 
 def describe_flags(flags: Flags, *, has_password: bool) -> StartRecord:
@@ -62,30 +75,40 @@ def describe_start(settings: Settings, previous: StartRecord | None) -> StartRec
 
 
 def list_differences(previous: StartRecord, current: StartRecord) -> Iterator[str]:
-    """Yield a line for each setting that differs. A flag that is given with its default equals one that is not."""
+    """Yield a line for each setting that differs, or of which that is unknown."""
     if previous.encryption != current.encryption:
         yield f"encryption was {previous.encryption} and is now {current.encryption}"
     if previous.password and current.password and previous.password != current.password:
         yield "the password differs from that of the previous start"
-    # Of a start that was inferred from the state, only the encryption is known.
-    for flag in FLAGS if previous != StartRecord({}, Encryption.ON) else ():
-        old, new = (record.flags.get(flag.name, str(flag.default)) for record in (previous, current))
+    elif previous.has_password and current.password and not previous.password:
+        yield "the password of the previous start is unknown, and may differ"
+    if previous.flags is not None and current.flags is not None:
+        yield from _compare_flags(previous.flags, current.flags)
+    elif current.flags is not None:
+        yield "the flags of the previous start are unknown, and may differ"
+    if current.peers is not None and previous.peers != current.peers:
+        old = "unknown" if previous.peers is None else previous.peers
+        yield f"the list of peers was {old or 'empty'} and is now {current.peers or 'empty'}"
+
+
+def _compare_flags(previous: Mapping[str, str], current: Mapping[str, str]) -> Iterator[str]:
+    """A flag that is given with its default equals one that is not."""
+    for flag in FLAGS:
+        old, new = (flags.get(flag.name, str(flag.default)) for flags in (previous, current))
         # `weave launch` and the unit add --detect-docker by themselves, which those of earlier releases did not.
-        if old != new and (flag is not Flags.detect_docker or flag.name in previous.flags):
+        if old != new and (flag is not Flags.detect_docker or flag.name in previous):
             # Such a default is a placeholder, as for the MTU.
             if flag.default_text and flag.default == "0":
-                old, new = (record.flags.get(flag.name, "") for record in (previous, current))
+                old, new = (flags.get(flag.name, "") for flags in (previous, current))
             yield f"{flag.name} was {old or 'not set'} and is now {new or 'not set'}"
-    if previous.peers is not None and current.peers is not None and previous.peers != current.peers:
-        yield f"the list of peers was {previous.peers or 'empty'} and is now {current.peers or 'empty'}"
 
 
 def verify_encryption(flags: Flags, prefix: str, previous: StartRecord | None, *, has_password: bool) -> bool:
     """Raise SettingsError if a start would open an encrypted mesh by accident. Returns False if that is unknown."""
     if has_password or flags.password_optional:
         return True
-    if previous is not None and previous.encryption is Encryption.ON:
-        source = previous.flags.get(Flags.password_file.name)
+    if previous is not None and previous.needs_password:
+        source = (previous.flags or {}).get(Flags.password_file.name)
         remedy = f"give {Flags.password_file.name} {source}" if source else f"set {Flags.password.variable}"
         raise SettingsError(
             f"{prefix}data.sqlite belongs to an encrypted mesh, but no password is given: {remedy}, "
@@ -104,32 +127,40 @@ def read_record(prefix: str) -> StartRecord | None:
         return None
     try:
         fields = json.loads(_get_path(prefix).read_bytes())
-        flags, encryption = dict(fields["flags"]), Encryption(fields["encryption"])
-        dismissed_link, is_unverified = fields.get("dismissed_link"), bool(fields.get("is_unverified"))
-        return StartRecord(flags, encryption, fields["peers"], fields["password"], dismissed_link, is_unverified)
+        record = StartRecord(**{name: fields[name] for name in StartRecord._fields if name in fields})
+        flags = None if record.flags is None else dict(record.flags)
+        return record._replace(flags=flags, encryption=Encryption(record.encryption))
     except FileNotFoundError:
         return None
     except (OSError, ValueError, KeyError, TypeError):
-        return StartRecord({}, Encryption.ON)
+        return StartRecord(None, Encryption.ON)
 
 
 def write_record(prefix: str, record: StartRecord) -> None:
-    """Write the record durably, readable only by root. Raises OSError."""
-    # A fixed name that begins with the state file's, so that a leftover is removed with the state.
-    temporary = f"{_get_path(prefix)}.new"
-    write_new(temporary, json.dumps(record._asdict()).encode())
-    rename_durably(temporary, _get_path(prefix))
+    """Make this the current record, readable only by root. An unchanged one needs no disk space. Raises OSError."""
+    if record != read_record(prefix):
+        # A fixed name that begins with the state file's, so that a leftover is removed with the state.
+        temporary = f"{_get_path(prefix)}.new"
+        write_new(temporary, json.dumps(record._asdict()).encode())
+        rename_durably(temporary, _get_path(prefix))
+    # Every release writes the lock file when it opens the state. Equal times hold even if the clock is set back.
+    with contextlib.suppress(FileNotFoundError):
+        opened_at = os.stat(f"{prefix}data.lock").st_mtime_ns
+        os.utime(_get_path(prefix), ns=(opened_at, opened_at))
 
 
-def renew_record(prefix: str) -> None:
-    """Note that the record also describes the present start. Needs no room on the disk. Raises OSError."""
-    os.utime(_get_path(prefix))
+def keep_record(prefix: str, previous: StartRecord | None) -> None:
+    """Record the previous start after opening the state, which has outdated the evidence of it."""
+    # The router reports the same error when it records its own start.
+    with contextlib.suppress(OSError):
+        if previous is not None:
+            write_record(prefix, previous)
 
 
 def is_record_current(prefix: str) -> bool:
-    """Return whether nothing has opened the state since the record was written or renewed."""
+    """Return whether nothing has opened the state since the record was written."""
     try:
-        return os.path.getmtime(_get_path(prefix)) >= os.path.getmtime(f"{prefix}data.lock")
+        return os.path.getmtime(_get_path(prefix)) == os.path.getmtime(f"{prefix}data.lock")
     except OSError:
         return False
 

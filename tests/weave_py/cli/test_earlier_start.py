@@ -12,9 +12,9 @@ import pytest
 
 from linux.errors import HostError
 from tests.disks import fill, small_disk
-from weave_py.cli.earlier_start import find_previous_start
 from weave_py.config.settings import Settings
 from weave_py.daemon import startup
+from weave_py.daemon.earlier_start import find_previous_start
 from weave_py.store import weave_net
 from weave_py.store.events import EventTable, StoredEvent
 from weave_py.store.last_start import Encryption, StartRecord, list_differences, read_record, verify_encryption

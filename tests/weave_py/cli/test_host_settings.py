@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
 
@@ -11,9 +12,9 @@ from lab.releases import EARLY_BUILD, FAST_PATH_BUILD, FINAL_BUILD, list_build_v
 from lab.router import wait_until
 from tests.namespaces import run
 from tests.releases import require_release
-from weave_py.cli.earlier_start import find_previous_start
 from weave_py.cli.launch import find_db_prefix
 from weave_py.cli.launch_flags import RouterCommand
+from weave_py.daemon.earlier_start import find_previous_start
 
 OPEN = "open to unencrypted peers on a public address"
 
@@ -192,15 +193,55 @@ def test_launch_finds_the_state_at_a_relative_prefix(site):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("password", ["", "s3cret"])
-@pytest.mark.parametrize("flag", ["--replace", "--resume"])
-def test_launch_names_a_flag_that_was_set_during_a_rollback(site, flag, password):
+@pytest.mark.parametrize("flags", [["--replace"], []])
+def test_launch_names_what_was_set_during_a_rollback(site, flags, password):
     earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FINAL_BUILD)))
     assert site.launch(WEAVE_PASSWORD=password)[0] == 0
     site.weave("stop")
-    assert site.launch("--conn-limit=7", WEAVE_PASSWORD=password, **earlier)[0] == 0
-    if flag == "--resume":
+    assert site.launch("--conn-limit=7", "127.0.0.8", WEAVE_PASSWORD=password * 2, **earlier)[0] == 0
+    if not flags:
         site.weave("stop")
-    assert site.launch(flag, WEAVE_PASSWORD=password)[2] == "WARNING: --conn-limit was 7 and is now 200.\n"
+    expected = ["the password of the previous start is unknown, and may differ"] if password else []
+    expected += ["--conn-limit was 7 and is now 200", "the list of peers was 127.0.0.8 and is now 127.0.0.9"]
+    errors = site.launch(*flags, "127.0.0.9", WEAVE_PASSWORD=password)[2]
+    assert errors.splitlines() == [f"WARNING: {line}." for line in expected]
+    assert (
+        re.findall("Changed since the previous start: (.*)", (site.directory / "log/weaver.log").read_text())
+        == expected
+    )
+
+
+@pytest.mark.slow
+def test_unit_says_what_is_unknown_after_a_rollback_without_a_log(site):
+    earlier = dict(assignment.split("=", 1) for assignment in list_build_variables(require_release(FINAL_BUILD)))
+    assert site.launch("--conn-limit=7", WEAVE_PASSWORD="one")[0] == 0
+    site.weave("stop")
+    assert site.launch("127.0.0.8", WEAVE_PASSWORD="two", **earlier)[0] == 0
+    site.weave("stop")
+    weaver = ["ip", "netns", "exec", site.host, sys.executable, "-m", "weave_py.programs.weaver", "--no-dns"]
+    weaver += ["--http-addr=127.0.0.1:6784", f"--db-prefix={site.directory}/weave"]
+    environment = {**os.environ, "WEAVE_LOG_DIR": f"{site.directory}/journal"}
+    refused = subprocess.run(weaver, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    assert "belongs to an encrypted mesh" in refused.stderr
+    with subprocess.Popen(
+        weaver, env=environment | {"WEAVE_PASSWORD": "one"}, stderr=subprocess.PIPE, text=True
+    ) as router:
+        try:
+            wait_until("the router answers", lambda: site.weave("status")[0] == 0, 120)
+        finally:
+            router.terminate()
+        assert re.findall("Changed since the previous start: (.*)", router.communicate()[1]) == [
+            "encryption was unknown and is now on",
+            "the flags of the previous start are unknown, and may differ",
+            "the list of peers was 127.0.0.8 and is now empty",
+        ]
+
+
+def test_failed_launch_leaves_the_previous_start_known(site):
+    assert site.launch(WEAVE_PASSWORD="s3cret")[0] == 0
+    site.weave("stop")
+    assert "exited during its start" in site.launch("--weave-bridge=lo", WEAVE_PASSWORD="s3cret")[2]
+    assert site.launch(WEAVE_PASSWORD="s3cret")[::2] == (0, "")
 
 
 def test_replace_with_another_state_leaves_the_running_router_alone(site):

@@ -52,4 +52,4 @@ def test_start_and_restart_import_no_large_library(fast: bool, monkeypatch: pyte
             found = set(re.findall(r"(?m)^import time: .*\| +(\S+)$", router.log[begun:]))
             begun = len(router.log)
             assert "weave_py.runtime.daemon" in found
-            assert LATE & found == set()
+            assert {*LATE, "difflib", "weave_py.cli", "weave_py.console.terminal"} & found == set()

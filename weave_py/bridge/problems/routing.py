@@ -73,7 +73,7 @@ def find_peers_behind_bridge(host: CheckedHost) -> Iterator[Finding]:
     failed = [row for row in host.sections["Router"]["Connections"] or () if row["State"] in ("failed", "retrying")]
     if not failed or (link := get_link(host.bridge)) is None or (start := read_record(host.prefix)) is None:
         return
-    mark = parse_fwmark(start.flags.get(Flags.fwmark.name, ""))
+    mark = parse_fwmark((start.flags or {}).get(Flags.fwmark.name, ""))
     for row in failed:
         # A name that does not resolve has no route.
         with contextlib.suppress(ValueError), as_host_error("unable to look up routes"), Rtnetlink() as kernel:

@@ -1,14 +1,13 @@
 """Finds out how the previous router on a state was started, for `weave launch` and `weaver`.
 
-Releases until 0.2.0 write no record, so it is missing after an upgrade, and may be outdated after a rollback. The first
-of these decides:
+Releases until 0.2.0 write no record, so it is missing after an upgrade, and outdated after a rollback. The first of
+these decides:
 
-1. a record of an encrypted start;
-2. the router that runs on the state, or else a log of its start;
-3. an encrypted link in the stored events, unless the record shows that encryption became optional or ended after it;
-4. any other record;
-5. stored passwords, unless the last links were unencrypted.
+1. a current record, unless it is unencrypted and a later link in the stored events is not;
+2. the router that runs on the state, or else a log of its start, which show all but the password;
+3. the state, which shows the peers, and encryption by its last links or else by stored passwords.
 
+An outdated record of an encrypted start still demands a password, since a rollback may have lost that by accident.
 Unencrypted links do not prove an unencrypted mesh, since those in a trusted subnet look the same.
 """
 
@@ -48,23 +47,19 @@ def find_previous_start(prefix: str, *log_paths: Path) -> StartRecord | None:
     state, record = f"{prefix}data.sqlite", read_record(prefix)
     if not os.path.exists(state):
         return None
-    running = _observe(partial(_query_router, prefix))
-    observed = running or _observe(*(partial(_search_log, prefix, path) for path in {*log_paths}))
-    # The log is less exact than a record of the same start.
-    if record is not None and observed is not None and (running or not is_record_current(prefix)):
-        record = record._replace(flags=observed.flags)
-    if record is not None and record.encryption is Encryption.ON:
-        return record
     links = read_last_links(partial(query_read_only, state))
-    if observed is not None:
-        observed = observed._replace(peers=_describe_peers(prefix))
-        start = observed if record is None or observed.encryption is Encryption.ON else record
-        return start.dismiss_links(links)
     if record is None:
         is_encrypted = links.encrypted_at is not None if links.exist else _has_passwords(state)
     else:
-        is_encrypted = record.encryption is Encryption.OFF and links.encrypted_at not in (None, record.dismissed_link)
-    return StartRecord({}, Encryption.ON) if is_encrypted else record
+        is_encrypted = not record.has_password and links.encrypted_at not in (None, record.dismissed_link)
+        if is_record_current(prefix) and not is_encrypted:
+            return record
+    start = _observe(partial(_query_router, prefix), *(partial(_search_log, prefix, path) for path in {*log_paths}))
+    if start is None and record is None and not is_encrypted:
+        return None
+    start = start or StartRecord(None, Encryption.ON if is_encrypted else Encryption.UNKNOWN)
+    was_encrypted = record is not None and record.needs_password
+    return start._replace(peers=_describe_peers(prefix), was_encrypted=was_encrypted).dismiss_links(links)
 
 
 def is_locked(path: str) -> bool:
@@ -81,7 +76,7 @@ def find_encrypted_weave_net(prefix: str, address: str) -> StartRecord | None:
     """Return an encrypted start if Weave Net runs on the state at this prefix, and its API at `address` shows one."""
     with contextlib.suppress(CliError):
         if address and is_locked(f"{prefix}data.db") and _query_encryption(address):
-            return StartRecord({}, Encryption.ON)
+            return StartRecord(None, Encryption.ON)
     return None
 
 
