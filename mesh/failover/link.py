@@ -12,7 +12,7 @@ It reaches the peer only if that has the extension and the relay is its neighbou
 and the topology has to vouch for the rest of the way. Source: docs/protocol/failover.md.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
@@ -37,6 +37,7 @@ class LinkOwner(Protocol):
     """The members are documented in `mesh.failover.links.Failover`."""
 
     ourself: PeerName
+    on_suspected: Callable[[PeerName], None]
 
     def activate(self, link: "MonitoredLink") -> None: ...
 
@@ -109,6 +110,7 @@ class MonitoredLink:
         if is_new:
             # An earlier echo does not show that our uplink passes packets now.
             self._relay_confirmed_at = -inf
+            self._owner.on_suspected(self.connection.name)
         self._send_direct_echo()
         self._send_relayed_echoes()
 
@@ -215,6 +217,9 @@ class MonitoredLink:
 
     def set_tcp_carrier(self, carries: bool) -> None:
         self.has_tcp_carrier = carries
+        if self.connection.outbound:
+            # The data path has keep-alives of its own.
+            self.connection.wire.relax_keepalive(carries)
         if carries and self.state is LinkState.WITHDRAWN:
             self._owner.set_state(self, LinkState.SILENT)
         elif not carries and self.detector.is_silent and not self.connection.withdrawn and self._has_relay():

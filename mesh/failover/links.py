@@ -63,6 +63,8 @@ class Failover:
         # Called with the peer's name after each change of a link's state. `revision` grows with each.
         self.listeners: list[Callable[[PeerName], None]] = []
         self.revision = 0
+        # Called with the peer's name when a link's probes begin to be overdue.
+        self.on_suspected: Callable[[PeerName], None] = lambda name: None
 
     def stop(self) -> None:
         """Cancel all timers."""
@@ -125,6 +127,9 @@ class Failover:
             self._busy.pop(link, None)
             self._withdrawn.pop(link, None)
             self._redials = {address: redial for address, redial in self._redials.items() if redial[0] is not link}
+            if link.has_tcp_carrier:
+                # Its release closes a connection whose UDP is on hold, which a stalled peer does not notice.
+                self._gossip.announce_withdrawal(connection.name)
 
     def on_routes_changed(self) -> None:
         for name, link in [(name, link) for name, link in self._links.items() if link.state is not LinkState.UP]:
@@ -207,7 +212,7 @@ class Failover:
         self._withdrawn[link] = self._topology.ourself.links[name]
         self._topology.delete_link(name)
         self._router.request_routes()
-        self._gossip.announce_withdrawal()
+        self._gossip.announce_withdrawal(name)
         # Links often fail together, and the routes would otherwise try one after the other.
         self._check_all_links()
 

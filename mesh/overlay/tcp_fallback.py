@@ -9,7 +9,11 @@ where nothing else leads to the peer. The links that pass UDP divide the mesh in
   them too. All routers order links alike, so of several that were requested at once exactly one stays.
 
 The topology does not say which of its links lack UDP, so their ends broadcast them on the channel `tcp-links`. That is
-soft state. While every link passes UDP, nothing is sent and no timer runs. Source: docs/protocol/tcp-frames.md.
+soft state. While every link passes UDP, nothing is sent and no timer runs.
+
+A dormant link notices a failure late, so whoever has frames for it speeds that up. An end wakes the link, and reports a
+stall to the other end through its neighbours. A router that suspects its UDP link to one end alerts the other.
+Source: docs/protocol/tcp-frames.md.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -27,6 +31,8 @@ from mesh.router import Router
 CHANNEL = "tcp-links"
 MAX_ANNOUNCED = 1024
 _ROW_SIZE = NAME_SIZE + 1
+# The first byte of an announcement. The second kind lists only dormant links, and is repeated less often.
+_AWAKE, _DORMANT = b"\1", b"\2"
 
 # The two ends of a link, the lower name first.
 Link = tuple[PeerName, PeerName]
@@ -44,6 +50,7 @@ class Timing(NamedTuple):
     silent_wait: float = 1.5
     # Between two announcements. One is valid for three intervals.
     announce: ScaledWait = ScaledWait(2.0, 0.02)
+    dormant_announce: float = 60.0
     # A link is released once another way has lasted for an interval of announcements and this margin: that way may
     # use TCP itself, and its first announcement may have been lost.
     release_margin: float = 0.5
@@ -52,15 +59,16 @@ class Timing(NamedTuple):
 TIMING = Timing()
 
 
-def encode_announcement(links: Mapping[PeerName, bool]) -> bytes:
+def encode_announcement(links: Mapping[PeerName, bool], *, are_dormant: bool = False) -> bytes:
     """Encode our links without UDP. Each is True if it carries frames over TCP."""
     rows = sorted(links.items())[:MAX_ANNOUNCED]
-    return b"\1" + b"".join(peer_name_to_bytes(peer) + bytes((over_tcp,)) for peer, over_tcp in rows)
+    kind = _DORMANT if are_dormant else _AWAKE
+    return kind + b"".join(peer_name_to_bytes(peer) + bytes((over_tcp,)) for peer, over_tcp in rows)
 
 
 def decode_announcement(message: bytes) -> dict[PeerName, bool] | None:
     """Return the links of an announcement, or None for a message of a later release. Raises ProtocolError."""
-    if message[:1] != b"\1":
+    if message[:1] not in (_AWAKE, _DORMANT):
         return None
     count, rest = divmod(len(message) - 1, _ROW_SIZE)
     if rest or count > MAX_ANNOUNCED:
@@ -76,6 +84,7 @@ def _order_ends(one: PeerName, other: PeerName) -> Link:
 class _Announcement(NamedTuple):
     links: Mapping[PeerName, bool]
     expires_at: float
+    is_dormant: bool
 
 
 class TcpFallback:
@@ -90,12 +99,13 @@ class TcpFallback:
         # The active links that another way makes needless, and since when.
         self._needless_since: dict[PeerName, float] = {}
         self._announcements: dict[PeerName, _Announcement] = {}
-        self._announced: Mapping[PeerName, bool] = {}
+        self._announced = encode_announcement({})
         self._announced_at = -inf
         self._tick = CoalescedCall(scheduler, TIMING.tick, self._on_tick)
         self._channel = router.open_channel(CHANNEL, self)
         path.on_added, path.on_changed = self._on_added, self._on_active_changed
         router.failover.listeners.append(self._watch_link)
+        router.failover.on_suspected = self._alert_neighbours
 
     # --- events ---
 
@@ -108,6 +118,12 @@ class TcpFallback:
         if peer in self._path.forwarders and self._lacks_udp(peer):
             self._due_at.setdefault(peer, self._scheduler.now() + TIMING.silent_wait)
             self._tick.request()
+
+    def _alert_neighbours(self, suspect: PeerName) -> None:
+        """Alert the neighbours without UDP that we reach through a suspected link."""
+        for peer in self._due_at.keys() - {suspect}:
+            if self._router.routes.unicast.get(peer) == suspect and peer in self._path.forwarders:
+                self._path.forwarders[peer].send_alert()
 
     def _on_active_changed(self, forwarder: TcpForwarder) -> None:
         if self._path.forwarders.get(forwarder.peer) is forwarder:
@@ -125,9 +141,6 @@ class TcpFallback:
         # Sending may close a connection, which changes `forwarders`.
         for forwarder in list(forwarders.values()):
             if forwarder.active:
-                # The receiving end of a dormant link notices a failure late, which would delay a failover.
-                if not self._is_only_link(forwarder.peer):
-                    forwarder.wake()
                 forwarder.send_keepalive()
             if forwarder.is_dead:
                 self._router.failover.on_keepalives_missed(forwarder.peer)
@@ -135,19 +148,13 @@ class TcpFallback:
         # Others would mistake a silent link for a way as long as the routes use it.
         announced = needed | {peer for peer in due if self._router.routes.has_link(self._router.ourself, peer)}
         links = {peer: link.working for peer, link in forwarders.items() if link.active or peer in announced}
-        # No other link competes with a dormant one, so nobody needs to know of it.
-        self._announce_links({peer: works for peer, works in links.items() if not forwarders[peer].is_dormant}, now)
+        self._announce_links(links, now)
         if links or any(at > horizon for at in self._due_at.values()):
             self._tick.request()
         elif self._due_at:
             self._tick.request(TIMING.idle_tick)
 
     # --- the decision ---
-
-    def _is_only_link(self, peer: PeerName) -> bool:
-        """Whether one end of the link to this neighbour has no other."""
-        entry = self._router.topology.get(peer)
-        return len(self._router.connections) == 1 or (entry is not None and len(entry.links) == 1)
 
     def _lacks_udp(self, peer: PeerName) -> bool:
         connection = self._router.connections.get(peer)
@@ -176,10 +183,12 @@ class TcpFallback:
         ourself, routes, forwarders = self._router.ourself, self._router.routes, self._path.forwarders
         self._announcements = {origin: row for origin, row in self._announcements.items() if row.expires_at > now}
         over_tcp: dict[Link, bool] = {}
-        for origin, announcement in self._announcements.items():
+        # A dormant end may not know of a stall, so it does not overrule the other.
+        for origin, announcement in sorted(self._announcements.items(), key=lambda item: item[1].is_dormant):
             for peer, carries in announcement.links.items():
                 link = _order_ends(origin, peer)
-                over_tcp[link] = carries or over_tcp.get(link, False)
+                if link not in over_tcp or (carries and not announcement.is_dormant):
+                    over_tcp[link] = carries
         for peer, forwarder in forwarders.items():
             if forwarder.active or peer in self._due_at:
                 over_tcp[_order_ends(ourself, peer)] = forwarder.working
@@ -214,9 +223,14 @@ class TcpFallback:
         return TIMING.announce.for_peers(len(self._router.topology))
 
     def _announce_links(self, links: Mapping[PeerName, bool], now: float) -> None:
-        if links != self._announced or (links and now - self._announced_at >= self._announce_interval):
-            self._announced, self._announced_at = links, now
-            self._channel.broadcast(encode_announcement(links))
+        are_dormant = bool(links) and all(self._path.forwarders[peer].is_dormant for peer in links)
+        message = encode_announcement(links, are_dormant=are_dormant)
+        if message != self._announced or (links and now - self._announced_at >= self._get_interval(message)):
+            self._announced, self._announced_at = message, now
+            self._channel.broadcast(message)
+
+    def _get_interval(self, announcement: bytes) -> float:
+        return TIMING.dormant_announce if announcement.startswith(_DORMANT) else self._announce_interval
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
         try:
@@ -225,9 +239,9 @@ class TcpFallback:
             raise GossipError(str(error)) from error
         topology = self._router.topology
         if links is not None and topology.knows(source):
-            expires_at = self._scheduler.now() + 3 * self._announce_interval
+            expires_at = self._scheduler.now() + 3 * self._get_interval(message)
             known = {peer: over_tcp for peer, over_tcp in links.items() if topology.knows(peer)}
-            self._announcements[source] = _Announcement(known, expires_at)
+            self._announcements[source] = _Announcement(known, expires_at, message.startswith(_DORMANT))
             if len(self._announcements) > len(topology):
                 self._announcements = {name: row for name, row in self._announcements.items() if topology.knows(name)}
         return message

@@ -32,6 +32,8 @@ _DEAD_INTERVALS = 20
 _IDLE_INTERVALS = 240
 # The intervals between two keep-alives on a dormant link.
 _DORMANT_INTERVALS = 16
+# An alert interrupts dormancy for this many.
+_ALERT_INTERVALS = 8
 
 
 class ControlTag(IntEnum):
@@ -39,6 +41,8 @@ class ControlTag(IntEnum):
 
     STATE = 1
     FRAME = 2
+    ALERT = 3
+    STALL = 4
 
 
 class StateFlag(IntFlag):
@@ -96,6 +100,8 @@ class TcpForwarder:
         self.requested = self.active = False
         self._peer_state = StateFlag(0)
         self._silent_intervals = self._idle_intervals = 0
+        # The part of the present silence during which the link was dormant.
+        self._excused_intervals = 0
         self._frames_in = self._frames_out = self._bytes_in = self._bytes_out = 0
 
     @property
@@ -123,7 +129,7 @@ class TcpForwarder:
 
     @property
     def _overdue_intervals(self) -> int:
-        return max(0, self._silent_intervals - _DORMANT_INTERVALS * self.is_dormant)
+        return self._silent_intervals - self._excused_intervals
 
     # --- calls from the fallback ---
 
@@ -141,14 +147,29 @@ class TcpForwarder:
     def send_keepalive(self) -> None:
         """Repeat our state. Silence is counted in these calls, so a stopped router does not find its peers stalled."""
         self._silent_intervals += 1
-        self._idle_intervals += 1
+        if self.is_dormant:
+            self._excused_intervals = min(self._silent_intervals, _DORMANT_INTERVALS)
+        self._idle_intervals = self._idle_intervals + 1 if self.working else 0
+        if self._overdue_intervals == _STALL_INTERVALS + 1 and StateFlag.IDLE in self._peer_state:
+            # The peer may take our silence for a pause, and the routes to it still use this link.
+            for link in self._path.links():
+                if link is not self:
+                    link._send_stall(self.peer, is_relayed=False)
         # The first idle interval always sends, so the peer knows of a pause before it begins.
         if not self.is_dormant or (self._idle_intervals - _IDLE_INTERVALS) % _DORMANT_INTERVALS == 0:
             self._send_state()
 
-    def wake(self) -> None:
-        """Return to frequent keep-alives. The pause that the peer was allowed does not count as silence."""
-        self._silent_intervals, self._idle_intervals = self._overdue_intervals, 0
+    def wake(self, intervals: int = _IDLE_INTERVALS) -> None:
+        """Send frequent keep-alives for a while. The pause that the peer was allowed does not count as silence."""
+        was_dormant = self.is_dormant
+        self._idle_intervals = min(self._idle_intervals, _IDLE_INTERVALS - intervals)
+        if was_dormant:
+            # This is the first keep-alive, and the peer answers it at once.
+            self.send_keepalive()
+
+    def send_alert(self) -> None:
+        """Ask the peer to check its dormant links, since our way to it may have failed."""
+        self._events.send_control(ControlTag.ALERT, b"")
 
     # --- calls from the data path selection ---
 
@@ -156,12 +177,18 @@ class TcpForwarder:
         self._path.register(self)
 
     def on_control_message(self, tag: int, payload: bytes) -> None:
-        self._silent_intervals = 0
+        self._silent_intervals = self._excused_intervals = 0
         if tag == ControlTag.FRAME:
             self._receive_frame(payload)
+        elif tag == ControlTag.ALERT:
+            for link in self._path.links():
+                link.wake(_ALERT_INTERVALS)
+        elif tag == ControlTag.STALL and len(payload) > NAME_SIZE:
+            self._receive_stall(PeerName(int.from_bytes(payload[:NAME_SIZE])), is_relayed=bool(payload[NAME_SIZE]))
         elif tag == ControlTag.STATE and payload:
+            was_dormant = self.is_dormant
             before, self._peer_state = self._peer_state, StateFlag(payload[0] & sum(StateFlag))
-            if StateFlag.REQUEST in before ^ self._peer_state:
+            if StateFlag.REQUEST in before ^ self._peer_state or (was_dormant and not self.is_dormant):
                 self._send_state()
             self._update_active()
 
@@ -214,6 +241,17 @@ class TcpForwarder:
         self._bytes_in += len(payload)
         self._path.sink.on_received(*message, self.peer)
 
+    def _receive_stall(self, end: PeerName, *, is_relayed: bool) -> None:
+        if (link := self._path.forwarders.get(end)) is None:
+            return
+        if is_relayed:
+            link._excused_intervals = link._idle_intervals = 0
+        else:
+            link._send_stall(self.peer, is_relayed=True)
+
+    def _send_stall(self, end: PeerName, *, is_relayed: bool) -> None:
+        self._events.send_control(ControlTag.STALL, peer_name_to_bytes(end) + bytes((is_relayed,)))
+
     def _send_state(self) -> None:
         state = StateFlag.REQUEST * self.requested | StateFlag.ACCEPT * (StateFlag.REQUEST in self._peer_state)
         self._events.send_control(ControlTag.STATE, bytes((state | StateFlag.IDLE * self._is_idle,)))
@@ -223,7 +261,8 @@ class TcpForwarder:
         active = StateFlag.REQUEST in self._peer_state or (self.requested and StateFlag.ACCEPT in self._peer_state)
         if active == self.active:
             return
-        self.active, self._silent_intervals, self._idle_intervals = active, 0, 0
+        self.active = active
+        self._silent_intervals = self._excused_intervals = self._idle_intervals = 0
         self._path.revision += 1
         if active:
             self._path.counts["activations"] += 1

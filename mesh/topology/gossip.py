@@ -71,6 +71,8 @@ class TopologyGossip:
         self._urgent = False
         self._early_entries = CoalescedCall(scheduler, timing.prompt_delay, self._send_early_entries)
         self._early_receivers: set[PeerName] = set()
+        # The other end of the link that was withdrawn last. Its connection may be closed.
+        self._last_withdrawn = PeerName(0)
         self._withdrawal = CoalescedCall(scheduler, 0.0, self._broadcast_withdrawal)
         self._withdrawal_pauses = iter(timing.withdrawal_pauses)
         # Neighbours whose early entry has not been relayed yet.
@@ -129,8 +131,9 @@ class TopologyGossip:
         self._announcement.request(0.0)
         self._note_change()
 
-    def announce_withdrawal(self) -> None:
+    def announce_withdrawal(self, end: PeerName) -> None:
         """Announce that a link is withdrawn, also to its other end, which requests a neighbour's entry from nobody."""
+        self._last_withdrawn = end
         self._withdrawal_pauses = iter(self._timing.withdrawal_pauses)
         self._withdrawal.cancel()
         self._withdrawal.request()
@@ -140,6 +143,8 @@ class TopologyGossip:
         """Send our entry as a broadcast, which every release relays in full, towards the ends of withdrawn links."""
         routes, connections = self._router.fresh_routes(), self._router.connections
         hops = {routes.unicast_all.get(name) for name, connection in connections.items() if connection.withdrawn}
+        if self._last_withdrawn not in connections:
+            hops.add(routes.unicast_all.get(self._last_withdrawn))
         ourself = self._topology.ourself.name
         message = encode_gossip(TOPOLOGY_CHANNEL, ourself, self._topology.encode([ourself]))
         for connection in [connection for name, connection in connections.items() if name in hops]:

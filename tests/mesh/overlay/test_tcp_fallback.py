@@ -100,13 +100,40 @@ def test_peer_that_never_announces_idleness_keeps_its_frequent_keepalives():
         assert keep_working(sites, links, 30) and not links[1].is_dormant
 
 
-@pytest.mark.parametrize("idle_s", [80, 82])
-def test_idle_link_with_an_alternative_fails_over_within_two_seconds(idle_s):
+def exchange_ping(sites, sender, receiver):
+    """Return whether a request is answered. Unlike in `exchange_frames`, the other hosts stay idle."""
+    for one, other in ((sender, receiver), (receiver, sender)):
+        frame = mac_of(other) + mac_of(one) + str(sites.clock.now()).encode().ljust(48)
+        sites.nodes[one].frames.on_mac_learned(mac_of(other), PeerName(other))
+        sites.nodes[one].frames.on_captured(frame)
+        sites.clock.run(0.05)
+        if not sites.nodes[other].delivered[frame]:
+            return False
+    return True
+
+
+@pytest.mark.parametrize("idle_s", [80, 81.1, 82.2, 83.3, 400])
+@pytest.mark.parametrize(
+    ("sender", "receiver", "cut_off"), [(3, 1, [3]), (1, 3, [3]), (2, 3, [3]), (3, 2, [2, 3]), (2, 3, [2, 3])], ids=str
+)
+def test_dormant_link_with_an_alternative_fails_over_within_two_seconds(idle_s, sender, receiver, cut_off):
     sites = Sites(3)
     sites.block_udp([3], [1, 2])
     sites.clock.run(idle_s)
-    sites.tcp_drops |= {(1, 3), (3, 1)}
-    assert sites.clock.run(2, lambda: (2, 3) in sites.list_tcp_links())
+    assert sites.nodes[3].tcp.forwarders[1].is_dormant
+    sites.block_udp([1], cut_off)
+    sites.tcp_drops |= {pair for pair in sites.udp_drops if 1 in pair}
+    deadline = sites.clock.now() + 2
+    while not exchange_ping(sites, sender, receiver):
+        assert sites.clock.now() < deadline
+
+
+def test_dormant_links_are_not_mistaken_for_links_with_udp():
+    sites = Sites(3)
+    sites.block_udp([1, 2, 3], [1, 2, 3])
+    sites.clock.run(80)
+    links = [link for host in sites.nodes.values() for link in host.tcp.links()]
+    assert not sites.clock.run(400, lambda: not all(link.is_dormant for link in links))
 
 
 def test_udp_that_fails_in_one_direction_falls_back_to_tcp():
