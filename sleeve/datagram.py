@@ -6,13 +6,14 @@ called directly, with our own buffers. Source: docs/protocol/sleeve.md, "Datagra
 """
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from functools import lru_cache
 
 from nacl import bindings
 from nacl._sodium import ffi, lib
 
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
+from sleeve.path import FRAME_OVERHEAD, PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError
 from sleeve.replay import ReplayWindow
 
 FRAME_HEADER = struct.Struct(">6s6sH")
@@ -20,26 +21,13 @@ SEQUENCE = struct.Struct(">Q")
 TAG_SIZE = 16
 DF_BIT = 1 << 63
 _COUNTER = DF_BIT - 1
-PLAIN_OVERHEAD = NAME_SIZE
-SEALED_OVERHEAD = NAME_SIZE + SEQUENCE.size + TAG_SIZE
-FRAME_OVERHEAD = FRAME_HEADER.size
 SEALED_HEADER = NAME_SIZE + SEQUENCE.size
 _DIALER = 0x80
 _BUFFER_BYTES = 65536
 bindings.sodium_init()
 
 
-class DatagramError(Exception):
-    """A malformed datagram, which is counted and ignored."""
-
-
-class ForeignAddressError(DatagramError):
-    """An unencrypted datagram from an address other than the peer's."""
-
-    def __init__(self) -> None:
-        super().__init__("frames under this peer's name, which has another address; dropped")
-
-
+@lru_cache(1024)
 def frame_header(source: PeerName, destination: PeerName, size: int) -> bytes:
     """Encode the header of a frame in a datagram."""
     return FRAME_HEADER.pack(peer_name_to_bytes(source), peer_name_to_bytes(destination), size)
@@ -52,16 +40,8 @@ def _decode_header(header: bytes) -> tuple[PeerName, PeerName, int]:
     return PeerName(int.from_bytes(source, "big")), PeerName(int.from_bytes(destination, "big")), size
 
 
-def decode_frames(body: bytes) -> Iterable[tuple[PeerName, PeerName, bytes]]:
+def decode_frames(body: bytes) -> Iterator[tuple[PeerName, PeerName, bytes]]:
     """Yield (source, destination, frame) for each frame of a body. Raises DatagramError where it is malformed."""
-    if len(body) >= FRAME_OVERHEAD:
-        source, destination, size = _decode_header(body[:FRAME_OVERHEAD])
-        if size == len(body) - FRAME_OVERHEAD:
-            return ((source, destination, body[FRAME_OVERHEAD:]),)
-    return _decode_several(body)
-
-
-def _decode_several(body: bytes) -> Iterator[tuple[PeerName, PeerName, bytes]]:
     position, end = 0, len(body)
     while position < end:
         if end - position < FRAME_OVERHEAD:
@@ -86,10 +66,6 @@ class PlainSession:
     def seal(self, body: bytes, df: bool) -> bytes:
         """The datagram for a body."""
         return self._prefix + body
-
-    def seal_all(self, bodies: Iterable[bytes], df: bool) -> list[bytes]:
-        """A datagram for each body."""
-        return [self._prefix + body for body in bodies]
 
     def open(self, datagram: bytes) -> bytes | None:
         """The body of a peer's datagram; None if it is to be ignored. Raises DatagramError."""
@@ -120,21 +96,14 @@ class SealedSession:
 
     def seal(self, body: bytes, df: bool) -> bytes:
         """Encrypt a body into a datagram of at most 65535 bytes. Each call uses up a sequence number."""
-        return self.seal_all((body,), df)[0]
-
-    def seal_all(self, bodies: Iterable[bytes], df: bool) -> list[bytes]:
-        """Encrypt each body into a datagram; this is faster than one call for each."""
-        view, output, key, prefix = self._sealed_view, self._sealed_body, self._key, self._nonce_out
-        datagrams: list[bytes] = []
-        for number, body in enumerate(bodies, self._sequence[df]):
-            size = len(body)
-            if size + SEALED_OVERHEAD > _BUFFER_BYTES:
-                raise ValueError(f"a body of {size} bytes does not fit into a datagram")
-            self._sequence[df] = number + 1
-            view[NAME_SIZE:SEALED_HEADER] = sequence = SEQUENCE.pack(number)
-            lib.crypto_secretbox_easy(output, body, size, prefix + sequence, key)
-            datagrams.append(view[: size + SEALED_OVERHEAD])
-        return datagrams
+        size = len(body)
+        if size + SEALED_OVERHEAD > _BUFFER_BYTES:
+            raise ValueError(f"a body of {size} bytes does not fit into a datagram")
+        self._sealed_view[NAME_SIZE:SEALED_HEADER] = sequence = SEQUENCE.pack(self._sequence[df])
+        self._sequence[df] += 1
+        lib.crypto_secretbox_easy(self._sealed_body, body, size, self._nonce_out + sequence, self._key)
+        datagram: bytes = self._sealed_view[: size + SEALED_OVERHEAD]
+        return datagram
 
     def open(self, datagram: bytes) -> bytes | None:
         """Decrypt a datagram and return its body; None for a replay. Raises DatagramError."""

@@ -19,13 +19,12 @@ from mesh.base.timers import LinkTimer, until_aligned_tick
 from mesh.overlay.bridge_mtu import MAX_MTU, MTU_FEATURE, parse_announced_mtu
 from mesh.overlay.datapath_selection import OVERLAYS_FEATURE
 from mesh.overlay.fragment import fragment, fragment6
-from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4_header, split_run
+from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4_header
 from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_big
 from mesh.overlay.interfaces import ForwarderEvents, ForwardingTopology, FrameSink, LinkTraffic
-from sleeve.datagram import FRAME_OVERHEAD, DatagramError
 from sleeve.ecn import ECN_FEATURE
 from sleeve.link import Address, SleeveLink
-from sleeve.path import PacketPath
+from sleeve.path import FRAME_OVERHEAD, DatagramError, PacketPath
 from sleeve.pmtu import MIN_MTU, PathMtu
 from sleeve.probes import SleeveProber
 from sleeve.timing import TIMING
@@ -195,8 +194,7 @@ class SleeveForwarder:
         """Send one frame; its DF flag and size choose the send path (docs/protocol/sleeve.md, "Oversize frames")."""
         channel = self.channel
         if self._stopped or self.link.remote is None:
-            for _ in split_run(frame):
-                channel.count_event("awaiting-contact")
+            channel.count_event("awaiting-contact")
             return
         if is_special(frame):
             # The peer would mistake such a frame for one of our heartbeats or probes.
@@ -205,8 +203,7 @@ class SleeveForwarder:
         if len(frame) <= self._packet_limit + ETHERNET_HEADER:
             self._send_fitting(source, destination, frame)
             return
-        for single in split_run(frame):
-            self._send_any_size(source, destination, single, broadcast, may_wait=True)
+        self._send_any_size(source, destination, frame, broadcast, may_wait=True)
         self._apply_link_state()
 
     # --- frames that may exceed the path MTU ---

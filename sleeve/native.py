@@ -24,11 +24,10 @@ from mesh.base.probing import Activity
 from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
 from mesh.overlay.interfaces import Forwarder, FrameSink, PeerRoute
 from sleeve._sleeve import ffi, lib
-from sleeve.datagram import PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError, ForeignAddressError
 from sleeve.datapath import SleeveForwarder
 from sleeve.ecn import ECN_FEATURE, NOT_ECT
 from sleeve.link import Address
-from sleeve.path import SECRETBOX, ChannelEvents
+from sleeve.path import PLAIN_OVERHEAD, SEALED_OVERHEAD, SECRETBOX, ChannelEvents, DatagramError, ForeignAddressError
 from sleeve.tap import TCP_OFFLOADS, UDP_OFFLOADS, TapPort
 from sleeve.udp import bind_second_socket, bind_sockets, path_mtu, send_with_ttl
 
@@ -54,6 +53,8 @@ _SINGLE_THREAD_CPUS = 2
 
 def _enable_aegis() -> bool:
     """Pass the AEGIS-256 function of PyNaCl's libsodium to the C extension; returns whether the cipher can be used."""
+    # Until it is initialised, libsodium does not use the AES instructions.
+    _sodium.lib.sodium_init()
     encrypt = _sodium.ffi.addressof(_sodium.lib, "crypto_aead_aegis256_encrypt")
     return bool(lib.core_enable_aegis(ffi.cast("aegis_function *", encrypt)))
 

@@ -11,14 +11,29 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from mesh.base.interfaces import ConnectionParams
-from mesh.base.names import PeerName
+from mesh.base.names import NAME_SIZE, PeerName
 from mesh.base.probing import Activity
 from mesh.overlay.interfaces import BridgePort, ForwardingTable, FrameSink
-from sleeve.datagram import DatagramError
 from sleeve.link import Address
 
 # The cipher that every peer supports: NaCl's secretbox, as in Weave Net.
 SECRETBOX = "xsalsa20-poly1305"
+# A datagram begins with its sender's name. Encryption adds a sequence number and an authentication tag.
+PLAIN_OVERHEAD = NAME_SIZE
+SEALED_OVERHEAD = NAME_SIZE + 8 + 16
+# Each frame follows the names of its source and destination peer, and its length.
+FRAME_OVERHEAD = 2 * NAME_SIZE + 2
+
+
+class DatagramError(Exception):
+    """A malformed datagram, which is counted and ignored."""
+
+
+class ForeignAddressError(DatagramError):
+    """An unencrypted datagram from an address other than the peer's."""
+
+    def __init__(self) -> None:
+        super().__init__("frames under this peer's name, which has another address; dropped")
 
 
 class ChannelEvents(Protocol):

@@ -1,47 +1,34 @@
 """Sleeve's packet path in Python: the fallback without the C extension, and the reference that it is tested against.
 
 Frames wait at most until the end of the batch that brought them. Memory is bounded: each channel and send path holds
-one datagram being filled and 256 KiB of finished ones, or one run of frames (`mesh.overlay.frames.FrameRun`), which is
-routed, packed and encrypted together. Source: docs/protocol/sleeve.md.
+one datagram being filled and 256 KiB of finished ones. Source: docs/protocol/sleeve.md.
 """
 
 import asyncio
 import socket
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import groupby
+from collections.abc import Callable, Sequence
 from math import inf
-from operator import itemgetter
 
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
 from mesh.base.probing import MAX_REPLIES, Activity, ProbeKind
-from mesh.overlay.frames import ETHERNET_HEADER, group_into_runs, is_special, split_run
+from mesh.overlay.frames import is_special
 from mesh.overlay.interfaces import FrameSink
-from sleeve.datagram import (
-    FRAME_OVERHEAD,
-    DatagramError,
-    ForeignAddressError,
-    PlainSession,
-    SealedSession,
-    Session,
-    decode_frames,
-    frame_header,
-)
+from sleeve.datagram import PlainSession, SealedSession, Session, decode_frames, frame_header
 from sleeve.ecn import ECN_FEATURE, ECN_TESTS, MARKS, NOT_ECT, apply_mark, read_ecn
 from sleeve.link import HEARTBEAT_SIZE, Address, build_heartbeat
-from sleeve.path import SECRETBOX, ChannelEvents
+from sleeve.path import FRAME_OVERHEAD, SECRETBOX, ChannelEvents, DatagramError, ForeignAddressError
 from sleeve.pmtu import UNKNOWN_PAYLOAD
 from sleeve.probes import encode_probe, parse_probe
+from sleeve.python_socket import SourceAddress, UdpSocket
 from sleeve.tap import TapPort
-from sleeve.udp import MAX_GSO_BYTES, SourceAddress, UdpSocket, bind_sockets, send_with_ttl
+from sleeve.udp import MAX_GSO_BYTES, bind_sockets, send_with_ttl
 
 # The minimum time between two reports about a link's bad datagrams; sleeve/core/rx.c has the same.
 _BAD_DATAGRAM_REPORT_S = 60.0
 _MAX_FRAMES = 100
 _MAX_WAITING = 4 * MAX_GSO_BYTES
-_AddressedFrame = tuple[PeerName, PeerName, bytes]
-_sender_of = itemgetter(slice(NAME_SIZE))
 
 
 class _SendQueue:
@@ -91,11 +78,6 @@ class PythonChannel:
         self._sent = self._received = self._activity_reported = False
         # The second in which the last probe was answered, and how many were in it.
         self._reply_second = self._replies = 0
-        # Received frames that await delivery, and their source and destination peer. After a datagram with a single
-        # frame, the next one usually has the same length and headers, and then needs no parsing.
-        self._frames: list[bytes] = []
-        self._peers = (peer, peer)
-        self._last_length, self._last_headers = -1, b""
 
     def listen(self) -> None:
         self._path.register(self)
@@ -149,38 +131,29 @@ class PythonChannel:
     # --- sending ---
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
-        frames, max_frame = split_run(frame), UNKNOWN_PAYLOAD - self.overhead - FRAME_OVERHEAD
         if self._closed:
-            self.counts["closed"] += len(frames)
+            self.counts["closed"] += 1
             return
         if not self._sent:
             self._sent = True
             self._report_activity()
-        if len(frame) > max_frame:
-            # The first frame of a run is the longest.
-            self.counts["too-big-for-datagram"] += sum(len(single) > max_frame for single in frames)
-            frames = [single for single in frames if len(single) <= max_frame]
+        entry_size = FRAME_OVERHEAD + len(frame)
+        if self.overhead + entry_size > UNKNOWN_PAYLOAD:
+            self.counts["too-big-for-datagram"] += 1
+            return
         queue = self._queues[df]
         if (ecn := read_ecn(frame) if self._copies_ecn else NOT_ECT) != queue.ecn:
             # A send error can release oversize frames into this queue.
             while queue.frames or queue.batch:
                 self._flush_queue(queue, df)
             queue.ecn = ecn
-        capacity, packed, size = self._max_payload - self.overhead, queue.frames, queue.size
-        bodies: list[bytes] = []
-        header, entry_size = b"", 0
-        for single in frames:
-            if FRAME_OVERHEAD + len(single) != entry_size:
-                header, entry_size = frame_header(source, destination, len(single)), FRAME_OVERHEAD + len(single)
-            if packed and (size + entry_size > capacity or len(packed) >= _MAX_FRAMES):
-                bodies.append(b"".join(packed))
-                packed, size = [], 0
-            packed.append(header + single)
-            size += entry_size
-        queue.frames, queue.size = packed, size
-        self.counts["frames-out"] += len(frames)
-        if bodies:
-            self._queue_datagrams(queue, bodies, df)
+        if self.overhead + queue.size + entry_size > self._max_payload or len(queue.frames) >= _MAX_FRAMES:
+            self._finish_datagram(queue, df)
+        queue.frames.append(frame_header(source, destination, len(frame)) + frame)
+        queue.size += entry_size
+        self.counts["frames-out"] += 1
+        if queue.batch_size >= _MAX_WAITING:
+            self._send_batch(queue, df)
         self._path.request_flush(self)
 
     def send_alone(self, source: PeerName, destination: PeerName, frame: bytes, df: bool) -> None:
@@ -197,20 +170,17 @@ class PythonChannel:
             self._flush_queue(queue, df)
 
     def _flush_queue(self, queue: _SendQueue, df: bool) -> None:
-        if queue.frames:
-            last = b"".join(queue.frames)
-            queue.frames, queue.size = [], 0
-            self._queue_datagrams(queue, (last,), df)
+        self._finish_datagram(queue, df)
         if queue.batch:
             self._send_batch(queue, df)
 
-    def _queue_datagrams(self, queue: _SendQueue, bodies: Sequence[bytes], df: bool) -> None:
-        """Encrypt datagrams and queue them: with UDP GSO, a batch costs the kernel little more than one datagram."""
-        datagrams = self._session.seal_all(bodies, df)
-        queue.batch += datagrams
-        queue.batch_size += sum(map(len, datagrams))
-        if queue.batch_size >= _MAX_WAITING:
-            self._send_batch(queue, df)
+    def _finish_datagram(self, queue: _SendQueue, df: bool) -> None:
+        """Encrypt the datagram being filled, and queue it: with UDP GSO, a batch costs the kernel little more."""
+        if queue.frames:
+            datagram = self._session.seal(b"".join(queue.frames), df)
+            queue.frames, queue.size = [], 0
+            queue.batch.append(datagram)
+            queue.batch_size += len(datagram)
 
     def _send_batch(self, queue: _SendQueue, df: bool) -> None:
         batch, queue.batch, queue.batch_size = queue.batch, [], 0
@@ -237,29 +207,26 @@ class PythonChannel:
 
     # --- receiving ---
 
-    def on_datagrams(self, datagrams: Sequence[bytes], sender: Address, ecn: int, sink: FrameSink) -> None:
-        """Handle datagrams with our peer's name that came from one address, with one ECN field."""
-        counts, is_marked = self.counts, self._uses_ecn and ecn in MARKS
-        counts["datagrams-in"] += len(datagrams)
-        counts["bytes-in"] += sum(map(len, datagrams))
-        for datagram in datagrams:
-            try:
-                if not self.encrypted and sender != self._remote and datagram[NAME_SIZE:] != self._heartbeat:
-                    raise ForeignAddressError
-                body = self._session.open(datagram)
-                if body is None:
-                    counts["replayed"] += 1
-                elif is_marked:
-                    self._sort_frames(self._mark_frames(body, ecn), body, sender, sink)
-                elif len(body) == self._last_length and body.startswith(self._last_headers):
-                    self._frames.append(body[FRAME_OVERHEAD:])
+    def on_datagram(self, datagram: bytes, sender: Address, ecn: int, sink: FrameSink) -> None:
+        """Handle a datagram with our peer's name. `ecn` is the field of its outer header."""
+        self.counts["datagrams-in"] += 1
+        self.counts["bytes-in"] += len(datagram)
+        try:
+            if not self.encrypted and sender != self._remote and datagram[NAME_SIZE:] != self._heartbeat:
+                raise ForeignAddressError
+            body = self._session.open(datagram)
+            if body is None:
+                self.counts["replayed"] += 1
+                return
+            for source, destination, frame in decode_frames(body):
+                self.counts["frames-in"] += 1
+                marked = apply_mark(frame, ecn) if self._uses_ecn and ecn in MARKS else frame
+                if marked is None:
+                    self.counts["marked-not-ect"] += 1
                 else:
-                    self._sort_frames(decode_frames(body), body, sender, sink)
-            except DatagramError as error:
-                self._count_bad_datagram(error, sender)
-            if self._closed:
-                break
-        self._deliver_frames(sink)
+                    self._deliver_frame(source, destination, marked, sender, sink)
+        except DatagramError as error:
+            self._count_bad_datagram(error, sender)
 
     def _count_bad_datagram(self, error: DatagramError, sender: Address) -> None:
         counter = "foreign-address" if isinstance(error, ForeignAddressError) else "malformed"
@@ -270,28 +237,18 @@ class PythonChannel:
             self._reported_at = now
             self._events.on_malformed(error, sender, count)
 
-    def _mark_frames(self, body: bytes, mark: int) -> Iterator[_AddressedFrame]:
-        """Yield the frames of a datagram with the mark of its outer header. Raises DatagramError."""
-        for source, destination, frame in decode_frames(body):
-            if (marked := apply_mark(frame, mark)) is None:
-                self.counts.update(("frames-in", "marked-not-ect"))
-            else:
-                yield source, destination, marked
-
-    def _sort_frames(self, frames: Iterable[_AddressedFrame], body: bytes, sender: Address, sink: FrameSink) -> None:
-        """Sort the frames of a datagram into special frames and frames to deliver. Raises DatagramError."""
-        for source, destination, frame in frames:
-            if is_special(frame) or source == destination == self._path.ourself:
-                self.counts["frames-in"] += 1
-                if (source, destination) != (self._peer, self._path.ourself) or not self._answer_probe(frame):
-                    self._events.on_special_frame(source, destination, frame, sender)
-                continue
-            if (source, destination) != self._peers:
-                self._deliver_frames(sink)
-                self._peers = (source, destination)
-            self._frames.append(frame)
-            if len(body) == FRAME_OVERHEAD + len(frame):
-                self._last_length, self._last_headers = len(body), body[: FRAME_OVERHEAD + ETHERNET_HEADER]
+    def _deliver_frame(
+        self, source: PeerName, destination: PeerName, frame: bytes, sender: Address, sink: FrameSink
+    ) -> None:
+        """Pass a special frame to the link, and any other to the frame router."""
+        if is_special(frame) or source == destination == self._path.ourself:
+            if (source, destination) != (self._peer, self._path.ourself) or not self._answer_probe(frame):
+                self._events.on_special_frame(source, destination, frame, sender)
+            return
+        if not self._received:
+            self._received = True
+            self._report_activity()
+        sink.on_received(source, destination, frame, self._peer)
 
     def _answer_probe(self, frame: bytes) -> bool:
         """Answer a probe, to the peer's known address. Return False for other frames."""
@@ -304,16 +261,6 @@ class PythonChannel:
             self._replies += 1
             self.send_alone(self._path.ourself, self._peer, encode_probe(ProbeKind.REPLY, probe.serial), df=True)
         return True
-
-    def _deliver_frames(self, sink: FrameSink) -> None:
-        """Deliver the collected frames, which have the same source and destination peer."""
-        frames, self._frames, self._last_length = self._frames, [], -1
-        self.counts["frames-in"] += len(frames)
-        if frames and not self._received:
-            self._received = True
-            self._report_activity()
-        for run in group_into_runs(frames):
-            sink.on_received(*self._peers, run, self._peer)
 
 
 class PythonPath:
@@ -404,12 +351,12 @@ class PythonPath:
 
     def _on_datagrams(self, datagrams: Sequence[bytes], sender: Address, ecn: int) -> None:
         self._on_batch_start()
-        for name, group in groupby(datagrams, _sender_of):
+        for datagram in datagrams:
+            name = datagram[:NAME_SIZE]
             channel = self._channels.get(name)
             if channel is None and name in self._diversions:
-                for datagram in group:
-                    self._diversions[name](datagram, sender)
+                self._diversions[name](datagram, sender)
             elif channel is None or self._sink is None:
-                self.counts["unknown-sender"] += len(list(group))
+                self.counts["unknown-sender"] += 1
             else:
-                channel.on_datagrams(list(group), sender, ecn, self._sink)
+                channel.on_datagram(datagram, sender, ecn, self._sink)

@@ -1,7 +1,7 @@
 """The TAP port on the bridge: reads and writes frames with virtio-net headers.
 
-Segmentation and checksum offloads are off, so the kernel does that work, much faster than Python could. Frames of one
-flow are coalesced (GRO) before they are written. Source: docs/protocol/sleeve.md; Linux, tuntap.rst.
+Python turns the segmentation and checksum offloads off, since the kernel does that work much faster. The headers then
+say nothing; only the C extension uses them. Source: docs/protocol/sleeve.md; Linux, tuntap.rst.
 """
 
 import asyncio
@@ -10,14 +10,13 @@ import os
 from collections import Counter
 from collections.abc import Callable
 
-from mesh.overlay.frames import FrameRun, group_into_runs
-from sleeve.offload import NO_OFFLOAD, VNET, coalesce_frames
-
 # <linux/if_tun.h>
 _TUNSETOFFLOAD = 0x400454D0
 _TUN_F_CSUM, _TUN_F_TSO4, _TUN_F_TSO6, _TUN_F_USO4, _TUN_F_USO6 = 0x01, 0x02, 0x04, 0x20, 0x40
 TCP_OFFLOADS = _TUN_F_CSUM | _TUN_F_TSO4 | _TUN_F_TSO6
 UDP_OFFLOADS = _TUN_F_USO4 | _TUN_F_USO6
+# A struct virtio_net_hdr that requests no offload.
+_NO_OFFLOAD = bytes(10)
 _BATCH_FRAMES = 128
 _MAX_FRAME = 65536 + 64
 
@@ -25,7 +24,7 @@ _MAX_FRAME = 65536 + 64
 class TapPort:
     """The bridge's TAP port (`mesh.overlay.interfaces.BridgePort`).
 
-    `captured` gets each frame or run; `batch_begins` is called before those of a batch, `batch_done` after them.
+    `captured` gets each frame; `batch_begins` is called before those of a batch, `batch_done` after them.
     """
 
     def __init__(
@@ -73,15 +72,14 @@ class TapPort:
 
     def inject(self, frame: bytes) -> None:
         """Put a frame on the bridge. If the queue is full or the device down, it is dropped and counted."""
-        for parts in coalesce_frames(frame.frames) if isinstance(frame, FrameRun) else ((NO_OFFLOAD, frame),):
-            try:
-                os.writev(self._descriptor, parts)
-            except OSError:
-                self._counts["tap-write-error"] += 1
+        try:
+            os.write(self._descriptor, _NO_OFFLOAD + frame)
+        except OSError:
+            self._counts["tap-write-error"] += 1
 
     def _on_readable(self) -> None:
         frames: list[bytes] = []
-        read, descriptor, header = os.read, self._descriptor, VNET.size
+        read, descriptor, header = os.read, self._descriptor, len(_NO_OFFLOAD)
         try:
             for _ in range(_BATCH_FRAMES):
                 frames.append(read(descriptor, _MAX_FRAME)[header:])
@@ -91,6 +89,6 @@ class TapPort:
             # The device is down; reading continues when it is up again.
             self._counts["tap-read-error"] += 1
         self._batch_begins()
-        for run in group_into_runs(frames):
-            self._captured(run)
+        for frame in frames:
+            self._captured(frame)
         self._batch_done()

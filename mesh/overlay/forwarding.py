@@ -25,7 +25,7 @@ from mesh.base.rate_limit import TokenBucket
 from mesh.overlay.announcements import DeliveredAnnouncements, is_announcement
 from mesh.overlay.bridge_mtu import MAX_MTU, fit_frame
 from mesh.overlay.datapath_selection import FLOODED, DataPathConnection
-from mesh.overlay.frames import ETHERNET_HEADER, is_special, split_run
+from mesh.overlay.frames import ETHERNET_HEADER, is_special
 from mesh.overlay.handover import DrainHold
 from mesh.overlay.interfaces import BridgePort, ForwardingTopology
 from mesh.overlay.mac import LearnResult, MacTable
@@ -38,7 +38,7 @@ _GROUP = 0x01
 class FrameRouter:
     """The frame router of one host (`mesh.overlay.interfaces.KernelSink`). `clock` is monotonic, in seconds.
 
-    A frame may be a `Run`. `writer` updates the table by which the kernel or sleeve's C extension forwards most frames.
+    `writer` updates the table by which the kernel or sleeve's C extension forwards most frames.
     `kernel_floods(source, neighbour)` returns whether the kernel may have sent a queued flood to the neighbour.
     `evict_from_fdb(mac)` removes the bridge's FDB entry for an address on our port, and returns whether there was one.
     `marks_floods(neighbour)` returns whether the neighbour marks flooded unicast. `new_macs` holds the addresses that
@@ -105,7 +105,7 @@ class FrameRouter:
             now = self._clock()
             learned = self.macs.learn_local(source, now)
             if learned is LearnResult.REFUSED:
-                self.counts["reflected"] += len(split_run(frame))
+                self.counts["reflected"] += 1
                 self._log_reflection(source, destination, now)
                 return
             if learned is not LearnResult.KNOWN:
@@ -125,9 +125,9 @@ class FrameRouter:
             was_in_fdb = self._eviction_limit.take(self._clock()) and self._evict_from_fdb(destination)
             self._flood_frame(self._ourself, frame, served=not was_in_fdb)
         elif owner == self._ourself:
-            self.counts["local"] += len(split_run(frame))
+            self.counts["local"] += 1
         elif self._was_flooded_to(owner, destination):
-            self.counts["duplicate-flood"] += len(split_run(frame))
+            self.counts["duplicate-flood"] += 1
         else:
             self._relay_frame(self._ourself, owner, frame)
 
@@ -149,7 +149,7 @@ class FrameRouter:
         peer, target = PeerName(destination), frame[:6]
         is_known = self._topology.knows(peer) and not target[0] & _GROUP
         if not is_known or frame[:12] != peer_name_to_bytes(peer) + peer_name_to_bytes(source):
-            self.counts["foreign-mac" if is_known else "unknown-peer"] += len(split_run(frame))
+            self.counts["foreign-mac" if is_known else "unknown-peer"] += 1
             return False
         if peer == self._ourself:
             self.macs.learn_local(target, self._clock())
@@ -179,28 +179,27 @@ class FrameRouter:
         if source == self._ourself and by is not None:
             self.counts["from-ourself"] += 1
         if by is not None and self._may_be_second_copy(source, frame, flooded=flooded):
-            self.counts["duplicate-flood"] += len(split_run(frame))
+            self.counts["duplicate-flood"] += 1
             return
         from_parent = True
         if by is not None and by != self._upstream(source):
             from_parent = False
             is_copy = flooded or frame[0] & _GROUP
             if is_copy or destination != self._ourself or source == self._ourself or not self._marks_floods(by):
-                self.counts["duplicate-flood" if is_copy else "reverse-path"] += len(split_run(frame))
+                self.counts["duplicate-flood" if is_copy else "reverse-path"] += 1
                 return
         if len(frame) <= self._mtu + ETHERNET_HEADER:
             self._forward_received(source, destination, frame, from_parent=from_parent)
             return
         is_for_others = destination == self._ourself and self.macs.owner(frame[:6]) not in (None, self._ourself)
         flooded = flooded or is_for_others or bool(frame[0] & _GROUP)
-        for single in split_run(frame):
-            for piece in self._fit_to_bridge(source, single, flooded=flooded):
-                self._forward_received(source, destination, piece, from_parent=from_parent)
+        for piece in self._fit_to_bridge(source, frame, flooded=flooded):
+            self._forward_received(source, destination, piece, from_parent=from_parent)
 
     def _fit_to_bridge(self, source: PeerName, frame: bytes, *, flooded: bool) -> list[bytes]:
         """Return the frames to forward in place of this one, and send the ICMP error that is due."""
         pieces, error = fit_frame(frame, self._mtu, flooded=flooded)
-        self.counts["over-bridge-mtu"] += len(frame) > self._mtu + ETHERNET_HEADER
+        self.counts["over-bridge-mtu"] += 1
         if error is not None:
             # The frame's destination may be behind another peer. Our peer name is also our bridge's MAC address.
             self._relay_frame(self._ourself, source, error[:6] + peer_name_to_bytes(self._ourself) + error[12:])
@@ -214,7 +213,7 @@ class FrameRouter:
         if is_announcement(frame):
             self._announcements.record(frame, self._clock())
         self._bridge.inject(frame)
-        self.counts["injected"] += len(split_run(frame))
+        self.counts["injected"] += 1
         target = frame[:6]
         if from_parent and (target[0] & _GROUP or self.macs.owner(target) != self._ourself):
             self._flood_frame(source, frame)
@@ -287,7 +286,7 @@ class FrameRouter:
         hop = self._topology.unicast(destination)
         link = self._find_link(hop) if hop is not None else None
         if link is None:
-            self.counts["no-route"] += len(split_run(frame))
+            self.counts["no-route"] += 1
             return
         self._log_packet("relay", source, destination, frame)
         link.send(source, destination, frame, broadcast=False)
@@ -300,7 +299,7 @@ class FrameRouter:
                 continue
             link = self._find_link(hop)
             if link is None:
-                self.counts["no-route"] += len(split_run(frame))
+                self.counts["no-route"] += 1
             else:
                 self._log_packet("flood", source, hop, frame)
                 link.send(source, hop, frame, broadcast=True)
@@ -309,5 +308,4 @@ class FrameRouter:
         if self._packet_debug:
             peers = f"{format_peer_name(source)} -> {format_peer_name(destination)}"
             macs = f"{frame[6:12].hex(':')} -> {frame[:6].hex(':')}"
-            for single in split_run(frame):
-                self._log.debug("%s %s: %s, %d bytes", action, peers, macs, len(single))
+            self._log.debug("%s %s: %s, %d bytes", action, peers, macs, len(frame))

@@ -1,11 +1,10 @@
-"""Parses Ethernet frames: addresses, IPv4's DF flag, internet checksums, and runs of frames of one flow.
+"""Parses Ethernet frames: addresses, IPv4's DF flag, and internet checksums.
 
 A frame counts as IPv4 if EtherType 0800 follows the MAC addresses and the IP header is complete; VLAN-tagged frames are
 not examined. Source: docs/protocol/sleeve.md, "Datagram"; RFC 1071 (checksum).
 """
 
 import sys
-from collections.abc import Iterator
 from typing import NamedTuple
 
 ETHERNET_HEADER = 14
@@ -15,58 +14,6 @@ IPV6_HEADER = 40
 _SPECIAL = bytes(ETHERNET_HEADER)
 _MIN_IPV4 = 20
 _DF = 0x40
-# The frames that a run may contain: their EtherType and IP version (IPv4 without options), their minimum length, and
-# the minimum length in their IPv4 header.
-_RUN_TYPES = (ETHERTYPE_IPV4 + b"\x45", ETHERTYPE_IPV6 + b"\x60")
-_MIN_LENGTH = ETHERNET_HEADER + _MIN_IPV4
-_MIN_TOTAL = _MIN_IPV4.to_bytes(2, "big")
-
-
-class FrameRun(bytes):
-    """Consecutive frames of one flow that are forwarded together. As bytes it is the first, which is the longest."""
-
-    frames: list[bytes]
-
-    @classmethod
-    def of(cls, frames: list[bytes]) -> bytes:
-        """Return a run, or the frame itself if there is only one."""
-        if len(frames) == 1:
-            return frames[0]
-        run = cls(frames[0])
-        run.frames = frames
-        return run
-
-
-def split_run(frame: bytes) -> list[bytes]:
-    """Return the frames of a run, or a list of the single frame."""
-    return frame.frames if isinstance(frame, FrameRun) else [frame]
-
-
-def group_into_runs(frames: list[bytes]) -> Iterator[bytes]:
-    """Combine consecutive frames with the same destination into runs, so that they are forwarded by one decision.
-
-    These are IP frames between the same two addresses, with the same traffic class and, for IPv4, the same DF. Other
-    frames stay single.
-    """
-    run: list[bytes] = []
-    flow_prefix, df, longest = b"", b"", 0
-    for frame in frames:
-        # In IPv6 a flow label stands where IPv4 has its length: at worst a run ends early.
-        if (
-            _MIN_LENGTH <= len(frame) <= longest
-            and frame.startswith(flow_prefix)
-            and frame[20:21] == df
-            and frame[16:18] >= _MIN_TOTAL
-        ):
-            run.append(frame)
-            continue
-        if run:
-            yield FrameRun.of(run)
-        run = [frame]
-        joinable = frame[12:15] in _RUN_TYPES and len(frame) >= _MIN_LENGTH and frame[16:18] >= _MIN_TOTAL
-        flow_prefix, df, longest = frame[:16], frame[20:21], len(frame) if joinable else 0
-    if run:
-        yield FrameRun.of(run)
 
 
 def is_special(frame: bytes) -> bool:

@@ -77,7 +77,7 @@ class Forwarder(OverlayConnection, Protocol):
         """Return whether a frame between these two peers can be carried. fastdp needs short ids for both."""
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
-        """Send a frame or a `Run` that `source` captured over this link, towards `destination`. Never raises."""
+        """Send a frame that `source` captured over this link, towards `destination`. Never raises."""
 
     @property
     def reason(self) -> str:
@@ -142,10 +142,10 @@ class FrameSink(Protocol):
     """The frame router, as data paths and the TAP port use it."""
 
     def on_captured(self, frame: bytes) -> None:
-        """Handle a frame or a `Run` from the local bridge."""
+        """Handle a frame from the local bridge."""
 
     def on_received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
-        """Handle a frame or a `Run` from a link. It was captured at `source` and is addressed to `destination`.
+        """Handle a frame from a link. It was captured at `source` and is addressed to `destination`.
 
         `by` is the neighbour that sent it. None skips the RPF check, for frames that the kernel has checked or that
         this router has generated.
@@ -181,7 +181,7 @@ class BridgePort(Protocol):
     """The local bridge, as the frame router uses it: the TAP port."""
 
     def inject(self, frame: bytes) -> None:
-        """Put a frame or a `Run` on the bridge. If the queue is full, drop and count it; never raise or block."""
+        """Put a frame on the bridge. If the queue is full, drop and count it; never raise or block."""
 
 
 class ForwardingTable(Protocol):

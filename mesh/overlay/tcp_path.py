@@ -14,7 +14,7 @@ from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import AttrValue, ConnectionParams
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
 from mesh.overlay.datapath_selection import TCP_PATH
-from mesh.overlay.frames import ETHERNET_HEADER, split_run
+from mesh.overlay.frames import ETHERNET_HEADER
 from mesh.overlay.interfaces import ForwarderEvents, FrameSink, LinkTraffic
 from mesh.session.connection import Connection
 
@@ -197,15 +197,14 @@ class TcpForwarder:
 
     def send(self, source: PeerName, destination: PeerName, frame: bytes, broadcast: bool) -> None:
         self.wake()
-        for single in split_run(frame):
-            if len(single) > MAX_FRAME:
-                self._path.counts["too-big"] += 1
-            elif not self._path.streams.has_room(self.peer):
-                self._path.counts["queue-full"] += 1
-            else:
-                self._frames_out += 1
-                self._bytes_out += _NAMES + len(single)
-                self._events.send_control(ControlTag.FRAME, encode_frame(source, destination, single))
+        if len(frame) > MAX_FRAME:
+            self._path.counts["too-big"] += 1
+        elif not self._path.streams.has_room(self.peer):
+            self._path.counts["queue-full"] += 1
+        else:
+            self._frames_out += 1
+            self._bytes_out += _NAMES + len(frame)
+            self._events.send_control(ControlTag.FRAME, encode_frame(source, destination, frame))
 
     def accept_new_key(self, key: bytes) -> None:
         """Do nothing: the connection encrypts its messages itself."""

@@ -52,8 +52,12 @@ def test_containers_follow_a_smaller_mtu() -> None:
         wait_until("its MTU is lower", lambda: " mtu 1300 " in run("ip", "-n", one.namespace, "link"), 20)
 
 
-def test_replacement_imports_everything_before_the_previous_router_exits(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("sleeve", ["", "python"], ids=["default", "python"])
+def test_replacement_imports_everything_before_the_previous_router_exits(
+    sleeve: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A later import would prolong the outage for containers on other hosts."""
+    monkeypatch.setenv("WEAVE_SLEEVE", sleeve)
     with cluster(ipam=RANGE, dns=True, launched=True) as testbed:
         router = testbed.start(1, [])
         monkeypatch.setitem(os.environ, "PYTHONPROFILEIMPORTTIME", "1")

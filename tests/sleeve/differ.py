@@ -44,7 +44,7 @@ class Differ:
         # When MAC addresses move between peers, upcalled frames overtake others, so they are sent one at a time.
         self.stable_macs = seed % 2 == 0
         passing = self.random.random() < 0.7
-        self.plain = stacks.Stack("python", fragments_pass=passing, single=True)
+        self.plain = stacks.Stack("python", fragments_pass=passing)
         self.core = stacks.Stack("native", fragments_pass=passing)
         self.python_gro = stacks.Stack("python", fragments_pass=passing)
         self.macs = [stacks.LOCAL, stacks.LOCAL2, stacks.REMOTE, stacks.FAR, stacks.UNKNOWN_MAC, b"\xff" * 6]

@@ -8,7 +8,6 @@ from dataclasses import dataclass, field
 from lab.net import load_factor
 from mesh.base.interfaces import ConnectionParams
 from mesh.base.names import PeerName
-from mesh.overlay.frames import split_run
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
 from sleeve.ecn import ECN_FEATURE
 from sleeve.path import PacketPath
@@ -98,7 +97,7 @@ class Node:
         raise AssertionError("nothing is captured here")
 
     def on_received(self, source: PeerName, destination: PeerName, frame: bytes, by: PeerName | None = None) -> None:
-        self.frames += [(source, destination, single) for single in split_run(frame)]
+        self.frames.append((source, destination, frame))
 
     # In place of the data path selection and the mesh.
 

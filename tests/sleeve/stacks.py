@@ -17,7 +17,6 @@ from mesh.base.names import PeerName
 from mesh.base.probing import Activity
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
-from mesh.overlay.frames import split_run
 from mesh.overlay.table import TableWriter
 from sleeve.datagram import PlainSession, SealedSession, Session, decode_frames
 from sleeve.datapath import SleeveDataPath, SleeveForwarder
@@ -184,9 +183,9 @@ def _create_path(packets: str, loop: Any) -> PacketPath:
 
 
 class Stack:
-    """A node with the named packet path. With `single`, frames are written to the bridge without GRO."""
+    """A node with the named packet path."""
 
-    def __init__(self, packets: str, *, fragments_pass: bool = True, single: bool = False) -> None:
+    def __init__(self, packets: str, *, fragments_pass: bool = True) -> None:
         self.packets = packets
         self.loop = Loop()
         log = logging.Logger("stack")
@@ -210,8 +209,6 @@ class Stack:
             Topology(), port, switch.find_connection, clock=lambda: self.loop.now, log=log, writer=writer,
             marks_floods=switch.marks_floods,
         )  # fmt: skip
-        if single:
-            self._disable_gro(port)
         self.data_path.attach(self.router)
         port.start(self.router.on_captured, self.data_path.flush)
         self.port = port
@@ -226,17 +223,6 @@ class Stack:
             for source in FLOODS:
                 writer.ensure_flood_tree(PeerName(source))
         self.settle()
-
-    @staticmethod
-    def _disable_gro(port: Any) -> None:
-        """Make the port inject runs frame by frame."""
-        inject = port.inject
-
-        def split(frame: bytes) -> None:
-            for single_frame in split_run(frame):
-                inject(single_frame)
-
-        port.inject = split
 
     def _connect_neighbour(self, switch: DataPathSelection, name: int, key: bytes | None, fragments_pass: bool) -> None:
         if self.packets == "python":

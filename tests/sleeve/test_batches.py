@@ -64,13 +64,6 @@ def test_forged_and_replayed_datagrams_are_dropped_from_their_batch(stack: Stack
     assert (stack.counts["malformed"], stack.counts["replayed"], stack.counts["frames-in"]) == (1, 1, 6)
 
 
-def test_batch_of_segments_reaches_the_bridge_as_one_frame(stack: Stack) -> None:
-    neighbour, frames = stack.neighbours[2], segments(Packet(LOCAL, REMOTE, bytes(7300), flags=0x18, checksum=False))
-    send_as_one(neighbour, sealed(neighbour, frames))
-    stack.settle()
-    assert len(stack.tap.recv(70000)) == Vnet.SIZE + 54 + 7300
-
-
 def test_frames_read_together_are_packed_as_if_each_came_alone(stack: Stack) -> None:
     large = segments(Packet(REMOTE, LOCAL, bytes(4300), checksum=False), 1300)
     small = [Packet(REMOTE, LOCAL, bytes(100), udp=True, ident=number).to_bytes() for number in range(12)]

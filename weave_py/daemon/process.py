@@ -22,6 +22,7 @@ from linux.errors import HostError
 from mesh.base.names import peer_label
 from mesh.fwmark import set_mark
 from mesh.tcp import split_peer
+from sleeve.select_path import preload_packet_path
 from weave_py import __version__
 from weave_py.bridge.firewall.rules import Firewall
 from weave_py.bridge.tap import lock_host
@@ -137,16 +138,15 @@ def _dump_tasks() -> None:
 
 def preload(settings: Settings) -> LoadedPrograms | None:
     """Load the modules and eBPF programs that these settings need, while the previous router still forwards."""
-    modules = ["sleeve.native", "shutil"]
+    preload_packet_path()
+    modules = ["shutil"]
     if settings.names is not None:
         modules.append("weave_py.names.component")
     if settings.socket_path:
         modules.append("weave_py.cni.component")
     load_hooks("component", "create_components", settings)
     for name in modules:
-        # Without a C compiler there is no `sleeve.native`.
-        with contextlib.suppress(ImportError):
-            import_module(name)
+        import_module(name)
     # Whatever fails here fails again at the start, and is reported there.
     with contextlib.suppress(HostError, OSError):
         netns.run_in_new_namespace(lambda: _load_kernel_modules(settings))

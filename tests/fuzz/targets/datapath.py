@@ -8,7 +8,8 @@ from mesh.base.names import PeerName
 from mesh.overlay.fragment import fragment
 from mesh.overlay.frames import parse_ipv4_header
 from mesh.overlay.icmp import build_frag_needed, build_packet_too_big
-from sleeve.datagram import DatagramError, PlainSession, SealedSession, decode_frames
+from sleeve.datagram import PlainSession, SealedSession, decode_frames
+from sleeve.path import DatagramError
 from tests.fuzz.target import Target
 from tests.vectors import ROOT as VECTORS
 

@@ -28,6 +28,13 @@ def test_doctor_checks_import_no_large_library() -> None:
     assert imported("import weave_py.daemon.process, weave_py.daemon.checks", LATE) == set()
 
 
+def test_router_with_the_c_extension_does_not_import_the_python_sleeve() -> None:
+    pytest.importorskip("sleeve.native", reason="sleeve's C extension is not built: script/bootstrap --dev")
+    program = "from weave_py.daemon import process, startup\nprocess.preload_packet_path()"
+    fallback = {"sleeve.python_path", "sleeve.python_socket", "sleeve.datagram"}
+    assert imported(program, {"sleeve.native", *fallback}) == {"sleeve.native"}
+
+
 def test_dns_imports_neither_cffi_nor_a_large_library() -> None:
     assert imported("import weave_py.names.component", {*LATE, "cffi"}) == set()
 

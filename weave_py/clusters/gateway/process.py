@@ -5,19 +5,18 @@ state, and the kubelet sees no restart that it would delay.
 """
 
 import asyncio
-import contextlib
 import logging
 import os
 import signal
 import sys
 from collections.abc import Coroutine, Sequence
 from functools import partial
-from importlib import import_module
 from typing import NoReturn
 
 import uvloop
 
 from linux.errors import HostError
+from sleeve.select_path import preload_packet_path
 from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
 from weave_py.clusters.gateway.context import GatewayContext, ReplicaContext
@@ -139,9 +138,7 @@ def run_gateway(arguments: Sequence[str]) -> int:
     if not name or not node:
         raise UsageError("POD_NAME and NODE_NAME are not set: deploy the gateway with 'kubectl weave cluster'")
     log.info("weave gateway %s in the pod %s", __version__, name)
-    # A takeover should not wait for this. Without a C compiler the module does not exist.
-    with contextlib.suppress(ImportError):
-        import_module("sleeve.native")
+    preload_packet_path()
     try:
         uvloop.run(_run_replica(name, node, log))
     except (HostError, KubeError, StartError) as error:

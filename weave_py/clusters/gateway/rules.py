@@ -19,7 +19,7 @@ from linux.nft.expressions import AddressField
 from linux.nft.ruleset import Hook, Transaction
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER
-from sleeve.datagram import FRAME_OVERHEAD, SEALED_OVERHEAD
+from sleeve.path import FRAME_OVERHEAD, SEALED_OVERHEAD
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.gateway.context import Network, OwnPod
 from weave_py.clusters.names import DNS_PORT, RESIGN_PORT, STATUS_PORT
