@@ -27,7 +27,7 @@ from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.probing import Prober, has_failover
 from mesh.base.timers import LinkTimer
 from mesh.overlay.frames import ETHERNET_HEADER
-from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic
+from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic, PathTraits
 
 # The handshake feature of a peer that understands HEALTH messages, which every weave_py router does.
 HEALTH_FEATURE = "FastdpHealth"
@@ -43,6 +43,7 @@ class VxlanDataPath(ABC):
     """What the eBPF and the per-peer data path share. `port` is our mesh port, and `mtu` the bridge's, in bytes."""
 
     name = "fastdp"
+    traits = PathTraits(has_flood_mark=True, logs_faults=True)
 
     def __init__(
         self, loop: asyncio.AbstractEventLoop, ourself: PeerName, port: int, mtu: int, log: logging.Logger

@@ -21,7 +21,7 @@ from mesh.overlay.datapath_selection import OVERLAYS_FEATURE
 from mesh.overlay.fragment import fragment, fragment6
 from mesh.overlay.frames import ETHERNET_HEADER, is_ipv6, is_special, parse_ipv4_header
 from mesh.overlay.icmp import IPV6_MIN_MTU, build_frag_needed, build_packet_too_big
-from mesh.overlay.interfaces import ForwarderEvents, ForwardingTopology, FrameSink, LinkTraffic
+from mesh.overlay.interfaces import ForwarderEvents, ForwardingTopology, FrameSink, LinkTraffic, PathTraits
 from sleeve.ecn import ECN_FEATURE
 from sleeve.link import Address, SleeveLink
 from sleeve.path import FRAME_OVERHEAD, DatagramError, PacketPath
@@ -399,6 +399,7 @@ class SleeveDataPath:
     # The receiver of arriving frames; `attach` sets it before the first connection.
     sink: FrameSink
     name = "sleeve"
+    traits = PathTraits()
 
     def __init__(
         self,

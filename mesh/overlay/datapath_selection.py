@@ -8,9 +8,9 @@ All data paths that both ends have run in parallel while a connection lasts. Eac
     on hold       it reports a fault; left when that ends        no
     failed        `prepare` raises, or the forwarder gives up    no; this state is final
 
-The slot `tcp` is the exception: it begins on hold, and carries the frames whenever `mesh.overlay.tcp_fallback` releases
-it. The choice is repeated after every event. If all slots are on hold or have failed, the connection ends. Control
-messages number the slots that both ends have, always in the order `fastdp`, `sleeve`, `tcp`, as Weave Net 2.8 assumes.
+A last resort (`PathTraits`), such as `tcp`, begins on hold, and carries the frames whenever it is released. The choice
+is repeated after every event. If all slots are on hold or have failed, the connection ends. Control messages number
+the slots that both ends have, always in the order `fastdp`, `sleeve`, `tcp`, as Weave Net 2.8 assumes.
 Source: docs/protocol/gossip.md, "Overlay control".
 """
 
@@ -22,12 +22,12 @@ from typing import Protocol, runtime_checkable
 from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
 from mesh.base.names import UNKNOWN, PeerName, peer_label
 from mesh.base.probing import Probed, Prober
-from mesh.overlay.interfaces import DataPath, Forwarder
+from mesh.overlay.interfaces import DataPath, Forwarder, PathTraits
 
 OVERLAYS_FEATURE = "Overlays"
-TCP_PATH = "tcp"
+# What a peer without that feature speaks.
+_LEGACY_OVERLAY = "sleeve"
 PUNCHED_REASON = "NAT permits no TCP connection"
-TCP_REASON = "UDP does not pass, and no relay reaches the peer"
 # Peers with this feature mark flooded unicast by the destination FLOODED, where VXLAN has its outer TTL.
 FLOOD_MARK_FEATURE = "FloodMark"
 FLOODED = UNKNOWN
@@ -49,6 +49,7 @@ class Slot:
     """The state of one data path on one connection."""
 
     name: str
+    traits: PathTraits
     forwarder: Forwarder | None
     established: bool = False
     on_hold: bool = False
@@ -70,9 +71,11 @@ def find_common_overlays(ours: Sequence[str], feature: str) -> list[str]:
 
 
 def choose_best(slots: Sequence[Slot]) -> int | None:
-    """Return the index of the best usable slot: `tcp`, else the first that is established, else the first."""
+    """Return the index of the best usable slot: a last resort, else the first that is established, else the first."""
     usable = [index for index, slot in enumerate(slots) if slot.usable]
-    return min(usable, key=lambda index: (slots[index].name != TCP_PATH, not slots[index].established), default=None)
+    return min(
+        usable, key=lambda index: (not slots[index].traits.is_last_resort, not slots[index].established), default=None
+    )
 
 
 class _SlotEvents:
@@ -103,8 +106,7 @@ class _SlotEvents:
         slot = self._slot
         if not self._connection.stopped and slot.on_hold == health:
             slot.on_hold = not health
-            if not health and slot.forwarder is not None and slot.name != "fastdp":
-                # fastdp logs this itself.
+            if not health and slot.forwarder is not None and not slot.traits.logs_faults:
                 self._connection.log_event(f"{slot.name} {slot.forwarder.reason}")
             self._connection.update_choice()
 
@@ -131,14 +133,15 @@ class DataPathConnection:
         self._confirmed = False
         self._best: int | None = None
         self._logged_choice: str | None = None
-        names = ["sleeve"] if self.legacy else find_common_overlays(selection.names, params.features[OVERLAYS_FEATURE])
-        self.slots: list[Slot] = [Slot(name, None, on_hold=name == TCP_PATH) for name in names]
-        for index, name in enumerate(names):
+        names = find_common_overlays(selection.names, params.features.get(OVERLAYS_FEATURE, _LEGACY_OVERLAY))
+        paths = [selection.paths[name] for name in names]
+        self.slots = [Slot(path.name, path.traits, None, on_hold=path.traits.is_last_resort) for path in paths]
+        for index, path in enumerate(paths):
             try:
-                self.slots[index].forwarder = selection.find_path(name).prepare(params, _SlotEvents(self, index))
+                self.slots[index].forwarder = path.prepare(params, _SlotEvents(self, index))
             except OverlayError as error:
                 self.slots[index].problem = str(error)
-                self.log_event(f"{name} {error}")
+                self.log_event(f"{path.name} {error}")
         self._best = choose_best(self.slots)
         if self._best is None:
             raise OverlayError(f"no working forwarders to {self.label}")
@@ -149,14 +152,14 @@ class DataPathConnection:
         return None if self._best is None else self.slots[self._best].forwarder
 
     @property
-    def path_name(self) -> str:
-        """The name of the data path in use."""
-        return "none" if self._best is None else self.slots[self._best].name
+    def traits(self) -> PathTraits:
+        """The traits of the data path in use."""
+        return PathTraits() if self._best is None else self.slots[self._best].traits
 
     @property
     def has_udp_path(self) -> bool:
-        """Whether a data path other than `tcp` is established and not on hold."""
-        return any(slot.usable and slot.established for slot in self.slots if slot.name != TCP_PATH)
+        """Whether a data path other than a last resort is established and not on hold."""
+        return any(slot.usable and slot.established for slot in self.slots if not slot.traits.is_last_resort)
 
     # --- calls from the mesh ---
 
@@ -218,8 +221,8 @@ class DataPathConnection:
 
     def _explain_choice(self) -> str:
         """Return why our most preferred data path does not carry this connection's frames, or "" if it does."""
-        if self.path_name == TCP_PATH:
-            return TCP_REASON
+        if self.traits.reason_for_use:
+            return self.traits.reason_for_use
         if self._punched:
             return f"hole-punched: {PUNCHED_REASON}"
         if self._selection.unavailable_reason:
@@ -263,7 +266,7 @@ class DataPathConnection:
             return
         for slot in self.slots[self._best :]:
             if slot.forwarder is not None and slot.forwarder.accepts(source, destination):
-                marked = broadcast and self.marks_floods and not frame[0] & 1 and slot.name != "fastdp"
+                marked = broadcast and self.marks_floods and not frame[0] & 1 and not slot.traits.has_flood_mark
                 slot.forwarder.send(source, FLOODED if marked else destination, frame, broadcast)
                 return
 
@@ -283,23 +286,17 @@ class DataPathSelection:
         unavailable_reason: str = "",
     ) -> None:
         self.log = log
-        self._paths = {path.name: path for path in paths}
-        self.names = list(self._paths)
+        self.paths = {path.name: path for path in paths}
+        self.names = list(self.paths)
         self.on_peer_removed = peer_gone
         self.unavailable_reason = unavailable_reason
         self._connections: dict[PeerName, DataPathConnection] = {}
         # Called when frames may have to take another route.
         self.on_changed: Callable[[], None] = lambda: None
 
-    def find_path(self, name: str) -> DataPath:
-        """Return the data path with this name. Raises OverlayError if we have none."""
-        if name not in self._paths:
-            raise OverlayError(f"this node carries no frames over {name}")
-        return self._paths[name]
-
     def features(self) -> Mapping[str, str]:
-        features = {OVERLAYS_FEATURE: " ".join(self._paths), FLOOD_MARK_FEATURE: "1"}
-        for path in self._paths.values():
+        features = {OVERLAYS_FEATURE: " ".join(self.paths), FLOOD_MARK_FEATURE: "1"}
+        for path in self.paths.values():
             features.update(path.features())
         return features
 
@@ -311,7 +308,7 @@ class DataPathSelection:
 
     def diagnostics(self) -> Mapping[str, object]:
         """Return the report's `OverlayDiagnostics`. Only its keys remain from Weave Net; see `DataPath.report`."""
-        return dict.fromkeys(name for name in self._paths if name != TCP_PATH)
+        return dict.fromkeys(name for name, path in self.paths.items() if not path.traits.is_last_resort)
 
     def register(self, connection: DataPathConnection) -> None:
         """Add a confirmed connection. It replaces an older one to the same peer, which is about to end."""

@@ -98,12 +98,28 @@ class PeerRoute(NamedTuple):
     hold_down_until: float = 0.0
 
 
+class PathTraits(NamedTuple):
+    """How the data path selection has to treat a data path."""
+
+    # Its own header marks flooded unicast, so the destination `FLOODED` is not used.
+    has_flood_mark: bool = False
+    # It logs by itself why it is put on hold.
+    logs_faults: bool = False
+    # It begins on hold, and is released only if nothing else works; it is then preferred to all others.
+    is_last_resort: bool = False
+    # Why a connection uses it, for people, if that is always the same.
+    reason_for_use: str = ""
+
+
 class DataPath(Protocol):
     """A way to carry frames between neighbours, such as `sleeve` or `fastdp`."""
 
     @property
     def name(self) -> str:
         """The name under which the handshake feature `Overlays` announces this data path."""
+
+    @property
+    def traits(self) -> PathTraits: ...
 
     @property
     def table(self) -> "ForwardingTable | None":

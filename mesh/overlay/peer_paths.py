@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from mesh.base.names import PeerName, host_of
 from mesh.base.status import ConnectionRow
-from mesh.overlay.datapath_selection import PUNCHED_REASON, TCP_PATH, TCP_REASON, DataPathConnection
+from mesh.overlay.datapath_selection import PUNCHED_REASON, DataPathConnection
 from mesh.overlay.tcp_path import TcpForwarder
 from mesh.router import Router
 from mesh.session.connection import Connection
@@ -121,6 +121,6 @@ class _PathDescriber:
 def _classify_link(connection: Connection) -> tuple[PathKind, str]:
     if connection.punched:
         return PathKind.PUNCHED, PUNCHED_REASON
-    if isinstance(connection.overlay, DataPathConnection) and connection.overlay.path_name == TCP_PATH:
-        return PathKind.TCP, TCP_REASON
+    if isinstance(connection.overlay, DataPathConnection) and connection.overlay.traits.is_last_resort:
+        return PathKind.TCP, connection.overlay.traits.reason_for_use
     return PathKind.DIRECT, ""

@@ -13,11 +13,12 @@ from typing import NamedTuple, Protocol
 from mesh.base.errors import ProtocolError
 from mesh.base.interfaces import AttrValue, ConnectionParams
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
-from mesh.overlay.datapath_selection import TCP_PATH
 from mesh.overlay.frames import ETHERNET_HEADER
-from mesh.overlay.interfaces import ForwarderEvents, FrameSink, LinkTraffic
+from mesh.overlay.interfaces import ForwarderEvents, FrameSink, LinkTraffic, PathTraits
 from mesh.session.connection import Connection
 
+TCP_PATH = "tcp"
+TCP_REASON = "UDP does not pass, and no relay reaches the peer"
 MAX_MTU = 65535
 # A frame may also have two VLAN tags.
 MAX_FRAME = MAX_MTU + ETHERNET_HEADER + 8
@@ -278,6 +279,7 @@ class TcpDataPath:
     # The receiver of arriving frames; `attach` sets it before the first connection.
     sink: FrameSink
     name = TCP_PATH
+    traits = PathTraits(is_last_resort=True, reason_for_use=TCP_REASON)
     table = None
 
     def __init__(self, streams: Streams) -> None:

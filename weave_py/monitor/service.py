@@ -19,7 +19,7 @@ from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, pa
 from mesh.base.rate_limit import SourceLimiter
 from mesh.base.timers import interval_scale, until_aligned_tick
 from mesh.gossip.replication import Replica
-from mesh.overlay.datapath_selection import TCP_PATH, DataPathConnection
+from mesh.overlay.datapath_selection import DataPathConnection
 from mesh.overlay.interfaces import Forwarder
 from mesh.overlay.peer_paths import PeerPath, find_peer_path
 from mesh.topology.peers import PeerEntry
@@ -315,7 +315,7 @@ class MeshMonitor:
         if connection is None:
             return None
         slots = connection.overlay.slots if isinstance(connection.overlay, DataPathConnection) else ()
-        offered = (slot for slot in slots if slot.name != TCP_PATH or slot.usable)
+        offered = (slot for slot in slots if not slot.traits.is_last_resort or slot.usable)
         return {slot.name: slot.forwarder for slot in offered if slot.forwarder is not None}
 
     def find_active_path(self, neighbour: PeerName) -> str:

@@ -5,10 +5,11 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from fastdp.forwarder import VxlanDataPath
 from mesh.base.interfaces import AttrValue, ConnectionParams
 from mesh.base.names import PeerName
 from mesh.overlay.forwarding import FrameRouter
-from mesh.overlay.interfaces import Forwarder, ForwarderEvents
+from mesh.overlay.interfaces import Forwarder, ForwarderEvents, PathTraits
 from tests.vectors import ROOT
 
 LOG = logging.getLogger("test")
@@ -42,6 +43,7 @@ class FakePath:
 
     def __init__(self, name: str) -> None:
         self.name = name
+        self.traits = VxlanDataPath.traits if name == VxlanDataPath.name else PathTraits()
         self.events: ForwarderEvents | None = None
         self.calls: list[tuple[Any, ...]] = []
 

@@ -7,6 +7,7 @@ from mesh.base.names import PeerName
 from mesh.base.probing import Activity
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
+from mesh.overlay.interfaces import PathTraits
 from mesh.overlay.tcp_fallback import TcpFallback
 from mesh.overlay.tcp_path import TcpDataPath, has_room
 from tests.mesh.hosts import BROADCAST, mac_of
@@ -105,6 +106,7 @@ class SiteHost(Node):
     """A router with one container. It is also its own model of sleeve, its streams and its bridge."""
 
     name = "sleeve"
+    traits = PathTraits()
     has_fallback = True
 
     def __init__(self, network, number, uid, **changes):

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
-from mesh.overlay.datapath_selection import DataPathSelection, Slot, choose_best, find_common_overlays
-from mesh.overlay.interfaces import Forwarder, ForwarderEvents
+from mesh.overlay.datapath_selection import FLOODED, DataPathSelection, Slot, choose_best, find_common_overlays
+from mesh.overlay.interfaces import Forwarder, ForwarderEvents, PathTraits
 from tests.mesh.overlay.fakes import LOG, FakePath, Recorder, document, params
 
 
@@ -29,7 +29,13 @@ def test_common_overlays_match_weave_nets(case: dict[str, Any]) -> None:
 )
 def test_chosen_slot_matches_weave_nets(case: dict[str, Any]) -> None:
     slots = [
-        Slot(name, None if case[name] == "dead" else FakePath(name), "established" in case[name], "hold" in case[name])
+        Slot(
+            name,
+            PathTraits(),
+            None if case[name] == "dead" else FakePath(name),
+            "established" in case[name],
+            "hold" in case[name],
+        )
         for name in ("fastdp", "sleeve")
     ]
     best = choose_best(slots)
@@ -199,3 +205,13 @@ def test_garbage_reaches_the_forwarder_it_names_or_nobody(legacy: bool, messages
                 if tag == 7 and len(payload) >= 2 and payload[0] == index
             ]
     assert recorder.recorded == []
+
+
+@pytest.mark.parametrize(("has_flood_mark", "expected"), [(True, 2), (False, FLOODED)])
+def test_flood_is_marked_unless_the_data_path_declares_its_own_mark(has_flood_mark: bool, expected: int) -> None:
+    path, destinations = FakePath("pigeon"), []
+    path.traits = PathTraits(has_flood_mark=has_flood_mark)
+    path.send = lambda source, destination, frame, broadcast: destinations.append(destination)
+    connection = selection_of(path).prepare_connection(params({"Overlays": "pigeon", "FloodMark": "1"}), Recorder())
+    connection.send(PeerName(1), PeerName(2), b"\2unicast", broadcast=True)
+    assert destinations == [expected]

@@ -46,11 +46,11 @@ class Link:
 def test_request_takes_effect_when_the_peer_accepts_it():
     link = Link()
     link.forwarder.set_requested(True)
-    assert link.events.recorded == [(7, REQUEST)] and link.connection.path_name == "sleeve"
+    assert link.events.recorded == [(7, REQUEST)] and link.connection.attrs()["name"] == "sleeve"
     link.connection.on_control_message(7, ACCEPT)
-    assert link.connection.path_name == "tcp" and "established" in link.events.recorded and link.prepared == [2]
+    assert link.connection.attrs()["name"] == "tcp" and "established" in link.events.recorded and link.prepared == [2]
     link.forwarder.set_requested(False)
-    assert link.connection.path_name == "sleeve"
+    assert link.connection.attrs()["name"] == "sleeve"
 
 
 def test_peers_request_is_accepted_and_outranks_an_established_sleeve():

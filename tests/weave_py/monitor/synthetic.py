@@ -13,7 +13,7 @@ from ipaddress import IPv4Address
 from random import Random
 
 from mesh.base.names import PeerName, format_peer_name
-from mesh.overlay.datapath_selection import TCP_REASON
+from mesh.overlay.tcp_path import TCP_REASON
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
 from weave_py.daemon import routes as server
