@@ -14,7 +14,6 @@ from nacl._sodium import ffi, lib
 
 from mesh.base.names import NAME_SIZE, PeerName, peer_name_to_bytes
 from sleeve.path import FRAME_OVERHEAD, PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError
-from sleeve.replay import ReplayWindow
 
 FRAME_HEADER = struct.Struct(">6s6sH")
 SEQUENCE = struct.Struct(">Q")
@@ -24,6 +23,9 @@ _COUNTER = DF_BIT - 1
 SEALED_HEADER = NAME_SIZE + SEQUENCE.size
 _DIALER = 0x80
 _BUFFER_BYTES = 65536
+WINDOW_BITS = 20
+_WINDOW_BYTES = 1 << (WINDOW_BITS - 3)
+_WINDOW_MASK = (1 << WINDOW_BITS) - 1
 bindings.sodium_init()
 
 
@@ -73,6 +75,50 @@ class PlainSession:
 
     def close(self) -> None:
         """Nothing to do: there is no key."""
+
+
+class ReplayWindow:
+    """Accepts every sequence number of one counter once, in any order, within two windows of 2^20.
+
+    A block-wise window like that of RFC 6479, with Weave Net's sizes: two sets of bits, for the current window and the
+    one before. Each takes 128 KiB, allocated with its first number. Source: docs/protocol/sleeve.md, "Replay window".
+    """
+
+    __slots__ = ("_current", "_number", "_previous")
+
+    def __init__(self) -> None:
+        self._number = 0
+        self._current: bytearray | None = None
+        self._previous: bytearray | None = None
+
+    def accept(self, sequence: int) -> bool:
+        """Record an authenticated number; False if it was seen before or is too old."""
+        number = sequence >> WINDOW_BITS
+        seen = self._current
+        if number != self._number or seen is None:
+            seen = self._select_window(number)
+            if seen is None:
+                return False
+        offset = sequence & _WINDOW_MASK
+        byte, bit = offset >> 3, 1 << (offset & 7)
+        if seen[byte] & bit:
+            return False
+        seen[byte] |= bit
+        return True
+
+    def _select_window(self, number: int) -> bytearray | None:
+        """Return the bitmap of a window, which becomes the current one if it is newer; None if it is too old."""
+        if number > self._number:
+            self._previous = self._current if number == self._number + 1 else None
+            self._current = None
+            self._number = number
+        if number == self._number:
+            self._current = self._current or bytearray(_WINDOW_BYTES)
+            return self._current
+        if number == self._number - 1:
+            self._previous = self._previous or bytearray(_WINDOW_BYTES)
+            return self._previous
+        return None
 
 
 class SealedSession:

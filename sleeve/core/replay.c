@@ -1,4 +1,4 @@
-/* The anti-replay window of one counter, as in sleeve/replay.py: accepts each number once, in two windows of 2^20. */
+/* The anti-replay window of one counter, as in datagram.py: accepts each number once, in two windows of 2^20. */
 #include <stdlib.h>
 
 #include "core.h"

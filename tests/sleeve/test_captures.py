@@ -10,9 +10,8 @@ from hypothesis import strategies as st
 
 from mesh.base.names import PeerName, parse_peer_name
 from mesh.overlay.fragment import fragment
-from sleeve.datagram import DF_BIT, PlainSession, SealedSession, decode_frames, frame_header
+from sleeve.datagram import DF_BIT, PlainSession, ReplayWindow, SealedSession, decode_frames, frame_header
 from sleeve.path import FRAME_OVERHEAD, PLAIN_OVERHEAD, SEALED_OVERHEAD, DatagramError
-from sleeve.replay import ReplayWindow
 from tests.vectors import ROOT
 
 

@@ -3,8 +3,7 @@
 import pytest
 
 from mesh.base.names import PeerName
-from sleeve.datagram import frame_header
-from sleeve.replay import WINDOW_BITS
+from sleeve.datagram import WINDOW_BITS, frame_header
 from tests.sleeve.nodes import NO_CORE
 from tests.sleeve.stacks import LOCAL, OURSELF, REMOTE, Stack
 

@@ -19,7 +19,7 @@ from weave_py.bridge.firewall import rules
 from weave_py.bridge.firewall.iptables import remove_weave_net_rules
 from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.discovery import list_containers
-from weave_py.bridge.vxlan import external, per_peer, underlay
+from weave_py.bridge.vxlan import external, per_peer
 from weave_py.features import load_hooks
 
 
@@ -33,7 +33,7 @@ def reset_host(bridge: str) -> list[str]:
     of_features = [name for reset in load_hooks("cleanup", "reset") for name in reset(bridge)]
     with as_host_error("unable to remove everything", NftError), Rtnetlink() as host:
         removed = [link.name for link in _select_links(host.list_links(), bridge) if _delete_link(host, link)]
-        removed += underlay.remove_programs(bridge) + of_features
+        removed += external.remove_underlay_programs(bridge) + of_features
         removed += remove_labels(bridge)
         return removed + rules.remove_rules() + remove_weave_net_rules(bridge)
 

@@ -8,15 +8,17 @@ import contextlib
 import socket
 from collections.abc import Callable
 
-from fastdp.inherited import stop_caching
+from fastdp import offload_filters
+from fastdp.inherited import clear_underlay_links, stop_caching
+from fastdp.offload_filters import detach_offload, has_offload
 from linux.bpf.syscall import BpfError
 from linux.errors import HostError, as_host_error
-from linux.netlink.links import list_bridge_ports
+from linux.netlink.links import list_bridge_ports, list_links
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.sysctl import disable_accept_ra, disable_ipv6
 from weave_py.bridge import bypass
 from weave_py.bridge.tap import make_port_flags
-from weave_py.bridge.vxlan import plain, transmit, underlay
+from weave_py.bridge.vxlan import plain, transmit
 
 PREFIX = "vxlan-"
 _ALIAS = "weave"
@@ -97,8 +99,30 @@ def remove_vxlans(bridge: str) -> list[str]:
         for device in devices:
             with contextlib.suppress(BpfError):
                 stop_caching(device.index)
-        programs = underlay.remove_programs(bridge)
+        programs = remove_underlay_programs(bridge)
         bypass.remove_programs(bridge)
         for device in devices:
             host.delete_link(device.index)
         return [*(device.name for device in devices), *transmit.remove_all(), *programs]
+
+
+def remove_underlay_programs(bridge: str) -> list[str]:
+    """Remove the program for direct routing and VXLAN encapsulation from all interfaces but a bridge and its ports.
+
+    A tc filter is found by its name, which needs no right to use eBPF. Its qdisc stays while the bridge exists, since
+    deleting one drops the interface's packets for a moment. Returns a phrase for each interface. Raises HostError.
+    """
+    with as_host_error("unable to remove the BPF program for direct routing"):
+        links = list_links()
+        master = next((link.index for link in links if link.name == bridge), -1)
+        underlays = [link for link in links if master not in (link.index, link.master) and has_offload(link.index)]
+        for link in underlays:
+            # The programs on containers' ports would otherwise use the links until their leases end, which is all
+            # that a router without the right to use eBPF can rely on.
+            with contextlib.suppress(BpfError):
+                clear_underlay_links(link.index)
+            if master == -1:
+                detach_offload(link.index)
+            else:
+                offload_filters.remove_programs(link.index)
+        return [f"the BPF program on {link.name}" for link in underlays]

@@ -11,8 +11,9 @@ from collections.abc import Callable, Collection
 from linux.errors import HostError
 from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan.external import remove_vxlans
-from weave_py.links.datapaths.timing import TIMING
 
+# How long an inherited data path waits for its hosts to connect over sleeve, and how often that is checked.
+_HANDOVER_TIMEOUT_S, _HANDOVER_POLL_S = 5.0, 0.05
 # The time that the neighbours' routes need to converge on a new link.
 _ROUTE_CONVERGENCE_S = 0.3
 
@@ -22,13 +23,13 @@ async def retire_datapath(
     list_reached: Callable[[], Collection[str]],
     remove: Callable[[], object],
     log: logging.Logger,
-    timeout_s: float = TIMING.handover_timeout,
+    timeout_s: float = _HANDOVER_TIMEOUT_S,
 ) -> None:
     """Call `remove` in a thread once sleeve has reached all these hosts, or after the timeout."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     while not set(hosts) <= set(list_reached()) and loop.time() < deadline:
-        await asyncio.sleep(TIMING.handover_poll)
+        await asyncio.sleep(_HANDOVER_POLL_S)
     await asyncio.sleep(_ROUTE_CONVERGENCE_S)
     try:
         await asyncio.to_thread(remove)
