@@ -1,9 +1,11 @@
 """Transmit devices: a plain VXLAN device for each of the first neighbours, which makes sending to it cheaper.
 
-The eBPF program can set the outer header of these frames too, but its tunnel key costs a route look-up for every
-packet, while a plain device caches its route. A device's remote VTEP and VNI are fixed, so a change needs a new device.
-The old one is first taken out of use and removed later; meanwhile the program sets the header. Devices are created and
-removed one at a time in a thread, since netlink takes milliseconds. They outlive the router.
+The eBPF program can set the outer header of these frames too, but the route of a tunnel key may depend on the flow. A
+plain device has one route, so the flow cache may encapsulate new flows by itself (include/vxlan.h).
+
+A device's remote VTEP and VNI are fixed, so a change needs a new device. The old one is first taken out of use and
+removed later; meanwhile the program sets the header. Devices are created and removed one at a time in a thread, since
+netlink takes milliseconds. They outlive the router.
 """
 
 import asyncio
