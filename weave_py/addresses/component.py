@@ -24,8 +24,8 @@ from weave_py.ipam.service import CHANNEL, Ipam
 from weave_py.log import create_prefixed_logger
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
 from weave_py.runtime.metrics import MetricFamily
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import repeat
 from weave_py.store.ipam import IpamJournal
 from weave_py.store.store import Store
 
@@ -103,7 +103,7 @@ class IpamComponent(Component):
         await self.service.start(self._gossip)
 
     async def run(self) -> None:
-        await repeat(self._apply_ring, self._choose_poll_interval, self._log)
+        await Reconciler(self.name, self._apply_ring, self._log, interval=self._choose_poll_interval).run()
 
     async def stop(self) -> None:
         await self.service.stop()
