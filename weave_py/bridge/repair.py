@@ -6,18 +6,17 @@ path with their flags, without which frames would loop; and containers' ports. A
 bridge was moved there on purpose, and is left alone.
 """
 
-import contextlib
 import errno
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from enum import IntEnum
 from typing import NamedTuple
 
-from linux.bpf import socket_filter
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import get_link, interface_name
 from linux.netlink.rtnetlink import Address, Link, Rtnetlink, events
-from linux.netlink.rtnetlink.address import RTM_DELADDR, RTM_NEWADDR
-from linux.netlink.rtnetlink.neighbour import FDB_DELETION_FILTER, RTM_DELNEIGH, is_default_vtep
+from linux.netlink.rtnetlink.neighbour import RTM_DELNEIGH, is_default_vtep
+from linux.netlink.session import Notification
 from weave_py.bridge import tap
 from weave_py.bridge.device import JOINT_PREFIXES, ensure_bridge
 from weave_py.bridge.expose import add_address, list_bridge_addresses, list_bridge_addresses6
@@ -29,7 +28,6 @@ Restorer = Callable[[], Iterable[str]]
 
 # The prefixes of the names of the TAP, transmit and VXLAN devices.
 _DATA_PATH_PREFIXES = ("vethwe-", "vxlan-")
-_BUFFER_BYTES = 1 << 20
 
 
 class BridgeSpec(NamedTuple):
@@ -211,59 +209,31 @@ def _reattach_port(port: Link, bridge: Link, *, hairpin: bool) -> bool:
     return True
 
 
-class BridgeEvents:
-    """Watches for changes that may call for a repair. Its descriptor is readable when notifications are waiting.
+class Damage(IntEnum):
+    """What a notification says about the need for a repair."""
 
-    Any notification sets `changed`; one that may call for a repair also sets `damaged`. Damage that can duplicate
-    frames sets `urgent` too: a VXLAN device's lost qdisc or filter, or wrong port flags. The caller resets all three.
-    `on_address_changed` is called when any interface of the host may have gained or lost an address.
-    """
+    UNLIKELY = 0
+    LIKELY = 1
+    URGENT = 2  # it can duplicate frames: a VXLAN device's lost qdisc or filter, or wrong port flags
 
-    def __init__(
-        self,
-        shape: BridgeSpec,
-        history: PortHistory | None = None,
-        on_address_changed: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._on_address_changed = on_address_changed
-        self._shape = shape
-        self._history = history or PortHistory()
-        self._session = events.watch_interfaces(events.RTNLGRP_TC, events.RTNLGRP_NEIGH)
-        # ARP caches and the bridge's FDB change all the time, and must not wake the router.
-        socket_filter.attach(self._session.socket, FDB_DELETION_FILTER)
-        # The buffer holds a batch even if many pods start at once. A user namespace may not enlarge it.
-        with contextlib.suppress(PermissionError):
-            self._session.reserve_buffers(_BUFFER_BYTES)
-        self.changed, self.damaged, self.urgent = True, False, False
 
-    def fileno(self) -> int:
-        return self._session.fileno()
-
-    def close(self) -> None:
-        self._session.close()
-
-    def read_events(self) -> None:
-        """Read the waiting notifications."""
-        shape, damaged = self._shape, False
-        for event in self._session.read_notifications():
-            self.changed = True
-            if event.kind in (RTM_NEWADDR, RTM_DELADDR, NLMSG_OVERRUN):
-                self._on_address_changed()
-            if link := events.parse_link_event(event):
-                damaged |= self._history.record_event(link)
-                self.urgent |= _has_wrong_flags(shape, link)
-                if link.name == shape.bridge and not link.from_bridge:
-                    damaged |= link.removed or not link.up or link.mtu != shape.mtu
-            elif event.kind == NLMSG_OVERRUN:
-                # Notifications were lost, so anything may have changed. The waiting ones are older than that.
-                self._session.drain()
-                self._history.unfinished.clear()
-                damaged = True
-            elif event.kind == RTM_DELNEIGH:
-                damaged |= is_default_vtep(event)
-            elif event.kind in (events.RTM_DELQDISC, events.RTM_DELTFILTER):
-                damaged = True
-                self.urgent |= interface_name(events.parse_ifindex(event)).startswith(external.PREFIX)
-            else:
-                damaged |= events.parse_deleted_address(event) == shape.bridge
-        self.damaged |= damaged
+def assess_damage(shape: BridgeSpec, history: PortHistory, event: Notification) -> Damage:
+    """Judge a notification, and record it in the history."""
+    if link := events.parse_link_event(event):
+        damaged = history.record_event(link)
+        if _has_wrong_flags(shape, link):
+            return Damage.URGENT
+        if link.name == shape.bridge and not link.from_bridge:
+            damaged |= link.removed or not link.up or link.mtu != shape.mtu
+    elif event.kind == NLMSG_OVERRUN:
+        # Notifications were lost, so anything may have changed.
+        history.unfinished.clear()
+        damaged = True
+    elif event.kind == RTM_DELNEIGH:
+        damaged = is_default_vtep(event)
+    elif event.kind in (events.RTM_DELQDISC, events.RTM_DELTFILTER):
+        is_vxlan = interface_name(events.parse_ifindex(event)).startswith(external.PREFIX)
+        return Damage.URGENT if is_vxlan else Damage.LIKELY
+    else:
+        damaged = events.parse_deleted_address(event) == shape.bridge
+    return Damage.LIKELY if damaged else Damage.UNLIKELY

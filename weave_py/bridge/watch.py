@@ -6,7 +6,6 @@ is retried every second, and meanwhile the router is not ready. The repairs them
 """
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections import deque
@@ -15,17 +14,22 @@ from functools import partial
 
 from fastdp.kernel import KernelError
 from linux.errors import HostError
+from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.rtnetlink.address import RTM_DELADDR, RTM_NEWADDR
+from linux.netlink.session import Notification
 from mesh.base.rate_limit import TokenBucket
 from mesh.base.timers import until_aligned_tick
 from weave_py.bridge.exposure import Exposure
-from weave_py.bridge.repair import BridgeEvents, BridgeReconciler, BridgeSpec, Restorer
+from weave_py.bridge.host_model import HostModel
+from weave_py.bridge.problems.devices import BRIDGE_NOT_RESTORED
+from weave_py.bridge.repair import BridgeReconciler, BridgeSpec, Damage, Restorer, assess_damage
 from weave_py.runtime.component import Component, Detail, Report
+from weave_py.runtime.problems import Problem
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.report import format_time
-from weave_py.runtime.waiting import watch_readable
 
-_BRIDGE_BATCH_S = 0.02  # notifications are collected for this long, about the time of one attach
 _BRIDGE_CHECK_S = 10.0  # the longest wait after a notification that reports no damage
-_BRIDGE_REPAIR_RETRY_S = 0.7
+_BRIDGE_REPAIR_RETRY_S = 1.0
 _BRIDGE_SETTLE_S = 0.3  # other programs often make several changes in a row
 _MAX_REPORTED_REPAIRS = 10
 
@@ -33,7 +37,7 @@ _MAX_REPORTED_REPAIRS = 10
 class BridgeWatch(Component):
     """Restores the bridge to its `shape` and to the addresses of `exposure`, then runs the `restorers`.
 
-    Its subscription covers all addresses of the host, so it also calls the mesh's `on_address_changed`.
+    It observes all addresses of the host, so it also calls the mesh's `on_address_changed`.
     """
 
     name = "bridge-repair"
@@ -41,41 +45,63 @@ class BridgeWatch(Component):
     def __init__(
         self,
         shape: BridgeSpec,
+        host: HostModel,
         exposure: Exposure,
         restorers: Sequence[Restorer],
         on_address_changed: Callable[[], None],
         log: logging.Logger,
     ) -> None:
         self._bridge = BridgeReconciler(shape)
+        self._host = host
         self._exposure = exposure
         self._restorers = restorers
         self._on_address_changed = on_address_changed
         self._log = log
         self._repairs: deque[tuple[float, str]] = deque(maxlen=_MAX_REPORTED_REPAIRS)
-        self._failures: list[str] = []
+        self._failures: dict[str, Problem] = {}
+        self._reconciler = Reconciler(self.name, self._check_objects, log, retry=_BRIDGE_REPAIR_RETRY_S)
+        # The worst damage that no check has seen yet, and whether a check runs or is about to.
+        self._damage: Damage | None = None
+        self._is_checking = False
         # A program that undoes each repair must not keep the router busy.
         self._urgent_repairs = TokenBucket(burst=2, rate=1)
 
     async def run(self) -> None:
-        events = BridgeEvents(self._bridge.spec, self._bridge.history, self._on_address_changed)
-        # The mesh has had connections since before this subscription.
-        self._on_address_changed()
-        with contextlib.closing(events):
-            while True:
-                if not (events.changed or self._failures):
-                    await _read_batch(events)
-                until_check = until_aligned_tick(_BRIDGE_CHECK_S, time.time())
-                timeout = _BRIDGE_REPAIR_RETRY_S if self._failures else until_check
-                await _read_events_until(events, timeout, lambda: events.damaged)
-                await _read_events_until(events, _BRIDGE_SETTLE_S, partial(self._take_urgent_repair, events))
-                # A repair must know which ports are still being created, so notifications are now read at once.
-                events.read_events()
-                events.changed = events.damaged = events.urgent = False
-                with watch_readable(events.fileno(), events.read_events):
-                    await self._repair_objects()
+        with self._host.observe(self._on_host_changed, lambda event: True):
+            # The mesh has had connections since before this subscription.
+            self._on_address_changed()
+            self._damage, self._is_checking = Damage.UNLIKELY, False
+            self._schedule_check()
+            await self._reconciler.run(at_once=False)
 
-    def _take_urgent_repair(self, events: BridgeEvents) -> bool:
-        return events.urgent and self._urgent_repairs.take(time.monotonic())
+    def _on_host_changed(self, events: list[Notification]) -> None:
+        for event in events:
+            damage = assess_damage(self._bridge.spec, self._bridge.history, event)
+            self._damage = max(damage, self._damage or damage)
+        if not self._is_checking:
+            self._schedule_check()
+        if any(event.kind in (RTM_NEWADDR, RTM_DELADDR, NLMSG_OVERRUN) for event in events):
+            self._on_address_changed()
+
+    def _schedule_check(self) -> None:
+        if self._damage is Damage.URGENT and self._urgent_repairs.take(time.monotonic()):
+            self._is_checking = True
+            self._reconciler.wake()
+        elif self._damage in (Damage.LIKELY, Damage.URGENT):
+            self._reconciler.wake(_BRIDGE_SETTLE_S)
+        elif self._failures:
+            self._reconciler.wake(_BRIDGE_REPAIR_RETRY_S)
+        elif self._damage is Damage.UNLIKELY:
+            self._reconciler.wake(until_aligned_tick(_BRIDGE_CHECK_S, time.time()) + _BRIDGE_SETTLE_S)
+
+    async def _check_objects(self) -> None:
+        self._is_checking = True
+        # A repair must know which ports are still being created, so notifications are now read at once.
+        with self._host.observe(lambda events: None, prompt=True):
+            self._damage = None
+            await self._repair_objects()
+        self._is_checking = False
+        self._schedule_check()
 
     async def _repair_objects(self) -> None:
         # The lock keeps this from restoring an address that is being removed on purpose.
@@ -87,10 +113,10 @@ class BridgeWatch(Component):
             if sum(repair == previous for _, previous in self._repairs) < 2:
                 self._log.warning("Repaired bridge %s: %s", self._bridge.spec.bridge, repair)
             self._repairs.append((time.time(), repair))
+        for ended in self._failures.keys() - failures:
+            self._failures.pop(ended).clear()
         for failure in failures:
-            if failure not in self._failures:
-                self._log.error("%s", failure)
-        self._failures = failures
+            self._failures.setdefault(failure, Problem(BRIDGE_NOT_RESTORED, self._log, failure, threshold=3)).set()
 
     def list_failures(self) -> list[str]:
         reason = self._exposure.failure
@@ -103,22 +129,6 @@ class BridgeWatch(Component):
                 "Failures": self.list_failures(),
             }
         }
-
-
-async def _read_events_until(events: BridgeEvents, timeout: float, is_done: Callable[[], bool]) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout):
-            while not is_done():
-                await _read_batch(events)
-
-
-async def _read_batch(events: BridgeEvents) -> None:
-    """Wait for notifications, and read them a little later: a new port causes a dozen while its runtime waits."""
-    readable = asyncio.Event()
-    with watch_readable(events.fileno(), readable.set):
-        await readable.wait()
-    await asyncio.sleep(_BRIDGE_BATCH_S)
-    events.read_events()
 
 
 def _run_restorers(restorers: Iterable[Restorer]) -> tuple[list[str], list[str]]:

@@ -43,6 +43,7 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
 
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
     daemon.add(
+        core.host_model,
         Forwarding(datapaths, settings, core.host, log),
         core.raw_sockets,
         core.exposure,
@@ -58,7 +59,9 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
         GroupGossip(router),
         core.anti_entropy,
         core.passwords,
-        BridgeWatch(datapaths.bridge_shape, core.exposure, restorers, core.mesh.on_address_changed, log),
+        BridgeWatch(
+            datapaths.bridge_shape, core.host_model, core.exposure, restorers, core.mesh.on_address_changed, log
+        ),
         OldRulesCleanup(settings.bridge, settings.expect_npc, log),
         core.doctor,
         Heap(),

@@ -19,6 +19,7 @@ from weave_py.agreement.component import AntiEntropy
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.underlay_bridges import find_underlay
+from weave_py.bridge.host_model import HostModel
 from weave_py.config.passwords import PasswordError
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.containers.bindings import Bindings
@@ -67,6 +68,7 @@ class Core(NamedTuple):
     peers: DirectPeers
     passwords: Passwords
     host: HostDatapath
+    host_model: HostModel
     datapaths: DataPaths
     raw_sockets: RawSocketGuard
     exposure: Exposure
@@ -109,7 +111,7 @@ class Prepared(NamedTuple):
 
 def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Core:
     """Construct the parts, each after those that it uses. Raises StartError."""
-    store, bridge = prepared.store, settings.bridge
+    store, bridge, host_model = prepared.store, settings.bridge, HostModel()
     plan = plan_rules(settings, is_node=prepared.on_kubernetes)
     # The mesh derives its limits from the number of descriptors, so this comes first.
     request_policy: RequestPolicy[HttpConnection] = RequestPolicy(
@@ -161,7 +163,8 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
     passwords = Passwords(router, prepared.passwords, settings, datapaths.set_passwords, list_members)
     return Core(
         settings, prepared.on_kubernetes, plan.is_node, log, daemon, store, mesh, peers, passwords, prepared.host,
-        datapaths, raw_sockets, exposure, bindings, ipam, names, anti_entropy, doctor, readiness, request_policy,
+        host_model, datapaths, raw_sockets, exposure, bindings, ipam, names, anti_entropy, doctor, readiness,
+        request_policy,
     )  # fmt: skip
 
 

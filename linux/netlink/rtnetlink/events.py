@@ -4,7 +4,7 @@ import socket
 from typing import NamedTuple
 
 from linux.netlink.codec import decode_string, decode_u32, parse_attributes
-from linux.netlink.rtnetlink.address import IFA_LABEL, IFADDRMSG, RTM_DELADDR
+from linux.netlink.rtnetlink.address import IFA_LABEL, IFADDRMSG, RTM_DELADDR, RTM_NEWADDR
 from linux.netlink.rtnetlink.bridge import parse_port_flags
 from linux.netlink.rtnetlink.link import IFF_UP, IFINFOMSG, IFLA_IFNAME, IFLA_MTU, RTM_DELLINK, RTM_NEWLINK
 from linux.netlink.session import Notification, Session
@@ -42,6 +42,15 @@ def watch_interfaces(*other_groups: int) -> Session:
     session = Session(socket.NETLINK_ROUTE)
     session.subscribe(RTNLGRP_LINK, RTNLGRP_IPV4_IFADDR, RTNLGRP_IPV6_IFADDR, *other_groups)
     return session
+
+
+def is_interface_change(event: Notification) -> bool:
+    """Return whether a notification is about an interface or an address."""
+    return event.kind in (RTM_NEWLINK, RTM_DELLINK, RTM_NEWADDR, RTM_DELADDR)
+
+
+def is_ipv4_address_change(event: Notification) -> bool:
+    return event.kind in (RTM_NEWADDR, RTM_DELADDR) and event.payload[0] == socket.AF_INET
 
 
 def parse_ifindex(event: Notification) -> int:

@@ -10,13 +10,15 @@ from typing import Any
 import pytest
 
 from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.session import Session
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.views import addresses, links
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import add_address
+from weave_py.bridge.host_model import subscribe_to_host
 from weave_py.bridge.ports.attach import attach
 from weave_py.bridge.ports.discovery import EXPOSED, scan_bridge
-from weave_py.bridge.repair import BridgeEvents, BridgeReconciler, BridgeSpec
+from weave_py.bridge.repair import BridgeReconciler, BridgeSpec, Damage, PortHistory, assess_damage
 from weave_py.bridge.tap import open_tap
 from weave_py.bridge.vxlan import per_peer
 from weave_py.bridge.vxlan.external import ensure_vxlan, remove_vxlans
@@ -37,10 +39,9 @@ def host() -> Iterator[str]:
         os.close(tap)
 
 
-def read_damage(events: BridgeEvents) -> bool:
-    events.damaged = False
-    events.read_events()
-    return events.damaged
+def read_damage(events: Session, history: PortHistory | None = None) -> Damage:
+    damages = [assess_damage(SHAPE, history or PortHistory(), event) for event in events.read_notifications()]
+    return max(damages, default=Damage.UNLIKELY)
 
 
 def run_repair(host: str, guard: BridgeReconciler) -> list[str]:
@@ -133,11 +134,11 @@ def test_container_taken_off_the_bridge_is_listed_and_reattached(host: str) -> N
 @pytest.mark.parametrize("hairpin", [True, False])
 def test_a_port_returns_with_its_hairpin_mode(host: str, hairpin: bool) -> None:
     guard = BridgeReconciler(SHAPE)
-    with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
+    with namespace() as container, closing(within(host, subscribe_to_host)) as events:
         port = within(host, lambda: attach(container, [IPv4Interface("10.32.0.9/12")], hairpin=hairpin)).host_interface
-        assert not read_damage(events), "a new container starts no check"
+        assert not read_damage(events, guard.history), "a new container starts no check"
         run("ip", "-n", host, "link", "set", port, "nomaster")
-        assert read_damage(events)
+        assert read_damage(events, guard.history)
         assert run_repair(host, guard) == [f"{port} was off the bridge"]
         assert links(host)[port]["linkinfo"]["info_slave_data"]["hairpin"] is hairpin
 
@@ -156,30 +157,18 @@ def test_vxlan_device_of_another_program_is_left_alone(host, name, mode):
 
 def test_a_port_that_is_being_attached_is_left_alone(host: str) -> None:
     guard = BridgeReconciler(SHAPE)
-    with namespace() as container, closing(within(host, lambda: BridgeEvents(SHAPE, guard.history))) as events:
+    with namespace() as container, closing(within(host, subscribe_to_host)) as events:
         run("ip", "-n", host, "link", "add", "vethwepl7", "type", "veth", "peer", "ethwe", "netns", container)
-        read_damage(events)
+        read_damage(events, guard.history)
         assert run_repair(host, guard) == []
-
-
-def test_address_changes_of_any_interface_are_passed_on(host: str) -> None:
-    run("ip", "-n", host, "link", "add", "x", "type", "bridge")
-    calls: list[None] = []
-    with closing(within(host, lambda: BridgeEvents(SHAPE, None, lambda: calls.append(None)))) as events:
-        for change in ("add 10.1.1.1/24", "del 10.1.1.1/24", "add fd00::1/64", "del fd00::1/64"):
-            run("ip", "-n", host, "addr", *change.split(), "dev", "x")
-            events.read_events()
-            assert calls, change
-            calls.clear()
 
 
 @pytest.mark.parametrize(("device", "urgent"), [("vxlan-6784", True), ("vethwe-sleeve", False)])
 def test_only_the_lost_qdisc_of_a_vxlan_device_is_urgent(host: str, device: str, urgent: bool) -> None:
     run("tc", "-n", host, "qdisc", "add", "dev", device, "clsact")
-    with closing(within(host, lambda: BridgeEvents(SHAPE))) as events:
+    with closing(within(host, subscribe_to_host)) as events:
         run("tc", "-n", host, "qdisc", "del", "dev", device, "clsact")
-        within(host, events.read_events)
-        assert (events.damaged, events.urgent) == (True, urgent)
+        assert within(host, lambda: read_damage(events)) is (Damage.URGENT if urgent else Damage.LIKELY)
 
 
 @pytest.mark.parametrize(
@@ -192,18 +181,15 @@ def test_only_the_lost_qdisc_of_a_vxlan_device_is_urgent(host: str, device: str,
     ],
 )
 def test_wrong_port_flags_are_urgent_and_their_repair_is_not(host, change, urgent):
-    with closing(within(host, lambda: BridgeEvents(SHAPE))) as events:
+    with closing(within(host, subscribe_to_host)) as events:
         run("bridge", "-n", host, "link", "set", "dev", *change.split())
-        within(host, events.read_events)
-        assert events.urgent is urgent
-        events.urgent = False
+        assert (read_damage(events) is Damage.URGENT) is urgent
         assert bool(run_repair(host, BridgeReconciler(SHAPE))) is urgent
-        within(host, events.read_events)
-        assert not events.urgent
+        assert read_damage(events) is not Damage.URGENT
 
 
 def test_damage_to_the_bridge_is_noticed_by_notification(host: str) -> None:
-    events = within(host, lambda: BridgeEvents(SHAPE))
+    events = within(host, subscribe_to_host)
     try:
         for harmless in ("link add x type bridge", "addr add 10.1.1.1/24 dev x", "addr flush dev x", "link del x"):
             run("ip", "-n", host, *harmless.split())
@@ -236,11 +222,11 @@ def test_per_peer_device_of_a_link_on_sleeve_is_set_up_but_stays_off_the_bridge(
 
 
 def test_of_all_neighbour_notifications_only_a_deleted_vtep_is_received(host, peer_device):
-    with closing(within(host, lambda: BridgeEvents(SHAPE))) as events:
+    with closing(within(host, subscribe_to_host)) as events:
         for verb in ("add", "del"):
             run("ip", "-n", host, "neighbour", verb, "10.32.0.9", "lladdr", "02:00:00:00:00:09", "dev", "weave")
             run("bridge", "-n", host, "fdb", verb, "02:00:00:00:00:09", "dev", "vxlan-6784", "master")
         rtm_newneigh, rtm_delneigh = 28, 29
-        assert not {event.kind for event in events._session.read_notifications()} & {rtm_newneigh, rtm_delneigh}
+        assert not {event.kind for event in events.read_notifications()} & {rtm_newneigh, rtm_delneigh}
         run("bridge", "-n", host, "fdb", "del", "00:00:00:00:00:00", "dev", peer_device, "self")
         assert read_damage(events)

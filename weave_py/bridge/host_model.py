@@ -1,0 +1,129 @@
+"""Tells the router's components what changes on this host: interfaces, addresses, tc filters, routes and packet rules.
+
+A component either *observes* notifications, or compares *versions* to skip a periodic check: reading a version takes
+microseconds, while a check takes milliseconds. After an overrun, every observer gets NLMSG_OVERRUN and reads anew.
+
+Two kinds of notification stay off the observers' socket. A routing daemon changes routes all the time, which must not
+wake the router, so they are only counted on demand. Containers' namespaces are left to `address_monitor`, so that no
+container can overrun the socket on which the repair of its own filters depends.
+"""
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from linux.bpf import socket_filter
+from linux.netlink.codec import NLMSG_OVERRUN
+from linux.netlink.rtnetlink import events
+from linux.netlink.rtnetlink.neighbour import FDB_DELETION_FILTER
+from linux.netlink.session import Notification, Session
+from linux.nft.wire import NftError, NftSession
+from weave_py.bridge.firewall import forward_chain
+from weave_py.runtime.component import Component
+
+_BATCH_S = 0.02  # about the time of one attach, which causes a dozen notifications while its runtime waits
+_BUFFER_BYTES = 1 << 20  # holds a batch even if many pods start at once
+
+
+class _Observer(NamedTuple):
+    notify: Callable[[list[Notification]], None]
+    select: Callable[[Notification], bool]
+    prompt: bool
+
+
+def subscribe_to_host() -> Session:
+    """Open a session that is notified of interfaces, addresses, qdiscs, filters, and deleted VTEPs."""
+    session = events.watch_interfaces(events.RTNLGRP_TC, events.RTNLGRP_NEIGH)
+    # ARP caches and the bridge's FDB change all the time, and must not wake the router.
+    socket_filter.attach(session.socket, FDB_DELETION_FILTER)
+    session.reserve_buffers(_BUFFER_BYTES)
+    return session
+
+
+class HostModel(Component):
+    """For the event loop's thread only. Sockets are opened at their first use, which may raise OSError."""
+
+    def __init__(self) -> None:
+        self._interfaces: Session | None = None
+        self._routes: Session | None = None
+        self._nftables: NftSession | None = None
+        self._interface_version = self._route_version = 0
+        self._observers: list[_Observer] = []
+        # Set while notifications collect in the socket, which is not watched meanwhile.
+        self._batch_timer: asyncio.TimerHandle | None = None
+
+    async def stop(self) -> None:
+        if self._batch_timer is not None:
+            self._batch_timer.cancel()
+        if self._interfaces is not None:
+            asyncio.get_running_loop().remove_reader(self._interfaces.fileno())
+        for session in filter(None, (self._interfaces, self._routes, self._nftables)):
+            session.close()
+
+    @contextlib.contextmanager
+    def observe(
+        self,
+        notify: Callable[[list[Notification]], None],
+        select: Callable[[Notification], bool] = events.is_interface_change,
+        *,
+        prompt: bool = False,
+    ) -> Iterator[None]:
+        """Within the context, pass on the selected notifications. While any observer is `prompt`, none is batched."""
+        self._read_notifications()
+        self._observers.append(observer := _Observer(notify, select, prompt))
+        try:
+            yield
+        finally:
+            self._observers.remove(observer)
+
+    def read_version(self, *, routes: bool = False, rules: bool = False) -> object:
+        """Return a value that stays equal only while interfaces and addresses, and the named parts, are unchanged."""
+        self._read_notifications()
+        return self._interface_version, routes and self._read_route_version(), rules and self._read_rules_version()
+
+    def _read_route_version(self) -> int:
+        if self._routes is None:
+            self._routes = Session(socket.NETLINK_ROUTE)
+            self._routes.subscribe(*events.ROUTE_GROUPS)
+        self._route_version += self._routes.drain()
+        return self._route_version
+
+    def _read_rules_version(self) -> object:
+        """Return the ruleset's generation ID. With legacy iptables or without nf_tables, every call finds a change."""
+        if not forward_chain.is_legacy_in_use():
+            with contextlib.suppress(NftError, OSError):
+                self._nftables = self._nftables or NftSession()
+                return self._nftables.get_generation()
+        return object()
+
+    def _on_readable(self, descriptor: int) -> None:
+        if any(observer.prompt for observer in self._observers):
+            self._read_notifications()
+        else:
+            loop = asyncio.get_running_loop()
+            loop.remove_reader(descriptor)
+            self._batch_timer = loop.call_later(_BATCH_S, self._read_notifications)
+
+    def _watch_socket(self) -> Session:
+        if self._batch_timer is not None:
+            self._batch_timer.cancel()
+        elif self._interfaces is not None:
+            return self._interfaces
+        session = self._interfaces = self._interfaces or subscribe_to_host()
+        self._batch_timer = None
+        asyncio.get_running_loop().add_reader(session.fileno(), self._on_readable, session.fileno())
+        return session
+
+    def _read_notifications(self) -> None:
+        session, batch = self._watch_socket(), []
+        for event in session.read_notifications():
+            batch.append(event)
+            self._interface_version += event.kind == NLMSG_OVERRUN or events.is_interface_change(event)
+            if event.kind == NLMSG_OVERRUN:
+                # The waiting notifications are older than the lost ones.
+                session.drain()
+        for notify, select, _ in tuple(self._observers):
+            if selected := [event for event in batch if event.kind == NLMSG_OVERRUN or select(event)]:
+                notify(selected)
