@@ -17,10 +17,12 @@ from tests.weave_py.docker.stand_in import running, until
 from weave_py.bridge import exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
 from weave_py.bridge.firewall.rules import has_rules
+from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.attach import attach
 from weave_py.bridge.problems.firewall import find_dropping_forward_chains
 from weave_py.config.settings import Settings
 from weave_py.daemon.core import plan_rules
+from weave_py.runtime import reconciler
 from weave_py.runtime.check import CheckedHost
 from weave_py.store.store import Store
 
@@ -213,14 +215,14 @@ def test_rule_of_the_operator_applies_whoever_wrote_last(laptop, program):
 def test_flushed_rules_of_an_encrypted_mesh_return_before_the_periodic_check(tmp_path, monkeypatch):
     async def flush_rules():
         plan = FirewallPlan("weave", mesh_port=6783, route_from=())
-        component = exposure.Exposure(plan, store, logging.getLogger("test"))
+        component = exposure.Exposure(plan, HostModel(), store, logging.getLogger("test"))
         await component.load()
         async with running(component.run()):
             await asyncio.sleep(0)
             run(*inside(host, "nft", "flush", "ruleset"))
             await until(has_rules)
 
-    monkeypatch.setattr(exposure, "until_aligned_tick", lambda interval, now: 3600)
+    monkeypatch.setattr(reconciler, "until_aligned_tick", lambda interval, now: 3600)
     with namespace() as host, closing(Store(f"{tmp_path}/weave")) as store:
         run("ip", "-n", host, "link", "add", "weave", "type", "bridge")
         within(host, lambda: asyncio.run(flush_rules()))

@@ -9,19 +9,16 @@ it is exposed, containers can only send DNS queries to it.
 import asyncio
 import contextlib
 import logging
-import socket
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network, IPv6Address, IPv6Interface, IPv6Network, ip_network
 
 from linux.errors import HostError
 from linux.netlink import conntrack
-from linux.netlink.rtnetlink.events import RTNLGRP_IPV4_IFADDR
+from linux.netlink.rtnetlink.events import is_ipv4_address_change
 from linux.netlink.session import Session
 from linux.nft.events import watch_tables
 from mesh.base.text import sanitise_text
-from mesh.base.timers import until_aligned_tick
 from weave_py.bridge import expose as host_expose
 from weave_py.bridge import exposure6
 from weave_py.bridge.device import pin_mac
@@ -29,16 +26,17 @@ from weave_py.bridge.firewall import forward_chain
 from weave_py.bridge.firewall.plan import DockerBridge, FirewallPlan
 from weave_py.bridge.firewall.rules import TABLE, Firewall, is_unexposed
 from weave_py.bridge.firewall.underlay_bridges import UnderlayBridges
-from weave_py.bridge.host_changes import HostChanges
+from weave_py.bridge.host_model import HostModel
+from weave_py.bridge.problems.devices import RULES_NOT_RESTORED
 from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.ipam.inet6 import Families
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import ExposeError
+from weave_py.runtime.problems import Notices, Problem
+from weave_py.runtime.reconciler import Poll, Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import wait_for_event, watch_readable
 from weave_py.store.store import Store, StoreError
 
-_LEGACY_RULES_POLL_S = 1.0  # legacy iptables announces no changes
 _RULES_CHECK_PAUSE_S = 0.5  # rate limit, for programs that add many addresses
 _DNS_ADDRESS_KEY = "address of names"
 _ALIASES_KEY = "cluster-aliases"
@@ -56,6 +54,7 @@ class Exposure(Component):
     def __init__(
         self,
         plan: FirewallPlan,
+        host: HostModel,
         store: Store,
         log: logging.Logger,
         docker_bridge: str = "",
@@ -66,19 +65,19 @@ class Exposure(Component):
         self.bridge = plan.bridge
         self.docker_bridge = docker_bridge
         self._rules = Firewall(plan)
+        self._host = host
         self._store = store
         self._log = log
         self._list_peers = list_peers
         self._find_underlay = find_underlay
         self._peers: Collection[str] = frozenset()
-        self._obstacles: list[str] = []
+        self._obstacles = Notices(log, logging.WARNING)
         self._legacy_sizes = forward_chain.measure_legacy_tables()
-        # Set when `docker_address` changes; the task that waits for it clears it.
-        self.docker_changed = asyncio.Event()
+        self._checked_version: object = None
+        self.on_docker_changed: Callable[[], None] = lambda: None
         # Held while addresses of the bridge change.
         self.lock = asyncio.Lock()
-        # Why the packet rules could not be restored; empty if they are in place.
-        self.failure = ""
+        self.failure = Problem(RULES_NOT_RESTORED, log, log_text="{error}", threshold=3)
         # Addresses that were on the bridge before the router started and were not exposed through it.
         self.inherited: tuple[IPv4Interface, ...] = ()
         # Whether to restore each own address that the start found. After `load`, only the inherited ones are left.
@@ -138,7 +137,7 @@ class Exposure(Component):
                 "IPv6": list(map(str, plan.exposed6 or {})),
                 "NamesAddress": str(plan.dns_only or ""),
                 "NoMasqueradeTo": list(map(str, plan.no_masq_to)),
-                "Obstacles": self._obstacles,
+                "Obstacles": self._obstacles.current,
                 "OpenBridges": [
                     {"Name": sanitise_text(name), "Reason": reason.value, "HasContainers": containers}
                     for name, reason, containers in plan.underlay.bridges
@@ -167,48 +166,39 @@ class Exposure(Component):
         iptables-nft, since an appended rule has no effect until ours have moved behind it, and one of our own table if
         that keeps other machines out of the mesh.
         """
-        wake, addresses = asyncio.Event(), Session(socket.NETLINK_ROUTE)
-
-        def on_notification(session: Session) -> None:
-            session.drain()
-            wake.set()
-
+        tables: list[Session] = []
+        poll = Poll(lambda: bool(self._legacy_sizes), self._poll_legacy_tables)
+        step = partial(self._check_if_changed, tables)
+        reconciler = Reconciler(self.name, step, self._log, interval=TIMING.rules_check, poll=poll)
         with contextlib.ExitStack() as stack:
-            sessions = [stack.enter_context(addresses)]
             # A kernel without nftables is reported when the rules are written.
             with contextlib.suppress(OSError):
-                sessions.append(stack.enter_context(watch_tables(forward_chain.TABLE)))
+                tables.append(stack.enter_context(watch_tables(forward_chain.TABLE)))
                 if self._rules.plan.route_from is not None:
-                    sessions.append(stack.enter_context(watch_tables(TABLE)))
-            for session in sessions:
-                stack.enter_context(watch_readable(session.fileno(), partial(on_notification, session)))
-            changes = stack.enter_context(contextlib.closing(HostChanges()))
+                    tables.append(stack.enter_context(watch_tables(TABLE)))
             if self.docker_bridge or self._rules.plan.route_from is not None:
-                addresses.subscribe(RTNLGRP_IPV4_IFADDR)
-            if self._find_docker_bridge() != self._rules.plan.docker:
-                wake.set()
-            while True:
-                await self._await_next_check(wake)
-                wake.clear()
-                peers = self._list_peers()
-                peers_changed, self._peers = peers != self._peers, peers
-                if changes.poll_changes() or self.failure or self._has_conntrack_begun() or peers_changed:
-                    previous_address = self.docker_address
-                    await self._check_rules()
-                    if self.docker_address != previous_address:
-                        self.docker_changed.set()
-                    await asyncio.sleep(_RULES_CHECK_PAUSE_S)
+                stack.enter_context(self._host.observe(lambda events: reconciler.wake(), is_ipv4_address_change))
+            has_docker_changed = self._find_docker_bridge() != self._rules.plan.docker
+            await reconciler.run([session.fileno() for session in tables], at_once=has_docker_changed)
 
-    async def _await_next_check(self, wake: asyncio.Event) -> None:
-        """Return at the next tick, when `wake` is set, or when a table of legacy iptables has changed its size."""
-        remaining = until_aligned_tick(TIMING.rules_check, time.time())
-        while True:
-            pause = min(remaining, _LEGACY_RULES_POLL_S) if self._legacy_sizes else remaining
-            await wait_for_event(wake, pause)
-            remaining -= pause
-            previous, self._legacy_sizes = self._legacy_sizes, forward_chain.measure_legacy_tables()
-            if remaining <= 0 or wake.is_set() or previous != self._legacy_sizes:
-                return
+    def _poll_legacy_tables(self) -> bool:
+        """Return whether a table of legacy iptables, which announces no changes, has changed its size."""
+        previous, self._legacy_sizes = self._legacy_sizes, forward_chain.measure_legacy_tables()
+        return previous != self._legacy_sizes
+
+    async def _check_if_changed(self, tables: Sequence[Session]) -> None:
+        for session in tables:
+            session.drain()
+        self._poll_legacy_tables()
+        self._peers = self._list_peers()
+        version = self._host.read_version(rules=True), self._peers
+        if version != self._checked_version or self.failure.is_set or self._has_conntrack_begun():
+            previous_address = self.docker_address
+            await self._check_rules()
+            self._checked_version = version
+            if self.docker_address != previous_address:
+                self.on_docker_changed()
+            await asyncio.sleep(_RULES_CHECK_PAUSE_S)
 
     async def _check_rules(self) -> None:
         """Restore missing rules, and find other programs' rules that block ours."""
@@ -217,19 +207,11 @@ class Exposure(Component):
             self._adapt_rules()
             return self._rules.restore_missing(), self._rules.describe_blocking_chains()
 
-        try:
+        with self.failure.catch_errors(HostError, OSError):
             missing, obstacles = await asyncio.to_thread(check)
-        except (HostError, OSError) as error:
-            if str(error) != self.failure:
-                self._log.error("%s", error)
-            self.failure = str(error)
-            return
-        if missing:
-            self._log.info("Reloading after iptables flush: %s", ", ".join(missing))
-        for line in obstacles:
-            if line not in self._obstacles:
-                self._log.warning("%s", line)
-        self._obstacles, self.failure = obstacles, ""
+            if missing:
+                self._log.info("Reloading after iptables flush: %s", ", ".join(missing))
+            self._obstacles.replace(*obstacles)
 
     def _has_conntrack_begun(self) -> bool:
         plan = self._rules.plan

@@ -21,7 +21,7 @@ from mesh.base.rate_limit import TokenBucket
 from mesh.base.timers import until_aligned_tick
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.host_model import HostModel
-from weave_py.bridge.problems.devices import BRIDGE_NOT_RESTORED
+from weave_py.bridge.problems.devices import BRIDGE_NOT_RESTORED, RULES_NOT_RESTORED
 from weave_py.bridge.repair import BridgeReconciler, BridgeSpec, Damage, Restorer, assess_damage
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.problems import Problem
@@ -119,8 +119,8 @@ class BridgeWatch(Component):
             self._failures.setdefault(failure, Problem(BRIDGE_NOT_RESTORED, self._log, failure, threshold=3)).set()
 
     def list_failures(self) -> list[str]:
-        reason = self._exposure.failure
-        return [*self._failures, *([f"the packet rules cannot be restored: {reason}"] if reason else [])]
+        reason = self._exposure.failure.error
+        return [*self._failures, *([RULES_NOT_RESTORED.text.format(error=reason)] if reason else [])]
 
     def report(self, detail: Detail) -> Report:
         return {

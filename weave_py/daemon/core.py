@@ -137,7 +137,9 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
         )
         peers = DirectPeers(prepared.peers, mesh, store, log)
         underlay = partial(find_underlay, bridge, settings.peer_bridges, settings.host)
-        exposure = Exposure(plan, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.own_addresses)
+        exposure = Exposure(
+            plan, host_model, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.own_addresses
+        )
         ipam = None
         if settings.ipalloc_range is not None:
             ipam = IpamComponent(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)

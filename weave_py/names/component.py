@@ -30,6 +30,7 @@ from weave_py.names.report import list_dns_families
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest, Tasks
 from weave_py.runtime.errors import ExposeError, StartError
 from weave_py.runtime.metrics import MetricFamily
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import repeat
 from weave_py.store.store import Store
@@ -87,18 +88,21 @@ class DnsComponent(Component):
         try:
             await self._update_sockets()
         except HostError as error:
-            # Another server on Docker's bridge must not stop the router; `_watch_docker_bridge` logs it and retries.
+            # Another server on Docker's bridge must not stop the router; a task logs it and retries.
             if self._fixed_address is not None:
                 raise StartError(str(error)) from error
 
     def list_tasks(self) -> Tasks:
-        watchers = dict(self._watchers)
+        tasks = {
+            name: partial(repeat, run, lambda: TIMING.dns_retry, self._log) for name, run in self._watchers.items()
+        }
         if self._fixed_address is None and self._exposure.docker_bridge:
-            watchers["dns-docker-bridge"] = self._watch_docker_bridge
-        tasks = {name: partial(repeat, run, lambda: TIMING.dns_retry, self._log) for name, run in watchers.items()}
+            docker = Reconciler("dns-docker-bridge", self._update_sockets, self._log, retry=TIMING.dns_retry)
+            self._exposure.on_docker_changed = docker.wake
+            tasks["dns-docker-bridge"] = docker.run
         if self._fixed_address is None and self._ipam is not None:
             listen = partial(self._listen_on_bridge, self._ipam)
-            tasks["dns-bridge"] = partial(repeat, listen, self._choose_poll_interval, self._log)
+            tasks["dns-bridge"] = Reconciler("dns-bridge", listen, self._log, interval=self._choose_poll_interval).run
         return tasks
 
     async def stop(self) -> None:
@@ -148,13 +152,6 @@ class DnsComponent(Component):
             except (ExposeError, HostError) as error:
                 # The next DNS address will replace this one.
                 self._log.error("%s", error)
-
-    async def _watch_docker_bridge(self) -> None:
-        """Listen on Docker's bridge whenever it has an address, until cancelled. Raises HostError."""
-        while True:
-            self._exposure.docker_changed.clear()
-            await self._update_sockets()
-            await self._exposure.docker_changed.wait()
 
     async def _update_sockets(self) -> None:
         """Listen on the current addresses. Docker's comes first, since all containers reach it. Raises HostError."""

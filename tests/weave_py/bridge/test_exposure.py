@@ -23,6 +23,7 @@ from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import add_address
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.host_model import HostModel
 from weave_py.config.settings import Settings
 from weave_py.daemon.startup import find_own_addresses
 from weave_py.runtime.component import Detail
@@ -184,7 +185,7 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
                 path.unlink()
         store = Store(str(tmp_path / "weave"))
         own = find_own_addresses(Settings(["--ipalloc-range=10.32.0.0/12"], {}), store)
-        exposure = Exposure(FirewallPlan("weave"), store, logging.getLogger("test"), own_addresses=own)
+        exposure = Exposure(FirewallPlan("weave"), HostModel(), store, logging.getLogger("test"), own_addresses=own)
         await exposure.load()
         if "serve" in steps:
             await exposure.set_dns_address("10.32.0.9/12")
@@ -219,7 +220,7 @@ def test_dns_address_persists_without_being_exposed(tmp_path: Path) -> None:
 def test_failed_expose_changes_nothing(tmp_path, cidr):
     async def expose_while_down():
         store = Store(str(tmp_path / "weave"))
-        exposure = Exposure(FirewallPlan("weave"), store, logging.getLogger())
+        exposure = Exposure(FirewallPlan("weave"), HostModel(), store, logging.getLogger())
         await exposure.expose("10.32.0.1/12", masquerade=False)
         before = store.exposed(), ruleset(host), addresses(host, "weave")
         run("ip", "-n", host, "link", "set", "weave", "down")

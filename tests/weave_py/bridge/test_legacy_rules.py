@@ -10,21 +10,25 @@ from tests.namespaces import namespace, within
 from tests.weave_py.bridge.iptables import LEGACY, iptables, works
 from weave_py.bridge import exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
+from weave_py.bridge.host_model import HostModel
+from weave_py.runtime import reconciler
 from weave_py.store.store import Store
 
 
 @pytest.mark.parametrize("program", [LEGACY, "ip6tables-legacy"])
 def test_appended_rule_ends_the_wait_for_the_next_check(program, tmp_path, monkeypatch):
-    monkeypatch.setattr(exposure, "until_aligned_tick", lambda *_: 3600)
+    monkeypatch.setattr(reconciler, "until_aligned_tick", lambda interval, now: 3600 if interval > 1 else 0.01)
 
     async def append_and_wait():
-        component = exposure.Exposure(FirewallPlan("weave"), store, logging.getLogger(__name__))
+        component = exposure.Exposure(FirewallPlan("weave"), HostModel(), store, logging.getLogger(__name__))
         iptables(host, program, "-A", "FORWARD", "-i", "weave", "-j", "DROP")
-        waiting = asyncio.create_task(component._await_next_check(asyncio.Event()))
-        done, _ = await asyncio.wait([waiting], timeout=60)
-        return [task.result() for task in done]
+        checked = asyncio.Queue()
+        monkeypatch.setattr(component, "_check_if_changed", checked.put)
+        task = asyncio.create_task(component.run())
+        await asyncio.wait_for(checked.get(), 60)
+        return task.cancel()
 
     with namespace() as host, contextlib.closing(Store(f"{tmp_path}/")) as store:
         works(host, program)
         iptables(host, program, "-P", "FORWARD", "DROP")
-        assert within(host, lambda: asyncio.run(append_and_wait())) == [None]
+        assert within(host, lambda: asyncio.run(append_and_wait()))

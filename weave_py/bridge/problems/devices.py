@@ -27,6 +27,13 @@ BRIDGE_NOT_RESTORED = ProblemType(
     "remove the cause; the router then restores it by itself",
     summary="the router cannot restore a device, an address or a rule",
 )
+RULES_NOT_RESTORED = ProblemType(
+    "rules-not-restored",
+    "bridge",
+    Severity.ERROR,
+    "the packet rules cannot be restored: {error}",
+    BRIDGE_NOT_RESTORED.remedy,
+)
 BRIDGE_MISSING = ProblemType(
     "bridge-missing",
     "bridge",
