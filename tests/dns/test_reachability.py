@@ -18,6 +18,7 @@ from tests.dns.names import LOG, Node
 from tests.dns.upstreams import LoopbackServer
 from tests.namespaces import namespace, run, within
 from tests.weave_py.ipam.hub import until
+from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.docker_port import DockerPort, derive_port_name
 from weave_py.docker import dns_internal
 from weave_py.docker.dns_internal import InternalNetworks
@@ -162,7 +163,8 @@ def host() -> Iterator[str]:
 @contextlib.asynccontextmanager
 async def name_server() -> AsyncIterator[LoopbackServer]:
     """Serves two containers named `db` on Docker's bridge; yields its upstream server."""
-    upstream, networks = LoopbackServer(), ContainerNetworks("weave", LOG)
+    model = HostModel()
+    upstream, networks = LoopbackServer(), ContainerNetworks("weave", model, LOG)
     node = Node(1, NameSettings(upstream=(await upstream.start(),), clients=("172.17.0.0/16",)), networks=networks)
     await node.service.start((SERVER, 53))
     for address in (SHOP, BLOG):
@@ -176,6 +178,7 @@ async def name_server() -> AsyncIterator[LoopbackServer]:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await model.stop()
         await node.service.stop()
         upstream.stop()
 

@@ -151,7 +151,7 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
     if settings.names is not None:
         from weave_py.names.component import DnsComponent
 
-        names = DnsComponent(settings, router, store, exposure, ipam, log)
+        names = DnsComponent(settings, router, host_model, store, exposure, ipam, log)
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     symptoms = anti_entropy.gossip.count_differing_peers, bindings.list_duplicates
     doctor = Doctor(_describe_host(settings, store), router, daemon.report, symptoms, log)

@@ -19,6 +19,7 @@ from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from weave_py.addresses.component import IpamComponent
 from weave_py.bridge.exposure import Exposure
+from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
 from weave_py.http.messages import HttpRoutes
@@ -32,7 +33,6 @@ from weave_py.runtime.errors import ExposeError, StartError
 from weave_py.runtime.metrics import MetricFamily
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import repeat
 from weave_py.store.store import Store
 
 _DNS_PORT = 53
@@ -47,6 +47,7 @@ class DnsComponent(Component):
         self,
         settings: Settings,
         router: Router,
+        host: HostModel,
         store: Store,
         exposure: Exposure,
         ipam: IpamComponent | None,
@@ -63,7 +64,7 @@ class DnsComponent(Component):
         bridge, universe = exposure.bridge, None if ipam is None else ipam.service.universe
         dns_log = create_prefixed_logger(log, f"[nameserver {format_peer_name(router.ourself)}]")
         # On another port the clients are resolvers, such as CoreDNS, which share their responses with others.
-        networks = ContainerNetworks(bridge, dns_log) if address is None or address[1] == _DNS_PORT else None
+        networks = ContainerNetworks(bridge, host, dns_log) if address is None or address[1] == _DNS_PORT else None
         self.service = NameService(
             router.ourself,
             settings.names,
@@ -93,9 +94,7 @@ class DnsComponent(Component):
                 raise StartError(str(error)) from error
 
     def list_tasks(self) -> Tasks:
-        tasks = {
-            name: partial(repeat, run, lambda: TIMING.dns_retry, self._log) for name, run in self._watchers.items()
-        }
+        tasks = dict(self._watchers)
         if self._fixed_address is None and self._exposure.docker_bridge:
             docker = Reconciler("dns-docker-bridge", self._update_sockets, self._log, retry=TIMING.dns_retry)
             self._exposure.on_docker_changed = docker.wake
