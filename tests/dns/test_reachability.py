@@ -169,7 +169,7 @@ async def name_server() -> AsyncIterator[LoopbackServer]:
     await node.service.start((SERVER, 53))
     for address in (SHOP, BLOG):
         node.service.add("db.weave.local", address, address)
-    internal = InternalNetworks(node.service, "weave", "/proc", "/nonexistent/docker.sock", LOG)
+    internal = InternalNetworks(node.service, model, "weave", "/proc", "/nonexistent/docker.sock", LOG)
     tasks = [asyncio.create_task(work) for work in (networks.run(), internal.run())]
     try:
         yield upstream

@@ -78,7 +78,7 @@ def _create_components(config: DockerSettings, listeners: Listeners, core: Core)
     bridge, proc = core.settings.bridge, core.settings.proc_path
     if core.dns is not None:
         log = create_prefixed_logger(core.log, f"[nameserver {format_peer_name(core.router.ourself)}]")
-        yield InternalNetworks(core.dns, bridge, proc, config.engine, log)
+        yield InternalNetworks(core.dns, core.host_model, bridge, proc, config.engine, log)
     yield DockerPlugin(
         config,
         listeners,

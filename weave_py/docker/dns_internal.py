@@ -20,18 +20,19 @@ from typing import TYPE_CHECKING, TypeVar
 from dns.udp import open_server_sockets
 from linux import netns
 from linux.errors import HostError
-from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.rtnetlink import Rtnetlink
-from linux.netlink.rtnetlink.events import watch_interfaces
-from linux.netlink.session import Session
+from linux.netlink.rtnetlink.events import is_interface_change
+from linux.netlink.session import Notification
 from linux.nft.wire import NftError
+from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.ports.docker_port import DockerPort, derive_port_name, parse_docker_alias
 from weave_py.docker import dns_redirect
 from weave_py.docker.engine import Engine, EngineError
-from weave_py.runtime.component import Component, Tasks
+from weave_py.runtime.component import Component
+from weave_py.runtime.problems import Notices
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import repeat, wait_for_event, watch_readable
 
 if TYPE_CHECKING:
     from dns.service import NameService
@@ -50,8 +51,8 @@ class _Container:
     path: str
     inode: int
     client: IPv4Address
+    errors: Notices
     close: Callable[[], None] | None = None
-    error: str = ""
 
     def exists(self) -> bool:
         try:
@@ -68,8 +69,13 @@ class _Container:
 class InternalNetworks(Component):
     """Watches the ports of Docker's containers on `bridge`. `engine` is the path of the engine's socket."""
 
-    def __init__(self, dns: "NameService", bridge: str, proc: str, engine: str, log: logging.Logger) -> None:
+    name = "dns-internal"
+
+    def __init__(
+        self, dns: "NameService", host: HostModel, bridge: str, proc: str, engine: str, log: logging.Logger
+    ) -> None:
         self._dns = dns
+        self._host = host
         self._bridge = bridge
         self._proc = proc
         self._engine = engine
@@ -79,31 +85,21 @@ class InternalNetworks(Component):
         self._internal: dict[str, bool] = {}
         self._containers: dict[int, _Container] = {}
         self._has_candidates = False
-        self._changed = asyncio.Event()
-
-    def list_tasks(self) -> Tasks:
-        return {"dns-internal": partial(repeat, self.run, lambda: TIMING.dns_retry, self._log)}
+        self._have_ports_changed = False
+        self._reconciler = Reconciler(self.name, self._reconcile_containers, log, interval=TIMING.dns_internal_check)
 
     async def run(self) -> None:
         """Run until cancelled. The redirect rules stay in the containers; the next router replaces them."""
-        with (
-            watch_interfaces() as changes,
-            watch_readable(changes.fileno(), partial(self._read_notifications, changes)),
-        ):
+        with self._host.observe(self._on_ports_changed, _is_port_change, prompt=True):
             try:
-                while True:
-                    if self._changed.is_set() or self._has_candidates or self._server != self._find_server():
-                        self._changed.clear()
-                        await self._reconcile_containers()
-                    await wait_for_event(self._changed, TIMING.dns_internal_check)
+                await self._reconciler.run()
             finally:
                 for container in self._containers.values():
                     container.stop_listening()
 
-    def _read_notifications(self, changes: Session) -> None:
-        for notification in changes.read_notifications():
-            if notification.kind == NLMSG_OVERRUN or _PORT_PREFIX in notification.payload:
-                self._changed.set()
+    def _on_ports_changed(self, events: list[Notification]) -> None:
+        self._have_ports_changed = True
+        self._reconciler.wake()
 
     def _find_server(self) -> IPv4Address | None:
         """Return the address that `weave dns-args` prints, if containers can use it."""
@@ -114,6 +110,9 @@ class InternalNetworks(Component):
 
     async def _reconcile_containers(self) -> None:
         previous, self._server = self._server, self._find_server()
+        if not (self._have_ports_changed or self._has_candidates or previous != self._server):
+            return
+        self._have_ports_changed = False
         # If this pass fails, the next interval repeats it.
         self._has_candidates = True
         try:
@@ -158,7 +157,8 @@ class InternalNetworks(Component):
             number = numbers[attached.port]
             with contextlib.suppress(OSError, ValueError):
                 client = IPv4Address(ports[number].address)
-                located[number] = _Container(attached.namespace, os.stat(attached.namespace).st_ino, client)
+                errors = Notices(self._log, logging.WARNING)
+                located[number] = _Container(attached.namespace, os.stat(attached.namespace).st_ino, client, errors)
         return located
 
     async def _update_container(self, container: _Container, server: IPv4Address | None, *, internal: bool) -> None:
@@ -174,9 +174,12 @@ class InternalNetworks(Component):
                 container.stop_listening()
                 await _run_inside(container, partial(dns_redirect.remove_redirect, server))
         except _ERRORS as error:
-            if container.exists() and str(error) != container.error:
-                self._log.warning("unable to serve DNS to %s on an internal network: %s", container.client, error)
-            container.error = str(error)
+            if container.exists():
+                container.errors.replace(f"unable to serve DNS to {container.client} on an internal network: {error}")
+
+
+def _is_port_change(event: Notification) -> bool:
+    return is_interface_change(event) and _PORT_PREFIX in event.payload
 
 
 def _list_ports() -> dict[int, list[DockerPort]]:
