@@ -9,12 +9,12 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 
 from linux.errors import HostError
-from linux.netlink.rtnetlink.events import ROUTE_GROUPS, watch_interfaces
 from mesh.base.names import PeerName
 from weave_py.bgp import exported_routes
 from weave_py.bgp.prefixes import compute_prefixes
 from weave_py.bgp.problems import ROUTES_NOT_EXPORTED
 from weave_py.bridge.device import Prefix
+from weave_py.bridge.host_model import HostModel
 from weave_py.daemon.core import Core
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ring import Ring
@@ -22,8 +22,8 @@ from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import repeat
 
 
 def create_components(core: Core) -> Iterator[Component]:
@@ -31,7 +31,7 @@ def create_components(core: Core) -> Iterator[Component]:
     if addresses is None or table is None:
         yield WithoutRouteExport(core.log)
     else:
-        yield RouteExport(table, core.router.ourself, addresses.get_ring, addresses.families, core.log)
+        yield RouteExport(table, core.host_model, core.router.ourself, addresses.get_ring, addresses.families, core.log)
 
 
 class RouteExport(Component):
@@ -43,12 +43,14 @@ class RouteExport(Component):
     def __init__(
         self,
         table: int,
+        host: HostModel,
         ourself: PeerName,
         get_ring: Callable[[], Ring],
         get_families: Callable[[], Families],
         log: logging.Logger,
     ) -> None:
         self._table = table
+        self._host = host
         self._ourself = ourself
         self._get_ring = get_ring
         self._get_families = get_families
@@ -73,30 +75,26 @@ class RouteExport(Component):
 
     async def run(self) -> None:
         """Write the routes whenever the ring's owners or the host's routes and rules have changed."""
-        ring, is_current = None, False
+        ring, written = None, None
 
         async def update_routes() -> None:
-            nonlocal ring, is_current
-            if notifications.drain():
-                is_current = False
+            nonlocal ring, written
+            version = self._host.read_version(routes=True)
             if ring is not self._get_ring():
                 ring = self._get_ring()
-                is_current &= not await self._update_wanted(ring)
-            if not is_current:
+                await self._update_wanted(ring)
+            if written != (version, self._wanted) or self._failure.is_set:
                 await self._write_routes()
-                is_current = not self._failure.is_set
+                written = version, self._wanted
 
-        with watch_interfaces(*ROUTE_GROUPS) as notifications:
-            await repeat(update_routes, lambda: TIMING.ring_poll_waiting, self._log)
+        await Reconciler(self.name, update_routes, self._log, interval=TIMING.ring_poll_waiting).run()
 
-    async def _update_wanted(self, ring: Ring) -> bool:
-        """Recompute the prefixes if more than the counts of free addresses has changed; return whether it has."""
+    async def _update_wanted(self, ring: Ring) -> None:
+        """Recompute the prefixes if more than the counts of free addresses has changed."""
         ownership = [(entry.token, entry.peer) for entry in ring.entries]
-        if ownership == self._ownership:
-            return False
-        self._wanted = await asyncio.to_thread(compute_prefixes, ring, self._ourself, self._get_families())
-        self._ownership = ownership
-        return True
+        if ownership != self._ownership:
+            self._wanted = await asyncio.to_thread(compute_prefixes, ring, self._ourself, self._get_families())
+            self._ownership = ownership
 
     async def _write_routes(self) -> None:
         try:

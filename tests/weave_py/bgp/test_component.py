@@ -13,6 +13,7 @@ from weave_py.bgp import component as route_export
 from weave_py.bgp.component import RouteExport
 from weave_py.bgp.exported_routes import list_prefixes, write_prefixes
 from weave_py.bgp.problems import find_export_problems
+from weave_py.bridge.host_model import HostModel
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
@@ -30,8 +31,8 @@ class Site:
     """A host on which a previous router has exported a route, with a new component that has no ring yet."""
 
     def __init__(self, host: str) -> None:
-        self.host, self.ring = host, NO_RING
-        self.export = RouteExport(TABLE, ONE, lambda: self.ring, Families, logging.getLogger("test"))
+        self.host, self.model, self.ring = host, HostModel(), NO_RING
+        self.export = RouteExport(TABLE, self.model, ONE, lambda: self.ring, Families, logging.getLogger("test"))
         write_prefixes(TABLE, [INHERITED])
 
     def ip(self, command: str) -> None:
@@ -52,7 +53,8 @@ class Site:
 
 def run_on_site(scenario: Callable[[Site], Awaitable[None]]) -> None:
     async def start(host: str) -> None:
-        await scenario(Site(host))
+        await scenario(site := Site(host))
+        await site.model.stop()
 
     with namespace() as host:
         within(host, lambda: asyncio.run(start(host)))
