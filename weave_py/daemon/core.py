@@ -154,7 +154,7 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
         names = DnsComponent(settings, router, host_model, store, exposure, ipam, log)
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     symptoms = anti_entropy.gossip.count_differing_peers, bindings.list_duplicates
-    doctor = Doctor(_describe_host(settings, store), router, daemon.report, symptoms, log)
+    doctor = Doctor(_describe_host(settings, store), host_model, router, daemon.report, symptoms, log)
     readiness = ReadinessProbe(
         Readiness(settings.ready_patience),
         peers.status,

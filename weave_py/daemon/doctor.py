@@ -2,12 +2,13 @@
 
 import logging
 from collections.abc import Callable, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from mesh.topology.peers import Topology
+from weave_py.bridge.host_model import HostModel
 from weave_py.daemon.doctor_watch import DoctorWatch
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.component import Component, Detail, Report
@@ -60,11 +61,13 @@ class Doctor(Component):
     def __init__(
         self,
         host: CheckedHost,
+        model: HostModel,
         router: Router,
         build_report: Callable[[Detail], Report],
         symptoms: Sequence[Callable[[], object]],
         log: logging.Logger,
     ) -> None:
+        self._model = model
         topology = router.topology
 
         def describe_host() -> CheckedHost:
@@ -79,7 +82,7 @@ class Doctor(Component):
         self.watch = DoctorWatch(describe_host, lambda: (topology.digest, len(topology)), read_symptoms, log)
 
     async def run(self) -> None:
-        await self.watch.run()
+        await self.watch.run(partial(self._model.read_version, routes=True, rules=True))
 
     def report(self, detail: Detail) -> Report:
         return {"Findings": self.watch.report()}

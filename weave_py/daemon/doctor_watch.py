@@ -6,7 +6,6 @@ between two attempts. Problems in the registry are reported while they are set, 
 """
 
 import asyncio
-import contextlib
 import logging
 import time
 from collections.abc import Callable
@@ -15,7 +14,6 @@ from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from mesh.base.timers import interval_scale, until_aligned_tick
-from weave_py.bridge.host_changes import HostChanges
 from weave_py.runtime.check import TIMING, CheckedHost
 from weave_py.runtime.finding import Finding
 from weave_py.runtime.problems import list_problems
@@ -69,36 +67,36 @@ class DoctorWatch:
         self._log = log
         self._tracked: dict[tuple[str, str], _TrackedFinding] = {}
 
-    async def run(self) -> None:
-        """Run rounds of checks until cancelled."""
+    async def run(self, read_version: Callable[[], object]) -> None:
+        """Run rounds of checks until cancelled. `read_version` returns equal values while the host is unchanged."""
         await asyncio.sleep(_FIRST_ROUND_S - TIMING.stable)
-        healthy = False
+        healthy, version = False, None
         interval = TIMING.stable
-        with contextlib.closing(HostChanges(routes=True)) as changes:
-            while True:
-                was_healthy, healthy = healthy, False
-                try:
-                    unchanged = was_healthy and await self._skip_idle_rounds(changes)
-                    await self._wait_until_stable(interval)
-                    unchanged = not changes.poll_changes() and unchanged
-                    result = await asyncio.to_thread(_run_quick_checks, self._host(), same_kernel=unchanged)
-                    self.record_round(result.findings, time.time())
-                    healthy = not (result.findings or result.not_checked)
-                except Exception:
-                    # An unexpected error in one round must not prevent the next.
-                    self._log.exception("unexpected error in the doctor's checks")
-                interval = self.interval
+        while True:
+            was_healthy, healthy = healthy, False
+            try:
+                if was_healthy:
+                    await self._skip_idle_rounds(read_version, version)
+                await self._wait_until_stable(interval)
+                previous, version = version, read_version()
+                unchanged = was_healthy and version == previous
+                result = await asyncio.to_thread(_run_quick_checks, self._host(), same_kernel=unchanged)
+                self.record_round(result.findings, time.time())
+                healthy = not (result.findings or result.not_checked)
+            except Exception:
+                # An unexpected error in one round must not prevent the next.
+                self._log.exception("unexpected error in the doctor's checks")
+            interval = self.interval
 
-    async def _skip_idle_rounds(self, changes: HostChanges) -> bool:
-        """In a large mesh, skip rounds while nothing changes. Returns whether this host is unchanged."""
+    async def _skip_idle_rounds(self, read_version: Callable[[], object], version: object) -> None:
+        """In a large mesh, skip rounds while nothing changes."""
         before = self._mesh(), self._symptoms()
         for _ in range(interval_scale(before[0][1]) - 1):
             if self._tracked or (self._mesh(), self._symptoms()) != before:
                 break
             await asyncio.sleep(until_aligned_tick(TIMING.interval, time.time()))
-            if changes.poll_changes():
-                return False
-        return True
+            if read_version() != version:
+                break
 
     async def _wait_until_stable(self, interval: float) -> None:
         """Wait this long, and then until the topology is stable."""
