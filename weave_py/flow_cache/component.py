@@ -20,9 +20,10 @@ from fastdp.offload import Offload
 from fastdp.offload_maps import ConnectionEnds
 from linux.errors import HostError
 from linux.netlink.conntrack import Conntrack
-from linux.netlink.session import Session
+from linux.netlink.rtnetlink.neighbour import RTM_DELNEIGH
+from linux.netlink.session import Notification, Session
 from linux.nft.events import watch_tables
-from mesh.base.timers import until_aligned_tick
+from weave_py.bridge.host_model import HostModel
 from weave_py.daemon.core import Core
 from weave_py.flow_cache import conntrack_rules
 from weave_py.flow_cache.cached_ports import remove_flow_cache
@@ -30,21 +31,24 @@ from weave_py.flow_cache.conntrack_settings import ConntrackSettings, Obstacle
 from weave_py.flow_cache.kernel_bindings import KernelBindings
 from weave_py.flow_cache.packet_observers import PacketObservers
 from weave_py.flow_cache.port_programs import PortPrograms
+from weave_py.flow_cache.problems import FLOW_CACHE_UNAVAILABLE
 from weave_py.flow_cache.rule_scan import CachedTraffic
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.metrics import MetricFamily, counter, gauge
+from weave_py.runtime.problems import Notices, Problem
+from weave_py.runtime.reconciler import Poll, Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import repeat, wait_for_event, watch_readable
+from weave_py.runtime.waiting import watch_readable
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import FlowCacheReport
 
 _FLOW_CACHE_SETTLE_S = 0.1  # a container's start causes dozens of notifications; also a rate limit
-_BR_NETFILTER_POLL_S = 1.0  # while TCP is cached only because conntrack does not see the bridge
 _OBSERVER_POLL_S = 1.0  # the kernel reports no new capture, which must see all packets after 2 s
 _IDLE_CONNECTION_S = 120.0  # then the flow cache asks whether conntrack still has the connection
 _COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-window", "table-full")
 _MAX_REPORTED_RULES = 10
+_UNCACHED = "flow cache: containers take the full path: {error}"
 
 
 def create_components(core: Core) -> Iterator[Component]:
@@ -54,7 +58,7 @@ def create_components(core: Core) -> Iterator[Component]:
     if kernel is not None and (mode != "off" or settings.direct_routing != "off"):
         yield KernelBindings(core.bindings, kernel.offload, log)
     if kernel is not None and mode != "off":
-        yield FlowCache(mode, settings.bridge, kernel.offload, lambda: kernel.ports, log)
+        yield FlowCache(mode, settings.bridge, core.host_model, kernel.offload, lambda: kernel.ports, log)
     else:
         yield WithoutFlowCache(
             mode, settings.bridge, f"it needs fastdp with eBPF: {host.problem or '--no-fastdp'}", log
@@ -75,16 +79,18 @@ class FlowCache(Component):
         self,
         mode: str,
         bridge: str,
+        host: HostModel,
         offload: Offload,
         list_vxlan_ports: Callable[[], Collection[int]],
         log: logging.Logger,
     ) -> None:
         self._mode = mode
         self._bridge = bridge
+        self._host = host
         self._offload = offload
         self._log = log
         self._conntrack = ConntrackSettings(bridge, log, may_write=mode == "on")
-        self._programs: PortPrograms | None = None
+        self._programs = PortPrograms(bridge, offload)
         self._observers = PacketObservers(
             bridge, lambda: CachedTraffic(bridge, self._conntrack.has_br_netfilter, list_vxlan_ports())
         )
@@ -93,8 +99,22 @@ class FlowCache(Component):
         self._suspension = ""
         self._protocols: list[str] = []
         self._tcp_obstacle: Obstacle | None = None
-        self._problem = ""
-        self._check_due = asyncio.Event()
+        level = logging.WARNING if mode == "on" else logging.INFO
+        self._tcp_notices = Notices(log, level, "flow cache: TCP takes the full path: %s")
+        self._refusal = Problem(FLOW_CACHE_UNAVAILABLE, log, log_text=_UNCACHED, threshold=3)
+        self._reconciler = Reconciler(
+            "flow-cache",
+            self._update_cache,
+            log,
+            # The kernel reports no change of a sysctl.
+            interval=TIMING.rules_check,
+            settle=_FLOW_CACHE_SETTLE_S,
+            retry=TIMING.binding_retry,
+            # While TCP is cached only because conntrack does not see the bridge.
+            poll=Poll(lambda: not self._conntrack.has_br_netfilter, self._conntrack.has_tracking_begun),
+            failure=FLOW_CACHE_UNAVAILABLE,
+            log_text=_UNCACHED,
+        )
 
     def list_tasks(self) -> Tasks:
         return {
@@ -109,43 +129,33 @@ class FlowCache(Component):
         with (
             watch_tables("weave") as tables,
             watch_readable(tables.fileno(), lambda: self._on_rules_changed(tables)),
-            contextlib.closing(PortPrograms(self._bridge, self._offload)) as self._programs,
+            self._host.observe(self._on_host_changed, lambda event: event.kind != RTM_DELNEIGH),
         ):
+            # After a restart of this task, changes have been missed.
+            self._next_review = 0.0
             await asyncio.sleep(TIMING.startup_deferral)
-            while True:
-                self._check_due.clear()
-                try:
-                    was_tracked = self._conntrack.is_tracked
-                    self._set_tcp_obstacle(await asyncio.to_thread(self._reconcile, self._programs))
-                    self._is_prepared.set()
-                    self._choose_protocols()
-                    if self._conntrack.is_tracked and not was_tracked:
-                        await asyncio.to_thread(self._release_strict_entries)
-                except (KernelError, OSError) as error:
-                    # The router works without the cache, so this is no failure of the task.
-                    self._set_problem(str(error))
-                    await asyncio.sleep(TIMING.binding_retry)
-                    continue
-                self._set_problem(next(iter(self._programs.failures.values()), ""))
-                with watch_readable(self._programs.fileno(), self._check_due.set):
-                    await self._await_change()
-                await asyncio.sleep(_FLOW_CACHE_SETTLE_S)
+            await self._reconciler.run()
+
+    async def _update_cache(self) -> None:
+        was_tracked = self._conntrack.is_tracked
+        self._set_tcp_obstacle(await asyncio.to_thread(self._reconcile))
+        self._is_prepared.set()
+        self._choose_protocols()
+        if self._conntrack.is_tracked and not was_tracked:
+            await asyncio.to_thread(self._release_strict_entries)
+        self._refusal.set_error(next(iter(self._programs.failures.values()), ""))
+
+    def _on_host_changed(self, events: list[Notification]) -> None:
+        self._programs.record_changes(events)
+        self._reconciler.wake()
 
     def _on_rules_changed(self, tables: Session) -> None:
         changes = list(tables.read_notifications())
         self._offload.invalidate_flows()
         if any(conntrack_rules.TABLE.encode() in change.payload for change in changes):
-            self._check_due.set()
+            self._reconciler.wake()
 
-    async def _await_change(self) -> None:
-        """Return after a notification, or after an interval, since the kernel reports no change of a sysctl."""
-        interval = TIMING.rules_check if self._conntrack.has_br_netfilter else _BR_NETFILTER_POLL_S
-        for _ in range(round(TIMING.rules_check / interval)):
-            await wait_for_event(self._check_due, until_aligned_tick(interval, time.time()))
-            if self._check_due.is_set() or self._conntrack.has_tracking_begun():
-                return
-
-    def _reconcile(self, programs: PortPrograms) -> Obstacle | None:
+    def _reconcile(self) -> Obstacle | None:
         """Update the conntrack settings and the ports. Return why TCP is not cached. Blocks."""
         try:
             obstacle = self._conntrack.reconcile()
@@ -153,7 +163,7 @@ class FlowCache(Component):
             obstacle = Obstacle(str(error), "correct that; the router tries again every ten seconds")
         if review := time.monotonic() >= self._next_review:
             self._next_review = time.monotonic() + TIMING.rules_check / 2
-        programs.reconcile(review=review)
+        self._programs.reconcile(review=review)
         return obstacle
 
     def _release_strict_entries(self) -> None:
@@ -168,10 +178,8 @@ class FlowCache(Component):
                         conntrack.make_liberal(entry)
 
     def _set_tcp_obstacle(self, obstacle: Obstacle | None) -> None:
-        if obstacle is not None and obstacle != self._tcp_obstacle:
-            level = logging.WARNING if self._mode == "on" else logging.INFO
-            self._log.log(level, "flow cache: TCP takes the full path: %s; %s", *obstacle)
-        elif obstacle is None and self._tcp_obstacle is not None:
+        self._tcp_notices.replace("; ".join(obstacle or ()))
+        if obstacle is None and self._tcp_obstacle is not None:
             self._log.info("flow cache: TCP is cached from now on")
         self._tcp_obstacle = obstacle
 
@@ -188,7 +196,7 @@ class FlowCache(Component):
         observers = self._observers
         if observers.captured:
             return f"a program captures the packets of {observers.captured}"
-        if self._programs and (obstacles := self._programs.shared_obstacles):
+        if obstacles := self._programs.shared_obstacles:
             return min(obstacles.values())
         if self._mode == "on":
             return ""
@@ -216,7 +224,7 @@ class FlowCache(Component):
                 self._choose_protocols()
 
         await self._is_prepared.wait()
-        await repeat(renew, lambda: _OBSERVER_POLL_S, self._log)
+        await Reconciler("flow-cache-lease", renew, self._log, interval=_OBSERVER_POLL_S).run()
 
     async def _watch_rules(self) -> None:
         async def scan() -> None:
@@ -225,12 +233,7 @@ class FlowCache(Component):
                     self._choose_protocols()
 
         await self._is_prepared.wait()
-        await repeat(scan, lambda: _OBSERVER_POLL_S, self._log)
-
-    def _set_problem(self, problem: str) -> None:
-        if problem and problem != self._problem:
-            self._log.warning("flow cache: containers take the full path: %s", problem)
-        self._problem = problem
+        await Reconciler("rule-scan", scan, self._log, interval=_OBSERVER_POLL_S).run()
 
     async def _expire_connections(self) -> None:
         async def expire() -> None:
@@ -239,16 +242,17 @@ class FlowCache(Component):
                 await asyncio.to_thread(self._offload.expire_connections, idle_since, list_tracked_connections)
 
         await asyncio.sleep(_IDLE_CONNECTION_S)
-        await repeat(expire, lambda: _IDLE_CONNECTION_S, self._log)
+        await Reconciler("idle-connections", expire, self._log, interval=_IDLE_CONNECTION_S).run()
 
     def _describe_cache(self) -> "FlowCacheReport":
-        ports = sorted(self._programs.ports.values()) if self._programs else []
+        ports = sorted(self._programs.ports.values())
         reason, remedy = self._find_tcp_obstacle() or ("", "")
+        problem = self._reconciler.problem.error or self._refusal.error
         counts, rules = self._offload.read_counts(), self._observers.list_rules(self._protocols)
         return {
             "Mode": self._mode,
             "Protocols": self._protocols,
-            "Problem": self._problem or next(iter(self._offload.tunnel_problems.values()), ""),
+            "Problem": problem or next(iter(self._offload.tunnel_problems.values()), ""),
             "TCPProblem": reason,
             "TCPRemedy": remedy,
             "Suspended": self._suspension,

@@ -8,15 +8,14 @@ therefore retained for a while, and so are those that this router inherits.
 import asyncio
 import logging
 
-from fastdp.errors import KernelError
 from fastdp.offload import Offload
 from fastdp.offload_maps import KernelBinding
 from weave_py.containers.bindings import Bindings
 from weave_py.runtime.component import Component
 from weave_py.runtime.finding import Severity
-from weave_py.runtime.problems import Problem, ProblemType
+from weave_py.runtime.problems import ProblemType
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import wait_for_event
 
 _UNWRITTEN = ProblemType(
     "kernel-bindings-unwritten",
@@ -33,40 +32,35 @@ class KernelBindings(Component):
     name = "kernel-bindings"
 
     def __init__(self, bindings: Bindings, offload: Offload, log: logging.Logger) -> None:
-        self._problem = Problem(_UNWRITTEN, log, threshold=3)
         self._bindings = bindings
         self._offload = offload
         self._entries: dict[bytes, KernelBinding] = {}
         # When each retained entry is deleted.
         self._retained_until: dict[bytes, float] = {}
         self._changed: set[bytes] = set()
-        self._write_due = asyncio.Event()
+        self._is_in_sync = False
+        self._reconciler = Reconciler(self.name, self._update_map, log, retry=TIMING.binding_retry, failure=_UNWRITTEN)
         bindings.observers.append(self._on_binding_changed)
 
     def _on_binding_changed(self, address: bytes) -> None:
         self._changed.add(address)
-        self._write_due.set()
+        self._reconciler.wake()
 
     async def run(self) -> None:
         await asyncio.sleep(TIMING.startup_deferral)
-        while True:
-            try:
-                await self._maintain_map()
-            except KernelError as error:
-                # The router works without the map, so this is no failure of the task.
-                self._problem.set(error=str(error))
-                await asyncio.sleep(TIMING.binding_retry)
+        await self._reconciler.run()
 
-    async def _maintain_map(self) -> None:
+    async def _update_map(self) -> None:
         loop = asyncio.get_running_loop()
-        self._entries = await asyncio.to_thread(self._offload.list_bindings)
-        self._retained_until = dict.fromkeys(self._entries, loop.time() + TIMING.binding_retention)
-        while True:
-            self._write_due.clear()
-            self._write_changes(loop.time())
-            self._problem.clear()
-            next_at = min(self._retained_until.values(), default=None)
-            await wait_for_event(self._write_due, None if next_at is None else next_at - loop.time())
+        if not self._is_in_sync:
+            self._entries = await asyncio.to_thread(self._offload.list_bindings)
+            self._retained_until = dict.fromkeys(self._entries, loop.time() + TIMING.binding_retention)
+        # After an error, the map is read again.
+        self._is_in_sync = False
+        self._write_changes(loop.time())
+        self._is_in_sync = True
+        if self._retained_until:
+            self._reconciler.wake(min(self._retained_until.values()) - loop.time())
 
     def _write_changes(self, now: float) -> None:
         """Update the entries that have changed or expired. After an error, the next call does so again."""

@@ -2,7 +2,7 @@
 
 import contextlib
 import socket
-from collections.abc import Mapping, Set
+from collections.abc import Iterable, Mapping, Set
 
 from fastdp.errors import KernelError
 from fastdp.offload import Offload
@@ -10,7 +10,8 @@ from fastdp.offload_filters import detach_offload
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.links import interface_exists
 from linux.netlink.rtnetlink import Link, Rtnetlink
-from linux.netlink.rtnetlink.events import RTNLGRP_TC, SHARED_BLOCK, parse_ifindex, watch_interfaces
+from linux.netlink.rtnetlink.events import SHARED_BLOCK, parse_ifindex
+from linux.netlink.session import Notification
 from linux.netlink.traffic_control import TrafficControl
 from weave_py.bridge import bypass
 from weave_py.bridge.tap import TAP_NAME
@@ -18,12 +19,13 @@ from weave_py.flow_cache.cached_ports import find_obstacle, find_shared_setting,
 
 
 class PortPrograms:
-    """The programs on one bridge. Its descriptor is readable when interfaces, qdiscs or filters have changed."""
+    """The programs on one bridge."""
 
     def __init__(self, bridge: str, offload: Offload) -> None:
         self._bridge = bridge
         self._offload = offload
-        self._notifications = watch_interfaces(RTNLGRP_TC)
+        # The interfaces that have changed; SHARED_BLOCK stands for any.
+        self._changed: set[int] = set()
         # The index of the bridge; None while all ports must be examined again.
         self._index: int | None = None
         # By index, the name of each container's port and why it keeps the full path. Replaced, since others read it.
@@ -33,30 +35,28 @@ class PortPrograms:
         # By index, why the kernel refused the programs.
         self.failures: dict[int, str] = {}
 
-    def fileno(self) -> int:
-        return self._notifications.fileno()
-
-    def close(self) -> None:
-        self._notifications.close()
+    def record_changes(self, events: Iterable[Notification]) -> None:
+        """Note the interfaces that notifications concern. Another thread may reconcile meanwhile."""
+        for event in events:
+            self._changed.add(SHARED_BLOCK if event.kind == NLMSG_OVERRUN else parse_ifindex(event))
 
     def reconcile(self, *, review: bool = False) -> None:
         """Examine the ports that may have changed since the last call. Blocks for milliseconds. Raises OSError.
 
         A `review` examines all of them: the kernel reports no tcx program, and few changes inside a container.
         """
-        events = list(self._notifications.read_notifications())
-        if not (events or self.failures or review) and self._index is not None:
+        changed = {self._changed.pop() for _ in range(len(self._changed))}
+        if not (changed or self.failures or review) and self._index is not None:
             return
         previous, self._index = self._index, None
         with Rtnetlink() as host, TrafficControl() as filters:
             bridge = host.get_link(self._bridge)
             master, mtu = (-1, 0) if bridge is None else (bridge.index, bridge.mtu)
-            is_vague = any(event.kind == NLMSG_OVERRUN or parse_ifindex(event) == SHARED_BLOCK for event in events)
-            if review or master != previous or is_vague:
+            if review or master != previous or SHARED_BLOCK in changed:
                 stale = dict.fromkeys((*self.ports, *self.shared_obstacles))
                 stale |= {link.index: link for link in host.list_links()}
             else:
-                indices = {parse_ifindex(event) for event in events} - {0}
+                indices = changed - {0}
                 # One attempt at a time, since each may run the verifier.
                 indices.update(list(self.failures)[:1])
                 stale = {index: host.get_link_by_index(index) for index in indices}

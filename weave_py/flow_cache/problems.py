@@ -19,7 +19,7 @@ FLOW_CACHE_UNAVAILABLE = ProblemType(
     "flow-cache-unavailable",
     "kernel",
     Severity.WARNING,
-    "the flow cache cannot run, which costs CPU time: {problem}",
+    "the flow cache cannot run, which costs CPU time: {error}",
     "fix this and restart the router; or start it with --flow-cache off",
 )
 FLOW_CACHE_SUSPENDED = ProblemType(
@@ -77,7 +77,7 @@ def find_uncached_flows(host: CheckedHost) -> Iterator[Finding]:
     is_required = cache["Mode"] == "on"
     # If there is no fastdp at all, that was chosen or is another check's finding.
     if cache["Problem"] and fastdp and (is_required or "Ports" in cache):
-        yield FLOW_CACHE_UNAVAILABLE.describe(problem=cache["Problem"])
+        yield FLOW_CACHE_UNAVAILABLE.describe(error=cache["Problem"])
     if is_required and cache.get("Suspended"):
         yield FLOW_CACHE_SUSPENDED.describe(suspended=cache["Suspended"])
     if count := cache.get("Counts", {}).get("table-full"):

@@ -109,6 +109,13 @@ class Problem:
         if self._count >= self._threshold:
             _REGISTRY[self._key] = self._record
 
+    def set_error(self, error: str) -> None:
+        """Set the problem with the value `error`, or clear it if that is empty."""
+        if error:
+            self.set(error=error)
+        else:
+            self.clear()
+
     def clear(self) -> None:
         """This also clears what an earlier owner has set, such as the last run of a restarted task."""
         self._record, self.values, self._count = None, {}, 0
