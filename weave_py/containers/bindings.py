@@ -32,9 +32,10 @@ from weave_py.bridge.ports.address_probe import find_owners
 from weave_py.bridge.ports.gratuitous_arp import announce_bindings
 from weave_py.containers.filter_updates import FilterUpdates
 from weave_py.containers.mac_owners import MacOwners
+from weave_py.containers.problems import BINDINGS_NOT_ADVERTISED
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest, Tasks
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import wait_for_event, watch_readable
 
 _LOCAL_PROBE_TIMEOUT_S = 0.05  # for answers from this host's containers
 _NETWORK_PROBE_TIMEOUT_S = 0.3  # for answers from the whole network
@@ -57,6 +58,8 @@ class Bindings(Component):
     """The bindings of the whole mesh, and duplicate address detection."""
 
     _replica: "Replica[Any]"
+    _addresses: AddressMonitor
+    _filters: FilterUpdates
 
     def __init__(self, bridge: str, router: Router, log: logging.Logger) -> None:
         self._bridge = bridge
@@ -80,8 +83,16 @@ class Bindings(Component):
         self._withdrawn: dict[bytes, float] = {}
         # For each address to be announced: when, and how many times.
         self._announcements: dict[bytes, tuple[float, int]] = {}
-        self._scan_due, self._announcement_due = asyncio.Event(), asyncio.Event()
-        self._problem = ""
+        self._announcer = Reconciler("gratuitous-arp", self._announce_addresses, log)
+        self._interfaces: dict[int, InterfaceAddresses] = {}
+        self._scanner = Reconciler(
+            "bindings",
+            self._scan_addresses,
+            log,
+            settle=TIMING.binding_settle,
+            retry=TIMING.binding_retry,
+            failure=BINDINGS_NOT_ADVERTISED,
+        )
         # The port of each of this host's addresses; 0 for those of the bridge itself.
         self.ports: dict[bytes, int] = {}
         # Each is called with an address whose claims or port have changed.
@@ -93,13 +104,14 @@ class Bindings(Component):
     def list_tasks(self) -> Tasks:
         # The router's start time is fixed here, so that a restart of the task does not let pods change their MAC again.
         advertise = partial(self._advertise_addresses, time.monotonic())
-        return {"bindings": advertise, "gratuitous-arp": self._announce_addresses}
+        return {"bindings": advertise, "gratuitous-arp": self._announcer.run}
 
     def digests(self) -> dict[str, SubjectDigest]:
         return {"bindings": SubjectDigest(*self._replica.summary())}
 
     def report(self, detail: Detail) -> Report:
         claims = {address: sorted(self.table.claims(address)) for address in self._duplicates}
+        error = self._scanner.problem.error
         return {
             "Bindings": {
                 "Own": len(self.table.own()),
@@ -114,7 +126,7 @@ class Bindings(Component):
                     for address in self.list_duplicates()
                 },
                 "DuplicateMACs": {mac.hex(":"): hosts for mac, hosts in self._list_duplicate_macs().items()},
-                "Problems": [self._problem] if self._problem else [],
+                "Problems": [BINDINGS_NOT_ADVERTISED.text.format(error=error)] if error else [],
             }
         }
 
@@ -151,22 +163,16 @@ class Bindings(Component):
     def _label_host(self, host: PeerName) -> str:
         return peer_label(host, self._router.nickname(host))
 
-    def _report_problem(self, error: Exception) -> None:
-        problem = f"addresses of this host's containers are neither announced nor checked for duplicates: {error}"
-        if not self._problem:
-            self._log.warning("%s", problem)
-        self._problem = problem
-
     def _on_binding_changed(self, address: bytes) -> None:
         now, claims = self._loop.time(), self.table.claims(address)
         self._macs.update(address, [(host, self.table.full_state(host)[address]) for host in claims], time.monotonic())
         self._notify_observers(address)
         if self._awaits_mac:
-            self._scan_due.set()
+            self._scanner.wake()
         if len(claims) > 1 or address in self._local_duplicates:
             if address not in self._duplicates:
                 self._duplicates[address] = now
-                self._scan_due.set()
+                self._scanner.wake()
         elif self._duplicates.pop(address, None) is not None:
             # Containers may have learned the other owner meanwhile.
             self._plan_announcement(address, _ANNOUNCEMENTS)
@@ -184,39 +190,34 @@ class Bindings(Component):
 
     async def _advertise_addresses(self, router_started: float) -> None:
         await asyncio.sleep(TIMING.startup_deferral)
-        filters = FilterUpdates(self.find_mac_owner, router_started)
+        self._filters, self._interfaces = FilterUpdates(self.find_mac_owner, router_started), {}
         try:
-            addresses = AddressMonitor(self._bridge)
+            self._addresses = AddressMonitor(self._bridge)
         except HostError as error:
-            self._report_problem(error)
+            self._scanner.problem.set_error(str(error))
             return
-        interfaces: dict[int, InterfaceAddresses | None] = {}
-        with contextlib.closing(addresses):
-            while True:
-                self._scan_due.clear()
-                try:
-                    interfaces |= await asyncio.to_thread(_scan_bridge, addresses, filters)
-                    self._blocked_macs = {interface.mac for interface in filters.blocked.values()}
-                    self._awaits_mac = bool(filters.waiting)
-                    interfaces = {port: interface for port, interface in interfaces.items() if interface is not None}
-                    claims = {
-                        _Claim(port, address, interface.mac)
-                        for port, interface in interfaces.items()
-                        if interface is not None
-                        for address in interface.addresses
-                    }
-                    await self._verify_claims(claims, addresses.index)
-                except OSError as error:
-                    self._report_problem(error)
-                    self._publish_claims(set(), None)
-                    interfaces, addresses.index = {}, None
-                    await asyncio.sleep(TIMING.binding_retry)
-                    continue
-                self._problem = ""
-                in_doubt = claims != self._verified or not self._duplicates.keys().isdisjoint(self.table.own())
-                with watch_readable(addresses.fileno(), self._scan_due.set):
-                    await wait_for_event(self._scan_due, TIMING.binding_retry if in_doubt or self._awaits_mac else None)
-                await asyncio.sleep(TIMING.binding_settle)
+        with contextlib.closing(self._addresses):
+            await self._scanner.run([self._addresses.fileno()])
+
+    async def _scan_addresses(self) -> None:
+        try:
+            interfaces = self._interfaces | await asyncio.to_thread(_scan_bridge, self._addresses, self._filters)
+            self._blocked_macs = {interface.mac for interface in self._filters.blocked.values()}
+            self._awaits_mac = bool(self._filters.waiting)
+            self._interfaces = {port: interface for port, interface in interfaces.items() if interface is not None}
+            claims = {
+                _Claim(port, address, interface.mac)
+                for port, interface in self._interfaces.items()
+                for address in interface.addresses
+            }
+            await self._verify_claims(claims, self._addresses.index)
+        except OSError:
+            self._publish_claims(set(), None)
+            self._interfaces, self._addresses.index = {}, None
+            raise
+        in_doubt = claims != self._verified or not self._duplicates.keys().isdisjoint(self.table.own())
+        if in_doubt or self._awaits_mac:
+            self._scanner.wake(TIMING.binding_retry)
 
     async def _verify_claims(self, claims: set[_Claim], bridge: int | None) -> None:
         """Probe new, unanswered and duplicate addresses, and publish those that are answered. Raises OSError."""
@@ -254,24 +255,22 @@ class Bindings(Component):
     def _plan_announcement(self, address: bytes, times: int) -> None:
         if address in self.table.own():
             self._announcements[address] = self._loop.time(), times
-            self._announcement_due.set()
+            self._announcer.wake()
 
     async def _announce_addresses(self) -> None:
-        while True:
-            next_at = min((at for at, _ in self._announcements.values()), default=None)
-            await wait_for_event(self._announcement_due, None if next_at is None else next_at - self._loop.time())
-            self._announcement_due.clear()
-            now, own = self._loop.time(), self.table.own()
-            due = {address: times for address, (at, times) in self._announcements.items() if at <= now}
-            for address, times in due.items():
-                del self._announcements[address]
-                if times > 1:
-                    self._announcements[address] = now + _ANNOUNCEMENT_INTERVAL_S, times - 1
-            if macs := {address: own[address] for address in due if address in own and address not in self._duplicates}:
-                try:
-                    await asyncio.to_thread(_announce_sole_owners, self._bridge, macs, dict(self.ports))
-                except OSError as error:
-                    self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
+        now, own = self._loop.time(), self.table.own()
+        due = {address: times for address, (at, times) in self._announcements.items() if at <= now}
+        for address, times in due.items():
+            del self._announcements[address]
+            if times > 1:
+                self._announcements[address] = now + _ANNOUNCEMENT_INTERVAL_S, times - 1
+        if macs := {address: own[address] for address in due if address in own and address not in self._duplicates}:
+            try:
+                await asyncio.to_thread(_announce_sole_owners, self._bridge, macs, dict(self.ports))
+            except OSError as error:
+                self._log.warning("unable to announce new addresses on %s: %s", self._bridge, error)
+        if self._announcements:
+            self._announcer.wake(min(at for at, _ in self._announcements.values()) - self._loop.time())
 
 
 def _probe_ports(bridge: str, claims: Collection[_Claim]) -> set[_Claim]:

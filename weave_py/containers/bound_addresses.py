@@ -11,13 +11,11 @@ so after a restart allocations wait for the bindings of the ring's other owners,
 
 import asyncio
 import logging
-import time
 from collections.abc import Callable, Mapping
 from ipaddress import ip_address, ip_interface
 from typing import Protocol
 
 from mesh.base.names import PeerName
-from mesh.base.timers import until_aligned_tick
 from mesh.overlay.bindings import BindingTable
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
@@ -25,8 +23,8 @@ from weave_py.ipam.ranges import Range
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component
 from weave_py.runtime.errors import StartError
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import wait_for_event
 from weave_py.store.store import Store, StoreError
 
 
@@ -65,7 +63,7 @@ class BoundAddresses(Component):
         # Since when each of them has been reachable without sending bindings.
         self._silent_since: dict[PeerName, float] = {}
         self._ranges: list[Range] = []
-        self._changed = asyncio.Event()
+        self._reconciler = Reconciler(self.name, self._apply_bindings, log, interval=TIMING.container_scan)
         self._wait_timer: asyncio.TimerHandle | None = None
         ipam.is_bound = self._is_bound
         bindings.observers.append(self._on_binding_changed)
@@ -83,14 +81,14 @@ class BoundAddresses(Component):
             self._wait_timer = self._loop.call_later(TIMING.bindings_converge, self._end_wait)
 
     async def run(self) -> None:
-        while True:
-            self._changed.clear()
-            if self._wait_timer is not None and self._has_all_bindings():
-                self._end_wait()
-            self._update_floating()
-            self._store_floating()
-            await asyncio.sleep(TIMING.binding_settle)
-            await wait_for_event(self._changed, until_aligned_tick(TIMING.container_scan, time.time()))
+        await self._reconciler.run()
+
+    async def _apply_bindings(self) -> None:
+        if self._wait_timer is not None and self._has_all_bindings():
+            self._end_wait()
+        self._update_floating()
+        self._store_floating()
+        await asyncio.sleep(TIMING.binding_settle)
 
     async def stop(self) -> None:
         if self._wait_timer is not None:
@@ -175,7 +173,7 @@ class BoundAddresses(Component):
     def _on_binding_changed(self, packed: bytes) -> None:
         address = self._note_binding(packed)
         if address in self._floating or self._wait_timer is not None:
-            self._changed.set()
+            self._reconciler.wake()
         is_wanted = self._ipam.has_pending_allocations and not self._bindings.table.claims(packed)
         if is_wanted and self._ipam.universe.contains(address) and self._ipam.is_free(int(address)):
             # Only after the whole update does the table tell a withdrawal from the loss of a host's bindings.

@@ -42,8 +42,8 @@ from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.errors import StartError
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
-from weave_py.runtime.waiting import repeat
 from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
@@ -101,7 +101,7 @@ class LocalContainers(Component):
         # For each CNI lease that has had a port, the number of scans that have missed it since; and the stored holders.
         self._cni_misses: dict[str, int] = {}
         self._stored_cni: set[str] = set()
-        self._cni_changed = asyncio.Event()
+        self._cni_writer = Reconciler("cni-holders", self._store_cni_holders, log)
 
     async def load(self) -> None:
         """Load records and leases, and correct them before any peer or client sees them."""
@@ -123,10 +123,10 @@ class LocalContainers(Component):
 
     async def run(self) -> None:
         await asyncio.sleep(TIMING.startup_deferral)
-        await repeat(self._scan_containers, lambda: TIMING.container_scan, self._log)
+        await Reconciler(self.name, self._scan_containers, self._log, interval=TIMING.container_scan).run()
 
     def list_tasks(self) -> Tasks:
-        return {self.name: self.run, "cni-holders": self._follow_cni_holders}
+        return {self.name: self.run, "cni-holders": self._cni_writer.run}
 
     async def stop(self) -> None:
         await self._store_cni_holders()
@@ -135,7 +135,7 @@ class LocalContainers(Component):
         """Record that a lease has got its port, which may be gone before the next scan."""
         if not self._is_node:
             self._cni_misses[ident] = 0
-            self._cni_changed.set()
+            self._cni_writer.wake()
 
     async def _adopt_containers(self) -> None:
         ipam, dns = self._ipam, self._dns
@@ -282,13 +282,7 @@ class LocalContainers(Component):
             if misses >= _CNI_RELEASE_SCANS:
                 self._log.info("Releasing the addresses of %s: its interface is gone, and no CNI DEL came", ident)
                 ipam.container_destroyed(ident)
-        self._cni_changed.set()
-
-    async def _follow_cni_holders(self) -> None:
-        while True:
-            await self._cni_changed.wait()
-            self._cni_changed.clear()
-            await self._store_cni_holders()
+        self._cni_writer.wake()
 
     async def _store_cni_holders(self) -> None:
         if (holders := set(self._cni_misses)) != self._stored_cni:

@@ -14,8 +14,15 @@ ANTI_SPOOFING_OFF = ProblemType(
     "anti-spoofing-off",
     "pods",
     Severity.WARNING,
-    "pods can spoof their source address, and so bypass network policy: {problem}",
+    "pods can spoof their source address, and so bypass network policy: {error}",
     "use a kernel with eBPF, and give the router CAP_BPF",
+)
+BINDINGS_NOT_ADVERTISED = ProblemType(
+    "bindings-not-advertised",
+    "bridge",
+    Severity.WARNING,
+    "addresses of this host's containers are neither announced nor checked for duplicates: {error}",
+    "remove the cause; the router then recovers by itself",
 )
 CHECKSUM_DROPS = ProblemType(
     "checksum-drops",
@@ -61,7 +68,7 @@ def find_spoofed_sources(host: CheckedHost) -> Iterator[Finding]:
     if filters is None:
         return
     if problem := filters["Problem"]:
-        yield ANTI_SPOOFING_OFF.describe(problem=problem)
+        yield ANTI_SPOOFING_OFF.describe(error=problem)
     for port in filters.get("Ports", ()):
         if port["AnySource"]:
             continue
