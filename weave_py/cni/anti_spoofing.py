@@ -30,7 +30,9 @@ from weave_py.bridge.ports.pod_port import parse_pod_alias
 from weave_py.cni.exemptions import Exemption
 from weave_py.cni.pod import list_pod_ports
 from weave_py.containers.leases import PodNameCache
+from weave_py.containers.problems import ANTI_SPOOFING_OFF
 from weave_py.ipam.inet6 import Families
+from weave_py.runtime.problems import Problem
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import AntiSpoofingReport, FilteredPort
@@ -63,7 +65,7 @@ class PodFilters:
         self._bridge = bridge
         self._log = log
         self._find_mac_owner = find_mac_owner
-        self._problem = ""
+        self._problem = Problem(ANTI_SPOOFING_OFF, log, log_text="pods may send from any source address: {error}")
         # `_ports_lock` is held for milliseconds. The report needs only `_counters_lock`, for the maps and their sum.
         self._ports_lock, self._counters_lock = threading.Lock(), threading.Lock()
         self._ports: dict[int, _FilteredPort] = {}
@@ -74,13 +76,13 @@ class PodFilters:
     async def protect_pod(self, port: str, exemption: Exemption) -> None:
         """Attach a filter to the port of a new interface."""
         problem = await asyncio.to_thread(self._protect_port, port, exemption)
-        self._set_problem(problem or self._problem)
+        self._problem.set_error(problem or self._problem.error)
         loop = asyncio.get_running_loop()
         loop.call_later(_AFTER_CNI_RESPONSE_S, loop.run_in_executor, None, self._load_spare_program)
 
     async def reconcile_filters(self) -> None:
         """Attach filters to all ports of pods that have none, and forget those of removed ports."""
-        self._set_problem(await asyncio.to_thread(self._protect_all_ports))
+        self._problem.set_error(await asyncio.to_thread(self._protect_all_ports))
 
     async def find_mac_owner(self, mac: bytes) -> str:
         """Return where another interface has this MAC address; empty if none has."""
@@ -104,11 +106,6 @@ class PodFilters:
         if failures:
             raise KernelError("; ".join(failures))
 
-    def _set_problem(self, problem: str) -> None:
-        if problem and problem != self._problem:
-            self._log.warning("pods may send from any source address: %s", problem)
-        self._problem = problem
-
     def report(self) -> "AntiSpoofingReport":
         """Return each filtered port with its dropped packets by kind, and the sum for the pods that have ended."""
         rows: list[FilteredPort] = []
@@ -125,7 +122,7 @@ class PodFilters:
                         "Dropped": dict(state.dropped),
                     }
                 )
-            return {"Problem": self._problem, "Ports": rows, "Ended": dict(self._ended_drops)}
+            return {"Problem": self._problem.error, "Ports": rows, "Ended": dict(self._ended_drops)}
 
     def _protect_all_ports(self) -> str:
         """Do the work of `reconcile_filters`. Returns why some filters cannot be attached, or an empty text."""

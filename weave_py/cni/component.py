@@ -96,7 +96,7 @@ class Pods(Component):
         return {
             "cni-listener": self._servers[0].accept_connections,
             "cni-releases": self._service.run_releases,
-            "cni-networks": self._networks.run,
+            "cni-networks": self._networks.writer.run,
         }
 
     async def stop(self) -> None:

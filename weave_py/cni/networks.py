@@ -9,9 +9,11 @@ import asyncio
 import logging
 from collections.abc import Iterable
 
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.store.store import Store, StoredNetworks, StoreError
 
 _RETRY_S = 30.0
+_UNSTORED = "[cni] unable to store the networks of pods: {error}"
 
 
 class LeaseNetworks:
@@ -19,9 +21,8 @@ class LeaseNetworks:
 
     def __init__(self, store: Store, log: logging.Logger) -> None:
         self._store = store
-        self._log = log
         self._networks = self._stored = StoredNetworks(None, {})
-        self._changed = asyncio.Event()
+        self.writer = Reconciler("cni-networks", self._write_record, log, retry=_RETRY_S, log_text=_UNSTORED)
 
     def load(self) -> None:
         """Read the stored record. Raises StoreError."""
@@ -36,23 +37,14 @@ class LeaseNetworks:
         if network != self._networks.latest or ident in self._networks.exceptions:
             others = ((holder, self.find_network(holder)) for holder in holders if holder != ident)
             self._networks = StoredNetworks(network, {holder: name for holder, name in others if name != network})
-            self._changed.set()
+            self.writer.wake()
 
-    async def run(self) -> None:
-        """Store each change, until cancelled."""
-        while True:
-            await self._changed.wait()
-            self._changed.clear()
-            while not await self.save():
-                await asyncio.sleep(_RETRY_S)
+    async def save(self) -> None:
+        """Store the record now if it has changed. An error is logged."""
+        with self.writer.problem.catch_errors(StoreError):
+            await self._write_record()
 
-    async def save(self) -> bool:
-        """Store the record if it has changed. Returns False, and logs why, if that fails."""
+    async def _write_record(self) -> None:
         if (networks := self._networks) != self._stored:
-            try:
-                await asyncio.to_thread(self._store.set_cni_networks, networks)
-            except StoreError as error:
-                self._log.warning("[cni] unable to store the networks of pods: %s", error)
-                return False
+            await asyncio.to_thread(self._store.set_cni_networks, networks)
             self._stored = networks
-        return True
