@@ -15,10 +15,19 @@ from mesh.base.timers import Backoff
 from mesh.tcp import MeshService, is_address, split_peer
 from weave_py.config.settings import SettingsError, normalize_peers
 from weave_py.runtime.component import Component
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import Problem, ProblemType
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
 
 _RESOLVE_RETRY = Backoff(5.0, 60.0)  # for the names of direct peers
+_PEERS_UNSTORED = ProblemType(
+    "peers-unstored",
+    "state",
+    Severity.ERROR,
+    "{error}; the list of peers is not stored, trying again",
+    "remove the cause; the router then stores it by itself",
+)
 
 
 class DirectPeers(Component):
@@ -35,6 +44,7 @@ class DirectPeers(Component):
         self._next_attempt = asyncio.get_running_loop().time()
         # The next attempt to store the list, while the last one has failed.
         self._retry: asyncio.TimerHandle | None = None
+        self._unstored = Problem(_PEERS_UNSTORED, log, threshold=3)
         self._list_changed = asyncio.Event()
         # Called with all peers whenever they are stored. It may raise StoreError, and is then called again.
         self.on_stored: Callable[[Sequence[str]], None] = lambda peers: None
@@ -129,15 +139,12 @@ class DirectPeers(Component):
     def _store_peers(self) -> None:
         """Store the list for `--resume`. A failed write is logged once and retried until it succeeds."""
         peers = dict.fromkeys([*self._service.router.connection_maker.direct_peers, *self._unresolved])
-        previous_retry, self._retry = self._retry, None
-        if previous_retry is not None:
-            previous_retry.cancel()
-        try:
+        if self._retry is not None:
+            self._retry.cancel()
+        with self._unstored.catch_errors(StoreError):
             self._store.set_direct_peers(list(peers))
             self.on_stored(list(peers))
-        except StoreError as error:
-            if previous_retry is None:
-                self._log.error("%s; the list of peers is not stored, trying again", error)
+        if self._unstored.is_set:
             self._retry = asyncio.get_running_loop().call_later(TIMING.store_retry, self._store_peers)
 
 

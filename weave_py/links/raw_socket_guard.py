@@ -8,13 +8,12 @@ import asyncio
 import contextlib
 import logging
 import threading
-import time
+from functools import partial
 
 from fastdp import senders
 from linux.bpf.elf import ObjectError
 from linux.nft import expressions as nf
 from linux.nft.wire import NftError
-from mesh.base.timers import until_aligned_tick
 from weave_py.bridge import packet_socket
 from weave_py.bridge.firewall import router_cgroup, socket_rules
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME
@@ -23,6 +22,8 @@ from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.runtime.component import Component, Detail, Report, Tasks
+from weave_py.runtime.problems import Notices
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 
 
@@ -40,7 +41,7 @@ class RawSocketGuard(Component):
         self._is_node = is_node
         self._programs: senders.SenderPrograms | None = None
         self._lock = threading.Lock()
-        self._problem = ""
+        self._gap = Notices(log, logging.INFO, "pods with hostNetwork and CAP_NET_RAW can have frames encapsulated: %s")
 
     async def load(self) -> None:
         # This does not yield, since the previous router's program would refuse what other components announce.
@@ -50,16 +51,13 @@ class RawSocketGuard(Component):
             self._turn_off()
 
     def list_tasks(self) -> Tasks:
-        return {self.name: self._run_checks} if self._is_node else {}
-
-    async def _run_checks(self) -> None:
         # Netlink reports no change of tcx programs, so this is needed besides `BridgeWatch`.
-        while True:
-            await asyncio.to_thread(self.restore_programs)
-            await asyncio.sleep(until_aligned_tick(TIMING.rules_check, time.time()))
+        restore = partial(asyncio.to_thread, self.restore_programs)
+        checks = Reconciler(self.name, restore, self._log, interval=TIMING.rules_check)
+        return {self.name: checks.run} if self._is_node else {}
 
     def report(self, detail: Detail) -> Report:
-        return {"RawSocketGuard": {"Problem": self._problem}} if self._is_node else {}
+        return {"RawSocketGuard": {"Problem": "".join(self._gap.current)}} if self._is_node else {}
 
     def restore_programs(self) -> tuple[()]:
         """Install what is missing. Blocks. As a restorer, it neither reports repairs nor makes the router unready."""
@@ -72,9 +70,7 @@ class RawSocketGuard(Component):
             except (NftError, ObjectError, OSError) as error:
                 self._turn_off()
                 problem = getattr(error, "strerror", None) or str(error)
-            if problem and problem != self._problem:
-                self._log.info("pods with hostNetwork and CAP_NET_RAW can have frames encapsulated: %s", problem)
-            self._problem = problem
+            self._gap.replace(problem)
         return ()
 
     def _turn_on(self) -> None:

@@ -24,10 +24,19 @@ from weave_py.bridge.firewall.rules import TABLE
 from weave_py.bridge.firewall.tunnel_guard import SetElement
 from weave_py.links.datapaths.assembly import DataPaths
 from weave_py.runtime.component import Component
+from weave_py.runtime.finding import Severity
+from weave_py.runtime.problems import Problem, ProblemType
 from weave_py.runtime.timing import TIMING
 
 _TUNNEL_LINK_LINGER_S = 30.0  # a former link must close well before the peer's guard of it ends
 _MAX_PORT = 65535
+_TUNNEL_OPEN = ProblemType(
+    "tunnel-open",
+    "firewall",
+    Severity.ERROR,
+    "the tunnel may be open to other processes: {error}",
+    "remove the cause; the router then closes it by itself",
+)
 
 
 def _get_linger(element: SetElement) -> float:
@@ -45,7 +54,6 @@ class TunnelGuard(Component):
         self._router = router
         self._datapaths = datapaths
         self._list_peers = list_peers
-        self._log = log
         # It stays open, since closing a session waits for the kernel to free what it has deleted. It is unwatched, or
         # every new peer would empty the flow cache.
         self._session: NftSession | None = None
@@ -55,7 +63,9 @@ class TunnelGuard(Component):
         self._generation: int | None = None
         # The peers whose sleeve has moved since the last check. A further move waits for the next one.
         self._moved: set[PeerName] = set()
-        self._failure = ""
+        self._failure = Problem(
+            _TUNNEL_OPEN, log, log_text="unable to close the tunnel to other processes: {error}", threshold=3
+        )
         router.on_peer_may_accept = self._guard_connection
         datapaths.on_sleeve_moved = self._guard_moved_sleeve
 
@@ -74,7 +84,7 @@ class TunnelGuard(Component):
             self._session = None
 
     def list_failures(self) -> Iterable[str]:
-        return [self._failure] if self._failure else []
+        return [_TUNNEL_OPEN.text.format(error=self._failure.error)] if self._failure.is_set else []
 
     def update_elements(self, now: float) -> None:
         """Remove the elements that have expired, and restore those that another program has changed."""
@@ -191,13 +201,13 @@ class TunnelGuard(Component):
             present, needed = sets.read_elements(session, TABLE), set(self._needed_at)
             if present != needed:
                 sets.change_elements(session, TABLE, needed - present, present - needed)
-            self._generation, self._failure = generation, ""
+            self._generation = generation
+            self._failure.clear()
 
     def _run_logged(self, use_kernel: Callable[[NftSession], None]) -> None:
         try:
             self._session = self._session or NftSession(unwatched=True)
             use_kernel(self._session)
         except (NftError, OSError) as error:
-            if not self._failure:
-                self._log.error("unable to close the tunnel to other processes: %s", error)
-            self._generation, self._failure = None, f"the tunnel may be open to other processes: {error}"
+            self._generation = None
+            self._failure.set(error=str(error))
