@@ -1,13 +1,11 @@
 """The registry of problems."""
 
-import asyncio
 import logging
 
 import pytest
 
-from weave_py.runtime import waiting
 from weave_py.runtime.finding import Severity
-from weave_py.runtime.problems import Problem, ProblemType, list_problems
+from weave_py.runtime.problems import Notices, Problem, ProblemType, list_problems
 
 FULL = ProblemType("disk-full", "state", Severity.ERROR, "{subject}: {error}", "free space on {subject}")
 LOG = logging.getLogger("test")
@@ -52,19 +50,8 @@ def test_transient_error_is_logged_and_only_a_lasting_one_is_registered(caplog):
     assert [record.finding.what for record in list_problems()] == ["/a: full"]
 
 
-def test_failing_step_is_a_problem_until_it_keeps_running(monkeypatch):
-    monkeypatch.setattr(waiting, "_RECOVERY_S", 0)
-    monkeypatch.setattr(waiting, "until_aligned_tick", lambda interval, now: 0)
-    counts = []
-
-    async def watch():
-        counts.append(len(list_problems()))
-        if len(counts) <= 3:
-            raise OSError("full")
-        await asyncio.sleep(0.01)
-        counts.append(len(list_problems()))
-        raise KeyError
-
-    with pytest.raises(KeyError):
-        asyncio.run(waiting.repeat(watch, lambda: 0, LOG))
-    assert counts == [0, 0, 0, 1, 0]
+def test_notice_is_logged_once_until_it_ends_and_is_no_problem(caplog):
+    notices = Notices(LOG, logging.WARNING)
+    for texts in (["a"], ["a", "b"], [""], ["a"]):
+        notices.replace(*texts)
+    assert (caplog.messages, list_problems()) == (["a", "b", "a"], [])
