@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from dns.interfaces import NameJournal
 from dns.timing import TIMING
+from mesh.base.notices import Notices
 
 Row = tuple[str, str, str]
 
@@ -25,7 +26,7 @@ class JournalWriter:
         self._pending: dict[Row, None] = {}
         self._retry: asyncio.TimerHandle | None = None
         self._writer: asyncio.Task[None] | None = None
-        self._error: str | None = None
+        self._error = Notices(log, logging.ERROR, "%s; changes of names are not stored yet, trying again")
 
     async def load(self) -> Sequence[Row]:
         """The rows that previous incarnations stored; none if they cannot be read."""
@@ -51,7 +52,7 @@ class JournalWriter:
         self._start_writer()
         while self._writer is not None and not self._writer.done():
             await asyncio.wait([self._writer])
-        return self._error
+        return next(iter(self._error.current), None)
 
     async def stop(self) -> None:
         """Try to write the pending changes for the last time."""
@@ -69,7 +70,7 @@ class JournalWriter:
 
     async def _write_pending(self, journal: NameJournal) -> None:
         failed: dict[Row, None] = {}
-        reason = None
+        reason = ""
         while self._pending:
             batch, self._pending = self._pending, {}
             for row in batch:
@@ -77,9 +78,8 @@ class JournalWriter:
                     await asyncio.to_thread(journal.add_name if row in self._rows else journal.remove_name, *row)
                     failed.pop(row, None)
                 except Exception as error:
-                    failed[row], reason = None, str(error)
+                    failed[row], reason = None, str(error) or repr(error)
         if failed:
-            if reason != self._error:
-                self._log.error("%s; changes of names are not stored yet, trying again", reason)
             self._retry = asyncio.get_running_loop().call_later(TIMING.journal_retry_s, self._start_writer)
-        self._pending, self._error = failed, reason if failed else None
+        self._pending = failed
+        self._error.replace(reason if failed else "")

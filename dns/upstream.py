@@ -20,6 +20,7 @@ from typing import Any
 from dns.forwarder import QueryForwarder
 from dns.mmsg import disconnect
 from dns.resolv_conf import UpstreamServer, parse_resolv_conf
+from mesh.base.notices import Notices
 
 # A server that drops TCP must leave the other servers a part of `--dns-fallback-timeout`.
 _TCP_CONNECT_S = 2.0
@@ -218,7 +219,7 @@ class ResolvConf:
         self._own_host = own_host
         self._log = log
         self._version: tuple[int, int, int] | None = None
-        self._error = ""
+        self._error = Notices(log, logging.WARNING, "%s; upstream DNS servers are unchanged")
         self._check_at = 0.0
         self.servers: Sequence[UpstreamServer] = ()
 
@@ -235,11 +236,10 @@ class ResolvConf:
             with open(self._path, "rb") as file:
                 content = file.read(_MAX_FILE_BYTES)
         except OSError as error:
-            if self._error != (error.strerror or ""):
-                self._error = error.strerror or ""
-                self._log.warning("%s: %s; upstream DNS servers are unchanged", self._path, self._error.lower())
+            self._error.replace(f"{self._path}: {(error.strerror or '').lower()}")
             return False
-        self._version, self._error = version, ""
+        self._version = version
+        self._error.replace()
         # Editors on Windows put a byte order mark first, or write UTF-16.
         encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
         self.servers = parse_resolv_conf(content.decode(encoding, "replace"), self._own_host)

@@ -18,6 +18,7 @@ from linux.netlink import conntrack
 from linux.netlink.rtnetlink.events import is_ipv4_address_change
 from linux.netlink.session import Session
 from linux.nft.events import watch_tables
+from mesh.base.notices import Notices
 from mesh.base.text import sanitise_text
 from weave_py.bridge import expose as host_expose
 from weave_py.bridge import exposure6
@@ -32,7 +33,7 @@ from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.ipam.inet6 import Families
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import ExposeError
-from weave_py.runtime.problems import Notices, Problem
+from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Poll, Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError

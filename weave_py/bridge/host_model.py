@@ -59,8 +59,9 @@ class HostModel(Component):
             self._batch_timer.cancel()
         if self._interfaces is not None:
             asyncio.get_running_loop().remove_reader(self._interfaces.fileno())
-        for session in filter(None, (self._interfaces, self._routes, self._nftables)):
-            session.close()
+        for session in (self._interfaces, self._routes, self._nftables):
+            if session is not None:
+                session.close()
 
     @contextlib.contextmanager
     def observe(

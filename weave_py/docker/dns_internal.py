@@ -24,13 +24,13 @@ from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.rtnetlink.events import is_interface_change
 from linux.netlink.session import Notification
 from linux.nft.wire import NftError
+from mesh.base.notices import Notices
 from weave_py.bridge.host_model import HostModel
 from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.ports.docker_port import DockerPort, derive_port_name, parse_docker_alias
 from weave_py.docker import dns_redirect
 from weave_py.docker.engine import Engine, EngineError
 from weave_py.runtime.component import Component
-from weave_py.runtime.problems import Notices
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 

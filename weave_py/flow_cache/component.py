@@ -23,6 +23,7 @@ from linux.netlink.conntrack import Conntrack
 from linux.netlink.rtnetlink.neighbour import RTM_DELNEIGH
 from linux.netlink.session import Notification, Session
 from linux.nft.events import watch_tables
+from mesh.base.notices import Notices
 from weave_py.bridge.host_model import HostModel
 from weave_py.daemon.core import Core
 from weave_py.flow_cache import conntrack_rules
@@ -35,7 +36,7 @@ from weave_py.flow_cache.problems import FLOW_CACHE_UNAVAILABLE
 from weave_py.flow_cache.rule_scan import CachedTraffic
 from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.metrics import MetricFamily, counter, gauge
-from weave_py.runtime.problems import Notices, Problem
+from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Poll, Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.runtime.waiting import watch_readable

@@ -14,6 +14,7 @@ from fastdp import senders
 from linux.bpf.elf import ObjectError
 from linux.nft import expressions as nf
 from linux.nft.wire import NftError
+from mesh.base.notices import Notices
 from weave_py.bridge import packet_socket
 from weave_py.bridge.firewall import router_cgroup, socket_rules
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME
@@ -22,7 +23,6 @@ from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.runtime.component import Component, Detail, Report, Tasks
-from weave_py.runtime.problems import Notices
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 

@@ -138,20 +138,3 @@ class Problem:
             self.set(error=str(error), **values)
         else:
             self.clear()
-
-
-class Notices:
-    """Logs conditions that are no problems, or that a check of the doctor judges: each once, until it has ended."""
-
-    def __init__(self, log: logging.Logger, level: int, template: str = "%s") -> None:
-        self._log = log
-        self._level = level
-        self._template = template
-        self.current: list[str] = []
-
-    def replace(self, *texts: str) -> None:
-        """Set the conditions that hold now. Empty texts are left out."""
-        previous, self.current = self.current, list(filter(None, texts))
-        for text in self.current:
-            if text not in previous:
-                self._log.log(self._level, self._template, text)

@@ -4,8 +4,9 @@ import logging
 
 import pytest
 
+from mesh.base.notices import Notices
 from weave_py.runtime.finding import Severity
-from weave_py.runtime.problems import Notices, Problem, ProblemType, list_problems
+from weave_py.runtime.problems import Problem, ProblemType, list_problems
 
 FULL = ProblemType("disk-full", "state", Severity.ERROR, "{subject}: {error}", "free space on {subject}")
 LOG = logging.getLogger("test")
