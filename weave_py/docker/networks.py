@@ -16,9 +16,11 @@ from weave_py.docker.errors import PluginError
 from weave_py.docker.interfaces import NetworkStore
 from weave_py.docker.options import MULTICAST, NetworkOptions, escape_text, parse_options
 from weave_py.docker.plugin import DRIVERS, MESH_DRIVER
+from weave_py.docker.problems import DOCKER_NETWORK_REFUSED
 from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reservations
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.interfaces import Address, IpamError
+from weave_py.runtime.problems import Problem
 
 if TYPE_CHECKING:
     from weave_py.docker.report_types import DockerNetworksReport
@@ -59,7 +61,8 @@ class NetworkReconciler:
         self._inspected: set[str] = set()
         # Whether this process created the network before the IPv6 prefix was known.
         self._provisional = False
-        self._refusal = ""
+        log_text = f"unable to create Docker's network {NETWORK}: {{error}}"
+        self._refusal = Problem(DOCKER_NETWORK_REFUSED, log, log_text=log_text, threshold=3)
 
     def request_reconcile(self) -> None:
         """Trigger a reconciliation, because a network may have been created or removed."""
@@ -70,7 +73,7 @@ class NetworkReconciler:
         default = self._find_default()
         lacks_ipv6 = default is not None and default.get("Driver") in DRIVERS and not default.get("EnableIPv6")
         return {
-            "NetworkRefusal": self._refusal,
+            "NetworkRefusal": self._refusal.error,
             "NetworkLacksIPv6": lacks_ipv6 and self._prefix() is not None,
             "NetworksOfOtherDrivers": [escape_text(str(network.get("Name"))) for network in self._list_foreign()],
         }
@@ -88,7 +91,7 @@ class NetworkReconciler:
                 continue
             await self._ensure_default(engine)
             await self._log_ignored_options()
-            converged = await self._reserve_addresses() and not self._refusal
+            converged = await self._reserve_addresses() and not self._refusal.is_set
             await self._read_foreign_endpoints(engine)
             retry = None if converged else TIMING.network_retry
             await self._await_change(TIMING.foreign_poll if self._list_foreign() else retry)
@@ -130,7 +133,7 @@ class NetworkReconciler:
     async def _ensure_default(self, engine: Engine) -> None:
         """Create the network, or replace a provisional one that no container uses yet."""
         default, prefix = self._find_default(), self._prefix()
-        try:
+        with self._refusal.catch_errors(EngineError):
             if default is not None and self._provisional and prefix is not None:
                 self._provisional = False
                 # The removal fails if a container has just joined; `weave doctor` then reports the missing IPv6.
@@ -140,12 +143,6 @@ class NetworkReconciler:
                         default = None
             if default is None:
                 await self._create_default(engine, prefix)
-        except EngineError as error:
-            if str(error) != self._refusal:
-                self._log.warning("unable to create Docker's network %s: %s", NETWORK, error)
-            self._refusal = str(error)
-        else:
-            self._refusal = ""
 
     async def _create_default(self, engine: Engine, prefix: IPv6Network | None) -> None:
         """Create the network with an explicit subnet, as Weave Net does, because `--ip` is refused without one."""

@@ -37,7 +37,7 @@ DOCKER_NETWORK_REFUSED = ProblemType(
     "docker-network-refused",
     "docker",
     Severity.WARNING,
-    "the router cannot create Docker's network weave: {refusal}",
+    "the router cannot create Docker's network weave: {error}",
     "correct what the engine reports; the router tries again twice a minute",
 )
 DOCKER_NETWORK_WITHOUT_IPV6 = ProblemType(
@@ -91,7 +91,7 @@ def find_plugin_problems(host: CheckedHost) -> Iterator[Finding]:
 
 def _check_plugin_networks(section: "PluginReport") -> Iterator[Finding]:
     if refusal := section.get("NetworkRefusal"):
-        yield DOCKER_NETWORK_REFUSED.describe(refusal=refusal)
+        yield DOCKER_NETWORK_REFUSED.describe(error=refusal)
     if section.get("NetworkLacksIPv6"):
         yield DOCKER_NETWORK_WITHOUT_IPV6.describe()
     for name in section.get("NetworksOfOtherDrivers") or ():

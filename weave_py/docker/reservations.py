@@ -7,10 +7,12 @@ reserved by holding the IPv4 address from which it would be derived.
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
+from mesh.base.notices import Notices
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address, Cidr, IpamError
@@ -39,10 +41,10 @@ class Reservations:
     def __init__(self, ipam: Ipam, families: Callable[[], Families], log: logging.Logger) -> None:
         self._ipam = ipam
         self._families = families
-        self._log = log
         # The engine does not list a network while it creates it, so `synchronize` must not free these.
         self._requested: set[str] = set()
-        self._logged: set[str] = set()
+        # A refusal is no problem: all hosts but one get it.
+        self._refusals = defaultdict[str, Notices](lambda: Notices(log, logging.INFO, "Docker plugin: %s"))
 
     async def reserve(self, reservation: Reservation) -> None:
         """Claim an address for a network that is being created. An address that is in use is not an error."""
@@ -53,7 +55,7 @@ class Reservations:
         """Free an address if it is reserved. Raises IpamError."""
         for ident in (f"{GATEWAY}{address}", f"{AUXILIARY}{address}"):
             self._requested.discard(ident)
-            self._logged.discard(ident)
+            self._refusals.pop(ident, None)
             if ident in self._ipam.owned():
                 await self._ipam.delete(ident)
 
@@ -75,8 +77,6 @@ class Reservations:
         try:
             await self._ipam.claim(ident, Cidr(address, prefix_len), timeout=TIMING.ipam_timeout)
         except IpamError as error:
-            if ident not in self._logged:
-                self._log.info("Docker plugin: %s is not reserved on this host: %s", reservation.address, error)
-            self._logged.add(ident)
+            self._refusals[ident].replace(f"{reservation.address} is not reserved on this host: {error}")
             return False
         return True

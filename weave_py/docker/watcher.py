@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from dns.registry import NameRegistry
+from mesh.base.notices import Notices
 from weave_py.bridge.ports.docker_port import derive_port_name
 from weave_py.docker.engine import Engine, EngineError, ObjectNotFoundError, ResponseTooLargeError
 from weave_py.docker.events import EngineEvent
@@ -67,19 +68,18 @@ class ContainerWatcher:
 
     async def run(self) -> None:
         """Watch the engine until cancelled, and reconnect with backoff."""
-        failures, logged = 0, False
+        failures, outage = 0, Notices(self._log, logging.INFO, "%s; containers' names are registered when it answers")
         while True:
             try:
                 engine = Engine(self.path)
                 await engine.connect()
                 self.engine = engine
                 self._log.info("Watching Docker's containers at %s", self.path)
-                failures, logged = 0, False
+                failures = 0
+                outage.replace()
                 await self._watch_events(engine)
             except EngineError as error:
-                if not logged:
-                    self._log.info("%s; containers' names are registered when it answers", error)
-                logged = True
+                outage.replace(str(error))
             except Exception:
                 self._log.exception("unexpected error while watching Docker's containers; trying again")
             finally:
