@@ -17,12 +17,14 @@ from typing import Protocol
 
 from mesh.base.names import PeerName
 from mesh.overlay.bindings import BindingTable
+from weave_py.containers.problems import ADDRESSES_UNSTORED
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.ranges import Range
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component
 from weave_py.runtime.errors import StartError
+from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
@@ -55,7 +57,7 @@ class BoundAddresses(Component):
         self._bindings = bindings
         self._store = store
         self._is_reachable = is_reachable
-        self._log = log
+        self._unstored = Problem(ADDRESSES_UNSTORED, log, "floating", threshold=3)
         self._loop = asyncio.get_running_loop()
         # The other hosts that have had each address of our ranges, and the same as it is stored.
         self._floating: dict[Address, set[PeerName]] = {}
@@ -123,12 +125,10 @@ class BoundAddresses(Component):
 
     def _store_floating(self) -> None:
         floating: dict[str, list[int]] = {str(address): sorted(hosts) for address, hosts in self._floating.items()}
-        if floating != self._stored:
-            try:
+        with self._unstored.catch_errors(StoreError):
+            if floating != self._stored:
                 self._store.set_floating_addresses(floating)
                 self._stored = floating
-            except StoreError as error:
-                self._log.error("%s; the floating addresses are not stored, trying again", error)
 
     def _is_ours(self, address: Address) -> bool:
         ring, ourself = self._ipam.ring, self._bindings.table.ourself

@@ -29,6 +29,7 @@ from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
 from weave_py.bridge.ports.docker_port import DockerPort
 from weave_py.bridge.ports.pod_port import FIRST_INTERFACE, PodPort, derive_weave_net_port_name
+from weave_py.containers.problems import ADDRESSES_UNSTORED
 from weave_py.containers.stale_state import (
     RUNTIME_ID,
     Record,
@@ -42,6 +43,7 @@ from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.errors import StartError
+from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
@@ -87,6 +89,7 @@ class LocalContainers(Component):
         self._ipam = ipam
         self._dns = dns
         self._log = log
+        self._unstored = Problem(ADDRESSES_UNSTORED, log, "adopted", threshold=3)
         # The containers on the bridge at the last scan, and other containers whose records must end with them.
         self._attached: set[str] = set()
         self._watched: set[str] = set()
@@ -293,12 +296,10 @@ class LocalContainers(Component):
 
     def _store_adopted(self) -> None:
         """Store the adopted addresses, which the next start could not tell from others. Each scan tries again."""
-        if self._adopted != self._stored_adopted:
-            try:
+        with self._unstored.catch_errors(StoreError):
+            if self._adopted != self._stored_adopted:
                 self._store.set_adopted_addresses(self._adopted)
                 self._stored_adopted = dict(self._adopted)
-            except StoreError as error:
-                self._log.error("%s; the adopted addresses are not stored, trying again", error)
 
     async def _scan_containers(self) -> None:
         """Free the addresses and remove the records of containers that are gone, and adapt ports to nested bridges."""

@@ -24,6 +24,13 @@ BINDINGS_NOT_ADVERTISED = ProblemType(
     "addresses of this host's containers are neither announced nor checked for duplicates: {error}",
     "remove the cause; the router then recovers by itself",
 )
+ADDRESSES_UNSTORED = ProblemType(
+    "addresses-unstored",
+    "state",
+    Severity.ERROR,
+    "{error}; the {subject} addresses are not stored, trying again",
+    "remove the cause; the router then stores them by itself",
+)
 CHECKSUM_DROPS = ProblemType(
     "checksum-drops",
     "pods",
