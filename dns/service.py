@@ -22,7 +22,7 @@ from dns.message import MessageError, Query, build_response, error_response, par
 from dns.reachability import Scope
 from dns.registry import NameRegistry
 from dns.resolv_conf import UpstreamServer, parse_servers
-from dns.settings import NameSettings
+from dns.settings import LISTEN_REMEDY, NameSettings
 from dns.tcp import TcpServer
 from dns.udp import UdpServer
 from dns.upstream import ResolvConf, UpstreamSockets
@@ -263,10 +263,7 @@ class NameService(NameRegistry):
 def format_listen_error(address: tuple[str, int], error: OSError) -> str:
     """The error message for a DNS server that cannot listen at (ip, port)."""
     host, port = address
-    return (
-        f"Unable to start dns server: listen {host}:{port}: {error.strerror or error}; is there another DNS server? "
-        "Choose --dns-listen-address, or --no-dns"
-    )
+    return f"Unable to start dns server: listen {host}:{port}: {error.strerror or error}; {LISTEN_REMEDY}"
 
 
 def _report_entry(entry: StatusEntry) -> "DnsEntry":

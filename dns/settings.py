@@ -8,6 +8,8 @@ from dns.entries import qualify_name
 from dns.message import encode_name
 from dns.resolv_conf import parse_servers
 
+# It ends the error of a server that cannot listen.
+LISTEN_REMEDY = "is there another DNS server? Choose --dns-listen-address, or --no-dns"
 _MAX_TTL_S = 2**31 - 1  # RFC 2181 §8
 
 

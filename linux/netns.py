@@ -43,6 +43,10 @@ _CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
+class HostNamespaceError(HostError):
+    """The host's own namespace was given as a container's."""
+
+
 class OpenNamespace(NamedTuple):
     """An open network namespace of a container. The name of its port on the host is derived from `identity`."""
 
@@ -99,7 +103,7 @@ def _check_namespace(descriptor: int, target: str) -> None:
         if host_stat.st_dev != target_stat.st_dev:
             raise HostError(f"{target} is not a network namespace")
         if host_stat.st_ino == target_stat.st_ino:
-            raise HostError(f"{target} runs in the host's own network namespace; attaching to it is refused")
+            raise HostNamespaceError(f"{target} runs in the host's own network namespace; attaching to it is refused")
 
 
 def _read_pid_file(container: str, run: Path) -> int | None:

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any
 
-from weave_py.cni.errors import CniError
+from weave_py.cni.errors import CniError, InvalidFieldError
 from weave_py.cni.fields import POD_ANNOTATIONS
 from weave_py.cni.placement import RESERVED_ADDRESSES, read_reservations
 
@@ -35,7 +35,7 @@ def read_permissions(environment: Mapping[str, str]) -> Permissions:
             table = json.loads(text)
             read_reservations({key: table}, "")
         except (ValueError, RecursionError, CniError) as error:
-            reason = str(error).removeprefix("error parsing network config: ")
+            reason = error.reason if isinstance(error, InvalidFieldError) else error
             raise ValueError(f"{variable} is invalid: {reason}; {remedy}") from error
         if table:
             permissions[key] = table

@@ -18,3 +18,11 @@ class CniError(Exception):
         super().__init__(text)
         self.code = code
         self.details = details
+
+
+class InvalidFieldError(CniError):
+    """A value of the network configuration is malformed."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"error parsing network config: {reason}", INVALID_CONFIGURATION)
+        self.reason = reason

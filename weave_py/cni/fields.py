@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from weave_py.cni.errors import INVALID_CONFIGURATION, UNSUPPORTED_FIELD, CniError
+from weave_py.cni.errors import UNSUPPORTED_FIELD, CniError, InvalidFieldError
 
 Document = Mapping[str, Any]
 
@@ -43,8 +43,7 @@ def quote_value(value: object) -> str:
 
 def invalid_field(name: str, value: object, expected: str) -> CniError:
     """Build the error for a malformed value."""
-    text = f"error parsing network config: {name} is {quote_value(value)}, not {expected}"
-    return CniError(text, INVALID_CONFIGURATION)
+    return InvalidFieldError(f"{name} is {quote_value(value)}, not {expected}")
 
 
 def unsupported_field(name: str, value: object, reason: str) -> CniError:

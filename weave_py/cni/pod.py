@@ -45,7 +45,7 @@ def check_namespace(netns_fd: int) -> None:
             return
     except HostError as error:
         text = str(error)
-        if "own network namespace" in text:
+        if isinstance(error, netns.HostNamespaceError):
             text = "can not specify host network namespace as network namespace to which container should be added"
         raise CniError(f"{text} (CNI_NETNS)", INVALID_VARIABLE) from error
 

@@ -11,6 +11,8 @@ from typing import NamedTuple, Protocol
 
 from mesh.base.names import PeerName
 
+# It ends the description of a disputed range.
+DISPUTE_REMEDY = "restart these containers, so that they get other addresses"
 Address = IPv4Address | IPv6Address
 # The order of this many releases is remembered. All other free addresses count as free for longer.
 REMEMBERED_RELEASES = 1024

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from mesh.base.names import UNKNOWN, PeerName, format_peer_name
 from mesh.gob import GobError
 from weave_py.ipam import wire
-from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalChange, JournalError, StoredState
+from weave_py.ipam.interfaces import DISPUTE_REMEDY, Address, Cidr, IpamError, JournalChange, JournalError, StoredState
 from weave_py.ipam.leases import Leases
 from weave_py.ipam.merge import Dispute, MergeOutcome, merge
 from weave_py.ipam.ranges import MIN_SUBNET_ADDRESSES, Range, Subnet
@@ -166,7 +166,7 @@ class Ledger:
         more = f" and {len(used) - 8} more" if len(used) > 8 else ""
         return (
             f"{parts} belongs to this host, but {owners} claims it: no address of it is allocated. "
-            f"In use here: {names}{more}; restart these containers, so that they get other addresses"
+            f"In use here: {names}{more}; {DISPUTE_REMEDY}"
         )
 
     def donate(self, requested: Range, peer: PeerName) -> bool:

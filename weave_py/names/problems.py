@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from dns.settings import LISTEN_REMEDY
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, pluralize
 from weave_py.runtime.problems import ProblemType
@@ -18,7 +19,7 @@ DNS_NOT_STARTED = ProblemType(
     "names",
     Severity.ERROR,
     "{what}",
-    "{remedy}; 'ss -lnp sport = 53' shows it",
+    f"{LISTEN_REMEDY}; 'ss -lnp sport = 53' shows it",
     summary="the DNS server cannot listen",
 )
 DNS_CLIENTS_REFUSED = ProblemType(
@@ -61,8 +62,7 @@ def find_dns_problems(host: CheckedHost) -> Iterator[Finding]:
     if dns is None:
         return
     if problem := dns.get("Error"):
-        what, _, remedy = problem.partition("; ")
-        yield DNS_NOT_STARTED.describe(what=what, remedy=remedy)
+        yield DNS_NOT_STARTED.describe(what=problem.removesuffix(f"; {LISTEN_REMEDY}"))
     if clients := dns.get("RefusedClients"):
         yield DNS_CLIENTS_REFUSED.describe(clients=", ".join(clients))
     if refused := dns.get("Counts", {}).get("names-refused"):

@@ -17,6 +17,7 @@ from typing import Any
 
 import pytest
 
+from dns.settings import LISTEN_REMEDY
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.iptables import NATIVE, iptables, works
@@ -27,6 +28,7 @@ from weave_py.daemon.checks import CHECKS, SUBJECTS
 from weave_py.daemon.doctor_watch import DoctorWatch
 from weave_py.daemon.examine import CheckResult, apply_fixes, build_document, format_document, run_checks
 from weave_py.daemon.problems import kernel, ports, state
+from weave_py.ipam.interfaces import DISPUTE_REMEDY
 from weave_py.kube.errors import ApiError, CertificateError, KubeError, UnknownNodeError
 from weave_py.kubernetes import problems as cluster
 from weave_py.npc import problems as policy
@@ -203,7 +205,7 @@ def test_name_collisions_duplicate_nicknames_and_missing_upstream_are_reported()
 
 def test_dns_start_failure_and_refused_clients_are_reported() -> None:
     document = report("dns-entries")
-    problem = "Unable to start dns server: listen 10.32.0.1:53: Address already in use; is there another DNS server? Y"
+    problem = f"Unable to start dns server: listen 10.32.0.1:53: Address already in use; {LISTEN_REMEDY}"
     document["DNS"] |= {"Error": problem, "Upstream": None}
     assert found(document) == [("error", "names", problem.partition("; ")[0])]
     document = report("dns-entries")
@@ -276,9 +278,9 @@ def test_unreachable_owners_disputes_and_orphans_are_reported() -> None:
     assert found(report(IPAM={**ipam, "Waiting": waiting})) == [
         ("error", "ring", "3 address requests blocked: no free address in 10.32.0.0/30: this router owns all of it")
     ]
-    dispute = "10.32.0.0-10.32.0.7 belongs to this host, but X claims it: no address of it is allocated; restart these"
+    dispute = f"10.32.0.0-10.32.0.7 belongs to this host, but X claims it. In use here: a; b; {DISPUTE_REMEDY}"
     (finding,) = examined(report(IPAM={**ipam, "Disputes": [dispute]}))
-    assert (finding.what, finding.remedy) == tuple(dispute.split("; "))
+    assert (finding.what, finding.remedy) == tuple(dispute.rsplit("; ", 1))
     assert found(report(IPAM={**ipam, "Orphans": list("abcdef")})) == [
         ("warning", "state", "these IDs hold addresses, but no such containers are on this host: a, b, c, d and 2 more")
     ]

@@ -88,7 +88,8 @@ def find_missing_objects(host: CheckedHost) -> Iterator[Finding]:
             yield BRIDGE_ADDRESS_MISSING.describe(
                 address, bridge=host.bridge, remedy=choice if address in found else BRIDGE_MISSING.remedy
             )
-    if get_link(TAP_NAME) is None and not any(TAP_NAME in failure for failure in failures):
+    # A router that has failures retries every second, and then lists a port that it cannot restore among them.
+    if get_link(TAP_NAME) is None and not failures:
         yield ROUTER_PORT_MISSING.describe()
 
 
