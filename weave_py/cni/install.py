@@ -5,14 +5,18 @@ administrator wrote is left alone; an unchanged default of Weave Net or of an ea
 messages name everything that would keep pods from using this network.
 """
 
+import json
 import os
+import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from linux.files import rename_durably, write_atomically
-from weave_py.cni import chained, competing, conflist
+from weave_py.cni import competing, conflist
 from weave_py.cni.conflist import FALLBACK_VERSION, NO_PERMISSIONS, PORTMAP, VERSIONS, Permissions
 from weave_py.cni.directories import CniDirectories, find_plugin, is_same_directory
+
+_VERSION_TIMEOUT_S = 5.0  # for another plugin's response to VERSION
 
 CNI_SHIM = Path(__file__).with_name("cni_shim")
 CONFIGURATION = "10-weave.conflist"
@@ -20,6 +24,26 @@ _LEGACY_CONFIGURATION = "10-weave.conf"
 # What uninstallation may leave in place of the configuration.
 PLACEHOLDER = "zz-weave-removed.conflist"
 _PLUGIN_NAMES = ("weave-net", "weave-ipam")
+
+
+def query_versions(plugin: Path) -> tuple[str, ...]:
+    """Run a plugin's VERSION command. Returns no versions if the plugin cannot run here.
+
+    A runtime picks the highest version that a configuration offers and uses it for the whole chain, without querying
+    the plugins. If one of them lacks that version, no pod starts. Source: CNI specification 1.1, "VERSION"; libcni 1.2.
+    """
+    try:
+        process = subprocess.run(
+            [plugin],
+            input=b'{"cniVersion":"0.4.0"}',
+            env={"CNI_COMMAND": "VERSION"},
+            capture_output=True,
+            timeout=_VERSION_TIMEOUT_S,
+            check=False,
+        )
+        return tuple(map(str, json.loads(process.stdout)["supportedVersions"]))
+    except (OSError, subprocess.SubprocessError, ValueError, KeyError, TypeError):
+        return ()
 
 
 class InstallError(Exception):
@@ -120,7 +144,7 @@ def _find_newest_common_version(portmap: Path) -> str:
     """Find the highest CNI version that portmap supports too."""
     if not portmap.exists():
         return VERSIONS[-1]
-    supported = chained.query_versions(portmap)
+    supported = query_versions(portmap)
     common = [version for version in VERSIONS if version in supported]
     return common[-1] if common else FALLBACK_VERSION
 

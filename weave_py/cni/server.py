@@ -13,8 +13,10 @@ from array import array
 from collections.abc import Awaitable, Callable
 
 from weave_py.cni import wire
-from weave_py.cni.timing import TIMING
 
+_IDLE_TIMEOUT_S = 300.0  # for the first byte of a connection; clients of the HTTP API may connect in advance
+_TRANSFER_TIMEOUT_S = 10.0  # for receiving a request, and for sending a response
+_ACCEPT_RETRY_S = 1.0  # after accept() failed, for example for lack of file descriptors
 _MAX_CALLS = 64
 _MAX_CONNECTIONS = 256
 _CHUNK_BYTES = 1 << 16
@@ -54,7 +56,7 @@ class CniServer:
                 connection, _ = await loop.sock_accept(self._listener)
             except OSError as error:
                 self._log.error("[cni] unable to accept a connection: %s", error)
-                await asyncio.sleep(TIMING.accept_retry)
+                await asyncio.sleep(_ACCEPT_RETRY_S)
                 continue
             connection.setblocking(False)
             task = loop.create_task(self._serve_connection(connection))
@@ -63,7 +65,7 @@ class CniServer:
 
     async def _serve_connection(self, connection: socket.socket) -> None:
         try:
-            async with asyncio.timeout(TIMING.idle_timeout):
+            async with asyncio.timeout(_IDLE_TIMEOUT_S):
                 await _wait_readable(connection)
             if connection.recv(1, socket.MSG_PEEK) != wire.MAGIC[:1]:
                 await self._serve_http(connection)
@@ -86,7 +88,7 @@ class CniServer:
     async def _serve_call(self, connection: socket.socket) -> None:
         descriptors: list[int] = []
         try:
-            async with asyncio.timeout(TIMING.transfer_timeout):
+            async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
                 message = await _receive_request(connection, descriptors)
             if len(descriptors) > 1:
                 raise wire.ShimProtocolError(f"{len(descriptors)} descriptors were sent instead of one")
@@ -94,7 +96,7 @@ class CniServer:
             async with self._call_slots:
                 response = await _await_while_connected(connection, self._respond(request))
             if response is not None:
-                async with asyncio.timeout(TIMING.transfer_timeout):
+                async with asyncio.timeout(_TRANSFER_TIMEOUT_S):
                     await asyncio.get_running_loop().sock_sendall(connection, response.encode())
         finally:
             for descriptor in descriptors:

@@ -16,6 +16,7 @@ router or with a link, while the container's connections go on. Source: docs/pro
 """
 
 import asyncio
+import contextlib
 import itertools
 import logging
 import time
@@ -23,12 +24,13 @@ from collections.abc import Callable, Collection, Set
 from ipaddress import IPv4Address, ip_address, ip_interface
 from typing import Any, NamedTuple
 
+from linux.netlink import ipvs
 from linux.netlink.conntrack import Conntrack, ConntrackEntry, is_active
+from linux.netlink.links import link_exists
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Replica
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bindings_wire import BindingCodec
-from weave_py.containers.ipvs_entries import delete_former_endpoints
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.ranges import Range
@@ -37,6 +39,7 @@ from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, OpenChannel, Tasks
 from weave_py.runtime.waiting import wait_for_event
 
+_KUBE_PROXY_DEVICE = "kube-ipvs0"
 # Up to this many addresses, searching each message for their bytes is faster than parsing it.
 _MAX_SEARCHED_ADDRESSES = 64
 
@@ -50,6 +53,26 @@ _CLEARED_AHEAD = 64
 _PRECAUTION = bytes.fromhex("feffffffffff")
 # After a dump of the conntrack table, the next one waits this many times as long as it took.
 _PAUSE_FACTOR = 10
+
+
+def delete_former_endpoints(addresses: Set[bytes]) -> None:
+    """Delete the draining IPVS destinations with connections at these packed addresses. Blocks. Raises OSError.
+
+    kube-proxy deletes a former UDP or SCTP endpoint at once. A TCP endpoint stays with the weight 0 until its
+    connections have timed out, and their segments would reach the next owner. The kernel cannot delete single
+    connections, but it forwards nothing to a deleted destination, and expires them (`expire_nodest_conn`, which kube-
+    proxy sets).
+
+    Deleting is the only change that is safe beside kube-proxy: each of its syncs adds the live endpoints that are
+    missing, but none corrects a weight.
+    """
+    if not link_exists(_KUBE_PROXY_DEVICE):
+        return
+    for destination, connections in ipvs.list_draining().items():
+        if connections and destination.address in addresses:
+            # kube-proxy may have deleted it, or its service.
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                ipvs.delete_destination(destination)
 
 
 def delete_entries(endpoints: Set[bytes], targets: Set[bytes]) -> int:
