@@ -181,8 +181,8 @@ def _print_blocking_chains(bridge: str) -> None:
     from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 
     with contextlib.suppress(HostError, NftError, OSError):
-        for line in describe_blocking_chains(bridge, (TABLE, POLICY_TABLE)):
-            print(f"WARNING: {line}", file=sys.stderr)
+        for blockage in describe_blocking_chains(bridge, (TABLE, POLICY_TABLE)):
+            print(f"WARNING: {blockage}", file=sys.stderr)
 
 
 def _check_route_overlap(command: "RouterCommand") -> None:

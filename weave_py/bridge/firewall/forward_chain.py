@@ -27,7 +27,14 @@ from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import foreign_filters
 from weave_py.bridge.firewall.own_tables import is_own_table
-from weave_py.bridge.firewall.remedies import Drop, find_forward_drop, find_link_index, list_range_ends
+from weave_py.bridge.firewall.remedies import (
+    Blockage,
+    Drop,
+    Remedy,
+    find_forward_drop,
+    find_link_index,
+    list_range_ends,
+)
 from weave_py.bridge.firewall.underlay_bridges import find_default_interface
 from weave_py.bridge.packet_rules import xtables
 from weave_py.bridge.packet_rules.forwarding import OTHER_INTERFACE, Entry, ForwardRules, SuspectedRules
@@ -171,11 +178,13 @@ def _are_in_place(accepts: Sequence[AcceptRule], chain: _Chain, following: int) 
 
 def describe_blocking_chains(
     bridge: str, own_tables: Sequence[str], *, ipv6: bool = False, is_node: bool = False
-) -> list[str]:
+) -> list[Blockage]:
     """Describe, with a remedy, each other chain that drops packets between containers and this host."""
     problems = [
-        f"this host filters with legacy {name} and has no {name}-legacy: install it, or accept packets "
-        f"in the FORWARD chain that enter or leave by {bridge}"
+        Blockage(
+            f"this host filters with legacy {name} and has no {name}-legacy",
+            Remedy(f"install it, or accept packets in the FORWARD chain that enter or leave by {bridge}"),
+        )
         for family, name in IPTABLES.items()
         if (ipv6 or family is Family.IP) and _has_legacy_table(family) and find_legacy_iptables(family) is None
     ]
@@ -196,16 +205,16 @@ def describe_blocking_chains(
     return problems
 
 
-def _describe_native_chain(chain: readback.BaseChain, bridge: str, ipv6: bool) -> Iterator[str]:
+def _describe_native_chain(chain: readback.BaseChain, bridge: str, ipv6: bool) -> Iterator[Blockage]:
     """Describe a chain of nftables that drops containers' packets. The remedy leaves its other rules in force."""
     if not foreign_filters.drops_by_default(chain) or foreign_filters.has_bridge_in_set(chain, bridge):
         return
     if drop := find_forward_drop(chain, bridge, _VERSIONS.get(chain.family, 4)):
-        remedy = drop.format_nft_remedy(f"iifname {bridge}", f"oifname {bridge}")
-        yield f"chain {foreign_filters.format_chain(chain)} drops containers' packets: {remedy}"
+        remedy = drop.build_nft_remedy(f"iifname {bridge}", f"oifname {bridge}")
+        yield Blockage(f"chain {foreign_filters.format_chain(chain)} drops containers' packets", remedy)
     elif ipv6 and chain.family is Family.INET and (drop := find_forward_drop(chain, bridge, 6)):
-        remedy = drop.format_nft_remedy(*(f"meta nfproto ipv6 {match} {bridge}" for match in ("iifname", "oifname")))
-        yield f"chain {foreign_filters.format_chain(chain)} drops containers' IPv6 packets: {remedy}"
+        remedy = drop.build_nft_remedy(*(f"meta nfproto ipv6 {match} {bridge}" for match in ("iifname", "oifname")))
+        yield Blockage(f"chain {foreign_filters.format_chain(chain)} drops containers' IPv6 packets", remedy)
 
 
 def _list_preceding(chain: _Chain) -> list[Entry]:
@@ -214,7 +223,7 @@ def _list_preceding(chain: _Chain) -> list[Entry]:
     return [rule.entry for rule in chain.rules[:first]]
 
 
-def _describe_closing_rule(chain: _Chain, program: str, bridge: str) -> Iterator[str]:
+def _describe_closing_rule(chain: _Chain, program: str, bridge: str) -> Iterator[Blockage]:
     """Describe the rule that lets no new connection reach ours, unless another one exempts the bridge."""
     model, preceding = chain.create_model(bridge), _list_preceding(chain)
     if (index := model.find_dropping_all(preceding, list_range_ends(bridge, chain.version)[0])) is None:
@@ -225,37 +234,40 @@ def _describe_closing_rule(chain: _Chain, program: str, bridge: str) -> Iterator
     if any(rule.jump in _UFW_REJECT_CHAINS for rule in preceding[index]):
         # A rule that is added with iptables would last only until the next boot.
         commands = " && ".join(f"ufw route allow {direction} on {bridge}" for direction in ("in", "out"))
-        yield f"{subject}: accept theirs before it, with {commands}"
+        advice = f"accept theirs before it, with {commands}"
     elif number == len(preceding) and is_plain:
-        yield f"{subject}: make it the chain's policy, with {program} -P {CHAIN} DROP && {program} -D {CHAIN} {number}"
+        advice = f"make it the chain's policy, with {program} -P {CHAIN} DROP && {program} -D {CHAIN} {number}"
     else:
         commands = " && ".join(f"{program} -I {CHAIN} {number} {match} {bridge} -j ACCEPT" for match in ("-i", "-o"))
-        yield f"{subject}: accept theirs before it, with {commands}"
+        advice = f"accept theirs before it, with {commands}"
+    yield Blockage(subject, Remedy(advice))
 
 
-def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[str]:
+def _describe_node_rules(chain: _Chain, program: str, bridge: str) -> Iterator[Blockage]:
     """Describe the rules before ours that cut off all pods, and the drops behind ours that pods never meet."""
     model, preceding = chain.create_model(bridge), _list_preceding(chain)
     suspected = chain.create_model(bridge, SuspectedRules)
     for kind, match, samples in _list_pod_traffic(bridge, chain.version):
         for verb, rules in (("drops", model), ("may drop", suspected)):
             if (index := _find_common_drop(rules, preceding, samples)) is not None:
-                yield (
-                    f"rule {index + 1} of {program}'s {CHAIN} chain {verb} {kind}: unless that is intended, "
-                    f"accept them before it, with {program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
+                command = f"{program} -I {CHAIN} {index + 1} {match} -j ACCEPT"
+                yield Blockage(
+                    f"rule {index + 1} of {program}'s {CHAIN} chain {verb} {kind}",
+                    Remedy(f"unless that is intended, accept them before it, with {command}"),
                 )
                 break
     behind = max((number for number, rule in enumerate(chain.rules, 1) if rule.is_ours), default=len(chain.rules))
     for number, rule in enumerate(chain.rules[behind:], behind + 1):
         if model.drops_selectively(rule.entry):
-            yield (
+            advice = f"replace it by rules before rule {behind + 1} that name their interfaces"
+            yield Blockage(
                 f"rule {number} of {program}'s {CHAIN} chain drops some traffic, but not that of pods, "
-                "since it is or follows the closing rule: "
-                f"replace it by rules before rule {behind + 1} that name their interfaces, such as -i {bridge} for pods"
+                "since it is or follows the closing rule",
+                Remedy(f"{advice}, such as -i {bridge} for pods"),
             )
 
 
-def _describe_native_node_rules(chain: readback.BaseChain, bridge: str, ipv6: bool) -> Iterator[str]:
+def _describe_native_node_rules(chain: readback.BaseChain, bridge: str, ipv6: bool) -> Iterator[Blockage]:
     """Describe the first rule of a chain of nftables that may cut off all pods."""
     if chain.table == "kube-proxy" or is_own_table(chain.family, chain.table):
         return
@@ -268,10 +280,10 @@ def _describe_native_node_rules(chain: readback.BaseChain, bridge: str, ipv6: bo
             for kind, _, samples in _list_pod_traffic(bridge, version):
                 index = _find_common_drop(model, list(entries.values()), samples)
                 if index is not None and not foreign_filters.has_bridge_in_set(chain, bridge):
-                    remedy = Drop(chain, list(entries), index, index).format_nft_remedy(
+                    remedy = Drop(chain, list(entries), index, index).build_nft_remedy(
                         f"iifname {bridge}", f"oifname {bridge}"
                     )
-                    yield f"chain {name} may drop {kind}: unless that is intended, {remedy}"
+                    yield Blockage(f"chain {name} may drop {kind}", Remedy(f"unless that is intended, {remedy.text}"))
                     return
 
 

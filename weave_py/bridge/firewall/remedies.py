@@ -16,6 +16,23 @@ from weave_py.bridge.packet_rules.model import NEW, Rule, Traffic, Verdict
 from weave_py.bridge.packet_rules.nft_table import PARSER_ERRORS, NftTable
 
 
+class Remedy(NamedTuple):
+    """Advice for the operator. It has `commands` if `weave doctor --fix` may follow it."""
+
+    text: str
+    commands: Sequence[str] = ()
+
+
+class Blockage(NamedTuple):
+    """What drops containers' packets. Its string is the line for the log and the report."""
+
+    cause: str
+    remedy: Remedy
+
+    def __str__(self) -> str:
+        return f"{self.cause}: {self.remedy.text}"
+
+
 class Drop(NamedTuple):
     """The rule at `cause` drops packets, and accepts belong before that at `place`. The policy follows `handles`."""
 
@@ -29,17 +46,20 @@ class Drop(NamedTuple):
         """`weave doctor --fix` may replace a policy, but not overrule a rule."""
         return self.cause == len(self.handles)
 
-    def format_nft_remedy(self, *matches: str) -> str:
+    def build_nft_remedy(self, *matches: str) -> Remedy:
         name, later = format_chain(self.chain), self.handles[self.place :]
         command = f"nft insert rule {name} position {later[0]}" if later else f"nft add rule {name}"
         advice = "" if self.is_policy else f"accept them before the rule with handle {self.handles[self.cause]}, with "
-        return advice + " && ".join(f"{command} {match} accept" for match in matches)
+        return self._build_remedy(advice, [f"{command} {match} accept" for match in matches])
 
-    def format_iptables_remedy(self, *matches: str) -> str:
+    def build_iptables_remedy(self, *matches: str) -> Remedy:
         name = self.chain.name
         command = f"iptables -I {name} {self.place + 1}" if self.place < len(self.handles) else f"iptables -A {name}"
         advice = "" if self.is_policy else f"accept them before rule {self.cause + 1}, with "
-        return advice + " && ".join(f"{command} {match} -j ACCEPT" for match in matches)
+        return self._build_remedy(advice, [f"{command} {match} -j ACCEPT" for match in matches])
+
+    def _build_remedy(self, advice: str, commands: Sequence[str]) -> Remedy:
+        return Remedy(advice + " && ".join(commands), commands if self.is_policy else ())
 
 
 def find_forward_drop(chain: BaseChain, bridge: str, version: int) -> Drop | None:

@@ -440,11 +440,12 @@ class Firewall:
     def describe_blocking_chains(self) -> list[str]:
         """Describe, with a remedy, each foreign chain that drops the overlay's packets. Raises HostError."""
         try:
-            return forward_chain.describe_blocking_chains(
+            blockages = forward_chain.describe_blocking_chains(
                 self.plan.bridge, (TABLE, POLICY_TABLE), ipv6=bool(self.plan.exposed6), is_node=self.plan.is_node
             )
         except NftError as error:
             raise HostError(str(error)) from error
+        return [str(blockage) for blockage in blockages]
 
     def count_dropped(self) -> int:
         """Return how many packets from containers to the mesh's ports were dropped since the table was created."""

@@ -4,7 +4,7 @@ In nftables, an accept in our table does not override a drop in theirs, so their
 """
 
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from linux.errors import HostError
@@ -13,7 +13,7 @@ from linux.nft.ruleset import Family, Hook
 from linux.nft.wire import NftError
 from weave_py.bridge.firewall import foreign_filters, ufw
 from weave_py.bridge.firewall.forward_chain import describe_blocking_chains
-from weave_py.bridge.firewall.remedies import Drop, find_input_drop
+from weave_py.bridge.firewall.remedies import Drop, Remedy, find_input_drop
 from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.bridge.firewall.underlay_bridges import OpenReason
 from weave_py.runtime.check import TIMING, CheckedHost
@@ -102,14 +102,12 @@ def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
     ipv6 = bool(host.sections.get("IPAM", {}).get("Range6"))
     try:
         is_node = "Cluster" in host.sections or POLICY_TABLE in readback.list_tables()
-        lines = describe_blocking_chains(host.bridge, (TABLE, POLICY_TABLE), ipv6=ipv6, is_node=is_node)
+        blockages = describe_blocking_chains(host.bridge, (TABLE, POLICY_TABLE), ipv6=ipv6, is_node=is_node)
     except NftError:
         # The kernel has no nftables, which the feature probe reports.
         return
-    for line in lines:
-        what, _, remedy = line.partition(": ")
-        fix = partial(_run_commands, *remedy.split(" && ")) if remedy.startswith("nft ") else None
-        yield FORWARD_CHAIN_DROPS.describe(what, remedy=remedy, fix=fix)
+    for cause, remedy in blockages:
+        yield FORWARD_CHAIN_DROPS.describe(cause, remedy=remedy.text, fix=_build_fix(remedy))
 
 
 def find_shared_bridges(host: CheckedHost) -> Iterator[Finding]:
@@ -148,9 +146,8 @@ def find_dropped_dns(host: CheckedHost) -> Iterator[Finding]:
         elif obstacle:
             yield UFW_RULE_DROPS_DNS.describe(bridge=host.bridge)
     elif drop := _find_dns_drop(chain, host.bridge):
-        remedy = drop.format_iptables_remedy(*(f"-i {host.bridge} -p {name} --dport 53" for name in ("udp", "tcp")))
-        fix = partial(_run_commands, *remedy.split(" && ")) if drop.is_policy else None
-        yield IPTABLES_DROPS_DNS.describe(bridge=host.bridge, remedy=remedy, fix=fix)
+        remedy = drop.build_iptables_remedy(*(f"-i {host.bridge} -p {name} --dport 53" for name in ("udp", "tcp")))
+        yield IPTABLES_DROPS_DNS.describe(bridge=host.bridge, remedy=remedy.text, fix=_build_fix(remedy))
 
 
 def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
@@ -159,14 +156,12 @@ def find_dropping_input_chains(host: CheckedHost) -> Iterator[Finding]:
     for chain in foreign_filters.list_dropping_chains(Hook.INPUT):
         name = foreign_filters.format_chain(chain)
         if host.sections.get("DNS") and (drop := _find_dns_drop(chain, host.bridge)):
-            remedy = drop.format_nft_remedy(f"iifname {host.bridge} meta l4proto {{ tcp, udp }} th dport 53")
-            yield CHAIN_DROPS_DNS.describe(
-                name, remedy=remedy, fix=partial(_run_commands, remedy) if drop.is_policy else None
-            )
+            remedy = drop.build_nft_remedy(f"iifname {host.bridge} meta l4proto {{ tcp, udp }} th dport 53")
+            yield CHAIN_DROPS_DNS.describe(name, remedy=remedy.text, fix=_build_fix(remedy))
         may_block = unproven and not foreign_filters.accepts_peer_traffic(chain, host.bridge, host.port)
         if may_block and (drop := find_input_drop(chain, host.bridge, host.port, from_bridge=False)):
-            remedy = drop.format_nft_remedy(f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
-            yield CHAIN_BLOCKS_PEERS.describe(name, port=host.port, remedy=remedy)
+            remedy = drop.build_nft_remedy(f"tcp dport {host.port}", f"udp dport {host.port}-{host.port + 1}")
+            yield CHAIN_BLOCKS_PEERS.describe(name, port=host.port, remedy=remedy.text)
 
 
 def find_closed_mesh_ports(host: CheckedHost) -> Iterator[Finding]:
@@ -217,6 +212,10 @@ def _rule_admits(host: CheckedHost, rule: readback.RuleSummary) -> bool:
 def _matches_bridge(bridge: str, table: str, chain: str, family: Family) -> bool:
     """Whether a rule of the chain matches packets from the bridge."""
     return any(f"in {bridge}" in rule.interfaces for rule in readback.list_rules(table, chain, family))
+
+
+def _build_fix(remedy: Remedy) -> Callable[[], str] | None:
+    return partial(_run_commands, *remedy.commands) if remedy.commands else None
 
 
 def _run_commands(*commands: str) -> str:

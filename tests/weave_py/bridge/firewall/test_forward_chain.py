@@ -200,8 +200,8 @@ def test_closing_rule_of_a_host_is_named_with_a_remedy_that_suits_it(node):
     ):
         node.write_chain([rule])
         within(node.host, lambda: ensure_accepts(ACCEPTS, ipv6=True))
-        (line,) = within(node.host, lambda: describe_blocking_chains("weave", (), ipv6=True))
-        assert line.endswith(remedy)
+        (blockage,) = within(node.host, lambda: describe_blocking_chains("weave", (), ipv6=True))
+        assert str(blockage).endswith(remedy) and not blockage.remedy.commands
 
 
 def test_host_whose_rules_spare_some_addresses_gets_no_advice_to_delete_them(node):
