@@ -142,6 +142,9 @@ class SleeveForwarder:
     def list_probers(self) -> Sequence[Prober]:
         return (self._prober,)
 
+    def relax_heartbeats(self, relaxed: bool) -> None:
+        self.link.is_relaxed = relaxed
+
     def on_selected(self) -> None:
         # Another data path may have failed because the path MTU has shrunk.
         if self.link.established and not self._stopped:

@@ -27,6 +27,8 @@ from sleeve.timing import TIMING
 _FIRST_HEARTBEATS = Backoff(0.02, 0.5)
 # Heartbeats of a link on hold, which has to return before fastdp's hold time ends the connection.
 _HELD_HEARTBEAT_S = 3.0
+# While no frames would gain from its return, it sends only one of this many.
+_RELAXED_HEARTBEATS = 10
 HEARTBEAT_SIZE = ETHERNET_HEADER + 8
 FRAGMENT_TEST_SIZE = 60001
 _HEADER = bytes(ETHERNET_HEADER)
@@ -101,7 +103,7 @@ class SleeveLink:
         self.remote = remote
         self.established = False
         self.fragments_pass = False
-        self.on_hold = False
+        self.on_hold = self.is_relaxed = False
         self._acknowledged = self._acknowledged_by_peer = False
         self._received_at = -inf
         self._confirmed_at = inf  # until the mesh has added the connection
@@ -281,7 +283,8 @@ class SleeveLink:
         self._timed_heartbeats += 1
         wait = _HELD_HEARTBEAT_S if self.on_hold else _FIRST_HEARTBEATS.delay(self._timed_heartbeats)
         self._heartbeat_at = now + wait
-        self._effects.send_special(self.heartbeat, df=True)
+        if not (self.on_hold and self.is_relaxed and self._timed_heartbeats % _RELAXED_HEARTBEATS):
+            self._effects.send_special(self.heartbeat, df=True)
 
     def _test_fragments(self, now: float) -> None:
         self.fragments_pass = False

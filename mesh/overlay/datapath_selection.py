@@ -9,9 +9,9 @@ All data paths that both ends have run in parallel while a connection lasts. Eac
     failed        `prepare` raises, or the forwarder gives up    no; this state is final
 
 A last resort (`PathTraits`), such as `tcp`, begins on hold, and carries the frames whenever it is released. The choice
-is repeated after every event. If all slots are on hold or have failed, the connection ends. Control messages number
-the slots that both ends have, always in the order `fastdp`, `sleeve`, `tcp`, as Weave Net 2.8 assumes.
-Source: docs/protocol/gossip.md, "Overlay control".
+is repeated after every event. If all slots are on hold or have failed, the connection ends, unless it is a spare.
+Control messages number the slots that both ends have, always in the order `fastdp`, `sleeve`, `tcp`, as Weave Net 2.8
+assumes. Source: docs/protocol/gossip.md, "Overlay control".
 """
 
 import logging
@@ -42,6 +42,14 @@ class Standby(Protocol):
 
     def on_selected(self) -> None:
         """The forwarder carries the connection's frames from now on."""
+
+
+@runtime_checkable
+class Retrying(Protocol):
+    """A forwarder that keeps sending heartbeats while it is on hold."""
+
+    def relax_heartbeats(self, relaxed: bool) -> None:
+        """Send those heartbeats less often, or as usual again."""
 
 
 @dataclass(slots=True)
@@ -130,6 +138,9 @@ class DataPathConnection:
         self.marks_floods = FLOOD_MARK_FEATURE in params.features
         self._punched = params.punched
         self.stopped = False
+        # Whether the fallback may need this connection. While it is pending, it then outlasts the hold time.
+        self.is_spare = False
+        self.is_relaxed = False
         self._confirmed = False
         self._best: int | None = None
         self._logged_choice: str | None = None
@@ -200,6 +211,12 @@ class DataPathConnection:
         probed = (forwarder for forwarder in self._list_forwarders() if isinstance(forwarder, Probed))
         return [prober for forwarder in probed for prober in forwarder.list_probers()]
 
+    def relax_heartbeats(self, relaxed: bool) -> None:
+        self.is_relaxed = relaxed
+        for forwarder in self._list_forwarders():
+            if isinstance(forwarder, Retrying):
+                forwarder.relax_heartbeats(relaxed)
+
     def _list_forwarders(self) -> Iterator[Forwarder]:
         return (slot.forwarder for slot in self.slots if slot.forwarder is not None)
 
@@ -243,7 +260,9 @@ class DataPathConnection:
         if best is None:
             self._best = None
             self._selection.on_changed()
-            self.events.on_failed(OverlayError(f"no working forwarders to {self.label}"))
+            # Routes may use an established connection, which would lose their frames.
+            if not self.is_spare or any(slot.established for slot in self.slots):
+                self.events.on_failed(OverlayError(f"no working forwarders to {self.label}"))
             return
         slot = self.slots[best]
         if best != self._best:

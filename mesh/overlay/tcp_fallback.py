@@ -13,6 +13,7 @@ soft state. While every link passes UDP, nothing is sent and no timer runs.
 
 A dormant link notices a failure late, so whoever has frames for it speeds that up. An end wakes the link, and reports a
 stall to the other end through its neighbours. A router that suspects its UDP link to one end alerts the other.
+The other connections to another component are *spare*: they stay open to replace it, and send little meanwhile.
 Source: docs/protocol/tcp-frames.md.
 """
 
@@ -98,6 +99,8 @@ class TcpFallback:
         self._due_at: dict[PeerName, float] = {}
         # The active links that another way makes needless, and since when.
         self._needless_since: dict[PeerName, float] = {}
+        # The neighbours in other components, as of the last decision.
+        self._separated: set[PeerName] = set()
         self._announcements: dict[PeerName, _Announcement] = {}
         self._announced = encode_announcement({})
         self._announced_at = -inf
@@ -149,10 +152,27 @@ class TcpFallback:
         announced = needed | {peer for peer in due if self._router.routes.has_link(self._router.ourself, peer)}
         links = {peer: link.working for peer, link in forwarders.items() if link.active or peer in announced}
         self._announce_links(links, now)
+        self._update_spares(self._separated.intersection(due))
         if links or any(at > horizon for at in self._due_at.values()):
             self._tick.request()
         elif self._due_at:
             self._tick.request(TIMING.idle_tick)
+
+    def _update_spares(self, separated: Collection[PeerName]) -> None:
+        """Keep the connections to other components open, and relax them unless an end has frames for TCP."""
+        is_idle = all(link.is_dormant for link in self._path.forwarders.values() if link.active)
+        for peer, forwarder in self._path.forwarders.items():
+            connection = self._router.connections.get(peer)
+            if connection is None or not isinstance(overlay := connection.overlay, DataPathConnection):
+                continue
+            overlay.is_spare = peer in separated
+            theirs = self._announcements.get(peer)
+            is_peer_idle = theirs is None or theirs.is_dormant or not theirs.links
+            relaxed = forwarder.is_dormant if forwarder.active else overlay.is_spare and is_idle and is_peer_idle
+            if relaxed != overlay.is_relaxed:
+                overlay.relax_heartbeats(relaxed)
+                if connection.outbound:
+                    connection.wire.relax_keepalive(relaxed or forwarder.active)
 
     # --- the decision ---
 
@@ -178,7 +198,7 @@ class TcpFallback:
         hold = self._announce_interval + TIMING.release_margin
         return {peer for peer in due if peer not in needless or now - self._needless_since.get(peer, -inf) < hold}
 
-    def _find_needless_links(self, peers: Iterable[PeerName], now: float) -> set[PeerName]:
+    def _find_needless_links(self, peers: Collection[PeerName], now: float) -> set[PeerName]:
         """Return those of the neighbours to which another way leads."""
         ourself, routes, forwarders = self._router.ourself, self._router.routes, self._path.forwarders
         self._announcements = {origin: row for origin, row in self._announcements.items() if row.expires_at > now}
@@ -198,12 +218,13 @@ class TcpFallback:
                 over_tcp[_order_ends(ourself, peer)] = False
         components = routes.label_components(without=over_tcp)
         joining = self._find_joining_links(filter(over_tcp.__getitem__, over_tcp), components)
+        self._separated = {peer for peer in peers if components.get(peer) != components.get(ourself, -1)}
         needless = set()
         for peer in peers:
             component = components.get(peer)
             first = None if component is None else joining.get(component)
             outranked = first is not None and (first < _order_ends(ourself, peer) or not forwarders[peer].working)
-            if outranked or component == components.get(ourself, -1):
+            if outranked or peer not in self._separated:
                 needless.add(peer)
         return needless
 

@@ -203,6 +203,20 @@ def test_idle_host_with_addresses_and_names_keeps_its_daily_volume(hosts: int, l
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
+def test_idle_host_without_udp_keeps_its_daily_volume() -> None:
+    with create_wan() as wan:
+        hub, _, host = wan.add_host("hub"), wan.add_host("spare"), wan.add_host("host", Nat.PORT_PRESERVING)
+        host.gateway.block_udp()
+        wan.has_services = True
+        wan.start_star([hub])
+        time.sleep(180)
+        before = host.gateway.count_bytes()
+        time.sleep(180)
+        assert (host.gateway.count_bytes() - before) / 180 * 86400 <= 20e6
+
+
+@pytest.mark.long
 def test_idle_host_stays_reachable_behind_a_gateway_with_short_timeouts() -> None:
     with create_wan() as wan:
         hub, host = wan.add_host("hub"), wan.add_host("host", Nat.SYMMETRIC)

@@ -244,6 +244,18 @@ def test_silent_link_is_put_on_hold_and_returns() -> None:
     assert path.events[2:] == [False, True] and not path.link.reason
 
 
+def test_relaxed_link_on_hold_sends_few_heartbeats_until_it_is_needed() -> None:
+    path = Path()
+    path.run(1.0)
+    path.quiet_for = inf
+    path.run(TIMING.hold_time)
+    for relaxed, seconds in ((True, 30.0), (False, 3.0)):
+        path.link.is_relaxed = relaxed
+        path.sent.clear()
+        path.run(seconds)
+        assert path.sent == [(heartbeat(), True)]
+
+
 @pytest.mark.parametrize("seconds", [59.0, 60.0, 120.0])
 def test_suspended_router_does_not_declare_its_peer_silent(seconds: float) -> None:
     link, effects = make_link(PEER)

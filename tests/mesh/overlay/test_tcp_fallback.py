@@ -128,6 +128,26 @@ def test_dormant_link_with_an_alternative_fails_over_within_two_seconds(idle_s, 
         assert sites.clock.now() < deadline
 
 
+def test_spare_connection_stays_open_and_is_relaxed_only_while_the_host_is_idle():
+    sites = Sites(3)
+    sites.block_udp([3], [1, 2])
+    sites.clock.run(100)
+    connections = list(sites.nodes[3].router.connections.values())
+    sites.clock.run(300)
+    assert [each.active and each.overlay.is_relaxed for each in connections] == [True, True]
+    assert sites.keep_frames(1) and not any(each.overlay.is_relaxed for each in connections)
+    sites.udp_drops.clear()
+    assert sites.clock.run(5, lambda: all(each.overlay.attrs()["name"] == "sleeve" for each in connections))
+
+
+def test_connection_without_udp_is_not_spare_beside_a_relay_with_udp():
+    sites = Sites(3)
+    sites.block_udp([2], [3])
+    sites.clock.run(30)
+    connection = sites.nodes[3].router.connections[2]
+    assert sites.clock.run(60, lambda: not connection.active)
+
+
 def test_dormant_links_are_not_mistaken_for_links_with_udp():
     sites = Sites(3)
     sites.block_udp([1, 2, 3], [1, 2, 3])
