@@ -21,7 +21,15 @@ from enum import Enum, auto
 from math import inf
 from typing import Protocol
 
-from fastdp.timing import TIMING
+# Trials of ESP's encapsulations begin this long after the last heartbeat, or after a key exchange without one.
+_ESP_SILENCE_S = 3.0
+_ESP_FIRST_SILENCE_S = 1.0
+# The pause between rounds of trials while heartbeats are missing, and while they arrive in UDP.
+_ESP_RETRY_S = 5.0
+ESP_RETURN_S = 30.0
+# How long the report of a trial may take before the path counts as down, and by how much it may overtake packets.
+_ESP_REPORT_S = 3.0
+_ESP_REORDERING_S = 0.25
 
 
 class EspFault(Enum):
@@ -52,8 +60,8 @@ class EspTrials:
         self._effects = effects
         self.in_udp = in_udp
         self.fault = EspFault.NONE
-        self._silent_at = now + TIMING.esp_first_silence
-        self._retry_at, self._return_at = now, now + TIMING.esp_return
+        self._silent_at = now + _ESP_FIRST_SILENCE_S
+        self._retry_at, self._return_at = now, now + ESP_RETURN_S
         # The encapsulation of the running trial, whether the peer has reported, and the end of the current wait.
         self._trial_in_udp: bool | None = None
         self._reported = False
@@ -61,13 +69,13 @@ class EspTrials:
 
     def on_received(self, now: float) -> None:
         """A heartbeat or the reply to a kernel probe has arrived."""
-        self._silent_at = now + TIMING.esp_silence
+        self._silent_at = now + _ESP_SILENCE_S
         self.fault = EspFault.NONE
 
     def on_trial_sent(self, now: float) -> None:
         """The peer reports that it has sent the packets of the trial."""
         if self._trial_in_udp is not None and not self._reported:
-            self._reported, self._deadline = True, now + TIMING.esp_reordering
+            self._reported, self._deadline = True, now + _ESP_REORDERING_S
             if self.fault is EspFault.PATH_DOWN:
                 self.fault = EspFault.NONE
 
@@ -92,7 +100,7 @@ class EspTrials:
             self.fault = EspFault.PATH_DOWN
 
     def _begin_trial(self, now: float, *, in_udp: bool) -> None:
-        self._trial_in_udp, self._reported, self._deadline = in_udp, False, now + TIMING.esp_report
+        self._trial_in_udp, self._reported, self._deadline = in_udp, False, now + _ESP_REPORT_S
         if not self._effects.open_trial(in_udp):
             self._evaluate_trial(now, in_udp=in_udp, has_arrived=False)
 
@@ -102,7 +110,7 @@ class EspTrials:
             self._begin_trial(now, in_udp=True)
             return
         self._trial_in_udp = None
-        self._retry_at, self._return_at = now + TIMING.esp_retry, now + TIMING.esp_return
+        self._retry_at, self._return_at = now + _ESP_RETRY_S, now + ESP_RETURN_S
         self.fault = EspFault.BLOCKED if is_silent and not has_arrived else EspFault.NONE
         if has_arrived and in_udp != self.in_udp and (is_silent or not in_udp):
             self.in_udp = in_udp

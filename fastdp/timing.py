@@ -16,15 +16,6 @@ class Timing(NamedTuple):
     # How often per-peer VXLAN devices are checked, and how often IPsec policies and rules.
     per_peer_check: float = 1.0
     ipsec_check: float = 10.0
-    # Trials of ESP's encapsulations begin this long after the last heartbeat, or after a key exchange without one.
-    esp_silence: float = 3.0
-    esp_first_silence: float = 1.0
-    # The pause between rounds of trials while heartbeats are missing, and while they arrive in UDP.
-    esp_retry: float = 5.0
-    esp_return: float = 30.0
-    # How long the report of a trial may take before the path counts as down, and by how much it may overtake packets.
-    esp_report: float = 3.0
-    esp_reordering: float = 0.25
     # The wait after a failure to create a transmit device. It is short after another program has removed one.
     tx_device_retry: float = 30.0
     lost_tx_device_retry: float = 1.0
@@ -39,8 +30,6 @@ class Timing(NamedTuple):
     direct_idle: float = 30.0
     # Direct packets are accepted this long after their link has ended, since the peer's lease may still run.
     direct_linger: float = 5.0
-    # How often the interfaces that lead to neighbours are looked up again.
-    next_hop_refresh: float = 10.0
 
 
 TIMING = Timing()

@@ -35,7 +35,9 @@ from mesh.overlay.bridge_mtu import parse_announced_mtu
 if TYPE_CHECKING:
     from fastdp.report_types import DirectReport
 
-_TICKS_PER_REFRESH = round(TIMING.next_hop_refresh / TIMING.kernel_poll)
+# How often the interfaces that lead to neighbours are looked up again.
+NEXT_HOP_REFRESH_S = 10.0
+_TICKS_PER_REFRESH = round(NEXT_HOP_REFRESH_S / TIMING.kernel_poll)
 
 
 class UnderlayOptions(NamedTuple):

@@ -19,8 +19,10 @@ from pathlib import Path
 from typing import NamedTuple, TypeVar
 
 from linux.errors import HostError, as_host_error
-from linux.timing import TIMING
 
+# How long to wait for another attach or detach of the same container, and how often to try its lock.
+_NAMESPACE_LOCK_TIMEOUT_S = 20.0
+_NAMESPACE_LOCK_POLL_S = 0.02
 # How long a container runtime's `inspect` command may take.
 _INSPECT_TIMEOUT_S = 5.0
 _RUN = Path("/run")
@@ -146,7 +148,7 @@ def _run_inspect(container: str, command: Sequence[str], keys: Sequence[str]) ->
 @contextlib.contextmanager
 def lock_namespace(namespace: OpenNamespace) -> Iterator[None]:
     """Lock a namespace against other attaches and detaches. Raises HostError after a timeout."""
-    deadline = time.monotonic() + TIMING.namespace_lock_timeout_s
+    deadline = time.monotonic() + _NAMESPACE_LOCK_TIMEOUT_S
     while True:
         try:
             fcntl.flock(namespace.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -154,7 +156,7 @@ def lock_namespace(namespace: OpenNamespace) -> Iterator[None]:
         except BlockingIOError:
             if time.monotonic() > deadline:
                 raise HostError("another attach or detach of this container is still running") from None
-            time.sleep(TIMING.namespace_lock_poll_s)
+            time.sleep(_NAMESPACE_LOCK_POLL_S)
     try:
         yield
     finally:

@@ -14,6 +14,7 @@ import pytest
 from fastdp import esp, udp
 from fastdp.codec import ControlTag
 from fastdp.diagnostics import _describe_esp
+from fastdp.esp_trials import ESP_RETURN_S
 from fastdp.forwarder import HEALTH_FEATURE, FastForwarder
 from fastdp.ipsec import EspSession, IpsecError, TrafficSelector
 from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters
@@ -262,9 +263,9 @@ def test_failed_trials_of_plain_esp_and_the_return_to_it_lose_nothing(pair: Pair
     pair.one.lost_heartbeats = 0
     pair.clock.advance(600)
     assert pair.list_encapsulations() == [IN_UDP, PLAIN]
-    assert pair.one.sent_tags[ControlTag.TRIAL_KEY] <= 2 + 600 / TIMING.esp_return
+    assert pair.one.sent_tags[ControlTag.TRIAL_KEY] <= 2 + 600 / ESP_RETURN_S
     pair.one.blocked = set()
-    pair.clock.advance(TIMING.esp_return + 1)
+    pair.clock.advance(ESP_RETURN_S + 1)
     assert pair.list_encapsulations() == [PLAIN, PLAIN] and pair.one.lost_heartbeats == 0
     pair.clock.advance(TIMING.grace)
     assert [len(host.xfrm.states) for host in pair.hosts] == [2, 2], "no key of a trial or of UDP is left"
@@ -343,7 +344,7 @@ def test_lossy_path_ends_on_plain_esp_without_a_hold(pair: Pair) -> None:
     pair.one.loss = 0.3
     pair.start(600)
     pair.one.loss = 0.0
-    pair.clock.advance(TIMING.esp_return + 1)
+    pair.clock.advance(ESP_RETURN_S + 1)
     assert pair.list_encapsulations() == [PLAIN, PLAIN] and pair.count_health_changes() == 0
 
 

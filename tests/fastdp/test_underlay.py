@@ -14,7 +14,7 @@ from fastdp.maps import KernelPathKind, KernelRoute, pack_host
 from fastdp.next_hops import NextHop
 from fastdp.offload_maps import Acceptance, DirectCounters, Exit
 from fastdp.timing import TIMING
-from fastdp.underlay import UnderlayLinks, UnderlayOptions
+from fastdp.underlay import NEXT_HOP_REFRESH_S, UnderlayLinks, UnderlayOptions
 from mesh.base.names import PeerName
 from mesh.gossip.replication import Update, Version
 from mesh.overlay.bindings import BindingTable
@@ -324,7 +324,7 @@ def test_interface_that_takes_no_program_is_left_to_the_vxlan_device_and_tried_a
     host.run(6)
     assert not host.entries and link.direct_reason.endswith("takes no eBPF program: no clsact")
     host.attach_error = ""
-    host.run(TIMING.next_hop_refresh)
+    host.run(NEXT_HOP_REFRESH_S)
     assert host.sends_directly(2)
 
 

@@ -32,6 +32,10 @@ if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
     from weave_py.runtime.report_types import AgreementReport, DigestReport, PeerAgreement, SubjectReport
 
+# State that has not changed for so long counts as stable.
+_STABLE = ScaledWait(4.0, 1 / 20)
+# Between two queries to one peer. The first waits until our own state has been unchanged for `initial`.
+_QUERY = Backoff(2.0, 120.0)
 _BUSY_PER_PEER_S = 1 / 10
 _IDLE_PER_PEER_S = 4.0
 # A younger difference may be a change that is still propagating.
@@ -67,10 +71,6 @@ class Timing(NamedTuple):
     # is the larger of a minimum and a time per peer, so a router receives at most ten a second, or one in four seconds.
     busy: float = 5.0
     idle: float = 120.0
-    # State that has not changed for so long counts as stable.
-    stable: ScaledWait = ScaledWait(4.0, 1 / 20)
-    # Between two queries to one peer. The first waits until our own state has been unchanged for `initial`.
-    query: Backoff = Backoff(2.0, 120.0)
 
 
 TIMING = Timing()
@@ -217,7 +217,7 @@ class Agreement:
         if self._ours == self._announced:
             self._first_change_at = now
         self._ours, self._changed_at, self._alerted_at = dict(digests), now, now
-        self._queries = {name: query._replace(backoff=TIMING.query.initial) for name, query in self._queries.items()}
+        self._queries = {name: query._replace(backoff=_QUERY.initial) for name, query in self._queries.items()}
         for peer in self._peers.values():
             self._compare_subjects(peer, now)
 
@@ -253,7 +253,7 @@ class Agreement:
         peers = max(len(self._peers), len(self._names))
         waited = abs(now - self._announced_at)
         busy, changing = _record_intervals(peers)
-        stable = now - self._changed_at >= TIMING.stable.for_peers(peers)
+        stable = now - self._changed_at >= _STABLE.for_peers(peers)
         # A large mesh announces only the outcome of a change, since a round of records costs N² messages.
         unannounced = min(waited, abs(now - self._first_change_at)) if interval_scale(peers) > 1 else waited
         changed = self._announced != self._ours and (waited >= busy if stable else unannounced >= changing)
@@ -272,10 +272,10 @@ class Agreement:
 
     def choose_queries(self, now: float) -> list[PeerName]:
         """Choose the peers to query now. The caller sends them the record for this time."""
-        stable = abs(now - self._changed_at) >= TIMING.query.initial
+        stable = abs(now - self._changed_at) >= _QUERY.initial
         due = []
         for name in self._names:
-            peer, last = self._peers.get(name), self._queries.get(name, _Query(0, TIMING.query.initial / 2))
+            peer, last = self._peers.get(name), self._queries.get(name, _Query(0, _QUERY.initial / 2))
             if peer is None or peer.min_skew is None:
                 in_doubt = stable
             else:
@@ -284,7 +284,7 @@ class Agreement:
                 due.append((last, name))
         chosen = sorted(due)[:_QUERIES_PER_TICK]
         for last, name in chosen:
-            self._queries[name] = _Query(int(now * 1000), min(TIMING.query.factor * last.backoff, TIMING.query.maximum))
+            self._queries[name] = _Query(int(now * 1000), min(_QUERY.factor * last.backoff, _QUERY.maximum))
         return [name for _, name in chosen]
 
     def choose_repair(self) -> tuple[PeerName, set[str]] | None:

@@ -4,11 +4,15 @@ from collections.abc import Iterable, Mapping
 
 from weave_py.clusters.admission import find_refusal
 from weave_py.clusters.members import MAX_CLUSTERS
-from weave_py.clusters.members_channel import TIMING, MembersChannel
+from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.records import Record
 from weave_py.clusters.state import ClusterStatus, Exports, GatewayProblem, State
 from weave_py.links.problems.failures import classify_failure
 
+# A member counts as faulty after this time without a route, which exceeds that of a failover.
+_UNREACHABLE_GRACE_S = 12.0
+# A newcomer counts as refused after this time with a connection.
+_ADMISSION_GRACE_S = 5.0
 _WRONG_SECRET = "refuses the secret"
 _FAULTS_BY_CODE = {"password-mismatch": _WRONG_SECRET, "connection-refused": "refuses connections"}
 _REJOIN = "get a new token with 'kubectl weave cluster invite' in a member, and join again"
@@ -68,7 +72,7 @@ class Diagnosis:
             return State.WAITING, None
         if self._connected_since is None:
             return State.JOINING, problem
-        if self._router.now() - self._connected_since < TIMING.admission_grace:
+        if self._router.now() - self._connected_since < _ADMISSION_GRACE_S:
             return State.JOINING, None
         reason = f"{inviter} has not admitted this cluster, although the token is right"
         remedy = f"check 'kubectl weave cluster status' there; a mesh has at most {MAX_CLUSTERS} clusters"
@@ -94,7 +98,7 @@ class Diagnosis:
             return State.CONNECTED, GatewayProblem(
                 "no-common-family", reason, "make one of them dual-stack, and join it again"
             )
-        if self._router.now() - since < TIMING.unreachable_grace:
+        if self._router.now() - since < _UNREACHABLE_GRACE_S:
             return State.UNREACHABLE, None
         if problem := self._explain_faults(name, record.addresses):
             return State.UNREACHABLE, problem

@@ -9,7 +9,6 @@ Source: docs/protocol/clusters.md, "Removal".
 """
 
 from collections.abc import Callable
-from typing import NamedTuple
 
 from mesh.base.errors import MeshError, ProtocolError
 from mesh.base.interfaces import GossipError
@@ -24,27 +23,10 @@ from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import Record, decode_message, encode_message
 from weave_py.clusters.secret import ClusterSettings, StoredMembers
 
+# A removed cluster stays connected to receive its removal, and longer while members behind it lack that.
+_MIN_LINGER_S = 1.0
+_MAX_LINGER_S = 5.0
 CHANNEL = "clusters"
-
-
-class Timing(NamedTuple):
-    """The intervals of the membership, in seconds."""
-
-    # A removed cluster stays connected to receive its removal, and longer while members behind it lack that.
-    min_linger: float = 1.0
-    max_linger: float = 5.0
-    # A member counts as faulty after this time without a route, which exceeds that of a failover.
-    unreachable_grace: float = 12.0
-    # A newcomer counts as refused after this time with a connection.
-    admission_grace: float = 5.0
-    # The intervals at which the gateway reads its routes, counts the exports, resolves names, and lists the nodes.
-    check_interval: float = 0.2
-    count_interval: float = 2.0
-    resolve_interval: float = 5.0
-    nodes_interval: float = 60.0
-
-
-TIMING = Timing()
 
 
 class MembersChannel:
@@ -174,7 +156,7 @@ class MembersChannel:
             self._lingering.setdefault(self.router.connections[name], now)
         if self._lingering:
             accepted = {derive_peer_name(record.key) for record in roster.list_present()}
-            linger = TIMING.min_linger if all(map(roster.has_secret, self._list_reachable())) else TIMING.max_linger
+            linger = _MIN_LINGER_S if all(map(roster.has_secret, self._list_reachable())) else _MAX_LINGER_S
             for connection, since in list(self._lingering.items()):
                 if now - since >= linger:
                     del self._lingering[connection]

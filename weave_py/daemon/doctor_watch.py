@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from mesh.base.timers import interval_scale, until_aligned_tick
 from weave_py.runtime.check import TIMING, CheckedHost
+from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding
 from weave_py.runtime.problems import list_problems
 from weave_py.runtime.report import build_finding_row
@@ -23,6 +24,11 @@ if TYPE_CHECKING:
     from weave_py.daemon.examine import CheckResult
     from weave_py.runtime.report_types import FindingReport
 
+# Between two rounds, each of which takes some hundredths of a second, or more in a large mesh.
+_INTERVAL_S = 60.0
+# A converging mesh needs the CPU, so a round waits until the topology has been stable this long, up to a limit.
+_STABLE_S = 10.0
+_MAX_WAIT_PER_PEER_S = 1.0
 # From the router's start to the first round of checks.
 _FIRST_ROUND_S = 30.0
 # Between two rounds while a finding waits to be confirmed or resolved.
@@ -87,6 +93,25 @@ class DoctorWatch:
                 # An unexpected error in one round must not prevent the next.
                 self._log.exception("unexpected error in the doctor's checks")
             interval = self.interval
+    async def run(self) -> None:
+        """Run rounds of checks until cancelled."""
+        await asyncio.sleep(_FIRST_ROUND_S - _STABLE_S)
+        healthy = False
+        interval = _STABLE_S
+        with contextlib.closing(HostChanges(routes=True)) as changes:
+            while True:
+                was_healthy, healthy = healthy, False
+                try:
+                    unchanged = was_healthy and await self._skip_idle_rounds(changes)
+                    await self._wait_until_stable(interval)
+                    unchanged = not changes.poll_changes() and unchanged
+                    result = await asyncio.to_thread(_run_quick_checks, self._host(), same_kernel=unchanged)
+                    self.record_round(result.findings, time.time())
+                    healthy = not (result.findings or result.not_checked)
+                except Exception:
+                    # An unexpected error in one round must not prevent the next.
+                    self._log.exception("unexpected error in the doctor's checks")
+                interval = self.interval
 
     async def _skip_idle_rounds(self, read_version: Callable[[], object], version: object) -> None:
         """In a large mesh, skip rounds while nothing changes."""
@@ -97,23 +122,27 @@ class DoctorWatch:
             await asyncio.sleep(until_aligned_tick(TIMING.interval, time.time()))
             if read_version() != version:
                 break
+            await asyncio.sleep(until_aligned_tick(_INTERVAL_S, time.time()))
+            if changes.poll_changes():
+                return False
+        return True
 
     async def _wait_until_stable(self, interval: float) -> None:
         """Wait this long, and then until the topology is stable."""
-        await asyncio.sleep(interval - TIMING.stable)
+        await asyncio.sleep(interval - _STABLE_S)
         waited = 0.0
         while True:
             before = self._mesh()
-            await asyncio.sleep(TIMING.stable)
-            waited += TIMING.stable
+            await asyncio.sleep(_STABLE_S)
+            waited += _STABLE_S
             digest, peers = self._mesh()
-            if digest == before[0] or waited >= peers * TIMING.max_wait_per_peer:
+            if digest == before[0] or waited >= peers * _MAX_WAIT_PER_PEER_S:
                 return
 
     @property
     def interval(self) -> float:
         """Seconds until the next round of checks."""
-        return TIMING.interval if all(tracked.settled for tracked in self._tracked.values()) else _RECHECK_S
+        return _INTERVAL_S if all(tracked.settled for tracked in self._tracked.values()) else _RECHECK_S
 
     def record_round(self, findings: tuple[Finding, ...], now: float) -> None:
         """Record the findings of one round. `now` is a Unix time."""

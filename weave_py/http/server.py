@@ -18,6 +18,10 @@ from weave_py.http.messages import ClientClass, ClientSource, HttpError, Request
 from weave_py.http.parser import Continue, ParsedRequest, RequestParser
 from weave_py.http.request_policy import RequestPolicy
 
+# For the client to read a response, or for a throttled request to get its turn.
+_WRITE_S = 300.0
+# For requests in progress to finish when the server stops.
+_SHUTDOWN_S = 1.0
 _MAX_HEAD_BYTES = 16 << 10
 _MAX_BODY_BYTES = 256 << 10
 # Reading pauses while more than this waits for the parser, or has been discarded after the last response.
@@ -31,14 +35,10 @@ class Timing(NamedTuple):
     first_request: float = 10.0
     # The idle timeout between two requests. It outlasts the usual scrape intervals of Prometheus.
     keep_alive: float = 75.0
-    # For the client to read a response, or for a throttled request to get its turn.
-    write: float = 300.0
     # For a refused client to read the error and close (lingering close).
     linger: float = 5.0
     # Between two checks of whether a half-closed connection has been closed completely.
     half_close: Backoff = Backoff(0.01, 1.0)
-    # For requests in progress to finish when the server stops.
-    shutdown: float = 1.0
 
 
 TIMING = Timing()
@@ -157,7 +157,7 @@ class HttpConnection(asyncio.Protocol):
         """Wait out the source's rate limit. Meanwhile the connection counts as idle, so it can be evicted."""
         if self._account.must_wait:
             self._server.policy.counts["delayed"] += 1
-            self._mark_idle(TIMING.write)
+            self._mark_idle(_WRITE_S)
             await self._account.wait_turn()
 
     async def _answer_request(self, received: ParsedRequest) -> bool:
@@ -168,7 +168,7 @@ class HttpConnection(asyncio.Protocol):
         response = await self._server.answer(request, self)
         try:
             self.endless, self._body_bytes = False, 0
-            self._mark_idle(TIMING.write)
+            self._mark_idle(_WRITE_S)
             head, keep = request.method == "HEAD", received.keep_alive and response.stream is None
             await self._write_bytes(response.encode(version=received.version, keep=keep, bodiless=head))
             if response.stream is not None and not head:
@@ -182,7 +182,7 @@ class HttpConnection(asyncio.Protocol):
         self.streaming = self.endless = True
         async with contextlib.aclosing(chunks):
             async for chunk in chunks:
-                self._mark_idle(TIMING.write)
+                self._mark_idle(_WRITE_S)
                 await self._write_bytes(chunk)
                 await self._account.wait_turn()
 
@@ -271,11 +271,11 @@ class HttpServer:
             listener.close()
         in_progress = [client.task for client in self.connections if client.task is not None and not client.streaming]
         if in_progress:
-            await asyncio.wait(in_progress, timeout=TIMING.shutdown)
+            await asyncio.wait(in_progress, timeout=_SHUTDOWN_S)
         remaining = [client.task for client in self.connections if client.task is not None]
         for connection in list(self.connections):
             connection.transport.close()
         for task in remaining:
             task.cancel()
         if remaining:
-            await asyncio.wait(remaining, timeout=TIMING.shutdown)
+            await asyncio.wait(remaining, timeout=_SHUTDOWN_S)

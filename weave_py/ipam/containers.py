@@ -4,7 +4,9 @@ from collections.abc import Iterable, Mapping
 
 from weave_py.ipam.interfaces import Address
 from weave_py.ipam.leases import Leases
-from weave_py.ipam.timing import TIMING
+
+# The addresses of a container that ended stay reserved this long, since it may be restarted.
+RELEASE_DELAY_S = 30.0
 
 
 class DeadContainers:
@@ -29,7 +31,7 @@ class DeadContainers:
 
     def pop_expired(self, now: float) -> list[str]:
         """Remove and return the containers whose delay has passed."""
-        expired_idents = [ident for ident, died_at in self._died_at.items() if now - died_at > TIMING.release_delay_s]
+        expired_idents = [ident for ident, died_at in self._died_at.items() if now - died_at > RELEASE_DELAY_S]
         for ident in expired_idents:
             del self._died_at[ident]
         return expired_idents

@@ -13,8 +13,11 @@ from mesh.base.names import PeerName
 from weave_py.ipam.ranges import Range
 from weave_py.ipam.ring import Ring
 from weave_py.ipam.space import AddressSpace
-from weave_py.ipam.timing import TIMING
 
+# To avoid churn, a range is returned to a neighbour only after it was empty for long, and only one in each
+# interval.
+REBALANCE_EMPTY_S = 600.0
+_REBALANCE_INTERVAL_S = 60.0
 # The number of free addresses that we keep for each one that we return.
 _KEPT_PER_RETURNED = 4
 
@@ -25,7 +28,7 @@ class Rebalancer:
     def __init__(self, ourself: PeerName) -> None:
         self._ourself = ourself
         self._empty_since: dict[Range, float] = {}
-        self._returned_at = -TIMING.rebalance_interval_s
+        self._returned_at = -_REBALANCE_INTERVAL_S
 
     def select_donation(
         self, ring: Ring, space: AddressSpace, is_known: Callable[[PeerName], bool], now: float
@@ -34,11 +37,11 @@ class Rebalancer:
         pieces = list(_join_ranges(ring))
         empty = [piece for piece, owner in pieces if owner == self._ourself and space.free.count(piece) == piece.size]
         self._empty_since = {piece: self._empty_since.get(piece, now) for piece in empty}
-        if now - self._returned_at < TIMING.rebalance_interval_s:
+        if now - self._returned_at < _REBALANCE_INTERVAL_S:
             return None
         for index, (piece, _) in enumerate(pieces):
             needed = (1 + _KEPT_PER_RETURNED) * piece.size
-            if now - self._empty_since.get(piece, now) < TIMING.rebalance_empty_s or space.free.size < needed:
+            if now - self._empty_since.get(piece, now) < REBALANCE_EMPTY_S or space.free.size < needed:
                 continue
             neighbours = [pieces[position] for position in (index - 1, index + 1) if 0 <= position < len(pieces)]
             larger = [

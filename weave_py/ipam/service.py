@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from mesh.base.interfaces import Gossip, GossipError
 from mesh.base.names import UNKNOWN, PeerName
-from mesh.base.timers import until_aligned_tick
+from mesh.base.timers import Backoff, until_aligned_tick
 from weave_py.ipam import operations, status, wire
 from weave_py.ipam.allocator import Allocator
 from weave_py.ipam.bootstrap import BootstrapMode
@@ -29,12 +29,14 @@ from weave_py.ipam.operations import AllocatorCommand, Completion, Effect, Opera
 from weave_py.ipam.paxos import ElectorId
 from weave_py.ipam.ranges import Range, Subnet
 from weave_py.ipam.ring import Ring
-from weave_py.ipam.timing import TIMING
 from weave_py.ipam.wire import MessageKind
 
 if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
 
+# A router that has just started learns of the ring before it has a route to the owners, so it resends requests.
+_RESEND = Backoff(0.1, 0.8)
+_MAX_RESENDS = 4
 # At each tick, pending operations are retried and free counts are stored.
 _TICK_S = 5.0
 CHANNEL = "IPallocation"
@@ -485,8 +487,8 @@ class Ipam:
         try:
             gossip.unicast(send.peer, message)
         except GossipError as error:
-            if send.requested is not None and send.requested.size > 1 and failures < TIMING.max_resends:
-                delay = TIMING.resend.delay(failures + 1)
+            if send.requested is not None and send.requested.size > 1 and failures < _MAX_RESENDS:
+                delay = _RESEND.delay(failures + 1)
                 self._loop.call_later(delay, self._send_unicast, gossip, send, state, failures + 1)
             else:
                 self._allocator.on_undeliverable(send, str(error))

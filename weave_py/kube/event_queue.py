@@ -11,8 +11,9 @@ from typing import NamedTuple
 
 from mesh.base.rate_limit import SourceLimiter, TokenBucket
 from mesh.base.text import sanitise_text
-from weave_py.kube.timing import TIMING
 
+# Repetitions of an Event are counted, and written at most once in this time.
+EVENT_REPEAT_S = 30.0
 COMBINED = "(combined from similar events): "
 # The API server's limit for the note of an Event is 1,024 bytes.
 _MAX_MESSAGE_BYTES = 1024 - len(COMBINED)
@@ -79,5 +80,5 @@ class EventQueue:
 
     def record_written(self, series: Series, count: int, now: float) -> None:
         """Record that `count` occurrences were written, or were refused for good."""
-        series.written_count, series.held_until = count, now + TIMING.event_repeat
+        series.written_count, series.held_until = count, now + EVENT_REPEAT_S
         self._writes.charge(now, 1)

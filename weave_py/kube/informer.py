@@ -31,8 +31,10 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError, TransportError
 from weave_py.kube.reflector import Applied, Deleted, Event, ListRequest, Pause, Reflector, Synced, Trim, WatchRequest
 from weave_py.kube.resource import Resource
-from weave_py.kube.timing import TIMING
 
+# A custom resource that is missing or forbidden is looked for at the first interval; other errors use the second.
+_DISCOVERY_INTERVAL_S = 10.0
+_DISCOVERY_RETRY_S = 2.0
 __all__ = ["Applied", "Change", "Deleted", "Discovered", "Informer", "Synced", "Trim"]
 
 _LOG = logging.getLogger("weave.kube")
@@ -102,7 +104,7 @@ class Informer(Reflector):
 
     async def _discover_and_watch(self, client: KubeClient) -> AsyncGenerator[Change, None]:
         while True:
-            pause = TIMING.discovery_interval
+            pause = _DISCOVERY_INTERVAL_S
             try:
                 version = await _discover_version(client, self._resource)
                 yield Discovered(version)
@@ -116,7 +118,7 @@ class Informer(Reflector):
                             yield event
             except KubeError as error:
                 if error.status != HTTPStatus.FORBIDDEN:
-                    pause = TIMING.discovery_retry
+                    pause = _DISCOVERY_RETRY_S
                 if error.status != HTTPStatus.NOT_FOUND:
                     self.error = error
                     self.report_unavailable(error)

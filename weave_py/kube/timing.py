@@ -20,9 +20,6 @@ class Timing(NamedTuple):
     watch_grace: float = 30.0
     # Servers send bookmarks every minute, or never. If they stop for this long, the watch is considered dead.
     bookmark_timeout: float = 180.0
-    # A custom resource that is missing or forbidden is looked for at the first interval; other errors use the second.
-    discovery_interval: float = 10.0
-    discovery_retry: float = 2.0
     # An incomplete reclaim, and an update conflict, are retried after one to two times these values.
     reclaim_retry: float = 60.0
     conflict_retry: float = 2.0
@@ -34,8 +31,6 @@ class Timing(NamedTuple):
     # While the node takes no pods, its health is polled more often, and a changed message waits for `condition_update`.
     unavailable_interval: float = 1.0
     condition_update: float = 10.0
-    # Repetitions of an Event are counted, and written at most once in this time.
-    event_repeat: float = 30.0
     # A running pod without a port is examined again at this interval, and reported if it still has none.
     detached_pods: float = 30.0
 

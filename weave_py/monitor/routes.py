@@ -17,13 +17,15 @@ from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.http.messages import JSON, NOT_FOUND, Client, HttpError, HttpRoutes, Request, Response
-from weave_py.monitor.timing import TIMING
 from weave_py.runtime.report import to_json
 
 if TYPE_CHECKING:
     from weave_py.monitor.mesh import MeshNode
     from weave_py.monitor.service import MeshMonitor
 
+# Between two updates of the web UI, and between two keep-alives while there is no update.
+_UI_UPDATE_S = 0.5
+_UI_KEEPALIVE_S = 15.0
 _STATIC = Path(__file__).with_name("static")
 _CONTENT_TYPES = {
     ".html": "text/html; charset=utf-8",
@@ -284,6 +286,6 @@ async def _generate_events(monitor: "MeshMonitor", client: Client) -> AsyncGener
             text = json.dumps(update, separators=(",", ":"), ensure_ascii=False)
             yield b"data: " + text.encode("utf-8", "replace") + b"\n\n"
             # Changes come in bursts, so wait for the rest of this one.
-            await asyncio.sleep(TIMING.ui_update)
-        if not await monitor.wait_for_change(serial, TIMING.ui_keepalive):
+            await asyncio.sleep(_UI_UPDATE_S)
+        if not await monitor.wait_for_change(serial, _UI_KEEPALIVE_S):
             yield b": alive\n\n"

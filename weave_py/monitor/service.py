@@ -17,7 +17,7 @@ from mesh.base.counters import RefusalReason
 from mesh.base.interfaces import GossipError
 from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.base.rate_limit import SourceLimiter
-from mesh.base.timers import interval_scale, until_aligned_tick
+from mesh.base.timers import ScaledWait, interval_scale, until_aligned_tick
 from mesh.gossip.replication import Replica
 from mesh.overlay.datapath_selection import DataPathConnection
 from mesh.overlay.interfaces import Forwarder
@@ -45,6 +45,11 @@ if TYPE_CHECKING:
     from weave_py.monitor.search import DnsRecord, OwnedRange
     from weave_py.runtime.report_types import SilentPeer
 
+# Between two collections of this node's state. From `_LONG_TICK_S` on, it is rounded to coincide with other timers.
+_TICK = ScaledWait(1.0, 1 / 10)
+_LONG_TICK_S = 4.0
+# Peers that appear within this time after the start were there before, so they cause no "joined" event.
+_STARTUP_S = 60.0
 # Between two echoes on a dormant link through NAT, where a host may pay for each byte.
 _DORMANT_ECHO_S = 600.0
 # From a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
@@ -157,8 +162,8 @@ class MeshMonitor:
     @property
     def tick_interval(self) -> float:
         """Seconds between two ticks. In a large mesh it is a multiple of five, to coincide with other timers."""
-        interval = TIMING.tick.for_peers(len(self._service.topology) - 1)
-        return round(interval) if interval < TIMING.long_tick else 5 * round(interval / 5)
+        interval = _TICK.for_peers(len(self._service.topology) - 1)
+        return round(interval) if interval < _LONG_TICK_S else 5 * round(interval / 5)
 
     async def wait_for_change(self, since: int, timeout: float) -> bool:
         """Wait until `serial` differs from `since`, at most `timeout` seconds. Returns whether it differs."""
@@ -282,7 +287,7 @@ class MeshMonitor:
         peers = {name: topology.nickname(name) or format_peer_name(name) for name in topology.names()}
         if peers != self._peers:
             self._nicknames = {**(self._nicknames if len(self._nicknames) < LIMITS.peers else {}), **peers}
-        if peers.keys() != self._peers.keys() and now - self.collector.started > TIMING.startup:
+        if peers.keys() != self._peers.keys() and now - self.collector.started > _STARTUP_S:
             self._journal.record(diff_membership(self._peers, peers, now))
         self._peers = peers
 

@@ -7,12 +7,19 @@ Changes of state are published promptly, and statistics seldom. All times are Un
 from collections.abc import Callable, Iterator
 
 from mesh.base.names import PeerName
-from mesh.base.timers import interval_scale
+from mesh.base.timers import ScaledWait, interval_scale
 from mesh.gossip.replication import Update
 from weave_py.monitor.node_state import NodeState
 from weave_py.monitor.timing import TIMING
 from weave_py.monitor.wire import AnyUpdate, Fields, FieldValue, StateUpdate
 
+# The minimum between two updates. Its part per peer doubles while updates follow within `_BURST_S`, because a node
+# that joins a large mesh gets its links one by one.
+_UPDATE = ScaledWait(0.5, 1 / 50)
+_BURST_S = 15.0
+# The first update, and those of a burst, wait until the state has been stable so long, but at most `_MAX_DEBOUNCE`.
+_DEBOUNCE = ScaledWait(0.0, 1 / 20)
+_MAX_DEBOUNCE = ScaledWait(10.0, 1.0)
 # The key prefix of the fields that hold a link's statistics.
 _STATISTICS = "rate:"
 # The statistics of a link that was not measured yet: round-trip time, loss, and two rates.
@@ -81,7 +88,7 @@ class StateStore:
         """The update to publish now, if one is due in a mesh with this many other nodes."""
         # The clock may have been set back.
         elapsed = abs(now - self._published_at)
-        if elapsed < TIMING.update.for_peers(peers * 2**self._doublings):
+        if elapsed < _UPDATE.for_peers(peers * 2**self._doublings):
             return None
         if (self._doublings or not self._version) and self._is_debouncing(now, peers):
             return None
@@ -92,7 +99,7 @@ class StateStore:
         if not (urgent or ((changed or removed) and elapsed >= interval)):
             return None
         self._published_at = now
-        self._doublings = min(self._doublings + 1, _MAX_DOUBLINGS) if urgent and elapsed < TIMING.burst else 0
+        self._doublings = min(self._doublings + 1, _MAX_DOUBLINGS) if urgent and elapsed < _BURST_S else 0
         self._version += 1
         self._published = dict(self.own)
         return StateUpdate(self._incarnation, self._version - 1, self._version, now, changed, removed)
@@ -102,8 +109,8 @@ class StateStore:
         self._published_at = self._published_at or now
         if self._last_change[1] != self.changes:
             self._last_change = now, self.changes
-        changing = abs(now - self._last_change[0]) < TIMING.debounce.for_peers(peers)
-        return changing and abs(now - self._published_at) < TIMING.max_debounce.for_peers(peers)
+        changing = abs(now - self._last_change[0]) < _DEBOUNCE.for_peers(peers)
+        return changing and abs(now - self._published_at) < _MAX_DEBOUNCE.for_peers(peers)
 
     def _diff_unpublished(self) -> tuple[tuple[str, ...], dict[str, FieldValue]]:
         """The keys that were removed and the fields that changed since the last update."""

@@ -8,22 +8,10 @@ from mesh.base.timers import ScaledWait
 class Timing(NamedTuple):
     """All times are in seconds. Waits grow with the mesh so that the message rate at each node does not."""
 
-    # Between two collections of this node's state. From `long_tick` on, it is rounded to coincide with other timers.
-    tick: ScaledWait = ScaledWait(1.0, 1 / 10)
-    long_tick: float = 4.0
-    # The minimum between two updates. Its part per peer doubles while updates follow within `burst`, because a node
-    # that joins a large mesh gets its links one by one.
-    update: ScaledWait = ScaledWait(0.5, 1 / 50)
-    burst: float = 15.0
-    # The first update, and those of a burst, wait until the state has been stable so long, but at most `max_debounce`.
-    debounce: ScaledWait = ScaledWait(0.0, 1 / 20)
-    max_debounce: ScaledWait = ScaledWait(10.0, 1.0)
     # Between two updates that change only statistics.
     statistics: ScaledWait = ScaledWait(5.0, 1.0)
     # Between two echoes to a neighbour, and between two updates that change only round-trip times, which always vary.
     echo: ScaledWait = ScaledWait(5.0, 4.0)
-    # Peers that appear within this time after the start were there before, so they cause no "joined" event.
-    startup: float = 60.0
     # For a peer or weave-npc to answer a query.
     query_timeout: float = 5.0
     # Between two queries that HTTP clients of one class start. Root and all others together stay below a peer's rate
@@ -33,9 +21,6 @@ class Timing(NamedTuple):
     # The longest pause between two searches for the name of a container that has none, as all outside Kubernetes.
     # Events are collected for so long, and then stored in one transaction.
     journal_flush: float = 5.0
-    # Between two updates of the web UI, and between two keep-alives while there is no update.
-    ui_update: float = 0.5
-    ui_keepalive: float = 15.0
     # `weave ping`: between two probes, for the last replies, and for how long the target reflects probes.
     probe_gap: float = 0.05
     probe_timeout: float = 1.0

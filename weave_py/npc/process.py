@@ -35,10 +35,12 @@ from weave_py.npc.node import choose_hook
 from weave_py.npc.server import bind_control_socket
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.state_files import share_state_file
-from weave_py.npc.timing import TIMING
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.supervisor import Supervisor
 
+# During a rolling update the new process polls the old one's port, and gives up waiting after the timeout.
+_PREDECESSOR_POLL_S = 0.1
+_PREDECESSOR_TIMEOUT_S = 120.0
 # For all attempts to read the cluster's podSubnet at the start. The previous rules stay in force meanwhile.
 _POD_SUBNET_TIMEOUT_S = 120.0
 _AGENT = f"weave-npc/{__version__}"
@@ -108,11 +110,11 @@ def _change_user(uid: int) -> None:
 
 async def _wait_for_predecessor(settings: NpcSettings, stop: asyncio.Event, log: logging.Logger) -> None:
     """Wait for a previous weave-npc, ours or Weave Net's, to exit: a rolling update may start the new pod first."""
-    deadline = time.monotonic() + TIMING.predecessor_timeout
+    deadline = time.monotonic() + _PREDECESSOR_TIMEOUT_S
     if _is_port_in_use(settings.metrics_address):
         log.info("Waiting for the program that listens on %s to end", settings.metrics_address)
     while not stop.is_set() and time.monotonic() < deadline and _is_port_in_use(settings.metrics_address):
-        await asyncio.sleep(TIMING.predecessor_poll)
+        await asyncio.sleep(_PREDECESSOR_POLL_S)
 
 
 def _is_port_in_use(address: str) -> bool:

@@ -8,14 +8,18 @@ import asyncio
 import logging
 from collections.abc import Collection, Mapping
 
+from mesh.base.timers import Backoff
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import NODES, POD_ADDRESSES
 from weave_py.npc import problems
 from weave_py.npc.controller import Controller
 from weave_py.npc.model.objects import Node, PodAddresses, PodKey, format_pod_addresses_annotation
-from weave_py.npc.timing import TIMING
 from weave_py.runtime.problems import Problem
+
+# Changes of the pods' addresses within this time share a write to the Node, which follows the response to ADD.
+_PUBLICATION_WINDOW_S = 0.05
+_PUBLICATION_RETRY = Backoff(0.5, 10.0)
 
 
 class AddressPublisher:
@@ -50,7 +54,7 @@ class AddressPublisher:
         failures = 0
         while True:
             await self._check_due.wait()
-            await asyncio.sleep(TIMING.publication_window)
+            await asyncio.sleep(_PUBLICATION_WINDOW_S)
             self._check_due.clear()
             try:
                 await self._write_annotation()
@@ -58,7 +62,7 @@ class AddressPublisher:
                 self._problem.set(error=error)
                 failures += 1
                 self._check_due.set()
-                await asyncio.sleep(TIMING.publication_retry.delay(failures))
+                await asyncio.sleep(_PUBLICATION_RETRY.delay(failures))
                 continue
             failures = 0
             self._problem.clear()

@@ -17,18 +17,9 @@ class Timing(NamedTuple):
     pod_fetch_timeout: float = 3.0
     # For a client of the control socket to send its request, and to read a response.
     client_timeout: float = 300.0
-    # Changes of the pods' addresses within this time share a write to the Node, which follows the response to ADD.
-    publication_window: float = 0.05
-    publication_retry: Backoff = Backoff(0.5, 10.0)
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.
     api_unreachable_after: float = 60.0
     api_check_interval: float = 5.0
-    # During a rolling update the new process polls the old one's port, and gives up waiting after the timeout.
-    predecessor_poll: float = 0.1
-    predecessor_timeout: float = 120.0
-    # The kernel holds no further response this long after the learner's last renewal. weave-npc normally acts sooner.
-    learner_lease: float = 2.0
-    learner_lease_renewal: float = 0.5
     # A learner that does not respond to a request is killed. The first request includes the start of its interpreter.
     learner_request_timeout: float = 20.0
     learner_retry: Backoff = Backoff(0.1, 30.0)

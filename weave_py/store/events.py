@@ -14,21 +14,15 @@ from typing import Any, NamedTuple
 
 from weave_py.store.file import StateFile, StoreError
 
+# Events are written only after this time without another commit, and are deleted at the retention age.
+_IDLE_BEFORE_EVENTS_S = 1.0
+EVENT_RETENTION_S = 14 * 86400.0
 _TABLE = (
     "CREATE TABLE IF NOT EXISTS events (number INTEGER PRIMARY KEY, at REAL NOT NULL, kind TEXT NOT NULL,"
     " peer TEXT NOT NULL, text TEXT NOT NULL, before TEXT NOT NULL, after TEXT NOT NULL)"
 )
 MAX_EVENTS = 5000
 _MIN_FREE_BYTES = 16 << 20
-
-
-class Timing(NamedTuple):
-    # Events are written only after this time without another commit, and are deleted at the retention age.
-    idle_before_events: float = 1.0
-    event_retention: float = 14 * 86400.0
-
-
-TIMING = Timing()
 
 
 class StoredEvent(NamedTuple):
@@ -53,7 +47,7 @@ class EventTable:
 
         With `force`, they are written to a busy file too. Raises StoreError.
         """
-        if not force and time.monotonic() - self._file.committed_at < TIMING.idle_before_events:
+        if not force and time.monotonic() - self._file.committed_at < _IDLE_BEFORE_EVENTS_S:
             return False
         free = os.statvfs(os.path.dirname(self._file.path) or ".")
         if free.f_bavail * free.f_frsize < _MIN_FREE_BYTES:
@@ -65,7 +59,7 @@ class EventTable:
             )
             connection.execute(
                 "DELETE FROM events WHERE at < ? OR number <= (SELECT max(number) FROM events) - ?",
-                (now - TIMING.event_retention, MAX_EVENTS),
+                (now - EVENT_RETENTION_S, MAX_EVENTS),
             )
         return True
 

@@ -8,10 +8,11 @@ from mesh.peering.direct_peers import DirectPeer
 from tests.mesh.sim import Network, Node
 from weave_py.clusters.diagnosis import Diagnosis
 from weave_py.clusters.fields import Network as IpNetwork
+from weave_py.clusters.gateway.members import CHECK_INTERVAL_S
 from weave_py.clusters.gateway.timing import MESH_TIMING
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.members import Roster
-from weave_py.clusters.members_channel import CHANNEL, TIMING, MembersChannel
+from weave_py.clusters.members_channel import CHANNEL, MembersChannel
 from weave_py.clusters.secret import ClusterSettings, StoredMembers
 from weave_py.clusters.state import ClusterStatus
 from weave_py.clusters.token import Token
@@ -67,7 +68,7 @@ class Cluster:
         if set(addresses) != set(maker.direct_peers):
             maker.add_direct_peers([DirectPeer(address, (address,), True) for address in addresses], replace=True)
         self.status, *self.others = self._diagnosis.list_clusters({}, {})
-        self._network.clock.call_later(TIMING.check_interval, lambda: self._check(node))
+        self._network.clock.call_later(CHECK_INTERVAL_S, lambda: self._check(node))
 
     def change(self, **changes: object) -> None:
         self.settings = replace(self.settings, revision=self.settings.revision + 1, **changes)  # type: ignore[arg-type]

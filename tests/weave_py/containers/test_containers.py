@@ -18,8 +18,8 @@ from weave_py.bridge.ports.docker_port import DockerPort
 from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.containers import component as containers
 from weave_py.containers.vacancies import Vacancies
+from weave_py.ipam.containers import RELEASE_DELAY_S
 from weave_py.ipam.inet6 import Families
-from weave_py.ipam.timing import TIMING
 from weave_py.store.store import Store
 
 
@@ -40,7 +40,7 @@ async def test_incomplete_scan_keeps_the_address_of_a_container_that_an_earlier_
         undiscovered.append("port2")
         await component._scan_containers()
 
-        ipam._allocator.tick(asyncio.get_running_loop().time() + TIMING.release_delay_s + 1)
+        ipam._allocator.tick(asyncio.get_running_loop().time() + RELEASE_DELAY_S + 1)
         assert list(ipam.owned()) == ["starting", "invisible"]
 
 
@@ -95,7 +95,7 @@ async def scanned_host(tmp_path, monkeypatch):
     async def scan(times=1):
         for _ in range(times):
             await host.component._scan_containers()
-            host.ipam._allocator.tick(asyncio.get_running_loop().time() + TIMING.release_delay_s + 1)
+            host.ipam._allocator.tick(asyncio.get_running_loop().time() + RELEASE_DELAY_S + 1)
         return {ident: [str(cidr) for cidr in lease.cidrs] for ident, lease in host.ipam.owned().items()}
 
     monkeypatch.setattr(discovery, "scan_bridge", lambda bridge, proc: list(host.attached))

@@ -12,11 +12,10 @@ from weave_py.ipam.inet6 import Families, FamilyConfig, parse_prefix
 from weave_py.ipam.interfaces import IpamError
 from weave_py.ipam.operations import Allocate, Broadcast, Unicast
 from weave_py.ipam.ranges import Range, RangeSet
-from weave_py.ipam.rebalance import Rebalancer
+from weave_py.ipam.rebalance import REBALANCE_EMPTY_S, Rebalancer
 from weave_py.ipam.ring import Ring, TokenEntry
 from weave_py.ipam.space import AddressSpace
 from weave_py.ipam.status import build_report, count_free_addresses
-from weave_py.ipam.timing import TIMING
 
 OURSELF, OTHER = PeerName(1), PeerName(2)
 
@@ -90,7 +89,7 @@ def test_empty_range_is_returned_to_the_owner_of_the_first_range() -> None:
     space, rebalancer = AddressSpace(), Rebalancer(OURSELF)
     space.update(ring.ranges_of(OURSELF))
     assert rebalancer.select_donation(ring, space, lambda name: True, 0.0) is None
-    donation = rebalancer.select_donation(ring, space, lambda name: True, TIMING.rebalance_empty_s)
+    donation = rebalancer.select_donation(ring, space, lambda name: True, REBALANCE_EMPTY_S)
     assert donation == (Range(start + 20, start + 24), OTHER)
 
 

@@ -11,9 +11,16 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import until
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kube.event_queue import COMBINED, MAX_SERIES, MESSAGE_BURST, WRITE_BURST, EventQueue, Subject
+from weave_py.kube.event_queue import (
+    COMBINED,
+    EVENT_REPEAT_S,
+    MAX_SERIES,
+    MESSAGE_BURST,
+    WRITE_BURST,
+    EventQueue,
+    Subject,
+)
 from weave_py.kube.events import EventRecorder
-from weave_py.kube.timing import TIMING
 
 NODE = Subject("Node", "", "n1", "n1")
 LOG = logging.getLogger("test.events")
@@ -41,7 +48,7 @@ def test_repetitions_are_counted_and_do_not_delay_other_events() -> None:
     for _ in range(500):
         add(queue, "a", now=1)
     add(queue, "b", now=1)
-    assert drain(queue, 1) == [(1, "b", 1), (TIMING.event_repeat, "a", 501)]
+    assert drain(queue, 1) == [(1, "b", 1), (EVENT_REPEAT_S, "a", 501)]
 
 
 def test_many_messages_of_one_reason_are_combined_and_the_last_is_shown() -> None:
@@ -86,7 +93,7 @@ async def test_event_is_created_then_patched_and_created_again_after_it_expired(
     async with ApiServer() as server, recording(server, clock) as recorder:
 
         async def repeat(count: int) -> None:
-            clock[0] += TIMING.event_repeat
+            clock[0] += EVENT_REPEAT_S
             recorder.record_pod_event("shop", "web", "uid-1", "NoAddress", "the range is exhausted")
             await until(lambda: [event["count"] for event in server.objects.all("events")] == [count])
             # The response reaches the recorder after the server has stored the object.

@@ -17,7 +17,7 @@ from weave_py.monitor.changes import diff_membership, diff_states
 from weave_py.monitor.component import MonitorComponent
 from weave_py.monitor.journal import EventJournal, merge_events, query_nodes
 from weave_py.store import events
-from weave_py.store.events import TIMING, EventTable, StoredEvent
+from weave_py.store.events import EVENT_RETENTION_S, EventTable, StoredEvent
 from weave_py.store.schema import find_damage, read_schema_version
 from weave_py.store.store import Store, StoreError
 
@@ -73,9 +73,7 @@ def test_the_table_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     assert [row.text for row in table.read(NOW + 22, 100)] == ["22", "23", "24"]
     assert [row.text for row in table.read(0, 2)] == ["23", "24"]
     quiet(store)
-    table.add(
-        [StoredEvent(NOW + TIMING.event_retention + 23.5, "link", "b", "new")], NOW + TIMING.event_retention + 23.5
-    )
+    table.add([StoredEvent(NOW + EVENT_RETENTION_S + 23.5, "link", "b", "new")], NOW + EVENT_RETENTION_S + 23.5)
     assert [row.text for row in table.read(0, 100)] == ["24", "new"]
     store.close()
 

@@ -8,9 +8,10 @@ reads towards the expiry, since the holder could not renew while the API server 
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from weave_py.clusters.gateway.timing import TIMING
 from weave_py.kube.resource import Object
 
+# A standby takes over once it has seen no renewal for this long, while the API server was answering.
+LEASE_DURATION = 3
 _ADDRESS, _RESIGN_TOKEN = "weave.works/holder-address", "weave.works/resign-token"
 
 
@@ -33,7 +34,7 @@ def claim_lease(lease: Object, holder: Holder, unix_time: float) -> Object:
     now, spec = datetime.fromtimestamp(unix_time, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"), lease.get("spec") or {}
     if read_holder(lease) != holder:
         spec = {"acquireTime": now, "leaseTransitions": spec.get("leaseTransitions", -1) + 1}
-    spec = spec | {"holderIdentity": holder.identity, "leaseDurationSeconds": TIMING.lease_duration, "renewTime": now}
+    spec = spec | {"holderIdentity": holder.identity, "leaseDurationSeconds": LEASE_DURATION, "renewTime": now}
     annotations = {_ADDRESS: holder.address, _RESIGN_TOKEN: holder.resign_token}
     metadata = lease["metadata"] | {"annotations": (lease["metadata"].get("annotations") or {}) | annotations}
     return lease | {"metadata": metadata, "spec": spec}
@@ -59,7 +60,7 @@ class Expiry:
         if exists and (holder is None or holder.identity == self._identity):
             return 0.0
         observed = (holder, (lease.get("spec") or {}).get("renewTime"))
-        self._remaining = self._remaining - waited if observed == self._observed else TIMING.lease_duration
+        self._remaining = self._remaining - waited if observed == self._observed else LEASE_DURATION
         self._observed = observed
         return max(0.0, self._remaining)
 

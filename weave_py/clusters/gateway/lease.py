@@ -16,7 +16,6 @@ from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.election import Expiry, Holder, claim_lease, read_holder, release_lease
 from weave_py.clusters.gateway.manifest import build_lease
-from weave_py.clusters.gateway.timing import TIMING
 from weave_py.clusters.names import GATEWAY_NAME, RESIGN_PORT
 from weave_py.clusters.problems import GATEWAY_LEASE_FAILED
 from weave_py.kube.errors import ApiError, KubeError
@@ -27,6 +26,9 @@ from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.problems import Problem
 
+# The limit for one request about the Lease, and the pause after a failed one.
+_LEASE_TIMEOUT_S = 2.0
+_LEASE_RETRY_S = 0.25
 # The holder renews the Lease at this interval, and a standby reads it as often.
 _LEASE_INTERVAL_S = 1.0
 # For how long the previous holder is told to resign. It reads the Lease itself as soon as it can.
@@ -85,7 +87,7 @@ class LeaderLease(Component):
         while True:
             changed.clear()
             try:
-                async with asyncio.timeout(TIMING.lease_timeout):
+                async with asyncio.timeout(_LEASE_TIMEOUT_S):
                     lease = await self._read_lease()
                     if not (remaining := expiry.on_read(lease, waited)):
                         if (holder := read_holder(lease)) is None or holder.identity != self._ourself.identity:
@@ -117,9 +119,9 @@ class LeaderLease(Component):
 
     async def _renew_until_replaced(self) -> None:
         while True:
-            await asyncio.sleep(TIMING.lease_retry if self._written is None else _LEASE_INTERVAL_S)
+            await asyncio.sleep(_LEASE_RETRY_S if self._written is None else _LEASE_INTERVAL_S)
             try:
-                async with asyncio.timeout(TIMING.lease_timeout):
+                async with asyncio.timeout(_LEASE_TIMEOUT_S):
                     lease = self._written or await self._read_lease()
                     if read_holder(lease) not in (None, self._ourself):
                         return
@@ -136,15 +138,15 @@ class LeaderLease(Component):
     async def _send_resign_notices(self) -> None:
         if self._predecessor is not None and self._predecessor.address:
             _, address, token = self._predecessor
-            for _ in range(round(_RESIGN_NOTICES_S / TIMING.lease_retry)):
+            for _ in range(round(_RESIGN_NOTICES_S / _LEASE_RETRY_S)):
                 with contextlib.suppress(OSError):
                     self._socket.sendto(token.encode(), (address, RESIGN_PORT))
-                await asyncio.sleep(TIMING.lease_retry)
+                await asyncio.sleep(_LEASE_RETRY_S)
 
     async def release(self) -> None:
         """Let the standby take over at once, if this replica holds the Lease."""
         try:
-            async with asyncio.timeout(TIMING.lease_timeout):
+            async with asyncio.timeout(_LEASE_TIMEOUT_S):
                 while read_holder(lease := await self._read_lease()) == self._ourself:
                     try:
                         await self._client.update(LEASES, release_lease(lease))

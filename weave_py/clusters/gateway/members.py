@@ -15,7 +15,7 @@ from weave_py.clusters.gateway.context import GatewayContext, MeshIdentity
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import Roster
-from weave_py.clusters.members_channel import CHANNEL, TIMING, MembersChannel
+from weave_py.clusters.members_channel import CHANNEL, MembersChannel
 from weave_py.clusters.names import OBJECT_NAME, ClusterError
 from weave_py.clusters.networks import choose_node_addresses
 from weave_py.clusters.secret import MEMBERS_KEY, encode_members, read_members, read_settings
@@ -26,6 +26,11 @@ from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, Object, Resource
 from weave_py.runtime.component import Component, OpenChannel, Tasks
 from weave_py.runtime.errors import StartError
 
+# The intervals at which the gateway reads its routes, counts the exports, resolves names, and lists the nodes.
+CHECK_INTERVAL_S = 0.2
+_COUNT_INTERVAL_S = 2.0
+_RESOLVE_INTERVAL_S = 5.0
+_NODES_INTERVAL_S = 60.0
 # The nodes among which addresses are chosen.
 _LISTED_NODES = 20
 
@@ -177,7 +182,7 @@ class Members(Component):
                     if port == self._settings.node_port:
                         self._node_addresses = choose_node_addresses(nodes, port)
                         self._apply_settings()
-            await _wait_at_most(self._node_port_changed.wait(), TIMING.nodes_interval)
+            await _wait_at_most(self._node_port_changed.wait(), _NODES_INTERVAL_S)
 
     # --- the roster's effects ---
 
@@ -193,7 +198,7 @@ class Members(Component):
             if channel.list_addresses() != self._dialled:
                 self._addresses_changed.set()
             self._update_view(channel.build_view())
-            await _wait_at_most(self._changed.wait(), TIMING.check_interval)
+            await _wait_at_most(self._changed.wait(), CHECK_INTERVAL_S)
 
     def _update_view(self, view: MemberView) -> None:
         if view != self.view:
@@ -220,7 +225,7 @@ class Members(Component):
         """Each write of the ConfigMap wakes all nodes, so the numbers do not follow every endpoint."""
         while True:
             self._exports = {name: Exports(*counts) for name, counts in self.count_exports().items()}
-            await asyncio.sleep(TIMING.count_interval)
+            await asyncio.sleep(_COUNT_INTERVAL_S)
 
     async def _dial_members(self) -> None:
         service = self._context.service
@@ -240,7 +245,7 @@ class Members(Component):
             # Each by itself, so that a slow look-up delays no other address.
             await asyncio.gather(*(add_address(address) for address in self._dialled if address not in resolved))
             service.resolve_unreached_peers()
-            await _wait_at_most(self._addresses_changed.wait(), TIMING.resolve_interval)
+            await _wait_at_most(self._addresses_changed.wait(), _RESOLVE_INTERVAL_S)
 
 
 def _describe_cluster(cluster: ClusterStatus) -> str:

@@ -16,7 +16,7 @@ from weave_py import __version__
 from weave_py.bridge.device import MAX_TAP_MTU
 from weave_py.bridge.tap import open_routed_tap
 from weave_py.clusters.gateway.context import MeshIdentity, OwnPod
-from weave_py.clusters.gateway.timing import MESH_TIMING, TIMING
+from weave_py.clusters.gateway.timing import MESH_TIMING
 from weave_py.clusters.names import MESH_PORT
 from weave_py.config.settings import Settings
 from weave_py.links import router_report
@@ -27,6 +27,11 @@ from weave_py.runtime.component import Component, Detail, Report, Tasks
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.metrics import MetricFamily, counter
 from weave_py.runtime.report import build_report
+
+# The interval of heartbeats on each link, and the silence after which the link is closed. The end that dials waits
+# for one more interval, so that the other end has room for its new connection.
+_LINK_HEARTBEAT_S = 0.5
+_LINK_SILENCE_S = 2.5
 
 
 class GatewayTunnel(Component):
@@ -76,13 +81,13 @@ class GatewayTunnel(Component):
         """
         seen: dict[Connection, tuple[tuple[int, int], float]] = {}
         while True:
-            await asyncio.sleep(TIMING.link_heartbeat)
+            await asyncio.sleep(_LINK_HEARTBEAT_S)
             traffic, before, seen = self._datapaths.read_traffic(), seen, {}
             for peer, connection in list(self.service.router.connections.items()):
                 received = (connection.bytes_in, traffic[peer].frames_in if peer in traffic else 0)
                 previous, silence = before.get(connection, (None, 0.0))
-                silence = silence + TIMING.link_heartbeat if received == previous else 0.0
-                if silence >= TIMING.link_silence + TIMING.link_heartbeat * connection.outbound:
+                silence = silence + _LINK_HEARTBEAT_S if received == previous else 0.0
+                if silence >= _LINK_SILENCE_S + _LINK_HEARTBEAT_S * connection.outbound:
                     connection.close(PeerTimeoutError(f"the gateway has been silent for {silence:g} s"))
                 else:
                     seen[connection] = received, silence

@@ -22,6 +22,9 @@ from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, Nod
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 
+# `weave npc flows -f`: between two queries, and by how much they overlap.
+_FOLLOW_INTERVAL_S = 2.0
+_FOLLOW_OVERLAP_S = 10.0
 _EXIT_BREAKS, _EXIT_INCOMPLETE = 1, 3
 _HEADINGS = ("SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "LAST", "RULE")
 _UNKNOWN_RULE = "unknown: the policies changed meanwhile"
@@ -73,8 +76,8 @@ def _show_flows(seconds: float, options: FlowOptions) -> int:
             printed.update(map(_identify_line, new))
             _print_notes(note for note in _list_gaps(reports) if note not in noted)
             noted = set(_list_gaps(reports))
-            time.sleep(TIMING.follow_interval)
-            seconds = time.time() - polled_at + TIMING.follow_overlap
+            time.sleep(_FOLLOW_INTERVAL_S)
+            seconds = time.time() - polled_at + _FOLLOW_OVERLAP_S
     except KeyboardInterrupt:
         return 0
 

@@ -14,6 +14,8 @@ from weave_py.npc.model.objects import Pod
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import Ends, PolicyConnection
 
+# A conntrack entry renews its record this rarely. It is longer than the entry of a closed connection lasts.
+RENEWAL_S = 300.0
 # Returns the DNS names under which an address was given to this node's pods.
 FindNames = Callable[[bytes], Sequence[str]]
 _NOT_LEARNED = " (address not learned yet)"
@@ -86,7 +88,7 @@ class FlowAttribution:
         known = self.history.find(record.key)
         if known is None:
             record.count = 1
-        if known is None or record.last - known.last > TIMING.renewal:
+        if known is None or record.last - known.last > RENEWAL_S:
             self.history.add(record)
 
     def _identify_endpoint(self, pod: Pod | None, address: bytes) -> FlowEndpoint:

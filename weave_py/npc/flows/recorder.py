@@ -30,6 +30,12 @@ from weave_py.npc.model.cluster import DirtyKeys
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.runtime.problems import Problem
 
+# Readings and conntrack dumps for queries. A query waits for its reading, but no longer than the maximum.
+_QUERY_PAUSE_FACTOR = 10.0
+_MAX_QUERY_WAIT_S = 1.0
+# Between two periodic conntrack dumps, whose cost grows with the number of connections.
+_DUMP_PAUSE_FACTOR = 1000.0
+_MAX_DUMP_INTERVAL_S = 3600.0
 T = TypeVar("T")
 
 
@@ -108,22 +114,22 @@ class FlowRecorder:
                     pause = self._reading.remaining_pause(TIMING.pod_end_pause_factor, TIMING.read_interval)
                     await asyncio.sleep(max(pause, TIMING.pod_end_pause))
             self._pod_ended.clear()
-            await self._update_history(TIMING.dump_pause_factor)
+            await self._update_history(_DUMP_PAUSE_FACTOR)
             if time.monotonic() >= next_save:
                 next_save = time.monotonic() + TIMING.save_interval
                 await self._save_history()
 
     async def refresh(self) -> None:
         """Bring the history up to date for a query."""
-        await asyncio.sleep(self._reading.remaining_pause(TIMING.query_pause_factor, TIMING.max_query_wait))
-        await self._update_history(TIMING.query_pause_factor)
+        await asyncio.sleep(self._reading.remaining_pause(_QUERY_PAUSE_FACTOR, _MAX_QUERY_WAIT_S))
+        await self._update_history(_QUERY_PAUSE_FACTOR)
 
     async def stop(self) -> None:
         """Read once more and save. A process that has not listed the cluster has nothing new, and leaves the file."""
         if self._controller.synced:
             # No later reading would take the sightings that wait for a starting pod.
             self._attribution.owners.starting.clear()
-            await self._update_history(TIMING.dump_pause_factor)
+            await self._update_history(_DUMP_PAUSE_FACTOR)
             await self._save_history()
 
     async def _update_history(self, dump_pause_factor: float) -> None:
@@ -132,7 +138,7 @@ class FlowRecorder:
         async with self._lock:
             try:
                 # The dump comes first, so that each of its connections that the counters can see has been counted.
-                is_dump_due = not self._dump.remaining_pause(dump_pause_factor, TIMING.max_dump_interval)
+                is_dump_due = not self._dump.remaining_pause(dump_pause_factor, _MAX_DUMP_INTERVAL_S)
                 tracked = await self._dump_connections() if is_dump_due else []
                 await self._read_counters(tracked)
             except (NftError, OSError) as error:

@@ -11,14 +11,6 @@ class Timing(NamedTuple):
     # An address is soon reused, so the counters are read after a local pod has ended.
     pod_end_pause: float = 1.0
     pod_end_pause_factor: float = 200.0
-    # Readings and conntrack dumps for queries. A query waits for its reading, but no longer than the maximum.
-    query_pause_factor: float = 10.0
-    max_query_wait: float = 1.0
-    # Between two periodic conntrack dumps, whose cost grows with the number of connections.
-    dump_pause_factor: float = 1000.0
-    max_dump_interval: float = 3600.0
-    # A conntrack entry renews its record this rarely. It is longer than the entry of a closed connection lasts.
-    renewal: float = 300.0
     # A pod on another node can send for so long before its address is in its status.
     status_delay: float = 5.0
     # The previous owners of an address are remembered for longer than the kernel keeps their flows.
@@ -34,9 +26,6 @@ class Timing(NamedTuple):
     page_retention: float = 10.0
     # For weave-npc to give its router a page; less than the router's peer waits.
     page_timeout: float = 4.0
-    # `weave npc flows -f`: between two queries, and by how much they overlap.
-    follow_interval: float = 2.0
-    follow_overlap: float = 10.0
 
 
 TIMING = Timing()

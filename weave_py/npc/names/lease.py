@@ -10,8 +10,10 @@ import socket
 from linux.nft import expressions as nf
 from linux.nft.elements import Key
 from linux.nft.ruleset import Hook, Transaction
-from weave_py.npc.timing import TIMING
 
+# The kernel holds no further response this long after the learner's last renewal. weave-npc normally acts sooner.
+_LEARNER_LEASE_S = 2.0
+_LEARNER_LEASE_RENEWAL_S = 0.5
 RENEWALS_CHAIN = "renewals"
 _SET = "lease"
 # One element is valid at a time, but expired ones count until the kernel collects them.
@@ -26,7 +28,7 @@ _ADDRESS, _PORT, _PAYLOAD = "127.0.0.1", 9, b"weave-npc lease"
 
 def add_lease_objects(change: Transaction) -> None:
     """Add the set, and the chain that consumes renewals. The chain must be empty or absent."""
-    change.add_dynamic_set(_SET, Key.TC_CLASS, size=_SET_SIZE, timeout=TIMING.learner_lease)
+    change.add_dynamic_set(_SET, Key.TC_CLASS, size=_SET_SIZE, timeout=_LEARNER_LEASE_S)
     change.add_chain(RENEWALS_CHAIN, Hook.OUTPUT, _HOOK_PRIORITY)
     is_renewal = nf.destination_port(nf.TransportProtocol.UDP, _PORT) + nf.udp_payload_starts_with(_PAYLOAD)
     renew = nf.set_priority(0) + nf.update_set(_KEY, _SET, nf.counter())
@@ -44,7 +46,7 @@ class LeaseRenewer:
         self.due_at = 0.0
 
     def renew(self, now: float) -> None:
-        self.due_at = now + TIMING.learner_lease_renewal
+        self.due_at = now + _LEARNER_LEASE_RENEWAL_S
         # The rule drops the datagram, which the kernel reports as EPERM.
         with contextlib.suppress(PermissionError, BlockingIOError):
             self._socket.sendto(_PAYLOAD, socket.MSG_DONTWAIT, (_ADDRESS, _PORT))

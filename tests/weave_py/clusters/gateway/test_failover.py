@@ -16,7 +16,7 @@ from lab.net import inside, run
 from lab.router import wait_until
 from tests.clusterset import TIMEOUT_S, ClusterSet, GatewayPod, KubeCluster, Pod, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, run_stream
-from weave_py.clusters.gateway.timing import TIMING
+from weave_py.clusters.gateway.election import LEASE_DURATION
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
 
 pytestmark = pytest.mark.slow
@@ -174,7 +174,7 @@ def test_outage_of_the_api_server_stops_no_traffic(pair: Pair) -> None:
     active, running = west.active, [gateway for gateway in west.gateways if gateway.process.poll() is None]
     wait_until("both are ready", lambda: all(each.request("/ready")[0] == 200 for each in running), TIMEOUT_S)
     with cut_off_api_server(west, *running), pair.keep_connections():
-        time.sleep(2 * TIMING.lease_duration)
+        time.sleep(2 * LEASE_DURATION)
         assert [gateway.request("/ready")[0] for gateway in running] == [200, 200]
         assert active.read_metric(ACTIVE) == 1
 

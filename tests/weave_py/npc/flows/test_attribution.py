@@ -6,6 +6,7 @@ import pytest
 
 from tests.weave_py.npc.flows.samples import NOW, TCP, Recording, make_model, make_pod, make_policy, pack
 from weave_py.npc.flows import counters
+from weave_py.npc.flows.attribution import RENEWAL_S
 from weave_py.npc.flows.counters import CounterReader, Sighting
 from weave_py.npc.flows.gathering import ClusterFlows
 from weave_py.npc.flows.timing import TIMING
@@ -126,7 +127,7 @@ def test_flow_between_replicas_has_their_rule_even_if_one_has_reached_itself(des
 
 
 def test_open_connection_renews_its_record_without_being_counted_again(node: Recording) -> None:
-    for seconds, last in ((0, 0), (120, 0), (TIMING.renewal + 1, TIMING.renewal + 1)):
+    for seconds, last in ((0, 0), (120, 0), (RENEWAL_S + 1, RENEWAL_S + 1)):
         node.see(WEB, DB, packets=0, at=NOW + seconds)
         assert [(record.count, record.last - NOW) for record in node.records] == [(1, last)]
 
