@@ -30,7 +30,7 @@ struct map DATA("maps") bridge_mtu = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32), 1, 
 // Whether the frames of other processes' packet sockets are dropped; see senders.bpf.c.
 struct map DATA("maps") checks_senders = { BPF_MAP_TYPE_ARRAY, 4, sizeof(__u32), 1, 0 };
 // When each ARP, RARP or all-nodes frame was last delivered, by its first bytes. With it the daemon tells the announcement
-// of a MAC address that has moved here from a reflection (mesh/overlay/announcements.py).
+// of a MAC address that has moved here from a reflection (mesh/overlay/mac.py).
 #define ANNOUNCEMENT_KEY 42
 #define ALL_NODES 0x010000003333ULL  // 33:33:00:00:00:01, as `mac_to_u64` returns it
 struct map DATA("maps") announcements = { BPF_MAP_TYPE_LRU_HASH, ANNOUNCEMENT_KEY, sizeof(__u64), 4096, 0 };

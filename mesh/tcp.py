@@ -27,7 +27,7 @@ from mesh.base.timers import CoalescedCall
 from mesh.base.timing import TIMING, Timing
 from mesh.fwmark import get_mark, open_marked_socket
 from mesh.gossip.channels import GossipChannel
-from mesh.peering.direct_peers import DirectPeer, order_hosts
+from mesh.peering.address_book import DirectPeer, order_hosts
 from mesh.router import Router
 from mesh.session.connection import Connection
 from mesh.tcp_stream import TcpStream, normalise_address

@@ -22,14 +22,12 @@ from collections.abc import Callable
 
 from mesh.base.names import PeerName, format_peer_name, peer_label, peer_name_to_bytes
 from mesh.base.rate_limit import TokenBucket
-from mesh.overlay.announcements import DeliveredAnnouncements, is_announcement
 from mesh.overlay.bridge_mtu import MAX_MTU, fit_frame
 from mesh.overlay.datapath_selection import FLOODED, DataPathConnection
 from mesh.overlay.frames import ETHERNET_HEADER, is_special
-from mesh.overlay.handover import DrainHold
 from mesh.overlay.interfaces import BridgePort, ForwardingTopology
-from mesh.overlay.mac import LearnResult, MacTable
-from mesh.overlay.table import TableWriter
+from mesh.overlay.mac import DeliveredAnnouncements, LearnResult, MacTable, is_announcement
+from mesh.overlay.table import DrainHold, TableWriter
 
 _STP = b"\x01\x80\xc2\x00\x00\x00"
 _GROUP = 0x01

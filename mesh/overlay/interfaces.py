@@ -180,7 +180,7 @@ class KernelSink(FrameSink, Protocol):
         """Set the functions by which an announced move is checked against what the kernel has seen.
 
         `read_macs` calls `on_mac_learned` for all unreported addresses. `read_announcement_time` returns when the
-        kernel last delivered the announcement with a key of `mesh.overlay.announcements`, or None.
+        kernel last delivered the announcement with a key of `mesh.overlay.mac`, or None.
         """
 
     def rewrite_tables(self) -> None:

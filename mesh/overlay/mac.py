@@ -2,7 +2,7 @@
 
 A frame from a link always moves its source address to the sending peer. A frame from the local bridge moves it to us,
 unless a frame with this address came from another peer less than half a second before. Then the frame is a reflection
-by a loop behind some container, and is dropped, unless the caller knows better (`mesh.overlay.announcements`). Weave
+by a loop behind some container, and is dropped, unless the caller knows better (`mesh.overlay.mac`). Weave
 Net 2.8 drops such frames until the entry expires, up to eleven minutes.
 
 Each peer has a limited number of addresses, and all remote peers together have another limit, so that MAC flooding
@@ -16,6 +16,14 @@ from dataclasses import dataclass
 from enum import Enum, auto
 
 from mesh.base.names import PeerName
+from mesh.overlay.frames import ETHERTYPE_IPV6
+
+# Announcements are compared by this many bytes: a whole ARP frame, without the padding that a reflector may add.
+KEY_BYTES = 42
+_ARP, _RARP = b"\x08\x06", b"\x80\x35"
+_ALL_NODES = b"\x33\x33\0\0\0\1"
+_ICMPV6, _ADVERTISEMENT = b"\x3a", b"\x88"
+_MAX_ENTRIES = 4096
 
 MAX_AGE_S = 600.0
 REFLECTION_WINDOW_S = 0.5
@@ -148,3 +156,38 @@ class MacTable:
         """Yield each address with its peer and the time when it was last seen."""
         for mac, entry in sorted(self._addresses.items()):
             yield mac, entry.owner, self._last_seen(mac, entry)
+
+
+def is_announcement(frame: bytes) -> bool:
+    if len(frame) < KEY_BYTES or not frame[0] & 1:
+        return False
+    ethertype = frame[12:14]
+    if ethertype == ETHERTYPE_IPV6:
+        return frame.startswith(_ALL_NODES) and frame[20:21] == _ICMPV6 and frame[54:55] == _ADVERTISEMENT
+    return ethertype == _RARP or (ethertype == _ARP and frame[28:32] == frame[38:42])
+
+
+class DeliveredAnnouncements:
+    """Tells a host's announcement of a MAC address that has moved here from the reflection of one that we delivered.
+
+    Announcements are gratuitous ARP, RARP (which hypervisors send after a migration), and neighbour advertisements to
+    all nodes. They are rare, so each one that arrives from a link is remembered for a moment, here or by the eBPF
+    programs. sleeve/core/rx.c and fastdp/fastdp.bpf.c recognise at least the same frames. Source: RFC 5227, section 3;
+    RFC 903; RFC 4861, section 7.2.6. Times are monotonic, in seconds.
+    """
+
+    def __init__(self) -> None:
+        self._times: dict[bytes, float] = {}
+        # Returns when the kernel last delivered an announcement with this key, or None.
+        self.read_kernel_time: Callable[[bytes], float | None] = lambda key: None
+
+    def record(self, frame: bytes, now: float) -> None:
+        self._times.pop(frame[:KEY_BYTES], None)
+        self._times[frame[:KEY_BYTES]] = now
+        if len(self._times) > _MAX_ENTRIES:
+            del self._times[next(iter(self._times))]
+
+    def is_reflection(self, frame: bytes, now: float) -> bool:
+        """Return whether an announcement from the local bridge equals one that was just delivered to it."""
+        times = self._times.get(frame[:KEY_BYTES]), self.read_kernel_time(frame[:KEY_BYTES])
+        return any(time is not None and now - time < REFLECTION_WINDOW_S for time in times)

@@ -5,11 +5,11 @@ search, so sleeve's C extension gets it only when its source first floods. The k
 able to work without the router. Source: docs/protocol/topology.md, "Routes".
 """
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
+from typing import Generic, TypeVar
 
 from mesh.base.names import PeerName
 from mesh.overlay.datapath_selection import DataPathConnection
-from mesh.overlay.handover import DrainHold, Later
 from mesh.overlay.interfaces import (
     Forwarder,
     ForwardingTable,
@@ -19,9 +19,50 @@ from mesh.overlay.interfaces import (
     UserSpaceForwardingTable,
 )
 
+# A hold lasts for ticks, not for a time: a starved or suspended router has not read its queues either. Each tick takes
+# a turn of the event loop, which reads 64 frames from each queue, so a hold outlasts a TAP's full queue of 1,000.
+_TICK_S, _TICKS = 0.005, 20
+Key = TypeVar("Key", bound=Hashable)
+Later = Callable[[float, Callable[[], None]], object]
+
 # How long the floods of a source are dropped after its parent has changed. It covers the delay of a copy at a busy
 # relay. A longer time would lose more ARP requests, each of which costs its sender a second.
 HOLD_DOWN_S = 0.05
+
+
+class DrainHold(Generic[Key]):
+    """Remembers what the kernel has flooded, for as long as copies of those frames may be queued for user space.
+
+    The kernel floods a frame at once, and queues a copy for the remaining next hops. The copy does not say which hops
+    were served, and the tables may have changed by the time it is read. A flood may be lost then, but must not be sent
+    twice. So a key leaves this set only once the frames that were queued when it entered have been read.
+
+    `later` calls a function after some seconds. `on_released` is called after keys have left.
+    """
+
+    def __init__(self, later: Later) -> None:
+        self._later = later
+        self._ticks = 0
+        self._released_at: dict[Key, int] = {}
+        self.on_released: Callable[[], None] = lambda: None
+
+    def __contains__(self, key: Key) -> bool:
+        return key in self._released_at
+
+    def add_keys(self, keys: Iterable[Key]) -> None:
+        was_idle = not self._released_at
+        self._released_at.update(dict.fromkeys(keys, self._ticks + _TICKS))
+        if was_idle and self._released_at:
+            self._later(_TICK_S, self._on_tick)
+
+    def _on_tick(self) -> None:
+        self._ticks += 1
+        count = len(self._released_at)
+        self._released_at = {key: tick for key, tick in self._released_at.items() if tick > self._ticks}
+        if self._released_at:
+            self._later(_TICK_S, self._on_tick)
+        if len(self._released_at) < count:
+            self.on_released()
 
 
 class TableWriter:

@@ -3,19 +3,47 @@
 They are those of direct peers, which the operator gave, of discovered peers, of peers that NAT traversal has verified
 or punched, and of peers that were lost with an address of this host. The book also remembers the last connection at an
 address, which the next one replaces. Source: docs/protocol/handshake.md, "Connection maker".
+
+The addresses of a name that the operator has given are tried in the order of RFC 8305.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from itertools import zip_longest
 from math import inf
+from typing import NamedTuple
 
 from mesh.base.context import Context
 from mesh.base.names import PeerName
-from mesh.peering.direct_peers import DirectPeer, find_alternatives
 from mesh.peering.discovery import Discovery, with_port
 from mesh.peering.lost_connections import LostConnection
 from mesh.peering.targets import Target
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
+
+# Further addresses of a name are ignored.
+MAX_ADDRESSES = 8
+
+
+class DirectPeer(NamedTuple):
+    """A peer as the operator gave it, with the addresses that its name resolved to, the preferred one first."""
+
+    given: str
+    addresses: tuple[str, ...]
+    explicit_port: bool
+
+
+def order_hosts(hosts: Iterable[str]) -> list[str]:
+    """Alternate between the address families. IPv4 comes first, since Weave Net carries frames over IPv4 only."""
+    unique = dict.fromkeys(hosts)
+    pairs = zip_longest((host for host in unique if ":" not in host), (host for host in unique if ":" in host))
+    return [host for pair in pairs for host in pair if host][:MAX_ADDRESSES]
+
+
+def find_alternatives(peers: Iterable[DirectPeer]) -> dict[str, tuple[str, ...]]:
+    """Return all addresses of a name by each of them. An address that the operator has also given alone has none."""
+    peers = list(peers)
+    alone = {peer.addresses[0] for peer in peers if len(peer.addresses) == 1}
+    return {address: peer.addresses for peer in peers for address in peer.addresses if address not in alone}
 
 
 class AddressBook:

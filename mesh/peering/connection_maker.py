@@ -18,8 +18,7 @@ from mesh.base.names import PeerName, host_of
 from mesh.base.status import NOT_DIALLED, ConnectionRow
 from mesh.base.timers import CoalescedCall, Timer
 from mesh.base.underlay import is_public_ipv6
-from mesh.peering.address_book import AddressBook
-from mesh.peering.direct_peers import DirectPeer
+from mesh.peering.address_book import AddressBook, DirectPeer
 from mesh.peering.discovery import Discovery
 from mesh.peering.targets import Target, TargetState
 from mesh.session.connection import Connection

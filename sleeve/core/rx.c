@@ -128,7 +128,7 @@ static bool can_flood(const peer_row *row, const uint8_t *frame, uint32_t size)
     return true;
 }
 
-/* Whether a frame to a group is one that Python has to remember (mesh/overlay/announcements.py). */
+/* Whether a frame to a group is one that Python has to remember (mesh/overlay/mac.py). */
 static bool is_announcement(const uint8_t *frame, uint32_t size)
 {
     uint32_t ethertype = get16(frame + 2 * NAME_SIZE);

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from dns.entries import MAX_SKEW_S, TOMBSTONE_LIFE_S, NameEntry, merge_entries
 from dns.gossip_wire import NameFamily, NamesMessage, decode, encode
-from dns.tombstones import Tombstones
+from dns.table import Tombstones
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName
 from mesh.gob import GobError

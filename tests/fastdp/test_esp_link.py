@@ -20,7 +20,7 @@ from fastdp.ipsec import EspSession, IpsecError, TrafficSelector
 from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters
 from fastdp.timing import TIMING
 from linux.netlink.xfrm import XfrmState
-from weave_py.links.problems.esp import find_blocked_esp
+from weave_py.links.problems.paths import find_blocked_esp
 from weave_py.runtime.check import CheckedHost
 
 PLAIN, IN_UDP = "plain", "in UDP"

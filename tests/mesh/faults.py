@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, contextmanager
 from enum import Enum
 from random import Random
 
-from mesh.peering.direct_peers import DirectPeer
+from mesh.peering.address_book import DirectPeer
 from tests.mesh.hosts import Host, HostNetwork
 from tests.mesh.sim import address_of
 

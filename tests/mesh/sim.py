@@ -21,7 +21,7 @@ from mesh.base.names import PeerName
 from mesh.base.timers import Scheduler
 from mesh.base.timers import Timer as SchedulerTimer
 from mesh.base.timing import TIMING, Timing
-from mesh.peering.direct_peers import DirectPeer
+from mesh.peering.address_book import DirectPeer
 from mesh.router import Router
 from mesh.session.connection import Connection
 from mesh.topology.peers import PeerEntry, Topology

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from mesh.base.counters import RefusalReason
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.base.timing import TIMING
-from mesh.peering.direct_peers import DirectPeer
+from mesh.peering.address_book import DirectPeer
 from mesh.session.connection import Connection
 from mesh.session.messages import ExtensionTag
 from tests.effort import effort

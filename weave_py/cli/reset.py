@@ -20,8 +20,7 @@ from weave_py.console.client import (
     is_router_running,
 )
 from weave_py.containers.commands import run_as_root
-from weave_py.daemon.reset import reset_host
-from weave_py.daemon.state_files import remove_state_files
+from weave_py.daemon.reset import remove_state_files, reset_host
 from weave_py.features import load_hooks
 from weave_py.links.datapaths import encryption
 

@@ -21,7 +21,7 @@ from weave_py.cni import problems as cni
 from weave_py.containers import problems as containers
 from weave_py.daemon.problems import http, kernel, ports, state, tasks
 from weave_py.features import load_hooks
-from weave_py.links.problems import esp, mesh, mtu, paths
+from weave_py.links.problems import mesh, mtu, paths
 from weave_py.names import problems as names
 from weave_py.runtime.check import Check
 
@@ -62,7 +62,7 @@ CHECKS: tuple[Check, ...] = (
     Check("connections", paths.find_blocked_udp, router=True),
     Check("connections", paths.find_nat_relays, router=True),
     Check("connections", paths.find_lossy_links, router=True),
-    Check("connections", esp.find_blocked_esp, router=True),
+    Check("connections", paths.find_blocked_esp, router=True),
     Check("connections", http.find_refused_requests, router=True),
     Check("connections", containers.find_spoofed_datagrams, router=True),
     Check("connections", containers.find_mac_flooding, router=True),

@@ -14,7 +14,6 @@ from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from mesh.base.timers import interval_scale, until_aligned_tick
-from weave_py.runtime.check import TIMING, CheckedHost
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding
 from weave_py.runtime.problems import list_problems
@@ -75,9 +74,9 @@ class DoctorWatch:
 
     async def run(self, read_version: Callable[[], object]) -> None:
         """Run rounds of checks until cancelled. `read_version` returns equal values while the host is unchanged."""
-        await asyncio.sleep(_FIRST_ROUND_S - TIMING.stable)
+        await asyncio.sleep(_FIRST_ROUND_S - _STABLE_S)
         healthy, version = False, None
-        interval = TIMING.stable
+        interval = _STABLE_S
         while True:
             was_healthy, healthy = healthy, False
             try:
@@ -93,25 +92,6 @@ class DoctorWatch:
                 # An unexpected error in one round must not prevent the next.
                 self._log.exception("unexpected error in the doctor's checks")
             interval = self.interval
-    async def run(self) -> None:
-        """Run rounds of checks until cancelled."""
-        await asyncio.sleep(_FIRST_ROUND_S - _STABLE_S)
-        healthy = False
-        interval = _STABLE_S
-        with contextlib.closing(HostChanges(routes=True)) as changes:
-            while True:
-                was_healthy, healthy = healthy, False
-                try:
-                    unchanged = was_healthy and await self._skip_idle_rounds(changes)
-                    await self._wait_until_stable(interval)
-                    unchanged = not changes.poll_changes() and unchanged
-                    result = await asyncio.to_thread(_run_quick_checks, self._host(), same_kernel=unchanged)
-                    self.record_round(result.findings, time.time())
-                    healthy = not (result.findings or result.not_checked)
-                except Exception:
-                    # An unexpected error in one round must not prevent the next.
-                    self._log.exception("unexpected error in the doctor's checks")
-                interval = self.interval
 
     async def _skip_idle_rounds(self, read_version: Callable[[], object], version: object) -> None:
         """In a large mesh, skip rounds while nothing changes."""
@@ -119,13 +99,9 @@ class DoctorWatch:
         for _ in range(interval_scale(before[0][1]) - 1):
             if self._tracked or (self._mesh(), self._symptoms()) != before:
                 break
-            await asyncio.sleep(until_aligned_tick(TIMING.interval, time.time()))
+            await asyncio.sleep(until_aligned_tick(_INTERVAL_S, time.time()))
             if read_version() != version:
                 break
-            await asyncio.sleep(until_aligned_tick(_INTERVAL_S, time.time()))
-            if changes.poll_changes():
-                return False
-        return True
 
     async def _wait_until_stable(self, interval: float) -> None:
         """Wait this long, and then until the topology is stable."""

@@ -1,4 +1,4 @@
-"""Removes all interfaces, routes and firewall rules of weave_py and of Weave Net 2.8 from a host.
+"""Removes all interfaces, routes, firewall rules and state files of weave_py and of Weave Net 2.8 from a host.
 
 Containers lose their interfaces. The multicast filters in their namespaces are removed first, while the ports still
 lead to those namespaces.
@@ -6,8 +6,12 @@ lead to those namespaces.
 
 import contextlib
 import errno
+import glob
+import os
+import re
 from collections.abc import Sequence
 from functools import partial
+from pathlib import Path
 
 from fastdp.senders import remove_labels
 from linux import netns
@@ -20,7 +24,31 @@ from weave_py.bridge.firewall.iptables import remove_weave_net_rules
 from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.discovery import list_containers
 from weave_py.bridge.vxlan import external, per_peer
+from weave_py.cni.spool import DIRECTORY, Spool
 from weave_py.features import load_hooks
+
+# Only the names that a router writes, because operators keep their backups beside them.
+_STATE_FILE = re.compile(
+    r"""data\.sqlite (\.new | \.damaged-\d{8}T\d{6}Z (\.\d+)?)? (-wal | -shm | -journal)?
+    | data\.sqlite\. (passwords | settings) (\.new)?
+    | data\.sqlite\. ((\d+\.){3}\d+-\d+ | removed) (\.\d+)?  # the copies of `Store.forget_addresses`
+    | data\.sqlite\. (?!\d{12}) [0-9a-f]{12} (\.\d+)?  # a previous peer name, unless it could be a timestamp
+    | data\.lock
+    | data\.db (\.before)?  # Weave Net's file, and our copy of it
+    """,
+    re.VERBOSE,
+)
+
+
+def remove_state_files(db_prefix: str) -> list[str]:
+    """Remove the state at a prefix and the pending CNI releases, and return the files' paths. Raises OSError."""
+    candidates = sorted(glob.glob(glob.escape(db_prefix) + "data.*"))
+    name_prefix = os.path.basename(db_prefix)
+    paths = [path for path in candidates if _STATE_FILE.fullmatch(Path(path).name.removeprefix(name_prefix))]
+    for path in paths:
+        Path(path).unlink(missing_ok=True)
+    Spool(Path(f"{db_prefix}data.lock").with_name(DIRECTORY)).clear()
+    return paths
 
 
 def reset_host(bridge: str) -> list[str]:

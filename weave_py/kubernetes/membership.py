@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from random import Random
 from typing import Protocol, TypeVar
@@ -20,19 +20,76 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError, UnknownNodeError
 from weave_py.kube.events import EventRecorder
 from weave_py.kube.informer import Change, Deleted, Informer
-from weave_py.kube.resource import NODES
+from weave_py.kube.resource import NODES, PODS, Object
 from weave_py.kube.timing import TIMING, retry_delay
 from weave_py.kubernetes import node_status
-from weave_py.kubernetes.absent_routers import AbsentRouters
-from weave_py.kubernetes.node_status import STARTING, Condition, NodeProblem, NodeStatus
-from weave_py.kubernetes.peers import DialTargets, trim_node
+from weave_py.kubernetes.node_status import (
+    AVAILABLE,
+    FAILED,
+    STARTING,
+    Condition,
+    NodeProblem,
+    NodeStatus,
+    patch_condition,
+)
+from weave_py.kubernetes.peers import DialTargets, kubelet_is_alive, name_of, trim_node
 from weave_py.kubernetes.reclaim import PeerRegistry
+from weave_py.kubernetes.registry import NAMESPACE
+
+# In a mesh without links every node has the lowest name. This limit keeps their requests linear in its size.
+_MAX_QUERIES = 3
+_ROUTER_CONTAINER = "weave"
 
 # After a node's deletion, each router waits a random time up to this, so that they do not all race for the lock.
 _MAX_RECLAIM_DELAY_S = 5.0
 _T = TypeVar("_T")
 _LOG = logging.getLogger("weave.kube")
 _NOT_FOUND = 404
+
+
+class AbsentRouters:
+    """Keeps new pods off nodes whose router does not start, as after an update to an image that cannot be pulled.
+
+    Such a node cannot set its own condition, so the node with the lowest name in the mesh does. A router that is
+    missing from the mesh may only be partitioned, so its pod's status decides. The router resets the condition when it
+    starts. Call `check_nodes` periodically.
+    """
+
+    def __init__(self, client: KubeClient, own_node: str, rng: Random, log: logging.Logger) -> None:
+        self._client = client
+        self._own_node = own_node
+        self._rng = rng
+        self._log = log
+        self._absent: set[str] = set()
+
+    async def check_nodes(self, nodes: Iterable[Object], in_mesh: Collection[str]) -> None:
+        """Set the condition of nodes that were absent at the previous call too. Raises KubeError."""
+        available = {name_of(node) for node in nodes if kubelet_is_alive(node) and AVAILABLE.is_set_on(node)}
+        before, self._absent = self._absent, available.difference(in_mesh, [self._own_node])
+        if any(name < self._own_node for name in available.intersection(in_mesh)):
+            return
+        lasting = sorted(before & self._absent)
+        for name in self._rng.sample(lasting, min(len(lasting), _MAX_QUERIES)):
+            query = {"labelSelector": "name=weave-net", "fieldSelector": f"spec.nodeName={name}"}
+            page = await self._client.list(PODS, NAMESPACE, query=query)
+            if cause := find_waiting_cause(page.get("items") or ()):
+                condition = Condition(FAILED, f"the router does not start ({cause}): describe its pod weave-net")
+                await patch_condition(self._client, name, condition, time.time)
+                self._log.warning("[kube] node %s takes no new pods: %s", name, condition.text)
+
+
+def find_waiting_cause(pods: Iterable[Object]) -> str:
+    """Return why a node's router pods wait, in the kubelet's words; empty if a router runs, or there is no pod."""
+    causes = []
+    for pod in pods:
+        status = pod.get("status") or {}
+        routers = [one for one in status.get("containerStatuses") or () if one.get("name") == _ROUTER_CONTAINER]
+        if any("running" in (one.get("state") or {}) for one in routers):
+            return ""
+        for container in (*(status.get("initContainerStatuses") or ()), *routers):
+            if reason := ((container.get("state") or {}).get("waiting") or {}).get("reason"):
+                causes.append(f"{container.get('name')}: {reason}")
+    return causes[0] if causes else ""
 
 
 class RouterControl(Protocol):

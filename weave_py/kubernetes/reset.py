@@ -22,8 +22,7 @@ from weave_py.arguments.parser import Option, UsageError
 from weave_py.cni.directories import DEFAULT, CniDirectories, find_cni_directories
 from weave_py.cni.install import InstallError
 from weave_py.cni.uninstall import uninstall_all
-from weave_py.daemon.reset import reset_host
-from weave_py.daemon.state_files import remove_state_files
+from weave_py.daemon.reset import remove_state_files, reset_host
 from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
 from weave_py.kube.client import KubeClient
 from weave_py.kube.resource import BRIDGE_ADDRESSES, NODES, POD_ADDRESSES

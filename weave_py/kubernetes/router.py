@@ -5,13 +5,19 @@
    pods may have no connectivity from then on.
 3. `node` queries the cluster for the other nodes, and for whether the stored state is still valid.
 4. The router runs, with a component from `node` that watches the cluster.
+
+A new pod must pass its readiness probes while it waits for the node's old pod to exit. With `maxSurge` in its update
+strategy, a DaemonSet stops the old pod once the new one is ready. Both use hostNetwork. If the old router listens on
+the probe's address, it answers for the new pod too; otherwise this module answers. Source: Kubernetes, "Perform a
+Rolling Update on a DaemonSet".
 """
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
+from threading import Thread
 
 from mesh.base.names import format_peer_name
 from weave_py.bridge.tap import lock_host
@@ -21,19 +27,45 @@ from weave_py.daemon import process
 from weave_py.daemon.startup import choose_peer_name, open_store
 from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
 from weave_py.features import load_hooks
+from weave_py.http.listeners import listen
+from weave_py.http.messages import Request, Response
+from weave_py.http.request_policy import RequestPolicy
+from weave_py.http.server import HttpConnection, HttpServer
 from weave_py.kube.config import ApiConfig
 from weave_py.kubernetes import init
 from weave_py.kubernetes.environment import KubeEnvironment
 from weave_py.kubernetes.manual_targets import ManualTargets
 from weave_py.kubernetes.node import LocalNode
 from weave_py.kubernetes.ranges import check_ranges, resolve_ranges
-from weave_py.kubernetes.standby import answer_probes
 from weave_py.links.datapaths.encryption import forwards_cleartext
 from weave_py.log import configure_logging
 from weave_py.store.passwords import SecretPasswordFile
 from weave_py.store.store import Store
 
 _KUBE_OLD_POD_TIMEOUT_S = 120.0  # the cluster gives the old pod half a minute
+
+
+async def _answer_probe(request: Request, connection: HttpConnection) -> Response:
+    return Response("ready to take over\n")
+
+
+@contextlib.contextmanager
+def answer_probes(address: str) -> Iterator[None]:
+    """Answer probes at `host:port`, unless the address is empty or the old router listens there."""
+    server = HttpServer(_answer_probe, RequestPolicy())
+    with asyncio.Runner() as runner:
+        with contextlib.suppress(OSError, ValueError):
+            runner.run(listen(server, address))
+        # The caller blocks while it waits, so the event loop runs in a thread.
+        loop = runner.get_loop()
+        thread = Thread(target=loop.run_forever, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            loop.call_soon_threadsafe(loop.stop)
+            thread.join()
+            runner.run(server.cleanup())
 
 
 def run_router(

@@ -11,8 +11,7 @@ from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.gossip.replication import UPDATES_PER_MESSAGE, RepairRequest, Update, Updates, Version, VersionDigest
 from weave_py.monitor import wire
-from weave_py.monitor.node_state import MAX_MESSAGES
-from weave_py.monitor.store import MAX_FIELDS
+from weave_py.monitor.store import MAX_FIELDS, MAX_MESSAGES
 from weave_py.monitor.wire import AnyUpdate, PackedUpdate, StateRequest, StateUpdate
 
 _DIGEST_FORMAT, _STATES_FORMAT = b"\2", b"\3"

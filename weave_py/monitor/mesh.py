@@ -1,4 +1,4 @@
-"""The model of the mesh: nodes and links with their health, from the topology and from what nodes report. Sans-IO.
+"""The model of the mesh: nodes, pods and links with their health, from the topology and nodes' reports. Sans-IO.
 
 The topology has every node, but only weave_py routers report fields. Peers may send anything, so a value of the wrong
 type is replaced by a default.
@@ -16,8 +16,11 @@ from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, pa
 from mesh.nat.status import explain_translated_path
 from mesh.topology.links import ListedLink
 from mesh.topology.peers import PeerEntry
+from weave_py.bridge.ports.pod_port import MAX_POD_NAME
 from weave_py.monitor.store import select_fields
 from weave_py.monitor.wire import Fields, FieldValue
+
+_SHORT_ID_DIGITS, _MIN_ID_DIGITS = 12, 8
 
 # From this loss per thousand on, a link counts as poor.
 _LOSSY = 10
@@ -337,3 +340,34 @@ def _merge_statistics(one: LinkStatistics, other: LinkStatistics) -> LinkStatist
     """Merge the statistics of both ends. The shorter round-trip time is right, since a busy end only adds delay."""
     rtts = [statistics.round_trip for statistics in (one, other) if statistics.round_trip]
     return LinkStatistics._make(map(max, one, other))._replace(round_trip=min(rtts, default=0.0))
+
+
+class ReportedPod(NamedTuple):
+    """A pod or container. `name` is NAMESPACE/NAME, and empty outside Kubernetes. `addresses` have no prefix length."""
+
+    ident: str
+    name: str
+    addresses: list[str]
+
+    @property
+    def label(self) -> str:
+        """The name for display."""
+        return self.name or self.ident[:_SHORT_ID_DIGITS]
+
+    def is_identified_by(self, text: str) -> bool:
+        """Whether the text is an address of the pod, its NAMESPACE/NAME, or a prefix of its container ID."""
+        is_id = self.ident.startswith(text) and len(text) >= min(_MIN_ID_DIGITS, len(self.ident))
+        return is_id or text in self.addresses or self.name == text[:MAX_POD_NAME] != ""
+
+    def has_short_name(self, text: str) -> bool:
+        """Whether the text is the pod's name without its namespace."""
+        return self.name == f"{self.name.partition('/')[0]}/{text}"[:MAX_POD_NAME]
+
+
+def list_reported_pods(node: MeshNode) -> Iterator[ReportedPod]:
+    """Yield the pods and containers of a node."""
+    fields = node.fields or {}
+    for ident, cidrs in select_fields("pod:", fields):
+        addresses = [str(cidr).partition("/")[0] for cidr in cidrs]
+        names = (value[0] for address in addresses if (value := fields.get(f"called:{address}")))
+        yield ReportedPod(ident, str(next(names, "")), addresses)

@@ -10,8 +10,7 @@ from itertools import pairwise
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.log import escape_unprintable
-from weave_py.monitor.mesh import UNREPORTED, MeshNode, list_node_links
-from weave_py.monitor.pods import list_reported_pods
+from weave_py.monitor.mesh import UNREPORTED, MeshNode, list_node_links, list_reported_pods
 from weave_py.monitor.text import STATES, format_quantity, format_statistics
 from weave_py.runtime.status_text import explain_direct_routing
 

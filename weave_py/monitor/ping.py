@@ -15,7 +15,7 @@ from mesh.overlay.peer_paths import PathKind, PeerPath
 from weave_py.log import escape_unprintable
 from weave_py.monitor import probe, wire
 from weave_py.monitor.changes import PATH_LOCATIONS
-from weave_py.monitor.mesh import MeshNode
+from weave_py.monitor.mesh import MeshNode, list_reported_pods
 from weave_py.monitor.paths import (
     AmbiguousTargetError,
     UnknownTargetError,
@@ -24,7 +24,6 @@ from weave_py.monitor.paths import (
     resolve_node,
     trace_route,
 )
-from weave_py.monitor.pods import list_reported_pods
 from weave_py.monitor.timing import TIMING
 from weave_py.runtime.status_text import explain_direct_routing
 

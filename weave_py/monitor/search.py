@@ -5,8 +5,7 @@ from ipaddress import IPv4Address, ip_address
 from typing import NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.monitor.mesh import MeshNode
-from weave_py.monitor.pods import ReportedPod, list_reported_pods
+from weave_py.monitor.mesh import MeshNode, ReportedPod, list_reported_pods
 
 _MAX_RESULTS = 30
 

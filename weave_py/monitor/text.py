@@ -5,8 +5,7 @@ from typing import Any
 
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.log import escape_unprintable
-from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, MeshNode, list_links
-from weave_py.monitor.pods import list_reported_pods
+from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, MeshNode, list_links, list_reported_pods
 from weave_py.monitor.store import select_fields
 from weave_py.runtime.status_text import format_table
 

@@ -24,7 +24,7 @@ from fastdp.maps import (
 from fastdp.offload import OFFLOAD_MAPS
 from fastdp.offload_maps import NO_KERNEL_LINK, OFFLOAD_COUNTS, OFFLOAD_CPU_SIZE, KernelBinding, OffloadSettings
 from linux.bpf.elf import ObjectError, parse_object
-from mesh.overlay.announcements import KEY_BYTES
+from mesh.overlay.mac import KEY_BYTES
 
 ROOT = Path(__file__).parents[3]
 SOURCE = ROOT / "fastdp/include/forwarding.h"

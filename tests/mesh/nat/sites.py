@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from mesh.base.names import PeerName, address_text, host_of
 from mesh.nat.interfaces import Address
-from mesh.peering.direct_peers import DirectPeer
+from mesh.peering.address_book import DirectPeer
 from mesh.session.connection import Connection
 from tests.mesh.sim import Network, Node, SimWire
 

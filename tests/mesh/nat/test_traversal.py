@@ -13,7 +13,7 @@ from mesh.base.names import PeerName
 from mesh.failover.links import Failover
 from mesh.nat.status import NatMapping, NatStatus
 from mesh.nat.wire import DatagramKind
-from mesh.peering.direct_peers import DirectPeer
+from mesh.peering.address_book import DirectPeer
 from mesh.session.connection import Connection
 from tests.mesh.nat.sites import PORT, Gateway, Nat, SiteNode, Sites
 

@@ -7,8 +7,7 @@ import pytest
 from mesh.base.names import PeerName
 from mesh.overlay.datapath_selection import FLOODED
 from mesh.overlay.forwarding import FrameRouter
-from mesh.overlay.handover import DrainHold
-from mesh.overlay.table import HOLD_DOWN_S, TableChain, TableWriter
+from mesh.overlay.table import HOLD_DOWN_S, DrainHold, TableChain, TableWriter
 from tests.mesh.overlay.fakes import LOG, View, World, arp, ip, mac
 from tests.mesh.overlay.test_kernel_table import Table
 

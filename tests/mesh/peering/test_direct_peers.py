@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.base.timing import TIMING
-from mesh.peering.direct_peers import MAX_ADDRESSES, DirectPeer, order_hosts
+from mesh.peering.address_book import MAX_ADDRESSES, DirectPeer, order_hosts
 from tests.mesh.failover.probed import ProbedMesh
 from tests.mesh.sim import Network, address_of
 

@@ -8,8 +8,8 @@ import pytest
 
 from mesh.base.config import MeshConfig
 from mesh.base.names import parse_peer_name
+from mesh.peering.address_book import DirectPeer
 from mesh.peering.admission import break_tie
-from mesh.peering.direct_peers import DirectPeer
 from mesh.router import Router
 from mesh.session.messages import Tag, decode_gossip, encode_gossip
 from tests.mesh.sim import Clock, SimOverlay

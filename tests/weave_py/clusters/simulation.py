@@ -4,7 +4,7 @@ from dataclasses import replace
 from ipaddress import ip_network
 
 from mesh.base.names import PeerName
-from mesh.peering.direct_peers import DirectPeer
+from mesh.peering.address_book import DirectPeer
 from tests.mesh.sim import Network, Node
 from weave_py.clusters.diagnosis import Diagnosis
 from weave_py.clusters.fields import Network as IpNetwork

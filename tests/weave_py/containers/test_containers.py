@@ -18,7 +18,7 @@ from weave_py.bridge.ports.docker_port import DockerPort
 from weave_py.bridge.ports.pod_port import PodPort
 from weave_py.containers import component as containers
 from weave_py.containers.vacancies import Vacancies
-from weave_py.ipam.containers import RELEASE_DELAY_S
+from weave_py.ipam.attempts import RELEASE_DELAY_S
 from weave_py.ipam.inet6 import Families
 from weave_py.store.store import Store
 

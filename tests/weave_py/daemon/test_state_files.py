@@ -2,7 +2,7 @@
 
 import pytest
 
-from weave_py.daemon.state_files import remove_state_files
+from weave_py.daemon.reset import remove_state_files
 
 OURS = ("", "-wal", "-shm", ".passwords", ".removed", ".10.32.0.0-12.1", ".0a0000000001")
 OURS += (".damaged-20260101T000000Z", ".damaged-20260101T000000Z.1-wal")

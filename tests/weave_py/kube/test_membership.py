@@ -14,8 +14,7 @@ from tests.weave_py.kube.nodes import node
 from tests.weave_py.kube.resources import StatusError
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.kubernetes.absent_routers import AbsentRouters
-from weave_py.kubernetes.membership import Membership
+from weave_py.kubernetes.membership import AbsentRouters, Membership
 from weave_py.kubernetes.node_status import AVAILABLE, patch_condition
 from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of, name_of
 from weave_py.kubernetes.reclaim import PeerRegistry

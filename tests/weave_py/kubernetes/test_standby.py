@@ -6,7 +6,7 @@ from http.client import HTTPConnection
 
 import pytest
 
-from weave_py.kubernetes.standby import answer_probes
+from weave_py.kubernetes.router import answer_probes
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", ""])

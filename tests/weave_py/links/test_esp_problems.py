@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from weave_py.daemon.checks import CHECKS
-from weave_py.links.problems.esp import find_blocked_esp
+from weave_py.links.problems.paths import find_blocked_esp
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.status_text import format_fastdp
 

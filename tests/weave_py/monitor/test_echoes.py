@@ -10,9 +10,9 @@ from mesh.base.names import PeerName
 from tests.weave_py.monitor.synthetic import RecordingChannel
 from weave_py.monitor import wire
 from weave_py.monitor.journal import EventJournal
-from weave_py.monitor.node_state import NodeState
 from weave_py.monitor.policy import PolicyPoller
 from weave_py.monitor.service import MeshMonitor
+from weave_py.monitor.store import NodeState
 
 NAMES = [PeerName(number) for number in (1, 2, 3)]
 

@@ -6,8 +6,7 @@ import pytest
 
 from mesh.base.names import PeerName
 from weave_py.monitor import wire
-from weave_py.monitor.node_state import NodeState
-from weave_py.monitor.store import StateStore
+from weave_py.monitor.store import NodeState, StateStore
 
 HOUR = 3600.0
 

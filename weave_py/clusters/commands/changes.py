@@ -7,8 +7,7 @@ from typing import NamedTuple
 from weave_py.clusters.aliases import AddressPlan, check_plan, find_overlap, parse_aliases
 from weave_py.clusters.commands.request import ADDRESS, ALIAS, LOAD_BALANCER, NAME, NOT_JOINED, PORT, StepRequest
 from weave_py.clusters.fields import Network
-from weave_py.clusters.gateway.manifest import LABEL, GatewayExposure, build_manifest
-from weave_py.clusters.gateway.rbac import DAEMONSET
+from weave_py.clusters.gateway.manifest import DAEMONSET, LABEL, GatewayExposure, build_manifest
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import (
     GATEWAY_NAME,

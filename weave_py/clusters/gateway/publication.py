@@ -7,8 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from weave_py.clusters.gateway.context import ReplicaContext
-from weave_py.clusters.gateway.manifest import CONTAINER, build_endpoint_slice, find_router_container
-from weave_py.clusters.gateway.rbac import DAEMONSET
+from weave_py.clusters.gateway.manifest import CONTAINER, DAEMONSET, build_endpoint_slice, find_router_container
 from weave_py.clusters.gateway.timing import TIMING
 from weave_py.clusters.names import GATEWAY_NAME
 from weave_py.kube.errors import ApiError, KubeError

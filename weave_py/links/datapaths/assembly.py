@@ -2,6 +2,8 @@
 
 Frames enter from the bridge's TAP port or from a link. Most are forwarded by a data path's own table. The rest reach
 the `FrameRouter`, which sends them over the data path that `DataPathSelection` has chosen for the next hop.
+
+Their report includes the sections that show how peers are reached: `Paths`, `NAT` and `Failover`.
 """
 
 import asyncio
@@ -11,6 +13,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TYPE_CHECKING
 
 from fastdp.forwarder import VxlanDataPath
 from fastdp.inherited import stop_flooding
@@ -20,9 +23,10 @@ from mesh.nat.interfaces import DatagramPort
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.datapath_selection import DataPathSelection
 from mesh.overlay.forwarding import FrameRouter
-from mesh.overlay.handover import DrainHold
 from mesh.overlay.interfaces import DataPath, KernelForwardingTable, LinkTraffic
-from mesh.overlay.table import TableChain, TableWriter
+from mesh.overlay.peer_paths import PeerPath, list_peer_paths
+from mesh.overlay.table import DrainHold, TableChain, TableWriter
+from mesh.router import Router
 from mesh.tcp import MeshService
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import SleevePort
@@ -32,14 +36,55 @@ from weave_py.bridge.repair import BridgeSpec
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings, SettingsError
-from weave_py.links.datapaths import path_report
 from weave_py.links.datapaths.builders import BUILDERS, BuildContext, Builder
 from weave_py.links.datapaths.inherited import remove_devices, retire_datapath
 from weave_py.links.datapaths.restorers import TapGuard, restore_sleeve_tap
 from weave_py.links.datapaths.setup import HostDatapath
 
+if TYPE_CHECKING:
+    from weave_py.runtime.report_types import ForwardingReport, PathReport
+
 # How often old MAC addresses are aged out.
 _MAC_EXPIRY_S = 60.0
+
+
+def build_sections(router: Router) -> "ForwardingReport":
+    nat = router.nat.status()
+    return {
+        "Paths": [_describe_path(router, path) for path in list_peer_paths(router)] or None,
+        "NAT": {
+            "Traversal": nat.enabled,
+            "BehindNAT": nat.behind_nat,
+            "LocalAddresses": list(nat.local_addresses),
+            "PublicAddresses": list(nat.public_hosts),
+            "ReflexiveAddresses": list(nat.reflexive_addresses),
+            "Mapping": nat.mapping.value,
+            "PreservesPort": nat.preserves_port,
+            "AcceptsConnections": nat.accepts_connections,
+        },
+        "Failover": dict(sorted(router.failover.counts.items())),
+    }
+
+
+def _describe_path(router: Router, path: PeerPath) -> "PathReport":
+    def format_label(name: PeerName | None) -> str:
+        return "" if name is None else router.nickname(name) or format_peer_name(name)
+
+    connection = router.connections.get(path.peer)
+    status = None if connection is None else router.describe_link(connection)
+    return {
+        "Peer": format_peer_name(path.peer),
+        "NickName": router.nickname(path.peer),
+        "Kind": path.kind.value,
+        "Via": format_label(path.via),
+        "InsteadOf": format_label(path.instead_of),
+        "Reason": path.reason,
+        "Address": path.address,
+        "Connected": connection is not None,
+        "AcrossNAT": path.across_nat,
+        "RoundTripSeconds": None if status is None else status.round_trip,
+        "Loss": None if status is None else status.loss,
+    }
 
 
 class UdpBindError(OSError):
@@ -201,7 +246,7 @@ class DataPaths:
         sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": self._context.host.fastdp_problem}
         for path in self._paths:
             sections.update(path.report())
-        sections.update(path_report.build_sections(self._service.router))
+        sections.update(build_sections(self._service.router))
         return sections
 
 

@@ -2,14 +2,17 @@
 
 The kernel carries frames unless `--no-fastdp` forbids it, or encryption is needed and the kernel cannot do it. It uses
 eBPF programs or, if it accepts none, per-peer VXLAN. Otherwise all frames use sleeve, and the log gives the reason.
+
+For the choice of `--mtu auto`, see docs/internals/data-paths.md, "MTU".
 """
 
 import logging
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from fastdp.codec import DEFAULT_MTU
+from fastdp.codec import DEFAULT_MTU, IPV6_EXTRA_BYTES, OVERHEAD_BYTES
+from fastdp.esp import MAX_OVERHEAD_BYTES
 from fastdp.inherited import InheritedPrograms, find_inherited
 from fastdp.ipsec import EncryptionPlan
 from fastdp.kernel import AttachedPrograms, KernelError, LoadedPrograms
@@ -19,19 +22,40 @@ from linux.bpf.elf import ObjectError
 from linux.errors import HostError, as_host_error
 from linux.netlink.links import get_link
 from mesh.base.names import PeerName, format_peer_name
+from mesh.overlay.icmp import IPV6_MIN_MTU
 from weave_py.bridge import bypass
 from weave_py.bridge.device import MAX_TAP_MTU, ensure_bridge
-from weave_py.bridge.ports.mtu import find_underlays, update_container_mtus
+from weave_py.bridge.ports.mtu import UnderlayLink, find_underlays, update_container_mtus
 from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, join_bridge, open_control
 from weave_py.bridge.vxlan import per_peer as peer_vxlan
 from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, remove_vxlan, remove_vxlans
 from weave_py.config.settings import Settings
-from weave_py.links.datapaths.auto_mtu import choose_mtu, fastdp_mtu
 from weave_py.links.datapaths.encryption import has_ipsec_state, plan_encryption
 from weave_py.links.datapaths.inherited import remove_devices
 from weave_py.links.datapaths.per_peer_devices import PerPeerDevices
 from weave_py.links.datapaths.transmit_devices import as_kernel_error
 from weave_py.runtime.limits import raise_memory_lock
+
+# If the underlay's MTU is at least this, it supports jumbo frames.
+_MIN_JUMBO_MTU = 2000
+
+
+def fastdp_mtu(underlay: UnderlayLink, *, esp: bool) -> int:
+    """Return the largest container MTU that fastdp carries over an underlay, in bytes."""
+    overhead = OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if underlay.v6 else 0) + (MAX_OVERHEAD_BYTES if esp else 0)
+    return min(underlay.mtu, MAX_TAP_MTU) - overhead
+
+
+def choose_mtu(underlays: Sequence[UnderlayLink], *, esp: bool) -> int:
+    """Return the largest MTU that fastdp carries over all underlays, but not less than the minimum of IPv6.
+
+    Without jumbo frames it is at most the default, so that the host matches peers that have no `--mtu`. An underlay
+    that is too small for IPv6 over fastdp is left to sleeve, which fragments.
+    """
+    largest = min((fastdp_mtu(underlay, esp=esp) for underlay in underlays), default=DEFAULT_MTU)
+    if any(underlay.mtu < _MIN_JUMBO_MTU for underlay in underlays):
+        largest = min(largest, DEFAULT_MTU)
+    return max(largest, IPV6_MIN_MTU)
 
 
 class HostDatapath(NamedTuple):

@@ -21,18 +21,17 @@ result always equals the plan that a new planner would compute.
 """
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from dataclasses import dataclass, field
 
 from weave_py.npc.compiler import base_chains as base
 from weave_py.npc.compiler import groups, plan
 from weave_py.npc.compiler.base_chains import KNOWN
-from weave_py.npc.compiler.name_sets import NameSets
 from weave_py.npc.compiler.naming import NameAllocator
 from weave_py.npc.compiler.orphans import update_orphans
 from weave_py.npc.compiler.plan import Change, ElementSet, FramePlan, Plan, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
-from weave_py.npc.compiler.pod_sets import PodSets, SetIdentity, SetUser
+from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import compile_rules
 from weave_py.npc.compiler.tiers import Tiers
 from weave_py.npc.model.cluster import DirtyKeys, Model
@@ -40,6 +39,41 @@ from weave_py.npc.model.link_local import NO_FILTER, LinkLocalFilter
 from weave_py.npc.model.objects import PodKey
 from weave_py.npc.model.policy import PolicyKey
 from weave_py.npc.model.traffic import Direction
+from weave_py.npc.names.patterns import make_set_name
+
+
+class NameSets:
+    """The sets of the addresses that DNS has given for the name patterns in the policies of local pods.
+
+    The plan has these sets without their elements, which another process adds. An audited policy has its sets too, so
+    that they are already filled when it is enforced. `clients` maps the local pods that have name patterns to them, and
+    `patterns` is their union.
+    """
+
+    def __init__(self, model: Model, editor: PlanEditor) -> None:
+        self._model = model
+        self._editor = editor
+        self.clients: dict[PodKey, set[str]] = {}
+        self.patterns: Collection[str] = frozenset()
+
+    def update(self, changed: Iterable[PodKey], local: Container[PodKey]) -> None:
+        """Apply the changes of pods that are or were local, and of their policies."""
+        has_changed = False
+        for key in changed:
+            patterns = self._model.name_patterns_of(self._model.pods[key]) if key in local else set()
+            has_changed |= patterns != self.clients.pop(key, set())
+            if patterns:
+                self.clients[key] = patterns
+        if has_changed:
+            self._replace_sets(frozenset().union(*self.clients.values()))
+
+    def _replace_sets(self, patterns: frozenset[str]) -> None:
+        for size, key in ADDRESS_KEYS.items():
+            for pattern in patterns.difference(self.patterns):
+                self._editor.add_set(ElementSet(make_set_name(pattern, size), key, comment=pattern, external=True))
+            for pattern in set(self.patterns) - patterns:
+                self._editor.drop_set(make_set_name(pattern, size))
+        self.patterns = patterns
 
 
 class KnownAddresses:

@@ -3,7 +3,7 @@
 import pytest
 
 from weave_py.bridge.ports.mtu import UnderlayLink
-from weave_py.links.datapaths.auto_mtu import choose_mtu
+from weave_py.links.datapaths.setup import choose_mtu
 
 
 @pytest.mark.parametrize(
