@@ -9,15 +9,14 @@ from weave_py.bridge.timing import TIMING
 
 IPTABLES = {Family.IP: "iptables", Family.IP6: "ip6tables"}
 WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
-_SYSTEM_PATH = "/usr/sbin:/sbin:/usr/bin:/bin"
+_SYSTEM_PATH = ("/usr/sbin", "/sbin", "/usr/bin", "/bin")
 
 
 def find_program(name: str) -> str | None:
     """Find a program in PATH, or in the system directories that a service's PATH may lack."""
-    # Imported late: shutil loads three compression libraries, and most routers run no program.
-    import shutil
-
-    return shutil.which(name, path=os.pathsep.join((os.environ.get("PATH", ""), _SYSTEM_PATH)))
+    # `shutil.which` would load three compression libraries into every router.
+    paths = (os.path.join(directory, name) for directory in (*os.get_exec_path(), *_SYSTEM_PATH))
+    return next((path for path in paths if os.path.isfile(path) and os.access(path, os.X_OK)), None)
 
 
 def find_legacy_iptables(family: Family = Family.IP) -> str | None:

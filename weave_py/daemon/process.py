@@ -139,14 +139,11 @@ def _dump_tasks() -> None:
 def preload(settings: Settings) -> LoadedPrograms | None:
     """Load the modules and eBPF programs that these settings need, while the previous router still forwards."""
     preload_packet_path()
-    modules = ["shutil"]
     if settings.names is not None:
-        modules.append("weave_py.names.component")
+        import_module("weave_py.names.component")
     if settings.socket_path:
-        modules.append("weave_py.cni.component")
+        import_module("weave_py.cni.component")
     load_hooks("component", "create_components", settings)
-    for name in modules:
-        import_module(name)
     # Whatever fails here fails again at the start, and is reported there.
     with contextlib.suppress(HostError, OSError):
         netns.run_in_new_namespace(lambda: _load_kernel_modules(settings))

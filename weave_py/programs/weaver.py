@@ -13,16 +13,21 @@ def main() -> None:
 
 
 def _apply_host_config(arguments: list[str]) -> list[str]:
-    """Set the configuration's unset variables, and return the whole command line. Raises ConfigError, FlagError."""
+    """Set the configuration's unset variables, and return the whole command line. Raises FlagError."""
     from weave_py.config.flags import Flags
-    from weave_py.config.host_config import read_host_config
+    from weave_py.config.host_config import ConfigError, read_host_config
     from weave_py.log import configure_logging
 
-    config = read_host_config(os.environ)
-    os.environ.update(config.select_unset(os.environ))
-    arguments = [*arguments, *config.list_arguments(os.environ)]
-    for remark in config.check_password(Flags(arguments), os.environ):
-        configure_logging("info").warning("%s", remark)
+    log = configure_logging("info")
+    try:
+        config = read_host_config(os.environ)
+        os.environ.update(config.select_unset(os.environ))
+        arguments = [*arguments, *config.list_arguments(os.environ)]
+        for remark in config.check_password(Flags(arguments), os.environ):
+            log.warning("%s", remark)
+    except ConfigError as error:
+        log.critical("%s", error)
+        sys.exit(1)
     return arguments
 
 
@@ -30,7 +35,6 @@ def _run_command(arguments: list[str]) -> int:
     from weave_py import __version__
     from weave_py.config.flags import FlagError, Flags
     from weave_py.config.hide_argv import hide_argument
-    from weave_py.config.host_config import ConfigError
     from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
     from weave_py.log import configure_logging, find_default_log
 
@@ -39,9 +43,6 @@ def _run_command(arguments: list[str]) -> int:
         if flags.host_config:
             arguments = _apply_host_config(arguments)
             flags = Flags(arguments)
-    except ConfigError as error:
-        configure_logging("info").critical("%s", error)
-        return 1
     except FlagError as error:
         print(error.describe("weaver", plain=sys.stderr.isatty()), file=sys.stderr)
         return EXIT_USAGE
@@ -73,9 +74,11 @@ def _run_command(arguments: list[str]) -> int:
     from mesh.base.names import format_peer_name
     from weave_py.daemon import process, startup
     from weave_py.daemon.earlier_start import find_encrypted_weave_net, find_previous_start
+    from weave_py.features import load_hooks
     from weave_py.store import last_start
     from weave_py.store.store import default_prefix
 
+    load_hooks("component", "create_components", settings)
     gc.freeze()
     gc.enable()
     if flags.print_peer_name:

@@ -34,6 +34,8 @@ class Heap(Component):
         self._live_blocks = sys.getallocatedblocks()
 
     async def run(self) -> None:
+        # Imports and the loading of eBPF programs have left the first holes.
+        self.trim()
         interval = _HEAP_TRIM_S
         while True:
             before = time.process_time()
