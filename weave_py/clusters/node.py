@@ -22,6 +22,7 @@ from fastdp import anti_spoofing
 from linux.errors import HostError
 from linux.netlink.conntrack import Conntrack
 from linux.netlink.rtnetlink.events import ROUTE_GROUPS, watch_interfaces
+from mesh.base.notices import Notices
 from weave_py.bridge.device import Prefix
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.ports.discovery import scan_bridge
@@ -153,11 +154,12 @@ class ClusterSetRoutes:
         # Stays set until all steps of a gateway's move have succeeded, so that a retry completes them.
         self._is_moving = False
         self._refused: tuple[GatewayProblem, ...] = ()
-        self._failure = ""
+        self._refusals = Notices(log, logging.ERROR, "[clusters] %s")
+        self._failure = Notices(log, logging.ERROR, "[clusters] %s; trying again")
 
     @property
     def _is_in_use(self) -> bool:
-        return bool(self._exposure.aliases or self._watch.pods or self._watch.status or self._failure)
+        return bool(self._exposure.aliases or self._watch.pods or self._watch.status or self._failure.current)
 
     async def restore_routes(self) -> None:
         """Route the stored aliases again. After a reboot, this must precede the first pod."""
@@ -202,11 +204,9 @@ class ClusterSetRoutes:
     def _record_failure(self) -> Iterator[None]:
         try:
             yield
-            self._failure = ""
+            self._failure.replace()
         except (HostError, ExposeError, OSError) as error:
-            if str(error) != self._failure:
-                self._log.error("[clusters] %s; trying again", error)
-            self._failure = str(error)
+            self._failure.replace(str(error))
 
     async def _apply_status(self) -> None:
         exposure, pods = self._exposure, self._watch.pods
@@ -243,9 +243,7 @@ class ClusterSetRoutes:
         used = {network: f"the pod range {network}" for network in pod_ranges} | (self._service_networks or {})
         used |= {network: f"this host's network {network}" for network in host_networks}
         aliases, refused = select_aliases(status, used | dict(_describe_node_addresses(self._list_nodes())))
-        for problem in refused:
-            if problem not in self._refused:
-                self._log.error("[clusters] %s", problem)
+        self._refusals.replace(*map(str, refused))
         self._refused = refused
         addresses = [address for pod in self._watch.pods for address in pod.addresses]
         return aliases, select_next_hops(status, addresses, pod_ranges) if aliases else frozenset()
@@ -258,8 +256,8 @@ class ClusterSetRoutes:
         if error := self._watch.last_error:
             reason = f"this node does not learn of changes in the joined clusters: {error}"
             problems.append({"Code": "config-map", "Reason": reason, "Remedy": self._watch.remedy})
-        if self._failure:
-            problems.append({"Code": "routes", "Reason": self._failure, "Remedy": "see the router's log"})
+        for reason in self._failure.current:
+            problems.append({"Code": "routes", "Reason": reason, "Remedy": "see the router's log"})
         gateway = status.gateway_pod if status else ""
         is_active = any(pod.name == gateway and pod.is_ready for pod in self._watch.pods)
         return {

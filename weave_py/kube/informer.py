@@ -27,6 +27,7 @@ from dataclasses import dataclass, replace
 from http import HTTPStatus
 from random import Random
 
+from mesh.base.notices import Notices
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError, KubeError, TransportError
 from weave_py.kube.reflector import Applied, Deleted, Event, ListRequest, Pause, Reflector, Synced, Trim, WatchRequest
@@ -79,7 +80,7 @@ class Informer(Reflector):
         self._clock = clock
         self._sleep = sleep
         self._log = log
-        self._logged_error = ""
+        self._notices = Notices(self._log, logging.WARNING, f"Failed to watch {resource.plural}: %s; trying again")
         self._last_message_at = clock()
 
     @property
@@ -98,9 +99,7 @@ class Informer(Reflector):
 
     def report_unavailable(self, error: KubeError) -> None:
         """Report that an optional resource is forbidden, or that its discovery failed. It is tried again."""
-        if str(error) != self._logged_error:
-            self._logged_error = str(error)
-            self._log.warning("Failed to watch %s: %s; trying again", self._resource.plural, error)
+        self._notices.replace(str(error))
 
     async def _discover_and_watch(self, client: KubeClient) -> AsyncGenerator[Change, None]:
         while True:

@@ -373,7 +373,7 @@ class Controller:
         Problem(problems.COMMIT_REFUSED, self._log).clear()
         for name, text in self.table.refused.items():
             self._log.error("refused by the kernel, its pods stay isolated: %s: %s", name, text)
-        Problem(problems.RULES_REFUSED, self._log).update("; ".join(self.table.refused.values()))
+        Problem(problems.RULES_REFUSED, self._log).set_error("; ".join(self.table.refused.values()))
         self._review.schedule(self.planner.list_filtered_addresses())
 
     def _on_commit_refused(self, error: Exception) -> None:

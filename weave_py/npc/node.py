@@ -70,7 +70,7 @@ class NodeMonitor:
         repaired, problem = await asyncio.to_thread(bridge.ensure_br_netfilter, self.options.bridge)
         if repaired:
             self._log.info("packets between ports of bridge %s are now filtered", self.options.bridge)
-        self._unfiltered.update(problem)
+        self._unfiltered.set_error(problem)
         return problem
 
     async def _choose_hook(self) -> None:

@@ -122,13 +122,6 @@ class Problem:
         if record := _REGISTRY.pop(self._key, None):
             self._log.info("Resolved: %s", record.finding.what)
 
-    def update(self, error: str) -> None:
-        """Set the problem with the value `error`, or clear it if that is empty."""
-        if error:
-            self.set(error=error)
-        else:
-            self.clear()
-
     @contextlib.contextmanager
     def catch_errors(self, *errors: type[Exception], **values: object) -> Iterator[None]:
         """Set the problem, with the value `error`, if the block raises one of these; clear it if it succeeds."""

@@ -295,7 +295,7 @@ class EgressNames:
 
     async def _refresh_servers(self) -> None:
         await self._servers.refresh()
-        self._servers_unknown.update(self._servers.problem)
+        self._servers_unknown.set_error(self._servers.problem)
 
     async def _expire_addresses(self, learner: LearnerProcess) -> None:
         if candidates := (await learner.ask("candidates"))["candidates"]:
