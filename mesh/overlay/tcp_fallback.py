@@ -165,7 +165,8 @@ class TcpFallback:
             connection = self._router.connections.get(peer)
             if connection is None or not isinstance(overlay := connection.overlay, DataPathConnection):
                 continue
-            overlay.is_spare = peer in separated
+            # One that is requested without an answer has to time out soon, and be dialled again.
+            overlay.is_spare = peer in separated and not forwarder.requested
             theirs = self._announcements.get(peer)
             is_peer_idle = theirs is None or theirs.is_dormant or not theirs.links
             relaxed = forwarder.is_dormant if forwarder.active else overlay.is_spare and is_idle and is_peer_idle

@@ -148,6 +148,15 @@ def test_connection_without_udp_is_not_spare_beside_a_relay_with_udp():
     assert sites.clock.run(60, lambda: not connection.active)
 
 
+def test_connection_whose_request_is_unanswered_keeps_its_frequent_keepalives():
+    sites = Sites(2)
+    sites.block_udp([1], [2])
+    sites.clock.run(1)
+    sites.tcp_drops |= sites.udp_drops
+    sites.clock.run(3)
+    assert sites.nodes[2].tcp.forwarders[1].requested and not sites.nodes[2].router.connections[1].overlay.is_relaxed
+
+
 def test_dormant_links_are_not_mistaken_for_links_with_udp():
     sites = Sites(3)
     sites.block_udp([1, 2, 3], [1, 2, 3])
