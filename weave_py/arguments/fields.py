@@ -19,6 +19,15 @@ class InvalidValueError(UsageError):
     """A flag's value is invalid. The text is the whole message."""
 
 
+class RefusedValueError(InvalidValueError):
+    """`text` is not what `flag` expects."""
+
+    def __init__(self, flag: "Flag[Any]", expected: str, text: str) -> None:
+        self.flag, self.text = flag, text
+        self.reason = f"expected {expected}, got {text!r}"
+        super().__init__(f"{flag.name}: {self.reason}")
+
+
 class ExpectedError(Exception):
     """A flag's parser refuses a value. The text says what it expected; the flag adds its name and the value."""
 
@@ -69,7 +78,7 @@ class Flag(Option, Generic[T]):
         try:
             return self._parse(text)
         except ExpectedError as error:
-            raise InvalidValueError(f"{self.name}: expected {error}, got {text!r}") from None
+            raise RefusedValueError(self, str(error), text) from None
 
 
 class FlagSet:

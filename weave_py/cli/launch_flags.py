@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from weave_py.arguments.fields import RefusedValueError
 from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, FlagError, Flags
 from weave_py.config.host_config import FLAGS_VARIABLE, ConfigError, HostConfig, read_host_config, rename_old_flag
 from weave_py.config.settings import Settings, SettingsError
@@ -138,13 +139,16 @@ def _check_settings(arguments: Sequence[str], environment: Mapping[str, str]) ->
         is_readable_twice = not os.path.exists(password_file) or os.path.isfile(password_file)
         Settings(arguments, environment, password_file=str(password_file) if is_readable_twice else "")
     except FlagError as error:
-        message = error.describe(_PROGRAM, plain=True)
+        error.reason = _explain_variable(error.__cause__, environment) or error.reason
+        raise CliError(error.describe(_PROGRAM, plain=True)) from None
     except SettingsError as error:
-        message = f"{_PROGRAM}: {error}\n{error.advice}".removesuffix("\n")
-    else:
-        return flags
-    for flag in FLAGS:
-        # A value that came from a variable is reported under that name.
-        if flag.variable in environment and f", got {environment[flag.variable]!r}" in message:
-            message = message.replace(f" {flag.name}: ", f" {flag.variable}: ", 1)
-    raise CliError(message)
+        reason = _explain_variable(error.__cause__, environment) or str(error)
+        raise CliError(f"{_PROGRAM}: {reason}\n{error.advice}".removesuffix("\n")) from None
+    return flags
+
+
+def _explain_variable(cause: BaseException | None, environment: Mapping[str, str]) -> str:
+    """Describe a refused value under the name of the variable that it came from; empty for any other cause."""
+    if isinstance(cause, RefusedValueError) and environment.get(cause.flag.variable) == cause.text:
+        return f"{cause.flag.variable}: {cause.reason}"
+    return ""

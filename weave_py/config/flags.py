@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from mesh.base.config import DEFAULT_CONNECTION_LIMIT, DEFAULT_PORT
-from weave_py.arguments.fields import Flag, FlagSet, one_of
+from weave_py.arguments.fields import Flag, FlagSet, RefusedValueError, one_of
 from weave_py.arguments.parser import MissingValueError, Other, Syntax, scan_arguments
 from weave_py.config import values
 from weave_py.config.values import parse_count, parse_duration, parse_list, parse_negated_switch, parse_switch
@@ -292,7 +292,8 @@ def _check_syntax(flag: Flag[Any], text: str) -> None:
     else:
         return
     go_text = f'invalid {noun} "{text}" for flag {flag.name}: strconv.{function}: parsing "{text}": {problem}'
-    raise FlagError(go_text, f"{flag.name}: expected {expected}, got {text!r}")
+    cause = RefusedValueError(flag, expected, text)
+    raise FlagError(go_text, str(cause)) from cause
 
 
 def _describe_unknown_flag(name: str) -> FlagError:

@@ -31,7 +31,7 @@ class SettingsError(Exception):
     @property
     def advice(self) -> str:
         """A line to print after a text of Weave Net's that does not name its flag; otherwise empty."""
-        return f"--log-level takes {Flags.log_level.help}." if isinstance(self.__context__, LogLevelError) else ""
+        return f"--log-level takes {Flags.log_level.help}." if isinstance(self.__cause__, LogLevelError) else ""
 
 
 class DockerSettings(NamedTuple):
@@ -65,7 +65,7 @@ class Settings(Flags):
             self._check_combinations()
             self._derive_values(environment)
         except (InvalidValueError, InvalidPeerNameError, IpamError, PasswordError) as error:
-            raise SettingsError(str(error)) from None
+            raise SettingsError(str(error)) from error
 
     def __repr__(self) -> str:
         return f"Settings(peers={self.peers}, given={self.given})"

@@ -117,6 +117,7 @@ def test_invalid_flag_is_refused_before_a_router_starts(site: Site, flag: str, m
     [
         ({"WEAVE_PORT": "x"}, "--no-dns", "weave launch: WEAVE_PORT: expected a whole number, got 'x'"),
         ({"WEAVE_MTU": "x"}, "--no-dns", "weave launch: WEAVE_MTU: expected a number or 'auto', got 'x'"),
+        ({"WEAVE_MTU": "1300"}, "--mtu=x, got '1300'", "weave launch: --mtu: expected a number"),
         ({"WEAVE_PORT": "7783"}, "--port=0", "weave launch: --port: expected a port from 1"),
         ({"WEAVE_NO_FASTDP": "false"}, "--port=0", "WARNING: WEAVE_NO_FASTDP=false turns fastdp off"),
     ],
