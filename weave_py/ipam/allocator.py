@@ -11,7 +11,7 @@ ledger's changes are durable, so no crash can make us allocate or donate an addr
 """
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from random import Random
 
 from mesh.base.names import PeerName, format_peer_name
@@ -323,9 +323,6 @@ class Allocator:
         self.containers.mark_dead(ident, now)
         self._cancel_pending("the container died", ident)
 
-    def container_started(self, ident: str) -> None:
-        self.containers.mark_alive(ident)
-
     def container_destroyed(self, ident: str) -> None:
         """Free the addresses of a container that was removed."""
         self.containers.mark_alive(ident)
@@ -340,10 +337,6 @@ class Allocator:
             ]
         if self.ledger.release(ident, address):
             self._on_addresses_freed()
-
-    def reconcile(self, live: Mapping[str, Iterable[Address]], now: float) -> list[str]:
-        """Schedule the release of leaked addresses; returns the holders that were not found on this host."""
-        return self.containers.reconcile(live, now)
 
     # --- administration ---
 

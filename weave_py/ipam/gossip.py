@@ -50,9 +50,8 @@ def receive_unicast(allocator: Allocator, sender: PeerName, message: bytes) -> N
         requested = wire.decode_request(body)
     except GobError as error:
         raise GossipError(str(error)) from error
-    (allocator.on_space_request if kind == MessageKind.SPACE_REQUEST else allocator.on_request_denied)(
-        requested, sender
-    )
+    handle = allocator.on_space_request if kind == MessageKind.SPACE_REQUEST else allocator.on_request_denied
+    handle(requested, sender)
 
 
 def _merge_ring(allocator: Allocator, copy: RingCopy) -> None:

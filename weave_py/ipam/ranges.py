@@ -165,10 +165,6 @@ class RangeSet:
     def count(self, bounds: Range) -> int:
         return sum(run.size for run in self.within(bounds))
 
-    def lowest(self, bounds: Range) -> int | None:
-        """The lowest number inside the bounds."""
-        return next((run.start for run in self.within(bounds)), None)
-
     def minus(self, others: "Iterable[Range]") -> "RangeSet":
         difference = RangeSet()
         difference._starts, difference._ends = self._starts[:], self._ends[:]

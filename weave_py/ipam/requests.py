@@ -28,11 +28,9 @@ class SpaceRequests:
         if requested in self._outstanding:
             return None
         eligible = [peer for peer in candidates if (requested, peer) not in self._denied_until]
-        ordered = sorted(eligible, key=lambda peer: -candidates[peer] * self._rng.random())
-        if not ordered:
-            return None
-        self._outstanding[requested] = ordered[0]
-        return ordered[0]
+        if eligible:
+            self._outstanding[requested] = max(eligible, key=lambda peer: candidates[peer] * self._rng.random())
+        return self._outstanding.get(requested)
 
     def outstanding_peer(self, requested: Range) -> PeerName | None:
         """The peer whose response is outstanding."""

@@ -291,11 +291,8 @@ class Ipam:
         """
         evicted = {address: ident for ident, address in stale}
         for ident, cidr, is_container in found:
-            self._allocator.claim(
-                operations.Claim(
-                    ident, cidr, is_container, lenient=True, in_use=True, evicts=evicted.pop(cidr.addr, None)
-                )
-            )
+            evicts = evicted.pop(cidr.addr, None)
+            self._allocator.claim(operations.Claim(ident, cidr, is_container, lenient=True, in_use=True, evicts=evicts))
         for address, ident in evicted.items():
             self._allocator.ledger.release(ident, address)
         self._schedule_commit()
@@ -334,7 +331,7 @@ class Ipam:
         self._schedule_commit()
 
     def container_started(self, ident: str) -> None:
-        self._allocator.container_started(ident)
+        self._allocator.containers.mark_alive(ident)
 
     def container_destroyed(self, ident: str) -> None:
         self._allocator.container_destroyed(ident)
@@ -345,7 +342,7 @@ class Ipam:
 
         Containers among them lose their addresses if they are still missing half a minute later.
         """
-        return self._allocator.reconcile(live, self._loop.time())
+        return self._allocator.containers.reconcile(live, self._loop.time())
 
     def confirm_holders(self, live: Mapping[str, Iterable[Address]]) -> None:
         """Keep the addresses of the holders that an incomplete scan has found, even if an earlier one missed them."""

@@ -79,7 +79,6 @@ def test_range_set_behaves_like_a_set_of_integers(changes: list[tuple[bool, Rang
     inside = sorted(number for number in plain if bounds.contains(number))
     assert [number for run in made.within(bounds) for number in range(run.start, run.end)] == inside
     assert made.count(bounds) == len(inside)
-    assert made.lowest(bounds) == (inside[0] if inside else None)
     assert all((number in made) == (number in plain) for number in range(41))
     assert made.size == len(plain)
     assert list(made.minus([bounds])) == list(RangeSet(run for run in _outside(made, bounds)))

@@ -208,7 +208,7 @@ def test_restarted_container_keeps_its_address() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
     allocator.container_died("c1", 100.0)
-    allocator.container_started("c1")
+    allocator.containers.mark_alive("c1")
     allocator.tick(200.0)
     allocator.container_died("c1", 300.0)
     allocator.allocate(Allocate("c1", UNIVERSE, True))
@@ -235,7 +235,7 @@ def test_orphan_is_not_reported_once_it_is_released_or_found() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
     for now in (10.0, 20.0):
-        allocator.reconcile({}, now)
+        allocator.containers.reconcile({}, now)
     assert sorted(allocator.containers.list_orphans()) == ["c1", "plain"]
     allocator.tick(41.0)
     assert allocator.containers.list_orphans() == ["plain"]
@@ -247,17 +247,17 @@ def test_reconciliation_finds_leaked_leases() -> None:
     world, peer = with_containers()
     allocator = world.core(peer)
     address = world.core(peer).ledger.leases.get("plain")[0].addr
-    assert allocator.reconcile({"c1": []}, 10.0) == ["plain"]
-    assert allocator.reconcile({"somebody": [address]}, 20.0) == ["c1"]
+    assert allocator.containers.reconcile({"c1": []}, 10.0) == ["plain"]
+    assert allocator.containers.reconcile({"somebody": [address]}, 20.0) == ["c1"]
     assert allocator.containers.list_orphans() == [], "one scan may miss a container that is starting"
-    allocator.reconcile({"somebody": [address]}, 20.0)
+    allocator.containers.reconcile({"somebody": [address]}, 20.0)
     assert allocator.containers.list_orphans() == ["c1"]
     allocator.tick(49.0)
     assert world.held_by(peer, "c1")
-    allocator.reconcile({"c1": []}, 49.5)
+    allocator.containers.reconcile({"c1": []}, 49.5)
     allocator.tick(60.0)
     assert world.held_by(peer, "c1")
-    allocator.reconcile({}, 70.0)
+    allocator.containers.reconcile({}, 70.0)
     allocator.tick(101.0)
     assert not world.held_by(peer, "c1")
     assert world.held_by(peer, "plain")

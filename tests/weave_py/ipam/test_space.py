@@ -22,7 +22,7 @@ def perform(space: AddressSpace, operation: str, args: list[str]) -> str | None:
     start, end = number(args[0]), number(args[-1])
     match operation:
         case "allocate":
-            found = space.free.lowest(Range(start, end))
+            found = next((run.start for run in space.free.within(Range(start, end))), None)
             assert found is None or space.claim(found)
             return "none" if found is None else text(Range(found, found)).split(",")[0][1:]
         case "claim":
@@ -66,7 +66,7 @@ def test_withheld_addresses_are_not_allocated_until_released() -> None:
     assert space.claim(9)
     space.update([Range(0, 16)], withheld=[Range(8, 16)])
     assert list(space.withheld) == [Range(8, 9), Range(10, 16)]
-    assert space.free.lowest(Range(8, 16)) is None
+    assert space.free.count(Range(8, 16)) == 0
     assert space.select_donation(Range(8, 16)) is None
     assert not space.claim(12)
     assert space.claim(12, withheld=True)

@@ -443,7 +443,7 @@ class World:
         for peer in living:
             for operation in self.core(peer).allocates:
                 for other in living:
-                    spare = self.core(other).ledger.space.free.lowest(operation.subnet.hosts)
+                    spare = next(self.core(other).ledger.space.free.within(operation.subnet.hosts), None)
                     assert spare is None, f"peer {peer.number} waits for {operation.subnet}; {other.number} has {spare}"
 
     # --- administration, where all is well ---
