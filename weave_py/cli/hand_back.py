@@ -1,5 +1,6 @@
 """`weave stop`, and the rollback to Weave Net 2.8 or an earlier release: `stop --hand-back` and `hand-back`."""
 
+import contextlib
 import os
 import sys
 from collections.abc import Callable
@@ -42,13 +43,10 @@ def _require_state(db_prefix: str) -> None:
 
 def _write_state(db_prefix: str, schema: str = "") -> None:
     try:
-        store = Store(db_prefix)
-        try:
+        with contextlib.closing(Store(db_prefix)) as store:
             if schema:
                 store.downgrade_schema(int(schema))
             print(store.path if schema else store.hand_back())
-        finally:
-            store.close()
     except StoreError as error:
         raise CliError(str(error)) from error
 

@@ -10,11 +10,9 @@ from weave_py.console.client import CliError, SynopsisError
 from weave_py.console.terminal import print_hint, print_result
 from weave_py.containers.commands import run_as_root
 
-_DEFAULT_DOCKER_BRIDGE = "docker0"
-
 
 def _get_docker_bridge() -> str:
-    return os.environ.get("DOCKER_BRIDGE") or _DEFAULT_DOCKER_BRIDGE
+    return os.environ.get("DOCKER_BRIDGE") or "docker0"
 
 
 def check_host() -> int:

@@ -50,7 +50,7 @@ def has_abandoned_data_path() -> bool:
     return rules.has_rules() or any(external.is_ours(link, None) or per_peer.is_per_peer_vxlan(link) for link in links)
 
 
-def hand_back(bridge: str, proc: str = "/proc", before: OffloadResult | None = None) -> list[str]:
+def hand_back(bridge: str, before: OffloadResult | None = None) -> list[str]:
     """Finish the rollback, with no router running. Return a report of what was done and is left. Raises HostError.
 
     `before` is the result of `disable_container_offloads`, if that was called. It is called again if there are new
@@ -68,11 +68,11 @@ def hand_back(bridge: str, proc: str = "/proc", before: OffloadResult | None = N
         *rules.remove_rules(),
     )
     if before is None or not _list_container_ports(bridge) <= before.ports:
-        before = disable_container_offloads(bridge, proc)
+        before = disable_container_offloads(bridge)
     return [*(f"removed {name}" for name in removed), *before.lines]
 
 
-def disable_container_offloads(bridge: str, proc: str = "/proc") -> OffloadResult:
+def disable_container_offloads(bridge: str) -> OffloadResult:
     """Turn off checksum offload on the bridge and in the containers, which a running router tolerates. Raises
     HostError.
     """
@@ -82,7 +82,7 @@ def disable_container_offloads(bridge: str, proc: str = "/proc") -> OffloadResul
     lines, handled_ports = [], _list_container_ports(bridge)
     with as_host_error(f"unable to change {bridge}"):
         disable_checksum_offload(bridge)
-        attached = list_containers(bridge, proc)
+        attached = list_containers(bridge)
         for container in attached:
             # The container may exit meanwhile.
             with contextlib.suppress(HostError, OSError):

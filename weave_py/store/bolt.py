@@ -38,12 +38,7 @@ class _Meta(NamedTuple):
 
 def parse(content: bytes) -> Bucket:
     """Parse a file into its buckets, by name. Raises BoltError."""
-    metas = [
-        meta
-        for size in _PAGE_SIZES
-        for meta in (_parse_meta(content, 0, size), _parse_meta(content, size, size))
-        if meta
-    ]
+    metas = [meta for size in _PAGE_SIZES for start in (0, size) if (meta := _parse_meta(content, start, size))]
     if not metas:
         raise BoltError("it has no valid meta page")
     meta = max(metas, key=lambda meta: meta.transaction)
@@ -58,13 +53,9 @@ def _parse_meta(content: bytes, start: int, page_size: int) -> _Meta | None:
         return None
     magic, format_version, size, _, root, _, _, _, transaction = _META.unpack_from(content, fields_at)
     (checksum,) = _SUM.unpack_from(content, end)
-    valid = (magic, format_version, size, checksum) == (
-        _MAGIC,
-        _VERSION,
-        page_size,
-        _hash_fnv1a(content[fields_at:end]),
-    )
-    return _Meta(page_size, root, transaction) if valid else None
+    if (magic, format_version, size) != (_MAGIC, _VERSION, page_size):
+        return None
+    return _Meta(page_size, root, transaction) if checksum == _hash_fnv1a(content[fields_at:end]) else None
 
 
 class _Reader:

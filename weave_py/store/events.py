@@ -68,11 +68,9 @@ class EventTable:
         query = (
             "SELECT at, kind, peer, text, before, after FROM events WHERE at >= ? ORDER BY at DESC, number DESC LIMIT ?"
         )
-        return [StoredEvent(*row) for row in reversed(self._query(query, since, most))]
-
-    def _query(self, query: str, *values: float) -> Sequence[Sequence[Any]]:
-        exists = self._file.query_unlocked("SELECT 1 FROM sqlite_master WHERE name = 'events'")
-        return self._file.query_unlocked(query, *values) if exists else []
+        if not self._file.query_unlocked("SELECT 1 FROM sqlite_master WHERE name = 'events'"):
+            return []
+        return [StoredEvent(*row) for row in reversed(self._file.query_unlocked(query, since, most))]
 
 
 class LastLinks(NamedTuple):

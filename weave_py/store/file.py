@@ -188,14 +188,11 @@ class StateFile:
     def _create_file(self, lost: str | None) -> None:
         """Create a new file durably, and then rename it into place."""
         write_new(f"{self.path}.new", b"")
-        connection = sqlite3.connect(f"{self.path}.new", isolation_level=None)
-        try:
+        with contextlib.closing(sqlite3.connect(f"{self.path}.new", isolation_level=None)) as connection:
             connection.execute("PRAGMA synchronous=FULL")
             with _run_transaction(connection):
                 migrate(connection)
                 self._fill(connection, lost)
-        finally:
-            connection.close()
         rename_durably(f"{self.path}.new", self.path)
 
     def _list_siblings(self, suffix: str) -> list[str]:
