@@ -68,20 +68,6 @@ _READ: Mapping[int, Read] = {
 }
 
 
-def _skip_complex(cursor: Cursor) -> None:
-    cursor.uint()
-    cursor.uint()
-
-
-_SKIP: Mapping[int, Read] = {
-    **dict.fromkeys((BOOL.wire, INT.wire, UINT.wire, FLOAT.wire), Cursor.uint),
-    BYTES.wire: Cursor.skip_bytes,
-    STRING.wire: Cursor.skip_bytes,
-    COMPLEX.wire: _skip_complex,
-    INTERFACE.wire: _read_interface,
-}
-
-
 def _builtin_reader(kind: Basic, field_name: str) -> Read:
     if kind.wire != UINT.wire or kind.bits == 64:
         return _READ[kind.wire]
@@ -111,7 +97,7 @@ class _Skippers:
 
     def __init__(self, types: Types) -> None:
         self._types = types
-        self._cache: dict[int, Read] = dict(_SKIP)
+        self._cache: dict[int, Read] = dict(_READ)
 
     def for_type(self, wire: int) -> Read:
         skip = self._cache.get(wire)
@@ -119,27 +105,18 @@ class _Skippers:
             skip = self._cache[wire] = self._make_skipper(_find_definition(self._types, wire))
         return skip
 
+    def for_field(self, wire: int) -> Read:
+        """Like `for_type`, but the type is looked up only when a value comes."""
+        return lambda cursor: self.for_type(wire)(cursor)
+
     def _make_skipper(self, definition: Definition) -> Read:
         if definition.shape is TypeShape.STRUCT:
-            return self._make_struct_skipper([wire for _, wire in definition.fields])
+            return _struct_reader([(None, self.for_field(wire)) for _, wire in definition.fields], None)
         if definition.shape > TypeShape.MAP:
-            return Cursor.skip_bytes
+            return Cursor.read_bytes
         return self._make_list_skipper(
             definition.ids, definition.length if definition.shape is TypeShape.ARRAY else None
         )
-
-    def _make_struct_skipper(self, fields: list[int]) -> Read:
-        def skip(cursor: Cursor) -> None:
-            cursor.enter()
-            number = -1
-            while delta := cursor.uint():
-                number += delta
-                if number >= len(fields):
-                    raise GobError("gob: field number out of range")
-                self.for_type(fields[number])(cursor)
-            cursor.depth -= 1
-
-        return skip
 
     def _make_list_skipper(self, type_ids: list[int], length: int | None) -> Read:
         def skip(cursor: Cursor) -> None:
@@ -241,23 +218,21 @@ class _Planner:
     def _make_struct_reader(self, kind: Struct, definition: Definition, field_name: str) -> Read:
         fields_by_name = {field.name: field for field in kind.fields}
         steps: list[tuple[str | None, Read]] = []
-        matched = False
         for name, wire in definition.fields:
             field = fields_by_name.get(name)
             if field is not None:
-                matched = True
                 steps.append((field.attribute, self.reader(field.kind, wire, name)))
             else:
                 steps.append((None, self._make_field_skipper(wire)))
-        if kind.fields and definition.fields and not matched:
+        if kind.fields and steps and all(attribute is None for attribute, _ in steps):
             raise GobError(f"gob: type mismatch: no fields matched compiling decoder for {kind.name or field_name}")
         return _struct_reader(steps, kind.factory)
 
     def _make_field_skipper(self, wire: int) -> Read:
         if wire in BUILTIN:
-            return _SKIP[wire]
+            return _READ[wire]
         _find_definition(self._types, wire)
-        return lambda cursor: self._skippers.for_type(wire)(cursor)
+        return self._skippers.for_field(wire)
 
 
 def _list_reader(element: Read, length: int | None) -> Read:
@@ -348,10 +323,7 @@ class Decoder:
 
     def interface_value(self, cursor: Cursor) -> Any:
         """A value of a type that only the stream defines. The definition may end the current message."""
-        while True:
-            wire = cursor.signed()
-            if wire >= 0:
-                break
+        while (wire := cursor.signed()) < 0:
             self._shareable = False
             self._define_type(-wire, cursor)
             next_message = self._next_message()

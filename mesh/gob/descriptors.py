@@ -76,9 +76,10 @@ def _read_body(cursor: Cursor, definition: Definition) -> None:
     ids = dict.fromkeys(id_fields, 0)
     for number in _field_numbers(cursor):
         if number == _COMMON:
-            _read_common(cursor, definition)
+            # The name is kept for error messages. The id repeats that of the definition.
+            definition.name, _ = _read_name_and_id(cursor)
         elif shape is TypeShape.STRUCT and number == _FIELDS:
-            definition.fields = [_read_field(cursor) for _ in range(cursor.count())]
+            definition.fields = [_read_name_and_id(cursor) for _ in range(cursor.count())]
         elif number in ids:
             ids[number] = cursor.signed()
         elif number == _LENGTH.get(shape):
@@ -88,18 +89,7 @@ def _read_body(cursor: Cursor, definition: Definition) -> None:
     definition.ids = list(ids.values())
 
 
-def _read_common(cursor: Cursor, definition: Definition) -> None:
-    """Keep the type's name, for error messages. The id repeats that of the definition and is ignored."""
-    for number in _field_numbers(cursor):
-        if number == _NAME:
-            definition.name = read_string(cursor)
-        elif number == _ID:
-            cursor.signed()
-        else:
-            raise GobError("gob: malformed type definition")
-
-
-def _read_field(cursor: Cursor) -> tuple[str, int]:
+def _read_name_and_id(cursor: Cursor) -> tuple[str, int]:
     name, type_id = "", 0
     for number in _field_numbers(cursor):
         if number == _NAME:

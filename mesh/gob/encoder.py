@@ -22,7 +22,6 @@ from mesh.gob.types import (
     Opaque,
     Struct,
     StructField,
-    zero_factory,
 )
 from mesh.gob.wire import (
     encode_bool,
@@ -116,46 +115,31 @@ def _mapping_writer(fields: list[tuple[StructField, Write]]) -> Write:
 
 def _struct_writer(fields: list[tuple[StructField, Write]]) -> Write:
     steps = [
-        (number, field.attribute, _omit_condition(field), item, zero_factory(field.kind))
+        (number, field.attribute, _is_sent_if_empty(field), item)
         for number, (field, item) in enumerate(fields)
     ]
 
     def write(value: Any) -> bytes:
         parts = []
         last = -1
-        for number, attribute, omitted, item, zero in steps:
+        for number, attribute, is_sent_if_empty, item in steps:
             field_value = getattr(value, attribute)
-            if omitted(field_value):
-                continue
-            parts.append(encode_uint(number - last) + item(zero() if field_value is None else field_value))
-            last = number
+            if field_value or (is_sent_if_empty and field_value is not None):
+                parts.append(encode_uint(number - last) + item(field_value))
+                last = number
         return b"".join(parts) + b"\0"
 
     return write
 
 
-def _is_absent(value: Any) -> bool:
-    return value is None
-
-
-def _never_omit(_: Any) -> bool:
-    return False
-
-
-def _is_zero(value: Any) -> bool:
-    return not value
-
-
-def _omit_condition(field: StructField) -> Callable[[Any], bool]:
-    """The condition under which a struct leaves the field out."""
+def _is_sent_if_empty(field: StructField) -> bool:
+    """Whether a struct includes the field even if it is zero or empty. None is never sent."""
     match field.kind:
-        case Struct():
-            return _is_absent if field.optional else _never_omit
+        case Struct() | ListOf(length=int()):
+            return True
         case MapOf():
-            return _is_absent if field.optional else _is_zero
-        case ListOf(length=int()):
-            return _never_omit
-    return _is_zero
+            return field.optional
+    return False
 
 
 class _Preamble:
@@ -204,8 +188,7 @@ class Encoder:
         prefix = preamble.prefix
         if not self._ids:
             self._ids = dict(preamble.ids)
-            if preamble.definitions:
-                self._parts.append(preamble.definitions)
+            self._parts.append(preamble.definitions)
         elif preamble.ids:
             prefix = _value_prefix(kind, _define_type(kind, self._ids, self._parts))
         self._parts.append(encode_bytes(prefix + preamble.write(value)))

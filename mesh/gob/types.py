@@ -85,24 +85,3 @@ def struct_of(name: str, record: type[tuple[Any, ...]], **fields: Kind) -> Struc
     zeros: Mapping[str, Any] = record._field_defaults  # type: ignore[attr-defined]
     pairs = zip(fields.items(), zeros.items(), strict=True)
     return Struct(name, [StructField(sent, own, kind, zero is None) for (sent, kind), (own, zero) in pairs], record)
-
-
-def zero_factory(kind: Kind) -> Callable[[], Any]:
-    """Makes the kind's zero value, which is not sent."""
-    match kind:
-        case Basic():
-            zero = {1: False, 4: 0.0, 5: b"", 6: "", 7: 0j, 8: None}.get(kind.wire, 0)
-            return lambda: zero
-        case ListOf(length=None):
-            return list
-        case ListOf(element=element, length=length):
-            return lambda: [zero_factory(element)() for _ in range(length or 0)]
-        case MapOf():
-            return dict
-        case Opaque():
-            return bytes
-        case Struct(factory=None):
-            return dict
-        case Struct(factory=factory):
-            assert factory is not None
-            return factory

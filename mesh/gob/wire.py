@@ -63,12 +63,6 @@ class Cursor:
         self.position = start + size
         return self.buffer[start : start + size]
 
-    def skip_bytes(self) -> None:
-        size = self.uint()
-        if size > self.end - self.position:
-            raise GobError("gob: length exceeds the data")
-        self.position += size
-
     def count(self) -> int:
         """A number of elements. Each takes at least one byte, and all of a stream count against one limit."""
         count = self.uint()
