@@ -26,7 +26,7 @@ from typing import NamedTuple
 from mesh.base.config import MAX_PASSWORDS
 from mesh.base.counters import RefusalReason
 from mesh.base.errors import ProtocolError
-from mesh.base.interfaces import Gossip, GossipError
+from mesh.base.interfaces import Gossip, Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name, peer_name_from_bytes, peer_name_to_bytes
 from mesh.gossip.channels import PASSWORDS_CHANNEL
 from mesh.router import Router
@@ -78,8 +78,8 @@ def compute_proof(password: bytes, nonce: bytes, name: PeerName) -> bytes:
     return hashlib.blake2b(nonce + peer_name_to_bytes(name), digest_size=_PROOF_BYTES, key=password[:64]).digest()
 
 
-class PasswordRotation:
-    """The passwords of one router (`mesh.base.interfaces.Gossiper`). `store` persists them and may raise OSError.
+class PasswordRotation(Gossiper):
+    """The passwords of one router. `store` persists them and may raise OSError.
 
     `members` returns the peers that belong to the mesh even while they are unreachable, with their nicknames.
     """
@@ -250,15 +250,6 @@ class PasswordRotation:
             # A password that cannot be stored would be lost at a restart, so it is refused; the sender learns that we
             # lack it.
             self._router.refusals[RefusalReason.CHANGES_REFUSED] += 1
-
-    def on_broadcast(self, source: PeerName, message: bytes) -> None:
-        """This channel has no broadcasts."""
-
-    def on_gossip(self, message: bytes) -> None:
-        """This channel has no gossip between neighbours."""
-
-    def gossip(self) -> None:
-        """Nothing: passwords are sent to chosen peers only."""
 
     def _answer_query(self, sender: PeerName, nonce: bytes) -> None:
         ourself = self._router.ourself

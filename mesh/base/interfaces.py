@@ -99,22 +99,29 @@ class Overlay(Protocol):
 
 
 class Gossiper(Protocol):
-    """A user of a gossip channel. Raising a GossipError closes the connection that brought the message."""
+    """A user of a gossip channel. Raising a GossipError closes the connection that brought the message.
+
+    A subclass ignores the kinds of messages for which it has no method, and has no state unless it defines `gossip`.
+    """
 
     def on_unicast(self, sender: PeerName, message: bytes) -> None:
         """Handle a message that the peer `sender` addressed to us."""
+        return
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
         """Merge a broadcast of `source`. Returns the message to relay along its tree, or None."""
+        return None
 
     def on_gossip(self, message: bytes) -> bytes | None:
         """Merge gossip of a neighbour. Returns the part that was new to us, or None."""
+        return None
 
     def gossip(self) -> bytes | Sequence[bytes] | None:
         """The full state, encoded, for periodic gossip and new neighbours; None if there is none.
 
         A large state comes in several messages of at most 10 MiB, each of which can be merged alone.
         """
+        return None
 
 
 class GossipError(Exception):

@@ -36,23 +36,18 @@ PASSWORDS_CHANNEL = "passwords"
 RevisionReader = Callable[[PeerName, str, Sequence[bytes]], object]
 
 
-class Surrogate:
-    """Relays the gossip of an unknown channel, without reading it (`mesh.base.interfaces.Gossiper`).
+class Surrogate(Gossiper):
+    """Relays the gossip of an unknown channel, without reading it.
 
     A message is relayed once: duplicates within 30 s are dropped. The hashes of messages are remembered, limited in age
     and number; the oldest are evicted first. Source: docs/protocol/gossip.md, "Unknown channels".
     """
-
-    __slots__ = ("_limits", "_memory", "_scheduler", "_seen")
 
     def __init__(self, scheduler: Scheduler, memory: float, limits: Limits) -> None:
         self._scheduler = scheduler
         self._memory = memory
         self._limits = limits
         self._seen: OrderedDict[bytes, float] = OrderedDict()
-
-    def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """Ignore the message, since the channel has no gossiper here."""
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
         return message
@@ -65,9 +60,6 @@ class Surrogate:
         self._seen[digest] = now
         self._expire_digests(now)
         return message
-
-    def gossip(self) -> bytes | None:
-        return None
 
     def _expire_digests(self, now: float) -> None:
         while self._seen:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection
 from typing import Protocol
 
 from mesh.base.context import Context
+from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName
 from mesh.base.timers import CoalescedCall
 from mesh.gossip.isolation import isolate_channel
@@ -31,8 +32,8 @@ class Subscriber(Protocol):
         """Called every 30 s."""
 
 
-class MeshMembership:
-    """The gossiper of the channel `mixed` (`mesh.base.interfaces.Gossiper`). `broadcast` sends on that channel."""
+class MeshMembership(Gossiper):
+    """The gossiper of the channel `mixed`. `broadcast` sends on that channel."""
 
     def __init__(self, router: LocalRouter, broadcast: Callable[[bytes], None], context: Context) -> None:
         self.scheduler, self.timing = context.scheduler, context.timing
@@ -112,12 +113,3 @@ class MeshMembership:
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
         self._become_mixed()
         return message
-
-    def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """This channel has no unicasts."""
-
-    def on_gossip(self, message: bytes) -> None:
-        """This channel has no gossip between neighbours."""
-
-    def gossip(self) -> None:
-        """This channel has no state."""

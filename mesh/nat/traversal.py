@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 from mesh.base.context import Context
 from mesh.base.counters import RefusalReason
 from mesh.base.errors import ProtocolError
+from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName
 from mesh.base.rate_limit import TokenBucket
 from mesh.base.timers import CoalescedCall
@@ -39,8 +40,8 @@ if TYPE_CHECKING:
     from mesh.nat.shortcuts import Shortcuts
 
 
-class NatTraversal:
-    """The router's NAT traversal (`mesh.base.interfaces.Gossiper`). `entropy` returns secret random bytes."""
+class NatTraversal(Gossiper):
+    """The router's NAT traversal. `entropy` returns secret random bytes."""
 
     def __init__(self, router: TraversingRouter, entropy: Callable[[int], bytes], context: Context) -> None:
         self._router = router
@@ -239,12 +240,3 @@ class NatTraversal:
                 punching.on_offer(sender, offer)
             elif self._shortcuts is not None and self._router.config.nat_traversal:
                 self._shortcuts.on_offer(sender, offer)
-
-    def on_broadcast(self, source: PeerName, message: bytes) -> None:
-        """This channel has no broadcasts."""
-
-    def on_gossip(self, message: bytes) -> None:
-        """This channel has no gossip between neighbours."""
-
-    def gossip(self) -> None:
-        """This channel has no state."""
