@@ -50,6 +50,7 @@ class Routes:
         self.default_hops: Mapping[PeerName, PeerName] = {}
         self.unicast: Mapping[PeerName, PeerName] = {}
         self.unicast_all: Mapping[PeerName, PeerName] = {}
+        # Only known sources are cached, since there is no limit to forged names.
         self._broadcast: dict[PeerName, tuple[PeerName, ...]] = {}
         self._broadcast_all: dict[PeerName, tuple[PeerName, ...]] = {}
         self._upstream: dict[PeerName, PeerName] | None = None
@@ -65,9 +66,9 @@ class Routes:
         """Update the tables; the broadcast tables of other sources are computed on demand."""
         self._update_rows()
         ourself = self._topology.ourself.name
-        self.unicast = self.default_hops = self._next_hops(ourself, symmetric=True)
+        self.unicast = self.default_hops = self._next_hops(symmetric=True)
         self._all_established = self._listed == self._established == self._established_to
-        self.unicast_all = self.unicast if self._all_established else self._next_hops(ourself, symmetric=False)
+        self.unicast_all = self.unicast if self._all_established else self._next_hops(symmetric=False)
         self.weights = Counter(self.unicast_all.values())
         del self.weights[UNKNOWN]
         self._broadcast = {}
@@ -87,7 +88,8 @@ class Routes:
         hops = self._broadcast.get(source)
         if hops is None:
             hops = self._broadcast_hops(source, symmetric=True)
-            self._cache_hops(self._broadcast, source, hops)
+            if source in self._index:
+                self._broadcast[source] = hops
         return hops
 
     def broadcast_all(self, source: PeerName) -> tuple[PeerName, ...]:
@@ -95,7 +97,8 @@ class Routes:
         hops = self._broadcast_all.get(source)
         if hops is None:
             hops = self._broadcast_hops(source, symmetric=False)
-            self._cache_hops(self._broadcast_all, source, hops)
+            if source in self._index:
+                self._broadcast_all[source] = hops
         return hops
 
     def upstream(self, source: PeerName) -> PeerName | None:
@@ -103,13 +106,6 @@ class Routes:
         if self._upstream is None:
             self._upstream = self._find_parents(self._topology.ourself.name)
         return self._upstream.get(source)
-
-    def _cache_hops(
-        self, tables: dict[PeerName, tuple[PeerName, ...]], source: PeerName, hops: tuple[PeerName, ...]
-    ) -> None:
-        """Cache computed hops, unless the source is unknown: there is no limit to forged names."""
-        if source in self._index:
-            tables[source] = hops
 
     def cached_broadcasts(self) -> list[PeerName]:
         """Sources whose broadcast table was computed since the last recalculation."""
@@ -261,13 +257,13 @@ class Routes:
 
     # --- searches ---
 
-    def _next_hops(self, source: PeerName, *, symmetric: bool) -> dict[PeerName, PeerName]:
-        """For each peer that `source` reaches, the peer after us on the way there; UNKNOWN if the way has none."""
+    def _next_hops(self, *, symmetric: bool) -> dict[PeerName, PeerName]:
+        """For each peer that we reach, the first hop on the way there; UNKNOWN for ourselves."""
         names = self._names
-        ourself, start = self._index[self._topology.ourself.name], self._index[source]
-        reached = 1 << start
+        ourself = self._index[self._topology.ourself.name]
+        reached = 1 << ourself
         hops = [UNKNOWN] * len(names)
-        level = [start]
+        level = [ourself]
         by_name = self._name_rank.__getitem__
         order: list[int] = []
         while level:

@@ -24,48 +24,33 @@ def default_short_id(name: PeerName) -> int:
 class ShortIds:
     """The peers that claim each id."""
 
-    __slots__ = ("_others", "_owners")
-
     def __init__(self) -> None:
-        self._owners: dict[int, PeerName] = {}
-        # Further claimants of an id, ascending; only for ids claimed more than once.
-        self._others: dict[int, list[PeerName]] = {}
+        # In ascending order, so the owner comes first. No list is empty.
+        self._claimants: dict[int, list[PeerName]] = {}
 
     def owner(self, short_id: int) -> PeerName | None:
         """The peer that an id stands for."""
-        return self._owners.get(short_id)
+        return self._claimants[short_id][0] if short_id in self._claimants else None
 
     def others(self, short_id: int) -> list[PeerName]:
         """Peers that claim an id without owning it."""
-        return list(self._others.get(short_id, ()))
+        return self._claimants.get(short_id, [])[1:]
 
     def add(self, short_id: int, name: PeerName) -> None:
         """Record that a peer claims an id."""
-        owner = self._owners.get(short_id)
-        if owner is None:
-            self._owners[short_id] = name
-        else:
-            self._owners[short_id] = min(name, owner)
-            insort(self._others.setdefault(short_id, []), max(name, owner))
+        insort(self._claimants.setdefault(short_id, []), name)
 
     def remove(self, short_id: int, name: PeerName) -> None:
         """Withdraw a peer's claim to an id."""
-        others = self._others.get(short_id)
-        if self._owners[short_id] != name:
-            assert others is not None
-            others.remove(name)
-        elif others:
-            self._owners[short_id] = others.pop(0)
-        else:
-            del self._owners[short_id]
-        if others is not None and not others:
-            del self._others[short_id]
+        self._claimants[short_id].remove(name)
+        if not self._claimants[short_id]:
+            del self._claimants[short_id]
 
     def choose(self, rng: Random) -> int | None:
         """A random id that no peer claims; None if all are taken."""
         for _ in range(_RANDOM_ATTEMPTS):
             candidate = rng.randrange(SHORT_IDS)
-            if candidate not in self._owners:
+            if candidate not in self._claimants:
                 return candidate
-        free = [candidate for candidate in range(SHORT_IDS) if candidate not in self._owners]
+        free = [candidate for candidate in range(SHORT_IDS) if candidate not in self._claimants]
         return rng.choice(free) if free else None

@@ -253,7 +253,9 @@ def decode_entry(pair: EncodedEntry) -> DecodedEntry:
             described.has_short_id = cursor.uint() != 0
         else:
             raise GobError("gob: field number out of range")
-    described.links, canonical = _decode_links(pair.links)
+    packed = pack_links(pair.links, count_links(pair))
+    canonical = packed is not None
+    described.links = _decode_links_slowly(pair.links) if packed is None else packed
     if canonical and len(described.nickname) <= MAX_TEXT_CHARACTERS and pair.summary == encode_summary(described):
         described.pair = pair
     # The entry is relayed as received; only the displayed text is sanitised.
@@ -266,18 +268,11 @@ def count_links(pair: EncodedEntry) -> int:
     return gob.Cursor(pair.links).count()
 
 
-def _decode_links(raw: bytes) -> tuple[Mapping[PeerName, ListedLink], bool]:
-    """The links, and whether our encoding of them is the same bytes."""
-    cursor = gob.Cursor(raw)
-    count = cursor.count()
-    links = pack_links(raw, count)
-    return (_decode_links_slowly(cursor, count), False) if links is None else (links, True)
-
-
-def _decode_links_slowly(cursor: gob.Cursor, count: int) -> dict[PeerName, ListedLink]:
+def _decode_links_slowly(raw: bytes) -> dict[PeerName, ListedLink]:
     """Links with any address, and with fields in any valid encoding."""
     links: dict[PeerName, ListedLink] = {}
-    for _ in range(count):
+    cursor = gob.Cursor(raw)
+    for _ in range(cursor.count()):
         name, address, outbound, established = b"", "", False, False
         number = -1
         while delta := cursor.uint():
