@@ -10,16 +10,15 @@ from typing import NamedTuple, Protocol
 from mesh.base.errors import MeshError, PeerTimeoutError, ProtocolError
 from mesh.base.names import PeerName, address_text
 from mesh.base.timers import Scheduler
-from mesh.nat import wire
+from mesh.nat import timing, wire
 from mesh.nat.checks import ConnectivityChecks
 from mesh.nat.destinations import UnverifiedDestinations
 from mesh.nat.interfaces import Address, DatagramPort
 from mesh.nat.stream import ReliableStream
-from mesh.nat.timing import TIMING
 from mesh.nat.wire import DatagramKind, Description, Segment
 from mesh.session.connection import Connection
 
-_MAX_UNANSWERED = round(TIMING.consent_timeout / TIMING.consent_retry)
+_MAX_UNANSWERED = round(timing.CONSENT_TIMEOUT_S / timing.CONSENT_RETRY_S)
 # The connection is paused above the first number of unsent bytes, and resumed below the second, as on TCP.
 _HIGH_WATER_BYTES, _LOW_WATER_BYTES = 256 << 10, 64 << 10
 # A reset is not acknowledged. If all copies are lost, the peer's consent expires.

@@ -15,13 +15,12 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from mesh.base.timers import CoalescedCall, Scheduler, until_aligned_tick
-from mesh.nat import wire
+from mesh.nat import timing, wire
 from mesh.nat.destinations import UnverifiedDestinations
 from mesh.nat.interfaces import Address
-from mesh.nat.timing import TIMING
 from mesh.nat.wire import DatagramKind
 
-# The pauses between the rounds of connectivity checks. The rest of the attempt and the first `retry` make the
+# The pauses between the rounds of connectivity checks. The rest of the attempt and the first retry make the
 # longest gap between checks, 3 s, which bounds how late a healed path is found.
 _CHECK_PAUSES = (0.1, 0.2, 0.4, 0.8, 1.0, 1.0)
 # On a dormant link the ends take turns, so that either gateway sees a check this often. Some forget after 5 s.
@@ -172,7 +171,7 @@ class ConnectivityChecks:
             self._plan_consent_check(_DORMANT_INTERVAL_S * (2 - self._entropy(1)[0] / 2048))
         else:
             # The checks of all links share one wake-up.
-            self._plan_consent_check(until_aligned_tick(TIMING.consent_interval, self._scheduler.now()))
+            self._plan_consent_check(until_aligned_tick(timing.CONSENT_INTERVAL_S, self._scheduler.now()))
 
     def _take_turn(self) -> None:
         """The peer has just checked, so the next check is ours."""
@@ -187,7 +186,7 @@ class ConnectivityChecks:
     def _send_consent_check(self) -> None:
         assert self.selected is not None
         self._timer.cancel()
-        self._timer.request(TIMING.consent_retry)
+        self._timer.request(timing.CONSENT_RETRY_S)
         self._send_check(self.selected)
 
     def _send_check(self, address: Address, ttl: int | None = None) -> None:

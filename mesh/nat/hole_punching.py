@@ -23,13 +23,12 @@ from mesh.base.errors import MeshError, PeerTimeoutError
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import CoalescedCall
 from mesh.base.underlay import is_public_ipv6
-from mesh.nat import wire
+from mesh.nat import timing, wire
 from mesh.nat.association import Association, Endpoint
 from mesh.nat.interfaces import Address, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import choose_rendezvous, send_on_connection
 from mesh.nat.status import SAME_NAT_REASON
-from mesh.nat.timing import TIMING
 from mesh.nat.wire import Description, MessageKind, Refusal
 from mesh.session.connection import Connection
 from mesh.session.crypto import KEY_SIZE, KeyPair
@@ -221,7 +220,7 @@ class HolePunching:
         connection = link.connection
         if connection is None or not connection.established:
             return False
-        return self._scheduler.now() - connection.opened_at >= TIMING.stable_link
+        return self._scheduler.now() - connection.opened_at >= timing.STABLE_LINK_S
 
     def _is_silent(self, name: PeerName) -> bool:
         changed = self._scheduler.now() - self._mapping_changed_at < _MAPPING_CHANGE_MEMORY_S
@@ -346,7 +345,7 @@ class HolePunching:
 
     def _begin_attempt(self, name: PeerName, attempt_id: int, keys: KeyPair, *, is_offerer: bool) -> _Attempt:
         self._end_attempt(name, "")
-        timeout = CoalescedCall(self._scheduler, TIMING.attempt_timeout, partial(self._on_attempt_timeout, name))
+        timeout = CoalescedCall(self._scheduler, timing.ATTEMPT_TIMEOUT_S, partial(self._on_attempt_timeout, name))
         timeout.request()
         attempt = self._attempts[name] = _Attempt(attempt_id, keys, is_offerer, timeout)
         state = self._state_of(name)
@@ -384,7 +383,7 @@ class HolePunching:
 
     def _schedule_retry(self, name: PeerName, reason: str) -> None:
         state = self._state_of(name)
-        state.retry_at = self._scheduler.now() + TIMING.retry.delay(max(1, state.attempts), self._rng)
+        state.retry_at = self._scheduler.now() + timing.RETRY.delay(max(1, state.attempts), self._rng)
         if reason:
             state.reason = reason
             self._log.debug("no direct link to %s: %s", peer_label(name, self._topology.nickname(name)), reason)
@@ -456,7 +455,7 @@ class HolePunching:
             if self._is_stable(association):
                 state.reset_backoff()
                 now = self._scheduler.now()
-                silent_since = now - TIMING.consent_timeout - 2 * TIMING.consent_interval
+                silent_since = now - timing.CONSENT_TIMEOUT_S - 2 * timing.CONSENT_INTERVAL_S
                 if isinstance(error, PeerTimeoutError) and self._own.has_lost_connections(silent_since):
                     state.paused_until = now + _PAUSE_AFTER_REBOOT_S
             self._schedule_retry(name, f"the hole-punched link has ended: {error or 'reset by the peer'}")

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Protocol, runtime_checkable
 
 from mesh.base.names import PeerName
+from mesh.failover.links import Failover
 from mesh.peering.connection_maker import ConnectionMaker
 from mesh.session.connection import Connection, Wire
 from mesh.topology.local_router import LocalRouter
@@ -36,16 +37,6 @@ class DatagramPort(Protocol):
         """Send the frames of a punched link to this address, which has been verified."""
 
 
-class LinkMonitor(Protocol):
-    """The members are documented in `mesh.failover.links.Failover`."""
-
-    def is_stalled(self, connection: Connection) -> bool: ...
-
-    def is_dormant(self, name: PeerName) -> bool: ...
-
-    def check_link(self, name: PeerName) -> None: ...
-
-
 class TraversingRouter(LocalRouter, Protocol):
     """The members are documented in `mesh.router.Router`."""
 
@@ -53,7 +44,7 @@ class TraversingRouter(LocalRouter, Protocol):
     connection_maker: ConnectionMaker
 
     @property
-    def failover(self) -> LinkMonitor: ...
+    def failover(self) -> Failover: ...
 
     def add_stream(
         self, wire: Wire, *, local: Address, remote: Address, attempt: int = 0, punched: bool = False

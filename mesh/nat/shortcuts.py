@@ -13,12 +13,11 @@ from functools import partial
 from mesh.base.context import Context
 from mesh.base.names import PeerName, address_text
 from mesh.base.timers import CoalescedCall, Timer
-from mesh.nat import wire
+from mesh.nat import timing, wire
 from mesh.nat.association import Association, Endpoint
 from mesh.nat.interfaces import Address, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import send_on_connection
-from mesh.nat.timing import TIMING
 from mesh.nat.wire import Description, MessageKind
 from mesh.session.connection import Connection
 from mesh.session.crypto import KEY_SIZE, KeyPair
@@ -75,7 +74,7 @@ class Shortcuts:
             return
         offers = self._offers[connection]
         offers.count += 1
-        delay = TIMING.attempt_timeout + TIMING.retry.delay(offers.count, self._rng)
+        delay = timing.ATTEMPT_TIMEOUT_S + timing.RETRY.delay(offers.count, self._rng)
         offers.retry = self._scheduler.call_later(delay, partial(self._send_offer, connection))
         self._send_description(self._begin_search(connection, self._rng.getrandbits(64)), MessageKind.OFFER)
 
@@ -110,7 +109,7 @@ class Shortcuts:
     def _begin_search(self, connection: Connection, search_id: int) -> _Search:
         name = connection.name
         self._end_search(name)
-        timeout = CoalescedCall(self._scheduler, TIMING.attempt_timeout, partial(self._end_search, name))
+        timeout = CoalescedCall(self._scheduler, timing.ATTEMPT_TIMEOUT_S, partial(self._end_search, name))
         timeout.request()
         self._searches[name] = _Search(search_id, connection, KeyPair(self._endpoint.entropy(KEY_SIZE)), timeout)
         return self._searches[name]

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from mesh.base.errors import ProtocolError
 from mesh.base.timers import CoalescedCall, Scheduler
-from mesh.nat.timing import TIMING
+from mesh.nat import timing
 from mesh.nat.wire import MAX_SEGMENT_BYTES, WINDOW_SEGMENTS, Segment
 
 _MAX_RTO_S = 8.0
@@ -39,7 +39,7 @@ class _RetransmissionTimeout:
     """The estimator of RFC 6298."""
 
     def __init__(self) -> None:
-        self.seconds = self._estimate = TIMING.initial_rto
+        self.seconds = self._estimate = timing.INITIAL_RTO_S
         self._smoothed: float | None = None
         self._variation = 0.0
 
@@ -49,7 +49,7 @@ class _RetransmissionTimeout:
         else:
             self._variation += (abs(self._smoothed - round_trip) - self._variation) / 4
             self._smoothed += (round_trip - self._smoothed) / 8
-        self._estimate = min(self._smoothed + max(4 * self._variation, TIMING.min_rto), _MAX_RTO_S)
+        self._estimate = min(self._smoothed + max(4 * self._variation, timing.MIN_RTO_S), _MAX_RTO_S)
         self.reset_backoff()
 
     def back_off(self) -> None:

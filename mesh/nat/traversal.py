@@ -25,12 +25,11 @@ from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName
 from mesh.base.rate_limit import TokenBucket
 from mesh.base.timers import CoalescedCall
-from mesh.nat import wire
+from mesh.nat import timing, wire
 from mesh.nat.interfaces import Address, DatagramPort, TraversingRouter
 from mesh.nat.own_addresses import OwnAddresses
 from mesh.nat.rendezvous import send_on_connection
 from mesh.nat.status import NatMapping, NatStatus
-from mesh.nat.timing import TIMING
 from mesh.nat.wire import NAT_EXTENSION, MessageKind
 from mesh.session.connection import Connection
 from mesh.session.features import has_extension
@@ -52,7 +51,7 @@ class NatTraversal(Gossiper):
         self._token = b""
         self._punching: HolePunching | None = None
         self._shortcuts: Shortcuts | None = None
-        self._review = CoalescedCall(context.scheduler, TIMING.review_delay.base, self._run_review)
+        self._review = CoalescedCall(context.scheduler, timing.REVIEW_DELAY.base, self._run_review)
         # The connections on which we have asked for our address, and those on which the neighbour has asked for its.
         self._queried: set[Connection] = set()
         self._subscribers: set[Connection] = set()
@@ -79,7 +78,7 @@ class NatTraversal(Gossiper):
     def request_review(self) -> None:
         """Review addresses and peers soon, because the topology or the connections have changed."""
         if not self._stopped:
-            self._review.request(TIMING.review_delay.for_peers(len(self._router.topology)))
+            self._review.request(timing.REVIEW_DELAY.for_peers(len(self._router.topology)))
 
     def retry_now(self) -> None:
         """End the backoff of all peers."""
