@@ -10,8 +10,8 @@ from mesh.base.context import Context
 from mesh.base.probing import FAILOVER_FEATURE
 from mesh.gossip.membership import REPLICATION_EXTENSION
 from mesh.nat.wire import NAT_EXTENSION
+from mesh.peering.address_book import LostConnection
 from mesh.peering.admission import REPLACES_FEATURE
-from mesh.peering.lost_connections import LostConnection
 from mesh.peering.name_collisions import COLLISION_EXTENSION
 from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.handshake import VERSIONS_FEATURE, Handshake

@@ -27,8 +27,8 @@ from mesh.handshakes import HandshakeFactory
 from mesh.nat.traversal import NatTraversal
 from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
 from mesh.peering import admission
+from mesh.peering.address_book import LostConnection
 from mesh.peering.connection_maker import ConnectionMaker
-from mesh.peering.lost_connections import LostConnection
 from mesh.peering.name_collisions import NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import Connection, Wire

@@ -42,8 +42,6 @@ class TcpStream(asyncio.Protocol):
         self._attempt = attempt
         self._transport: asyncio.Transport | None = None
         self._connection: Connection | None = None
-        self._local = ("", 0)
-        self._remote = ("", 0)
         self._abandoned = False
         self._batch = bytearray()
 
@@ -80,16 +78,14 @@ class TcpStream(asyncio.Protocol):
         self._transport = stream
         try:
             self._set_options(stream)
-            self._local = normalise_address(stream.get_extra_info("sockname"))
-            self._remote = normalise_address(stream.get_extra_info("peername"))
+            local = normalise_address(stream.get_extra_info("sockname"))
+            remote = normalise_address(stream.get_extra_info("peername"))
         except (OSError, TypeError):
             # The peer has reset the connection already.
             stream.abort()
             return
         stream.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
-        self._connection = self._service.router.add_stream(
-            self, local=self._local, remote=self._remote, attempt=self._attempt
-        )
+        self._connection = self._service.router.add_stream(self, local=local, remote=remote, attempt=self._attempt)
 
     def _set_options(self, transport: asyncio.Transport) -> None:
         sock, timing = transport.get_extra_info("socket"), self._service.timing
@@ -121,7 +117,7 @@ class TcpStream(asyncio.Protocol):
         if isinstance(exc, TimeoutError):
             self._connection.on_timeout()
             return
-        path = f"{address_text(self._local)}->{address_text(self._remote)}"
+        path = f"{address_text(self._connection.local)}->{self._connection.address}"
         if isinstance(exc, ConnectionResetError | BrokenPipeError) or exc is None:
             self._connection.on_stream_lost(f"read tcp {path}: read: connection reset by peer")
         else:

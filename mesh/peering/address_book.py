@@ -15,13 +15,14 @@ from typing import NamedTuple
 from mesh.base.context import Context
 from mesh.base.names import PeerName
 from mesh.peering.discovery import Discovery, with_port
-from mesh.peering.lost_connections import LostConnection
 from mesh.peering.targets import Target
 from mesh.session.connection import Connection
 from mesh.topology.local_router import LocalRouter
 
 # Further addresses of a name are ignored.
 MAX_ADDRESSES = 8
+# A replacing connection gets a lower uid than the old one. Below this bound, its uid would be easy to guess.
+_MIN_UID_BOUND = 1 << 40
 
 
 class DirectPeer(NamedTuple):
@@ -44,6 +45,19 @@ def find_alternatives(peers: Iterable[DirectPeer]) -> dict[str, tuple[str, ...]]
     peers = list(peers)
     alone = {peer.addresses[0] for peer in peers if len(peer.addresses) == 1}
     return {address: peer.addresses for peer in peers for address in peer.addresses if address not in alone}
+
+
+class LostConnection(NamedTuple):
+    """A closed connection that the peer may still hold, so that it would refuse a new one as a duplicate.
+
+    Weave Net 2.8 prefers the new connection only if its uid is below `uid_bound`; 0 means no bound.
+    """
+
+    uid: int = 0
+    uid_bound: int = 0
+    expires_at: float = 0.0
+    # Why we close it, if it is still open when the new one is ready.
+    reason: str = "replaced, since it did not answer"
 
 
 class AddressBook:
@@ -102,7 +116,9 @@ class AddressBook:
         if connection.punched:
             return
         expires_at = self._scheduler.now() + self._timing.lost_connection_memory
-        self._lost[self.find_listening_address(connection)] = LostConnection.describe(connection, expires_at)
+        # Choosing a lower uid delays the handshake, which is needless if the peer closed the connection itself.
+        bound = 0 if connection.ended_by_peer or connection.uid < _MIN_UID_BOUND else connection.uid
+        self._lost[self.find_listening_address(connection)] = LostConnection(connection.uid, bound, expires_at)
 
     def on_local_address_lost(self, connection: Connection) -> None:
         """Plan to redial the peer of this connection, which does not know this host's new address."""
