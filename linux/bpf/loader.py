@@ -23,9 +23,9 @@ class LoadedObject(NamedTuple):
     maps: Mapping[str, syscall.BpfMap]
 
 
-def check_bpf_support(kind: int = SCHED_CLS) -> None:
+def check_bpf_support() -> None:
     """Check that the kernel lets this process load programs. Raises BpfError."""
-    os.close(syscall.load_program(kind, "check", _EMPTY_PROGRAM, "GPL"))
+    os.close(syscall.load_program(SCHED_CLS, "check", _EMPTY_PROGRAM, "GPL"))
 
 
 def load_object(

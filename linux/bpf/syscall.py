@@ -39,8 +39,6 @@ class MapType(IntEnum):
     HASH = 1
     ARRAY = 2
     PERCPU_ARRAY = 6
-    LRU_HASH = 9
-    QUEUE = 22
 
 
 class _Command(IntEnum):
@@ -92,14 +90,23 @@ _libc = ctypes.CDLL(None, use_errno=True)
 def _call(command: _Command, attributes: "ctypes.Array[ctypes.c_char] | bytes") -> int:
     if _SYS_BPF is None:
         raise BpfError(errno.ENOSYS, f"no bpf(2) known for {_MACHINE}")
-    buffer = (
-        ctypes.create_string_buffer(bytes(attributes), len(attributes)) if isinstance(attributes, bytes) else attributes
-    )
+    buffer = ctypes.create_string_buffer(attributes, len(attributes)) if isinstance(attributes, bytes) else attributes
     result = int(_libc.syscall(_SYS_BPF, int(command), buffer, len(buffer)))
     if result < 0:
         code = ctypes.get_errno()
         raise BpfError(code, os.strerror(code))
     return result
+
+
+def _call_on_element(command: _Command, attributes: "ctypes.Array[ctypes.c_char] | bytes") -> bool:
+    """Run a map's command. Return False if the map has no such element, or no further one."""
+    try:
+        _call(command, attributes)
+    except BpfError as error:
+        if error.errno != errno.ENOENT:
+            raise
+        return False
+    return True
 
 
 def _encode_name(text: str) -> bytes:
@@ -156,12 +163,7 @@ class BpfMap:
         while not is_last:
             request = _BATCH.pack(start, *pointers, _BATCH_SIZE, self.descriptor, 0, 0)
             attributes = ctypes.create_string_buffer(request, len(request))
-            try:
-                _call(_Command.LOOKUP_BATCH, attributes)
-            except BpfError as error:
-                if error.errno != errno.ENOENT:
-                    raise
-                is_last = True
+            is_last = not _call_on_element(_Command.LOOKUP_BATCH, attributes)
             start, all_keys, all_values = pointers[0], keys.raw, values.raw
             for row in range(_BATCH.unpack(attributes.raw)[4]):
                 yield all_keys[row * key_size : (row + 1) * key_size], all_values[row * size : (row + 1) * size]
@@ -172,13 +174,8 @@ class BpfMap:
 
     def _read_value(self, command: _Command) -> bytes | None:
         key = 0 if self.info.key_size == 0 else ctypes.addressof(self._key)
-        try:
-            _call(command, _ELEMENT.pack(self.descriptor, key, ctypes.addressof(self._value), 0))
-        except BpfError as error:
-            if error.errno == errno.ENOENT:
-                return None
-            raise
-        return self._value.raw
+        attributes = _ELEMENT.pack(self.descriptor, key, ctypes.addressof(self._value), 0)
+        return self._value.raw if _call_on_element(command, attributes) else None
 
     def set(self, key: bytes, value: bytes) -> None:
         """Write a value, replacing an existing one."""
@@ -190,11 +187,7 @@ class BpfMap:
     def delete(self, key: bytes) -> None:
         """Delete a key, if it exists."""
         self._key.raw = key
-        try:
-            _call(_Command.DELETE, _ELEMENT.pack(self.descriptor, ctypes.addressof(self._key), 0, 0))
-        except BpfError as error:
-            if error.errno != errno.ENOENT:
-                raise
+        _call_on_element(_Command.DELETE, _ELEMENT.pack(self.descriptor, ctypes.addressof(self._key), 0, 0))
 
     def list_keys(self) -> list[bytes]:
         """Return all keys; those that change meanwhile may be missing."""
@@ -206,12 +199,9 @@ class BpfMap:
         next_key = ctypes.create_string_buffer(self.info.key_size)
         current = 0
         while len(keys) < limit:
-            try:
-                _call(_Command.NEXT_KEY, _ELEMENT.pack(self.descriptor, current, ctypes.addressof(next_key), 0))
-            except BpfError as error:
-                if error.errno == errno.ENOENT:
-                    break
-                raise
+            attributes = _ELEMENT.pack(self.descriptor, current, ctypes.addressof(next_key), 0)
+            if not _call_on_element(_Command.NEXT_KEY, attributes):
+                break
             keys.append(next_key.raw)
             self._key.raw = next_key.raw
             current = ctypes.addressof(self._key)

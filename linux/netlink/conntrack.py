@@ -4,6 +4,7 @@ Source: linux/netfilter/nfnetlink_conntrack.h.
 """
 
 import contextlib
+import errno
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -64,11 +65,7 @@ class Conntrack(Session):
 
     def delete_entry(self, entry: ConntrackEntry) -> bool:
         """Delete an entry; return whether it still existed."""
-        try:
-            self.execute(_CT_DELETE, entry.selector)
-        except FileNotFoundError:
-            return False
-        return True
+        return self.try_execute(_CT_DELETE, entry.selector, tolerate=errno.ENOENT)
 
     def forget_acknowledgements(self, entry: ConntrackEntry) -> None:
         """Make a TCP entry accept any reset, until it sees an acknowledgement in its window."""
@@ -80,10 +77,8 @@ class Conntrack(Session):
 
     def _set_tcp_flags(self, entry: ConntrackEntry, values: int, mask: int) -> None:
         flags = (codec.attribute(kind, bytes((values, mask))) for kind in _CTA_TCP_FLAGS)
-        with contextlib.suppress(FileNotFoundError):
-            self.execute(
-                _CT_NEW, entry.selector + codec.nested(_CTA_PROTOINFO, codec.nested(_CTA_PROTOINFO_TCP, *flags))
-            )
+        change = codec.nested(_CTA_PROTOINFO, codec.nested(_CTA_PROTOINFO_TCP, *flags))
+        self.try_execute(_CT_NEW, entry.selector + change, tolerate=errno.ENOENT)
 
     def delete_marked(self, mark: int) -> None:
         """Delete all entries with exactly this connection mark. The kernel scans its whole table."""
@@ -115,10 +110,8 @@ def delete_udp_entries(port: int) -> int:
 
 def _parse_tuple(family: int, payload: bytes) -> FiveTuple:
     attributes = codec.parse_attributes(payload)
-    addresses, transport = (
-        codec.parse_attributes(attributes[_CTA_TUPLE_IP]),
-        codec.parse_attributes(attributes[_CTA_TUPLE_PROTO]),
-    )
+    addresses = codec.parse_attributes(attributes[_CTA_TUPLE_IP])
+    transport = codec.parse_attributes(attributes[_CTA_TUPLE_PROTO])
     source, destination = _CTA_IP[family]
     ports = codec.decode_be(transport.get(_CTA_PROTO_SRC_PORT)), codec.decode_be(transport.get(_CTA_PROTO_DST_PORT))
     return FiveTuple(addresses[source], addresses[destination], *ports, transport[_CTA_PROTO_NUM][0])

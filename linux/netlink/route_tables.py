@@ -5,6 +5,7 @@ OSError. Source: rtnetlink(7), ip-route(8).
 """
 
 import contextlib
+import errno
 import socket
 import struct
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
@@ -82,8 +83,7 @@ class RouteTables(RouteRequests):
 
     def delete_main_route(self, route: MainRoute) -> None:
         """Delete a route; a missing one (ESRCH) is not an error."""
-        with contextlib.suppress(ProcessLookupError):
-            self.execute(_RTM_DELROUTE, _encode_main_route(route))
+        self.try_execute(_RTM_DELROUTE, _encode_main_route(route), tolerate=errno.ESRCH)
 
     def add_table_route(self, route: TableRoute) -> None:
         """Add a route of a type that has no next hop."""
@@ -91,8 +91,7 @@ class RouteTables(RouteRequests):
 
     def delete_table_route(self, route: TableRoute) -> None:
         """Delete a route of a type that has no next hop; a missing one (ESRCH) is not an error."""
-        with contextlib.suppress(ProcessLookupError):
-            self.execute(_RTM_DELROUTE, _encode_route(route))
+        self.try_execute(_RTM_DELROUTE, _encode_route(route), tolerate=errno.ESRCH)
 
 
 def _parse_route(reply: bytes) -> TableRoute:

@@ -15,10 +15,11 @@ from typing import NamedTuple, Self
 
 from linux.netlink import codec
 from linux.netlink.codec import NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLMSG_DONE, NLMSG_ERROR, NLMSG_OVERRUN
-from linux.timing import TIMING
 
 # A netlink reply normally arrives within microseconds.
 _NETLINK_TIMEOUT_S = 5.0
+# How long a dump is repeated while concurrent changes keep interrupting it.
+DUMP_RETRY_S = 5.0
 NETLINK_LISTEN_ALL_NSID, NETLINK_CAP_ACK, NETLINK_EXT_ACK, NETLINK_GET_STRICT_CHK = 8, 10, 11, 12
 _SOL_NETLINK, _NETLINK_ADD_MEMBERSHIP = 270, 1
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
@@ -104,6 +105,16 @@ class Session:
         """Send a request that changes something, and wait for its acknowledgement."""
         self.query(kind, payload, flags | NLM_F_ACK)
 
+    def try_execute(self, kind: int, payload: bytes, flags: int = 0, *, tolerate: int) -> bool:
+        """Call `execute`, and return False if it fails with the error number `tolerate`."""
+        try:
+            self.execute(kind, payload, flags)
+        except OSError as error:
+            if error.errno != tolerate:
+                raise
+            return False
+        return True
+
     def execute_batch(self, requests: Sequence[Request]) -> None:
         """Send requests in one datagram. Exactly one of them must have NLM_F_ACK. Raises BatchError, OSError."""
         _, flags, position, reply = next(
@@ -119,7 +130,7 @@ class Session:
 
         The kernel marks a dump as inconsistent if objects change meanwhile; it is then repeated for a while.
         """
-        deadline = time.monotonic() + TIMING.dump_retry_s
+        deadline = time.monotonic() + DUMP_RETRY_S
         while True:
             replies, interrupted = [], False
             for reply_kind, flags, _, reply in self._exchange_messages([(kind, NLM_F_DUMP, payload)]):

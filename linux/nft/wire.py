@@ -12,8 +12,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from linux.netlink import codec
-from linux.netlink.session import NETLINK_CAP_ACK, NETLINK_EXT_ACK, BatchError, Session
-from linux.timing import TIMING
+from linux.netlink.session import DUMP_RETRY_S, NETLINK_CAP_ACK, NETLINK_EXT_ACK, BatchError, Session
 
 NFNL_SUBSYS_NFTABLES = 10
 # Netlink port IDs that the kernel never assigns: it uses process IDs and negative numbers.
@@ -92,7 +91,7 @@ class NftSession:
     def dump(self, kind: int, family: int, body: bytes, description: str) -> list[codec.Attributes]:
         """Return the attributes of all objects of a kind. Raises NftError, with ENOENT if the table does not exist."""
         self._session.reserve_buffers(_MIN_BUFFER_BYTES)
-        deadline = time.monotonic() + TIMING.dump_retry_s
+        deadline = time.monotonic() + DUMP_RETRY_S
         while True:
             try:
                 with as_nft_error(f"unable to read {description}"):
@@ -146,13 +145,13 @@ def as_nft_error(message: str) -> Iterator[None]:
 
 
 def commit(messages: Sequence[NftMessage]) -> None:
-    """Call `Channel.commit` in a session of its own. Blocks for a few seconds at most."""
+    """Call `NftSession.commit` in a session of its own. Blocks for a few seconds at most."""
     if messages:
         with NftSession() as channel:
             channel.commit(messages)
 
 
 def dump(kind: int, family: int, body: bytes, description: str) -> list[codec.Attributes]:
-    """Call `Channel.dump` in a session of its own."""
+    """Call `NftSession.dump` in a session of its own."""
     with NftSession() as channel:
         return channel.dump(kind, family, body, description)

@@ -200,7 +200,7 @@ def _reattach_port(port: Link, bridge: Link, *, hairpin: bool) -> bool:
                 host.set_master(port.index, bridge.index)
                 # The bridge would otherwise adopt the MTU of its smallest port.
                 host.set_mtu(bridge.index, bridge.mtu)
-                host.set_hairpin(port.index, hairpin)
+                host.set_port_flags(port.index, hairpin=hairpin)
             host.set_up(port.index)
     except OSError as error:
         if error.errno == errno.ENODEV:

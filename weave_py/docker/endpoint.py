@@ -61,7 +61,7 @@ class KernelEndpoints:
                     host.set_mtu(guest_link.index, mtu)
                 host.set_alias(port_link.index, DockerPort(network, endpoint, cidr).alias())
                 host.set_master(port_link.index, bridge.index)
-                host.set_hairpin(port_link.index, hairpin)
+                host.set_port_flags(port_link.index, hairpin=hairpin)
                 host.set_up(port_link.index)
             except OSError:
                 _delete_link(host, port)

@@ -85,11 +85,7 @@ class AddressRequests(Session):
             payload += u32(_IFA_FLAGS, _IFA_F_NODAD)
         elif address.network.prefixlen < 31:
             payload += attribute(_IFA_BROADCAST, address.network.broadcast_address.packed)
-        try:
-            self.execute(RTM_NEWADDR, payload, NLM_F_CREATE | NLM_F_EXCL)
-        except FileExistsError:
-            return False
-        return True
+        return self.try_execute(RTM_NEWADDR, payload, NLM_F_CREATE | NLM_F_EXCL, tolerate=errno.EEXIST)
 
     def delete_addresses(self, index: int, cidrs: Collection[str]) -> None:
         """Delete addresses, given as `ip/prefix`; a missing one is not an error.
@@ -98,11 +94,7 @@ class AddressRequests(Session):
         """
         remaining = [entry for entry in self.dump_addresses(index, None) if str(entry.cidr) not in cidrs]
         for cidr in cidrs:
-            try:
-                self.execute(RTM_DELADDR, _encode_address(index, ip_interface(cidr)))
-            except OSError as error:
-                if error.errno != errno.EADDRNOTAVAIL:
-                    raise
+            self.try_execute(RTM_DELADDR, _encode_address(index, ip_interface(cidr)), tolerate=errno.EADDRNOTAVAIL)
         for entry in remaining:
             if entry.scope != RT_SCOPE_LINK:
                 self.add_address(index, entry.cidr, entry.protocol)

@@ -12,7 +12,7 @@ _BR_FORWARD_DELAY, _BR_STP_STATE, _BR_MCAST_SNOOPING = 1, 5, 23
 _BR_NF_CALL = (36, 37)
 _BRPORT_STATE, _BRPORT_FLUSH = 1, 24
 _PORT_FLAGS = {
-    "hairpin": 4,
+    "hairpin": 4,  # the bridge may send a frame back through the port on which it arrived
     "learning": 8,
     "unicast_flood": 9,
     "mcast_flood": 27,
@@ -57,10 +57,6 @@ class BridgeRequests(link.LinkRequests):
     def set_port_flags(self, index: int, **flags: bool) -> None:
         """Set flags of a port, by their names in `_PORT_FLAGS`."""
         self._configure_port(index, *(u8(_PORT_FLAGS[name], on) for name, on in flags.items()))
-
-    def set_hairpin(self, index: int, on: bool) -> None:
-        """Set whether the bridge may send a frame back through the port on which it arrived."""
-        self.set_port_flags(index, hairpin=on)
 
     def flush_fdb(self, port: int) -> None:
         """Delete the FDB entries that the bridge has learned on a port."""

@@ -1,6 +1,7 @@
 """Forwarding databases (FDB) and the ARP and ND caches, as in `bridge fdb`, `ip neighbour` and `ip ntable`."""
 
 import contextlib
+import errno
 import socket
 import struct
 from ipaddress import IPv4Address, IPv6Address
@@ -46,11 +47,7 @@ class NeighbourRequests(Session):
         """
         payload = _NDMSG.pack(socket.AF_BRIDGE, index, _NUD_PERMANENT, _NTF_SELF, 0) + attribute(_NDA_LLADDR, bytes(6))
         payload += attribute(_NDA_DST, remote.packed) + be16(_NDA_PORT, port) + u32(_NDA_VNI, vni)
-        try:
-            self.execute(_RTM_NEWNEIGH, payload, NLM_F_CREATE | NLM_F_EXCL)
-        except FileExistsError:
-            return False
-        return True
+        return self.try_execute(_RTM_NEWNEIGH, payload, NLM_F_CREATE | NLM_F_EXCL, tolerate=errno.EEXIST)
 
     def set_permanent_neighbour(self, index: int, address: IPv4Address | IPv6Address, mac: bytes) -> None:
         """Add or replace an entry of an interface's ARP or ND cache that is never verified."""
@@ -61,11 +58,7 @@ class NeighbourRequests(Session):
     def delete_fdb_entry(self, port: int, mac: bytes) -> bool:
         """Delete a bridge's FDB entry for a MAC address on one port; return whether there was one."""
         payload = _NDMSG.pack(socket.AF_BRIDGE, port, 0, _NTF_MASTER, 0) + attribute(_NDA_LLADDR, mac)
-        try:
-            self.execute(RTM_DELNEIGH, payload)
-        except FileNotFoundError:
-            return False
-        return True
+        return self.try_execute(RTM_DELNEIGH, payload, tolerate=errno.ENOENT)
 
     def find_fdb_port(self, bridge: int, mac: bytes) -> int | None:
         """Look up a MAC address in a bridge's FDB; return the index of the port, or of the bridge for its own."""

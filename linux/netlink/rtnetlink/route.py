@@ -1,6 +1,5 @@
 """Lists, resolves, adds and deletes routes, and lists policy routing rules, as `ip route` and `ip rule` do."""
 
-import contextlib
 import errno
 import socket
 import struct
@@ -150,16 +149,12 @@ class RouteRequests(Session):
         Another route with the same destination and metric prevents that, unless `append` adds this one after it.
         """
         payload = _encode_route(index, route, _RTPROT_STATIC if static else _RTPROT_BOOT)
-        try:
-            self.execute(_RTM_NEWROUTE, payload, NLM_F_CREATE | (NLM_F_APPEND if append else NLM_F_EXCL))
-        except FileExistsError:
-            return False
-        return True
+        flags = NLM_F_CREATE | (NLM_F_APPEND if append else NLM_F_EXCL)
+        return self.try_execute(_RTM_NEWROUTE, payload, flags, tolerate=errno.EEXIST)
 
     def delete_route(self, index: int, route: Route) -> None:
         """Delete a route; a missing one (ESRCH) is not an error."""
-        with contextlib.suppress(ProcessLookupError):
-            self.execute(_RTM_DELROUTE, _encode_route(index, route, _RTPROT_ANY))
+        self.try_execute(_RTM_DELROUTE, _encode_route(index, route, _RTPROT_ANY), tolerate=errno.ESRCH)
 
     def list_policy_rules(self, family: int) -> list[tuple[int, int]]:
         """Return the priority and the table of each policy routing rule."""

@@ -225,7 +225,7 @@ class _VethSetup(NamedTuple):
         if port.master != self.bridge.index:
             # The bridge would otherwise adopt the MTU of its smallest port.
             self.host.set_mtu(self.bridge.index, self.bridge.mtu)
-        self.host.set_hairpin(port.index, self.hairpin)
+        self.host.set_port_flags(port.index, hairpin=self.hairpin)
 
     def _choose_port_name(self, guest: Rtnetlink) -> str:
         """Derive a free name from the identity. An unfinished port with that name is deleted."""

@@ -137,7 +137,7 @@ def disable_hairpin(attached: Iterable[AttachedContainer]) -> None:
         with Rtnetlink() as host:
             for port in map(host.get_link, names):
                 if port is not None and port.master is not None and parse_pod_alias(port.alias) is None:
-                    host.set_hairpin(port.index, False)
+                    host.set_port_flags(port.index, hairpin=False)
 
 
 def identify_target(target: str, proc: str = "/proc") -> str:
