@@ -6,7 +6,6 @@ buffer space. Source: linux/netfilter/nf_tables.h, linux/filter.h.
 
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
 
 from linux.bpf import socket_filter
 from linux.netlink.codec import NETLINK_NETFILTER, NFGENMSG_SIZE, NLMSG_OVERRUN, decode_string, parse_attributes
@@ -22,13 +21,6 @@ _NLMSG_PID_OFFSET = 12
 _TABLE_NAME_OFFSET = 24
 _LOAD_WORD, _AND, _JUMP_IF_EQUAL, _RETURN = 0x20, 0x54, 0x15, 0x06
 _DROP, _ACCEPT = (_RETURN, 0, 0, 0), (_RETURN, 0, 0, 0xFFFFFFFF)
-
-
-@dataclass(frozen=True, slots=True)
-class TableChange:
-    """A table was changed. An empty name means that notifications were lost, so any table may have been."""
-
-    table: str
 
 
 def _swap_port(port: int) -> int:
@@ -69,12 +61,15 @@ class RulesetMonitor(Session):
         socket_filter.attach(self.socket, (*_DROP_UNWATCHED, *program))
         self.subscribe(_NFNLGRP_NFTABLES)
 
-    def read_changes(self) -> Iterator[TableChange]:
-        """Yield one change for each notification since the last call, without blocking."""
+    def read_changes(self) -> Iterator[str]:
+        """Yield the name of the changed table for each notification since the last call, without blocking.
+
+        An empty name means that notifications were lost, so any table may have been changed.
+        """
         for kind, payload, _ in self.read_notifications():
             if kind == NLMSG_OVERRUN:
-                yield TableChange("")
+                yield ""
             elif kind >> 8 == NFNL_SUBSYS_NFTABLES and kind & 0xFF != _NEWGEN:
                 name = parse_attributes(payload, NFGENMSG_SIZE).get(_TABLE_NAME)
                 if name is not None:
-                    yield TableChange(decode_string(name))
+                    yield decode_string(name)

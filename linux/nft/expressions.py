@@ -426,11 +426,6 @@ def udp_payload_bits(offset: int, mask: int, value: int) -> Expression:
     return protocol(TransportProtocol.UDP) + load + _compare_register(bytes((value,)))
 
 
-def icmpv6(kind: int) -> Expression:
-    """ICMPv6 messages of this type."""
-    return icmp(6, kind)
-
-
 def icmp(version: int, kind: int, code: int | None = None) -> Expression:
     """Messages of this type in the ICMP of an IP version, and with this code if one is given."""
     header = bytes((kind,) if code is None else (kind, code))

@@ -90,11 +90,6 @@ def is_dormant(table: str, family: Family = Family.INET, channel: NftSession | N
     return any(decode_string(found[1]) == table and decode_be(found.get(2)) & _TABLE_DORMANT for found in tables)
 
 
-def has_bridge_tables() -> bool:
-    """Return whether a table of the family `bridge` exists."""
-    return bool(dump(GETTABLE, Family.BRIDGE, b"", "the tables"))
-
-
 def has_ct_helpers() -> bool:
     """Return whether any table declares a conntrack helper (`ct helper`)."""
     return bool(dump(GETOBJ, 0, be32(3, CT_HELPER_OBJECT), "the conntrack helpers"))

@@ -11,7 +11,7 @@ ends with an exception. Source: linux/netfilter/nf_tables.h.
 
 import itertools
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from enum import Enum, IntEnum
 
 from linux.netlink.codec import NLM_F_APPEND, NLM_F_CREATE, be32, be64, nested, string
@@ -85,41 +85,35 @@ class Transaction:
     def __init__(self, table: str, family: Family = Family.INET) -> None:
         self._table = table
         self._family = family
-        self._messages: list[NftMessage] = []
+        # The messages to be sent, in order.
+        self.messages: list[NftMessage] = []
         self._set_ids = itertools.count(1)
-
-    @property
-    def messages(self) -> Sequence[NftMessage]:
-        """The messages to be sent, in order."""
-        return self._messages
 
     def __enter__(self) -> "Transaction":
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *details: object) -> None:
         if kind is None:
-            commit(self._messages)
+            commit(self.messages)
 
-    def _add_message(self, kind: int, flags: int, body: bytes, description: str) -> None:
-        self._messages.append(NftMessage(kind, self._family, flags, string(1, self._table) + body, description))
-
-    def _describe_object(self, description: str, *names: str) -> str:
-        return " ".join((description, self._family.name.lower(), self._table, *names))
+    def _add_message(self, kind: int, flags: int, body: bytes, noun: str, *names: str) -> None:
+        description = " ".join((noun, self._family.name.lower(), self._table, *names))
+        self.messages.append(NftMessage(kind, self._family, flags, string(1, self._table) + body, description))
 
     # --- tables ---
 
     def ensure_table(self, comment: str = "") -> None:
         """Create the table unless it exists; only a new table gets the comment."""
-        self._add_message(NEWTABLE, NLM_F_CREATE, encode_comment(6, comment), self._describe_object("table"))
+        self._add_message(NEWTABLE, NLM_F_CREATE, encode_comment(6, comment), "table")
 
     def wake_table(self) -> None:
         """Clear the flag `dormant`. The kernel refuses that in a transaction that also changes base chains."""
-        self._add_message(NEWTABLE, NLM_F_CREATE, be32(2, 0), self._describe_object("table"))
+        self._add_message(NEWTABLE, NLM_F_CREATE, be32(2, 0), "table")
 
     def delete_table(self) -> None:
         """Delete the table if it exists."""
         self.ensure_table()
-        self._add_message(DELTABLE, 0, b"", self._describe_object("table"))
+        self._add_message(DELTABLE, 0, b"", "table")
 
     def replace_table(self, comment: str = "") -> None:
         """Replace the table by an empty one."""
@@ -128,7 +122,7 @@ class Transaction:
 
     def flush_table(self) -> None:
         """Delete all rules of an existing table; chains and sets stay."""
-        self._add_message(DELRULE, 0, b"", self._describe_object("table"))
+        self._add_message(DELRULE, 0, b"", "table")
 
     # --- chains ---
 
@@ -146,16 +140,16 @@ class Transaction:
         body = string(3, name) + encode_comment(12, comment)
         if hook is not None:
             body += nested(4, be32(1, hook), be32(2, priority)) + be32(5, policy) + string(7, kind.value)
-        self._add_message(NEWCHAIN, NLM_F_CREATE, body, self._describe_object("chain", name))
+        self._add_message(NEWCHAIN, NLM_F_CREATE, body, "chain", name)
 
     def flush_chain(self, name: str) -> None:
         """Delete all rules of an existing chain."""
-        self._add_message(DELRULE, 0, string(2, name), self._describe_object("chain", name))
+        self._add_message(DELRULE, 0, string(2, name), "chain", name)
 
     def delete_chain(self, name: str) -> None:
         """Delete an existing chain with its rules; no rule may jump to it."""
         self.flush_chain(name)
-        self._add_message(DELCHAIN, 0, string(3, name), self._describe_object("chain", name))
+        self._add_message(DELCHAIN, 0, string(3, name), "chain", name)
 
     # --- rules ---
 
@@ -167,12 +161,12 @@ class Transaction:
         if after is not None:
             body += be64(6, after)
         flags = NLM_F_CREATE | (0 if first else NLM_F_APPEND)
-        self._add_message(NEWRULE, flags, body, self._describe_object("a rule of chain", chain))
+        self._add_message(NEWRULE, flags, body, "a rule of chain", chain)
 
     def delete_rule(self, chain: str, handle: int) -> None:
         """Delete the rule with a handle from `linux.nft.readback.list_rules`."""
         body = string(2, chain) + be64(3, handle)
-        self._add_message(DELRULE, 0, body, self._describe_object(f"rule {handle} of chain", chain))
+        self._add_message(DELRULE, 0, body, f"rule {handle} of chain", chain)
 
     # --- counters ---
 
@@ -180,13 +174,11 @@ class Transaction:
         """Create a named counter for rules of the table; an existing one keeps its values."""
         initial_values = nested(4, be64(1, byte_count), be64(2, packets))
         body = string(2, name) + be32(3, COUNTER_OBJECT) + initial_values + encode_comment(8, comment)
-        self._add_message(NEWOBJ, NLM_F_CREATE, body, self._describe_object("counter", name))
+        self._add_message(NEWOBJ, NLM_F_CREATE, body, "counter", name)
 
     def delete_counter(self, name: str) -> None:
         """Delete an existing counter that no rule uses."""
-        self._add_message(DELOBJ, 0, string(2, name) + be32(3, COUNTER_OBJECT), self._describe_object("counter", name))
-
-    # --- conntrack timeouts ---
+        self._add_message(DELOBJ, 0, string(2, name) + be32(3, COUNTER_OBJECT), "counter", name)
 
     # --- sets and maps ---
 
@@ -199,10 +191,10 @@ class Transaction:
         """
         self._add_set(name, key, _SET_INTERVAL if interval else 0, comment, timeout)
 
-    def add_dynamic_set(self, name: str, key: KeyType, *, size: int, timeout: float, comment: str = "") -> None:
+    def add_dynamic_set(self, name: str, key: KeyType, *, size: int, timeout: float) -> None:
         """Create a set that rules fill with up to `size` elements, which expire after `timeout` seconds."""
         limits = nested(9, be32(1, size)) + be32(12, _GARBAGE_COLLECTION_MS)
-        self._add_set(name, key, SET_DYNAMIC, comment, timeout, limits)
+        self._add_set(name, key, SET_DYNAMIC, "", timeout, limits)
 
     def add_verdict_map(self, name: str, key: KeyType) -> None:
         """Create a map from keys to verdicts unless it exists."""
@@ -218,7 +210,7 @@ class Transaction:
         items = encode_members(members, key, interval=interval)
         for chunk in chunk_elements(items):
             body = string(2, ANONYMOUS_NAME) + be32(4, set_id) + nested(3, *chunk)
-            self._add_message(NEWELEMENT, NLM_F_CREATE, body, self._describe_object("elements of a rule"))
+            self._add_message(NEWELEMENT, NLM_F_CREATE, body, "elements of a rule")
         return AnonymousSet(set_id)
 
     def _add_set(
@@ -235,12 +227,12 @@ class Transaction:
             body += be64(11, round(1000 * timeout))
         byte_order = _KEYS_IN_HOST_ORDER if key in (Key.INTERFACE, Key.TC_CLASS) else b""
         body += attributes + be32(10, set_id) + encode_comment(13, comment, _SET_COMMENT, byte_order)
-        self._add_message(NEWSET, NLM_F_CREATE, body, self._describe_object("set", name))
+        self._add_message(NEWSET, NLM_F_CREATE, body, "set", name)
         return set_id
 
     def delete_set(self, name: str) -> None:
         """Delete an existing set or map that no rule uses."""
-        self._add_message(DELSET, 0, string(2, name), self._describe_object("set", name))
+        self._add_message(DELSET, 0, string(2, name), "set", name)
 
     def add_members(self, name: str, key: KeyType, members: Iterable[SetMember], *, interval: bool = False) -> None:
         """Add elements to a set or map. An existing element is not an error; an existing interval must be equal."""
@@ -252,20 +244,14 @@ class Transaction:
 
     def add_elements(self, name: str, key: Key, values: Iterable[str], *, interval: bool = False) -> None:
         """Add elements given as text: addresses, networks, ports or interface names. Raises ValueError."""
-        self.add_members(name, key, _parse_members(key, values, interval), interval=interval)
+        members = [parse_interval(key, value) if interval else SetMember(encode_key(key, value)) for value in values]
+        self.add_members(name, key, members, interval=interval)
 
     def flush_set(self, name: str) -> None:
         """Delete all elements of an existing set."""
-        self._add_message(DELELEMENT, 0, string(2, name), self._describe_object("set", name))
+        self._add_message(DELELEMENT, 0, string(2, name), "set", name)
 
     def _add_element_messages(self, kind: int, flags: int, name: str, items: Iterable[bytes]) -> None:
         # A list of elements is one attribute, whose length has 16 bits.
         for chunk in chunk_elements(items):
-            self._add_message(
-                kind, flags, string(2, name) + nested(3, *chunk), self._describe_object("elements of set", name)
-            )
-
-
-def _parse_members(key: Key, values: Iterable[str], interval: bool) -> Sequence[SetMember]:
-    """Convert text to elements. Raises ValueError if it does not fit the key's type."""
-    return [parse_interval(key, value) if interval else SetMember(encode_key(key, value)) for value in values]
+            self._add_message(kind, flags, string(2, name) + nested(3, *chunk), "elements of set", name)

@@ -20,6 +20,7 @@ from linux import sysctl
 from linux.errors import as_host_error
 from linux.netlink.rtnetlink import Link, Rtnetlink
 from linux.nft import readback
+from linux.nft.ruleset import Family
 from linux.nft.wire import NftError
 from weave_py.flow_cache import conntrack_rules
 
@@ -67,7 +68,7 @@ class ConntrackSettings:
             self._save_values(host, bridge, {})
             self.has_br_netfilter = _has_br_netfilter(host, bridge)
             # Rules of the family `bridge` can enable conntrack without br_netfilter.
-            self.is_tracked = self.has_br_netfilter or readback.has_bridge_tables()
+            self.is_tracked = self.has_br_netfilter or bool(readback.list_tables(Family.BRIDGE))
             obstacle = self._require_liberal(host, bridge) if self.is_tracked else None
             if self.has_br_netfilter:
                 conntrack_rules.ensure_rules(self._bridge, follows_tcp=obstacle is None)

@@ -396,7 +396,7 @@ class Controller:
     # --- changes by other programs ---
 
     def _on_table_event(self) -> None:
-        if any(change.table in ("", self.table.name) for change in list(self.table.events.read_changes())):
+        if any(name in ("", self.table.name) for name in list(self.table.events.read_changes())):
             self._audit_due.set()
 
     async def _run_audits(self) -> None:

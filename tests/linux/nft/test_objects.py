@@ -10,7 +10,7 @@ import pytest
 
 from linux.nft import audit
 from linux.nft.elements import Key, KeyType, SetMember, encode_key
-from linux.nft.events import RulesetMonitor, TableChange, watch_tables
+from linux.nft.events import RulesetMonitor, watch_tables
 from linux.nft.expressions import (
     ConntrackState,
     PacketField,
@@ -179,7 +179,7 @@ def test_audit_names_a_foreign_change(host: str, command: str, expected: list[st
 
 
 def test_monitor_reports_foreign_changes_and_ignores_our_own(host: str) -> None:
-    def read_changes(events: RulesetMonitor) -> set[TableChange]:
+    def read_changes(events: RulesetMonitor) -> set[str]:
         return set(events.read_changes()) if select.select([events], [], [], 5)[0] else set()
 
     def work() -> None:
@@ -190,9 +190,9 @@ def test_monitor_reports_foreign_changes_and_ignores_our_own(host: str) -> None:
         channel.commit(made.messages)
         assert list(events.read_changes()) == []
         run("ip", "netns", "exec", host, "nft", "add table ip other")
-        assert read_changes(events) == {TableChange("other")}
+        assert read_changes(events) == {"other"}
         run("ip", "netns", "exec", host, "nft", "flush ruleset")
-        assert TableChange(TABLE) in read_changes(events)
+        assert TABLE in read_changes(events)
         events.close()
         channel.close()
 

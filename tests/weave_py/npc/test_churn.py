@@ -177,7 +177,7 @@ def test_deleted_table_is_detected_and_restored(place: Site) -> None:
     try:
         with load(place) as seen:
             run("ip", "netns", "exec", place.hosts["n1"], "nft", "delete table inet weave_npc")
-            assert {change.table for change in nodes[0].table.events.read_changes()} == {"weave_npc"}
+            assert set(nodes[0].table.events.read_changes()) == {"weave_npc"}
             wait_until("somebody passes", lambda: seen.leaked > 0, 10)
             nodes[0].rewrite()
             nodes[0].check()

@@ -14,7 +14,7 @@ from ipaddress import IPv4Interface, IPv4Network
 
 from linux.netlink.traffic_control import EGRESS, Filter, TrafficControl
 from linux.nft import readback
-from linux.nft.expressions import accept, drop, icmpv6, in_interface, ip_destination, ip_source
+from linux.nft.expressions import accept, drop, icmp, in_interface, ip_destination, ip_source
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import NftMessage, commit
 from linux.sysctl import accepts_advertisements
@@ -81,7 +81,7 @@ def _build_rules(chain: str, interface: str, subnets: tuple[IPv4Network, ...], d
     change.add_chain(chain, Hook.INPUT)
     change.flush_chain(chain)
     if drop_ra:
-        change.add_rule(chain, in_interface(interface), icmpv6(_ROUTER_ADVERTISEMENT), drop())
+        change.add_rule(chain, in_interface(interface), icmp(6, _ROUTER_ADVERTISEMENT), drop())
     for subnet in subnets:
         change.add_rule(
             chain, in_interface(interface), ip_source(str(subnet)), ip_destination(MULTICAST_RANGE), accept()

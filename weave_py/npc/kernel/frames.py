@@ -339,7 +339,7 @@ def _exempt_mld() -> Iterator[nf.Expression]:
     to_group = _match_network(ip_network(MULTICAST[1]), _DESTINATION, 1)
     on_link = to_group + nf.network_bytes(_HOP_LIMIT, bytes((MLD_HOP_LIMIT,)))
     for kind in (kind for first, last in MLD_TYPES for kind in range(first, last + 1)):
-        yield on_link + nf.icmpv6(kind) + nf.return_to_caller()
+        yield on_link + nf.icmp(6, kind) + nf.return_to_caller()
 
 
 def _exempt_discovery(tags: int) -> Iterator[nf.Expression]:
