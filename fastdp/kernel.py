@@ -14,7 +14,7 @@ from pathlib import Path
 from fastdp.anti_spoofing import program_name
 from fastdp.errors import KernelError as KernelError
 from fastdp.errors import translate_errors
-from fastdp.maps import KEY, OFFLOAD_LAYOUT, LinkCounters, ProgramConfig, slice_traffic, unpack_counts, unpack_learned
+from fastdp.maps import KEY, LEARNED, OFFLOAD_LAYOUT, LinkCounters, ProgramConfig, slice_traffic, unpack_counts
 from fastdp.offload import OFFLOAD_MAPS, Offload
 from fastdp.offload_filters import FILTER_NAME, ensure_program
 from linux.bpf import tc
@@ -284,7 +284,7 @@ class AttachedPrograms:
     def pop_learned_macs(self) -> Iterator[tuple[bytes, int]]:
         """Yield the MAC addresses that the programs learned since the last call, with their peers' short ids."""
         while (event := self.maps["events"].pop()) is not None:
-            yield unpack_learned(event)
+            yield LEARNED.unpack(event)
 
     def close(self) -> None:
         """Close our descriptors; the programs keep running."""

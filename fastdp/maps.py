@@ -28,7 +28,8 @@ _HOST_V4 = struct.Struct("=I12x")
 _IPV6, _NO_CHECKSUM, _NO_FRAGMENTS = 1, 2, 4
 _TREE = struct.Struct("=HH")
 _ADDRESS = struct.Struct("=QH2xI")
-_LEARNED = struct.Struct("=6sH")
+# A learned MAC address and the short id of its peer, which is NO_SHORT_ID for ourselves.
+LEARNED = struct.Struct("=6sH")
 # `struct router`: when the daemon last ran, in nanoseconds; a hash of its passwords; its name.
 ROUTER = struct.Struct("=Q8s6s2x")
 _DEADLINE = struct.Struct("=Q")
@@ -194,11 +195,6 @@ def pack_address(last_seen: float, short_id: int) -> bytes:
 def unpack_address(value: bytes) -> tuple[float, int]:
     last_seen, short_id, _ = _ADDRESS.unpack(value)
     return last_seen / 1e9, short_id
-
-
-def unpack_learned(value: bytes) -> tuple[bytes, int]:
-    """Return a learned MAC address and the short id of its peer, which is NO_SHORT_ID for ourselves."""
-    return _LEARNED.unpack(value)
 
 
 def pack_host(text: str) -> bytes:

@@ -11,11 +11,6 @@ from typing import NamedTuple
 from fastdp.maps import MAX_LINKS, pack_host
 from mesh.base.names import PeerName
 
-# A probe of direct routing has these bytes at this offset of its frame: the magic, the state, four bytes that the
-# kernel does not read, and the link's token. Both states have the same Internet checksum.
-PROBE_OFFSET, PROBE_MAGIC = 78, b"weavedrp"
-PROBE_REQUEST, PROBE_REPLY = b"\0\1\0\0", b"\0\0\0\1"
-
 # Names of the counters, in the order of `enum offload_count`.
 OFFLOAD_COUNTS = (
     "hits", "misses", "learned", "renewals", "direct-out", "direct-in", "encapsulated", "decapsulated",

@@ -114,10 +114,7 @@ def _mapping_writer(fields: list[tuple[StructField, Write]]) -> Write:
 
 
 def _struct_writer(fields: list[tuple[StructField, Write]]) -> Write:
-    steps = [
-        (number, field.attribute, _is_sent_if_empty(field), item)
-        for number, (field, item) in enumerate(fields)
-    ]
+    steps = [(number, field.attribute, _is_sent_if_empty(field), item) for number, (field, item) in enumerate(fields)]
 
     def write(value: Any) -> bytes:
         parts = []

@@ -30,10 +30,6 @@ from fastdp.maps import (
 )
 from fastdp.offload_filters import detach_offload, has_offload, list_underlays
 from fastdp.offload_maps import (
-    PROBE_MAGIC,
-    PROBE_OFFSET,
-    PROBE_REPLY,
-    PROBE_REQUEST,
     Acceptance,
     Exit,
     KernelBinding,
@@ -74,6 +70,11 @@ from weave_py.bridge.repair import BridgeSpec
 from weave_py.bridge.vxlan.external import remove_vxlans
 from weave_py.flow_cache.cached_ports import remove_flow_cache
 from weave_py.links.datapaths.restorers import restore_control_tap, restore_sleeve_tap
+
+# A probe of direct routing has these bytes at this offset of its frame: the magic, the state, four bytes that the
+# kernel does not read, and the link's token. Both states have the same Internet checksum.
+PROBE_OFFSET, PROBE_MAGIC = 78, b"weavedrp"
+PROBE_REQUEST, PROBE_REPLY = b"\0\1\0\0", b"\0\0\0\1"
 
 UDP, TCP = socket.SOCK_DGRAM, socket.SOCK_STREAM
 IP_MTU_DISCOVER, PMTU_DONT, PMTU_DO = 10, 0, 2
