@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache, partial
 from ipaddress import ip_interface
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple
 
 from mesh.base.names import PeerName, format_peer_name, parse_peer_name
 from mesh.failover.status import LOSSY
@@ -49,6 +49,7 @@ from weave_py.runtime.finding import is_absence_a_fault
 if TYPE_CHECKING:
     from dns.service import NameService
     from weave_py.ipam.service import Ipam
+    from weave_py.links.datapaths.assembly import DataPaths
     from weave_py.runtime.report_types import FindingReport
 
 # Packet loss is averaged over at least this time.
@@ -72,22 +73,11 @@ _parse_owner = lru_cache(maxsize=4096)(parse_peer_name)
 _SPI = re.compile(r"association [0-9a-f]{8}\b")
 
 
-class DataPathStatistics(Protocol):
-    """The part of `weave_py.links.datapaths.assembly.DataPaths` that the monitor reads."""
-
-    @property
-    def revision(self) -> object: ...
-
-    def read_traffic(self) -> Mapping[PeerName, LinkTraffic]: ...
-
-    def find_cipher(self, peer: PeerName) -> str: ...
-
-
 class MonitorSources(NamedTuple):
     """The parts of the running router that the monitor reads."""
 
     service: MeshService
-    datapaths: DataPathStatistics
+    datapaths: "DataPaths"
     ipam: "Ipam | None"
     names: "NameService | None"
     families: Callable[[], Families]
@@ -262,14 +252,8 @@ class StateCollector:
         host, pods = group_leases(ipam.owned())
         names = self._pod_names.find_names(pods, now)
         problems = " · ".join([*(report["Disputes"] or ()), *(row["Reason"] for row in report["Waiting"] or ())])
-        fields: dict[str, FieldValue] = {
-            "space": (
-                report["Range"],
-                owned,
-                report["ActiveIPs"],
-                truncate_text(replace_container_ids(problems, names)),
-            )
-        }
+        problems = truncate_text(replace_container_ids(problems, names))
+        fields: dict[str, FieldValue] = {"space": (report["Range"], owned, report["ActiveIPs"], problems)}
         if host:
             fields["exposed"] = self._list_addresses(host)
         for container, cidrs in list(pods.items())[:_MAX_PODS]:

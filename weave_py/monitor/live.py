@@ -90,10 +90,15 @@ class UpdateFeed:
     def _encode_node(self, node: MeshNode, peers_by_host: Mapping[str, PeerName]) -> dict[str, Any]:
         states = [_NO_LINK] * len(self._numbers)
         columns: list[list[str]] = [[encode_number(0)] * len(states) for _ in SCALES]
-        for peer, state, statistics in mesh.list_node_links(node):
-            self._set_link(states, columns, peer, state, statistics)
-        for peer, state in mesh.list_missing_links(node, peers_by_host).items():
-            self._set_link(states, columns, peer, state, LinkStatistics())
+        missing = [(*link, LinkStatistics()) for link in mesh.list_missing_links(node, peers_by_host).items()]
+        for peer, state, statistics in (*mesh.list_node_links(node), *missing):
+            index = self._numbers.get(peer)
+            if index is None or peer in self._absent:
+                continue
+            states[index] = encode_number(self._link_states.setdefault(state, len(self._link_states)))
+            if any(statistics):
+                for column, step in zip(columns, _encode_statistics(statistics), strict=True):
+                    column[index] = step
         row: dict[str, Any] = {
             "i": self._numbers[node.name],
             "name": format_peer_name(node.name),
@@ -115,19 +120,3 @@ class UpdateFeed:
             if text.strip(encode_number(0)):
                 row[name] = text
         return row
-
-    def _set_link(
-        self,
-        states: list[str],
-        columns: list[list[str]],
-        peer: PeerName,
-        state: ReportedLink,
-        statistics: LinkStatistics,
-    ) -> None:
-        index = self._numbers.get(peer)
-        if index is None or peer in self._absent:
-            return
-        states[index] = encode_number(self._link_states.setdefault(state, len(self._link_states)))
-        if any(statistics):
-            for column, step in zip(columns, _encode_statistics(statistics), strict=True):
-                column[index] = step

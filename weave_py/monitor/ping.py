@@ -6,9 +6,8 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, Protocol, TypeVar
+from typing import TypeVar
 
-from linux.netlink.links import list_links
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.interfaces import Forwarder
 from mesh.overlay.peer_paths import PathKind, PeerPath
@@ -24,6 +23,7 @@ from weave_py.monitor.paths import (
     resolve_node,
     trace_route,
 )
+from weave_py.monitor.service import MeshMonitor
 from weave_py.monitor.timing import TIMING
 from weave_py.runtime.status_text import explain_direct_routing
 
@@ -37,29 +37,6 @@ _KINDS = {
 T = TypeVar("T")
 
 
-class PingContext(Protocol):
-    """What a ping needs from the mesh monitor, where these members are documented."""
-
-    ourself: PeerName
-    bridge: str
-
-    def tick(self) -> None: ...
-
-    def list_nodes(self) -> dict[PeerName, MeshNode]: ...
-
-    def resolve_dns_name(self, hostname: str) -> tuple[PeerName, str] | None: ...
-
-    def list_forwarders(self, neighbour: PeerName) -> dict[str, Forwarder] | None: ...
-
-    def find_active_path(self, neighbour: PeerName) -> str: ...
-
-    def find_path(self, peer: PeerName) -> PeerPath | None: ...
-
-    async def query(
-        self, name: PeerName, kind: str, arguments: Mapping[str, Any], timeout: float = ...
-    ) -> tuple[Any, float]: ...
-
-
 @cache
 def _get_executor(*, for_root: bool) -> ThreadPoolExecutor:
     """Probes block for seconds, so they avoid the default executor, whose threads IPAM needs for its commits."""
@@ -70,40 +47,7 @@ async def _run_probe(call: Callable[[], T], for_root: bool) -> T:
     return await asyncio.get_running_loop().run_in_executor(_get_executor(for_root=for_root), call)
 
 
-class PingReflector:
-    """Reflects the probes of one peer at a time, on request."""
-
-    def __init__(self, bridge: str) -> None:
-        self._bridge = bridge
-        self._running: dict[str, asyncio.Task[dict[int, int]]] = {}
-
-    async def answer_query(self, arguments: Mapping[str, Any]) -> Any:
-        """Answer a peer's query. With `begin`, start to reflect; without it, return how many probes arrived."""
-        nonce = str(arguments["nonce"])
-        if not arguments.get("begin"):
-            task = self._running.pop(nonce, None)
-            return None if task is None else sorted((await task).items())
-        self._running = {key: task for key, task in self._running.items() if not task.done()}
-        if self._running:
-            return "another ping is under way there"
-        loop, listening = asyncio.get_running_loop(), asyncio.Event()
-
-        def ready() -> None:
-            loop.call_soon_threadsafe(listening.set)
-
-        reflector = self._bridge, bytes.fromhex(nonce), _read_bridge_mtu(self._bridge), ready
-        task = loop.create_task(asyncio.to_thread(probe.reflect_probes, *reflector))
-        self._running[nonce] = task
-        started = loop.create_task(listening.wait())
-        await asyncio.wait((task, started), return_when=asyncio.FIRST_COMPLETED)
-        started.cancel()
-        if task.done() and task.exception() is not None:
-            del self._running[nonce]
-            return f"it cannot listen on its bridge: {task.exception()}"
-        return ""
-
-
-async def ping_target(monitor: PingContext, target_name: str, *, for_root: bool) -> tuple[bool, str]:
+async def ping_target(monitor: MeshMonitor, target_name: str, *, for_root: bool) -> tuple[bool, str]:
     """Test the route to a node or pod. Returns whether everything works, and the text. Raises UnknownTargetError."""
     resolved = _resolve_target(monitor, target_name)
     if resolved is None:
@@ -138,7 +82,7 @@ async def ping_target(monitor: PingContext, target_name: str, *, for_root: bool)
     return works, "".join(f"{escape_unprintable(line)}\n" for line in lines)
 
 
-def _resolve_target(monitor: PingContext, target_name: str) -> tuple[PeerName, str] | None:
+def _resolve_target(monitor: MeshMonitor, target_name: str) -> tuple[PeerName, str] | None:
     """Find a node, or a pod's node and address. Raises AmbiguousTargetError."""
     nodes = monitor.list_nodes()
     try:
@@ -159,7 +103,7 @@ def _describe_target(target_name: str, node: MeshNode, address: str) -> str:
 
 
 async def _ping_node(
-    monitor: PingContext, nodes: Mapping[PeerName, MeshNode], target: PeerName, lines: list[str], for_root: bool
+    monitor: MeshMonitor, nodes: Mapping[PeerName, MeshNode], target: PeerName, lines: list[str], for_root: bool
 ) -> bool:
     label, bridge = nodes[target].label, monitor.bridge
     way = monitor.find_path(target)
@@ -184,7 +128,7 @@ async def _ping_node(
     if forwarders is None:
         lines.append(f"BROKEN: the connection to {nodes[route[1]].label} has just ended")
         return False
-    trials = _plan_trials(forwarders, monitor.ourself, target, _read_bridge_mtu(bridge))
+    trials = _plan_trials(forwarders, monitor.ourself, target, probe.read_bridge_mtu(bridge))
     ends = peer_name_to_bytes(monitor.ourself), peer_name_to_bytes(target)
     await _run_probe(partial(probe.send_probes, bridge, nonce, *ends, trials), for_root)
     try:
@@ -222,11 +166,6 @@ def _describe_kind(path: PeerPath, nodes: Mapping[PeerName, MeshNode]) -> str:
     return f"{text}: {reason}" if reason else text
 
 
-def _read_bridge_mtu(bridge: str) -> int:
-    """The MTU of containers, capped at what a socket sends in one piece."""
-    return min(9000, next((link.mtu for link in list_links() if link.name == bridge), 1500))
-
-
 def _plan_trials(
     forwarders: Mapping[str, Forwarder], source: PeerName, target: PeerName, max_mtu: int
 ) -> list[probe.Trial]:
@@ -245,9 +184,9 @@ def _plan_trials(
     return trials
 
 
-async def _ping_pod(monitor: PingContext, address: IPv4Address | IPv6Address, lines: list[str], for_root: bool) -> bool:
+async def _ping_pod(monitor: MeshMonitor, address: IPv4Address | IPv6Address, lines: list[str], for_root: bool) -> bool:
     bridge = monitor.bridge
-    mtu = _read_bridge_mtu(bridge)
+    mtu = probe.read_bridge_mtu(bridge)
     arguments = bridge, peer_name_to_bytes(monitor.ourself), address, mtu
     small, large = await _run_probe(partial(probe.probe_address, *arguments), for_root)
     protocol = "ARP" if address.version == 4 else "neighbour discovery"

@@ -1,19 +1,22 @@
-"""The probes of `weave ping`, which cross the overlay to a node or pod. They block, so call them in a thread.
+"""The probes of `weave ping`, which cross the overlay to a node or pod. Sending blocks, so do it in a thread.
 
 Probes to a node have the local experimental EtherType 0x88B5 (IEEE 802) and go from bridge to bridge. The target counts
 them and reflects them over the data path in use. Pods get ARP probes (RFC 5227) or neighbour solicitations for
 duplicate address detection (RFC 4862). Those need no address on this host, and network policy does not block them.
 """
 
+import asyncio
 import contextlib
 import select
 import socket
 import struct
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address, IPv6Address
+from typing import Any
 
+from linux.netlink.links import list_links
 from weave_py.bridge import inet6
 from weave_py.bridge.packet_socket import open_packet_socket
 from weave_py.monitor.timing import TIMING
@@ -60,6 +63,44 @@ def reflect_probes(bridge: str, nonce: bytes, mtu: int, ready: Callable[[], None
                 with contextlib.suppress(OSError):
                     sock.send(_ETHERNET.pack(source, target, ETHERTYPE) + body + padding)
     return arrived
+
+
+def read_bridge_mtu(bridge: str) -> int:
+    """The MTU of containers, capped at what a socket sends in one piece."""
+    return min(9000, next((link.mtu for link in list_links() if link.name == bridge), 1500))
+
+
+class PingReflector:
+    """Reflects the probes of one peer at a time, on request."""
+
+    def __init__(self, bridge: str) -> None:
+        self._bridge = bridge
+        self._running: dict[str, asyncio.Task[dict[int, int]]] = {}
+
+    async def answer_query(self, arguments: Mapping[str, Any]) -> Any:
+        """Answer a peer's query. With `begin`, start to reflect; without it, return how many probes arrived."""
+        nonce = str(arguments["nonce"])
+        if not arguments.get("begin"):
+            task = self._running.pop(nonce, None)
+            return None if task is None else sorted((await task).items())
+        self._running = {key: task for key, task in self._running.items() if not task.done()}
+        if self._running:
+            return "another ping is under way there"
+        loop, listening = asyncio.get_running_loop(), asyncio.Event()
+
+        def ready() -> None:
+            loop.call_soon_threadsafe(listening.set)
+
+        reflector = self._bridge, bytes.fromhex(nonce), read_bridge_mtu(self._bridge), ready
+        task = loop.create_task(asyncio.to_thread(reflect_probes, *reflector))
+        self._running[nonce] = task
+        started = loop.create_task(listening.wait())
+        await asyncio.wait((task, started), return_when=asyncio.FIRST_COMPLETED)
+        started.cancel()
+        if task.done() and task.exception() is not None:
+            del self._running[nonce]
+            return f"it cannot listen on its bridge: {task.exception()}"
+        return ""
 
 
 @dataclass(slots=True)

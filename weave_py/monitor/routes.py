@@ -105,7 +105,10 @@ async def _stream_mesh(monitor: "MeshMonitor", request: Request) -> Response:
         raise HttpError(503, f"{_MAX_STREAMS} pages follow the mesh already: close one, or ask another node", "pages")
     streams[source] += 1
     finished = partial(monitor.readers.remove_stream, source)
-    return _stream_response(request, "text/event-stream", _generate_events(monitor, request.client), finished)
+    events, headers = _generate_events(monitor, request.client), _HEADERS
+    if request.accepts_gzip():
+        events, headers = _compress_stream(events), _HEADERS | _GZIP
+    return Response(kind="text/event-stream", headers=headers, stream=events, finished=finished)
 
 
 async def _list_events(monitor: "MeshMonitor", request: Request) -> Response:
@@ -256,20 +259,12 @@ def _read_file(name: str, zipped: bool) -> bytes:
     return zlib.compress(content, wbits=_GZIP_WINDOW) if zipped else content
 
 
-def _stream_response(
-    request: Request, kind: str, chunks: AsyncGenerator[bytes, None], finished: Callable[[], None]
-) -> Response:
-    """A streamed response, compressed chunk by chunk if the client accepts gzip."""
-    if not request.accepts_gzip():
-        return Response(kind=kind, headers=_HEADERS, stream=chunks, finished=finished)
-
-    async def zipped() -> AsyncGenerator[bytes, None]:
-        compressor = zlib.compressobj(wbits=_GZIP_WINDOW)
-        async with contextlib.aclosing(chunks):
-            async for chunk in chunks:
-                yield compressor.compress(chunk) + compressor.flush(zlib.Z_SYNC_FLUSH)
-
-    return Response(kind=kind, headers={**_HEADERS, **_GZIP}, stream=zipped(), finished=finished)
+async def _compress_stream(chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+    """Compress with gzip chunk by chunk, so that each reaches the client at once."""
+    compressor = zlib.compressobj(wbits=_GZIP_WINDOW)
+    async with contextlib.aclosing(chunks):
+        async for chunk in chunks:
+            yield compressor.compress(chunk) + compressor.flush(zlib.Z_SYNC_FLUSH)
 
 
 async def _generate_events(monitor: "MeshMonitor", client: Client) -> AsyncGenerator[bytes, None]:

@@ -41,7 +41,7 @@ from weave_py.monitor.wire import AnyUpdate, Fields
 from weave_py.store.events import StoredEvent
 
 if TYPE_CHECKING:
-    from weave_py.monitor.ping import PingReflector
+    from weave_py.monitor.probe import PingReflector
     from weave_py.monitor.search import DnsRecord, OwnedRange
     from weave_py.runtime.report_types import SilentPeer
 
@@ -402,7 +402,7 @@ class MeshMonitor:
 
     async def _answer_probe(self, arguments: Mapping[str, Any]) -> Any:
         if self._reflector is None:
-            from weave_py.monitor.ping import PingReflector
+            from weave_py.monitor.probe import PingReflector
 
             self._reflector = PingReflector(self.bridge)
         return await self._reflector.answer_query(arguments)

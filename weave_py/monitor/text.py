@@ -7,6 +7,7 @@ from mesh.base.names import PeerName, format_peer_name
 from weave_py.log import escape_unprintable
 from weave_py.monitor.mesh import Health, LinkStatistics, MergedLink, MeshNode, list_links, list_reported_pods
 from weave_py.monitor.store import select_fields
+from weave_py.runtime.finding import pluralize
 from weave_py.runtime.status_text import format_table
 
 _SHOWN_LINKS = 30
@@ -95,17 +96,12 @@ def summarize_mesh(nodes: Mapping[PeerName, MeshNode], links: Sequence[MergedLin
     poor = sum(link.state.health is Health.POOR for link in links)
     gone = sum(node.gone for node in nodes.values())
     unhealthy = sum(node.health > Health.WELL and not node.gone for node in nodes.values())
-    totals = [format_count(len(nodes) - gone, "node"), format_count(len(links), "link")]
-    faults = [f"{format_count(gone, 'node')} gone"] if gone else []
+    totals = [pluralize(len(nodes) - gone, "node"), pluralize(len(links), "link")]
+    faults = [f"{pluralize(gone, 'node')} gone"] if gone else []
     faults += [f"{broken} broken"] if broken else []
     faults += [f"{poor} not on the best path"] if poor else []
-    faults += [f"{format_count(unhealthy, 'node')} with findings"] if unhealthy else []
+    faults += [f"{pluralize(unhealthy, 'node')} with findings"] if unhealthy else []
     return f"{', '.join(totals)}: {', '.join(faults) or 'all well'}"
-
-
-def format_count(number: int, what: str) -> str:
-    """`1 node`, `2 nodes`."""
-    return f"{number} {what}{'' if number == 1 else 's'}"
 
 
 def format_overview(nodes: Mapping[PeerName, MeshNode], now: float) -> str:
@@ -129,7 +125,7 @@ def format_overview(nodes: Mapping[PeerName, MeshNode], now: float) -> str:
         rows = [("LINK", "STATE", "PATH", "MTU", "ROUND TRIP", "LOSS", "BYTES/S", "WHY NOT BETTER")]
         text += ["", *format_table([*rows, *map(_format_link, links[:_SHOWN_LINKS])])]
     if len(links) > _SHOWN_LINKS:
-        text.append(f"and {format_count(len(links) - _SHOWN_LINKS, 'more link')}: --json has all")
+        text.append(f"and {pluralize(len(links) - _SHOWN_LINKS, 'more link')}: --json has all")
     return "".join(f"{escape_unprintable(line)}\n" for line in text)
 
 

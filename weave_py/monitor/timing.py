@@ -18,7 +18,6 @@ class Timing(NamedTuple):
     # limit. A query to many nodes earns a longer pause, since its replies take time to decode.
     query_interval: float = 0.25
     query_interval_per_node: float = 0.01
-    # The longest pause between two searches for the name of a container that has none, as all outside Kubernetes.
     # Events are collected for so long, and then stored in one transaction.
     journal_flush: float = 5.0
     # `weave ping`: between two probes, for the last replies, and for how long the target reflects probes.
