@@ -7,7 +7,7 @@ a member. Source: docs/protocol/clusters.md, "Admission".
 
 from collections.abc import Iterable, Sequence
 
-from weave_py.clusters.aliases import AddressPlan, choose_aliases, find_free_alias, find_overlap
+from weave_py.clusters.aliases import choose_aliases, find_free_alias, find_overlap
 from weave_py.clusters.keys import derive_peer_name
 from weave_py.clusters.records import Record
 from weave_py.clusters.state import GatewayProblem
@@ -48,8 +48,7 @@ def find_refusal(record: Record, members: Sequence[Record]) -> GatewayProblem | 
     """Why a cluster that is no member cannot claim its name and aliases; None if it can."""
     if (conflict := find_conflict(record, members)) is not None:
         return conflict
-    plans: list[AddressPlan] = [member.plan for member in members]
-    if choose_aliases(record.plan, plans, record.key) is None:
+    if choose_aliases(record.plan, [member.plan for member in members], record.key) is None:
         reason = f"no free alias is as large as the pod range of {record.name}"
         return GatewayProblem("no-alias", reason, "join again with --alias, and a network that no member uses")
     return None

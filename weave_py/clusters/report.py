@@ -1,28 +1,21 @@
 """A node's metrics of joined clusters."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from weave_py.runtime.component import Report
 from weave_py.runtime.metrics import MetricFamily, gauge
 
-if TYPE_CHECKING:
-    from weave_py.runtime.report_types import ClusterSetReport
-
 
 def list_families(report: Report) -> Iterator[MetricFamily]:
-    if cluster_set := report.get("ClusterSet"):
-        yield from _describe_cluster_set(cluster_set)
-
-
-def _describe_cluster_set(report: "ClusterSetReport") -> Iterator[MetricFamily]:
     """Only members have aliases. A cluster that was refused may have a member's name."""
-    is_active = not report["Stale"]
+    if not (cluster_set := report.get("ClusterSet")):
+        return
+    is_active = not cluster_set["Stale"]
     yield gauge("weave_cluster_gateway_up", "1 while a gateway to other clusters is active.", int(is_active))
-    others = {cluster["Name"]: cluster for cluster in report["Others"] if cluster["Aliases"]}
+    others = {cluster["Name"]: cluster for cluster in cluster_set["Others"] if cluster["Aliases"]}
     links = {name: int(is_active and cluster["State"] == "connected") for name, cluster in others.items()}
     yield gauge("weave_cluster_link_up", "1 while another cluster is connected.", links, "cluster")
-    members = others | ({local["Name"]: local} if (local := report["Local"]) else {})
+    members = others | ({local["Name"]: local} if (local := cluster_set["Local"]) else {})
     aliases = {(name, alias): 1 for name, cluster in members.items() for alias in cluster["Aliases"]}
     yield gauge("weave_cluster_alias", "1 for each alias of a cluster.", aliases, "cluster", "alias")
     services = {name: cluster["Services"] for name, cluster in members.items()}

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv6Address, ip_network
 from typing import NamedTuple
 
+from weave_py.clusters.aliases import find_overlapping
 from weave_py.clusters.fields import Network
 from weave_py.clusters.state import ClusterSetStatus, GatewayProblem
 
@@ -51,14 +52,8 @@ def select_aliases(status: ClusterSetStatus, used: Mapping[Network, str]) -> Ali
 def _describe_conflict(alias: Network, taken: Mapping[Network, str]) -> str:
     if alias.prefixlen < _MIN_PREFIX_BITS[alias.version]:
         return f"is larger than a /{_MIN_PREFIX_BITS[alias.version]}"
-    overlaps = (
-        text for network, text in taken.items() if network.version == alias.version and _overlap(network, alias)
-    )
-    return next((f"overlaps {text}" for text in overlaps), "")
-
-
-def _overlap(one: Network, other: Network) -> bool:
-    return one.network_address in other or other.network_address in one
+    network = find_overlapping(alias, taken)
+    return "" if network is None else f"overlaps {taken[network]}"
 
 
 def select_next_hops(

@@ -81,10 +81,6 @@ class ClusterSetStatus:
         """Each problem with the name of its cluster, this one first."""
         return [(cluster.name, cluster.problem) for cluster in (self.local, *self.others) if cluster.problem]
 
-    def find_cluster(self, address: IPv4Address | IPv6Address) -> ClusterStatus | None:
-        """The other cluster whose alias contains this address."""
-        return next((other for other in self.others if any(address in alias for alias in other.aliases)), None)
-
 
 def encode_status(status: ClusterSetStatus) -> str:
     """The text of the key `STATUS_KEY`."""

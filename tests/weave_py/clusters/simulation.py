@@ -9,7 +9,7 @@ from tests.mesh.sim import Network, Node
 from weave_py.clusters.diagnosis import Diagnosis
 from weave_py.clusters.fields import Network as IpNetwork
 from weave_py.clusters.gateway.members import CHECK_INTERVAL_S
-from weave_py.clusters.gateway.timing import MESH_TIMING
+from weave_py.clusters.gateway.tunnel import MESH_TIMING
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.members import Roster
 from weave_py.clusters.members_channel import CHANNEL, MembersChannel

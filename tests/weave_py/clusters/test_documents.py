@@ -59,7 +59,7 @@ def test_secrets_are_not_shown() -> None:
     assert repr(settings.secret) not in shown and repr(settings.private_key) not in shown
 
 
-def test_status_finds_a_cluster_by_address_and_keeps_one_of_an_unknown_state() -> None:
+def test_status_keeps_a_cluster_of_an_unknown_state() -> None:
     status = read_document("status", others=[{"name": "north", "state": "draining", "aliases": ["248.32.0.0/12"]}])
-    assert status.find_cluster(ip_address("248.47.0.1")).state is State.UNKNOWN
-    assert status.find_cluster(ip_address("248.16.0.1")) is status.find_cluster(ip_address("::1")) is None
+    (north,) = status.others
+    assert north.state is State.UNKNOWN and list(map(str, north.aliases)) == ["248.32.0.0/12"]

@@ -2,15 +2,14 @@
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from ipaddress import IPv4Address, IPv6Address
 from typing import NamedTuple
 
 from mesh.base.names import PeerName
 from mesh.tcp import MeshService
+from weave_py.clusters.fields import Network
 from weave_py.kube.client import KubeClient
 from weave_py.kube.resource import Object
-
-Network = IPv4Network | IPv6Network
 
 
 class OwnPod(NamedTuple):

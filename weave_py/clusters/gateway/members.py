@@ -1,17 +1,15 @@
 """The gateway's membership (`weave_py.clusters.members`): follows the Secret, dials, and writes the ConfigMap."""
 
 import asyncio
-import contextlib
-import itertools
 import logging
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from weave_py.clusters.diagnosis import Diagnosis
-from weave_py.clusters.gateway import timing
 from weave_py.clusters.gateway.context import GatewayContext, MeshIdentity
+from weave_py.clusters.gateway.publication import retry_write
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import Roster
@@ -25,6 +23,7 @@ from weave_py.kube.informer import Applied, Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, Object, Resource
 from weave_py.runtime.component import Component, OpenChannel, Tasks
 from weave_py.runtime.errors import StartError
+from weave_py.runtime.waiting import wait_for_event
 
 # The intervals at which the gateway reads its routes, counts the exports, resolves names, and lists the nodes.
 CHECK_INTERVAL_S = 0.2
@@ -79,18 +78,15 @@ class _WrittenKey:
 
     async def write_changes(self) -> None:
         client, namespace, log = self._context[:3]
-        while await self._differs.wait():
-            for failures in itertools.count(1):
-                value = self._wanted
-                try:
-                    patch = {**self._precondition, "data": {self._key: value}}
-                    await client.merge(self._resource, OBJECT_NAME, patch, namespace=namespace)
-                    break
-                except KubeError as error:
-                    level = logging.WARNING if failures == 1 else logging.DEBUG
-                    log.log(level, "[kube] writing %s/%s: %s", self._resource.plural, OBJECT_NAME, error)
-                await asyncio.sleep(timing.TIMING.write_retry.delay(failures))
+
+        async def write_value() -> None:
+            value = self._wanted
+            patch = {**self._precondition, "data": {self._key: value}}
+            await client.merge(self._resource, OBJECT_NAME, patch, namespace=namespace)
             self._stored = value
+
+        while await self._differs.wait():
+            await retry_write(f"writing {self._resource.plural}/{OBJECT_NAME}", write_value, log)
             if self.is_current:
                 self._differs.clear()
 
@@ -182,7 +178,7 @@ class Members(Component):
                     if port == self._settings.node_port:
                         self._node_addresses = choose_node_addresses(nodes, port)
                         self._apply_settings()
-            await _wait_at_most(self._node_port_changed.wait(), _NODES_INTERVAL_S)
+            await wait_for_event(self._node_port_changed, _NODES_INTERVAL_S)
 
     # --- the roster's effects ---
 
@@ -198,7 +194,7 @@ class Members(Component):
             if channel.list_addresses() != self._dialled:
                 self._addresses_changed.set()
             self._update_view(channel.build_view())
-            await _wait_at_most(self._changed.wait(), CHECK_INTERVAL_S)
+            await wait_for_event(self._changed, CHECK_INTERVAL_S)
 
     def _update_view(self, view: MemberView) -> None:
         if view != self.view:
@@ -245,15 +241,9 @@ class Members(Component):
             # Each by itself, so that a slow look-up delays no other address.
             await asyncio.gather(*(add_address(address) for address in self._dialled if address not in resolved))
             service.resolve_unreached_peers()
-            await _wait_at_most(self._addresses_changed.wait(), _RESOLVE_INTERVAL_S)
+            await wait_for_event(self._addresses_changed, _RESOLVE_INTERVAL_S)
 
 
 def _describe_cluster(cluster: ClusterStatus) -> str:
     aliases = f" as {', '.join(map(str, cluster.aliases))}" if cluster.aliases else ""
     return f"{cluster.name}: {cluster.state}{aliases}{f'; {cluster.problem}' if cluster.problem else ''}"
-
-
-async def _wait_at_most(awaitable: Awaitable[object], seconds: float) -> None:
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(seconds):
-            await awaitable

@@ -12,8 +12,9 @@ from linux.nft import readback
 from linux.nft.wire import NftError, NftSession, commit
 from mesh.base.names import PeerName, peer_name_to_bytes
 from weave_py.bridge.tap import TAP_NAME
+from weave_py.clusters.fields import Network
 from weave_py.clusters.gateway import rules
-from weave_py.clusters.gateway.context import Network, OwnPod
+from weave_py.clusters.gateway.context import OwnPod
 from weave_py.clusters.problems import GATEWAY_RULES_UNWRITTEN
 from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import MetricFamily, counter

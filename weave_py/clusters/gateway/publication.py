@@ -6,14 +6,17 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from mesh.base.timers import Backoff
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.manifest import CONTAINER, DAEMONSET, build_endpoint_slice, find_router_container
-from weave_py.clusters.gateway.timing import TIMING
 from weave_py.clusters.names import GATEWAY_NAME
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.informer import Applied, Change, Informer, Synced, Trim
 from weave_py.kube.resource import DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, Object, Resource
 from weave_py.runtime.component import Component, Tasks
+
+# The pause after a failed write, in seconds.
+_WRITE_RETRY = Backoff(0.25, 10.0)
 
 
 class Publication(Component):
@@ -46,7 +49,7 @@ class Publication(Component):
                 await self._client.create(ENDPOINT_SLICES, wanted, self._namespace)
 
         # The first write does not wait for the list.
-        await self._retry_write(name, partial(write_slice, None))
+        await retry_write(name, partial(write_slice, None), self._log)
         await self._handle_events(ENDPOINT_SLICES, name, lambda found: found.get("endpoints") or [], write_slice)
 
     async def _follow_image(self) -> None:
@@ -68,20 +71,22 @@ class Publication(Component):
             if not isinstance(change, Synced):
                 if writing is not None:
                     writing.cancel()
-                writing = tasks.create_task(self._retry_write(name, partial(write, change)))
+                writing = tasks.create_task(retry_write(name, partial(write, change), self._log))
 
         informer = Informer(resource, trim, namespace=self._namespace, name=name, log=self._log)
         async with asyncio.TaskGroup() as tasks:
             await informer.run(self._client, on_change)
 
-    async def _retry_write(self, name: str, write: Callable[[], Awaitable[None]]) -> None:
-        for failures in itertools.count(1):
-            try:
-                await write()
-                return
-            except KubeError as error:
-                self._log.log(logging.WARNING if failures == 1 else logging.DEBUG, "[kube] %s: %s", name, error)
-            await asyncio.sleep(TIMING.write_retry.delay(failures))
+
+async def retry_write(subject: str, write: Callable[[], Awaitable[None]], log: logging.Logger) -> None:
+    """Repeat a write until it succeeds. Only its first failure is a warning."""
+    for failures in itertools.count(1):
+        try:
+            await write()
+            return
+        except KubeError as error:
+            log.log(logging.WARNING if failures == 1 else logging.DEBUG, "[kube] %s: %s", subject, error)
+        await asyncio.sleep(_WRITE_RETRY.delay(failures))
 
 
 def _read_image(daemonset: Object) -> str | None:

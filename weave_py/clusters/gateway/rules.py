@@ -21,7 +21,8 @@ from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.frames import ETHERNET_HEADER, IPV6_HEADER
 from sleeve.path import FRAME_OVERHEAD, SEALED_OVERHEAD
 from weave_py.bridge.tap import TAP_NAME
-from weave_py.clusters.gateway.context import Network, OwnPod
+from weave_py.clusters.fields import Network
+from weave_py.clusters.gateway.context import OwnPod
 from weave_py.clusters.names import DNS_PORT, RESIGN_PORT, STATUS_PORT
 
 TABLE = "weave_gateway"

@@ -10,13 +10,14 @@ from fastdp.ipsec import EncryptionPlan
 from mesh.base.config import MAX_PROTOCOL_VERSION, MeshConfig
 from mesh.base.errors import PeerTimeoutError
 from mesh.base.names import format_peer_name
+from mesh.base.timers import Backoff
+from mesh.base.timing import Timing
 from mesh.session.connection import Connection
 from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.bridge.device import MAX_TAP_MTU
 from weave_py.bridge.tap import open_routed_tap
 from weave_py.clusters.gateway.context import MeshIdentity, OwnPod
-from weave_py.clusters.gateway.timing import MESH_TIMING
 from weave_py.clusters.names import MESH_PORT
 from weave_py.config.settings import Settings
 from weave_py.links import router_report
@@ -32,6 +33,15 @@ from weave_py.runtime.report import build_report
 # for one more interval, so that the other end has room for its new connection.
 _LINK_HEARTBEAT_S = 0.5
 _LINK_SILENCE_S = 2.5
+# For a few seconds after a failure, a node port still leads to the dead or frozen gateway. An attempt that got there
+# stays with it, so attempts are short and frequent: traffic must resume within 10 s.
+MESH_TIMING = Timing(
+    dial_timeout=1.2,
+    header_timeout=1.5,
+    handshake_timeout=5.0,
+    retry=Backoff(0.25, 5.0, 1.5, jitter=(0.5, 1.5)),
+    retry_silent_min=0.25,
+)
 
 
 class GatewayTunnel(Component):

@@ -20,7 +20,7 @@ from tests.weave_py.clusters.test_aliases import define_node
 from tests.weave_py.kube.api_server import ApiServer
 from weave_py.clusters.gateway.context import GatewayContext, OwnPod
 from weave_py.clusters.gateway.members import Members, read_identity
-from weave_py.clusters.gateway.timing import MESH_TIMING
+from weave_py.clusters.gateway.tunnel import MESH_TIMING
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
 from weave_py.clusters.secret import ClusterSettings, encode_settings, read_members
