@@ -16,6 +16,7 @@ from typing import NoReturn
 import uvloop
 
 from linux.errors import HostError
+from mesh.tcp import LoopScheduler
 from sleeve.select_path import preload_packet_path
 from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
@@ -24,9 +25,10 @@ from weave_py.clusters.gateway.lease import LeaderLease
 from weave_py.clusters.gateway.members import Members, read_identity
 from weave_py.clusters.gateway.network import PodNetwork, read_pod, require_forwarding
 from weave_py.clusters.gateway.publication import Publication
-from weave_py.clusters.gateway.services import ClusterSetDns, Services
 from weave_py.clusters.gateway.tunnel import GatewayTunnel
-from weave_py.clusters.names import NAMESPACE, OBJECT_NAME, STATUS_PORT
+from weave_py.clusters.names import DNS_PORT, NAMESPACE, OBJECT_NAME, STATUS_PORT
+from weave_py.clusters.services.controller import ServicesController
+from weave_py.clusters.services.name_server import NameServer
 from weave_py.daemon import routes as server
 from weave_py.http.messages import JSON, HttpRoutes, Request, Response
 from weave_py.http.server import HttpServer
@@ -105,7 +107,7 @@ class GatewayReplica:
         self.daemon.add(
             self._network,
             self.lease,
-            ClusterSetDns(context),
+            NameServer(context.client, context.pod.addresses, DNS_PORT, context.log),
             supervisor,
             StatusListener(self._daemons, context.log),
         )
@@ -115,14 +117,14 @@ class GatewayReplica:
         tunnel = GatewayTunnel(read_identity(secret), self._context.pod, self._context.log)
         context = GatewayContext(*self._context, secret, tunnel.service, self._network.set_aliases)
         members = Members(context)
+        ourself, scheduler = tunnel.service.router.ourself, LoopScheduler(asyncio.get_running_loop())
+        services = ServicesController(context.client, ourself, context.pod.ranges, scheduler, context.log)
+        services.catalog.set_members(members.view)
+        members.subscribe(services.catalog.set_members)
+        members.count_exports = services.catalog.count_exports
         daemon = Daemon(tunnel.service.router.open_channel, self._supervisor)
         # They stop in reverse order, so the last gossip still finds the mesh.
-        daemon.add(
-            tunnel,
-            Publication(self._context),
-            members,
-            Services(context, members),
-        )
+        daemon.add(tunnel, Publication(self._context), members, services)
         self._daemons.append(daemon)
         return daemon
 

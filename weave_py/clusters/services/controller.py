@@ -9,12 +9,11 @@ published or written before every watch has delivered its first list.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 from mesh.base.names import PeerName
 from mesh.base.timers import CoalescedCall, Scheduler
-from mesh.gossip.channels import GossipChannel
 from mesh.gossip.replication import Replica
 from weave_py.clusters.fields import Network
 from weave_py.clusters.services import objects
@@ -41,6 +40,8 @@ from weave_py.clusters.services.writes import Write
 from weave_py.kube.client import KubeClient
 from weave_py.kube.informer import Applied, Change, Deleted, Discovered, Informer, Synced, Trim
 from weave_py.kube.resource import ENDPOINT_SLICES, NAMESPACES, SERVICE_EXPORTS, SERVICE_IMPORTS, SERVICES, Resource
+from weave_py.runtime.component import Component, OpenChannel
+from weave_py.runtime.metrics import MetricFamily, counter, gauge
 
 # Changes of exports within this time travel in one message.
 _PUBLISH_DELAY_S = 0.02
@@ -55,9 +56,10 @@ _WATCHED: dict[Resource, Trim] = {
 }
 
 
-class ServicesController:
-    """Call `open_channel`, then `run`. Pass each change of the members to `catalog.set_members`."""
+class ServicesController(Component):
+    """Exports and imports Services. Pass each change of the members to `catalog.set_members`."""
 
+    name = "services"
     _replica: Replica[Changes]
 
     def __init__(
@@ -87,7 +89,7 @@ class ServicesController:
         # The Services that wait for each missing namespace.
         self._waiting: dict[str, set[ServiceKey]] = {}
 
-    def open_channel(self, open_channel: Callable[..., GossipChannel]) -> None:
+    def open_channels(self, open_channel: OpenChannel) -> None:
         self._replica = Replica(CHANNEL, open_channel, ExportsCodec(), self.catalog)
 
     async def run(self) -> None:
@@ -98,6 +100,12 @@ class ServicesController:
             await self._is_synced.wait()
             for _ in range(_WORKERS):
                 tasks.create_task(self._run_worker())
+
+    def metrics(self) -> Iterable[MetricFamily]:
+        failing, writes = self.writer.count_failing(), self.writer.requests
+        yield gauge("weave_gateway_services_queued", "Services that wait to be imported or updated.", len(self.queue))
+        yield gauge("weave_gateway_services_failing", "Services whose objects cannot be written.", failing)
+        yield counter("weave_gateway_service_writes", "Writes of imports and conditions.", writes, "verb", "result")
 
     # --- changes ---
 

@@ -24,16 +24,21 @@ from weave_py.clusters.services.objects import ImportedSlice, ImportObject
 from weave_py.kube.client import KubeClient
 from weave_py.kube.informer import Applied, Change, Deleted, Informer, Synced
 from weave_py.kube.resource import ENDPOINT_SLICES, SERVICE_IMPORTS
+from weave_py.runtime.component import Component
+from weave_py.runtime.metrics import MetricFamily, counter
 
 _HEADLESS_SLICES = {"labelSelector": f"{objects.MANAGED_BY}={objects.MANAGER},{objects.HEADLESS}"}
 # Only this cluster reaches the pod's address, and its resolvers may run on nodes.
 _CLIENTS = ip_network("0.0.0.0/0"), ip_network("::/0")
 
 
-class NameServer:
+class NameServer(Component):
     """`counts` are the transports' counters, such as `udp-queries`. `listening` has the bound addresses and ports."""
 
-    def __init__(self, client: KubeClient, log: logging.Logger) -> None:
+    name = "clusterset-dns"
+
+    def __init__(self, client: KubeClient, addresses: Iterable[object], port: int, log: logging.Logger) -> None:
+        self._addresses = [(str(address), port) for address in addresses]
         self.counts: Counter[str] = Counter()
         self.listening: list[tuple[str, int]] = []
         self._client = client
@@ -42,19 +47,22 @@ class NameServer:
         self._slices = Informer(ENDPOINT_SLICES, objects.trim_slice, query=_HEADLESS_SLICES, log=log)
         self.zone = ClusterSetZone(self._describe_service, Random())
 
-    @property
-    def synced(self) -> bool:
-        """Whether both watches have delivered their first list. Until then every response is SERVFAIL."""
-        return self.zone.is_loaded
+    def list_failures(self) -> Iterable[str]:
+        """Every response is SERVFAIL until both watches have delivered their first list."""
+        return () if self.zone.is_loaded else ("the imported Services have not been listed yet",)
 
-    async def run(self, addresses: Iterable[object], port: int) -> None:
-        """Serve at these IP addresses until cancelled. Raises OSError if one cannot be bound."""
+    def metrics(self) -> Iterable[MetricFamily]:
+        queries = {transport: self.counts[f"{transport}-queries"] for transport in ("udp", "tcp")}
+        yield counter("weave_gateway_dns_queries", "Queries for clusterset.local.", queries, "transport")
+
+    async def run(self) -> None:
+        """Serve at all addresses until cancelled. Raises OSError if one cannot be bound."""
         clients = ClientPolicy(HostNetworks, _CLIENTS, asyncio.get_running_loop().time, self.counts)
         with contextlib.ExitStack() as listeners:
             listeners.callback(self.listening.clear)
-            for address in addresses:
+            for address in self._addresses:
                 listener = await open_listener(
-                    (str(address), port), self._answer_datagram, self._answer_message, clients, self.counts
+                    address, self._answer_datagram, self._answer_message, clients, self.counts
                 )
                 listeners.callback(listener.close)
                 self.listening.append(listener.address)

@@ -55,7 +55,7 @@ class Cluster:
         others = list(network.nodes.values())
         node, self.deadlines = network.add(self.number), _Deadlines()
         self.controller = ServicesController(self.client, self.member.gateway, self.member.pods, self.deadlines, LOG)
-        self.controller.open_channel(node.router.open_channel)
+        self.controller.open_channels(node.router.open_channel)
         self.task = asyncio.create_task(self.controller.run())
         node.connect(others[-1:])
         self._clusterset.announce_members()

@@ -17,8 +17,8 @@ SUFFIX = f"{NAMESPACE}.svc.clusterset.local"
 
 @contextlib.asynccontextmanager
 async def run_server(cluster: Cluster) -> AsyncIterator[NameServer]:
-    server = NameServer(cluster.client, LOG)
-    task = asyncio.create_task(server.run(["127.0.0.1"], 0))
+    server = NameServer(cluster.client, ["127.0.0.1"], 0, LOG)
+    task = asyncio.create_task(server.run())
     try:
         await until(lambda: bool(server.listening))
         yield server
@@ -68,5 +68,5 @@ async def test_response_is_servfail_until_both_lists_have_arrived(clusters: Clus
         await until(lambda: server._imports.synced and west.server.hanging == 1)
         assert (await ask(server, "web")).header.rcode == RCODE.SERVFAIL
         west.server.release()
-        await until(lambda: server.synced)
+        await until(lambda: not server.list_failures())
         assert (await ask(server, "web")).header.rcode == RCODE.NXDOMAIN
