@@ -378,17 +378,15 @@ class Agreement:
         }
 
     def _describe_peer(self, name: PeerName, nickname: str, now: float, convergence: float) -> "PeerAgreement":
-        peer = self._peers.get(name)
+        is_known, peer = name in self._peers, self._peers.get(name) or _PeerState()
         return {
             "Name": format_peer_name(name),
             "NickName": nickname,
-            "Says": [] if peer is None else [subject for subject in SUBJECTS if subject in peer.digests],
-            "Heard": None if peer is None else format_time(peer.updated_at),
-            "ClockSkew": None if peer is None or peer.skew is None else round(peer.skew, 3),
-            "ByGossip": peer is not None and peer.min_skew is None,
-            "Differs": []
-            if peer is None
-            else [
+            "Says": [subject for subject in SUBJECTS if subject in peer.digests],
+            "Heard": format_time(peer.updated_at) if is_known else None,
+            "ClockSkew": None if peer.skew is None else round(peer.skew, 3),
+            "ByGossip": is_known and peer.min_skew is None,
+            "Differs": [
                 {
                     "Subject": subject,
                     "Since": format_time(since),

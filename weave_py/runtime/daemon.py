@@ -23,11 +23,6 @@ SECTION_ORDER = (
 T = TypeVar("T")
 
 
-def merge_reports(components: Iterable[Component | None], detail: Detail) -> Report:
-    """Return a report with the sections of these components."""
-    return _order_sections(component.report(detail) for component in filter(None, components))
-
-
 def _order_sections(parts: Iterable[Mapping[str, object]]) -> Report:
     sections = {key: value for part in parts for key, value in part.items()}
     return cast(Report, {key: sections[key] for key in SECTION_ORDER if key in sections} | sections)
@@ -89,7 +84,8 @@ class Daemon:
         return _order_sections(self._collect_parts("report", lambda component: component.report(detail)))
 
     def report_overview(self) -> Report:
-        return merge_reports((component for component in self._components if component.in_overview), Detail.OVERVIEW)
+        shown = (component for component in self._components if component.in_overview)
+        return _order_sections(component.report(Detail.OVERVIEW) for component in shown)
 
     def metrics(self) -> list[MetricFamily]:
         parts = self._collect_parts("metrics", lambda component: list(component.metrics()))

@@ -71,13 +71,6 @@ class Pipeline:
 
 
 @dataclass(slots=True)
-class Output:
-    """A pipeline whose value is printed."""
-
-    pipeline: Pipeline
-
-
-@dataclass(slots=True)
 class Branch:
     """`range`, `if` or `with`, with its content."""
 
@@ -87,7 +80,8 @@ class Branch:
     otherwise: "list[TemplateNode]" = field(default_factory=list)
 
 
-TemplateNode = str | Output | Branch
+# Text, a pipeline whose value is printed, or a block.
+TemplateNode = str | Pipeline | Branch
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,13 +189,13 @@ class _TemplateParser:
             self._expect_no_tokens("end")
             self._close_block()
         else:
-            self._current.append(Output(self._parse_whole_pipeline("command")))
+            self._current.append(self._parse_whole_pipeline("command"))
 
     def _open_block(self, kind: str, *, chained: bool) -> None:
         if len(self._stack) >= _MAX_DEPTH:
             raise self.make_error(f"blocks are nested more than {_MAX_DEPTH} deep")
         variables = len(self._variables)
-        branch = Branch(kind, self._parse_whole_pipeline(kind, several=kind == "range"))
+        branch = Branch(kind, self._parse_whole_pipeline(kind))
         self._current.append(branch)
         self._stack.append(_OpenBlock(branch, self._current, variables, chained))
         self._current = branch.body
@@ -234,13 +228,13 @@ class _TemplateParser:
 
     # --- pipelines ---
 
-    def _parse_whole_pipeline(self, context: str, *, several: bool = False) -> Pipeline:
-        pipeline = self._parse_pipeline(context, several=several)
+    def _parse_whole_pipeline(self, context: str) -> Pipeline:
+        pipeline = self._parse_pipeline(context)
         self._expect_no_tokens(context)
         return pipeline
 
-    def _parse_pipeline(self, context: str, *, several: bool = False) -> Pipeline:
-        variables, declares = self._parse_assignment(several)
+    def _parse_pipeline(self, context: str) -> Pipeline:
+        variables, declares = self._parse_assignment(several=context == "range")
         commands = [self._parse_command(context, piped=False)]
         while self._next_is("|"):
             del self._tokens[0]

@@ -4,6 +4,7 @@ This runs on the router's event loop, so every step and all generated text count
 the report, so that a template can always visit all of it. Source: Go's text/template documentation.
 """
 
+import operator
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -16,7 +17,6 @@ from weave_py.runtime.template import (
     FieldChain,
     FunctionCall,
     Operand,
-    Output,
     Pipeline,
     TemplateNode,
     parse_template,
@@ -83,10 +83,10 @@ class _Execution:
         for node in nodes:
             if isinstance(node, str):
                 self._write_text(node)
-            elif isinstance(node, Output):
-                value = self._evaluate_pipeline(node.pipeline, dot)
-                if node.pipeline.variables:
-                    self._assign_variables(node.pipeline, (value,))
+            elif isinstance(node, Pipeline):
+                value = self._evaluate_pipeline(node, dot)
+                if node.variables:
+                    self._assign_variables(node, (value,))
                 else:
                     self._write_text(_print_value(value, self._spend_budget))
             else:
@@ -245,21 +245,10 @@ def _compare_values(name: str, first: Any, *others: Any) -> bool:
         raise TypeError("wrong number of args")
     if any(_comparable_type(other) is not _comparable_type(first) for other in others):
         raise TypeError("incompatible types for comparison")
-    other = others[0]
-    match name:
-        case "eq":
-            return first in others
-        case "ne":
-            return bool(first != other)
-        case _ if isinstance(first, bool):
-            raise TypeError("invalid type for comparison")
-        case "lt":
-            return bool(first < other)
-        case "le":
-            return bool(first <= other)
-        case "gt":
-            return bool(first > other)
-    return bool(first >= other)
+    if isinstance(first, bool) and name not in ("eq", "ne"):
+        raise TypeError("invalid type for comparison")
+    # Go's comparisons have the names of Python's operators.
+    return any(getattr(operator, name)(first, other) for other in others)
 
 
 def _format_printf(pattern: str, arguments: list[Any], spend: Spend) -> str:

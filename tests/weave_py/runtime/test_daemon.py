@@ -12,7 +12,7 @@ from tests.clusters import cluster
 from tests.weave_py.daemon.injection import inject
 from weave_py.http.messages import HttpRoutes
 from weave_py.runtime.component import Component, Detail
-from weave_py.runtime.daemon import SECTION_ORDER, Daemon, merge_reports
+from weave_py.runtime.daemon import SECTION_ORDER, Daemon
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.report_types import Report
 from weave_py.runtime.supervisor import Supervisor
@@ -135,7 +135,7 @@ def test_report_has_the_declared_order_and_new_sections_last():
         def report(self, detail):
             return dict.fromkeys(("New", *reversed(SECTION_ORDER)))
 
-    assert list(merge_reports([Sections()], Detail.FULL)) == [*Report.__annotations__, "New"]
+    assert list(make_daemon(Sections()).report(Detail.FULL)) == [*Report.__annotations__, "New"]
 
 
 GREETINGS = """
