@@ -51,6 +51,9 @@ class _CachedResponse:
 class Zone:
     """The zone's authoritative server. `on_probe(name)` is called for each query that may be a loop probe."""
 
+    _v4: NameTable
+    _v6: NameTable
+
     def __init__(self, domain: str, ttl: int, rng: Random, on_probe: Callable[[bytes], None]) -> None:
         wire = encode_name(qualify_name(domain))
         assert wire is not None, "the domain was not checked"
@@ -59,8 +62,6 @@ class Zone:
         self._ttl = ttl
         self._shuffle = rng.shuffle
         self._on_probe = on_probe
-        self._v4: NameTable | None = None
-        self._v6: NameTable | None = None
         # The cache, by lower-cased question. Most responses have one record, stored as plain bytes to save memory.
         self._single: dict[bytes, bytes] = {}
         self._multiple: dict[bytes, _CachedResponse] = {}
@@ -95,7 +96,6 @@ class Zone:
         # A peer may send a name without the final dot, which no query matches.
         wire = encode_name(name) if name.endswith(".") else None
         if wire is not None and wire != self.wire and wire.endswith(self.wire) and self._has_zone_at_label(wire):
-            assert self._v4 is not None and self._v6 is not None
             self._set_existence(wire, self._v4.has(name) or self._v6.has(name))
         if wire is not None and (self._single or self._multiple or self._scoped):
             names = [wire]
@@ -171,7 +171,7 @@ class Zone:
     def answer(
         self, query: Query, tcp: bool, client: bytes = b"", scope: Scope | None = None
     ) -> bytes | NotAuthoritative | None:
-        """Answer a query, or return NotOurs if it is valid and must be forwarded.
+        """Answer a query, or return NotAuthoritative if it is valid and must be forwarded.
 
         Returns None if the response depends on the client's networks, and neither `scope` nor `get_scope` has them.
         """
@@ -184,11 +184,9 @@ class Zone:
             and self._has_zone_at_label(name)
             and (query.rtype != message.DS or name != self.wire)
         ):
-            return (
-                self._answer_forward(query, name, tcp, client, scope)
-                if class_in
-                else build_response(query, tcp, rcode=message.REFUSED)
-            )
+            if not class_in:
+                return build_response(query, tcp, rcode=message.REFUSED)
+            return self._answer_forward(query, name, tcp, client, scope)
         if not class_in:
             return _NOT_AUTHORITATIVE
         if name.endswith(_REVERSE_ZONES) and query.rtype != message.DS:
@@ -214,7 +212,6 @@ class Zone:
     def _answer_forward(
         self, query: Query, name: bytes, tcp: bool, client: bytes, known_scope: Scope | None, *, short: bool = False
     ) -> bytes | NotAuthoritative | None:
-        assert self._v4 is not None and self._v6 is not None
         text = decode_name(name) if name else None
         lower = text.lower() if text is not None else ""
         v4, v6 = self._v4.addresses(lower), self._v6.addresses(lower)
@@ -258,7 +255,6 @@ class Zone:
         if query.rtype not in (message.PTR, message.ANY) or address is None:
             return NotAuthoritative(message.NXDOMAIN if size == 4 else message.SERVFAIL)
         table = self._v4 if size == 4 else self._v6
-        assert table is not None
         # Registration accepts names that have no wire format, such as those with a label of 64 bytes.
         target = next(filter(None, (encode_name(name) for name in table.hostnames(address) if name != ".")), None)
         if target is None:

@@ -136,14 +136,12 @@ class NameChannel:
                 self._skews.pop(source, None)
             return message
         # Weave Net closes a connection that delivers such a message, so it must not be relayed.
-        if source is not None and not self._table.knows(source):
-            source = None
-        if source is not None and source not in self.skews:
-            self._log.warning(
-                "names of %s ignored: host clock skew of %ds exceeds %ds limit; set the clocks right",
-                format_peer_name(source), skew, MAX_SKEW_S,
-            )  # fmt: skip
-        if source is not None:
+        if source is not None and self._table.knows(source):
+            if source not in self.skews:
+                self._log.warning(
+                    "names of %s ignored: host clock skew of %ds exceeds %ds limit; set the clocks right",
+                    format_peer_name(source), skew, MAX_SKEW_S,
+                )  # fmt: skip
             self._skews[source] = skew, self._now()
         else:
             # Gossip does not name its sender, but the skew identifies it.

@@ -29,14 +29,9 @@ def parse_resolv_conf(text: str, own_host: str) -> list[UpstreamServer]:
     """At most 16 servers in order, without duplicates and without our own address."""
     hosts: list[str] = []
     for line in text.splitlines():
-        fields = line.split()
-        if (
-            len(fields) >= 2
-            and fields[0] == "nameserver"
-            and _is_address(fields[1])
-            and not _is_same_address(fields[1], own_host)
-        ):
-            hosts.append(fields[1])
+        match line.split():
+            case ["nameserver", host, *_] if _is_address(host) and not _is_same_address(host, own_host):
+                hosts.append(host)
     return [UpstreamServer(host) for host in dict.fromkeys(hosts)][:_MAX_SERVERS]
 
 

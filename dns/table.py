@@ -177,14 +177,12 @@ class NameTable:
         if not is_below(hostname, self.domain):
             return []
         entry = NameEntry(hostname, self._ourself, container, address)
-        known = self._find_entry(entry.identity)
-        if known is None:
-            self._store_entry(entry)
-            return [entry]
-        if not known.live:
-            known = known._replace(version=known.version + 1, tombstone=0)
-            self._store_entry(known)
-        return [known]
+        if known := self._find_entry(entry.identity):
+            if known.live:
+                return [known]
+            entry = entry._replace(version=known.version + 1)
+        self._store_entry(entry)
+        return [entry]
 
     def delete(
         self, now: int, *, hostname: str | None = None, container: str | None = None, address: int | None = None

@@ -3,7 +3,6 @@
 import base64
 import json
 from collections.abc import Callable
-from ipaddress import ip_address
 from typing import Any
 
 import pytest
