@@ -353,8 +353,8 @@ def find_db_prefix() -> str:
 
 
 def _read_configured_prefix() -> str:
-    from weave_py.config.flags import FlagError, Flags
-    from weave_py.config.host_config import ConfigError, read_host_config
+    from weave_py.config.flags import ConfigError, FlagError, Flags
+    from weave_py.config.host_config import read_host_config
     from weave_py.store.store import default_prefix
 
     # Other users than root may not read the file, and a mistake in it must not prevent a diagnosis.

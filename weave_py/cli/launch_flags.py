@@ -10,8 +10,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from weave_py.arguments.fields import RefusedValueError
-from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, FlagError, Flags
-from weave_py.config.host_config import FLAGS_VARIABLE, ConfigError, HostConfig, read_host_config, rename_old_flag
+from weave_py.config.flags import CUMULATIVE_FLAGS, FLAGS, ConfigError, FlagError, Flags
+from weave_py.config.host_config import FLAGS_VARIABLE, HostConfig, read_host_config, rename_old_flag
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.console.client import CliError
 

@@ -232,6 +232,10 @@ FLAGS = tuple(flag for group in GROUPS.values() for flag in group)
 CUMULATIVE_FLAGS = frozenset((MeshFlags.excluded_underlay, FrameFlags.route_from))
 
 
+class ConfigError(Exception):
+    """The host's configuration cannot be read; the text is one line."""
+
+
 class FlagError(Exception):
     """The command line cannot be parsed. The text is Weave Net's, which scripts know; `reason` is for people."""
 

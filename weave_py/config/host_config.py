@@ -15,7 +15,7 @@ from itertools import islice, pairwise
 from pathlib import Path
 
 from weave_py.config.environment_file import Statement, scan_statements, split_words
-from weave_py.config.flags import FLAGS, Flags
+from weave_py.config.flags import FLAGS, ConfigError, Flags
 from weave_py.config.variables import VARIABLES
 
 FLAGS_VARIABLE, PEERS_VARIABLE = "WEAVE_FLAGS", "PEERS"
@@ -47,10 +47,6 @@ _WITHOUT_PASSWORD = re.compile(
 # What a shell would expand. A password may well contain `$`, so there only the unmistakable forms are refused.
 _EXPANSION = re.compile(r"(?:--[\w-]+=)?(?:\$[({A-Za-z_]|`)")
 _SUBSTITUTED_PASSWORD = re.compile(r"""(?i)password[\s=]+(?:\\?")?(?:(?:\$\(|`) *[\w./<-]+(?: .*)?[)`]|\$\{\w+.*\})""")
-
-
-class ConfigError(Exception):
-    """The configuration cannot be read; the text is one line."""
 
 
 @dataclass(slots=True)

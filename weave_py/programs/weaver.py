@@ -13,27 +13,22 @@ def main() -> None:
 
 
 def _apply_host_config(arguments: list[str]) -> list[str]:
-    """Set the configuration's unset variables, and return the whole command line. Raises FlagError."""
+    """Set the configuration's unset variables, and return the whole command line. Raises ConfigError, FlagError."""
     from weave_py.config.flags import Flags
-    from weave_py.config.host_config import ConfigError, read_host_config
+    from weave_py.config.host_config import read_host_config
     from weave_py.log import configure_logging
 
-    log = configure_logging("info")
-    try:
-        config = read_host_config(os.environ)
-        os.environ.update(config.select_unset(os.environ))
-        arguments = [*arguments, *config.list_arguments(os.environ)]
-        for remark in config.check_password(Flags(arguments), os.environ):
-            log.warning("%s", remark)
-    except ConfigError as error:
-        log.critical("%s", error)
-        sys.exit(1)
+    config = read_host_config(os.environ)
+    os.environ.update(config.select_unset(os.environ))
+    arguments = [*arguments, *config.list_arguments(os.environ)]
+    for remark in config.check_password(Flags(arguments), os.environ):
+        configure_logging("info").warning("%s", remark)
     return arguments
 
 
 def _run_command(arguments: list[str]) -> int:
     from weave_py import __version__
-    from weave_py.config.flags import FlagError, Flags
+    from weave_py.config.flags import ConfigError, FlagError, Flags
     from weave_py.config.hide_argv import hide_argument
     from weave_py.config.settings import EXIT_USAGE, Settings, SettingsError
     from weave_py.log import configure_logging, find_default_log
@@ -43,6 +38,9 @@ def _run_command(arguments: list[str]) -> int:
         if flags.host_config:
             arguments = _apply_host_config(arguments)
             flags = Flags(arguments)
+    except ConfigError as error:
+        configure_logging("info").critical("%s", error)
+        return 1
     except FlagError as error:
         print(error.describe("weaver", plain=sys.stderr.isatty()), file=sys.stderr)
         return EXIT_USAGE

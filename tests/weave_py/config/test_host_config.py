@@ -7,8 +7,8 @@ import random
 import pytest
 
 from weave_py.cli.launch_flags import RouterCommand
-from weave_py.config.flags import FlagError, Flags
-from weave_py.config.host_config import ConfigError, read_host_config
+from weave_py.config.flags import ConfigError, FlagError, Flags
+from weave_py.config.host_config import read_host_config
 from weave_py.console.client import CliError
 from weave_py.programs import weaver
 
