@@ -14,7 +14,7 @@ from typing import Any
 from dns.entries import MAX_SKEW_S, NameEntry, merge_entries
 from dns.gossip_wire import NameFamily, NamesMessage, decode, encode, encode_entries, unwrap_entries, wrap_entries
 from dns.table import MAX_NAMES, MergeResult, NameTable
-from mesh.base.interfaces import Gossip, GossipError
+from mesh.base.interfaces import Gossip, Gossiper, GossipError
 from mesh.base.names import PeerName, format_peer_name
 from mesh.gob import GobError
 
@@ -25,7 +25,7 @@ _MAX_ENTRIES = 1024
 _MAX_SEEN = 2 * MAX_NAMES // _MAX_ENTRIES
 
 
-class NameChannel:
+class NameChannel(Gossiper):
     """The `Gossiper` of one table. `soon(call)` schedules a call for the end of the event loop's turn."""
 
     def __init__(
@@ -70,9 +70,6 @@ class NameChannel:
                 self.sender.broadcast(encode(self._family, NamesMessage(self._now(), part)))
 
     # --- received messages ---
-
-    def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """This channel has no unicasts."""
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
         theirs = self._decode_message(message, source)

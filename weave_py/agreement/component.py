@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from dns.gossip_wire import CHANNEL_V4, CHANNEL_V6
-from mesh.base.interfaces import GossipError
+from mesh.base.interfaces import Gossiper, GossipError
 from mesh.base.names import PeerName
 from mesh.base.timers import tick_interval, until_aligned_tick
 from mesh.gossip.channels import GossipChannel
@@ -77,8 +77,8 @@ class AntiEntropy(Component):
         return ((entry.name, entry.nickname) for entry in self._topology.entries() if entry is not ourself)
 
 
-class AgreementGossip:
-    """The receiver of the gossip channel for digests (`mesh.base.interfaces.Gossiper`).
+class AgreementGossip(Gossiper):
+    """The receiver of the gossip channel for digests.
 
     `read_digests` returns our digests by subject, without unused subjects. `list_peers` returns the name and nickname
     of every other peer in the topology. `uid` identifies our incarnation. `readers` has a subject and a `Reader` for
@@ -204,12 +204,6 @@ class AgreementGossip:
         self._agreement.on_record(name, record, now, echo)
         if self._agreement.is_alert(now):
             self._schedule_comparison(soon=True)
-
-    def on_gossip(self, message: bytes) -> None:
-        """This channel has no gossip between neighbours."""
-
-    def gossip(self) -> None:
-        """Return nothing: each router broadcasts its own record."""
 
     def on_neighbour_gossip(self, name: PeerName, channel: str, message: bytes) -> None:
         """Compare the state in a neighbour's gossip on another channel, after that channel has merged it."""

@@ -11,8 +11,7 @@ Source: docs/protocol/clusters.md, "Removal".
 from collections.abc import Callable
 
 from mesh.base.errors import MeshError, ProtocolError
-from mesh.base.interfaces import GossipError
-from mesh.base.names import PeerName
+from mesh.base.interfaces import Gossiper, GossipError
 from mesh.gossip.channels import GossipChannel
 from mesh.router import Router
 from mesh.session.connection import Connection
@@ -29,8 +28,8 @@ _MAX_LINGER_S = 5.0
 CHANNEL = "clusters"
 
 
-class MembersChannel:
-    """The gossiper of the channel (`mesh.base.interfaces.Gossiper`). `on_change` is called when the roster changed."""
+class MembersChannel(Gossiper):
+    """The gossiper of the channel. `on_change` is called when the roster changed."""
 
     def __init__(self, roster: Roster, router: Router, joined_revision: int, on_change: Callable[[], None]) -> None:
         self.roster = roster
@@ -108,12 +107,6 @@ class MembersChannel:
             raise GossipError(f"{CHANNEL}: {error}") from ProtocolError(str(error))
         if self.roster.merge_records(records):
             self._publish_roster()
-
-    def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """This channel has no unicasts."""
-
-    def on_broadcast(self, source: PeerName, message: bytes) -> None:
-        """This channel has no broadcasts."""
 
     def _publish_roster(self) -> None:
         """Send all records to all neighbours, since a new key is accepted only beside a record that knows it."""

@@ -5,6 +5,7 @@ across its restarts. We flood every group to every host. In a mixed mesh, each p
 start a new incarnation, and all get it every 30 s. Source: docs/protocol/extensions.md, "Groups".
 """
 
+from mesh.base.interfaces import Gossiper
 from mesh.base.names import PeerName, format_peer_name
 from mesh.gossip.replication import Advertiser
 from mesh.router import Router
@@ -15,8 +16,8 @@ CHANNEL = "groups"
 ALL_GROUPS = b"\1\1"
 
 
-class GroupGossip(Component):
-    """The component is also the receiver of its channel (`mesh.base.interfaces.Gossiper`)."""
+class GroupGossip(Component, Gossiper):
+    """The component is also the receiver of its channel. It does not need the groups of other hosts."""
 
     def __init__(self, router: Router) -> None:
         self._router = router
@@ -28,15 +29,6 @@ class GroupGossip(Component):
         others = self._router.topology.names() - {self._router.ourself}
         return {"Multicast": {"Groups": None, "Unpruned": sorted(map(format_peer_name, others))}}
 
-    def on_unicast(self, sender: PeerName, message: bytes) -> None:
-        """The groups of other hosts are not needed."""
-
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes:
         """Relay another host's groups."""
         return message
-
-    def on_gossip(self, message: bytes) -> None:
-        """This channel has no gossip between neighbours."""
-
-    def gossip(self) -> None:
-        """Return nothing: each host advertises its own groups."""
