@@ -9,9 +9,11 @@ from collections.abc import Callable, Iterable, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 from typing import NamedTuple
 
-from dns.timing import TIMING
 from mesh.base.rate_limit import TokenBucket
 
+# The served networks are scanned periodically, and sooner for a refused client, whose network may be new.
+_NETWORK_SCAN_S = 30.0
+_NETWORK_RESCAN_S = 1.0
 # The rate limit of one client for queries on the fast path. Other queries cost ten times as much.
 QUERIES_PER_S = 10_000
 COST_FAST_PATH, COST_SLOW_PATH = 1, 10
@@ -66,7 +68,7 @@ class ClientPolicy:
         self._own: frozenset[bytes] = frozenset()
         # The served networks by address length and netmask, so that thousands of them cost one lookup.
         self._networks: dict[int, dict[int, set[int]]] = {}
-        self._scanned_at = -TIMING.network_scan_s
+        self._scanned_at = -_NETWORK_SCAN_S
         self._refused: dict[bytes, None] = {}
         self._limited: dict[bytes, None] = {}
 
@@ -96,7 +98,7 @@ class ClientPolicy:
 
     def _check_access(self, client: bytes, now: float) -> bool:
         age = now - self._scanned_at
-        if age >= TIMING.network_scan_s or (age >= TIMING.network_rescan_s and not self._is_served(client)):
+        if age >= _NETWORK_SCAN_S or (age >= _NETWORK_RESCAN_S and not self._is_served(client)):
             self._scan_networks(now)
         return self._is_served(client)
 

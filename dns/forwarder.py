@@ -39,9 +39,18 @@ from dns.message import (
 )
 from dns.resolv_conf import UpstreamServer
 from dns.shares import Shares
-from dns.timing import TIMING
 from dns.upstream_response import UpstreamResponse, failure_response, parse_response
 from mesh.base.timers import Scheduler, Timer
+
+# A query without a response goes to the next server after this time. One timer checks all queries at each tick.
+_RETRANSMIT_S = 1.0
+_TICK_S = 0.25
+# How long a server that timed out is queried last, and one that rejected EDNS is queried without it.
+_SLOW_SERVER_S = 10.0
+_NO_EDNS_S = 60.0
+# The interval of loop probes. A detected loop is remembered for two of them, since a probe may be lost.
+_LOOP_PROBE_S = 60.0
+_LOOP_MEMORY_S = 130.0
 
 MAX_WAITING = 1000
 MAX_TCP, MAX_TCP_PER_CLIENT = 256, 64
@@ -154,7 +163,7 @@ class QueryForwarder:
     @property
     def loops(self) -> list[UpstreamServer]:
         """The servers that are not used because they forward our queries back to us."""
-        oldest = self._now() - TIMING.loop_memory_s
+        oldest = self._now() - _LOOP_MEMORY_S
         return [server for server in self.servers if self._looped_at.get(server, oldest) > oldest]
 
     @property
@@ -175,7 +184,7 @@ class QueryForwarder:
                 self.on_unreachable(query_id)
 
     def _send_loop_probes(self, now: float) -> None:
-        self._probe_at = now + TIMING.loop_probe_s
+        self._probe_at = now + _LOOP_PROBE_S
         self._probes.clear()
         for server in self.servers:
             label = b"weave-loop-" + self._entropy(8).hex().encode()
@@ -196,7 +205,7 @@ class QueryForwarder:
     def _mark_slow(self, server: UpstreamServer) -> None:
         if server not in self._slow_until:
             self._log.info("upstream DNS server %s does not answer", server)
-        self._slow_until[server] = self._now() + TIMING.slow_server_s
+        self._slow_until[server] = self._now() + _SLOW_SERVER_S
 
     # --- queries ---
 
@@ -224,12 +233,12 @@ class QueryForwarder:
                 client.send(build_response(query, client.tcp, rcode=rcode))
                 return
             resolution = self._resolutions[key] = _Resolution(
-                key, query, servers, now, now + TIMING.retransmit_s, [], {}
+                key, query, servers, now, now + _RETRANSMIT_S, [], {}
             )
             self._counts["forwarded"] += 1
             self._transmit_query(resolution, servers[0], self._choose_id())
             if self._timer is None:
-                self._timer = self._scheduler.call_later(TIMING.forwarder_tick_s, self._on_tick)
+                self._timer = self._scheduler.call_later(_TICK_S, self._on_tick)
         waiter = client, query, resolution
         resolution.waiters.append(waiter)
         self._waiters.add(client.address, waiter)
@@ -369,7 +378,7 @@ class QueryForwarder:
             return
         if server in resolution.rejected_edns:
             # Only this success shows that the server rejected EDNS and not the question.
-            self._no_edns_until[server] = now + TIMING.no_edns_s
+            self._no_edns_until[server] = now + _NO_EDNS_S
         elapsed = now - resolution.started_at
         self.latency[bisect_left(BUCKETS_S, elapsed)] += 1
         self.latency_sum += elapsed
@@ -379,7 +388,7 @@ class QueryForwarder:
         """After a server failed, query one that was not tried yet, or give up if no response can come any more."""
         now = self._now()
         if resolution.transmissions < len(resolution.servers) and self._retransmit_query(resolution):
-            resolution.retransmit_at = now + TIMING.retransmit_s
+            resolution.retransmit_at = now + _RETRANSMIT_S
         elif not resolution.outstanding and not resolution.tcp_exchanges:
             self._deliver_response(resolution, failure_response(resolution.rcode), now)
 
@@ -411,9 +420,9 @@ class QueryForwarder:
                 self._deliver_response(resolution, failure_response(resolution.rcode), now)
             elif now >= resolution.retransmit_at:
                 self._mark_silent_servers(resolution)
-                resolution.retransmit_at = now + TIMING.retransmit_s
+                resolution.retransmit_at = now + _RETRANSMIT_S
                 self._retransmit_query(resolution)
-        self._timer = self._scheduler.call_later(TIMING.forwarder_tick_s, self._on_tick) if self._resolutions else None
+        self._timer = self._scheduler.call_later(_TICK_S, self._on_tick) if self._resolutions else None
 
     def _mark_silent_servers(self, resolution: _Resolution) -> None:
         for server in resolution.outstanding.values():

@@ -15,13 +15,13 @@ from dns.interfaces import STATIC_CONTAINER, NameJournal
 from dns.journal import JournalWriter, Row
 from dns.names_channel import NameChannel
 from dns.table import NameTable
-from dns.timing import TIMING
 from mesh.base.interfaces import Gossip, Gossiper
 from mesh.base.names import PeerName
 from mesh.base.timers import until_aligned_tick
 
 # Names whose container has this prefix belong to no container, and stay until they are removed.
 _RESERVED_PREFIX = "weave:"
+_PURGE_S = 60.0  # the interval at which expired tombstones are purged
 
 
 class NameRegistry:
@@ -204,6 +204,6 @@ class NameRegistry:
 
     def _purge_periodically(self) -> None:
         # All routers purge at the same time, so their tables stay equal and their gossip needs no decoding.
-        wait = until_aligned_tick(TIMING.purge_s, self._now())
+        wait = until_aligned_tick(_PURGE_S, self._now())
         self._purge_timer = self._loop.call_later(wait, self._purge_periodically)
         self.purge()

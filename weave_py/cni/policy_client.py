@@ -12,9 +12,10 @@ from collections.abc import Mapping, Sequence
 
 from weave_py.cni.errors import TRY_AGAIN_LATER, CniError
 from weave_py.runtime import npc_client
-from weave_py.runtime.timing import TIMING
 
 _NPC_RESPONSE_TIMEOUT_S = 7.0  # weave-npc itself gives up after five
+_NPC_ANNOUNCEMENT_TIMEOUT_S = 1.0  # how long an ADD waits for the rules that are written ahead of time
+_NPC_START_TIMEOUT_S = 20.0
 _NPC_RETRY_S = 0.2
 _VARIABLES = {"namespace": "K8S_POD_NAMESPACE", "name": "K8S_POD_NAME", "uid": "K8S_POD_UID", "interface": "interface"}
 
@@ -25,13 +26,13 @@ class PolicyClient:
     def __init__(self, path: str = "", start_timeout: float | None = None) -> None:
         self._path = path or npc_client.find_socket()
         if start_timeout is None:
-            start_timeout = float(os.environ.get("WEAVE_NPC_PATIENCE") or TIMING.npc_start_timeout)
+            start_timeout = float(os.environ.get("WEAVE_NPC_PATIENCE") or _NPC_START_TIMEOUT_S)
         self._start_timeout = start_timeout
 
     async def announce_pod(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:
         """Report a pod whose interface is being created. `wait_until_enforced` must follow."""
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(TIMING.npc_announcement_timeout):
+            async with asyncio.timeout(_NPC_ANNOUNCEMENT_TIMEOUT_S):
                 await self._report(pod, {"expect": list(addresses)})
 
     async def wait_until_enforced(self, addresses: Sequence[str], pod: Mapping[str, str]) -> None:

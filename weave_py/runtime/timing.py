@@ -29,9 +29,6 @@ class Timing(NamedTuple):
     container_scan: float = 10.0
     ring_poll_waiting: float = 0.5  # while something waits for the address ring
     ring_poll: float = 2.0
-    # How long an ADD waits for the rules that are written ahead of time.
-    npc_announcement_timeout: float = 1.0
-    npc_start_timeout: float = 20.0
     docker_port_grace: float = 5.0  # the engine may be about to move a previous router's veth into its container
 
     # --- address bindings and anti-spoofing ---
