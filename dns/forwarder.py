@@ -232,9 +232,7 @@ class QueryForwarder:
                 self._counts["no-upstream"] += 1
                 client.send(build_response(query, client.tcp, rcode=rcode))
                 return
-            resolution = self._resolutions[key] = _Resolution(
-                key, query, servers, now, now + _RETRANSMIT_S, [], {}
-            )
+            resolution = self._resolutions[key] = _Resolution(key, query, servers, now, now + _RETRANSMIT_S, [], {})
             self._counts["forwarded"] += 1
             self._transmit_query(resolution, servers[0], self._choose_id())
             if self._timer is None:

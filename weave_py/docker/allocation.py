@@ -7,8 +7,8 @@ request; with earlier engines, a request right after a release is assumed to be 
 
 import asyncio
 import logging
+import secrets
 from collections import OrderedDict
-from collections.abc import Callable
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
@@ -37,13 +37,10 @@ class _Release(NamedTuple):
 class EndpointAllocator:
     """Allocates the addresses of one host's endpoints. All methods raise PluginError and IpamError."""
 
-    def __init__(
-        self, ipam: Ipam, endpoints: KernelEndpoints, log: logging.Logger, make_token: Callable[[], str]
-    ) -> None:
+    def __init__(self, ipam: Ipam, endpoints: KernelEndpoints, log: logging.Logger) -> None:
         self._ipam = ipam
         self._endpoints = endpoints
         self._log = log
-        self._make_token = make_token
         self._pending_until: dict[IPv4Address, float] = {}
         # By pool ID and container name; the name is empty if the engine does not send it.
         self._releases: OrderedDict[tuple[str, str], _Release] = OrderedDict()
@@ -168,7 +165,7 @@ class EndpointAllocator:
         return address if is_available else None
 
     def _make_ident(self, container: str) -> str:
-        return f"{_IDENT_PREFIX}:{container}:{self._make_token()}"
+        return f"{_IDENT_PREFIX}:{container}:{secrets.token_hex(8)}"
 
     def _list_holders(self, address: IPv4Address) -> list[str]:
         """List the IPAM identifiers on this host that have an address."""

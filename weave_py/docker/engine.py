@@ -51,8 +51,7 @@ class Engine:
 
     async def fetch_info(self) -> Mapping[str, Any]:
         """The engine's version and settings, as `docker info` shows them."""
-        description: Mapping[str, Any] = await self._get_json("/info")
-        return description
+        return await self._get_object("/info")
 
     async def list_running_containers(self) -> list[str]:
         """Identifiers of the running containers."""
@@ -68,18 +67,14 @@ class Engine:
 
     async def inspect_container(self, identifier: str) -> Mapping[str, Any]:
         """The engine's description of a container. Raises ObjectNotFoundError."""
-        description: Mapping[str, Any] = await self._get_json(f"/containers/{quote(identifier, safe='')}/json")
-        return description
+        return await self._get_object(f"/containers/{quote(identifier, safe='')}/json")
 
     async def inspect_image(self, container: Mapping[str, Any]) -> Mapping[str, Any]:
         """The engine's description of a container's image. Raises ObjectNotFoundError."""
         # With containerd's image store, one identifier stands for the images of all platforms.
         platform = (container.get("ImageManifestDescriptor") or {}).get("platform")
         query = f"?{urlencode({'platform': json.dumps(platform)})}" if platform else ""
-        description: Mapping[str, Any] = await self._get_json(
-            f"/images/{quote(str(container.get('Image')))}/json{query}"
-        )
-        return description
+        return await self._get_object(f"/images/{quote(str(container.get('Image')))}/json{query}")
 
     async def list_networks(self) -> list[Mapping[str, Any]]:
         """The engine's descriptions of all networks."""
@@ -91,8 +86,7 @@ class Engine:
 
     async def inspect_network(self, identifier: str) -> Mapping[str, Any]:
         """The engine's description of a network. Raises ObjectNotFoundError."""
-        description: Mapping[str, Any] = await self._get_json(f"/networks/{quote(identifier, safe='')}")
-        return description
+        return await self._get_object(f"/networks/{quote(identifier, safe='')}")
 
     async def create_network(self, document: Mapping[str, Any]) -> None:
         """Create a network. The engine calls the plugin before it responds."""
@@ -124,6 +118,10 @@ class Engine:
         decoder = ContainerListDecoder()
         await self._call_api("GET", f"{self._prefix}/containers/json?{urlencode(query)}", consume=decoder.feed)
         return decoder.identifiers
+
+    async def _get_object(self, path: str) -> Mapping[str, Any]:
+        description: Mapping[str, Any] = await self._get_json(path)
+        return description
 
     async def _get_json(self, path: str) -> Any:
         return _decode_json((await self._call_api("GET", self._prefix + path)).take_body())

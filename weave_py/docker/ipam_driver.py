@@ -39,17 +39,12 @@ class IpamDriver:
     """Methods with the argument `call` return the call's response, and raise PluginError and IpamError."""
 
     def __init__(
-        self,
-        addresses: Ipam,
-        endpoints: KernelEndpoints,
-        log: logging.Logger,
-        make_token: Callable[[], str],
-        families: Callable[[], Families],
+        self, addresses: Ipam, endpoints: KernelEndpoints, log: logging.Logger, families: Callable[[], Families]
     ) -> None:
         self._addresses = addresses
         self._log = log
         self._families = families
-        self.allocator = EndpointAllocator(addresses, endpoints, log, make_token)
+        self.allocator = EndpointAllocator(addresses, endpoints, log)
         self.reservations = Reservations(addresses, families, log)
         # Recent IPv4 addresses by the MAC address of their endpoint, whose IPv6 address is requested in a second call.
         self._recent_addresses: OrderedDict[str, IPv4Interface] = OrderedDict()
@@ -115,11 +110,8 @@ class IpamDriver:
 
     async def request_address(self, call: Document) -> dict[str, Any]:
         """Allocate an address for an endpoint, or reserve a network's gateway or auxiliary address."""
-        pool_id, requested, options = (
-            read_text(call, "PoolID"),
-            read_text(call, "Address"),
-            read_object(call, "Options"),
-        )
+        pool_id, requested = read_text(call, "PoolID"), read_text(call, "Address")
+        options = read_object(call, "Options")
         mac = read_text(options, _MAC_KEY)
         is_gateway = options.get("RequestAddressType") == _GATEWAY_KEY
         is_reserved = bool(requested) and (is_gateway or (not options and pool_id in self._creating))
@@ -132,11 +124,8 @@ class IpamDriver:
         if subnet6 is not None:
             if not is_reserved:
                 derived = self._derive_address(mac, requested)
-                return {
-                    "Address": str(derived)
-                    if pools.has_derived_subnets(pool_id)
-                    else f"{derived.ip}/{subnet6.prefixlen}"
-                }
+                subnet = derived.network if pools.has_derived_subnets(pool_id) else subnet6
+                return {"Address": f"{derived.ip}/{subnet.prefixlen}"}
             await self.reservations.reserve(Reservation(kind, parse_address6(requested), subnet6.prefixlen))
             return {"Address": f"{requested}/{subnet6.prefixlen}"}
         pool = pools.parse_pool(pool_id, self._default_subnet)

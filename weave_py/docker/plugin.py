@@ -7,7 +7,6 @@ bridge has had for half a minute. Source: Docker's "Docker network driver plugin
 
 import asyncio
 import logging
-import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -48,13 +47,12 @@ class NetworkDriver:
         endpoints: KernelEndpoints,
         networks: NetworkStore,
         log: logging.Logger,
-        make_token: Callable[[], str] = lambda: secrets.token_hex(8),
         families: Callable[[], Families] = Families,
     ) -> None:
         self._endpoints = endpoints
         self._networks = networks
         self._log = log
-        self.ipam = None if addresses is None else IpamDriver(addresses, endpoints, log, make_token, families)
+        self.ipam = None if addresses is None else IpamDriver(addresses, endpoints, log, families)
         # The endpoints of networks with the option multicast, by sandbox. The first one of each has the route.
         self._multicast: dict[str, list[str]] = {}
         self._sandboxes: dict[str, str] = {}
