@@ -5,10 +5,11 @@ import subprocess
 
 from linux.errors import HostError
 from linux.nft.ruleset import Family
-from weave_py.bridge.timing import TIMING
 
 IPTABLES = {Family.IP: "iptables", Family.IP6: "ip6tables"}
-WAIT_FOR_LOCK = ("-w", str(TIMING.xtables_lock_wait_s))
+# How many seconds iptables waits for the xtables lock, and how long the whole command may take.
+WAIT_FOR_LOCK = ("-w", "5")
+_TIMEOUT_S = 20.0
 _SYSTEM_PATH = ("/usr/sbin", "/sbin", "/usr/bin", "/bin")
 
 
@@ -37,7 +38,7 @@ def run_iptables(program: str, *arguments: str, stdin: str = "") -> str:
             # Comments and interface names in other programs' rules can be arbitrary bytes.
             encoding="utf-8",
             errors="surrogateescape",
-            timeout=TIMING.iptables_timeout_s,
+            timeout=_TIMEOUT_S,
             check=False,
         )
     except (OSError, subprocess.SubprocessError) as error:

@@ -19,7 +19,6 @@ from collections.abc import Callable
 from linux.errors import HostError, as_host_error, describe_error
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.sysctl import disable_accept_ra, disable_ipv6
-from weave_py.bridge.timing import TIMING
 
 TAP_NAME = "vethwe-sleeve"
 CONTROL_NAME = "vethwe-ctl"
@@ -27,6 +26,9 @@ _TUNSETIFF, _TUNSETOFFLOAD, _TUNSETIFINDEX = 0x400454CA, 0x400454D0, 0x400454DA
 _IFF_TAP, _IFF_NO_PI, _IFF_VNET_HDR, _IFF_TUN_EXCL = 0x0002, 0x1000, 0x4000, 0x8000
 _IFREQ = struct.Struct("16sH22x")
 _TX_QUEUE_FRAMES = 1000
+# A router that was killed may release its state before its TAP device. The wait adds to the outage.
+_LOCK_TIMEOUT_S = 1.0
+_LOCK_POLL_S = 0.005
 
 
 class DeviceInUseError(HostError):
@@ -38,11 +40,11 @@ def lock_host() -> int:
 
     Frames have a virtio-net header of 10 bytes. No offload is enabled, so the kernel segments and checksums them first.
     """
-    deadline = time.monotonic() + TIMING.host_lock_timeout_s
+    deadline = time.monotonic() + _LOCK_TIMEOUT_S
     while time.monotonic() < deadline:
         with contextlib.suppress(DeviceInUseError):
             return _open_device(TAP_NAME, _IFF_VNET_HDR, lambda: None)
-        time.sleep(TIMING.host_lock_poll_s)
+        time.sleep(_LOCK_POLL_S)
     return _open_device(TAP_NAME, _IFF_VNET_HDR, lambda: None)
 
 

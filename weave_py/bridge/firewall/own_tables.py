@@ -1,6 +1,7 @@
-"""Recognises our nftables tables."""
+"""Recognises and wakes our nftables tables. A dormant one filters nothing, yet passes the check of its rules."""
 
-from linux.nft.ruleset import Family
+from linux.nft import readback
+from linux.nft.ruleset import Family, Transaction
 
 # The flow cache does not examine these tables, so their rules must be written for it.
 OWN_TABLES = frozenset((
@@ -11,3 +12,15 @@ OWN_TABLES = frozenset((
 
 def is_own_table(family: int, name: str) -> bool:
     return name in OWN_TABLES if family == Family.INET else family == Family.BRIDGE and name in ("weave", "weave_npc")
+
+
+def wake_own_tables() -> tuple[str, ...]:
+    """Clear the flag `dormant`, and return the names of the tables that had it. Raises NftError, OSError."""
+    woken = []
+    for family in (Family.INET, Family.BRIDGE):
+        for name in readback.list_tables(family):
+            if is_own_table(family, name) and readback.is_dormant(name, family):
+                with Transaction(name, family) as change:
+                    change.wake_table()
+                woken.append(f"table {family.name.lower()} {name}")
+    return tuple(woken)

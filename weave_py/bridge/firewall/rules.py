@@ -27,8 +27,8 @@ from linux.nft.elements import Key, SetMember, encode_key
 from linux.nft.ruleset import ChainType, Family, Hook, Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.bridge.firewall import forward_chain, nat_rules, router_cgroup, socket_rules, tunnel_guard
-from weave_py.bridge.firewall.dormant_tables import wake_own_tables
 from weave_py.bridge.firewall.forward_chain import AcceptRule
+from weave_py.bridge.firewall.own_tables import wake_own_tables
 from weave_py.bridge.firewall.plan import FirewallPlan, PlannedRule
 
 TABLE = "weave"

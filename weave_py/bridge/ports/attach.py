@@ -22,12 +22,15 @@ from linux.sysctl import accepts_advertisements, disable_accept_ra
 from weave_py.bridge import inet6
 from weave_py.bridge.ports import multicast_filter
 from weave_py.bridge.ports.gratuitous_arp import announce_addresses
-from weave_py.bridge.timing import TIMING
 
 INTERFACE = "ethwe"
 _ID_LENGTH = 7
 _NAME_ATTEMPTS = 8
 _MIN_MTU = 68
+# How long an attach waits until the bridge forwards to a new veth, and how often it checks. On a busy host, the
+# kernel's link watcher needs up to a second to notice the carrier.
+_CARRIER_TIMEOUT_S = 2.0
+_CARRIER_POLL_S = 0.002
 
 
 class Attachment(NamedTuple):
@@ -281,9 +284,9 @@ def _await_forwarding(host: Rtnetlink, port: int) -> None:
     A new veth has no carrier until the kernel's link watcher has run. Until then the bridge drops everything, even the
     gratuitous ARP.
     """
-    deadline = time.monotonic() + TIMING.carrier_timeout_s
+    deadline = time.monotonic() + _CARRIER_TIMEOUT_S
     while time.monotonic() < deadline and host.get_port_state(port) not in (None, BR_STATE_FORWARDING):
-        time.sleep(TIMING.carrier_poll_s)
+        time.sleep(_CARRIER_POLL_S)
 
 
 def _remove_addresses(

@@ -3,14 +3,17 @@
 import contextlib
 from collections.abc import Iterator
 from functools import partial
-from ipaddress import IPv4Address, ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
+from pathlib import Path
 
 from linux.errors import as_host_error
-from linux.netlink.links import get_link, list_bridge_ports
-from linux.netlink.rtnetlink import Rtnetlink
+from linux.netlink.iproute import add_policy_rule
+from linux.netlink.links import get_link, interface_name, list_bridge_ports
+from linux.netlink.rtnetlink import Address, Rtnetlink
+from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
+from linux.netlink.rtnetlink.route import RT_TABLE_LOCAL, RT_TABLE_MAIN
 from mesh.base.names import host_of
-from weave_py.bridge import policy_routes
-from weave_py.bridge.policy_routes import DivertedNetwork
+from weave_py.bridge.expose import list_bridge_addresses, list_bridge_addresses6
 from weave_py.config.flags import Flags
 from weave_py.config.values import parse_fwmark
 from weave_py.runtime.check import CheckedHost
@@ -52,20 +55,46 @@ FORWARDING_OFF = ProblemType(
 
 def find_policy_routes(host: CheckedHost) -> Iterator[Finding]:
     """Policy routing, for example of a VPN, takes precedence over the route to the bridge."""
-    for detour in policy_routes.find_diverted_networks(host.bridge):
-        where = f"leaves by {detour.interface}" if detour.interface else "is dropped"
+    if (link := get_link(host.bridge)) is None:
+        return
+    diverted = []
+    with as_host_error("unable to look up routes"), Rtnetlink() as kernel:
+        exposed: tuple[Address, ...] = (*list_bridge_addresses(host.bridge), *list_bridge_addresses6(host.bridge))
+        for address in exposed:
+            if address.network.prefixlen < address.max_prefixlen - 1:
+                # The kernel resolves the route, so all rules and tables are taken into account. Source: ip-rule(8).
+                index = kernel.find_output_interface(_pick_other_address(address))
+                if index != link.index:
+                    diverted.append((address, interface_name(index or 0), _choose_priority(kernel, address.version)))
+    for address, interface, priority in diverted:
+        where = f"leaves by {interface}" if interface else "is dropped"
+        program = "ip" if address.version == 4 else "ip -6"
+        remedy = f"{program} rule add to {address.network} lookup main priority {priority}"
+        fix = partial(_add_bypass_rule, address, priority, remedy)
         yield CONTAINERS_DIVERTED.describe(
-            str(detour.network),
-            where=where,
-            bridge=host.bridge,
-            remedy=" ".join(detour.remedy),
-            fix=partial(_add_bypass_rule, detour),
+            str(address.network), where=where, bridge=host.bridge, remedy=remedy, fix=fix
         )
 
 
-def _add_bypass_rule(detour: DivertedNetwork) -> str:
-    policy_routes.add_bridge_rule(detour)
-    return f"{' '.join(detour.remedy)} (until the next boot)"
+def _pick_other_address(address: Address) -> IPv4Address | IPv6Address:
+    network = address.network
+    return next(candidate for candidate in (network[-2], network[1]) if candidate != address.ip)
+
+
+def _choose_priority(host: Rtnetlink, version: int) -> int:
+    """Choose a priority after the rule for the table `local`, and before all rules that follow it.
+
+    That rule has priority 0, or 100 where Cilium is or was installed.
+    """
+    rules = host.list_policy_rules(FAMILY_BY_VERSION[version])
+    local = min((priority for priority, table in rules if table == RT_TABLE_LOCAL), default=0)
+    return max(local + 1, min(priority for priority, _ in rules if priority > local) - 1)
+
+
+def _add_bypass_rule(address: Address, priority: int, command: str) -> str:
+    with as_host_error("unable to add a rule"):
+        add_policy_rule(address.network, RT_TABLE_MAIN, priority)
+    return f"{command} (until the next boot)"
 
 
 def find_peers_behind_bridge(host: CheckedHost) -> Iterator[Finding]:
@@ -110,15 +139,28 @@ def find_disabled_forwarding(host: CheckedHost) -> Iterator[Finding]:
         has_containers = any(port.kind == "veth" for port in list_bridge_ports(host.bridge))
         is_gateway = has_containers or bool(exposure.get("RouteFrom")) or "RouteExport" in host.sections
     pods = host.sections.get("CNI", {}).get("Calls", {}).get("ADD")
-    setting = policy_routes.find_disabled_forwarding(host.bridge) if is_gateway or pods else ""
+    setting = _find_disabled_sysctl(host.bridge) if is_gateway or pods else ""
     if setting:
         yield FORWARDING_OFF.describe(
             setting=setting, command=_persist_command(setting), fix=partial(_enable_forwarding, setting)
         )
 
 
+def _find_disabled_sysctl(bridge: str) -> str:
+    """Return the sysctl that keeps this host from forwarding containers' IPv4 packets, or an empty string."""
+    for setting in ("net.ipv4.ip_forward", f"net.ipv4.conf.{bridge}.forwarding"):
+        with contextlib.suppress(FileNotFoundError):
+            if _locate_sysctl(setting).read_text().strip() == "0":
+                return setting
+    return ""
+
+
+def _locate_sysctl(setting: str) -> Path:
+    return Path("/proc/sys", *setting.split("."))
+
+
 def _enable_forwarding(setting: str) -> str:
-    policy_routes.enable_forwarding(setting)
+    _locate_sysctl(setting).write_text("1")
     return f"sysctl -w {setting}=1 (until the next boot; to keep it: {_persist_command(setting)})"
 
 
