@@ -61,9 +61,9 @@ def is_weave_net_datapath(link: Link) -> bool:
     return (link.name, link.kind) == (DATAPATH, "openvswitch")
 
 
-def get_bridge_type(bridge: str, datapath: str = DATAPATH) -> BridgeType:
+def get_bridge_type(bridge: str) -> BridgeType:
     """Return the type of this host's bridge. Raises HostError if its devices are inconsistent."""
-    return classify_devices(*(None if link is None else link.kind for link in map(get_link, (bridge, datapath))))
+    return classify_devices(*(None if link is None else link.kind for link in map(get_link, (bridge, DATAPATH))))
 
 
 def get_bridge_mac(bridge: str) -> str | None:

@@ -6,7 +6,7 @@ first. Source: ip-sysctl (`accept_ra`, `forwarding`).
 
 from pathlib import Path
 
-from linux.sysctl import write
+from linux.sysctl import read, write
 
 _SETTINGS = Path("/proc/sys/net/ipv6/conf")
 _ACCEPT_RA_UNLESS_FORWARDING, _ACCEPT_RA_ALWAYS = "1", "2"
@@ -15,21 +15,13 @@ _SKIPPED_INTERFACES = ("all", "default", "lo")
 
 def enable_ipv6_forwarding() -> list[str]:
     """Enable forwarding. Return the interfaces whose `accept_ra` was changed; none if forwarding was on already."""
-    try:
-        if (_SETTINGS / "all/forwarding").read_text().strip() != "0":
-            return []
-        interfaces = sorted(path.name for path in _SETTINGS.iterdir() if path.name not in _SKIPPED_INTERFACES)
-    except OSError:
-        # The kernel has no IPv6.
+    # The value is empty if the kernel has no IPv6.
+    if read("ipv6/conf/all/forwarding") != "0":
         return []
     changed = []
-    for name in interfaces:
-        try:
-            accepts_ra = (_SETTINGS / name / "accept_ra").read_text().strip() == _ACCEPT_RA_UNLESS_FORWARDING
-            forwards = (_SETTINGS / name / "forwarding").read_text().strip() != "0"
-        except OSError:
-            continue
-        if accepts_ra and not forwards:
+    for name in sorted(path.name for path in _SETTINGS.iterdir() if path.name not in _SKIPPED_INTERFACES):
+        accepts_ra = read(f"ipv6/conf/{name}/accept_ra") == _ACCEPT_RA_UNLESS_FORWARDING
+        if accepts_ra and read(f"ipv6/conf/{name}/forwarding") == "0":
             write(f"ipv6/conf/{name}/accept_ra", _ACCEPT_RA_ALWAYS)
             changed.append(name)
     write("ipv6/conf/all/forwarding", "1")

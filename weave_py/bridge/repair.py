@@ -122,12 +122,10 @@ class BridgeReconciler:
         elif shape.flood_port is not None and external.is_ours(link, bridge.index):
             if fault := fault or _compare_port(link, shape.mtu, flags, desired):
                 external.rejoin_bridge(shape.bridge, name, shape.mtu, floods=desired["bcast_flood"])
-        elif is_container_port(link):
-            if fault and not _reattach_port(link, bridge, hairpin=link.index not in self.history.without_hairpin):
-                return ""
-        elif name.startswith(JOINT_PREFIXES[0]) and link.kind == "veth":
-            # With hairpin mode, the other bridge would get its own floods back.
-            if fault and not _reattach_port(link, bridge, hairpin=False):
+        elif is_container_port(link) or (name.startswith(JOINT_PREFIXES[0]) and link.kind == "veth"):
+            # With hairpin mode, a joined bridge would get its own floods back.
+            hairpin = is_container_port(link) and link.index not in self.history.without_hairpin
+            if fault and not _reattach_port(link, bridge, hairpin=hairpin):
                 return ""
         elif per_peer.is_per_peer_vxlan(link) and link.master is not None:
             # Only the per-peer data path knows which of these devices belong on the bridge.

@@ -48,9 +48,9 @@ def lock_host() -> int:
     return _open_device(TAP_NAME, _IFF_VNET_HDR, lambda: None)
 
 
-def open_tap(bridge: str, mtu: int, name: str = TAP_NAME, *, flood_unknown: bool = True) -> int:
+def open_tap(bridge: str, mtu: int, *, flood_unknown: bool = True) -> int:
     """Create a TAP device like that of `lock_host`, and make it a port of the bridge at once. Raises HostError."""
-    return _open_device(name, _IFF_VNET_HDR, lambda: join_bridge(bridge, mtu, name, flood_unknown=flood_unknown))
+    return _open_device(TAP_NAME, _IFF_VNET_HDR, lambda: join_bridge(bridge, mtu, flood_unknown=flood_unknown))
 
 
 def open_routed_tap(mac: str, mtu: int) -> int:
@@ -120,16 +120,16 @@ def configure_control(mtu: int, name: str = CONTROL_NAME) -> None:
         host.set_up(index)
 
 
-def join_bridge(bridge: str, mtu: int, name: str = TAP_NAME, *, flood_unknown: bool) -> None:
+def join_bridge(bridge: str, mtu: int, *, flood_unknown: bool) -> None:
     """Configure sleeve's TAP device, add it to the bridge, and set it up. Raises HostError, OSError."""
     with Rtnetlink() as host:
-        port, master = host.get_link(name), host.get_link(bridge)
+        port, master = host.get_link(TAP_NAME), host.get_link(bridge)
         if master is None:
             raise HostError(f"bridge {bridge} does not exist")
         if port is None:
-            raise HostError(f"{name} is gone")
-        disable_ipv6(name)
-        disable_accept_ra(name)
+            raise HostError(f"{TAP_NAME} is gone")
+        disable_ipv6(TAP_NAME)
+        disable_accept_ra(TAP_NAME)
         host.set_mtu(port.index, mtu)
         host.set_txqueuelen(port.index, _TX_QUEUE_FRAMES)
         host.set_master(port.index, master.index)

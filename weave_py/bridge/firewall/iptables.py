@@ -3,6 +3,7 @@
 2.8 used the host's iptables, whose backend may have changed since, so both iptables-nft and legacy tables are searched.
 """
 
+import contextlib
 import re
 import shlex
 from collections.abc import Iterator, Sequence
@@ -186,10 +187,8 @@ def _remove_ipsets() -> list[str]:
     names = [name for name in run_iptables(program, "list", "-n").split() if _WEAVE_NET_IPSET.fullmatch(name)]
     removed = []
     for name in names:
-        try:
+        # Another rule may still use the ipset.
+        with contextlib.suppress(HostError):
             run_iptables(program, "destroy", name)
             removed.append(f"ipset {name}")
-        except HostError:
-            # Another rule still uses the ipset.
-            continue
     return removed

@@ -15,6 +15,7 @@ In an encrypted mesh, a host routes into the overlay only for the networks that 
 their machines need no password.
 """
 
+import contextlib
 import threading
 from collections.abc import Iterator
 from ipaddress import IPv4Network, collapse_addresses
@@ -333,6 +334,14 @@ def _build_unroutable(plan: FirewallPlan) -> Iterator[PlannedRule]:
 # --- writing ---
 
 
+@contextlib.contextmanager
+def _as_rules_error(action: str) -> Iterator[None]:
+    try:
+        yield
+    except (NftError, OSError) as error:
+        raise HostError(f"unable to {action} the firewall rules: {error}") from error
+
+
 def _write_table(plan: FirewallPlan) -> None:
     with Transaction(TABLE) as change:
         change.ensure_table()
@@ -425,16 +434,13 @@ class Firewall:
 
     def restore_missing(self) -> tuple[str, ...]:
         """Restore missing rules, and return the names of their chains. Raises HostError."""
-        with self._lock:
-            try:
-                missing = wake_own_tables() + _find_drifted_chains(self.plan)
-                if missing:
-                    _write_table(self.plan)
-                    self._unrouted_before = min(self._unrouted_before, _read_counter(_ROUTING_COUNTER))
-                if _ensure_accepts(self.plan):
-                    missing += (f"chain ip {forward_chain.TABLE} {forward_chain.CHAIN}",)
-            except (NftError, OSError) as error:
-                raise HostError(f"unable to check the firewall rules: {error}") from error
+        with self._lock, _as_rules_error("check"):
+            missing = wake_own_tables() + _find_drifted_chains(self.plan)
+            if missing:
+                _write_table(self.plan)
+                self._unrouted_before = min(self._unrouted_before, _read_counter(_ROUTING_COUNTER))
+            if _ensure_accepts(self.plan):
+                missing += (f"chain ip {forward_chain.TABLE} {forward_chain.CHAIN}",)
         return missing
 
     def describe_blocking_chains(self) -> list[str]:
@@ -456,12 +462,10 @@ class Firewall:
         return max(0, _read_counter(_ROUTING_COUNTER) - self._unrouted_before) if self.plan.restricts_routing else 0
 
     def _apply_plan(self, plan: FirewallPlan) -> None:
-        try:
+        with _as_rules_error("write"):
             wake_own_tables()
             _write_table(plan)
             _ensure_accepts(plan)
-        except (NftError, OSError) as error:
-            raise HostError(f"unable to write the firewall rules: {error}") from error
 
 
 def is_unexposed(network: IPv4Network) -> bool:
@@ -475,10 +479,8 @@ def is_masqueraded(network: IPv4Network) -> bool:
 
 
 def _has_rule(chain: str, comment: str) -> bool:
-    try:
+    with _as_rules_error("read"):
         return any(rule.comment == comment for rule in readback.list_rules(TABLE, chain))
-    except (NftError, OSError) as error:
-        raise HostError(f"unable to read the firewall rules: {error}") from error
 
 
 def has_rules() -> bool:
@@ -492,7 +494,7 @@ def has_rules() -> bool:
 def remove_rules() -> list[str]:
     """Delete all our rules, also from other programs' chains, and return their names. Raises HostError."""
     removed = []
-    try:
+    with _as_rules_error("remove"):
         for family, name in (*((Family.INET, name) for name in (TABLE, *POLICY_TABLES)), (Family.BRIDGE, POLICY_TABLE)):
             if name in readback.list_tables(family):
                 with Transaction(name, family) as change:
@@ -500,6 +502,4 @@ def remove_rules() -> list[str]:
                 removed.append(f"table {family.name.lower()} {name}")
         if forward_chain.ensure_accepts(()):
             removed.append(f"rules of {forward_chain.TABLE} {forward_chain.CHAIN}")
-    except (NftError, OSError) as error:
-        raise HostError(f"unable to remove the firewall rules: {error}") from error
     return removed

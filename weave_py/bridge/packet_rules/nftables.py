@@ -61,7 +61,6 @@ _COUNTER_OBJECT, _QUOTA_OBJECT, _LIMIT_OBJECT = 1, 2, 4
 _PER_PACKET_OBJECTS = {_QUOTA_OBJECT: "quota", _LIMIT_OBJECT: "limit"}
 # These load or compute something that the packets of a flow share, unless their input differs.
 _FLOW_LOADS = frozenset(("byteorder", "fib", "hash", "rt", "socket", "xfrm", "tunnel"))
-_FLOW_TESTS = frozenset(("connlimit",))
 _FLOW_ACTIONS = frozenset(("notrack", "tproxy"))
 _SELECTIVE = frozenset(("connlimit", "dynset", "exthdr", "limit"))
 _OBSERVERS = frozenset(("counter", "log", "last"))
@@ -118,7 +117,7 @@ class _RuleParser:
             handler(options)
         elif kind in _FLOW_LOADS:
             self._load("")
-        elif kind in _FLOW_TESTS:
+        elif kind == "connlimit":
             rule.require_unknown()
         elif kind in _OBSERVERS:
             rule.counts = True

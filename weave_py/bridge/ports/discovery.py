@@ -140,9 +140,9 @@ def disable_hairpin(attached: Iterable[AttachedContainer]) -> None:
                     host.set_port_flags(port.index, hairpin=False)
 
 
-def identify_target(target: str, proc: str = "/proc") -> str:
+def identify_target(target: str) -> str:
     """Return the router's identifier for a container, which is given as for `attach`. Raises HostError."""
-    return _identify_container(_find_namespace(target, proc), proc)
+    return _identify_container(_find_namespace(target), "/proc")
 
 
 def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
@@ -157,17 +157,15 @@ def list_identifiers(proc: str = "/proc") -> dict[str, set[str]]:
     return by_path
 
 
-def list_pids(target: str, proc: str = "/proc") -> list[int]:
+def list_pids(target: str) -> list[int]:
     """Return the visible processes in a container's network namespace. Raises HostError."""
-    return _find_namespace(target, proc).pids
+    return _find_namespace(target).pids
 
 
-def _find_namespace(target: str, proc: str) -> _NamespaceEntry:
+def _find_namespace(target: str) -> _NamespaceEntry:
     with netns.open_namespace(target) as container:
         inode = os.fstat(container.descriptor).st_ino
-    return next(
-        (namespace for namespace in _list_namespaces(proc) if namespace.inode == inode), _NamespaceEntry(target, inode)
-    )
+    return next((entry for entry in _list_namespaces("/proc") if entry.inode == inode), _NamespaceEntry(target, inode))
 
 
 def _scan_namespace(

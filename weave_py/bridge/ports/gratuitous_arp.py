@@ -20,17 +20,14 @@ def announce_addresses(interface: str, mac: str, addresses: Collection[Address])
     packed_mac = bytes.fromhex(mac.replace(":", ""))
     has_ipv6 = any(address.version == 6 for address in addresses)
     is_router = has_ipv6 and read(f"ipv6/conf/{interface}/forwarding") not in ("", "0")
-    _send_frames(interface, (_build_announcement(packed_mac, address, is_router) for address in addresses))
+    announce_bindings(interface, [(packed_mac, address, is_router) for address in addresses])
 
 
-def announce_bindings(bridge: str, bindings: Iterable[tuple[bytes, Address, bool]]) -> None:
-    """Announce MAC address, IP address and Router flag from the bridge, on behalf of containers. Raises OSError."""
-    _send_frames(bridge, (_build_announcement(*binding) for binding in bindings))
-
-
-def _send_frames(interface: str, frames: Iterable[tuple[int, bytes]]) -> None:
+def announce_bindings(interface: str, bindings: Iterable[tuple[bytes, Address, bool]]) -> None:
+    """Announce MAC address, IP address and Router flag; from the bridge, on behalf of containers. Raises OSError."""
     with open_packet_socket(interface) as sock:
-        for protocol, frame in frames:
+        for binding in bindings:
+            protocol, frame = _build_announcement(*binding)
             sock.sendto(frame, (interface, protocol))
 
 

@@ -45,11 +45,7 @@ BRIDGE_ADDRESS_MISSING = ProblemType(
     "bridge-address-missing", "bridge", Severity.ERROR, "bridge {bridge} lacks its address {subject}", "{remedy}"
 )
 ROUTER_PORT_MISSING = ProblemType(
-    "router-port-missing",
-    "bridge",
-    Severity.ERROR,
-    f"the router's port {TAP_NAME} was removed",
-    "the router restores it within 2 s; if not, its log has the reason",
+    "router-port-missing", "bridge", Severity.ERROR, f"the router's port {TAP_NAME} was removed", BRIDGE_MISSING.remedy
 )
 INHERITED_ADDRESS = ProblemType(
     "inherited-address",
