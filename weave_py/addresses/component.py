@@ -1,5 +1,6 @@
 """Runs IP address management (IPAM), and applies the address ring to this host's bridge and packet rules."""
 
+import contextlib
 import logging
 import random
 import secrets
@@ -8,7 +9,7 @@ from ipaddress import IPv4Address, IPv4Network, ip_interface, summarize_address_
 from typing import NamedTuple
 
 from mesh.base.interfaces import Gossip
-from mesh.base.names import PeerName, format_peer_name
+from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
 from mesh.router import Router
 from weave_py.addresses import routes as addresses
 from weave_py.addresses.report import list_ipam_families
@@ -224,4 +225,10 @@ class WithoutIpam(Component):
         self._on_peer_removed = on_peer_removed
 
     def add_routes(self, routes: HttpRoutes) -> None:
-        addresses.add_routes_without_allocation(routes, self._on_peer_removed)
+        routes.add("DELETE", "/peer/{peer}", self._remove_peer)
+
+    async def _remove_peer(self, request: Request) -> Response:
+        """Only a peer name has an effect. No ranges are taken over, so the response is empty, as in Weave Net."""
+        with contextlib.suppress(InvalidPeerNameError):
+            self._on_peer_removed(parse_peer_name(request.path_variables["peer"]))
+        return Response()

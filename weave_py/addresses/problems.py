@@ -85,7 +85,5 @@ def find_ring_problems(host: CheckedHost) -> Iterator[Finding]:
 
 def find_orphaned_addresses(host: CheckedHost) -> Iterator[Finding]:
     """Allocated addresses whose containers do not exist."""
-    idents = host.sections.get("IPAM", {}).get("Orphans")
-    if idents:
-        names = abbreviate_names(idents, 4)
-        yield ORPHANED_ADDRESSES.describe(names=names)
+    if idents := host.sections.get("IPAM", {}).get("Orphans"):
+        yield ORPHANED_ADDRESSES.describe(names=abbreviate_names(idents, 4))

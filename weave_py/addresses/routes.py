@@ -10,7 +10,6 @@ import math
 from collections.abc import Awaitable, Callable, Iterator
 from ipaddress import ip_address
 
-from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
 from weave_py.bridge.exposure import read_cidr
 from weave_py.http.messages import JSON, HttpError, HttpRoutes, Request, Response
 from weave_py.ipam.interfaces import Address, IpamError, Unavailable
@@ -42,22 +41,6 @@ def add_routes(routes: HttpRoutes, ipam: Ipam, tracker: str, rejoin: Rejoin) -> 
     routes.add("GET", "/ipinfo/tracker", handlers.tracker)
     routes.add("DELETE", "/peer", handlers.leave)
     routes.add("DELETE", "/peer/{peer}", handlers.take_over)
-
-
-def add_routes_without_allocation(
-    routes: HttpRoutes, peer_removed: Callable[[PeerName], None] = lambda name: None
-) -> None:
-    """Without IPAM there are no ranges to take over, so the response is empty, as in Weave Net.
-
-    `peer_removed` is called if the peer is given by its peer name.
-    """
-
-    async def remove_peer(request: Request) -> Response:
-        with contextlib.suppress(InvalidPeerNameError):
-            peer_removed(parse_peer_name(request.path_variables["peer"]))
-        return Response()
-
-    routes.add("DELETE", "/peer/{peer}", remove_peer)
 
 
 class _IpamHandlers:

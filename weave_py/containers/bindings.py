@@ -21,6 +21,7 @@ from ipaddress import ip_address, ip_interface
 from typing import Any, NamedTuple
 
 from linux.errors import HostError
+from linux.netlink.links import interface_name
 from linux.netlink.rtnetlink import Rtnetlink
 from mesh.base.names import PeerName, format_peer_name, peer_label
 from mesh.gossip.replication import Replica
@@ -275,11 +276,8 @@ class Bindings(Component):
 
 def _probe_ports(bridge: str, claims: Collection[_Claim]) -> set[_Claim]:
     """Return the claims whose containers answer a probe that is sent to their ports alone. Raises OSError."""
-    probes = []
-    for claim in claims:
-        # The port may be gone already; a notification then follows.
-        with contextlib.suppress(OSError):
-            probes.append((socket.if_indextoname(claim.port), claim.address))
+    # A port may be gone already; a notification then follows.
+    probes = [(port, claim.address) for claim in claims if (port := interface_name(claim.port))]
     expected = {(claim.address, claim.mac) for claim in claims}
     answers = find_owners(bridge, probes, _LOCAL_PROBE_TIMEOUT_S, expected)
     return {claim for claim in claims if (claim.address, claim.mac) in answers}

@@ -89,10 +89,14 @@ def _fetch_wait_reason(container_id: str) -> str:
     return "the router has not answered yet; see 'weave status ipam'"
 
 
-def _fetch_owned_addresses(container_id: str) -> list[str]:
+def _build_ip_path(container_id: str, cidr: str, **query: str) -> str:
+    return build_path("ip", container_id, *filter(None, cidr.split("/")), **query)
+
+
+def _fetch_owned_addresses(container_id: str, subnet: str = "") -> list[str]:
     """A container's addresses as `ip/prefix`; none if the router allocates none. Raises CliError."""
     with contextlib.suppress(NotServedError):
-        return call_router("GET", build_path("ip", container_id)).split()
+        return call_router("GET", _build_ip_path(container_id, subnet)).split()
     return []
 
 
@@ -108,16 +112,13 @@ def _obtain_addresses(container_id: str, requests: Sequence[AddressRequest], *, 
             if request.address is not None:
                 # Without a router that allocates, no other container can be given this address.
                 with contextlib.suppress(NotServedError, NoRouterError), _explain_long_wait(container_id):
-                    call_router(
-                        "PUT", build_path("ip", container_id, *str(request.address).split("/"), **query), timeout=None
-                    )
+                    call_router("PUT", _build_ip_path(container_id, str(request.address), **query), timeout=None)
                 cidrs.append(str(request.address))
             else:
                 cidrs.append(_allocate_address(container_id, request.subnet, query))
     except BaseException:
-        _release_addresses(
-            container_id, [cidr for cidr in cidrs if owned_before is not None and cidr not in owned_before]
-        )
+        if owned_before is not None:
+            _release_addresses(container_id, [cidr for cidr in cidrs if cidr not in owned_before])
         raise
     return list(dict.fromkeys(cidrs))
 
@@ -125,9 +126,7 @@ def _obtain_addresses(container_id: str, requests: Sequence[AddressRequest], *, 
 def _allocate_address(container_id: str, subnet: str, query: dict[str, str]) -> str:
     try:
         with _explain_long_wait(container_id):
-            return call_router(
-                "POST", build_path("ip", container_id, *filter(None, subnet.split("/")), **query), timeout=None
-            ).strip()
+            return call_router("POST", _build_ip_path(container_id, subnet, **query), timeout=None).strip()
     except NotServedError as error:
         raise CliError("IP address allocation must be enabled to use 'net:'") from error
 
@@ -139,10 +138,7 @@ def _look_up_addresses(container_id: str, requests: Sequence[AddressRequest]) ->
         if request.address is not None:
             cidrs.append(str(request.address))
         else:
-            with contextlib.suppress(NotServedError):
-                cidrs += call_router(
-                    "GET", build_path("ip", container_id, *filter(None, request.subnet.split("/")))
-                ).split()
+            cidrs += _fetch_owned_addresses(container_id, request.subnet)
     return list(dict.fromkeys(cidrs))
 
 
@@ -236,11 +232,8 @@ def attach(
         _request_bypass()
     fqdn = run_as_root(lambda: etc_hosts.read_fqdn(target))
     if rewrite_hosts or hosts_entries:
-        run_as_root(
-            lambda: etc_hosts.rewrite_hosts_file(
-                target, fqdn, [str(address.ip) for address in addresses], hosts_entries
-            )
-        )
+        ips = [str(address.ip) for address in addresses]
+        run_as_root(lambda: etc_hosts.rewrite_hosts_file(target, fqdn, ips, hosts_entries))
     if fqdn and not without_dns:
         with contextlib.suppress(NoRouterError):
             register_name(container_id, fqdn, list(map(str, addresses)), check_alive=True)

@@ -173,10 +173,8 @@ class LocalContainers(Component):
             for hostname, container, text in stale_records:
                 dns.delete(hostname=hostname, container=container, address=text)
             if complete:
-                dns.reconcile(
-                    self._attached,
-                    _format_addresses(_index_addresses((found.ident, found.cidrs) for found in attached)),
-                )
+                live = _index_addresses((found.ident, found.cidrs) for found in attached)
+                dns.reconcile(self._attached, _format_addresses(live))
 
     def _find_holders(
         self, attached: Sequence[AttachedContainer], owned: Mapping[str, Lease], universe: Subnet

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from ipaddress import IPv6Address, ip_address, ip_interface
 
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer
+from weave_py.bridge.ports.pod_port import derive_weave_net_port_name
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, Lease
 from weave_py.ipam.ranges import Subnet
@@ -23,8 +24,6 @@ Identifiers = Callable[[str], Set[str]]
 _HOST, _ENDPOINT, _POD = "weave:", "docker:", "pod:"
 # The prefixes of ports made by `weave attach` or the CNI plugin, and by Docker's plugin.
 _ATTACHED_PORT, _DOCKER_PORT = "vethwepl", "vethwl"
-# Weave Net names a pod's port after this many digits of its id.
-_PORT_DIGITS = 7
 RUNTIME_ID = re.compile(r"[0-9a-f]{64}")
 
 
@@ -92,7 +91,7 @@ def _may_hold(holder: str, address: Address, container: AttachedContainer, ident
         return True
     if holder.startswith(_ENDPOINT):
         return container.port.startswith(_DOCKER_PORT)
-    return container.port == _ATTACHED_PORT + holder[:_PORT_DIGITS] or _is_identifier(holder, container, identifiers)
+    return container.port == derive_weave_net_port_name(holder) or _is_identifier(holder, container, identifiers)
 
 
 def _is_identifier(ident: str, container: AttachedContainer, identifiers: Identifiers) -> bool:

@@ -20,6 +20,7 @@ from tests.weave_py.daemon.control import LOG, Captured, ask, free_port, parts, 
 from tests.weave_py.ipam.hub import Hub, hub
 from tests.weave_py.runtime import captures
 from weave_py.addresses import routes as addresses
+from weave_py.addresses.component import WithoutIpam
 from weave_py.addresses.report import list_ipam_families
 from weave_py.daemon import routes as server
 from weave_py.ipam.ranges import Subnet
@@ -47,7 +48,7 @@ async def served(*, ipam: Ipam | None = None, names: NameService | None = None) 
     if ipam is not None:
         addresses.add_routes(routes, ipam, "", ipam.rejoin)
     else:
-        addresses.add_routes_without_allocation(routes)
+        WithoutIpam(lambda name: None).add_routes(routes)
     if names is not None:
         name_routes.add_routes(routes, names)
     address = f"127.0.0.1:{free_port()}"
