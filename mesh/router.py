@@ -355,7 +355,8 @@ class Router:
         if existing is not None and connection.outbound and existing.uid == replaced.uid:
             existing.close(MeshError(replaced.reason))
         elif existing is not None and not self.name_collisions.replace_if_restarted(existing, connection):
-            stalled = self.failover.is_stalled(existing)
+            silent_since = self.now() - self._context.timing.setup_timeout
+            stalled = self.failover.is_stalled(existing) or admission.is_abandoned(existing, connection, silent_since)
             admission.check_duplicate(connection, existing, self.topology.ourself, stalled=stalled)
         # The route to a returning peer may be stale: its other links may have failed too, and not yet timed out.
         returning = restarted or self.connection_maker.book.was_neighbour(connection)

@@ -39,6 +39,15 @@ def check_identity(connection: Connection, ours: PeerEntry) -> None:
     raise PermanentError(f'local "{ourselves}" and remote "{connection.label}" peer names collision')
 
 
+def is_abandoned(existing: Connection, connection: Connection, silent_since: float) -> bool:
+    """Whether the peer dials the same way again, and its pending connection has been silent since that time.
+
+    If our half of that handshake was lost, the peer never learned the UID, and cannot name it as replaced.
+    """
+    is_same_way = (existing.remote[0], existing.local) == (connection.remote[0], connection.local)
+    return is_same_way and not (existing.outbound or existing.established) and existing.last_received_at <= silent_since
+
+
 def check_duplicate(connection: Connection, existing: Connection, ours: PeerEntry, *, stalled: bool) -> None:
     """Close the existing connection to the same peer if it loses. Raises MeshError if the new one does."""
     error = MeshError(f"Multiple connections to {connection.label} added to {peer_label(ours.name, ours.nickname)}")

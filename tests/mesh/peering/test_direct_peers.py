@@ -4,6 +4,7 @@ import pytest
 
 from mesh.base.timing import TIMING
 from mesh.peering.address_book import MAX_ADDRESSES, DirectPeer, order_hosts
+from mesh.session.connection import Connection
 from tests.mesh.failover.probed import ProbedMesh
 from tests.mesh.sim import Network, address_of
 
@@ -78,6 +79,28 @@ def test_peer_whose_name_follows_its_new_address_replaces_the_stalled_connection
     mesh.heal()
     give_name(one, address_of(9))
     assert mesh.clock.run(2, lambda: list_addresses(one) == [address_of(9)])
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_new_dial_replaces_a_handshake_that_only_the_listener_completed(seed, monkeypatch):
+    network = Network(seed)
+    one, hub = network.add(1), network.add(2)
+    with monkeypatch.context() as patch:
+        receive = Connection.receive
+        # The dialer gets the protocol header, and never the features.
+        patch.setattr(Connection, "receive", lambda end, data: (end.outbound and end.bytes_in) or receive(end, data))
+        patch.setattr(hub.router, "on_established", lambda connection: None)
+        one.connect([hub])
+        network.clock.run(5)
+    (stale,) = hub.router.connections.values()
+    assert not one.router.connections and not stale.established
+    # It would win every tie, and no reset reaches it.
+    stale.uid = 0
+    dialled = stale.wire.other
+    dialled._path_is_open = stale.wire._path_is_open = lambda: False
+    dialled.connection.on_timeout()
+    network.clock.run(5)
+    assert one.router.connections and str(stale.error) == "replaced, since it did not answer"
 
 
 def test_dial_that_reports_no_outcome_fails_by_its_deadline():
