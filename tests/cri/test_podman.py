@@ -93,6 +93,7 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
             f"exec {found.directory}/weave-net\n"
         )
         (plugins / "weave-net").chmod(0o755)
+        (plugins / "weave-portmap").symlink_to(CNI_SHIM)
         (networks / "10-weave.conflist").write_text(render_configuration(True))
         cni = f'network_backend = "cni"\nnetwork_config_dir = "{networks}"\ncni_plugin_dirs = ["{plugins}"]\n'
         # netavark's plugin finds the router by variables, too.

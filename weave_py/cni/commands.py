@@ -20,7 +20,7 @@ _HAIRPIN_MODES = {"": None, "true": True, "false": False}
 
 def setup_cni(*, replace: bool = False, restore: bool = False) -> int:
     """Install or restore, and list the changes on standard error. Raises CliError."""
-    from weave_py.cni import conflist, install
+    from weave_py.cni import conflist, install, problems
     from weave_py.cni.directories import CniDirectories, find_cni_directories
 
     if replace and restore:
@@ -47,7 +47,8 @@ def setup_cni(*, replace: bool = False, restore: bool = False) -> int:
             changes = install.install_all(
                 locations, __version__, _HAIRPIN_MODES[hairpin], replace=replace, permissions=permissions, root=root
             )
-    except install.InstallError as error:
+            changes += [f"{found.what}; {found.remedy}" for found in problems.find_install_problems(locations, root)]
+    except (install.InstallError, OSError) as error:
         raise CliError(str(error)) from error
     for line in changes:
         print(line, file=sys.stderr)

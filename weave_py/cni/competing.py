@@ -30,6 +30,18 @@ def describe_network(path: Path) -> str:
     return f"the network {document.get('name')!r} of {types[0]}" if types else "no network, since the file is invalid"
 
 
+def summarise_files(directory: Path) -> Iterator[str]:
+    """Yield a line for each configuration. Of other plugins it has only the type, since they may have credentials."""
+    for path in sorted(path for path in directory.glob("*") if path.suffix in _SUFFIXES and path.is_file()):
+        document = _read_configuration(path)
+        summary = {key: value for key, value in document.items() if key == "name" or key.startswith("cniVersion")}
+        summary["plugins"] = [
+            entry if entry.get("type") == "weave-net" else {"type": entry.get("type")}
+            for entry in _list_plugins(document)
+        ]
+        yield f"{path}: {json.dumps(summary) if document else 'invalid or unreadable'}"
+
+
 def move_aside(path: Path) -> Path:
     """Rename a file so that no runtime reads it."""
     aside = path.with_name(path.name + _ASIDE_SUFFIX)
@@ -61,7 +73,10 @@ def _read_configuration(path: Path) -> dict[str, object]:
     return document if isinstance(document, dict) else {}
 
 
-def _list_plugin_types(document: dict[str, object]) -> list[str]:
+def _list_plugins(document: dict[str, object]) -> list[dict[str, object]]:
     entries = document.get("plugins", [document])
-    plugins = [plugin for plugin in entries if isinstance(plugin, dict)] if isinstance(entries, list) else []
-    return [name for plugin in plugins if isinstance(name := plugin.get("type"), str) and name]
+    return [plugin for plugin in entries if isinstance(plugin, dict)] if isinstance(entries, list) else []
+
+
+def _list_plugin_types(document: dict[str, object]) -> list[str]:
+    return [name for plugin in _list_plugins(document) if isinstance(name := plugin.get("type"), str) and name]

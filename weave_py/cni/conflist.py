@@ -1,4 +1,8 @@
-"""Renders the default network configuration, and tells it from one that an administrator has edited. Sans-IO."""
+"""Renders the default network configuration, and updates one that others have edited. Sans-IO.
+
+The file has three kinds of authors. Entries of other plugins, such as Istio's, always stay. Our own entries are renewed
+unless an administrator has changed them. The tables of namespaces follow their variables in either case.
+"""
 
 import json
 from collections.abc import Mapping
@@ -13,8 +17,13 @@ VERSIONS = ("0.3.1", "0.4.0", "1.0.0", "1.1.0")
 # The version for runtimes that read only `cniVersion`, not `cniVersions`.
 FALLBACK_VERSION = "1.0.0"
 PORTMAP = "portmap"
+# Our shim, which calls portmap only for pods with host ports.
+PORTMAP_SHIM = "weave-portmap"
+# Lists the tables that came from variables, and so end with them. Runtimes do not pass this key to plugins.
+_MANAGED = "weave.works/managed"
 _CAPABILITIES = {"ips": True, "bandwidth": True, POD_ANNOTATIONS: True}
 _PORTMAP_ENTRY = {"type": PORTMAP, "capabilities": {"portMappings": True}, "snat": True}
+_SHIM_ENTRY = {**_PORTMAP_ENTRY, "type": PORTMAP_SHIM}
 # Earlier releases advised to add this plugin. It cannot limit a pod's egress, since anti-spoofing has the port's qdisc.
 _BANDWIDTH_ENTRY = {"type": "bandwidth", "capabilities": {"bandwidth": True}}
 # The variable that sets each table of namespaces.
@@ -44,62 +53,68 @@ def read_permissions(environment: Mapping[str, str]) -> Permissions:
 
 def render_configuration(hairpin: bool, newest: str = VERSIONS[-1], permissions: Permissions = NO_PERMISSIONS) -> str:
     """Render the default configuration: the network `weave`, host ports by portmap, CNI versions up to `newest`."""
-    weave = {"capabilities": _CAPABILITIES, "hairpinMode": hairpin, **permissions}
-    return json.dumps(_build_document(_offer_versions(newest), weave), indent=4) + "\n"
+    plugins = [_build_entry(hairpin) | dict(permissions), _SHIM_ENTRY]
+    managed = {_MANAGED: list(permissions)} if permissions else {}
+    return _format_document({**_offer_versions(newest), "name": "weave", "plugins": plugins, **managed})
 
 
-def read_default_hairpin(text: str) -> bool | None:
-    """Return the hairpin mode of a default configuration of any release or of Weave Net; None for an edited one."""
-    document, weave = _parse_configuration(text)
-    hairpin = weave.get("hairpinMode")
-    if not isinstance(hairpin, bool):
-        return None
-    # Tables count as generated only in the exact text, since an administrator may have added them by hand.
-    permissions = {key: weave[key] for key in _VARIABLES if key in weave}
-    if any(text == render_configuration(hairpin, newest, permissions) for newest in VERSIONS):
-        return hairpin
-    defaults = [_build_document({"cniVersion": "0.3.0"}, {"hairpinMode": hairpin})] + [
-        _build_document(_offer_versions(newest), {"capabilities": capabilities, "hairpinMode": hairpin})
-        for newest in VERSIONS
-        for capabilities in ({"ips": True}, _CAPABILITIES)
-    ]
-    plugins = [plugin for plugin in document["plugins"] if plugin != _BANDWIDTH_ENTRY]
-    return hairpin if {**document, "plugins": plugins} in defaults else None
-
-
-def list_shortcomings(text: str, permissions: Permissions) -> list[str]:
-    """List what does not work with an edited configuration, each with its remedy."""
-    document, weave = _parse_configuration(text)
+def update_configuration(text: str, hairpin: bool | None, newest: str, permissions: Permissions) -> str:
+    """Apply our values to an existing configuration. Returns the same text if they change nothing."""
+    document, weave = parse_configuration(text)
     if not weave:
-        return []
-    declared = weave.get("capabilities")
-    shortcomings = [
-        f'{effect}: add "{name}": true to the capabilities of weave-net'
-        for name, effect in (
-            (POD_ANNOTATIONS, "the annotations weave.works/... of pods have no effect"),
-            ("bandwidth", "weave-net does not limit the bandwidth of pods"),
-        )
-        if not (isinstance(declared, dict) and declared.get(name))
-    ]
-    if any(isinstance(plugin, dict) and plugin.get("type") == "bandwidth" for plugin in document["plugins"]):
-        shortcomings.append("pods with an egress limit do not start: remove the plugin bandwidth")
-    for key, variable in _VARIABLES.items():
-        if key in permissions and weave.get(key) != permissions[key]:
-            shortcomings.append(f"{variable} has no effect: copy its value to {key} of weave-net")
-        elif key not in permissions and weave.get(key):
-            shortcomings.append(f"its {key} applies although {variable} is not set")
-    return shortcomings
+        return text
+    tables = {key: weave[key] for key in find_manual_tables(text)} | dict(permissions)
+    for key in _VARIABLES:
+        weave.pop(key, None)
+    document.pop(_MANAGED, None)
+    if _is_default_entry(weave):
+        renewed = _build_entry(weave["hairpinMode"] if hairpin is None else hairpin)
+        plugins = [renewed if entry is weave else entry for entry in document["plugins"] if entry != _BANDWIDTH_ENTRY]
+        document["plugins"] = [_SHIM_ENTRY if entry == _PORTMAP_ENTRY else entry for entry in plugins]
+        weave = renewed
+        versions = {key: value for key, value in document.items() if key.startswith("cniVersion")}
+        has_default_versions = versions in [{"cniVersion": "0.3.0"}, *map(_offer_versions, VERSIONS)]
+        # Another plugin may not support a newer version.
+        if has_default_versions and document["plugins"] == [weave, _SHIM_ENTRY]:
+            document = _offer_versions(newest) | {key: document[key] for key in document if key not in versions}
+    weave.update(tables)
+    if permissions:
+        document[_MANAGED] = list(permissions)
+    return text if document == json.loads(text) else _format_document(document)
+
+
+def find_manual_tables(text: str) -> dict[str, str]:
+    """Return the keys of the tables that are not known to come from their variables, each with that variable."""
+    document, weave = parse_configuration(text)
+    tables = {key: weave[key] for key in _VARIABLES if key in weave}
+    # Release 0.2.0 did not list its tables, so only its exact text shows that they were generated.
+    earlier = {"name": "weave", "plugins": [_build_entry(bool(weave.get("hairpinMode"))) | tables, _PORTMAP_ENTRY]}
+    if any(text == _format_document(_offer_versions(newest) | earlier) for newest in VERSIONS):
+        return {}
+    managed = document.get(_MANAGED)
+    return {key: _VARIABLES[key] for key in tables if not (isinstance(managed, list) and key in managed)}
+
+
+def _is_default_entry(weave: Mapping[str, Any]) -> bool:
+    """Whether any release or Weave Net wrote this entry, which has no tables."""
+    default = _build_entry(bool(weave.get("hairpinMode")))
+    has_default_capabilities = weave.get("capabilities") in (None, {"ips": True}, _CAPABILITIES)
+    return has_default_capabilities and {**weave, "capabilities": _CAPABILITIES} == default
 
 
 def _offer_versions(newest: str) -> dict[str, Any]:
     return {"cniVersion": min(newest, FALLBACK_VERSION), "cniVersions": list(VERSIONS[: VERSIONS.index(newest) + 1])}
 
 
-def _build_document(versions: Mapping[str, Any], weave: Mapping[str, Any]) -> dict[str, Any]:
-    return {**versions, "name": "weave", "plugins": [{"name": "weave", "type": "weave-net", **weave}, _PORTMAP_ENTRY]}
+def _build_entry(hairpin: bool) -> dict[str, Any]:
+    return {"name": "weave", "type": "weave-net", "capabilities": _CAPABILITIES, "hairpinMode": hairpin}
 
 
-def _parse_configuration(text: str) -> tuple[dict[str, Any], dict[str, Any]]:
+def _format_document(document: Mapping[str, Any]) -> str:
+    return json.dumps(document, indent=4) + "\n"
+
+
+def parse_configuration(text: str) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the document and the entry of our plugin; both are empty if it has none."""
     try:
         document = json.loads(text)

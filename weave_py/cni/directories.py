@@ -46,6 +46,14 @@ def find_cni_directories(root: Path) -> list[CniDirectories]:
     return locations
 
 
+def list_further_plugin_directories(root: Path) -> list[Path]:
+    """List the directories that runtimes search after their first one."""
+    settings = (*_read_containerd_settings(root), *_read_cri_o_settings(root))
+    lists = (table.get("bin_dirs") or table.get("plugin_dirs") for table in settings)
+    further = [str(path) for paths in lists if isinstance(paths, list) for path in paths[1:]]
+    return [_resolve_below(root, path) for path in further]
+
+
 def find_plugin(root: Path, directory: Path, name: str) -> Path:
     """Return the local path of a plugin. If it is a symbolic link, its target is a path of the node, below `root`."""
     path = directory / name

@@ -1,19 +1,18 @@
 """`weave setup-cni`: installs the plugin and its configuration into the directories of the node's container runtimes.
 
-Files are replaced atomically, because a runtime may call the plugin at any moment. A configuration that an
-administrator wrote is left alone; an unchanged default of Weave Net or of an earlier release is updated. The returned
-messages name everything that would keep pods from using this network.
+Files are replaced atomically, because a runtime may call the plugin at any moment. `conflist` decides what changes
+in an existing configuration, and `problems` finds what keeps pods from using this network afterwards.
 """
 
 import json
 import os
 import subprocess
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from linux.files import rename_durably, write_atomically
 from weave_py.cni import competing, conflist
-from weave_py.cni.conflist import FALLBACK_VERSION, NO_PERMISSIONS, PORTMAP, VERSIONS, Permissions
+from weave_py.cni.conflist import FALLBACK_VERSION, NO_PERMISSIONS, PORTMAP, PORTMAP_SHIM, VERSIONS, Permissions
 from weave_py.cni.directories import CniDirectories, find_plugin, is_same_directory
 
 _VERSION_TIMEOUT_S = 5.0  # for another plugin's response to VERSION
@@ -50,12 +49,6 @@ class InstallError(Exception):
     """The installation failed. The message is one line for the user."""
 
 
-class InstallProblem(str):
-    """A message about something that keeps pods from working, as opposed to a change that was made."""
-
-    __slots__ = ()
-
-
 def install(
     plugins: Path,
     configurations: Path | None,
@@ -67,7 +60,7 @@ def install(
     permissions: Permissions = NO_PERMISSIONS,
     root: Path = Path("/"),
 ) -> list[str]:
-    """Install into one pair of directories. Returns a message for each change or skipped file. Raises InstallError.
+    """Install into one pair of directories. Returns a message for each change. Raises InstallError.
 
     If `hairpin` is None, the setting of the replaced default configuration is kept, or else hairpin mode is on.
     `replace` moves aside configurations that take precedence. Without `configurations` only the plugin is installed.
@@ -79,7 +72,9 @@ def install(
             return messages
         newest = _find_newest_common_version(find_plugin(root, plugins, PORTMAP))
         messages += _install_configuration(configurations, hairpin, newest, permissions)
-        return [*messages, *_handle_competing_files(configurations, replace)]
+        for path in competing.list_preferred_files(configurations, CONFIGURATION) if replace else ():
+            messages.append(f"moved {path} aside, to {competing.move_aside(path).name}")
+        return messages
     except OSError as error:
         raise InstallError(_describe_write_error(error, plugins)) from error
 
@@ -110,13 +105,7 @@ def install_all(
         except InstallError as error:
             if number == 0:
                 raise
-            messages.append(InstallProblem(f"{error}; a container runtime of this node looks for plugins there"))
-    runtimes = locations[1:] or locations
-    if not any(find_plugin(root, location.plugins, PORTMAP).exists() for location in runtimes):
-        remedy = "install the CNI plugins (Debian: containernetworking-plugins), then run this again"
-        messages.append(
-            InstallProblem(f"{runtimes[0].plugins / PORTMAP} is missing: no pod starts without it; {remedy}")
-        )
+            messages.append(f"{error}; a container runtime of this node looks for plugins there")
     return messages
 
 
@@ -149,17 +138,6 @@ def _find_newest_common_version(portmap: Path) -> str:
     return common[-1] if common else FALLBACK_VERSION
 
 
-def _handle_competing_files(directory: Path, replace: bool) -> Iterator[str]:
-    for path in competing.list_preferred_files(directory, CONFIGURATION):
-        if replace:
-            yield f"moved {path} aside, to {competing.move_aside(path).name}"
-        else:
-            yield InstallProblem(
-                f"the runtime prefers {path} to {CONFIGURATION}: pods get {competing.describe_network(path)}, "
-                "not ours; 'weave setup-cni --replace', or WEAVE_CNI_REPLACE=1 for weave-init, moves it aside"
-            )
-
-
 def _install_plugin(directory: Path, version: str, shim: Path) -> list[str]:
     try:
         program = shim.read_bytes()
@@ -169,9 +147,11 @@ def _install_plugin(directory: Path, version: str, shim: Path) -> list[str]:
     directory.mkdir(parents=True, exist_ok=True)
     target = directory / f"weave-plugin-{version}"
     messages = []
-    if not (target.is_file() and not target.is_symlink() and target.read_bytes() == program):
-        write_atomically(target, program, 0o755)
-        messages.append(f"installed {target}")
+    # The second is no link, so that it still works after a rollback has replaced the first.
+    for path in (target, directory / PORTMAP_SHIM):
+        if not (path.is_file() and not path.is_symlink() and path.read_bytes() == program):
+            write_atomically(path, program, 0o755)
+            messages.append(f"installed {path}")
     for name in _PLUGIN_NAMES:
         link = directory / name
         if not (link.is_symlink() and os.readlink(link) == target.name):
@@ -193,15 +173,15 @@ def _install_configuration(directory: Path, hairpin: bool | None, newest: str, p
     path = directory / CONFIGURATION
     if path.exists():
         existing = path.read_text(encoding="utf-8", errors="replace")
-        existing_hairpin = conflist.read_default_hairpin(existing)
-        if existing_hairpin is None:
-            problems = (
-                InstallProblem(f"with {path}, {text}") for text in conflist.list_shortcomings(existing, permissions)
-            )
-            return [*messages, *problems, f"left {path} as it is: it was changed by hand"]
-        hairpin = existing_hairpin if hairpin is None else hairpin
-        if existing == conflist.render_configuration(hairpin, newest, permissions):
+        text = conflist.update_configuration(existing, hairpin, newest, permissions)
+        if text == existing:
             return messages
+        _, weave = conflist.parse_configuration(existing)
+        for key, variable in conflist.find_manual_tables(existing).items():
+            if key in permissions and permissions[key] != weave[key]:
+                messages.append(f"{variable} replaces {key} of {path}, which was {json.dumps(weave[key])}")
+    else:
+        text = conflist.render_configuration(hairpin is not False, newest, permissions)
     directory.mkdir(parents=True, exist_ok=True)
-    write_atomically(path, conflist.render_configuration(hairpin is not False, newest, permissions).encode(), 0o644)
+    write_atomically(path, text.encode(), 0o644)
     return [*messages, f"wrote {path}"]

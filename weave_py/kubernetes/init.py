@@ -17,7 +17,9 @@ from linux.errors import HostError
 from weave_py import __version__
 from weave_py.cni.conflist import read_permissions
 from weave_py.cni.directories import CniDirectories, find_cni_directories
-from weave_py.cni.install import InstallError, InstallProblem, install_all
+from weave_py.cni.install import InstallError, install_all
+from weave_py.cni.problems import record_install_problems
+from weave_py.kubernetes.problems import find_disabled_bridge_netfilter
 
 _MODULES = (
     "tun",
@@ -57,8 +59,10 @@ def install_plugin(environment: Mapping[str, str], log: logging.Logger) -> None:
     try:
         permissions, locations = read_permissions(environment), open_cni_directories(environment)
         for line in install_all(locations, __version__, hairpin, replace=replace, permissions=permissions, root=root):
-            log.log(logging.WARNING if isinstance(line, InstallProblem) else logging.INFO, "%s", line)
-    except (InstallError, ValueError) as error:
+            log.info("%s", line)
+        for finding in record_install_problems(locations, root, sees_node=bool(environment.get("NODE_ROOT"))):
+            log.warning("%s; %s", finding.what, finding.remedy)
+    except (InstallError, OSError, ValueError) as error:
         raise HostError(f"Failed to install the Weave CNI plugin: {error}") from error
 
 
@@ -119,16 +123,11 @@ def remount_sysctls_writable(log: logging.Logger) -> None:
 def _enable_bridge_netfilter(log: logging.Logger) -> None:
     """Make bridged packets between the pods of this node traverse netfilter, which Service addresses need."""
     for name in _BRIDGE_SYSCTLS:
-        path = _SYSCTL_ROOT / "net/bridge" / name
-        try:
-            path.write_text("1")
-        except OSError as error:
-            log.warning(
-                "Cannot detect bridge-nf support - network policy and iptables mode kubeproxy may not work reliably "
-                "(%s: %s)",
-                *(path, error.strerror),
-            )
-            return
+        # The check below reports a failure.
+        with contextlib.suppress(OSError):
+            (_SYSCTL_ROOT / "net/bridge" / name).write_text("1")
+    for finding in find_disabled_bridge_netfilter(ipv6=False):
+        log.warning("%s; %s", finding.what, finding.remedy)
 
 
 def plugin_directory(environment: Mapping[str, str]) -> Path:

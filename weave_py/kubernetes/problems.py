@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 
+from linux import sysctl
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
@@ -22,6 +23,13 @@ CLUSTER_NOT_WATCHED = ProblemType(
     Severity.ERROR,
     "this node does not learn of changes in its cluster: {problem}",
     "{remedy}",
+)
+BRIDGE_NETFILTER_OFF = ProblemType(
+    "bridge-netfilter-off",
+    "cluster",
+    Severity.ERROR,
+    "net.bridge.{subject} is {value}, so replies from a Service's pods are not translated",
+    "{modprobe}sysctl -w net.bridge.{subject}=1",
 )
 DETACHED_PODS = ProblemType(
     "detached-pods",
@@ -96,6 +104,20 @@ def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
         yield CLUSTER_NOT_WATCHED.describe(problem=problem, remedy=remedy)
 
 
+def find_untranslated_services(host: CheckedHost) -> Iterator[Finding]:
+    """On a node of a cluster, bridged packets bypass kube-proxy's rules."""
+    if "Cluster" in host.sections:
+        yield from find_disabled_bridge_netfilter(ipv6=bool(host.sections.get("Exposure", {}).get("IPv6")))
+
+
+def find_disabled_bridge_netfilter(*, ipv6: bool) -> Iterator[Finding]:
+    """br_netfilter is not loaded, or is off for a family that pods use."""
+    for name in ("bridge-nf-call-iptables", *(["bridge-nf-call-ip6tables"] if ipv6 else [])):
+        if (value := sysctl.read(f"bridge/{name}")) != "1":
+            modprobe = "" if value else "modprobe br_netfilter && "
+            yield BRIDGE_NETFILTER_OFF.describe(name, value=value or "missing", modprobe=modprobe)
+
+
 def find_detached_pods(host: CheckedHost) -> Iterator[Finding]:
     """Pods that Kubernetes shows as running have no port on the bridge."""
     if pods := host.sections.get("Cluster", {}).get("DetachedPods"):
@@ -140,6 +162,7 @@ def find_unguarded_raw_sockets(host: CheckedHost) -> Iterator[Finding]:
 
 CHECKS = (
     Check("cluster", find_failed_watch, router=True),
+    Check("cluster", find_untranslated_services, router=True),
     Check("cluster", find_detached_pods, router=True),
     Check("password", find_secret_problems, router=True),
     Check("password", find_unguarded_raw_sockets, router=True),

@@ -17,12 +17,11 @@ from weave_py.cni.directories import CniDirectories, find_cni_directories
 from weave_py.cni.install import (
     CNI_SHIM,
     InstallError,
-    InstallProblem,
     install,
     install_all,
     restore_configurations,
 )
-from weave_py.cni.problems import find_cni_conflicts
+from weave_py.cni.problems import find_cni_conflicts, find_install_problems
 from weave_py.docker import netavark
 from weave_py.runtime.check import CheckedHost
 
@@ -45,17 +44,23 @@ OLD = """{
 """
 
 
+def list_problems(directory: Path, *, in_pod: bool = False) -> dict[str, str]:
+    findings = find_install_problems([CniDirectories(directory, directory)], directory / "root", in_pod=in_pod)
+    return {finding.code: finding.what for finding in findings}
+
+
 def test_fresh_node_gets_plugin_links_and_configuration(tmp_path: Path) -> None:
     plugins, where = tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d"
     install(plugins, where, "1.2", None)
-    assert sorted(os.listdir(plugins)) == ["weave-ipam", "weave-net", "weave-plugin-1.2"]
+    assert sorted(os.listdir(plugins)) == ["weave-ipam", "weave-net", "weave-plugin-1.2", "weave-portmap"]
+    assert not (plugins / "weave-portmap").is_symlink(), "a rollback replaces the target of the links"
     assert [os.readlink(plugins / name) for name in ("weave-net", "weave-ipam")] == ["weave-plugin-1.2"] * 2
     assert (plugins / "weave-net").read_bytes() == CNI_SHIM.read_bytes()
     assert os.access(plugins / "weave-net", os.X_OK)
     assert os.listdir(where) == ["10-weave.conflist"]
     document = json.loads((where / "10-weave.conflist").read_text())
     assert (document["cniVersion"], document["cniVersions"]) == ("1.0.0", ["0.3.1", "0.4.0", "1.0.0", "1.1.0"])
-    assert [each["type"] for each in document["plugins"]] == ["weave-net", "portmap"]
+    assert [each["type"] for each in document["plugins"]] == ["weave-net", "weave-portmap"]
     assert install(plugins, where, "1.2", None) == []
 
 
@@ -82,11 +87,10 @@ def test_unchanged_default_of_weave_net_is_updated(
     assert path.read_text() == render_configuration(after)
 
 
-def test_edited_configuration_is_left_alone(tmp_path: Path) -> None:
+def test_edited_entry_of_portmap_is_left_alone(tmp_path: Path) -> None:
     path = tmp_path / "10-weave.conflist"
     path.write_text(OLD.replace("HAIRPIN", "true").replace('"snat": true', '"snat": false'))
-    messages = install(tmp_path, tmp_path, "1.2", None)
-    assert messages[-1] == f"left {path} as it is: it was changed by hand"
+    install(tmp_path, tmp_path, "1.2", None)
     assert '"snat": false' in path.read_text()
 
 
@@ -145,8 +149,8 @@ def test_configuration_offers_only_versions_that_portmap_supports(tmp_path: Path
 
 
 def test_missing_portmap_is_reported(tmp_path: Path) -> None:
-    messages = install_all([CniDirectories(tmp_path, tmp_path)], "1.2", None)
-    assert messages[-1].startswith(f"{tmp_path}/portmap is missing: no pod starts")
+    install_all([CniDirectories(tmp_path, tmp_path)], "1.2", None)
+    assert list(list_problems(tmp_path)) == ["portmap-missing"]
 
 
 # As each network writes it; an old cluster of kubenet's kind has a single plugin.
@@ -173,9 +177,9 @@ def test_competing_configuration_is_reported_moved_aside_and_restored(tmp_path: 
     for other in (name, "87-podman-bridge.conflist", "10-flannel.conflist.bak"):
         (tmp_path / other).write_text(text)
     (tmp_path / "00-multus.conf").write_text('{"name": "multus", "type": "multus", "clusterNetwork": "weave"}')
-    [message] = [line for line in install(tmp_path, tmp_path, "1.2", None) if "prefers" in line]
+    install(tmp_path, tmp_path, "1.2", None)
     preferred = f"the runtime prefers {tmp_path}/{name} to 10-weave.conflist"
-    assert message.startswith(f"{preferred}: pods get {network}, not ours; ")
+    assert list_problems(tmp_path) == {"other-cni-preferred": f"pods get {network}: {preferred}"}
     install(tmp_path, tmp_path, "1.2", None, replace=True)
     kinds = (".conf", ".conflist", ".json")
     read = sorted(path.name for path in tmp_path.iterdir() if path.suffix in kinds)
@@ -202,7 +206,7 @@ def test_restore_keeps_a_configuration_that_was_written_again(tmp_path: Path) ->
 
 def test_invalid_competing_configuration_is_reported_too(tmp_path: Path) -> None:
     (tmp_path / "00-empty.conf").touch()
-    assert "pods get no network, since the file is invalid" in install(tmp_path, tmp_path, "1.2", None)[-1]
+    assert "pods get no network, since the file is invalid" in list_problems(tmp_path)["other-cni-preferred"]
 
 
 DEBIAN = """
@@ -243,10 +247,10 @@ def test_plugin_is_installed_in_the_directories_of_the_runtime(
     (tmp_path / file).parent.mkdir(parents=True)
     (tmp_path / file).write_text(text)
     portmap(tmp_path / plugins, "0.4.0")
-    messages = install_all(find_cni_directories(tmp_path), "1.2", None)
+    install_all(find_cni_directories(tmp_path), "1.2", None)
     assert (tmp_path / "opt/cni/bin/weave-net").exists() and (tmp_path / plugins / "weave-net").exists()
     assert offered(tmp_path / configurations)[0] == "0.4.0"
-    assert not [line for line in messages if "portmap is missing" in line]
+    assert not list(find_cni_conflicts(CheckedHost(files=tmp_path)))
 
 
 def test_runtime_directories_are_found_through_symlinks_and_imports(tmp_path: Path) -> None:
@@ -265,12 +269,12 @@ def test_runtime_directories_are_found_through_symlinks_and_imports(tmp_path: Pa
     assert find_cni_directories(tmp_path) == [CniDirectories(tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d")]
 
 
-def test_doctor_reports_competing_configuration_and_missing_plugin(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_doctor_reports_competing_configuration_and_missing_plugin(tmp_path: Path) -> None:
     """On a node that was set up: an old network's file, and a runtime that was installed afterwards."""
     host = CheckedHost(files=tmp_path)
     assert list(find_cni_conflicts(host)) == [], "nobody wants pods there"
+    for directory in ("opt/cni/bin", "usr/lib/cni"):
+        portmap(tmp_path / directory, "1.0.0")
     install_all(find_cni_directories(tmp_path), "1.2", None)
     assert list(find_cni_conflicts(host)) == []
     old = tmp_path / "etc/cni/net.d/10-flannel.conflist"
@@ -281,9 +285,6 @@ def test_doctor_reports_competing_configuration_and_missing_plugin(
     elsewhere = f"a container runtime looks for plugins in {tmp_path}/usr/lib/cni, where ours is missing"
     named = f"pods get the network 'cbr0' of bridge: the runtime prefers {old} to 10-weave.conflist"
     assert found == [(named, "weave setup-cni --replace"), (elsewhere, "weave setup-cni")]
-    with monkeypatch.context() as patched:
-        patched.setattr(os, "access", lambda path, mode: False)
-        assert next(find_cni_conflicts(host)).remedy.endswith("-c weave-init WEAVE_CNI_REPLACE=1"), "as in a pod"
     install_all(find_cni_directories(tmp_path), "1.2", None, replace=True)
     assert list(find_cni_conflicts(host)) == []
 
@@ -327,24 +328,48 @@ def test_earlier_default_is_replaced_by_one_with_annotations(tmp_path: Path, tex
     weave, ports = json.loads((tmp_path / "10-weave.conflist").read_text())["plugins"]
     capabilities = {"ips": True, "bandwidth": True, "io.kubernetes.cri.pod-annotations": True}
     assert weave == {"name": "weave", "type": "weave-net", "capabilities": capabilities, "hairpinMode": False}
-    assert ports["type"] == "portmap"
+    assert ports["type"] == "weave-portmap"
 
 
-def test_edited_configuration_gets_a_warning_for_all_that_it_lacks(tmp_path: Path) -> None:
-    text = earlier_default({"type": "tuning"}, BANDWIDTH)
+def test_edited_entry_is_kept_with_a_warning_for_all_that_it_lacks(tmp_path: Path) -> None:
+    text = earlier_default({"type": "tuning"}, BANDWIDTH).replace('"hairpinMode"', '"mtu": 1300, "hairpinMode"')
     (tmp_path / "10-weave.conflist").write_text(text)
-    problems = [
-        line
-        for line in install(tmp_path, tmp_path, "1.2", None, permissions=PERMISSIONS)
-        if isinstance(line, InstallProblem)
-    ]
-    remedies = ('pod-annotations": true', '"bandwidth": true', "remove the plugin bandwidth", "to annotationSources")
-    assert all(remedy in problem for remedy, problem in zip(remedies, problems, strict=True))
+    install(tmp_path, tmp_path, "1.2", None)
+    assert set(list_problems(tmp_path)) == {
+        "cni-capability-missing",
+        "bandwidth-plugin-chained",
+        "chained-plugin-missing",
+    }
     assert (tmp_path / "10-weave.conflist").read_text() == text
 
 
 def test_permission_that_was_added_by_hand_is_kept(tmp_path: Path) -> None:
     text = render_configuration(True).replace('"hairpinMode"', '"annotationSources": {"a": ["any"]}, "hairpinMode"')
     (tmp_path / "10-weave.conflist").write_text(text)
-    assert "annotationSources applies although" in install(tmp_path, tmp_path, "1.2", None)[-2]
+    install(tmp_path, tmp_path, "1.2", None)
+    assert "annotationSources applies although" in list_problems(tmp_path, in_pod=True)["cni-manual-table"]
     assert (tmp_path / "10-weave.conflist").read_text() == text
+    assert 'which was {"a": ["any"]}' in install(tmp_path, tmp_path, "1.2", None, permissions=PERMISSIONS)[0]
+
+
+def test_permission_that_the_previous_release_wrote_is_withdrawn(tmp_path: Path) -> None:
+    document = json.loads(render_configuration(True).replace("weave-portmap", "portmap"))
+    document["plugins"][0] |= PERMISSIONS
+    (tmp_path / "10-weave.conflist").write_text(json.dumps(document, indent=4) + "\n")
+    install(tmp_path, tmp_path, "1.2", None)
+    assert (tmp_path / "10-weave.conflist").read_text() == render_configuration(True)
+
+
+@pytest.mark.parametrize("edit", [{}, {"mtu": 1300}])
+def test_permissions_are_applied_and_withdrawn_beside_another_plugin(tmp_path: Path, edit: dict[str, int]) -> None:
+    path, istio = tmp_path / "10-weave.conflist", {"type": "istio-cni", "exclude_namespaces": ["kube-system"]}
+    document = json.loads(earlier_default(istio))
+    document["plugins"][0] |= edit
+    for permissions in (PERMISSIONS, {"reservedAddresses": {"db": ["10.45.200.0/24"]}}, {}):
+        # The other plugin's agent rewrites the file in its own layout.
+        path.write_text(json.dumps(document, indent=2, sort_keys=True))
+        install(tmp_path, tmp_path, "1.2", None, permissions=permissions)
+        document = json.loads(path.read_text())
+        weave, _, last = document["plugins"]
+        extra = {key: weave[key] for key in weave.keys() - {"name", "type", "capabilities", "hairpinMode"}}
+        assert (extra, last, document["cniVersions"][-1]) == (edit | permissions, istio, "1.0.0")

@@ -10,7 +10,11 @@ from pathlib import Path
 import pytest
 
 from linux.errors import HostError
+from tests.namespaces import namespace, run, within
+from weave_py.cni.problems import find_cni_conflicts
 from weave_py.kubernetes.init import install_plugin, load_modules, plugin_directory, remount_sysctls_writable
+from weave_py.kubernetes.problems import find_untranslated_services
+from weave_py.runtime.check import CheckedHost
 
 LOG = logging.getLogger("test")
 
@@ -114,3 +118,40 @@ def test_read_only_proc_sys_is_remounted_writable() -> None:
     done = subprocess.run(command, capture_output=True, text=True, env={"PATH": path}, timeout=300, check=False)
     assert done.returncode == 0, done.stderr
     remount_sysctls_writable(LOG)
+
+
+def list_remedies(mounts: Path) -> dict[str, str]:
+    """The doctor's findings in the router's container."""
+    return {found.code: found.remedy for found in find_cni_conflicts(CheckedHost({"Cluster": {}}, files=mounts))}
+
+
+def test_doctor_shows_problems_of_the_installation_while_they_hold(tmp_path: Path) -> None:
+    (tmp_path / "opt/cni/bin").mkdir(parents=True)
+    install_plugin({"HOST_ROOT": str(tmp_path), "NODE_ROOT": str(tmp_path)}, LOG)
+    assert list(list_remedies(tmp_path)) == ["portmap-missing"]
+    (tmp_path / "opt/cni/bin/portmap").touch()
+    assert list_remedies(tmp_path) == {}
+    (tmp_path / "etc/cni/net.d/10-weave.conflist").unlink()
+    (tmp_path / "etc/cni/net.d/05-other.conflist").touch()
+    assert list_remedies(tmp_path) == {
+        "other-cni-preferred": "kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_CNI_REPLACE=1",
+        "cni-configuration-missing": "kubectl -n kube-system rollout restart daemonset/weave-net",
+    }
+
+
+def test_doctor_shows_problems_in_directories_that_only_the_init_container_sees(tmp_path: Path) -> None:
+    for directory in ("host/opt/cni/bin", "node/etc/containerd", "node/second"):
+        (tmp_path / directory).mkdir(parents=True)
+    (tmp_path / "node/etc/containerd/config.toml").write_text('[plugins.cri.cni]\nbin_dirs = ["/first", "/second"]\n')
+    for expected in (["portmap-missing"], []):
+        install_plugin({"HOST_ROOT": str(tmp_path / "host"), "NODE_ROOT": str(tmp_path / "node")}, LOG)
+        assert list(list_remedies(tmp_path / "host")) == expected
+        (tmp_path / "node/second/portmap").touch()
+
+
+def test_doctor_reports_disabled_bridge_netfilter_until_its_remedy_is_run() -> None:
+    with namespace() as node:
+        run("ip", "netns", "exec", node, "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=0")
+        (finding,) = within(node, lambda: list(find_untranslated_services(CheckedHost({"Cluster": {}}))))
+        run("ip", "netns", "exec", node, "sh", "-c", finding.remedy)
+        assert not within(node, lambda: list(find_untranslated_services(CheckedHost({"Cluster": {}}))))
