@@ -6,7 +6,7 @@ Source: linux/netfilter/nfnetlink_conntrack.h.
 import contextlib
 import errno
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -21,6 +21,10 @@ _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_TCP_FLAGS = 4, 1, (4, 5)
 # IP_CT_TCP_FLAG_DATA_UNACKNOWLEDGED and IP_CT_TCP_FLAG_MAXACK_SET.
 _ACKNOWLEDGEMENT_FLAGS = 0x10 | 0x20
+_CTA_STATUS, _CTA_TIMEOUT, _CTA_TCP_STATE = 3, 7, 1
+_TCP_STATES = dict(
+    enumerate(("SYN_SENT", "SYN_RECV", "ESTABLISHED", "FIN_WAIT", "CLOSE_WAIT", "LAST_ACK", "TIME_WAIT", "CLOSE"), 1)
+)
 _BE_LIBERAL = 0x08
 _CTA_PROTO_NUM, _CTA_PROTO_SRC_PORT, _CTA_PROTO_DST_PORT = 1, 2, 3
 # The attributes that hold the source and the destination address, by family.
@@ -62,6 +66,13 @@ class Conntrack(Session):
                     selector += codec.attribute(kind, attributes[kind])
                 tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
                 yield ConntrackEntry(*tuples, selector)
+
+    def describe_entries(self) -> Iterator[str]:
+        """Yield a line for each IP connection, with its state, timeout and both tuples."""
+        for payload in self.dump(_CT_GET, codec.encode_nfgenmsg(socket.AF_UNSPEC)):
+            family, attributes = payload[0], codec.parse_attributes(payload, codec.NFGENMSG_SIZE)
+            if family in _CTA_IP and _CTA_TUPLE_REPLY in attributes:
+                yield _format_entry(family, attributes)
 
     def delete_entry(self, entry: ConntrackEntry) -> bool:
         """Delete an entry; return whether it still existed."""
@@ -106,6 +117,19 @@ def delete_udp_entries(port: int) -> int:
             if (entry.original.protocol, entry.original.destination_port) == (socket.IPPROTO_UDP, port):
                 deleted += conntrack.delete_entry(entry)
     return deleted
+
+
+def _format_entry(family: int, attributes: Mapping[int, bytes]) -> str:
+    tuples = [_parse_tuple(family, attributes[kind]) for kind in (_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY)]
+    timeout, status, mark = (codec.decode_be(attributes.get(kind)) for kind in (_CTA_TIMEOUT, _CTA_STATUS, _CTA_MARK))
+    words = [f"proto={tuples[0].protocol} timeout={timeout} status={status:#x} mark={mark:#x}"]
+    if tcp := codec.parse_attributes(attributes.get(_CTA_PROTOINFO, b"")).get(_CTA_PROTOINFO_TCP):
+        state = codec.decode_be(codec.parse_attributes(tcp).get(_CTA_TCP_STATE))
+        words.append(f"state={_TCP_STATES.get(state, state)}")
+    for flow in tuples:
+        source, destination = socket.inet_ntop(family, flow.source), socket.inet_ntop(family, flow.destination)
+        words.append(f"src={source} dst={destination} sport={flow.source_port} dport={flow.destination_port}")
+    return " ".join(words)
 
 
 def _parse_tuple(family: int, payload: bytes) -> FiveTuple:

@@ -7,9 +7,11 @@ responses. Whatever cannot be collected is listed in `errors.txt`, since a broke
 
 import contextlib
 import io
+import itertools
 import os
 import re
 import socket
+import stat
 import subprocess
 import sys
 import tarfile
@@ -20,9 +22,12 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
+from linux.netlink.conntrack import Conntrack
 from weave_py import __version__
 from weave_py.cli.commands import COMMANDS
 from weave_py.cli.launch import SYSTEMD_RUN_DIR, UNIT, find_db_prefix
+from weave_py.cni.competing import summarise_files
+from weave_py.cni.directories import find_cni_directories
 from weave_py.console.client import JSON_TYPE, CliError, call_router
 from weave_py.console.terminal import print_hint
 from weave_py.console.timing import TIMING
@@ -32,6 +37,7 @@ from weave_py.log import find_default_log
 _BUNDLE_TIMEOUT_S = 10.0
 _MAX_LOG_BYTES = 8 << 20
 _MAX_JOURNAL_LINES = 20_000
+_MAX_CONNTRACK_ENTRIES = 50_000
 _MAX_THREADS = 4
 _WEAVE = (sys.executable, "-P", "-m", "weave_py.cli")
 _COMMANDS = {
@@ -58,6 +64,10 @@ _SYSCTLS = (
     "bridge/bridge-nf-call-ip6tables",
     "netfilter/nf_conntrack_count",
     "netfilter/nf_conntrack_max",
+    "netfilter/nf_conntrack_tcp_be_liberal",
+    "netfilter/nf_conntrack_tcp_timeout_established",
+    "netfilter/nf_conntrack_tcp_timeout_close_wait",
+    "netfilter/nf_conntrack_udp_timeout_stream",
 )
 Collector = Callable[[], bytes | str]
 
@@ -136,6 +146,8 @@ def _list_collectors() -> Iterator[tuple[str, Collector]]:
     for name, command in _COMMANDS.items():
         yield name, partial(_run_command, command)
     yield "host/sysctls.txt", _read_sysctls
+    yield "host/conntrack.txt", _describe_conntrack
+    yield "host/cni.txt", _describe_cni
     # In a pod, the router's log is the container's, which `kubectl weave` collects.
     if "KUBERNETES_SERVICE_HOST" not in os.environ:
         yield "weaver.log", _read_log
@@ -176,6 +188,25 @@ def _run_command(command: tuple[str, ...]) -> bytes:
 def _read_sysctls() -> str:
     paths = [path for name in _SYSCTLS if (path := Path("/proc/sys/net", name)).exists()]
     return "".join(f"{path}: {path.read_text()}" for path in paths)
+
+
+def _describe_conntrack() -> str:
+    with Conntrack() as conntrack:
+        lines = list(itertools.islice(conntrack.describe_entries(), _MAX_CONNTRACK_ENTRIES + 1))
+    if len(lines) > _MAX_CONNTRACK_ENTRIES:
+        lines[-1] = "further entries are left out"
+    return "".join(f"{line}\n" for line in lines)
+
+
+def _describe_cni() -> str:
+    """The files in the runtimes' CNI directories, and the network configurations."""
+    lines = []
+    for location in find_cni_directories(Path(os.environ.get("HOST_ROOT") or "/")):
+        for path in sorted(path for directory in location if directory.exists() for path in directory.iterdir()):
+            status, target = path.lstat(), f" -> {path.readlink()}" if path.is_symlink() else ""
+            lines.append(f"{stat.filemode(status.st_mode)} {status.st_size:>9} {path}{target}")
+        lines += summarise_files(location.configurations)
+    return "".join(f"{line}\n" for line in lines)
 
 
 def _read_log() -> bytes:

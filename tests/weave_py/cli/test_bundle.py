@@ -3,11 +3,13 @@
 import base64
 import io
 import json
+import socket
 import tarfile
 from pathlib import Path
 
 import pytest
 
+from tests.namespaces import namespace, run, within
 from tests.weave_py.cli.launch_site import Site
 from weave_py.cli import bundle, main
 
@@ -77,3 +79,32 @@ def test_bad_output_is_refused_and_no_file_changes(
     assert main.run(["report", *arguments.split()]) == 1
     assert message in capsys.readouterr().err
     assert {path.name: path.read_text() for path in tmp_path.iterdir()} == {"kept": "mine"}
+
+
+def test_bundle_has_cni_files_without_the_credentials_of_other_plugins(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plugins = [{"type": "weave-net", "hairpinMode": False}, {"type": "linkerd-cni", "policy": {"auth": FIRST}}]
+    files = {
+        "etc/cni/net.d/10-weave.conflist": json.dumps({"plugins": plugins}),
+        "etc/cni/net.d/kubeconfig": FIRST,
+        "opt/cni/bin/portmap": "",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setenv("HOST_ROOT", str(tmp_path))
+    text = dict(bundle._list_collectors())["host/cni.txt"]()
+    assert all(part in text for part in (*files, '"hairpinMode": false', "linkerd-cni")) and FIRST not in text
+
+
+def test_bundle_has_conntrack_entries_with_their_state() -> None:
+    def collect() -> str:
+        with socket.create_server(("127.0.0.1", 81)), socket.create_connection(("127.0.0.1", 81)):
+            return dict(bundle._list_collectors())["host/conntrack.txt"]()
+
+    with namespace() as host:
+        run("ip", "-n", host, "link", "set", "lo", "up")
+        rules = "table ip t { chain c { type filter hook output priority 0; ct mark set 5; }; }"
+        run("ip", "netns", "exec", host, "nft", rules)
+        assert "mark=0x5 state=ESTABLISHED src=127.0.0.1 dst=127.0.0.1 sport=" in within(host, collect)
