@@ -166,7 +166,7 @@ class EbpfDataPath(VxlanDataPath):
         if section["DirectRouting"] and (forged := self.kernel.offload.read_counts()["forged"]):
             section["Drops"] = {**section["Drops"], "routed-by-host": forged}
         section["Limits"] = list(self.underlay.programs.limits) or None
-        return {"Fastdp": section}
+        return {"Fastdp": section, "ESPProblem": self._ipsec_problem}
 
     def set_passwords(self, passwords: Sequence[bytes]) -> None:
         if passwords and not self._encryption.required:

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from fastdp.ipsec import find_esp_problem
 from fastdp.offload_filters import detach_offload, has_offload
 from lab.capture import PacketCounts, capture_packets
 from lab.environment import uses_offload
@@ -388,6 +389,8 @@ def test_password_added_at_run_time_ends_direct_routing(tmp_path: Path) -> None:
             await_event(kube, node(1), "EncryptionEnabled")
             flow.await_arrival("confidential")
         assert not wire.marked
+        lacks_esp = bool(within(testbed.underlay.host(1).namespace, find_esp_problem))
+        assert ("encrypted without ESP" in testbed.routers[1].weave("doctor", check=False)) == lacks_esp
 
 
 @pytest.mark.slow

@@ -342,7 +342,7 @@ _DIAGNOSIS = (
             _JSON,
         ),
         examples=("weave doctor",),
-        notes=("Exits with 1 if a problem remains.",),
+        notes=("Exits with 1 if a problem remains, else with 3 if a check could not run, as without root.",),
     ),
     Command(
         "report", "print the router's whole state as JSON, or render a template", "cli.status:show_report",

@@ -10,10 +10,11 @@ from weave_py.console.terminal import print_hint, print_result
 from weave_py.console.timing import TIMING
 from weave_py.daemon import examine
 from weave_py.runtime.check import CheckedHost
+from weave_py.runtime.finding import choose_exit_code
 
 
 def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json: bool = False) -> int:
-    """Run all checks. Returns 1 if a problem remains. Raises CliError."""
+    """Run all checks. Returns 1 if a problem remains, else 3 if a check could not run. Raises CliError."""
     if port and not port.isdecimal():
         raise SynopsisError(f"--port: expected a number, got {port!r}")
     is_root = os.geteuid() == 0
@@ -46,4 +47,6 @@ def diagnose(*, fix: bool = False, db_prefix: str = "", port: str = "", as_json:
     print_result(examine.format_document(document), document, as_json)
     if document["Findings"] and not as_json:
         print_hint("Next: apply the remedies above, then run 'weave doctor' again.")
-    return 1 if document["Findings"] else 0
+    # Before a launch there is no router to check. One that has died or does not answer is a finding.
+    has_gaps = any(reason != examine.NO_ROUTER for reason in document["NotChecked"].values())
+    return choose_exit_code((row["Code"] for row in document["Findings"]), has_gaps=has_gaps)

@@ -7,6 +7,7 @@ from typing import NotRequired, TypedDict
 
 from linux.errors import HostError
 from linux.nft.wire import NftError
+from weave_py import __version__
 from weave_py.daemon.checks import CHECKS, SUBJECTS
 from weave_py.features import load_hooks
 from weave_py.links.problems.paths import describe_nat
@@ -14,10 +15,12 @@ from weave_py.log import escape_unprintable
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity, pluralize
 
+NO_ROUTER = "no router answers"
+
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The findings, errors first, and the reason for each subject that could not be checked."""
+    """The findings, errors first, and the reason for each subject that could not be checked completely."""
 
     findings: tuple[Finding, ...]
     not_checked: Mapping[str, str]
@@ -44,6 +47,7 @@ class DoctorDocument(TypedDict):
     Checked: list[str]
     NotChecked: dict[str, str]
     Repaired: list[str]
+    Version: str
     Network: NotRequired[list[str]]
     Clusters: NotRequired[list[str]]
     FlowCache: NotRequired[list[str]]
@@ -66,12 +70,15 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
             except (HostError, NftError, OSError) as error:
                 is_denied = getattr(error, "errno", None) in (errno.EPERM, errno.EACCES)
                 reason = "needs root: run it with sudo" if is_denied else str(error)
-        skipped.setdefault(check.subject, reason)
+        if skipped.get(check.subject, NO_ROUTER) == NO_ROUTER:
+            skipped[check.subject] = reason
     order = (Severity.ERROR, Severity.WARNING)
     # A newer router may know more subjects.
     ranks = {subject: rank for rank, subject in enumerate(SUBJECTS)}
     findings.sort(key=lambda finding: (order.index(finding.severity), ranks.get(finding.check, len(ranks))))
-    not_checked = {subject: skipped[subject] for subject in SUBJECTS if subject in skipped and subject not in checked}
+    # Without a router, the checks of the host are all that a subject has. No other gap is made up for by them.
+    gaps = {subject for subject, reason in skipped.items() if reason != NO_ROUTER or subject not in checked}
+    not_checked = {subject: skipped[subject] for subject in SUBJECTS if subject in gaps}
     notes = {key: lines for read in load_hooks("problems", "list_notes") for key, lines in read(host).items()}
     return CheckResult(
         tuple(findings), not_checked, describe_nat(host), notes.get("Clusters", ()), notes.get("FlowCache", ())
@@ -80,7 +87,7 @@ def run_checks(host: CheckedHost, checks: Sequence[Check] = CHECKS) -> CheckResu
 
 def _reason_to_skip(check: Check, host: CheckedHost) -> str:
     if check.router and host.report is None:
-        return "no router answers"
+        return NO_ROUTER
     return "needs root: run it with sudo" if check.root and not host.root else ""
 
 
@@ -113,6 +120,7 @@ def build_document(result: CheckResult, repaired: Sequence[str] = ()) -> DoctorD
         "Checked": [subject for subject in SUBJECTS if subject not in result.not_checked],
         "NotChecked": dict(result.not_checked),
         "Repaired": list(repaired),
+        "Version": __version__,
         "Network": list(result.network),
     }
     if result.clusters:

@@ -9,10 +9,11 @@ import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NotRequired, TypedDict
 
+from weave_py import __version__
 from weave_py.features import load_hooks
 from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInputError, Section, parse_plugin_input
 from weave_py.log import escape_unprintable
-from weave_py.runtime.finding import Finding, Severity, abbreviate_names, pluralize
+from weave_py.runtime.finding import Finding, Severity, abbreviate_names, choose_exit_code, pluralize
 from weave_py.runtime.problems import ProblemType
 
 _USAGE = """\
@@ -34,7 +35,7 @@ _DEFAULT_ROUTER_REMEDY = (
 )
 _NO_ROUTER = ProblemType("router-not-running", "pod", Severity.ERROR, "no router runs: {state}", "{remedy}")
 _NO_DIAGNOSIS = ProblemType(
-    "doctor-did-not-run", "pod", Severity.ERROR, "'weave doctor' did not run: {error}", _DEFAULT_ROUTER_REMEDY
+    "node-unseen", "pod", Severity.ERROR, "'weave doctor' did not run: {error}", _DEFAULT_ROUTER_REMEDY
 )
 _UNREADY = ProblemType(
     "router-not-ready", "pod", Severity.ERROR, "the router runs but is not ready", _DEFAULT_ROUTER_REMEDY
@@ -71,7 +72,8 @@ def run_plugin_step(arguments: Sequence[str]) -> int:
             case ["summarise-doctor", *options] if options in ([], ["--json"]):
                 diagnosis = merge_diagnoses(parse_plugin_input(sys.stdin.read()).select_sections("node"))
                 print(json.dumps(diagnosis, indent=2) if options else format_diagnosis(diagnosis))
-                return 1 if diagnosis["Findings"] else 0
+                codes = (finding["Code"] for finding in diagnosis["Findings"])
+                return choose_exit_code(codes, has_gaps=bool(diagnosis["NotChecked"]))
             case ["redact"]:
                 print(json.dumps(redact_secrets(list(parse_plugin_input(sys.stdin.read()).objects)), indent=2))
                 return 0
@@ -98,6 +100,9 @@ def merge_diagnoses(nodes: Sequence[Section]) -> ClusterDiagnosis:
             diagnosis["Checked"].append(node.name)
             for subject, reason in document["NotChecked"].items():
                 diagnosis["NotChecked"].setdefault(f"{subject} ({reason})", []).append(node.name)
+            if (version := document.get("Version", "an older release")) != __version__:
+                gap = f"what only this release checks (the router runs {version}: finish the upgrade)"
+                diagnosis["NotChecked"].setdefault(gap, []).append(node.name)
             if "Clusters" in document:
                 diagnosis.setdefault("Clusters", document["Clusters"])
             for outcome in document["Repaired"]:
@@ -154,7 +159,7 @@ def _list_findings(node: Section) -> Iterator[ClusterFinding]:
         for row in document["Findings"]:
             yield ClusterFinding(
                 # The doctor of an older router has no codes.
-                Code=row.get("Code", ""),
+                Code=str(row.get("Code", "")),
                 Check=row["Check"],
                 Severity=row["Severity"],
                 What=row["What"],

@@ -1,6 +1,6 @@
 """A finding of `weave doctor`: a problem with its remedy."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import TYPE_CHECKING
@@ -11,6 +11,10 @@ if TYPE_CHECKING:
 # Findings quote names of interfaces, processes and files, which may be any bytes. A remedy may list hundreds of routes.
 MAX_CHARACTERS = 1 << 16
 DEFAULT_EVENT_REASON = "ProblemFound"
+# The exit code of a tool that has found no fault, but could not see everything.
+EXIT_UNSEEN = 3
+# A finding whose code ends like this is a gap in what the doctor sees, and not a fault.
+UNSEEN_SUFFIX = "-unseen"
 
 
 class Severity(StrEnum):
@@ -36,6 +40,14 @@ class Finding:
     check: str = ""
     code: str = ""
     event_reason: str = DEFAULT_EVENT_REASON
+
+
+def choose_exit_code(codes: Iterable[str], *, has_gaps: bool) -> int:
+    """Return the doctor's exit code for the codes of its findings. A fault wins over a gap."""
+    unseen = [code.endswith(UNSEEN_SUFFIX) for code in codes]
+    if not all(unseen):
+        return 1
+    return EXIT_UNSEEN if unseen or has_gaps else 0
 
 
 def is_absence_a_fault(ipam: "IpamReport", *, on_kubernetes: bool) -> bool:

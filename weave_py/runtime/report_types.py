@@ -148,6 +148,7 @@ class ForwardingReport(TypedDict, total=False):
     Guards: dict[str, int]  # the mesh's refusal counters
     Fastdp: FastdpReport | None
     FastdpProblem: str
+    ESPProblem: str  # why the kernel cannot encrypt frames although the router has a password
     Sleeve: SleeveReport
     TCPFallback: dict[str, int]
     Paths: list[PathReport] | None

@@ -328,6 +328,19 @@ def test_a_check_that_fails_is_not_checked() -> None:
     assert (result.findings, result.not_checked) == ((), {"kernel": "the kernel is silent"})
 
 
+def test_subject_that_was_checked_in_part_gives_exit_code_3(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    from weave_py.cli import doctor
+
+    checks = [Check("kernel", lambda host: []), Check("kernel", lambda host: [], root=True)]
+    monkeypatch.setenv("WEAVE_HTTP_ADDR", str(tmp_path / "weaver.sock"))
+    monkeypatch.setattr(doctor, "has_router_died", lambda: False)
+    monkeypatch.setattr(doctor.examine, "run_checks", lambda host: run_checks(CheckedHost(root=False), checks))
+    assert doctor.diagnose(db_prefix=str(tmp_path / "weave")) == 3
+    assert "not checked: kernel (needs root" in capsys.readouterr().out
+
+
 def test_fixes_report_their_outcomes() -> None:
     def fails() -> str:
         raise HostError("read-only file system")
@@ -598,10 +611,11 @@ def test_unavailable_fastdp_is_reported_with_its_remedy() -> None:
     """The status has the reason, and the doctor the remedy. --no-fastdp causes no finding."""
     document = report()
     document["Router"] = {**document["Router"], "Fastdp": None, "FastdpProblem": "encrypted without ESP: no xfrm"}
+    document["Router"]["ESPProblem"] = "no xfrm"
     assert status_text.format_fastdp(document) == "off: encrypted without ESP: no xfrm\n"
     (finding,) = kernel.find_disabled_fastdp(CheckedHost(document))
     assert "modprobe -a esp4" in finding.remedy
-    document["Router"]["FastdpProblem"] = ""
+    document["Router"]["FastdpProblem"] = document["Router"]["ESPProblem"] = ""
     assert status_text.format_fastdp(document) == "" and not list(kernel.find_disabled_fastdp(CheckedHost(document)))
 
 

@@ -39,6 +39,19 @@ def test_doctor_lists_each_finding_once_with_its_nodes(
     ]
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "gap"),
+    [('"Version"', '"Other"', "runs an older release"), ('"NotChecked": {}', '"NotChecked": {"mtu": "x"}', "mtu (x)")],
+)
+def test_doctor_names_a_gap_and_a_fault_wins_over_it(
+    old: str, new: str, gap: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    incomplete = format_node("b").replace(old, new)
+    assert summarise(format_node("a") + incomplete, monkeypatch) == 3
+    assert gap in capsys.readouterr().out.partition("not checked on b: ")[2]
+    assert summarise(format_node("a", SLEEVE) + incomplete, monkeypatch) == 1
+
+
 def test_doctor_lists_joined_clusters_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
     nodes = (format_node("a") + format_node("b")).replace('"Findings"', '"Clusters": ["east: connected"], "Findings"')
     assert summarise(nodes, monkeypatch) == 0
@@ -68,7 +81,7 @@ def test_doctor_ignores_warnings_of_kubectl(
 def test_doctor_names_a_node_without_a_working_router(
     section: str, what: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert summarise(format_node("a") + section, monkeypatch, "--json") == 1
+    assert summarise(format_node("a") + section, monkeypatch, "--json") == (3 if "did not run" in what else 1)
     (finding,) = json.loads(capsys.readouterr().out)["Findings"]
     assert (finding["What"], finding["Nodes"]) == (what, ["b"])
 

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from linux.errors import HostError
 from weave_py.runtime.check import TIMING, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
@@ -63,15 +64,15 @@ def find_missing_features(host: CheckedHost) -> Iterator[Finding]:
 
 
 def find_disabled_fastdp(host: CheckedHost) -> Iterator[Finding]:
-    """fastdp is enabled, but cannot run on this kernel."""
-    problem = host.sections.get("Router", {}).get("FastdpProblem")
-    if problem:
-        remedy = (
-            "load the modules for encryption: modprobe -a esp4 gcm seqiv xfrm_user; then restart the router"
-            if "ESP" in problem
-            else "fix this and restart the router"
-        )
-        yield FASTDP_UNAVAILABLE.describe(problem=problem, remedy=remedy)
+    """fastdp is enabled, but cannot run or cannot encrypt on this kernel."""
+    router = host.sections.get("Router", {})
+    is_encrypting = any((row["Attrs"] or {}).get("encrypted") for row in router.get("Connections") or ())
+    # Links within trusted subnets need no ESP.
+    if (problem := router.get("ESPProblem")) and (is_encrypting or not router.get("TrustedSubnets")):
+        remedy = "load the modules for encryption: modprobe -a esp4 gcm seqiv xfrm_user; then restart the router"
+        yield FASTDP_UNAVAILABLE.describe(problem=f"encrypted without ESP: {problem}", remedy=remedy)
+    elif problem := router.get("FastdpProblem"):
+        yield FASTDP_UNAVAILABLE.describe(problem=problem, remedy="fix this and restart the router")
 
 
 def find_read_only_sysctls(host: CheckedHost, setting: Path = _SAMPLE_SYSCTL) -> Iterator[Finding]:
@@ -96,6 +97,5 @@ def _probe_features() -> dict[str, str]:
             command, capture_output=True, encoding="utf-8", errors="replace", timeout=TIMING.probe_timeout, check=True
         )
         return dict(json.loads(process.stdout))
-    except (OSError, subprocess.SubprocessError, ValueError):
-        # This is probably a container without the capabilities to probe; the router's log shows what it lacks.
-        return {}
+    except (OSError, subprocess.SubprocessError, ValueError) as error:
+        raise HostError("its features cannot be probed: that needs 'unshare --net' and CAP_SYS_ADMIN") from error

@@ -244,6 +244,7 @@ class DataPaths:
     def report(self) -> dict[str, object]:
         """Return the data paths' sections of the report's `Router`."""
         sections: dict[str, object] = {"Fastdp": None, "FastdpProblem": self._context.host.fastdp_problem}
+        sections["ESPProblem"] = self._context.host.encryption.problem
         for path in self._paths:
             sections.update(path.report())
         sections.update(build_sections(self._service.router))
