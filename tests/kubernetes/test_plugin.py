@@ -13,7 +13,7 @@ from lab.router import wait_until
 def run_check(cluster: Cluster, *options: str) -> tuple[int, dict[str, str], str]:
     """The exit code, the result of each row, and the whole output."""
     done = cluster.run("kubectl", "weave", "check", *options)
-    rows = dict(re.findall(r"(?m)^(\S.*?)  +(passed|warning|skipped|FAILED) ", done.stdout))
+    rows = dict(re.findall(r"(?m)^(\S.*?)  +(passed|warning|skipped|unknown|FAILED) ", done.stdout))
     return done.returncode, rows, done.stdout + done.stderr
 
 
@@ -24,6 +24,7 @@ def test_commands_find_their_pods(cluster: Cluster, namespace: str) -> None:
     assert "came back" in cluster.kubectl("weave", "ping", "-n", namespace, "a", "b")
     assert cluster.kubectl("weave", "npc", "explain", "-n", namespace, "a", "b", "80").startswith("allow: ")
     diagnosis = json.loads(cluster.run("kubectl", "weave", "doctor", "--json", f"--timeout={TIMEOUT_S:.0f}s").stdout)
+    assert diagnosis["NotChecked"] == {}
     assert diagnosis["Checked"] == [node.name for node in cluster.nodes]
     copy = cluster.kubectl("exec", "-n", SYSTEM, DAEMONSET, "-c", "weave", "--", "cat", "/usr/local/bin/kubectl-weave")
     assert copy.strip() == (CHECKOUT / "deploy/kubectl-weave").read_text().strip()
@@ -33,6 +34,8 @@ def test_check_passes_in_a_restricted_namespace_and_cleans_up(cluster: Cluster, 
     cluster.kubectl("label", "--overwrite", "namespace", namespace, "pod-security.kubernetes.io/enforce=restricted")
     code, rows, output = run_check(cluster, "-n", namespace, f"--timeout={TIMEOUT_S:.0f}s")
     assert (code, rows["weave.local"], rows["network policy"]) == (0, "skipped", "passed"), output
+    titles = ("pod source", "Service source", "node port", "half-close", "UDP failover", "Service policy")
+    assert {rows[title] for title in titles} == {"passed"}, output
     assert "12 of 12 paths carry 1376 bytes" in output
     wait_until(
         "the objects are gone",

@@ -12,7 +12,7 @@ from typing import Any
 Object = dict[str, Any]
 # The states of a node, as deploy/kubectl-weave names them, in which its router runs.
 RUNNING_STATES = ("Ready", "NotReady")
-_HEADER = re.compile(r"^@(node|pod) (.*)\n?", re.MULTILINE)
+_HEADER = re.compile(r"^@(node|pod|flow|doctor) (.*)\n?", re.MULTILINE)
 
 
 class PluginInputError(Exception):

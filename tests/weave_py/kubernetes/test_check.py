@@ -13,9 +13,17 @@ from typing import Any
 import pytest
 
 from tests.namespaces import namespace, run, within
+from tests.weave_py.kubernetes.test_plugin import FORWARDING, SLEEVE, format_node
 from weave_py.kubernetes.check import probes
+from weave_py.kubernetes.check.causes import PROBE_KINDS
 from weave_py.kubernetes.check.manifest import MAX_NODES, RELOAD_ANNOTATION, build_manifest, choose_nodes
-from weave_py.kubernetes.check.report import CheckVerdict, ClusterCheck, evaluate_checks, format_checks
+from weave_py.kubernetes.check.report import (
+    CheckVerdict,
+    ClusterCheck,
+    compute_exit_code,
+    evaluate_checks,
+    format_checks,
+)
 from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError, parse_plugin_input
 
 NOW = 1_000_000_000.0
@@ -36,12 +44,14 @@ def start_objects(*installation: Object) -> list[Object]:
     """The objects of a check on the nodes a and b, as the API server returns them once the pods run."""
     items: list[Object] = build_manifest(join_input(*installation), "ab", "run", "run", "weave.local.", NOW)["items"]
     for item in items:
-        number = item["metadata"]["name"][-1]
+        number = item["metadata"]["name"].replace("udp", "2")[-1]
         if item["kind"] == "Pod":
             addresses = [{"ip": f"10.32.0.{number}"}, {"ip": f"fd32::{number}"}]
             item["status"] = {"conditions": [{"type": "Ready", "status": "True"}], "podIPs": addresses}
+            item["status"]["hostIP"] = "10.96.0.2"
         elif item["kind"] == "Service":
             item["spec"]["clusterIPs"] = [f"10.96.0.{number}"]
+            item["spec"]["ports"][0]["nodePort"] = 8081
     return items
 
 
@@ -98,7 +108,7 @@ class Pair:
     def find_errors(self, *, policy: bool = False) -> set[tuple[str, str]]:
         given = join_input(*start_objects(define_daemonset()))
         results = within(self.client, lambda: probes.run_probes(given, "run-1", policy=policy))
-        assert len(results) == (2 if policy else 6)
+        assert len(results) == (3 if policy else 11)
         return {(result["Check"], result["Error"]) for result in results if result["Error"]}
 
 
@@ -137,6 +147,7 @@ def test_working_path_passes_everything_but_the_policy(pair: Pair) -> None:
     assert pair.find_errors() == set()
     assert pair.find_errors(policy=True) == {
         ("policy", "a denied port is open (TCP)"),
+        ("service-policy", "a denied port is open (TCP)"),
         ("policy", "a denied port is open (TCP over IPv6)"),
     }
 
@@ -149,7 +160,7 @@ def test_policy_passes_only_if_the_allowed_port_stays_open(pair: Pair) -> None:
 
 
 def test_mtu_probe_finds_the_largest_packet_that_passes(pair: Pair) -> None:
-    pair.drop("meta length > 1333")
+    pair.drop("meta l4proto udp meta length > 1333")
     assert pair.find_errors() == {
         ("mtu", "the pods' MTU is 1500, but only packets of up to 1333 bytes pass"),
         ("mtu", "the pods' MTU is 1500, but only IPv6 packets of up to 1333 bytes pass"),
@@ -159,25 +170,48 @@ def test_mtu_probe_finds_the_largest_packet_that_passes(pair: Pair) -> None:
 def test_unlimited_mtu_passes_only_if_the_known_path_mtu_does(pair: Pair, tmp_path: Path) -> None:
     (tmp_path / "mtu").write_text("65521\n")
     assert pair.find_errors() == set()
-    pair.drop("meta nfproto ipv4 meta length > 1333")
+    pair.drop("ip protocol udp meta length > 1333")
     assert pair.find_errors() == {("mtu", "the pods' MTU is 65521, but only packets of up to 1333 bytes pass")}
 
 
 def test_faults_of_one_protocol_and_of_a_service_are_told_apart(pair: Pair) -> None:
     pair.drop("ip protocol udp")
     pair.drop("ip daddr 10.96.0.2")
-    assert pair.find_errors() == {("pod", "UDP: timed out"), ("mtu", "UDP: timed out"), ("service", "TCP: timed out")}
+    assert pair.find_errors() == {
+        ("pod", "UDP: timed out"),
+        ("mtu", "UDP: timed out"),
+        *((check, "TCP: timed out") for check in ("service", "service-source", "half-close", "node-port")),
+    }
+
+
+def test_masquerading_and_a_lost_half_close_are_found(pair: Pair) -> None:
+    chain = "chain c { type nat hook postrouting priority 100; ip daddr 10.96.0.2 snat to 10.32.0.1; }"
+    run("ip", "netns", "exec", pair.client, "nft", f"table ip proxy {{ {chain}; }}")
+    pair.drop("tcp flags fin")
+    assert pair.find_errors() == {
+        ("service-source", "the server sees 10.32.0.1 instead of the client's address"),
+        ("half-close", "TCP: timed out"),
+    }
+
+
+@pytest.mark.parametrize(("selected", "error"), [("run-2", ""), ("run-1", "UDP: the former endpoint still answers")])
+def test_flow_must_reach_the_selected_endpoint(pair: Pair, selected: str, error: str) -> None:
+    objects = start_objects(define_daemonset())
+    service = next(item for item in objects if item["metadata"]["name"] == "run-udp")
+    service["spec"]["selector"] = {"weave.works/check-pod": selected}
+    (result,) = within(pair.client, lambda: probes.run_flow_probes(join_input(*objects), "run-1"))
+    assert result["Error"] == error
 
 
 # --- the table ---
 
 
-def format_results(source: int, **errors: str) -> str:
+def format_results(source: int, /, **errors: str) -> str:
     """The output of both phases in the pod with this number, whose probes of the other pod have these errors."""
     results = [
         {"Check": check, "Target": f"run-{3 - source}", "Error": errors.get(check, ""), "MTU": 0}
         | ({"MTU": 1200 if check in errors else 1376} if check == "mtu" else {})
-        for check in ("pod", "service", "dns", "mtu", "policy")
+        for check in PROBE_KINDS
     ]
     return f"@pod run-{source} probe\n{json.dumps({'Results': results})}\n"
 
@@ -203,11 +237,17 @@ def test_table_is_followed_by_problems_and_remedies() -> None:
         "links           warning  0 of 1 use their best data path without losses",
         "test pods       passed   2 of 2 run, on a, b",
         "pod to pod      passed   2 of 2 paths",
+        "pod source      passed   2 of 2 paths",
         "Service         passed   2 of 2 paths",
+        "Service source  passed   2 of 2 paths",
+        "node port       passed   2 of 2 paths",
+        "half-close      skipped  it depends on a row that did not pass",
+        "UDP failover    passed   2 of 2 paths",
         "cluster DNS     passed   2 of 2 lookups",
         "weave.local     skipped  WeaveDNS is off",
         "MTU             FAILED   0 of 2 paths",
         "network policy  passed   2 of 2 paths",
+        "Service policy  passed   2 of 2 paths",
         "",
         "links:",
         "  a <-> b: poor: nothing is received on UDP port 6784",
@@ -221,22 +261,45 @@ def test_table_is_followed_by_problems_and_remedies() -> None:
 
 
 def test_broken_path_fails_only_the_check_that_explains_it() -> None:
-    errors = dict.fromkeys(("pod", "service", "mtu", "policy"), "timed out")
+    errors = dict.fromkeys(PROBE_KINDS, "timed out")
     assert list_failures(evaluate(format_results(1, **errors) + format_results(2))) == {
         "pod to pod": ["a -> b: timed out"]
     }
 
 
+def test_masquerading_is_not_blamed_on_the_policy() -> None:
+    errors = {"service-source": "another address", "service-policy": "an allowed port is blocked"}
+    assert list(list_failures(evaluate(format_results(1, **errors) + format_results(2)))) == ["Service source"]
+
+
+def test_failure_is_explained_by_related_findings_on_its_nodes() -> None:
+    doctors = (format_node("a", SLEEVE, FORWARDING) + format_node("b", SLEEVE)).replace("@node", "@doctor")
+    checks = evaluate(format_results(1, pod="timed out") + format_results(2) + doctors)
+    assert format_checks(list(checks.values())).splitlines()[-4:-1] == [
+        "  a -> b: timed out",
+        "  likely cause, on a: forwarding is off",
+        "  remedy: sysctl -w net.ipv4.ip_forward=1",
+    ]
+
+
 @pytest.mark.parametrize(
-    ("sections", "failures"),
+    ("sections", "code", "line"),
     [
-        ("", {"test pods": ["b: its probes did not run: no output"]}),
-        ("@pod run-2 probe\nerror: EOF\n", {"test pods": ["b: its probes did not run: error: EOF"]}),
-        (format_results(2) + "@node c ErrImagePull\n", {"routers": ["c: ErrImagePull"]}),
+        (format_results(2), 0, "2 of 2 run"),
+        ("", 3, "b: its probes did not run: no output"),
+        ("@pod run-2 probe\nerror: EOF\n", 3, "b: its probes did not run: error: EOF"),
+        ("@node c ErrImagePull\n", 1, "c: ErrImagePull"),
     ],
 )
-def test_missing_result_is_a_failure(sections: str, failures: dict[str, list[str]]) -> None:
-    assert list_failures(evaluate(format_results(1) + sections)) == failures
+def test_missing_result_is_no_success(sections: str, code: int, line: str) -> None:
+    checks = list(evaluate(format_results(1) + sections).values())
+    assert compute_exit_code(checks) == code and line in format_checks(checks)
+
+
+def test_flow_whose_endpoint_was_not_replaced_is_unknown() -> None:
+    sections = (format_results(1) + format_results(2)).replace('"flow"', '"other"')
+    sections += format_results(1).replace("@pod run-1 probe", "@flow run-1 before")
+    assert evaluate(sections)["UDP failover"].verdict is CheckVerdict.UNKNOWN
 
 
 def test_pod_that_did_not_start_is_explained_by_its_event() -> None:

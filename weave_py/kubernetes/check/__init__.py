@@ -5,6 +5,7 @@
 | `manifest` | a router's pod | prints the test objects; the plugin reads their annotations, that of 0.2.0 all |
 | `serve` | each test pod | answers the probes |
 | `probe` | each test pod | tests the paths to the other pods, their Services and names, and the MTU |
+| `probe-flow` | each test pod | tests a UDP flow, before and after the plugin replaces its Service's endpoint |
 | `probe-policy` | each test pod | tests the NetworkPolicy, after the plugin has labelled the pods for it |
 | `report` | a router's pod | prints the table |
 
@@ -18,7 +19,7 @@ from collections.abc import Sequence
 from weave_py.kubernetes.plugin_input import PluginInput, PluginInputError, parse_plugin_input
 
 _USAGE = """\
-Usage: weave-kube check manifest <run> <namespace> [--all-nodes] | serve | probe <pod> | probe-policy <pod> | report
+Usage: weave-kube check manifest <run> <namespace> [--all-nodes] | serve | probe[-flow|-policy] <pod> | report
 These are steps of 'kubectl weave check'."""
 
 
@@ -37,6 +38,11 @@ def run_check(arguments: Sequence[str]) -> int:
                 from weave_py.kubernetes.check.probes import run_probes
 
                 print(json.dumps({"Results": run_probes(_read_input(), pod, policy=step == "probe-policy")}))
+                return 0
+            case ["probe-flow", pod]:
+                from weave_py.kubernetes.check.probes import run_flow_probes
+
+                print(json.dumps({"Results": run_flow_probes(_read_input(), pod)}))
                 return 0
             case ["report"]:
                 return _print_report()
@@ -74,7 +80,7 @@ def _print_manifest(run: str, namespace: str, *, all_nodes: bool) -> int:
 
 def _print_report() -> int:
     from weave_py.console.client import JSON_TYPE, CliError, call_router
-    from weave_py.kubernetes.check.report import CheckVerdict, evaluate_checks, format_checks
+    from weave_py.kubernetes.check.report import compute_exit_code, evaluate_checks, format_checks
 
     given = _read_input()
     try:
@@ -83,4 +89,4 @@ def _print_report() -> int:
         mesh = None
     checks = evaluate_checks(given, mesh)
     print(format_checks(checks))
-    return 1 if any(check.verdict is CheckVerdict.FAILED for check in checks) else 0
+    return compute_exit_code(checks)

@@ -11,12 +11,14 @@ from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInput
 
 # The NetworkPolicy allows the first port, which also serves UDP, and denies the second.
 OPEN_PORT, DENIED_PORT = 8080, 8081
+# Tells a client its source address, and answers after a half-close.
+STREAM_PORT = 8082
 # Each pod probes all others, so the work grows with the square of this number.
 MAX_NODES = 6
 # Annotations of the test pods, if WeaveDNS is on: its domain, and the seconds that CoreDNS may still need to load it.
 # Routers warn of unknown annotations with the prefix weave.works/.
 DOMAIN_ANNOTATION, RELOAD_ANNOTATION = "check.weave.works/domain", "check.weave.works/reload"
-_RUN_LABEL, _POD_LABEL, _ISOLATED_LABEL = "weave.works/check", "weave.works/check-pod", "weave.works/check-isolated"
+_RUN_LABEL, POD_LABEL, _ISOLATED_LABEL = "weave.works/check", "weave.works/check-pod", "weave.works/check-isolated"
 # The kubelet updates a ConfigMap's files within 90 s, and CoreDNS looks for changes every 45 s at most.
 _COREDNS_RELOAD_S = 150
 # The pods end by themselves if the plugin is killed before it can delete them.
@@ -65,18 +67,22 @@ def build_manifest(
     items = _build_namespace(run) if namespace == run else []
     if variables.get("EXPECT_NPC") != "0":
         items.append(build_object("networking.k8s.io/v1", "NetworkPolicy", run, _build_policy_spec(run)))
+    # The plugin later moves this Service to the second pod.
+    udp_ports = [{"port": OPEN_PORT, "protocol": "UDP"}]
+    udp_spec = {"selector": {POD_LABEL: f"{run}-1"}, "ipFamilyPolicy": "PreferDualStack", "ports": udp_ports}
+    items.append(build_object("v1", "Service", f"{run}-udp", udp_spec))
     for number, node in enumerate(nodes, 1):
         name = f"{run}-{number}"
         pod = build_object("v1", "Pod", name, _build_pod_spec(node, containers["weave"]["image"], router_pod))
-        pod["metadata"]["labels"][_POD_LABEL] = name
+        pod["metadata"]["labels"][POD_LABEL] = name
         pod["metadata"]["annotations"] = annotations
         if namespace == run:
             pod["spec"]["serviceAccountName"] = run
         # A Service for each pod, since one with several endpoints would test a random path.
         service_spec = {
-            "selector": {_POD_LABEL: name},
+            "selector": {POD_LABEL: name},
             "ipFamilyPolicy": "PreferDualStack",
-            "ports": [{"port": OPEN_PORT}],
+            "ports": [{"name": f"tcp-{port}", "port": port} for port in (OPEN_PORT, DENIED_PORT, STREAM_PORT)],
         }
         items += [build_object("v1", "Service", name, service_spec), pod]
     return {"apiVersion": "v1", "kind": "List", "items": items}

@@ -14,10 +14,22 @@ from functools import partial
 from pathlib import Path
 from typing import TypedDict
 
-from weave_py.kubernetes.check.manifest import DENIED_PORT, DOMAIN_ANNOTATION, OPEN_PORT, RELOAD_ANNOTATION
+from weave_py.kubernetes.check.manifest import (
+    DENIED_PORT,
+    DOMAIN_ANNOTATION,
+    OPEN_PORT,
+    POD_LABEL,
+    RELOAD_ANNOTATION,
+    STREAM_PORT,
+)
+from weave_py.kubernetes.check.server import NAME_QUERY, STREAM_BYTES
 from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError
 
-_MAX_THREADS = 64
+_MAX_THREADS = 128
+# The UDP flow has a fixed source port, so that it is the same flow before and after its endpoint is replaced.
+_FLOW_SOURCE_PORT = 8083
+# Enough for a flow to enter the flow cache.
+_ROUND_TRIPS = 16
 _MTU_FILE = Path("/sys/class/net/eth0/mtu")
 # ip(7), ipv6(7): with PMTUDISC_PROBE, datagrams are never fragmented, and the cached path MTU is ignored.
 _IP_MTU_DISCOVER, _IPV6_MTU_DISCOVER, _PMTUDISC_PROBE = 10, 23, 3
@@ -83,8 +95,27 @@ def run_probes(given: PluginInput, own_name: str, *, policy: bool) -> list[Probe
             continue
         if not policy:
             probes += _plan_probes(pod, services[name])
+            probes += _plan_node_port_probes(pods[own_name], pod, services[name])
         elif given.select_objects("NetworkPolicy"):
             probes += [_Probe("policy", name, partial(_probe_policy, ip, name)) for ip in _list_addresses(pod)]
+            for address in _list_service_addresses(pod, services[name]):
+                probes.append(_Probe("service-policy", name, partial(_probe_policy, address, name)))
+    return _run_concurrently(probes)
+
+
+def run_flow_probes(given: PluginInput, own_name: str) -> list[ProbeResult]:
+    """Test that one UDP flow to the UDP Service reaches the pod that this selects now."""
+    pods = {pod["metadata"]["name"]: pod for pod in given.select_objects("Pod") if is_pod_ready(pod)}
+    probes = []
+    for service in given.select_objects("Service"):
+        name = service["spec"]["selector"][POD_LABEL]
+        if service["spec"]["ports"][0].get("protocol") == "UDP" and name in pods:
+            for address in _list_service_addresses(pods[name], service):
+                probes.append(_Probe("flow", name, partial(_probe_flow, address, name, is_own=name == own_name)))
+    return _run_concurrently(probes)
+
+
+def _run_concurrently(probes: list[_Probe]) -> list[ProbeResult]:
     with ThreadPoolExecutor(_MAX_THREADS) as executor:
         return list(executor.map(_repeat_probe, probes))
 
@@ -98,16 +129,34 @@ def _list_addresses(pod: Object) -> list[str]:
     return [entry["ip"] for entry in pod["status"]["podIPs"]]
 
 
+def _list_service_addresses(pod: Object, service: Object) -> list[str]:
+    """A dual-stack cluster gives a Service both families even if pods have only one."""
+    families = {_find_family(address) for address in _list_addresses(pod)}
+    addresses: list[str] = service["spec"]["clusterIPs"]
+    return [address for address in addresses if _find_family(address) in families] or addresses
+
+
+def _plan_node_port_probes(own: Object, pod: Object, service: Object) -> Iterator[_Probe]:
+    """The client's node forwards to a remote endpoint, and the server's node to a local one."""
+    name = pod["metadata"]["name"]
+    if port := service["spec"]["ports"][0].get("nodePort"):
+        for address in sorted({own["status"]["hostIP"], pod["status"]["hostIP"]}):
+            yield _Probe("node-port", name, partial(_probe_tcp, address, port, name))
+
+
 def _plan_probes(pod: Object, service: Object) -> Iterator[_Probe]:
     name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
     addresses, service_addresses = _list_addresses(pod), service["spec"]["clusterIPs"]
     for address in addresses:
         yield _Probe("pod", name, partial(_probe_pod, address, name))
         yield _Probe("mtu", name, partial(_probe_mtu, address))
-    # A dual-stack cluster gives a Service both families even if pods have only one.
-    families = {_find_family(address) for address in addresses}
-    for address in [address for address in service_addresses if _find_family(address) in families] or service_addresses:
+        yield _Probe("source", name, partial(_probe_source, address))
+    for address in _list_service_addresses(pod, service):
         yield _Probe("service", name, partial(_probe_tcp, address, OPEN_PORT, name))
+        # The Service of an older plugin lacks this port.
+        if any(port["port"] == STREAM_PORT for port in service["spec"]["ports"]):
+            yield _Probe("service-source", name, partial(_probe_source, address))
+            yield _Probe("half-close", name, partial(_probe_half_close, address))
     # The search path completes this name, whatever the cluster's domain is.
     yield _Probe("dns", name, partial(_probe_name, f"{name}.{namespace}.svc", service_addresses))
     annotations = pod["metadata"].get("annotations", {})
@@ -139,14 +188,59 @@ def _describe_error(error: OSError) -> str:
     return (error.strerror or str(error)).lower()
 
 
-def _probe_tcp(address: str, port: int, name: str) -> None:
+@contextlib.contextmanager
+def _open_connection(address: str, port: int) -> Iterator[socket.socket]:
+    """Connect by TCP. An OSError, also one of the block, is raised as ProbeError."""
     try:
         with socket.create_connection((address, port), TIMING.attempt_timeout) as connection:
-            answer = connection.recv(256)
+            yield connection
     except OSError as error:
         raise ProbeError(f"{_describe_protocol('TCP', address)}: {_describe_error(error)}") from error
+
+
+def _probe_tcp(address: str, port: int, name: str) -> None:
+    with _open_connection(address, port) as connection:
+        answer = connection.recv(256)
     if answer != name.encode():
         raise ProbeError(f"{_describe_protocol('TCP', address)}: another server answers at {address}")
+
+
+def _probe_source(address: str) -> None:
+    with _open_connection(address, STREAM_PORT) as connection:
+        seen = connection.recv(256).decode(errors="replace").strip()
+        if seen != connection.getsockname()[0]:
+            raise ProbeError(f"the server sees {seen} instead of the client's address")
+
+
+def _probe_half_close(address: str) -> None:
+    chunk = bytes(STREAM_BYTES // _ROUND_TRIPS)
+    with _open_connection(address, STREAM_PORT) as connection, connection.makefile("rb") as stream:
+        stream.readline(256)
+        for _ in range(_ROUND_TRIPS):
+            connection.sendall(chunk)
+            stream.read(len(chunk))
+        connection.shutdown(socket.SHUT_WR)
+        if len(stream.read(STREAM_BYTES + 1)) != STREAM_BYTES:
+            raise ProbeError(f"{_describe_protocol('TCP', address)}: the response is cut off")
+
+
+def _probe_flow(address: str, name: str, *, is_own: bool) -> None:
+    protocol = _describe_protocol("UDP", address)
+    try:
+        with socket.socket(_find_family(address), socket.SOCK_DGRAM) as sock:
+            if sock.family == socket.AF_INET6:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            sock.settimeout(TIMING.attempt_timeout)
+            sock.bind(("", _FLOW_SOURCE_PORT))
+            sock.connect((address, OPEN_PORT))
+            for _ in range(_ROUND_TRIPS):
+                sock.send(NAME_QUERY)
+                if sock.recv(256) != name.encode():
+                    raise ProbeError(f"{protocol}: the former endpoint still answers")
+    except OSError as error:
+        # With hairpin mode off, a pod does not reach itself. The other pods show that this endpoint answers.
+        if not (is_own and isinstance(error, TimeoutError)):
+            raise ProbeError(f"{protocol}: {_describe_error(error)}") from error
 
 
 def _probe_pod(address: str, name: str) -> None:

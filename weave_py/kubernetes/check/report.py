@@ -1,37 +1,25 @@
 """Evaluates the probes' results and formats the table of `kubectl weave check`, without I/O."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from weave_py.kubernetes.check.causes import DOCTOR, POD_START_SUBJECTS, PROBE_KINDS, select_causes
 from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION
 from weave_py.kubernetes.check.probes import ProbeResult, is_pod_ready
+from weave_py.kubernetes.plugin import ClusterFinding, merge_diagnoses
 from weave_py.kubernetes.plugin_input import Object, PluginInput
 from weave_py.log import escape_unprintable
-from weave_py.runtime.finding import abbreviate_names, pluralize
-
-_DOCTOR = "kubectl weave doctor"
-_REMEDIES = {
-    "pod": f"open TCP 6783 and UDP 6783-6784 between the nodes, and ESP with encryption; then run '{_DOCTOR}'",
-    "service": "check that kube-proxy runs on the first node of each path, and that net.bridge.bridge-nf-call-iptables "
-    "is 1 there",
-    "dns": "check that CoreDNS runs and that its nodes are reachable: kubectl -n kube-system get pods -o wide "
-    "-l k8s-app=kube-dns",
-    "weavedns": "check that 'kubectl weave status dns' lists pods, that the Corefile has a block for the domain, and "
-    "that port 6785 of the nodes is open; enabling WeaveDNS again restores the block and the Service",
-    "mtu": "raise the MTU of the nodes' network; or set the Helm value mtu or the variable WEAVE_MTU to {mtu} or less, "
-    "and recreate the pods",
-    "policy": "run 'kubectl weave npc status --node NODE' for the second node of each path; check that it reaches "
-    "the API server",
-}
+from weave_py.runtime.finding import EXIT_UNSEEN, abbreviate_names, pluralize
 
 
 class CheckVerdict(StrEnum):
-    """Only FAILED affects the exit code."""
+    """SKIPPED means nothing to test, or that another row has the cause; UNKNOWN, that a test is missing."""
 
     PASSED = "passed"
     WARNING = "warning"
     SKIPPED = "skipped"
+    UNKNOWN = "unknown"
     FAILED = "FAILED"
 
 
@@ -44,6 +32,7 @@ class ClusterCheck:
     summary: str
     problems: Sequence[str] = ()
     remedy: str = ""
+    causes: Sequence[ClusterFinding] = ()
 
 
 # The results of the probes, by the names of the source and the target pod.
@@ -54,30 +43,40 @@ def evaluate_checks(given: PluginInput, mesh: Object | None) -> list[ClusterChec
     """The rows of the table. `mesh` is the document of `/status/mesh`, if the router answered."""
     pods = given.select_objects("Pod")
     nodes = {pod["metadata"]["name"]: pod["spec"]["nodeName"] for pod in pods}
+    results = _collect_results(given)
+    findings = merge_diagnoses(given.select_sections("doctor"))["Findings"]
+    rows = {check: _evaluate_probes(check, results, nodes, findings) for check in PROBE_KINDS}
+    if domain := next((pod["metadata"].get("annotations", {}).get(DOMAIN_ANNOTATION) for pod in pods), None):
+        rows["weavedns"] = replace(rows["weavedns"], title=domain)
+    else:
+        rows["weavedns"] = ClusterCheck(rows["weavedns"].title, CheckVerdict.SKIPPED, "WeaveDNS is off")
+    if not given.select_objects("NetworkPolicy"):
+        for check in ("policy", "service-policy"):
+            rows[check] = ClusterCheck(rows[check].title, CheckVerdict.SKIPPED, "network policy is off")
+        if rows["service-source"].verdict is CheckVerdict.FAILED:
+            rows["service-source"] = replace(rows["service-source"], verdict=CheckVerdict.WARNING)
+    links = _evaluate_links(mesh, set(nodes.values()))
+    return [_evaluate_routers(given), links, _evaluate_pods(given, findings), *rows.values()]
+
+
+def compute_exit_code(checks: Sequence[ClusterCheck]) -> int:
+    verdicts = {check.verdict for check in checks}
+    if CheckVerdict.FAILED in verdicts:
+        return 1
+    return EXIT_UNSEEN if CheckVerdict.UNKNOWN in verdicts else 0
+
+
+def _collect_results(given: PluginInput) -> _Results:
+    sections, flows = given.select_sections("pod"), given.select_sections("flow")
+    # A flow proves something only if every pod has sent it both before and after the replacement.
+    is_complete = all((section.document or {}).get("Results") for section in flows)
+    if is_complete and {section.detail for section in flows} == {"before", "after"}:
+        sections += flows
     results: dict[tuple[str, str], list[ProbeResult]] = {}
-    for section in given.select_sections("pod"):
+    for section in sections:
         for result in (section.document or {}).get("Results", ()):
             results.setdefault((section.name, result["Target"]), []).append(result)
-    # A broken path would fail every further probe, and suggest remedies that do not help.
-    working = {
-        path: rows for path, rows in results.items() if not any(row["Check"] == "pod" and row["Error"] for row in rows)
-    }
-    domain = next((pod["metadata"].get("annotations", {}).get(DOMAIN_ANNOTATION) for pod in pods), None)
-    return [
-        _evaluate_routers(given),
-        _evaluate_links(mesh, set(nodes.values())),
-        _evaluate_pods(given),
-        _evaluate_probes("pod to pod", "pod", results, nodes),
-        _evaluate_probes("Service", "service", working, nodes),
-        _evaluate_probes("cluster DNS", "dns", results, nodes),
-        _evaluate_probes(domain, "weavedns", results, nodes)
-        if domain
-        else ClusterCheck("weave.local", CheckVerdict.SKIPPED, "WeaveDNS is off"),
-        _evaluate_probes("MTU", "mtu", working, nodes),
-        _evaluate_probes("network policy", "policy", working, nodes)
-        if given.select_objects("NetworkPolicy")
-        else ClusterCheck("network policy", CheckVerdict.SKIPPED, "network policy is off"),
-    ]
+    return results
 
 
 def _group_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
@@ -98,13 +97,13 @@ def _evaluate_routers(given: PluginInput) -> ClusterCheck:
     nodes = given.select_sections("node")
     problems = [(node.name, node.detail) for node in nodes if node.detail != "Ready"]
     summary = f"ready on {len(nodes) - len(problems)} of {pluralize(len(nodes), 'node')}"
-    return _build_check("routers", summary, problems, _DOCTOR)
+    return _build_check("routers", summary, problems, DOCTOR)
 
 
 def _evaluate_links(mesh: Object | None, nodes: set[str]) -> ClusterCheck:
     """A poor or broken link is only a warning, since frames may still pass over sleeve or through a relay."""
     if mesh is None:
-        return ClusterCheck("links", CheckVerdict.WARNING, "unknown", ["the router did not describe the mesh"], _DOCTOR)
+        return ClusterCheck("links", CheckVerdict.UNKNOWN, "unknown", ["the router did not describe the mesh"], DOCTOR)
     nicknames = {node["Name"]: node["NickName"] for node in mesh["Nodes"] if node["NickName"] in nodes}
     links = [link for link in mesh["Links"] if link["One"] in nicknames and link["Other"] in nicknames]
     if not links:
@@ -119,11 +118,11 @@ def _evaluate_links(mesh: Object | None, nodes: set[str]) -> ClusterCheck:
     ]
     summary = f"{len(links) - len(problems)} of {len(links)} use their best data path without losses"
     if problems:
-        return ClusterCheck("links", CheckVerdict.WARNING, summary, _group_problems(problems), _DOCTOR)
+        return ClusterCheck("links", CheckVerdict.WARNING, summary, _group_problems(problems), DOCTOR)
     return ClusterCheck("links", CheckVerdict.PASSED, summary)
 
 
-def _evaluate_pods(given: PluginInput) -> ClusterCheck:
+def _evaluate_pods(given: PluginInput, findings: Sequence[ClusterFinding]) -> ClusterCheck:
     pods = given.select_objects("Pod")
     problems = {}
     for pod in pods:
@@ -140,8 +139,14 @@ def _evaluate_pods(given: PluginInput) -> ClusterCheck:
         )
     nodes = sorted({pod["spec"]["nodeName"] for pod in pods})
     summary = f"{len(pods) - len(problems)} of {len(pods)} run, on {abbreviate_names(nodes)}"
-    remedy = f"{_DOCTOR}; if the nodes are only slow, raise --timeout"
-    return _build_check("test pods", summary, list(problems.values()), remedy)
+    remedy = f"{DOCTOR}; if the nodes are only slow, raise --timeout"
+    if untested := [node.name for node in given.select_sections("node") if node.name not in nodes]:
+        summary += f"; not tested: {abbreviate_names(untested)}"
+    check = _build_check("test pods", summary, list(problems.values()), remedy)
+    unready = {pod["spec"]["nodeName"] for pod in pods if not is_pod_ready(pod)}
+    if problems and not unready:
+        return replace(check, verdict=CheckVerdict.UNKNOWN)
+    return replace(check, causes=select_causes(findings, POD_START_SUBJECTS, unready))
 
 
 def _explain_unready_pod(pod: Object, events: Sequence[Object]) -> str:
@@ -150,11 +155,22 @@ def _explain_unready_pod(pod: Object, events: Sequence[Object]) -> str:
     return str(status.get("message") or (messages[-1] if messages else f"not ready in time ({status.get('phase')})"))
 
 
-def _evaluate_probes(title: str, check: str, results: _Results, nodes: Mapping[str, str]) -> ClusterCheck:
-    rows = [(path, row) for path, path_rows in results.items() for row in path_rows if row["Check"] == check]
-    if not rows:
-        return ClusterCheck(title, CheckVerdict.SKIPPED, "no two test pods reach each other")
+def _evaluate_probes(
+    check: str, results: _Results, nodes: Mapping[str, str], findings: Sequence[ClusterFinding]
+) -> ClusterCheck:
+    kind = PROBE_KINDS[check]
     is_lookup = check in ("dns", "weavedns")
+    every_row = [(path, row) for path, path_rows in results.items() for row in path_rows]
+    broken = {path for path, row in every_row if row["Error"] and row["Check"] in kind.prerequisites}
+    if is_lookup or check == "flow":
+        # These depend on other paths from their source than that to their target.
+        sources = {source for source, _ in broken}
+        broken = {path for path in results if path[0] in sources}
+    rows = [(path, row) for path, row in every_row if row["Check"] == check and path not in broken]
+    if not rows and (broken or not results):
+        return ClusterCheck(kind.title, CheckVerdict.SKIPPED, "it depends on a row that did not pass")
+    if not rows:
+        return ClusterCheck(kind.title, CheckVerdict.UNKNOWN, kind.gap)
     problems = [
         (f"from {nodes[source]}" if is_lookup else f"{nodes[source]} -> {nodes[target]}", row["Error"])
         for (source, target), row in rows
@@ -165,8 +181,13 @@ def _evaluate_probes(title: str, check: str, results: _Results, nodes: Mapping[s
     if mtu and not problems:
         summary += f" carry {mtu} bytes"
     was_measured = any(row["Error"] and row["MTU"] for _, row in rows)
-    remedy = _DOCTOR if check == "mtu" and not was_measured else _REMEDIES[check].format(mtu=mtu)
-    return _build_check(title, summary, problems, remedy)
+    failed = [(nodes[source], nodes[target]) for (source, target), row in rows if row["Error"]]
+    if not failed:
+        return ClusterCheck(kind.title, CheckVerdict.PASSED, summary)
+    template = DOCTOR if check == "mtu" and not was_measured else kind.remedy
+    remedy = template.format(mtu=mtu, source=failed[0][0], target=failed[0][1])
+    causes = select_causes(findings, kind.subjects, {node for path in failed for node in path})
+    return ClusterCheck(kind.title, CheckVerdict.FAILED, summary, _group_problems(problems), remedy, causes)
 
 
 def format_checks(checks: Sequence[ClusterCheck]) -> str:
@@ -176,5 +197,9 @@ def format_checks(checks: Sequence[ClusterCheck]) -> str:
     lines += [f"{check.title:<{width}}  {check.verdict:<7}  {check.summary}" for check in checks]
     for check in checks:
         if check.problems:
-            lines += ["", f"{check.title}:", *(f"  {line}" for line in check.problems), f"  remedy: {check.remedy}"]
+            lines += ["", f"{check.title}:", *(f"  {line}" for line in check.problems)]
+            for cause in check.causes:
+                lines.append(f"  likely cause, on {abbreviate_names(cause['Nodes'])}: {cause['What']}")
+                lines.append(f"  remedy: {cause['Remedy']}")
+            lines.append(f"  {'otherwise' if check.causes else 'remedy'}: {check.remedy}")
     return "\n".join(map(escape_unprintable, lines))
