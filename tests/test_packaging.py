@@ -81,6 +81,7 @@ def test_wheel_has_one_top_level_package_with_both_shims(sdist, wheel):
     assert {name.partition("/")[0] for name in names} == {"weave_py", f"weave_py-{__version__}.dist-info"}
     libraries = {name.split("/")[2] for name in names if name.startswith("weave_py/_lib/")}
     assert libraries - {""} == {"dns", "fastdp", "linux", "mesh", "sleeve"}
+    assert "weave_py/cni/portmap_shim" in names
     assert {"weave_py/cni/cni_shim", "weave_py/docker/swarm_shim", "weave_py/monitor/static/index.html"} <= names
     assert {f"weave_py/cli/units/{path.name}" for path in (ROOT / "weave_py/cli/units").iterdir()} <= names
     assert "-cp311-abi3-" in wheel.name and "weave_py/_lib/sleeve/_sleeve.abi3.so" in names

@@ -22,6 +22,7 @@ from tests.clusters import Cluster, cluster
 from tests.cri.runtime import PLUGINS, pause_image
 from tests.weave_py.cni.plugin import CNI_SHIM
 from weave_py.cni.conflist import render_configuration
+from weave_py.cni.install import PORTMAP_PROGRAM
 from weave_py.docker.netavark import install_driver
 
 MANUAL = Path(__file__).parents[2] / "docs/reference/podman.md"
@@ -93,7 +94,7 @@ def podman(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Podman]:
             f"exec {found.directory}/weave-net\n"
         )
         (plugins / "weave-net").chmod(0o755)
-        (plugins / "weave-portmap").symlink_to(CNI_SHIM)
+        (plugins / "weave-portmap").symlink_to(PORTMAP_PROGRAM)
         (networks / "10-weave.conflist").write_text(render_configuration(True))
         cni = f'network_backend = "cni"\nnetwork_config_dir = "{networks}"\ncni_plugin_dirs = ["{plugins}"]\n'
         # netavark's plugin finds the router by variables, too.

@@ -153,7 +153,8 @@ class Machine:
         packages = place / _SITE_PACKAGES
         files = run("git", "-C", str(ROOT), "ls-files", "*.py", "*.o", "weave_py/cli/units").splitlines()
         native = [
-            str(path.relative_to(ROOT)) for path in (*ROOT.glob("sleeve/_sleeve*.so"), ROOT / "weave_py/cni/cni_shim")
+            str(path.relative_to(ROOT))
+            for path in (*ROOT.glob("sleeve/_sleeve*.so"), *ROOT.glob("weave_py/cni/*_shim"))
         ]
         for name in [*files, *native]:
             target = place / "tree" / name

@@ -1,4 +1,4 @@
-"""Compiles the CNI shim and the Swarm shim. Each is one C file that is linked statically.
+"""Compiles the CNI shims and the Swarm shim. Each is one C file that is linked statically.
 
     python weave_py/cni/build_shim.py DIRECTORY      DIRECTORY is the package weave_py, in a checkout or in a build
 
@@ -14,7 +14,7 @@ import sys
 from pathlib import Path
 
 _PACKAGE = Path(__file__).parents[1]
-_SHIMS = ("cni/cni_shim", "docker/swarm_shim")
+_SHIMS = ("cni/cni_shim", "cni/portmap_shim", "docker/swarm_shim")
 _COMPILER = shlex.split(os.environ.get("WEAVE_SHIM_CC") or os.environ.get("CC") or "gcc")
 _WARNINGS = ("-Wall", "-Wextra", "-Wshadow", "-Wconversion")
 
@@ -28,7 +28,7 @@ def compile_shim(source: Path, target: Path, *flags: str) -> None:
 
 
 def build_shims(directory: Path) -> None:
-    """Build both shims below a directory, or exit with the reason."""
+    """Build all shims below a directory, or exit with the reason."""
     if shutil.which(_COMPILER[0]) is None:
         print(f"the CNI and Swarm plugins were not built: there is no compiler {_COMPILER[0]}", file=sys.stderr)
         return

@@ -3,7 +3,6 @@
  * A request has the CNI_* variables, standard input, and the pod's network namespace as an open descriptor. VERSION is
  * handled here. While no router responds, ADD waits as long as a restart takes, DEL is spooled for the next router,
  * STATUS succeeds if a router has run on this node, and other commands fail with "try again later".
- * Under the name weave-portmap it needs no router: it calls portmap, but only for a pod that has host ports.
  * The shim is linked statically, because a node may have neither Python nor a C library. Sizes and total time are
  * limited. wire.py describes the messages. Source: CNI specification 1.1.
  */
@@ -11,14 +10,12 @@
 #include <dirent.h>
 #include <errno.h>
 #include <fcntl.h>
-#include <limits.h>
 #include <poll.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
 #include <sys/socket.h>
 #include <sys/stat.h>
 #include <sys/un.h>
@@ -27,7 +24,7 @@
 
 #define NO_RESPONSE "the weave router does not answer on %s: %s; "
 enum { ENVIRONMENT_LIMIT = 64 << 10, INPUT_LIMIT = 2 << 20, RESPONSE_LIMIT = 1 << 20, SPOOL_LIMIT = 4096 };
-enum { INVALID_ENVIRONMENT = 4, IO_FAILURE = 5, INVALID_CONFIGURATION = 7, TRY_AGAIN_LATER = 11, NOT_AVAILABLE = 50 };
+enum { INVALID_ENVIRONMENT = 4, IO_FAILURE = 5, TRY_AGAIN_LATER = 11, NOT_AVAILABLE = 50 };
 enum { NO_NAMESPACE = -1, RETRY_MS = 20, ADD_TIMEOUT_MS = 100000, OTHER_TIMEOUT_MS = 15000, SECOND_MS = 1000 };
 
 struct request_header {
@@ -263,77 +260,10 @@ static int spool_release(const char *directory)
     return -1;
 }
 
-/* --- host ports --- */
-
-static const char *skip_space(const char *text) { return text + strspn(text, " \t\r\n"); }
-
-/* Return the delimiter that follows a JSON key or value, or the end of the text. */
-static const char *skip_value(const char *text)
-{
-    for (int depth = 0, in_string = 0; *text; text++) {
-        if (*text == '"')
-            in_string = !in_string;
-        else if (in_string)
-            text += *text == '\\' && text[1];
-        else if (depth == 0 && strchr(",:]}", *text))
-            break;
-        else
-            depth += (*text == '{' || *text == '[') - (*text == '}' || *text == ']');
-    }
-    return text;
-}
-
-/* Return the start of a member's value in a JSON object, or "". The key includes its quotes. */
-static const char *find_member(const char *object, const char *key)
-{
-    for (char delimiter = '{'; *object == delimiter; delimiter = ',') {
-        const char *name = skip_space(object + 1), *colon = skip_value(name);
-        if (*colon != ':')
-            break;
-        if (strncmp(name, key, strlen(key)) == 0)
-            return skip_space(colon + 1);
-        object = skip_value(colon + 1);
-    }
-    return "";
-}
-
-/* Replace this process with portmap. Returns only if no directory of CNI_PATH has one that can be executed. */
-static void execute_portmap(const char *input)
-{
-    char path[PATH_MAX];
-    int copy = memfd_create("configuration", MFD_CLOEXEC);
-    if (copy < 0 || write_all(copy, input, strlen(input)) < 0 || lseek(copy, 0, SEEK_SET) < 0 || dup2(copy, 0) < 0)
-        fail(IO_FAILURE, "unable to pass the network configuration to portmap: %s", strerror(errno));
-    for (const char *rest = getenv_or("CNI_PATH", ""); *(rest += strspn(rest, ":")); rest += strcspn(rest, ":"))
-        if (snprintf(path, sizeof path, "%.*s/portmap", (int)strcspn(rest, ":"), rest) < (int)sizeof path)
-            execl(path, path, (char *)NULL);
-}
-
-static int map_host_ports(const char *command)
-{
-    /* The request has no environment, so zeros follow even the longest input. */
-    read_input();
-    const char *input = skip_space(request.body), *result = find_member(input, "\"prevResult\"");
-    const char *ports = find_member(find_member(input, "\"runtimeConfig\""), "\"portMappings\"");
-    if (*ports == '[' && *skip_space(ports + 1) != ']') {
-        execute_portmap(input);
-        /* A DEL without a result follows a failed ADD, and must go on to release the pod's address. */
-        if (*result == '{' || strcmp(command, "DEL") != 0)
-            fail(TRY_AGAIN_LATER, "host ports need the plugin portmap, which is missing in %s: install the CNI plugins",
-                 getenv_or("CNI_PATH", "CNI_PATH"));
-    }
-    if (strcmp(command, "ADD") != 0)
-        return 0;
-    if (*result != '{')
-        fail(INVALID_CONFIGURATION, "weave-portmap got no prevResult: list it after weave-net");
-    return write_all(1, result, (size_t)(skip_value(result) - result)) < 0;
-}
-
 int main(void)
 {
-    int is_portmap = strcmp(program_invocation_short_name, "weave-portmap") == 0;
     int is_ipam = strcmp(program_invocation_short_name, "weave-ipam") == 0;
-    if (!is_ipam && !is_portmap && strcmp(program_invocation_short_name, "weave-net") != 0) {
+    if (!is_ipam && strcmp(program_invocation_short_name, "weave-net") != 0) {
         fputs("weave-cni: this is a CNI plugin; its name has to be weave-net or weave-ipam\n", stderr);
         return 1;
     }
@@ -344,8 +274,6 @@ int main(void)
              "[\"0.1.0\",\"0.2.0\",\"0.3.0\",\"0.3.1\",\"0.4.0\",\"1.0.0\",\"1.1.0\"]}");
         return fflush(stdout) != 0;
     }
-    if (is_portmap)
-        return map_host_ports(command);
     int is_add = strcmp(command, "ADD") == 0, is_status = strcmp(command, "STATUS") == 0;
     deadline = now_ms() + (is_add ? ADD_TIMEOUT_MS : OTHER_TIMEOUT_MS);
     connect_deadline = now_ms() + (is_add ? atoi(getenv_or("WEAVE_CNI_PATIENCE", "30")) * SECOND_MS : 0);

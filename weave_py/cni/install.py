@@ -18,6 +18,7 @@ from weave_py.cni.directories import CniDirectories, find_plugin, is_same_direct
 _VERSION_TIMEOUT_S = 5.0  # for another plugin's response to VERSION
 
 CNI_SHIM = Path(__file__).with_name("cni_shim")
+PORTMAP_PROGRAM = CNI_SHIM.with_name("portmap_shim")
 CONFIGURATION = "10-weave.conflist"
 _LEGACY_CONFIGURATION = "10-weave.conf"
 # What uninstallation may leave in place of the configuration.
@@ -139,16 +140,15 @@ def _find_newest_common_version(portmap: Path) -> str:
 
 
 def _install_plugin(directory: Path, version: str, shim: Path) -> list[str]:
+    target = directory / f"weave-plugin-{version}"
     try:
-        program = shim.read_bytes()
+        programs = {target: shim.read_bytes(), directory / PORTMAP_SHIM: PORTMAP_PROGRAM.read_bytes()}
     except OSError as error:
-        text = f"{shim} is missing: run script/bootstrap, or reinstall with pip and a C compiler"
+        text = f"{error.filename or shim} is missing: run script/bootstrap, or reinstall with pip and a C compiler"
         raise InstallError(text) from error
     directory.mkdir(parents=True, exist_ok=True)
-    target = directory / f"weave-plugin-{version}"
     messages = []
-    # The second is no link, so that it still works after a rollback has replaced the first.
-    for path in (target, directory / PORTMAP_SHIM):
+    for path, program in programs.items():
         if not (path.is_file() and not path.is_symlink() and path.read_bytes() == program):
             write_atomically(path, program, 0o755)
             messages.append(f"installed {path}")

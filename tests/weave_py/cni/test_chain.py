@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -11,7 +10,7 @@ from tests.clusters import Cluster, cluster
 from tests.namespaces import namespace, run
 from tests.weave_py.cni.chaining import PLUGINS, run_plugin
 from tests.weave_py.cni.plugin import Plugin
-from weave_py.cni.install import CNI_SHIM
+from weave_py.cni.install import PORTMAP_PROGRAM
 
 _LACKING = f"{PLUGINS} lacks plugins: apt-get install containernetworking-plugins"
 pytestmark = pytest.mark.skipif(
@@ -27,7 +26,7 @@ def node() -> Iterator[Cluster]:
 
 
 @pytest.mark.parametrize("version", ["0.3.1", "0.4.0", "1.0.0"])
-def test_chained_plugins_accept_our_result(node: Cluster, version: str, tmp_path: Path) -> None:
+def test_chained_plugins_accept_our_result(node: Cluster, version: str) -> None:
     plugin = Plugin(node.directory, node.directory / "h1/weaver.sock", node.directory / "h1/cni")
     host = node.underlay.host(1).namespace
     with namespace() as pod:
@@ -51,9 +50,7 @@ def test_chained_plugins_accept_our_result(node: Cluster, version: str, tmp_path
             # portmap is not checked: before 1.2 it expects IPv6 rules, which an IPv4 pod lacks.
             run_plugin(node, "tuning", "CHECK", pod, tuning)
         # As after an upgrade, the shim removes the host ports that portmap itself has added.
-        shim = tmp_path / "weave-portmap"
-        shim.symlink_to(CNI_SHIM)
-        for name, more in (("bandwidth", speed), ("tuning", tuning), (str(shim), ports)):
+        for name, more in (("bandwidth", speed), ("tuning", tuning), (str(PORTMAP_PROGRAM), ports)):
             run_plugin(node, name, "DEL", pod, more)
         plugin.delete("chained", pod)
         assert "18082" not in run("ip", "netns", "exec", host, "iptables-save", "-t", "nat")

@@ -1,4 +1,4 @@
-"""The shim as `weave-portmap`: only pods with host ports depend on portmap."""
+"""The plugin `weave-portmap`: only pods with host ports depend on portmap."""
 
 import json
 import subprocess
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from weave_py.cni.install import CNI_SHIM
+from weave_py.cni.install import PORTMAP_PROGRAM
 
 RESULT = {"cniVersion": "1.0.0", "interfaces": [{"name": 'a"}],\\'}], "ips": [{"address": "fd00::1/64"}]}
 PORTS = {"runtimeConfig": {"portMappings": [{"hostPort": 80, "containerPort": 80}]}}
@@ -15,8 +15,7 @@ PORTS = {"runtimeConfig": {"portMappings": [{"hostPort": 80, "containerPort": 80
 def call_shim(directory: Path, command: str, text: str) -> tuple[int, str]:
     variables = {"CNI_COMMAND": command, "CNI_PATH": f"{directory}/absent::{directory}"}
     done = subprocess.run(
-        ["weave-portmap"],
-        executable=CNI_SHIM,
+        [PORTMAP_PROGRAM],
         env=variables,
         input=text,
         capture_output=True,

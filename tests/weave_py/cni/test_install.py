@@ -53,7 +53,6 @@ def test_fresh_node_gets_plugin_links_and_configuration(tmp_path: Path) -> None:
     plugins, where = tmp_path / "opt/cni/bin", tmp_path / "etc/cni/net.d"
     install(plugins, where, "1.2", None)
     assert sorted(os.listdir(plugins)) == ["weave-ipam", "weave-net", "weave-plugin-1.2", "weave-portmap"]
-    assert not (plugins / "weave-portmap").is_symlink(), "a rollback replaces the target of the links"
     assert [os.readlink(plugins / name) for name in ("weave-net", "weave-ipam")] == ["weave-plugin-1.2"] * 2
     assert (plugins / "weave-net").read_bytes() == CNI_SHIM.read_bytes()
     assert os.access(plugins / "weave-net", os.X_OK)
