@@ -78,7 +78,8 @@ case "$*" in
     *"test -e"*) exit "${IMAGE_TEST:-0}" ;;
     *"-- weave status agree") echo differs; printf '%s\n' reason "command terminated with exit code 7" >&2; exit 7 ;;
     *"check manifest"*) cat >/dev/null; [ ! -e printed ] || cat printed ;;
-    *"wait "*) kill -TERM "$PPID" ;;
+    *"check report"*) cat; exit "$VERDICT" ;;
+    *"wait "*) [ -n "${VERDICT-}" ] || kill -TERM "$PPID" ;;
 esac
 """
 
@@ -378,3 +379,12 @@ def test_uninstall_leaves_the_other_clusters_while_the_routers_still_run(plugin:
     plugin.run("uninstall", "--yes", "--force", GATEWAY="secret")
     changes = plugin.list_changes()
     assert changes.index("await") < changes.index("delete crds") < changes.index("patch daemonset/weave-net")
+
+
+@pytest.mark.parametrize(("verdict", "expected"), [("0", 3), ("1", 1)])
+def test_check_names_an_older_image_and_asks_the_doctor_after_a_failure(
+    plugin: Plugin, verdict: str, expected: int
+) -> None:
+    code, output, errors = plugin.run("check", "--node=n1", VERDICT=verdict)
+    assert code == expected and "Not tested, since one runs an older release" in errors
+    assert ("@doctor n1 Ready" in output) == (verdict == "1")

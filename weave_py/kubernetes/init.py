@@ -126,7 +126,7 @@ def _enable_bridge_netfilter(log: logging.Logger) -> None:
         # The check below reports a failure.
         with contextlib.suppress(OSError):
             (_SYSCTL_ROOT / "net/bridge" / name).write_text("1")
-    for finding in find_disabled_bridge_netfilter(ipv6=False):
+    for finding in find_disabled_bridge_netfilter():
         log.warning("%s; %s", finding.what, finding.remedy)
 
 

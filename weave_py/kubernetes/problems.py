@@ -1,8 +1,9 @@
 """Checks whether a node's router can watch its Kubernetes cluster, and uses the password in the Secret."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from linux import sysctl
+from linux.netlink.rtnetlink import Rtnetlink
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
 from weave_py.runtime.check import Check, CheckedHost
 from weave_py.runtime.finding import Finding, Severity
@@ -107,13 +108,18 @@ def find_failed_watch(host: CheckedHost) -> Iterator[Finding]:
 def find_untranslated_services(host: CheckedHost) -> Iterator[Finding]:
     """On a node of a cluster, bridged packets bypass kube-proxy's rules."""
     if "Cluster" in host.sections:
-        yield from find_disabled_bridge_netfilter(ipv6=bool(host.sections.get("Exposure", {}).get("IPv6")))
+        with Rtnetlink() as netlink:
+            bridge = netlink.get_link(host.bridge)
+            options = netlink.get_netfilter_options(bridge.index) if bridge else [False, False]
+        has_ipv6 = host.sections.get("Exposure", {}).get("IPv6")
+        yield from find_disabled_bridge_netfilter(options if has_ipv6 else options[:1])
 
 
-def find_disabled_bridge_netfilter(*, ipv6: bool) -> Iterator[Finding]:
-    """br_netfilter is not loaded, or is off for a family that pods use."""
-    for name in ("bridge-nf-call-iptables", *(["bridge-nf-call-ip6tables"] if ipv6 else [])):
-        if (value := sysctl.read(f"bridge/{name}")) != "1":
+def find_disabled_bridge_netfilter(options: Sequence[bool] = (False,)) -> Iterator[Finding]:
+    """br_netfilter is not loaded, or is off. `options` are the bridge's own switches for IPv4 and, if used, IPv6."""
+    for name, option in zip(("bridge-nf-call-iptables", "bridge-nf-call-ip6tables"), options, strict=False):
+        value = sysctl.read(f"bridge/{name}")
+        if not value or (value == "0" and not option):
             modprobe = "" if value else "modprobe br_netfilter && "
             yield BRIDGE_NETFILTER_OFF.describe(name, value=value or "missing", modprobe=modprobe)
 

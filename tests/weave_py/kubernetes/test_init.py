@@ -155,3 +155,10 @@ def test_doctor_reports_disabled_bridge_netfilter_until_its_remedy_is_run() -> N
         (finding,) = within(node, lambda: list(find_untranslated_services(CheckedHost({"Cluster": {}}))))
         run("ip", "netns", "exec", node, "sh", "-c", finding.remedy)
         assert not within(node, lambda: list(find_untranslated_services(CheckedHost({"Cluster": {}}))))
+
+
+def test_option_of_the_bridge_makes_up_for_the_sysctl() -> None:
+    with namespace() as node:
+        run("ip", "netns", "exec", node, "sysctl", "-qw", "net.bridge.bridge-nf-call-iptables=0")
+        run("ip", "-n", node, "link", "add", "weave", "type", "bridge", "nf_call_iptables", "1")
+        assert not within(node, lambda: list(find_untranslated_services(CheckedHost({"Cluster": {}}))))
