@@ -26,6 +26,11 @@ def test_workflows_pass_actionlint() -> None:
     assert run(str(ACTIONLINT), *WORKFLOWS) == (0, "")
 
 
+def test_actions_of_third_parties_are_pinned_by_commit() -> None:
+    actions = re.findall(r"uses: (?!actions/|\./)(\S+)", "".join(path.read_text() for path in WORKFLOWS))
+    assert actions and [action for action in actions if not re.search("@[0-9a-f]{40}$", action)] == []
+
+
 def test_workflows_call_only_scripts_that_exist() -> None:
     scripts = {name for path in WORKFLOWS for name in re.findall(r"(?:script|\.ci)/[\w-]+", path.read_text())}
     assert {".ci/run", "script/release"} <= scripts

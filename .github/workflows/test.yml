@@ -19,7 +19,7 @@ jobs:
           # The tests of upgrades build earlier commits.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
       - run: sudo env "PATH=$PATH" CI=true bash .ci/run
 
   docs:
@@ -38,7 +38,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
       - run: script/release --image "ghcr.io/${GITHUB_REPOSITORY,,}"
       - uses: actions/upload-artifact@v4
         with:
@@ -57,7 +57,7 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@add3a49764cedee8ee24e82dfde87f5bc2914462 # v2.0.7
       - uses: actions/download-artifact@v5
         with:
           name: dist
