@@ -31,7 +31,8 @@ LABEL org.opencontainers.image.title="weave_py" \
 # several times as long as its work.
 RUN apt-get update \
     && apt-get install -y --no-install-recommends bird2 iproute2 ipset iptables kmod libsodium23 nftables \
-    && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /var/log/* /usr/share/doc/* /usr/share/man/* \
+    && rm -rf /var/lib/apt/lists/* /var/cache/debconf/* /var/log/* /usr/share/man/* \
+    && find /usr/share/doc -type f ! -name copyright -delete \
     && rm -rf /usr/local/lib/python3.*/ensurepip /usr/local/lib/python3.*/idlelib /usr/local/lib/python3.*/tkinter \
               /usr/local/lib/python3.*/site-packages/* /usr/local/bin/pip* /usr/local/bin/idle* \
     && python -m compileall -q "$(python -c 'import os; print(os.path.dirname(os.__file__))')" \
