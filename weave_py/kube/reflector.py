@@ -124,7 +124,7 @@ class Reflector:
 
     @property
     def idle_timeout(self) -> float | None:
-        """The seconds of silence after which a watch is abandoned; None until the server has sent a bookmark.
+        """The seconds of silence after which a watch is abandoned; None until this watch has had a bookmark.
 
         Bookmarks are optional. If a server stops sending them, this costs one new watch, which has no such timeout.
         """
@@ -171,6 +171,8 @@ class Reflector:
     def on_watch_opened(self, now: float) -> None:
         """Handle the start of a watch at `now`, in seconds. An open watch counts as healthy even without events."""
         self._watch_opened_at, self._watch_had_events = now, False
+        # The server sends none until the resource has changed since the version at which this watch begins.
+        self._has_bookmarks = False
         self.error = None
         self.watches += 1
 
@@ -245,7 +247,6 @@ class Reflector:
 
     def _record_failure(self, error: KubeError, retry_after: float | None = None) -> None:
         self.failures += 1
-        self._has_bookmarks = False
         self.error = error
         self._backoff = retry_delay(self.failures, self._rng, retry_after)
 

@@ -230,7 +230,8 @@ def test_idle_timeout_applies_only_after_a_bookmark(reflector: Reflector) -> Non
     list(reflector.on_watch_line(line("BOOKMARK", {"metadata": {"resourceVersion": "20"}})))
     assert reflector.idle_timeout is not None and 120 < reflector.idle_timeout < 300
     reflector.on_watch_closed(400.0)
-    assert reflector.idle_timeout is not None
+    reflector.on_watch_opened(400.0)
+    assert reflector.idle_timeout is None, "the next watch of a quiet resource gets no bookmarks"
     reflector.on_error(KubeError("mute"))
     assert reflector.idle_timeout is None and reflector.next_action() == Pause(pytest.approx(0.75, abs=0.25))
     assert isinstance(reflector.next_action(), WatchRequest), "no new list"
