@@ -101,6 +101,9 @@ async def patch_condition(client: KubeClient, node: str, condition: Condition, c
         "reason": condition.reason,
         "message": condition.text,
         "lastHeartbeatTime": now,
-        "lastTransitionTime": now,
     }
+    # The patch is merged into the current condition, which keeps its time unless the status changes.
+    current = condition_of(await client.get(NODES, node), NETWORK_UNAVAILABLE) or {}
+    if current.get("status") != entry["status"]:
+        entry["lastTransitionTime"] = now
     await client.patch(NODES, node, {"status": {"conditions": [entry]}}, subresource="status")

@@ -127,3 +127,13 @@ async def test_patch_writes_the_condition_to_the_node_status() -> None:
         held = trim_node(server.objects.get("nodes", "n"))
         assert condition_of(held, "Ready") is not None
         assert Condition(UP, "").is_set_on(held) and not Condition(DOWN, "").is_set_on(held)
+
+
+async def test_transition_time_changes_only_with_the_status() -> None:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        server.objects.put("nodes", node("n", ready="True"))
+        clock = iter((1.0, 2.0, 3.0)).__next__
+        for reason, second in ((DOWN, 1), (EXHAUSTED, 1), (UP, 3)):
+            await patch_condition(client, "n", Condition(reason, "text"), clock)
+            written = condition_of(server.objects.get("nodes", "n"), "NetworkUnavailable") or {}
+            assert written["lastTransitionTime"] == f"1970-01-01T00:00:0{second}Z"
