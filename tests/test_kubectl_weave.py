@@ -1,5 +1,7 @@
 """The script deploy/kubectl-weave, with a mock of kubectl. tests/kubernetes runs it in a real cluster."""
 
+import base64
+import gzip
 import os
 import shutil
 import subprocess
@@ -53,6 +55,7 @@ case "$*" in
     *"get pod "*" -- web") echo "shop/web n2 " ;;
     *"get pod "*" -- db") echo "shop/db n1 " ;;
     *"get pod "*" -- pending") echo "shop/pending  " ;;
+    "get "*owner=helm*) echo "${HELM_RECORD-}" ;;
     *release-name*) echo "${RELEASE-my-release}" ;;
     *coredns-configmap*) echo "${RECORDED-}" ;;
     *"get "*"configmap/coredns-custom "*) ;;
@@ -282,6 +285,14 @@ def test_uninstall_names_nodes_that_are_not_clean_and_deletes_only_with_force(pl
     assert ["annotate", "nodes", "--all", f"{BRIDGE_ADDRESSES}-", f"{POD_ADDRESSES}-"] in plugin.calls
     for kind in ("validatingadmissionpolicies.x", "validatingadmissionpolicybindings.x"):
         assert ["delete", kind, "--selector=name=weave-net", "--ignore-not-found"] in plugin.calls
+
+
+@pytest.mark.parametrize("chart", ["weave-net", "platform"])
+def test_uninstall_keeps_the_records_of_a_parent_chart(plugin: Plugin, chart: str) -> None:
+    record = gzip.compress(b'{"name":"weave-net","chart":{"metadata":{"name":"%s"}}}' % chart.encode())
+    errors = plugin.run("uninstall", "--yes", "--force", HELM_RECORD=base64.b64encode(record).decode())[2]
+    is_deleted = any(call[0] == "delete" and "--selector=owner=helm,name=my-release" in call for call in plugin.calls)
+    assert is_deleted == (chart == "weave-net") == ("my-release stays" not in errors)
 
 
 def test_try_sends_a_local_file_and_keeps_exit_code_1_for_broken_flows(plugin: Plugin) -> None:
