@@ -149,10 +149,10 @@ class Node:
             f"--proxy-mode={self._settings.proxy_mode}",
             # These would change the whole machine, or need rights that the lab may lack.
             "--conntrack-max-per-core=0",
-            "--conntrack-tcp-timeout-established=0",
-            "--conntrack-tcp-timeout-close-wait=0",
             "--oom-score-adj=0",
         ]
+        if self._settings.cluster_cidr:
+            proxy.append(f"--cluster-cidr={self._settings.cluster_cidr}")
         if parse_minor_version(self._artifacts.version) < _FIRST_MINOR_WITH_NFTABLES:
             proxy.append("--feature-gates=NFTablesProxyMode=true")
         return {

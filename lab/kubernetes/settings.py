@@ -19,6 +19,7 @@ class Settings:
 
     `site` selects the nodes' network. The ranges of pods and Services are the same at all sites.
     With `slow_dns`, CoreDNS has kubeadm's delays for a changed Corefile and for its shutdown.
+    `cluster_cidr` is kube-proxy's flag of that name.
     """
 
     nodes: int = 3
@@ -26,6 +27,7 @@ class Settings:
     proxy_mode: Literal["iptables", "nftables"] = "iptables"
     site: int = 0
     slow_dns: bool = False
+    cluster_cidr: str = ""
 
     @property
     def control_plane_addresses(self) -> tuple[str, str]:

@@ -15,5 +15,4 @@ failSwapOn: false
 oomScoreAdj: 0
 maxOpenFiles: $max_open_files
 imageGCHighThresholdPercent: 100
-localStorageCapacityIsolation: false
 evictionHard: {memory.available: 100Mi, nodefs.available: 0%, imagefs.available: 0%}
