@@ -14,6 +14,7 @@ metadata:
     name: weave-net
     app.kubernetes.io/name: weave-net
     app.kubernetes.io/component: network
+    app.kubernetes.io/instance: "weave-net"
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -23,6 +24,7 @@ metadata:
     name: weave-net
     app.kubernetes.io/name: weave-net
     app.kubernetes.io/component: network
+    app.kubernetes.io/instance: "weave-net"
 rules:
   # Nodes are the peers. Network policies select pods and namespaces.
   - apiGroups: [""]
@@ -34,6 +36,10 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [get, list, watch]
+  # The pod range must not overlap a Service range.
+  - apiGroups: [networking.k8s.io]
+    resources: [servicecidrs]
+    verbs: [list]
   # To set the condition NetworkUnavailable of this node.
   - apiGroups: [""]
     resources: [nodes/status]
@@ -51,6 +57,7 @@ metadata:
     name: weave-net
     app.kubernetes.io/name: weave-net
     app.kubernetes.io/component: network
+    app.kubernetes.io/instance: "weave-net"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: ClusterRole
@@ -69,6 +76,7 @@ metadata:
     name: weave-net
     app.kubernetes.io/name: weave-net
     app.kubernetes.io/component: network
+    app.kubernetes.io/instance: "weave-net"
 rules:
   # The ConfigMap lists the peers, and records which peer reclaims the addresses of a deleted node.
   - apiGroups: [""]
@@ -78,7 +86,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # The podSubnet, for IPALLOC_RANGE=cluster.
+  # The cluster's podSubnet and serviceSubnet.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [kubeadm-config]
@@ -103,6 +111,7 @@ metadata:
     name: weave-net
     app.kubernetes.io/name: weave-net
     app.kubernetes.io/component: network
+    app.kubernetes.io/instance: "weave-net"
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -121,6 +130,7 @@ metadata:
     name: weave-net
     app.kubernetes.io/name: weave-net
     app.kubernetes.io/component: network
+    app.kubernetes.io/instance: "weave-net"
 spec:
   minReadySeconds: 5
   selector:
@@ -134,6 +144,7 @@ spec:
         name: weave-net
         app.kubernetes.io/name: weave-net
         app.kubernetes.io/component: network
+        app.kubernetes.io/instance: "weave-net"
       annotations:
         container.apparmor.security.beta.kubernetes.io/weave: unconfined
         kubectl.kubernetes.io/default-container: weave
@@ -290,6 +301,7 @@ metadata:  # needs 1.30, like appArmorProfile
     name: weave-net  # needs 1.30, like appArmorProfile
     app.kubernetes.io/name: weave-net  # needs 1.30, like appArmorProfile
     app.kubernetes.io/component: network  # needs 1.30, like appArmorProfile
+    app.kubernetes.io/instance: "weave-net"  # needs 1.30, like appArmorProfile
 spec:  # needs 1.30, like appArmorProfile
   failurePolicy: Fail  # needs 1.30, like appArmorProfile
   matchConstraints:  # needs 1.30, like appArmorProfile
@@ -320,6 +332,7 @@ metadata:  # needs 1.30, like appArmorProfile
     name: weave-net  # needs 1.30, like appArmorProfile
     app.kubernetes.io/name: weave-net  # needs 1.30, like appArmorProfile
     app.kubernetes.io/component: network  # needs 1.30, like appArmorProfile
+    app.kubernetes.io/instance: "weave-net"  # needs 1.30, like appArmorProfile
 spec:  # needs 1.30, like appArmorProfile
   policyName: weave-net  # needs 1.30, like appArmorProfile
   validationActions: [Deny]  # needs 1.30, like appArmorProfile

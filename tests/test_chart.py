@@ -350,3 +350,18 @@ def test_wrong_value_gets_a_line_with_field_and_remedy(helm: str, setting: str, 
     assert done.returncode != 0
     assert re.search(f"{re.escape(field)}'?: .*{re.escape(remedy)}", done.stderr), done.stderr
     assert "s3cret" not in done.stderr
+
+
+def test_objects_have_helms_labels_and_the_selector_has_none() -> None:
+    objects = render(CHANGED_VALUES)
+    for one in objects.values():
+        labels = one["metadata"]["labels"]
+        assert labels["helm.sh/chart"] == f"weave-net-{__version__}"
+        assert {f"app.kubernetes.io/{name}" for name in ("name", "instance", "version", "managed-by")} <= set(labels)
+    assert objects["DaemonSet", "weave-net"]["spec"]["selector"] == {"matchLabels": {"name": "weave-net"}}
+    assert "managed-by" not in (DEPLOY / "weave-daemonset.yaml").read_text()
+
+
+def test_kubernetes_before_the_supported_versions_is_refused() -> None:
+    assert "kubeVersion" in run_helm("template", {}, "--kube-version=1.26.9").stderr
+    assert render({}, "v1.27.4-eks-1") and render({}, "v1.33.1+k3s1")

@@ -7,6 +7,7 @@ metadata:
   namespace: kube-system
   labels:
     app.kubernetes.io/component: network
+    app.kubernetes.io/instance: weave-net
     app.kubernetes.io/name: weave-net
     name: weave-net
 spec:

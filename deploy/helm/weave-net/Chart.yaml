@@ -4,4 +4,6 @@ description: weave_py, a mesh overlay network for pods, with encryption, network
 type: application
 version: 0.2.0
 appVersion: "0.2.0"
+# The suffix admits versions such as v1.27.4-eks-1. An upper limit would block upgrades of a running release.
+kubeVersion: ">=1.27.0-0"
 keywords: [cni, network, network-policy, overlay]

@@ -1,7 +1,16 @@
-{{/* Labels of every object. `name` is not among them: it selects the routers' pods, and must not select a Job's. */}}
-{{- define "weave-net.labels" -}}
+{{/* Labels of pods. `name` is not among them: it selects the routers' pods, and must not select a Job's. */}}
+{{- define "weave-net.podLabels" -}}
 app.kubernetes.io/name: weave-net
 app.kubernetes.io/component: network
+app.kubernetes.io/instance: {{ quote .Release.Name }}
+{{- end }}
+
+{{/* Labels of every object. Pods lack the additional ones, so that neither adoption nor a chart's version restarts them. */}}
+{{- define "weave-net.labels" -}}
+{{ include "weave-net.podLabels" . }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+app.kubernetes.io/version: {{ quote .Chart.AppVersion }}
+helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" | trunc 63 | trimAll "-_." }}
 {{- end }}
 
 {{/* The metadata of a namespaced object. */}}
@@ -64,6 +73,11 @@ A variable at its default is left out, so that applying the manifest again keeps
 {{/* The cluster's DaemonSet as JSON. It is empty before the installation, and without a cluster (`helm template`). */}}
 {{- define "weave-net.running" -}}
 {{ lookup "apps/v1" "DaemonSet" "kube-system" "weave-net" | toJson }}
+{{- end }}
+
+{{/* The range of the mesh's ring. It is empty in the same cases, but outlasts `helm uninstall`. */}}
+{{- define "weave-net.recordedRange" -}}
+{{ dig "metadata" "annotations" "weave-py/range" "" (lookup "v1" "ConfigMap" "kube-system" "weave-net") }}
 {{- end }}
 
 {{/* What identifies the chart's block in a Corefile, as JSON. Empty if there is none. */}}

@@ -29,7 +29,7 @@ spec:
   template:
     metadata:
       labels:
-        {{- include "weave-net.labels" . | nindent 8 }}
+        {{- include "weave-net.podLabels" .root | nindent 8 }}
     spec:
       serviceAccountName: {{ .name }}
       restartPolicy: Never
@@ -72,7 +72,7 @@ metadata:
   namespace: kube-system
   labels:
     name: weave-net
-    {{- include "weave-net.labels" . | nindent 4 }}
+    {{- include "weave-net.labels" (first .).root | nindent 4 }}
   annotations:
     helm.sh/hook: {{ (first .).events }}
     helm.sh/hook-weight: {{ last . | quote }}

@@ -30,7 +30,7 @@ spec:
     metadata:
       labels:
         name: weave-net
-        {{- include "weave-net.labels" . | nindent 8 }}
+        {{- include "weave-net.podLabels" . | nindent 8 }}
       annotations:
         {{- toYaml (mergeOverwrite (dict
               "container.apparmor.security.beta.kubernetes.io/weave" "unconfined"
