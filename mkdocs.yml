@@ -65,6 +65,7 @@ nav:
           - Install and upgrade: docs/kubernetes/install.md
           - Encryption: docs/kubernetes/encryption.md
           - Names for pods: docs/kubernetes/dns.md
+          - The pod range: docs/kubernetes/pod-range.md
           - Annotations of pods: docs/kubernetes/pods.md
           - docs/policy/egress-by-name.md
           - docs/policy/flows.md

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from lab.net import load_factor
+from lab.net import load_factor, run
 from lab.router import RANGE, peer_name, wait_until
 from tests.clusters import cluster, mesh_links
 from tests.kube_nodes import Kube, await_ready, kubernetes, node, quorum, read_rbac_rules
@@ -45,7 +45,8 @@ def test_nodes_that_start_together_form_one_ring_and_become_ready(kube: Kube) ->
 
 
 @pytest.mark.slow
-def test_added_node_is_dialled_and_deleted_node_is_reclaimed(kube: Kube) -> None:
+@pytest.mark.parametrize("reboots", [False, True])
+def test_added_node_is_dialled_and_deleted_node_is_reclaimed(kube: Kube, reboots: bool) -> None:
     """A deleted node that returns starts without its previous state."""
     for number in (1, 2):
         kube.testbed.underlay.host(number)
@@ -58,11 +59,13 @@ def test_added_node_is_dialled_and_deleted_node_is_reclaimed(kube: Kube) -> None
     third = kube.start(3)
     kube.testbed.await_links(mesh_links(3))
     await_ready(third)
+    wait_until("host 3 has an address", lambda: "This host is" in third.log, 60)
     third.allocate("pod")
     await_one_ring(kube.testbed)
     wait_until("host 3 has a share", lambda: 3 in owners(kube.testbed.routers[1]), 60)
     wait_until("host 3 is listed", lambda: peer_name(3) in kube.listed(), 30)
 
+    (previous,) = third.report()["Exposure"]["Addresses"]
     third.stop(kill=True)
     del kube.testbed.routers[3]
     kube.testbed.await_links(mesh_links(2))
@@ -75,8 +78,16 @@ def test_added_node_is_dialled_and_deleted_node_is_reclaimed(kube: Kube) -> None
     left = list(kube.testbed.routers.values())
     wait_until("no node dials host 3", lambda: all(gone not in one.get("/status/targets") for one in left), 60)
 
+    wait_until(
+        "a pod has the address",
+        lambda: any(one.request("PUT", f"/ip/heir/{previous['Address']}").status == 204 for one in left),
+        60,
+    )
+    if reboots:
+        run("ip", "-n", third.host.namespace, "link", "delete", "weave")
     kube.add(3)
     third = kube.start(3)
+    wait_until("its old address is gone", lambda: previous not in third.report()["Exposure"]["Addresses"], 60)
     assert "Peer not in list; removing persisted data" in third.log
     kube.testbed.await_links(mesh_links(3))
     await_ready(third)
@@ -161,3 +172,18 @@ def test_target_in_another_cluster_outlasts_a_deleted_node_and_a_restart(kube: K
     testbed.start(3, [], "--no-discovery")
     await_ready(first)
     wait_until("the clusters are connected", lambda: peer_name(3) in first.list_established_peers(), 60)
+
+
+def test_range_with_a_service_is_refused_when_new_and_a_finding_when_in_use(kube: Kube) -> None:
+    kube.add(1)
+    refused = kube.start(1, wait=False, IPALLOC_RANGE=RANGE, KUBERNETES_SERVICE_HOST="10.43.0.1")
+    wait_until("the router gives up", refused.has_exited, 60)
+    assert "ipam.range" in refused.log.splitlines()[-1]
+    assert kube.condition(1) == "True WeaveHasFailed"
+    router = kube.start(1)
+    await_ready(router)
+    assert router.stop() == 0
+    router = kube.start(1, KUBERNETES_SERVICE_HOST="10.43.0.1")
+    await_ready(router)
+    wait_until("the overlap is reported", lambda: "pod-range-overlap" in str(router.report()), 60)
+    assert router.report()["IPAM"]["Range"] == RANGE

@@ -101,3 +101,26 @@ def test_values_give_names_and_a_password_and_the_hooks_leave_nothing_behind(
     refused = cluster.run("helm", "--namespace", SYSTEM, "install", "weave-net", CHART, "--set=ipam.range=cluster")
     assert refused.returncode != 0 and "set ipam.range=10.32.0.0/16" in refused.stderr
     cluster.helm("install", "weave-net", CHART, "--dry-run=server", "--set=ipam.range=10.32.0.0/16")
+
+
+def test_default_range_is_that_of_kube_proxy_and_stays(start_cluster: Callable[..., Cluster]) -> None:
+    cluster = start_cluster(nodes=2, cluster_cidr="10.244.0.0/16")
+
+    def find_refusal(verb: str, pod_range: str) -> str:
+        arguments = (verb, "weave-net", CHART, "--dry-run=server", f"--set=ipam.range={pod_range}")
+        done = cluster.run("helm", "--namespace", SYSTEM, *arguments)
+        return done.stderr if done.returncode else ""
+
+    assert "ipam.range: 10.96.0.0/12 overlaps the Service range" in find_refusal("install", "10.96.0.0/12")
+    install_chart(cluster)
+    create_namespace(cluster, "shop")
+    pods = start_pods(cluster, *(define_pod("shop", node.name, node) for node in cluster.nodes))
+    assert all(pod.addresses[0].startswith("10.244.") for pod in pods)
+    assert "kube-proxy" not in cluster.kubectl("logs", "-n", SYSTEM, "daemonset/weave-net", "-c", "weave")
+    assert "set ipam.range=10.244.0.0/16" in find_refusal("upgrade", "10.32.0.0/12")
+    assert find_refusal("upgrade", "") == find_refusal("upgrade", "10.244.0.0/16") == ""
+
+    licence = ("test", "-s", "/usr/share/doc/bird2/copyright")
+    cluster.kubectl("exec", "-n", SYSTEM, "daemonset/weave-net", "-c", "weave", "--", *licence)
+    cluster.kubectl("weave", "uninstall", "--yes")
+    assert cluster.list_objects("secrets", "--selector=owner=helm") == []

@@ -5,3 +5,7 @@
 
 # The value of IPALLOC_RANGE and IPALLOC_RANGE6 that stands for the cluster's pod network (`pod_subnet`).
 FROM_CLUSTER = "cluster"
+# What an unset IPALLOC_RANGE stands for: the range on which the routers have agreed.
+FROM_MESH = "mesh"
+# The range of Weave Net and of releases up to 0.2.0 without IPALLOC_RANGE.
+DEFAULT_RANGE = "10.32.0.0/12"

@@ -1,17 +1,23 @@
 """Reads the networks that a cluster states: `podSubnet` and `serviceSubnet` in kubeadm's ClusterConfiguration.
 
-Kubernetes itself has no field for the first. Source: kubeadm Configuration (v1beta4).
+Kubernetes itself has no field for the first. Source: kubeadm Configuration (v1beta4). The range that the mesh really
+uses is in the annotations of the ConfigMap `weave-net`.
 """
 
 import re
 from http import HTTPStatus
 from ipaddress import IPv4Network, IPv6Network, ip_network
 
+from weave_py.kube import DEFAULT_RANGE
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiConfigError, ApiError, KubeError
 from weave_py.kube.resource import CONFIG_MAPS, Object
 
 PodSubnets = tuple[IPv4Network | IPv6Network, ...]
+
+PEERS_ANNOTATION = "kube-peers.weave.works/peers"
+# The range of the ring, and the one that the first router chose before there was a ring.
+RANGE_ANNOTATION, CHOSEN_RANGE_ANNOTATION = "weave-py/range", "weave-py/chosen-range"
 
 _NAME, _NAMESPACE = "kubeadm-config", "kube-system"
 _REMEDY = "set IPALLOC_RANGE to a network such as 10.32.0.0/12"
@@ -70,3 +76,24 @@ async def read_pod_subnets(client: KubeClient) -> PodSubnets:
 
 def _read_configuration(config_map: Object) -> str:
     return str((config_map.get("data") or {}).get("ClusterConfiguration", ""))
+
+
+def find_mesh_range(config_map: Object) -> IPv4Network | None:
+    """The range according to the ConfigMap `weave-net`; None for a new installation. Raises ApiConfigError."""
+    annotations = config_map["metadata"].get("annotations") or {}
+    for name in (RANGE_ANNOTATION, CHOSEN_RANGE_ANNOTATION):
+        if text := annotations.get(name):
+            try:
+                return IPv4Network(text)
+            except ValueError:
+                where = f"the annotation {name} of the ConfigMap weave-net"
+                raise ApiConfigError(f"{where} is {text[:80]!r}: set it to the pods' IPv4 range") from None
+    # A router records the range before it lists its peer, unless it is Weave Net's or of an earlier release.
+    return IPv4Network(DEFAULT_RANGE) if annotations.get(PEERS_ANNOTATION) else None
+
+
+async def read_mesh_range(client: KubeClient) -> IPv4Network:
+    """Ask the cluster for the routers' range. Raises KubeError, also while they have none."""
+    if (found := find_mesh_range(await client.get(CONFIG_MAPS, "weave-net", _NAMESPACE))) is None:
+        raise KubeError("no router has chosen one yet; read the log of the container weave")
+    return found

@@ -16,6 +16,7 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
 from weave_py.kube.events import EventRecorder
+from weave_py.kube.pod_subnet import PodSubnets
 from weave_py.kube.resource import Object
 from weave_py.kubernetes.detached import map_holders
 from weave_py.kubernetes.environment import KubeEnvironment
@@ -23,6 +24,7 @@ from weave_py.kubernetes.health import NodeHealth
 from weave_py.kubernetes.journal_events import JournalEvents
 from weave_py.kubernetes.manual_targets import ManualTargets
 from weave_py.kubernetes.membership import Membership
+from weave_py.kubernetes.networks import RangeMonitor
 from weave_py.kubernetes.node_status import NodeProblem
 from weave_py.kubernetes.peers import kubelet_is_alive, name_of
 from weave_py.kubernetes.pods import LocalPods
@@ -98,6 +100,8 @@ class ClusterMember(Component):
                 name_existing_ports, self.client, self.environment.node, self._core.exposure.bridge
             )
             tasks["kube-pods"] = partial(self._pods.run, self.client)
+            monitor = RangeMonitor(self.environment, self._log)
+            tasks["kube-ranges"] = partial(monitor.run, self.client, self._list_pod_ranges, self.list_nodes)
             if self._secret is not None:
                 tasks["kube-secret"] = partial(self._secret.watch_secret, self.client)
                 tasks["kube-password"] = self._secret.converge
@@ -134,6 +138,10 @@ class ClusterMember(Component):
             if self._membership is None or not self._membership.nodes.synced
             else self._membership.nodes.objects.values()
         )
+
+    def _list_pod_ranges(self) -> PodSubnets:
+        ipv4, prefix = IPv4Network(str(self._ipam.universe)), self._core.exposure.families().prefix
+        return (ipv4,) if prefix is None else (ipv4, prefix)
 
     async def _find_holders(self) -> dict[str, str]:
         leased = [

@@ -12,10 +12,10 @@ from weave_py.arguments.parser import Other, Syntax, scan_arguments
 from weave_py.config.flags import Flags
 from weave_py.console.address_arguments import AddressRequest, parse_address_request
 from weave_py.console.client import CliError
-from weave_py.kube import FROM_CLUSTER
+from weave_py.kube import DEFAULT_RANGE, FROM_CLUSTER, FROM_MESH
 from weave_py.kubernetes.password_secret import SecretKey
 
-_DEFAULT_RANGE = "10.32.0.0/12"
+_PROXY_METRICS_PORT = 10249
 _PODS_DNS_PORT = 6785
 # Variables that become a flag only if they are set.
 _OPTIONAL_FLAGS = {
@@ -39,7 +39,8 @@ class KubeEnvironment:
 
     `peers` is None if the cluster is to be asked for them. `ring_init` says how to create the first ring, if given.
     `expose` has this host's addresses, as for `weave expose`. `status_address` is for readiness probes.
-    `api_server_url` replaces the URL that a pod gets. `range` and `range6` may be `FROM_CLUSTER`.
+    `api_server_url` replaces the URL that a pod gets. `range` and `range6` may be `FROM_CLUSTER`, and `range`
+    `FROM_MESH`. `proxy_urls` are where this node's kube-proxy may answer; outside a pod there are none.
     """
 
     node: str
@@ -58,13 +59,15 @@ class KubeEnvironment:
     status_address: str
     password_secret: SecretKey | None
     api_server_url: str
+    api_service_host: str
+    proxy_urls: tuple[str, ...]
 
     def build_arguments(self, peers: Sequence[str], count: int, more: Sequence[str] = ()) -> list[str]:
         """The router's command line in a cluster of `count` nodes, including this one, with the `peers` to dial.
 
         The count must not be too small, or two halves of a new cluster would each create a ring (split brain).
         """
-        ranges = {Flags.ipalloc_range.name: _DEFAULT_RANGE if self.range == FROM_CLUSTER else self.range}
+        ranges = {Flags.ipalloc_range.name: DEFAULT_RANGE if self.range in (FROM_CLUSTER, FROM_MESH) else self.range}
         if self.range6 != FROM_CLUSTER and (self.range6 or self.range != FROM_CLUSTER):
             ranges |= {Flags.ipalloc_range6.name: self.range6, Flags.family_order.name: self.families}
         flags = [*self.flags, *(word for flag, value in ranges.items() if value for word in (flag, value))]
@@ -75,13 +78,20 @@ class KubeEnvironment:
         """Whether a range is still `cluster`. Until it is known, the command line has a placeholder."""
         return FROM_CLUSTER in (self.range, self.range6)
 
+    @property
+    def presumes_default_range(self) -> bool:
+        """Whether other settings name addresses of the range, or peers that may be outside the cluster."""
+        subnet = Flags.ipalloc_default_subnet
+        has_subnet = any(flag is subnet for flag, _ in scan_arguments(self.flags, [subnet], Syntax.GO))
+        return has_subnet or self.peers is not None or any(one.address or one.subnet for one in self.expose)
+
     def with_pod_subnets(self, subnets: Sequence[IPv4Network | IPv6Network]) -> "KubeEnvironment":
         """Replace `cluster` by the cluster's networks, whose order is the default order of the families.
 
         IPv6 addresses are derived from IPv4 addresses, so a cluster without IPv4 gets the default range.
         """
         cidrs = {subnet.version: str(subnet) for subnet in subnets}
-        resolved = replace(self, range=cidrs.get(4, _DEFAULT_RANGE)) if self.range == FROM_CLUSTER else self
+        resolved = replace(self, range=cidrs.get(4, DEFAULT_RANGE)) if self.range == FROM_CLUSTER else self
         if 6 in cidrs and (self.range6 or self.range) == FROM_CLUSTER:
             return replace(resolved, range6=cidrs[6], families=self.families or ",".join(map(str, cidrs)))
         return resolved
@@ -131,7 +141,7 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
     bridges = [text for flag, text in scan_arguments(flags, [Flags.bridge], Syntax.GO) if flag is Flags.bridge]
     return KubeEnvironment(
         node=node,
-        range=get_variable("IPALLOC_RANGE", _DEFAULT_RANGE),
+        range=get_variable("IPALLOC_RANGE", FROM_MESH),
         range6=get_variable("IPALLOC_RANGE6"),
         families=get_variable("WEAVE_IP_FAMILIES"),
         bridge=(bridges and bridges[-1]) or str(Flags.bridge.default),
@@ -146,7 +156,14 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
         password_secret=_parse_secret(get_variable("WEAVE_PASSWORD_SECRET")),
         status_address=get_variable("WEAVE_STATUS_ADDR"),
         api_server_url=get_variable("WEAVE_KUBE_API"),
+        api_service_host=get_variable("KUBERNETES_SERVICE_HOST"),
+        proxy_urls=_list_proxy_urls(get_variable("HOST_IP")) if get_variable("KUBERNETES_SERVICE_HOST") else (),
     )
+
+
+def _list_proxy_urls(host_ip: str) -> tuple[str, ...]:
+    hosts = ("[::1]", f"[{host_ip}]") if ":" in host_ip else (host_ip,)
+    return tuple(f"http://{host}:{_PROXY_METRICS_PORT}" for host in ("127.0.0.1", *hosts) if host)
 
 
 def _parse_exposed_addresses(text: str) -> tuple[AddressRequest, ...]:

@@ -13,6 +13,7 @@ from functools import partial
 
 from linux.netlink.links import list_host_addresses
 from mesh.base.names import PeerName, format_peer_name
+from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.daemon.core import Core
 from weave_py.features import load_hooks
 from weave_py.kube.client import KubeClient
@@ -24,6 +25,7 @@ from weave_py.kubernetes.component import ClusterMember
 from weave_py.kubernetes.environment import KubeEnvironment
 from weave_py.kubernetes.manual_targets import ManualTargets
 from weave_py.kubernetes.peers import name_of, peer_addresses, trim_node
+from weave_py.kubernetes.ranges import settle_range
 from weave_py.kubernetes.reclaim import PeerRegistry
 from weave_py.kubernetes.registry import RegistryEntry
 from weave_py.runtime.component import Component
@@ -75,11 +77,21 @@ class LocalNode:
         self._log.error(text, api_error, " ".join(peers))
         return peers, 1
 
+    async def settle_range(self, store: Store) -> KubeEnvironment:
+        """Return the environment with its final range. Call this after `join`, which may discard the stored ring."""
+        if self._config is not None:
+            self._environment = await settle_range(self._environment, self._config, self._own_entry, store, self._log)
+        return self._environment
+
     async def _query_cluster(
         self, registry: PeerRegistry, api: KubeClient, store: Store, local_ips: frozenset[str]
     ) -> tuple[list[str], int]:
         if store.ring() is not None and store.flag(_LISTED_KEY) == _LISTED and await registry.was_own_peer_removed():
-            # Another node took over our ranges while we were away.
+            # Another node took over our ranges while we were away, so the host's address in them is not restored.
+            # If the bridge still has it, it stays unless the ring assigns it to another peer.
+            lease = store.owned().get(EXPOSED)
+            for cidr in lease.cidrs if lease else ():
+                store.remove_exposed(cidr)
             copy = store.forget_addresses("removed")
             self._log.warning("Peer not in list; removing persisted data; a copy of the state is %s", copy)
         nodes = [trim_node(node) for node in await api.list_all(NODES)]

@@ -39,6 +39,34 @@ DETACHED_PODS = ProblemType(
     "running pods have had no network since an uninstallation: {pods}",
     "delete them, so that they are created again; until then other pods may get their addresses",
 )
+POD_RANGE_OVERLAP = ProblemType(
+    "pod-range-overlap",
+    "cluster",
+    Severity.ERROR,
+    "{overlap}, which pods therefore cannot reach",
+    "move that out of the range, or run 'kubectl weave uninstall', install with another ipam.range, and recreate pods",
+)
+PODS_MASQUERADED = ProblemType(
+    "pods-masqueraded",
+    "cluster",
+    Severity.WARNING,
+    "kube-proxy has {flag}, so it masquerades pods, and policies deny their allowed connections through Services",
+    "restart kube-proxy with --cluster-cidr={ranges} instead (kubeadm: clusterCIDR in the ConfigMap kube-proxy)",
+)
+SERVICE_RANGES_UNSEEN = ProblemType(
+    "service-ranges-unseen",
+    "cluster",
+    Severity.WARNING,
+    "this node may not list ServiceCIDRs, so it cannot see whether one overlaps the pod range",
+    "upgrade the chart, or apply this release's manifest",
+)
+PROXY_UNSEEN = ProblemType(
+    "kube-proxy-unseen",
+    "cluster",
+    Severity.WARNING,
+    "kube-proxy does not answer on port 10249, so this node cannot see whether it masquerades pods",
+    "start kube-proxy, with its default --metrics-bind-address; with another proxy, run 'kubectl weave check'",
+)
 SECRET_STALE = ProblemType(
     "secret-stale",
     "password",

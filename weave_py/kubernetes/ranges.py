@@ -2,11 +2,24 @@
 
 A router discards its ring if it starts with another range. With `IPALLOC_RANGE=cluster` it therefore keeps the range of
 its ring while the cluster does not answer, and also if the cluster's podSubnet was edited later.
+
+Without `IPALLOC_RANGE`, the first of these applies:
+
+1. The range of the stored ring, for which no API server is needed.
+2. The range in the ConfigMap `weave-net`. Of routers that start together, only one succeeds in writing it.
+3. The cluster's own pod range: kube-proxy's, or else kubeadm's.
+4. The first fallback range that nothing else uses.
+
+A range that overlaps Services or nodes is refused unless the mesh has it already; `networks` then reports the conflict.
 """
 
 import asyncio
+import contextlib
 import logging
-from ipaddress import AddressValueError, IPv4Interface, IPv4Network, NetmaskValueError
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from ipaddress import AddressValueError, IPv4Interface, IPv4Network, NetmaskValueError, ip_network
 
 from linux.netlink.routes import find_route_overlap
 from mesh.gob import GobError
@@ -14,18 +27,90 @@ from weave_py.config.settings import SettingsError
 from weave_py.ipam import wire
 from weave_py.ipam.inet6 import AUTO, parse_prefix
 from weave_py.ipam.interfaces import IpamError
-from weave_py.kube import FROM_CLUSTER
+from weave_py.kube import DEFAULT_RANGE, FROM_CLUSTER, FROM_MESH
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import ApiConfigError, KubeError
-from weave_py.kube.pod_subnet import PodSubnets, parse_pod_subnets, read_pod_subnets
+from weave_py.kube.pod_subnet import PodSubnets, find_mesh_range, parse_pod_subnets, read_pod_subnets
+from weave_py.kube.resource import BRIDGE_ADDRESSES, NODES, Object
 from weave_py.kube.retry import retry_request
 from weave_py.kubernetes.environment import KubeEnvironment
+from weave_py.kubernetes.networks import ClusterNetworks, read_networks
+from weave_py.kubernetes.reclaim import PeerRegistry
+from weave_py.kubernetes.registry import RegistryEntry, may_have_ring
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store
 
 # The networks with which this node last started, if they came from the cluster.
 _SUBNETS_KEY = "pod-subnet"
+_FALLBACK_RANGES = tuple(map(IPv4Network, (DEFAULT_RANGE, "10.244.0.0/16", "172.30.0.0/16")))
+_SETTING, _SETTING6 = "IPALLOC_RANGE (Helm: ipam.range)", "IPALLOC_RANGE6 (Helm: ipam.range6)"
+
+
+async def settle_range(
+    environment: KubeEnvironment, config: ApiConfig, own: RegistryEntry, store: Store, log: logging.Logger
+) -> KubeEnvironment:
+    """Return the environment with the range to start with. Raises KubeError, SettingsError, StoreError."""
+    if (ring_range := _read_ring_range(store)) is None:
+        async with KubeClient(config) as api:
+            agree = partial(_agree_on_range, api, PeerRegistry(api, own, log=log), environment)
+            agreed = await retry_request(agree, "choose the pod range", TIMING.kube_api_timeout, log)
+        log.info("The pod range is %s", agreed)
+        return replace(environment, range=agreed)
+    if environment.range == FROM_MESH:
+        environment = replace(environment, range=str(ring_range))
+        check_ranges(environment)
+    return environment
+
+
+async def _agree_on_range(api: KubeClient, registry: PeerRegistry, environment: KubeEnvironment) -> str:
+    nodes = await api.list_all(NODES)
+    networks = await read_networks(api, environment, nodes)
+    stated = networks.proxy.cluster_cidrs if networks.proxy else ()
+    with contextlib.suppress(ApiConfigError):
+        stated += await read_pod_subnets(api)
+
+    def choose_range(config_map: Object) -> str:
+        recorded = find_mesh_range(config_map)
+        chosen = environment
+        if environment.range == FROM_MESH:
+            chosen = replace(environment, range=str(recorded or _propose_range(environment, stated, networks, nodes)))
+        check_ranges(chosen)
+        # Earlier routers recorded no range, so a given one is taken for theirs.
+        if not may_have_ring(config_map):
+            _refuse_overlap(chosen, networks)
+        return chosen.range
+
+    return await registry.agree_on_range(choose_range)
+
+
+def _propose_range(
+    environment: KubeEnvironment, stated: PodSubnets, networks: ClusterNetworks, nodes: Sequence[Object]
+) -> IPv4Network:
+    """Choose a range where none is recorded. One that the cluster states is proposed even if it will be refused."""
+    default = _FALLBACK_RANGES[0]
+    if environment.presumes_default_range:
+        return default
+    candidates = [network for network in stated if isinstance(network, IPv4Network)]
+    candidates += (
+        network
+        for network in _FALLBACK_RANGES
+        if not networks.describe_overlap((network,))
+        and not find_route_overlap(IPv4Interface(str(network)), environment.bridge)
+    )
+    # If the ConfigMap of a running mesh was deleted, the nodes' addresses in the overlay still show its range.
+    for node in nodes:
+        for text in (node["metadata"].get("annotations") or {}).get(BRIDGE_ADDRESSES, "").split(","):
+            with contextlib.suppress(ValueError):
+                if in_use := [network for network in candidates if IPv4Interface(text).ip in network]:
+                    return in_use[0]
+    return next(iter(candidates), default)
+
+
+def _refuse_overlap(environment: KubeEnvironment, networks: ClusterNetworks) -> None:
+    for text, setting in ((environment.range, _SETTING), (environment.range6, _SETTING6)):
+        if text not in ("", AUTO) and (overlap := networks.describe_overlap((ip_network(text, strict=False),))):
+            raise SettingsError(f"{overlap}: set {setting} to an unused network")
 
 
 async def resolve_ranges(
@@ -93,13 +178,15 @@ def _read_ring_range(store: Store) -> IPv4Network | None:
 def check_ranges(environment: KubeEnvironment) -> None:
     """Raise SettingsError if a range is invalid, or this host uses it for something else."""
     try:
-        problem = find_route_overlap(IPv4Interface(environment.range), environment.bridge)
+        is_known = environment.range != FROM_MESH
+        problem = find_route_overlap(IPv4Interface(environment.range), environment.bridge) if is_known else None
     except (AddressValueError, NetmaskValueError):
         raise SettingsError(
             f"IPALLOC_RANGE {environment.range!r} is not a network: expected a CIDR such as 10.32.0.0/12"
         ) from None
     if problem:
-        raise SettingsError(f"{problem}: {problem.remedy.replace('--ipalloc-range', 'IPALLOC_RANGE')}")
+        remedy = problem.remedy.replace("--ipalloc-range", "IPALLOC_RANGE")
+        raise SettingsError(f"{problem}: {remedy} (Helm: ipam.range)")
     if environment.range6 and environment.range6 != AUTO:
         from linux.netlink.routes6 import describe_route_overlap6
 

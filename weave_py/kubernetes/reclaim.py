@@ -19,6 +19,7 @@ from random import Random
 
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError
+from weave_py.kube.pod_subnet import CHOSEN_RANGE_ANNOTATION
 from weave_py.kube.resource import CONFIG_MAPS, NODES, Object
 from weave_py.kube.timing import TIMING
 from weave_py.kubernetes import registry
@@ -72,6 +73,17 @@ class PeerRegistry:
             return registry.with_ring(document, RingRecord(registry.router_count(nodes), founded=False))
 
         return registry.consensus(await self._edit_config_map(record), nodes)
+
+    async def agree_on_range(self, choose: Callable[[Object], str]) -> str:
+        """Record and return the range that `choose` derives from the ConfigMap. Call this before `register_own_peer`.
+
+        If another router writes first, `choose` is called again with that router's record.
+        """
+
+        def record(document: Object) -> Object | None:
+            return registry.with_range(document, choose(document), CHOSEN_RANGE_ANNOTATION)
+
+        return str((await self._edit_config_map(record))["metadata"]["annotations"][CHOSEN_RANGE_ANNOTATION])
 
     async def mark_founded(self, address_range: str) -> None:
         """Record that a ring of this range exists, so that no node creates another one."""

@@ -1,8 +1,8 @@
 """The format of the ConfigMap that lists a cluster's peers and holds the locks for their removal. Sans-IO.
 
 `kube-system/weave-net` has only annotations. Weave Net 2.8 reads and writes them too, so their values must match byte
-for byte. Two annotations are ours, and 2.8 preserves them unread. One has the number of nodes when the first ring was
-created, and whether a ring exists. The other has the ring's range, which the Helm chart compares with its value.
+for byte. Three annotations are ours, and 2.8 preserves them unread. One has the number of nodes when the first ring
+was created, and whether a ring exists. The others have the range, for new nodes, weave-npc and the Helm chart.
 """
 
 import json
@@ -11,13 +11,13 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from weave_py.kube.errors import KubeError
+from weave_py.kube.pod_subnet import PEERS_ANNOTATION, RANGE_ANNOTATION
 from weave_py.kube.resource import Object
 from weave_py.kubernetes.peers import kubelet_is_alive, runs_router
 
 NAMESPACE, NAME = "kube-system", "weave-net"
 MANAGER = "kube-peers.weave.works"
-_PEERS_ANNOTATION = f"{MANAGER}/peers"
-_RING_ANNOTATION, _RANGE_ANNOTATION = "weave-py/ring", "weave-py/range"
+_RING_ANNOTATION = "weave-py/ring"
 _INVALID_KEY_CHARACTERS = re.compile(r"[^A-Za-z0-9\-_./]")
 
 
@@ -45,7 +45,7 @@ def _with_annotations(document: Object, annotations: dict[str, str]) -> Object:
 
 def listed_peers(document: Object) -> list[RegistryEntry]:
     """The registered peers. Raises KubeError if the list cannot be parsed, since replacing it would lose peers."""
-    text = _get_annotations(document).get(_PEERS_ANNOTATION)
+    text = _get_annotations(document).get(PEERS_ANNOTATION)
     if not text:
         return []
     try:
@@ -59,7 +59,7 @@ def listed_peers(document: Object) -> list[RegistryEntry]:
 def _with_list(document: Object, peers: Sequence[RegistryEntry]) -> Object:
     entries = [{"PeerName": peer, "NodeName": node} for peer, node in peers]
     text = json.dumps({"Peers": entries}, separators=(",", ":"), ensure_ascii=False)
-    return _with_annotations(document, {**_get_annotations(document), _PEERS_ANNOTATION: text})
+    return _with_annotations(document, {**_get_annotations(document), PEERS_ANNOTATION: text})
 
 
 def with_peer(document: Object, added: RegistryEntry) -> Object | None:
@@ -121,12 +121,18 @@ def with_ring(document: Object, recorded: RingRecord) -> Object:
     return _with_annotations(document, {**_get_annotations(document), _RING_ANNOTATION: text})
 
 
-def with_range(document: Object, address_range: str) -> Object | None:
-    """The document with the ring's range; None if it has that already."""
+def with_range(document: Object, address_range: str, annotation: str = RANGE_ANNOTATION) -> Object | None:
+    """The document with a range, by default as the ring's; None if it has that already."""
     annotations = _get_annotations(document)
-    if annotations.get(_RANGE_ANNOTATION) == address_range:
+    if annotations.get(annotation) == address_range:
         return None
-    return _with_annotations(document, {**annotations, _RANGE_ANNOTATION: address_range})
+    return _with_annotations(document, {**annotations, annotation: address_range})
+
+
+def may_have_ring(document: Object) -> bool:
+    """Whether pods may have addresses. Weave Net records only its peers."""
+    recorded = ring(document)
+    return bool(listed_peers(document)) if recorded is None else recorded.founded
 
 
 def is_first_peer(document: Object, own: RegistryEntry) -> bool:

@@ -3,7 +3,7 @@
 1. The address range must be unused on this host.
 2. `takeover` waits until the previous router has ended, ours or Weave Net's. All modules are imported before, since
    pods may have no connectivity from then on.
-3. `node` queries the cluster for the other nodes, and for whether the stored state is still valid.
+3. `node` queries the cluster for the other nodes, for whether the stored state is still valid, and for the range.
 4. The router runs, with a component from `node` that watches the cluster.
 
 A new pod must pass its readiness probes while it waits for the node's old pod to exit. With `maxSurge` in its update
@@ -16,6 +16,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from threading import Thread
 
@@ -31,6 +32,7 @@ from weave_py.http.listeners import listen
 from weave_py.http.messages import Request, Response
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection, HttpServer
+from weave_py.kube import DEFAULT_RANGE, FROM_MESH
 from weave_py.kube.config import ApiConfig
 from weave_py.kubernetes import init
 from weave_py.kubernetes.environment import KubeEnvironment
@@ -72,6 +74,8 @@ def run_router(
     environment: KubeEnvironment, config: ApiConfig | None, arguments: Sequence[str], log: logging.Logger
 ) -> int:
     """Join the cluster and run the router; returns its exit code. `config` is None if there is no cluster."""
+    if config is None and environment.range == FROM_MESH:
+        environment = replace(environment, range=DEFAULT_RANGE)
     if not environment.needs_pod_subnet:
         check_ranges(environment)
     initial_settings = Settings(environment.build_arguments((), 1, arguments))
@@ -90,6 +94,7 @@ def run_router(
             environment = asyncio.run(resolve_ranges(environment, config, store, log))
         node = LocalNode(environment, config, name, log)
         peers, count = asyncio.run(node.join(store))
+        environment = asyncio.run(node.settle_range(store))
         manual = ManualTargets(store, peers)
         peers = list(dict.fromkeys([*peers, *manual.stored]))
         settings = Settings(environment.build_arguments(peers, count, [*arguments, "--name", format_peer_name(name)]))

@@ -36,7 +36,7 @@ _ALLOWED_REQUESTS = (
     f"GET /api/v1/namespaces/{_NAME}/pods(/{_NAME})?",
     r"GET /apis/networking\.k8s\.io/v1/networkpolicies",
     rf"GET /apis/policy\.networking\.k8s\.io(/{_NAME}(/clusternetworkpolicies)?)?",
-    "GET /api/v1/namespaces/kube-system/(services/kube-dns|services/weave-dns|configmaps/kubeadm-config)",
+    "GET /api/v1/namespaces/kube-system/(services/kube-dns|services/weave-dns|configmaps/(kubeadm-config|weave-net))",
     f"POST /api/v1/namespaces/{_NAME}/events",
     f"PATCH /api/v1/namespaces/{_NAME}/events/{_NAME}",
 )

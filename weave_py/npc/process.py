@@ -24,7 +24,7 @@ from weave_py import __version__
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
-from weave_py.kube.pod_subnet import read_pod_subnets
+from weave_py.kube.pod_subnet import read_mesh_range, read_pod_subnets
 from weave_py.kube.retry import retry_request
 from weave_py.npc.api_proxy import ApiProxy
 from weave_py.npc.compiler.plan import Hook
@@ -80,6 +80,11 @@ async def _run_daemon(
                 lambda: read_pod_subnets(client), "read the podSubnet", _POD_SUBNET_TIMEOUT_S, log
             )
             settings.closed_networks = tuple(dict.fromkeys((*settings.closed_networks, *subnets)))
+        if settings.closes_mesh_range:
+            pods = await retry_request(
+                lambda: read_mesh_range(client), "read the pod range", _POD_SUBNET_TIMEOUT_S, log
+            )
+            settings.closed_networks = tuple(dict.fromkeys((pods, *settings.closed_networks)))
         supervisor = _FailFastSupervisor(stop, log)
         if proxy:
             supervisor.start_tasks({"api-proxy": proxy.supervise})

@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 
 from weave_py.arguments.fields import ExpectedError, Flag, FlagSet, one_of
 from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
-from weave_py.kube import FROM_CLUSTER
+from weave_py.kube import FROM_CLUSTER, FROM_MESH
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.names.addresses import MAX_LIFETIME_S
 from weave_py.runtime.npc_client import SOCKET
@@ -59,7 +59,7 @@ class NpcSettings(FlagSet):
     drop_unknown = Flag("--unknown", lambda text: one_of("pass", "drop")(text) == "drop",
         "pass or drop packets to addresses in --ipalloc-range that no pod or node has", "action", default="pass")
     pod_ranges = Flag("--ipalloc-range", str, "with --unknown=drop: networks of pods, comma-separated", "networks",
-        default_text="$IPALLOC_RANGE or 10.32.0.0/12, and $IPALLOC_RANGE6")
+        default_text="$IPALLOC_RANGE or the routers' range, and $IPALLOC_RANGE6")
     dns_servers = Flag("--dns-servers", _parse_addresses,
         "DNS servers that rules with domain names trust, comma-separated", "addresses",
         default_text="the cluster's DNS and NodeLocal DNS")
@@ -81,8 +81,9 @@ class NpcSettings(FlagSet):
 
     # Networks in which only the addresses of known pods and nodes can be reached.
     closed_networks: tuple[Network, ...] = ()
-    # Whether the cluster's podSubnet is still to be added to them.
+    # Whether the cluster's podSubnet, and the routers' range, are still to be added to them.
     closes_pod_subnet = False
+    closes_mesh_range = False
     enforce = True
     # Flags and variables of Weave Net that were given and have no effect.
     ignored: tuple[str, ...] = ()
@@ -117,8 +118,11 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
     if settings.drop_unknown:
         cidrs = [cidr.strip() for cidr in settings.pod_ranges.split(",")]
         settings.closes_pod_subnet = FROM_CLUSTER in cidrs
+        settings.closes_mesh_range = FROM_MESH in cidrs
         try:
-            settings.closed_networks = tuple(ip_network(cidr, strict=False) for cidr in cidrs if cidr != FROM_CLUSTER)
+            settings.closed_networks = tuple(
+                ip_network(cidr, strict=False) for cidr in cidrs if cidr not in (FROM_CLUSTER, FROM_MESH)
+            )
         except ValueError as error:
             raise UsageError(f"--ipalloc-range: {error}") from error
     settings.enforce = environment.get("EXPECT_NPC", "1") not in ("0", "false")
@@ -128,7 +132,7 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
 
 def _read_ranges(environment: Mapping[str, str]) -> str:
     """The router's address ranges. An IPv6 prefix that it derives from the ring (`auto`) is unknown here."""
-    ranges = [environment.get("IPALLOC_RANGE") or "10.32.0.0/12", environment.get("IPALLOC_RANGE6", "")]
+    ranges = [environment.get("IPALLOC_RANGE") or FROM_MESH, environment.get("IPALLOC_RANGE6", "")]
     return ",".join(cidr for cidr in ranges if cidr and cidr != "auto")
 
 

@@ -11,8 +11,8 @@ image:
   pullSecrets: []
 
 ipam:
-  # The IPv4 range of pods, or `cluster` for the cluster's podSubnet. Empty: 10.32.0.0/12.
-  # It cannot be changed once pods have addresses.
+  # The IPv4 range of pods, or `cluster` for the cluster's podSubnet. It cannot be changed once pods have addresses.
+  # Empty: that of the existing mesh, else the cluster's, else 10.32.0.0/12 (docs/kubernetes/pod-range.md).
   range: ""
   # The IPv6 prefix of pods, of 48 to 96 bits; `auto` for a unique local one; or `cluster` (docs/hosts/ipv6.md).
   # Empty: no IPv6, unless the range is `cluster` and the podSubnet is dual stack.

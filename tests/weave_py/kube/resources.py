@@ -61,6 +61,7 @@ MULTICLUSTER = (
     Resource("multicluster.x-k8s.io", "v1beta1", "serviceexports", "ServiceExport", status=True),
     Resource("multicluster.x-k8s.io", "v1beta1", "serviceimports", "ServiceImport", status=True),
 )
+SERVICE_CIDRS = Resource("networking.k8s.io", "v1", "servicecidrs", "ServiceCIDR", namespaced=False)
 CLUSTER_POLICIES = Resource(
     "policy.networking.k8s.io", "v1alpha2", "clusternetworkpolicies", "ClusterNetworkPolicy", namespaced=False
 )

@@ -29,6 +29,7 @@ SYSTEM = "/api/v1/namespaces/kube-system"
         ("GET", "/api/v1/namespaces/shop/pods/db-0", True),
         ("GET", "/apis/policy.networking.k8s.io/v1beta1/clusternetworkpolicies", True),
         ("GET", f"{SYSTEM}/configmaps/kubeadm-config", True),
+        ("GET", f"{SYSTEM}/configmaps/weave-net", True),
         ("PATCH", "/api/v1/namespaces/shop/events/deny.17ab", True),
         ("PATCH", "/api/v1/nodes/n2/status", False),
         ("GET", f"{SYSTEM}/secrets", False),

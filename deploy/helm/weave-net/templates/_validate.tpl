@@ -120,10 +120,10 @@
 {{- include "weave-net.expect" (list (printf "ipam.reservedAddresses.%s" $namespace) .
       (printf `%s|%s(/([12]?\d|3[0-2]))?` $mac $ipv4) "give an IPv4 address, an IPv4 network or a unicast MAC address") }}
 {{- include "weave-net.expectNetwork" (list (printf "ipam.reservedAddresses.%s" $namespace) .) }}
-{{- $range := $.Values.ipam.range | default "10.32.0.0/12" }}
+{{- $range := $.Values.ipam.range | default (include "weave-net.recordedRange" $) | default "10.32.0.0/12" }}
 {{- if and (contains "." .) (ne $range "cluster")
       (not (hasPrefix (trunc (atoi (base $range)) (include "weave-net.bits" $range)) (include "weave-net.bits" .))) }}
-{{- fail (printf "ipam.reservedAddresses.%s: %q is outside ipam.range; choose from %s" $namespace . $range) }}
+{{- fail (printf "ipam.reservedAddresses.%s: %q is outside ipam.range; choose from %s, or set ipam.range" $namespace . $range) }}
 {{- end }}
 {{- end }}
 {{- end }}
@@ -188,6 +188,7 @@
 {{/* Refuses changes that would cut off the pods of a running installation, whether Helm made it or the manifest. */}}
 {{- define "weave-net.validateChange" -}}
 {{- $running := include "weave-net.running" . | fromJson }}
+{{- $recorded := include "weave-net.recordedRange" . }}
 {{- if dig "status" "numberReady" 0 $running }}
 {{- $variables := dict }}
 {{- range $running.spec.template.spec.containers }}
@@ -197,8 +198,9 @@
 {{- end }}
 {{- end }}
 {{- end }}
-{{- $range := dig "IPALLOC_RANGE" "value" "" $variables | default "10.32.0.0/12" }}
-{{- if ne $range (.Values.ipam.range | default "10.32.0.0/12") }}
+{{- $given := dig "IPALLOC_RANGE" "value" "" $variables }}
+{{- $range := $given | default $recorded | default "10.32.0.0/12" }}
+{{- if and (or $given .Values.ipam.range) (ne $range (.Values.ipam.range | default "10.32.0.0/12")) }}
 {{- fail (printf "ipam.range: running pods have addresses from another range; set ipam.range=%s" $range) }}
 {{- end }}
 {{- if and $variables.WEAVE_PASSWORD (ne (dig "WEAVE_PASSWORD" "valueFrom" "secretKeyRef" "name" "" $variables) "weave-passwd") }}
@@ -211,14 +213,22 @@
 {{- end }}
 {{- else }}
 {{- /* Pods keep their addresses while no router runs, as after `helm uninstall`. */}}
-{{- $recorded := dig "metadata" "annotations" "weave-py/range" "" (lookup "v1" "ConfigMap" "kube-system" "weave-net") }}
 {{- $range := .Values.ipam.range }}
 {{- if eq $range "cluster" }}
 {{- $configuration := dig "data" "ClusterConfiguration" "" (lookup "v1" "ConfigMap" "kube-system" "kubeadm-config") }}
 {{- $range = regexFind `podSubnet:.*` $configuration | regexFind `\d+(\.\d+){3}/\d+` }}
 {{- end }}
-{{- if and $recorded (ne $recorded ($range | default "10.32.0.0/12")) }}
+{{- if and $recorded .Values.ipam.range (ne $recorded ($range | default "10.32.0.0/12")) }}
 {{- fail (printf "ipam.range: pods have addresses from another range; set ipam.range=%s, or first run 'kubectl weave uninstall'" $recorded) }}
+{{- end }}
+{{- /* The routers compare more, but this refusal reaches the user sooner. */}}
+{{- if and $range (not $recorded) (not $running) }}
+{{- $service := dig "spec" "clusterIP" "" (lookup "v1" "Service" "default" "kubernetes") }}
+{{- if contains "." $service }}
+{{- if hasPrefix (trunc (atoi (base $range)) (include "weave-net.bits" $range)) (include "weave-net.bits" $service) }}
+{{- fail (printf "ipam.range: %s overlaps the Service range, which has %s; give another network, or none" $range $service) }}
+{{- end }}
+{{- end }}
 {{- end }}
 {{- end }}
 {{- end }}

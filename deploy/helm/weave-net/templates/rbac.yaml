@@ -21,6 +21,10 @@ rules:
   - apiGroups: [policy.networking.k8s.io]
     resources: [clusternetworkpolicies]
     verbs: [get, list, watch]
+  # The pod range must not overlap a Service range.
+  - apiGroups: [networking.k8s.io]
+    resources: [servicecidrs]
+    verbs: [list]
   # To set the condition NetworkUnavailable of this node.
   - apiGroups: [""]
     resources: [nodes/status]
@@ -59,7 +63,7 @@ rules:
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [create]
-  # The podSubnet, for IPALLOC_RANGE=cluster.
+  # The cluster's podSubnet and serviceSubnet.
   - apiGroups: [""]
     resources: [configmaps]
     resourceNames: [kubeadm-config]

@@ -1,0 +1,75 @@
+"""Asks this node's kube-proxy which clients of Services it masquerades.
+
+Distributions configure kube-proxy by a ConfigMap, by flags, or inside their own program. Only `/configz` on its metrics
+port has the result for all of them. Kubernetes versions differ in the case and the nesting of that document's fields.
+"""
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from ipaddress import ip_network
+from typing import Any, NamedTuple
+
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
+from weave_py.kube.errors import KubeError
+from weave_py.kube.pod_subnet import PodSubnets
+from weave_py.kube.resource import Object
+
+
+class ProxySettings(NamedTuple):
+    """kube-proxy masquerades clients that it does not take for pods. `local_mode` says how it recognises pods."""
+
+    cluster_cidrs: PodSubnets = ()
+    masquerades_all: bool = False
+    local_mode: str = "ClusterCIDR"
+    bridge: str = ""
+    interface_prefix: str = ""
+
+    def find_masquerading_flag(self, pod_ranges: PodSubnets, bridge: str) -> str:
+        """Return the flag because of which pods are masqueraded; empty if they keep their addresses."""
+        if self.masquerades_all:
+            return "--masquerade-all"
+        if self.local_mode != "ClusterCIDR":
+            recognises_bridge = {
+                "BridgeInterface": bridge == self.bridge,
+                "InterfaceNamePrefix": bridge.startswith(self.interface_prefix),
+            }
+            return "" if recognises_bridge.get(self.local_mode) else f"--detect-local-mode={self.local_mode}"
+        for cidr in self.cluster_cidrs:
+            if any(pods.version == cidr.version and not (pods[0] in cidr and pods[-1] in cidr) for pods in pod_ranges):
+                return f"--cluster-cidr={','.join(map(str, self.cluster_cidrs))}"
+        return ""
+
+
+def parse_proxy_settings(document: Object) -> ProxySettings:
+    """Parse the response of `/configz`. Raises KubeError."""
+    try:
+        fields = dict(_flatten_fields(document["kubeproxy.config.k8s.io"]))
+        cidrs = fields.get("clustercidrs") or fields.get("clustercidr", "").split(",")
+        return ProxySettings(
+            tuple(ip_network(cidr.strip(), strict=False) for cidr in cidrs if cidr),
+            "masqueradeall" in fields,
+            str(fields.get("detectlocalmode", "ClusterCIDR")),
+            str(fields.get("bridgeinterface", "")),
+            str(fields.get("interfacenameprefix", "")),
+        )
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
+        raise KubeError("the response is not a configuration of kube-proxy") from error
+
+
+def _flatten_fields(section: Object) -> Iterator[tuple[str, Any]]:
+    """Yield the fields that are set, at any depth, with their names in lower case."""
+    for name, value in section.items():
+        if isinstance(value, dict):
+            yield from _flatten_fields(value)
+        elif value:
+            yield name.lower(), value
+
+
+async def read_proxy_settings(urls: Sequence[str]) -> ProxySettings | None:
+    """Return the settings from the first URL at which kube-proxy answers, if any. No credentials are sent."""
+    for url in urls:
+        with contextlib.suppress(KubeError):
+            async with KubeClient(ApiConfig(url)) as client:
+                return parse_proxy_settings(await client.get_path("/configz"))
+    return None
