@@ -199,7 +199,8 @@
 {{- end }}
 {{- end }}
 {{- $given := dig "IPALLOC_RANGE" "value" "" $variables }}
-{{- $range := $given | default $recorded | default "10.32.0.0/12" }}
+{{- $chosen := dig "metadata" "annotations" "weave-py/chosen-range" "" (lookup "v1" "ConfigMap" "kube-system" "weave-net") }}
+{{- $range := $given | default $recorded | default $chosen | default "10.32.0.0/12" }}
 {{- if and (or $given .Values.ipam.range) (ne $range (.Values.ipam.range | default "10.32.0.0/12")) }}
 {{- fail (printf "ipam.range: running pods have addresses from another range; set ipam.range=%s" $range) }}
 {{- end }}
