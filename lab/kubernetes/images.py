@@ -21,7 +21,7 @@ _BASE_RECIPE = r"""
 mmdebstrap --quiet --variant=apt --include=ca-certificates,python3,python3-dev,python3-venv \
     --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/man/*' \
     --dpkgopt='path-exclude=/usr/share/locale/*' --aptopt='Acquire::Languages "none"' \
-    trixie "$root" http://deb.debian.org/debian
+    --dpkgopt='path-include=/usr/share/doc/*/copyright' trixie "$root" http://deb.debian.org/debian
 ln -s /usr/bin/python3 "$root/usr/local/bin/python"
 rm "$root"/usr/lib/python3*/EXTERNALLY-MANAGED
 # Builds trust the certificate authorities that this machine trusts.
