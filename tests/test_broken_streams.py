@@ -151,7 +151,8 @@ async def serve_cni(path, timeout, monkeypatch):
     async def refuse_http(connection):
         connection.close()
 
-    shorten(monkeypatch, cni, timeout, "idle_timeout", "transfer_timeout")
+    for name in ("_IDLE_TIMEOUT_S", "_TRANSFER_TIMEOUT_S"):
+        monkeypatch.setattr(cni, name, timeout)
     server = cni.CniServer(listen(socket.AF_UNIX, path), respond, refuse_http, LOG)
     accepting = asyncio.create_task(server.accept_connections())
     yield socket.AF_UNIX, str(path), wire.encode_request(wire.ShimRequest(wire.ShimRole.NET, {"CNI_A": "b"}, b"{}"))
