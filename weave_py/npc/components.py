@@ -168,6 +168,7 @@ def _create_egress_names(
     enforcement = Enforcement(lambda: controller.cleared, list_connections, list_patterns)
     names = EgressNames(servers, settings.dns_min_ttl, enforcement, log)
     controller.after_commit.append(update_names)
+    controller.review.recall_names = names.recall_names
     controller.table.pause_learning = names.pause_learning
     return names
 

@@ -30,6 +30,7 @@ from weave_py.npc.kernel.table import PolicyTable
 from weave_py.npc.kinds import KINDS, NODE, POD, Kind
 from weave_py.npc.model.cluster import DirtyKeys, Model
 from weave_py.npc.model.objects import Document, Node, PodAddresses, PodKey
+from weave_py.npc.names.patterns import is_name_set
 from weave_py.npc.review import ConnectionReview
 from weave_py.npc.statistics import Statistics
 from weave_py.npc.timing import TIMING
@@ -85,7 +86,7 @@ class Controller:
         self.after_commit: list[Callable[[], Awaitable[None]]] = []
         self._log = log
         self._unknown_node = Problem(problems.UNKNOWN_NODE, log)
-        self._review = ConnectionReview(self, log, keep_established=keep_established)
+        self.review = ConnectionReview(self, log, keep_established=keep_established)
         self._fetch = fetch
         self._observe = observe
         self._admitted = admitted or AdmittedPods(None)
@@ -284,7 +285,7 @@ class Controller:
         loop.add_reader(self.table.events.fileno(), self._on_table_event)
         try:
             async with self._tasks:
-                for job in (self._run_commits, self._run_audits, self._review.run, self._run_port_checks):
+                for job in (self._run_commits, self._run_audits, self.review.run, self._run_port_checks):
                     self._tasks.create_task(job())
         finally:
             loop.remove_reader(self.table.events.fileno())
@@ -341,9 +342,9 @@ class Controller:
                 self._count_commit(finished - started, full)
                 if first_event_at is not None and not full:
                     self.statistics.latency.append(finished - first_event_at)
-            self._review.schedule(change.review)
+            self.review.schedule(change.review)
             if self.planner.link_local.unicast and (full or self.planner.link_local != link_local):
-                self._review.schedule((flows.ANY_LINK_LOCAL,))
+                self.review.schedule((flows.ANY_LINK_LOCAL,))
             self._failed_commits = 0
             for callback in self.after_commit:
                 await callback()
@@ -353,7 +354,9 @@ class Controller:
         """Commit a change; returns whether the kernel accepted it."""
         write = partial(self.table.apply, change, self.planner.plan)
         try:
-            await asyncio.to_thread(write) if change.size() > _INLINE_COMMIT_MAX else write()
+            # A new set of a DNS name is filled from all others.
+            is_large = change.size() > _INLINE_COMMIT_MAX or any(map(is_name_set, change.new_sets))
+            await asyncio.to_thread(write) if is_large else write()
         except NftError as error:
             self.statistics.count_failure(error)
             self._log.warning("%s; rewriting the whole table", error)
@@ -374,7 +377,7 @@ class Controller:
         for name, text in self.table.refused.items():
             self._log.error("refused by the kernel, its pods stay isolated: %s: %s", name, text)
         Problem(problems.RULES_REFUSED, self._log).set_error("; ".join(self.table.refused.values()))
-        self._review.schedule(self.planner.list_filtered_addresses())
+        self.review.schedule(self.planner.list_filtered_addresses())
 
     def _on_commit_refused(self, error: Exception) -> None:
         self.statistics.count_failure(error)

@@ -210,10 +210,7 @@ class RequestHandlers:
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
-            known = await asyncio.to_thread(flows.list_tracked_flows, {connection.source, connection.destination})
-            ends = (connection.source, connection.destination)
-            established = [entry.flow for entry in known if (entry.flow.source, entry.flow.destination) == ends]
-            document["flows"] = [_describe_flow(flow) for flow in established[:3]]
+            document["flows"] = await asyncio.to_thread(_describe_flows, connection)
             document["text"] = format_lines(document)
             documents.append(document)
         return documents
@@ -305,9 +302,22 @@ def _compute_percentiles(seconds: Collection[float]) -> dict[str, float]:
     return {"median": ordered[len(ordered) // 2], "p99": ordered[len(ordered) * 99 // 100]} if ordered else {}
 
 
-def _describe_flow(flow: flows.Flow) -> str:
-    ends = f"{ip_address(flow.source)} -> {ip_address(flow.destination)}"
-    return f"{ends}, protocol {flow.protocol}, port {flow.port}, is established and passes"
+def _describe_flows(connection: PolicyConnection) -> list[str]:
+    """Describe the packets between two ends that meet no rule: those of established and ended connections. Blocks."""
+    ends = (connection.source, connection.destination)
+    way = " -> ".join(str(ip_address(end)) for end in ends)
+    established = [
+        f"{way}, protocol {flow.protocol}, port {flow.port}, is established and passes"
+        for flow in (entry.flow for entry in flows.list_tracked_flows(ends))
+        if (flow.source, flow.destination) == ends
+    ]
+    ended = [
+        f"{way}, protocol {reply.protocol}, from port {reply.source_port} to {reply.destination_port}, is dropped by "
+        f"table {flows.TABLE}: it answers a connection that policy has ended and still denies"
+        for reply in flows.list_blocked_replies()
+        if (reply.source, reply.destination) == ends
+    ]
+    return established[:3] + ended[:3]
 
 
 def _parse_addresses(texts: object) -> list[bytes]:

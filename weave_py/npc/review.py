@@ -3,11 +3,14 @@
 The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
 have lost a permission are judged again by the model. The replies of an ended connection stay blocked until it is
 allowed again, or one of its addresses has another owner.
+
+A node judges only the ends that are its own pods. The other node may see another source after NAT, and it alone knows
+the addresses that DNS has given to its pods.
 """
 
 import asyncio
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from ipaddress import ip_address
 from typing import Protocol
 
@@ -17,7 +20,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.verdict import PolicyConnection, judge
+from weave_py.npc.model.verdict import Ends, PolicyConnection, judge
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.npc.statistics import Statistics
 
@@ -44,6 +47,7 @@ class ConnectionReview:
 
     def __init__(self, rules: RulesInForce, log: logging.Logger, *, keep_established: bool) -> None:
         self._rules = rules
+        self.recall_names: Callable[[set[bytes]], Awaitable[Mapping[bytes, tuple[str, ...]]]] | None = None
         self._log = log
         self._keep_established = keep_established
         self._due = asyncio.Event()
@@ -88,12 +92,11 @@ class ConnectionReview:
         earlier = self._ended or {}
         # From now on every commit is followed by a review, so none is missed while this one runs.
         self._ended = None if known or blocked else {}
-        denied = {
-            flow: self._identify_owners(flow)
-            async for flow in iterate_in_slices({entry.flow for entry in known} | {*blocked.values()}, _REVIEW_SLICE_S)
-            if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
-            or not self._is_allowed(flow, node_addresses)
-        }
+        candidates = {entry.flow for entry in known} | {*blocked.values()}
+        denied = await self._select_denied(candidates, node_addresses, bridge_addresses, {})
+        # An address that has expired or was evicted still has its names for the connections that it had.
+        if self.recall_names and (names := await self.recall_names({flow.destination for flow in denied})):
+            denied = await self._select_denied(denied, node_addresses, bridge_addresses, names)
         ended = {
             reply: denied[flow]
             for reply, flow in blocked.items()
@@ -106,6 +109,21 @@ class ConnectionReview:
             self._rules.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
         self._ended = ended | {entry.reply_tuple: denied[entry.flow] for entry in stale}
+
+    async def _select_denied(
+        self,
+        candidates: Iterable[flows.Flow],
+        node_addresses: Collection[bytes],
+        bridge_addresses: Collection[bytes],
+        names: Mapping[bytes, tuple[str, ...]],
+    ) -> dict[flows.Flow, tuple[str, str]]:
+        """Return the denied connections, with the UIDs of their ends."""
+        return {
+            flow: self._identify_owners(flow)
+            async for flow in iterate_in_slices(candidates, _REVIEW_SLICE_S)
+            if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
+            or not self._is_allowed(flow, node_addresses, names.get(flow.destination, ()))
+        }
 
     def _identify_owners(self, flow: flows.Flow) -> tuple[str, str]:
         client, server = map(self._rules.model.owner, (flow.source, flow.destination))
@@ -125,22 +143,16 @@ class ConnectionReview:
             return self._rules.planner.link_local.to_node and flow.destination in bridge_addresses
         return not ip_address(flow.destination).is_multicast
 
-    def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes]) -> bool:
-        """Whether policy allows a connection. Between this node and its pods, only cluster policies apply."""
+    def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes], names: tuple[str, ...]) -> bool:
+        """Whether this node's rules allow a connection. Between the node and its pods, only cluster policies apply."""
+        model, options = self._rules.model, self._rules.options
         if flow.source in node_addresses:
             return True
-        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
-        verdict = judge(
-            self._rules.model, connection, multicast=self._rules.options.multicast, closed=self._rules.options.closed
-        )
-        if verdict.orphaned:
+        if flow.source in model.orphaned or flow.destination in model.orphaned:
             # Its packets are dropped anyway. The Pod may return, as the mirror of a static pod does.
             return True
-        source = verdict.egress.pod
-        is_remote = source is not None and source.node != self._rules.node
-        if flow.destination in node_addresses:
-            return is_remote or not verdict.egress.denied_by_tier
-        if source is not None and is_remote and self._rules.model.name_patterns_of(source):
-            # Only the source's node knows the addresses that DNS has given to it.
-            return verdict.ingress.allowed
-        return verdict.allowed
+        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
+        ends = Ends(model.owner(flow.source), model.owner(flow.destination), names)
+        verdict = judge(model, connection, multicast=options.multicast, closed=options.closed, ends=ends)
+        verdict = verdict.restrict_to(self._rules.node)
+        return not verdict.egress.denied_by_tier if flow.destination in node_addresses else verdict.allowed

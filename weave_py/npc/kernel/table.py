@@ -20,7 +20,8 @@ from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Accept, Change, ElementSet, InSet, Plan, SetDestination
 from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.frames import FRAME_TABLE, FrameTable
-from weave_py.npc.names.patterns import is_name_set
+from weave_py.npc.names.patterns import get_address_size, is_name_set
+from weave_py.npc.names.sets import ADDRESS_KEYS, list_name_sets, read_covered_members
 
 # If the kernel refuses more objects than this, the whole table is refused.
 _MAX_REFUSED = 20
@@ -82,6 +83,8 @@ class PolicyTable:
     def _write_table(self, plan: Plan, table: str) -> None:
         counted = read_counters(self._channel, TABLE)
         carried = self._read_name_sets(plan)
+        new_patterns = {plan.sets[name].comment for name in carried.keys() - list_name_sets(self._channel)}
+        carried |= read_covered_members(self._channel, new_patterns)
         refused: dict[str, str] = {}
         while True:
             try:
@@ -131,7 +134,12 @@ class PolicyTable:
         """Apply a change to the plan that is in the kernel. After an NftError the whole table must be written."""
         if FRAME_TABLE not in self.refused:
             self._frames.update(after.frames)
-        for step in rules.translate_change(change, after):
+        creation, *later_steps = rules.translate_change(change, after)
+        # A rule that is widened must allow the known addresses from its first moment.
+        new_patterns = {planned.comment for name, planned in change.new_sets.items() if is_name_set(name)}
+        for name, members in read_covered_members(self._channel, new_patterns).items():
+            creation.add_members(name, ADDRESS_KEYS[get_address_size(name)], members)
+        for step in (creation, *later_steps):
             self._channel.commit(step.messages)
 
     def audit(self, plan: Plan) -> list[str]:

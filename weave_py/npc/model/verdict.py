@@ -10,7 +10,7 @@ An unknown address in the pods' networks matches every Deny rule that has pods a
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from ipaddress import ip_address
 
@@ -169,6 +169,14 @@ class Verdict:
         if self.link_local or self.orphaned or self.egress.denied_by_tier or self.ingress.denied_by_tier:
             return False
         return self.exemption is not None or (self.egress.allowed and self.ingress.allowed and not self.closed)
+
+    def restrict_to(self, node: str) -> "Verdict":
+        """The verdict of one node's rules, which judge only the ends that are its own pods."""
+        egress, ingress = (
+            side if side.pod is None or side.pod.node == node else Side(side.direction, side.pod, (), None)
+            for side in (self.egress, self.ingress)
+        )
+        return replace(self, egress=egress, ingress=ingress)
 
     @property
     def reason(self) -> Reason:

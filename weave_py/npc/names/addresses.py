@@ -2,16 +2,23 @@
 
 An element's comment has its lifetime and its name, so the kernel holds all that the next process needs. That one counts
 the lifetime from its own start, since a response with a known address changes nothing in the kernel.
+
+An address that expires or is evicted may have a connection that nobody has seen yet. It is therefore *retired*: it
+leaves its set but keeps its names, until a later conntrack dump either brings it back or shows that it is unused.
 """
 
+import math
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from weave_py.npc.names.patterns import list_set_names
+from weave_py.npc.names.aliases import AliasTargets, Origin
+from weave_py.npc.names.patterns import ELLIPSIS, list_covering_patterns, list_set_names, make_set_name
 from weave_py.npc.names.responses import CLUSTER_DOMAIN, Resolution, format_name, list_asked_names
 
-MAX_SET_ADDRESSES, MAX_NODE_ADDRESSES = 1000, 50_000
+MAX_SET_ADDRESSES, MAX_NODE_ADDRESSES = 10_000, 50_000
+_MAX_RETIRED_ADDRESSES = 50_000
+_MAX_RESPONSE_ADDRESSES, _MAX_ADDRESS_NAMES = 1000, 16
 # The limit that RFC 8767 §4 recommends for caches.
 MAX_LIFETIME_S = 7 * 24 * 3600
 # nft limits a comment to 127 bytes.
@@ -21,7 +28,8 @@ _MAX_NAME_CHARACTERS = 119
 class _Entry(NamedTuple):
     expires: float
     lifetime: int
-    name: str
+    # The first one is in the comment.
+    names: tuple[str, ...]
 
 
 def parse_comment(comment: str) -> tuple[int, str]:
@@ -37,6 +45,9 @@ class LearnedAddresses:
         self._min_ttl = min_ttl
         self._sets: dict[str, OrderedDict[bytes, _Entry]] = {}
         self._count = 0
+        self._aliases = AliasTargets()
+        # By set and address, with the time of the retirement; the oldest comes first.
+        self._retired: OrderedDict[tuple[str, bytes], tuple[_Entry, float]] = OrderedDict()
         # By set: the changed addresses, each with whether the set had it before.
         self._changes: dict[str, dict[bytes, bool]] = {}
         self.evictions = 0
@@ -53,19 +64,45 @@ class LearnedAddresses:
         entries = self._sets[set_name] = OrderedDict()
         for address, comment in elements:
             lifetime, name = parse_comment(comment)
-            entries[address] = _Entry(now + max(lifetime, self._min_ttl), lifetime, name)
+            entries[address] = _Entry(now + max(lifetime, self._min_ttl), lifetime, (name,))
         self._count += len(entries)
+
+    def inherit_addresses(self, patterns: Collection[str], now: float) -> None:
+        """Give the sets of new patterns the known addresses whose names they cover."""
+        for old_set, address, entry in list(self._list_entries()):
+            for pattern, names in _group_by_pattern(entry.names, patterns).items():
+                set_name, inherited = make_set_name(pattern, len(address)), entry._replace(names=tuple(names))
+                if address in self._sets[old_set]:
+                    self._add_address(set_name, address, inherited)
+                elif address not in self._sets[set_name]:
+                    self._retired[set_name, address] = inherited, now
 
     def remove_set(self, set_name: str) -> None:
         self._count -= len(self._sets.pop(set_name))
         self._changes.pop(set_name, None)
+
+    def _list_entries(self) -> Iterator[tuple[str, bytes, _Entry]]:
+        for set_name, entries in self._sets.items():
+            yield from ((set_name, address, entry) for address, entry in entries.items())
+        yield from ((*key, entry) for key, (entry, _) in self._retired.items() if key[0] in self._sets)
+
+    def find_names(self, addresses: Collection[bytes]) -> dict[bytes, set[str]]:
+        """Return the names of those addresses that are in a set or retired."""
+        names: dict[bytes, set[str]] = {}
+        for _, address, entry in self._list_entries():
+            if address in addresses:
+                names.setdefault(address, set()).update(entry.names)
+        return names
 
     def list_addresses(self, set_name: str) -> Collection[bytes]:
         return self._sets[set_name].keys()
 
     def format_comment(self, set_name: str, address: bytes) -> str:
         entry = self._sets[set_name][address]
-        return f"{entry.lifetime}s {entry.name}"
+        name = entry.names[0]
+        if len(name) > _MAX_NAME_CHARACTERS:
+            name = ELLIPSIS + name[len(ELLIPSIS) - _MAX_NAME_CHARACTERS :]
+        return f"{entry.lifetime}s {name}"
 
     def take_changes(self) -> dict[str, dict[bytes, bool]]:
         """Return the addresses of each set that changed since the last call, and whether the set had them then."""
@@ -75,21 +112,35 @@ class LearnedAddresses:
     # --- learning ---
 
     def learn(self, resolution: Resolution, now: float, cluster_domain: bytes = CLUSTER_DOMAIN) -> None:
-        """Add the addresses to the sets of all patterns that cover the name that was asked."""
-        names = list_asked_names(resolution, cluster_domain)
+        """Add the addresses to the sets of all patterns that cover the name that was asked, or an alias for it."""
+        asked = list_asked_names(resolution, cluster_domain)
+        origins = [Origin(name, math.inf) for name in asked]
+        origins += (origin for name in asked for origin in self._aliases.list_origins(name, now))
+        for origin in origins if resolution.alias_ttls else ():
+            self._learn_aliases(origin, resolution, now)
+        names = [origin.name for origin in origins]
         for size in set(map(len, resolution.addresses)):
             records = [record for record in resolution.addresses.items() if len(record[0]) == size]
             for set_name, name in self._find_sets(names, size).items():
-                text = format_name(name)
-                if len(text) > _MAX_NAME_CHARACTERS:
-                    text = "..." + text[3 - _MAX_NAME_CHARACTERS :]
-                for address, ttl in records[:MAX_SET_ADDRESSES]:
-                    self._add_address(set_name, address, text, min(max(ttl, self._min_ttl), MAX_LIFETIME_S), now)
-                self._evict_oldest(set_name, len(self._sets[set_name]) - MAX_SET_ADDRESSES)
+                texts = (format_name(name),)
+                for address, ttl in records[:_MAX_RESPONSE_ADDRESSES]:
+                    lifetime = self._limit_ttl(ttl)
+                    self._add_address(set_name, address, _Entry(now + lifetime, lifetime, texts))
+                self._evict_oldest(set_name, len(self._sets[set_name]) - MAX_SET_ADDRESSES, now)
         # The largest set gives way, so that one namespace's wildcards cannot displace the few addresses of another.
         while self._count > MAX_NODE_ADDRESSES:
             largest = max(self._sets, key=lambda set_name: len(self._sets[set_name]))
-            self._evict_oldest(largest, 1 + len(self._sets[largest]) // 10)
+            self._evict_oldest(largest, 1 + len(self._sets[largest]) // 10, now)
+
+    def _limit_ttl(self, ttl: int) -> int:
+        return min(max(ttl, self._min_ttl), MAX_LIFETIME_S)
+
+    def _learn_aliases(self, origin: Origin, resolution: Resolution, now: float) -> None:
+        # An alias holds for both families, and every pattern has a set for IPv4.
+        if set_name := next(iter(self._find_sets([origin.name], 4)), ""):
+            for target, ttl in zip(resolution.names[1:], resolution.alias_ttls, strict=True):
+                origin = Origin(origin.name, min(origin.expires, now + self._limit_ttl(ttl)))
+                self._aliases.add_target(set_name, target, origin)
 
     def _find_sets(self, names: Iterable[bytes], size: int) -> dict[str, bytes]:
         found: dict[str, bytes] = {}
@@ -99,40 +150,68 @@ class LearnedAddresses:
                     found.setdefault(set_name, name)
         return found
 
-    def _add_address(self, set_name: str, address: bytes, name: str, lifetime: int, now: float) -> None:
+    def _add_address(self, set_name: str, address: bytes, entry: _Entry) -> None:
         entries = self._sets[set_name]
         known = entries.pop(address, None)
-        if known is not None and lifetime <= known.lifetime:
-            entries[address] = _Entry(max(known.expires, now + lifetime), known.lifetime, known.name)
-            return
-        entries[address] = _Entry(now + lifetime, lifetime, name)
-        self._count += known is None
-        self._changes.setdefault(set_name, {}).setdefault(address, known is not None)
+        if known is None or entry.lifetime > known.lifetime:
+            self._count += known is None
+            self._changes.setdefault(set_name, {}).setdefault(address, known is not None)
+        if known is not None:
+            names = tuple(filter(None, dict.fromkeys(known.names + entry.names)))[:_MAX_ADDRESS_NAMES] or entry.names
+            entry = _Entry(max(known.expires, entry.expires), max(known.lifetime, entry.lifetime), names)
+        entries[address] = entry
 
-    def _evict_oldest(self, set_name: str, count: int) -> None:
+    def _evict_oldest(self, set_name: str, count: int, now: float) -> None:
         for _ in range(count):
-            self._remove_address(set_name, next(iter(self._sets[set_name])))
+            self._retire_address(set_name, next(iter(self._sets[set_name])), now)
             self.evictions += 1
 
-    def _remove_address(self, set_name: str, address: bytes) -> None:
-        del self._sets[set_name][address]
+    def _retire_address(self, set_name: str, address: bytes, now: float) -> None:
+        self._retired[set_name, address] = self._sets[set_name].pop(address), now
+        while len(self._retired) > _MAX_RETIRED_ADDRESSES:
+            self._retired.popitem(last=False)
         self._count -= 1
         self._changes.setdefault(set_name, {}).setdefault(address, True)
 
     # --- expiry ---
 
     def list_candidates(self, now: float) -> Iterator[bytes]:
-        """Yield the addresses whose use matters: those that have expired, and those that a bound may soon evict."""
+        """Yield the addresses whose use matters: retired and expired ones, and those that a bound may soon evict."""
+        yield from (address for _, address in self._retired)
         for entries in self._sets.values():
             is_crowded = 2 * len(entries) > MAX_SET_ADDRESSES or 2 * self._count > MAX_NODE_ADDRESSES
             yield from (address for address, entry in entries.items() if is_crowded or entry.expires <= now)
 
     def expire(self, now: float, used: Mapping[str, Collection[bytes]]) -> None:
-        """Renew the addresses of each set that its pods' connections use; remove the other ones that have expired."""
+        """Renew the addresses of each set that its pods' connections use; retire the other ones that have expired.
+
+        `now` is the time at which the candidates were listed.
+        """
+        self._aliases.expire(now)
+        for (set_name, address), (entry, retired_at) in list(self._retired.items()):
+            if retired_at <= now:
+                del self._retired[set_name, address]
+                if set_name in self._sets and address in used.get(set_name, ()):
+                    self._add_address(set_name, address, entry)
         for set_name, entries in self._sets.items():
             for address, entry in list(entries.items()):
                 if address in used.get(set_name, ()):
                     entries[address] = entry._replace(expires=max(entry.expires, now + self._min_ttl))
                     entries.move_to_end(address)
                 elif entry.expires <= now:
-                    self._remove_address(set_name, address)
+                    self._retire_address(set_name, address, now)
+
+    def restore_evicted(self, now: float) -> None:
+        """Put the retired addresses that are still valid back into their sets, where the next process finds them."""
+        for (set_name, address), (entry, _) in self._retired.items():
+            if set_name in self._sets and entry.expires > now:
+                self._add_address(set_name, address, entry)
+
+
+def _group_by_pattern(names: Iterable[str], patterns: Collection[str]) -> dict[str, list[str]]:
+    covered: dict[str, list[str]] = {}
+    for name in names:
+        for pattern in list_covering_patterns(name):
+            if pattern in patterns:
+                covered.setdefault(pattern, []).append(name)
+    return covered

@@ -3,12 +3,13 @@
 It inherits the queue and a control socket from weave-npc, and ends with that socket. Each request is a line of JSON,
 and gets one in response:
 
-    sync        learn for `sets` from now on (null: also for those in the kernel); with `repair`, check all elements.
+    sync        learn for `patterns` from now on (null: also for the kernel's sets); with `repair`, check all elements.
                 `domain` is that of the cluster
     pause       serve the waiting responses, and let further ones pass unseen until the next `sync`
     candidates  list the addresses whose use by connections matters
+    names       list the names of these `addresses`, also of retired ones
     count       only report the counts since the last response, as every response does
-    expire      remove the candidates that have expired and are not among the `used` ones of their set
+    expire      retire the candidates that have expired and are not among the `used` ones of their set
 
 It parses what the network sends, so it first gives up the right to open any further file or socket.
 Any error of the kernel ends the process. weave-npc then lets the waiting responses pass, and starts another.
@@ -70,6 +71,8 @@ class Learner:
                     is_connected = self._serve_requests()
         # Closing the queue would drop the responses in it.
         self._drain_queue()
+        self._learned.restore_evicted(time.monotonic())
+        self._writer.write_changes()
 
     def _keep_lease(self) -> float:
         """Renew the lease if that is due. Return the seconds until the next renewal."""
@@ -125,25 +128,29 @@ class Learner:
 
     def _answer_request(self, request: dict[str, Any]) -> dict[str, object]:
         candidates: set[bytes] = set()
+        names: dict[str, list[str]] = {}
         match request["ask"]:
             case "sync":
                 self._cluster_domain = bytes.fromhex(request["domain"])
-                self._sync_sets(request["sets"], repair=request["repair"])
+                self._sync_sets(request["patterns"], repair=request["repair"])
             case "pause":
                 self._drain_queue()
             case "candidates":
                 self._candidates_listed_at = time.monotonic()
                 candidates.update(self._learned.list_candidates(self._candidates_listed_at))
+            case "names":
+                found = self._learned.find_names(set(map(bytes.fromhex, request["addresses"])))
+                names = {address.hex(): sorted(its_names) for address, its_names in found.items()}
             case "expire":
                 used = {name: set(map(bytes.fromhex, addresses)) for name, addresses in request["used"].items()}
                 self._learned.expire(self._candidates_listed_at, used)
                 self._writer.write_changes()
         counts, self._counts = self._counts, Counter()
         counts["evictions"], self._learned.evictions = self._learned.evictions, 0
-        return {"counts": counts, "candidates": [address.hex() for address in candidates]}
+        return {"counts": counts, "candidates": [address.hex() for address in candidates], "names": names}
 
-    def _sync_sets(self, wanted: list[str] | None, *, repair: bool) -> None:
-        self._writer.select_sets(wanted, time.monotonic())
+    def _sync_sets(self, patterns: list[str] | None, *, repair: bool) -> None:
+        self._writer.select_sets(patterns, time.monotonic())
         self._queue.set_length(_QUEUE_PACKETS)
         # The queue's table may be new, and a pod may start as soon as this request is answered.
         self._lease.renew(time.monotonic())

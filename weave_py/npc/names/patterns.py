@@ -16,6 +16,8 @@ SET_PREFIXES = {4: "dns4-", 16: "dns6-"}
 _PREFIXES = tuple(SET_PREFIXES.values())
 _LABEL = re.compile(r"[a-z0-9_]([-a-z0-9_]*[a-z0-9_])?")
 _WILDCARD = b"\x01*"
+# Stands for the beginning of a name that is too long for an element's comment.
+ELLIPSIS = "..."
 
 
 class NameRules(NamedTuple):
@@ -42,6 +44,14 @@ def matches_pattern(pattern: str, name: str) -> bool:
     """Whether a parsed pattern covers a name, which may have capitals and a final dot."""
     name = name.lower().removesuffix(".")
     return name.endswith(pattern[1:]) and len(name) >= len(pattern) if pattern[0] == "*" else name == pattern
+
+
+def list_covering_patterns(name: str) -> Iterator[str]:
+    """Yield all patterns that would cover a learned name, of which only the end may be known."""
+    yield name
+    name = name.removeprefix(ELLIPSIS)
+    while name := name.partition(".")[2]:
+        yield f"*.{name}"
 
 
 def make_set_name(pattern: str, size: int) -> str:

@@ -34,14 +34,18 @@ _PLAIN_BYTES = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789-_")
 
 
 class Resolution(NamedTuple):
-    """The names of a CNAME chain, in lower case and wire format, and the last one's addresses with their TTLs."""
+    """The names of a CNAME chain, in lower case and wire format, and the last one's addresses with their TTLs.
+
+    `alias_ttls` are those of the CNAME records that lead to the names after the first.
+    """
 
     names: tuple[bytes, ...]
     addresses: dict[bytes, int]
+    alias_ttls: tuple[int, ...] = ()
 
 
 def parse_response(message: bytes) -> Resolution | None:
-    """Return None unless this is a successful response with addresses. Raises MessageError if it is malformed."""
+    """Return None unless this is a successful response with addresses or aliases. Raises MessageError."""
     try:
         _, flags, questions, answers, _, _ = HEADER.unpack_from(message)
         if flags & (RESPONSE | OPCODE | RCODE) != RESPONSE or questions != 1 or not answers:
@@ -60,9 +64,10 @@ def parse_response(message: bytes) -> Resolution | None:
     while chain[-1] in reader.aliases:
         if len(chain) == MAX_CHAIN_NAMES:
             return None
-        chain.append(reader.aliases[chain[-1]])
-    addresses = reader.addresses.get(chain[-1])
-    return Resolution(tuple(chain), addresses) if addresses else None
+        chain.append(reader.aliases[chain[-1]][0])
+    addresses = reader.addresses.get(chain[-1], {})
+    ttls = tuple(reader.aliases[name][1] for name in chain[:-1])
+    return Resolution(tuple(chain), addresses, ttls) if addresses or ttls else None
 
 
 def list_asked_names(resolution: Resolution, cluster_domain: bytes) -> tuple[bytes, ...]:
@@ -105,7 +110,7 @@ class _RecordReader:
         self._names: dict[int, bytes] = {}
         self.question = self._decode_name(HEADER.size)
         self._position = skip_name(message, HEADER.size) + 4
-        self.aliases: dict[bytes, bytes] = {}
+        self.aliases: dict[bytes, tuple[bytes, int]] = {}
         self.addresses: dict[bytes, dict[bytes, int]] = {}
 
     def read_record(self) -> None:
@@ -121,7 +126,7 @@ class _RecordReader:
         if rtype == _CNAME:
             if skip_name(message, start) != self._position:
                 raise MessageError("alias does not fill its record")
-            self.aliases.setdefault(owner, self._decode_name(start))
+            self.aliases.setdefault(owner, (self._decode_name(start), ttl))
         elif _ADDRESS_SIZES.get(rtype) == size:
             self.addresses.setdefault(owner, {})[message[start : self._position]] = ttl
 

@@ -20,7 +20,7 @@ from linux.nft.ruleset import DELSET, DELTABLE
 from linux.nft.wire import NftError
 from weave_py.npc import problems
 from weave_py.npc.names.index import NameIndex, find_changed_set
-from weave_py.npc.names.patterns import SET_PREFIXES, NameRules, make_set_name
+from weave_py.npc.names.patterns import NameRules, make_set_name
 from weave_py.npc.names.process import LearnerError, LearnerProcess
 from weave_py.npc.names.queue_table import TABLE, QueueTable
 from weave_py.npc.names.servers import TrustedServers
@@ -30,6 +30,8 @@ from weave_py.runtime.problems import Problem
 
 # A commit of policies waits this long for the learner, which leaves a starting pod time within `admit_timeout`.
 _LEARNER_WAIT_S = 2.0
+# With all their names, so many addresses fit into a response of the learner.
+_RECALLED_AT_ONCE = 500
 EVENTS = ("responses", "malformed", "evictions", "restarts")
 
 
@@ -95,6 +97,17 @@ class EgressNames:
         return self._index.find_names(address)
 
     # --- calls of the controller ---
+
+    async def recall_names(self, addresses: Collection[bytes]) -> dict[bytes, tuple[str, ...]]:
+        """Return the names of connections' destinations, also of those that have just left their sets."""
+        names: dict[str, list[str]] = {}
+        texts = [address.hex() for address in addresses]
+        # Without a learner, the sets are all that is known.
+        with contextlib.suppress(LearnerError):
+            while texts and self._learner is not None:
+                names |= (await self._learner.ask("names", addresses=texts[-_RECALLED_AT_ONCE:]))["names"]
+                del texts[-_RECALLED_AT_ONCE:]
+        return {bytes.fromhex(text): tuple(found) for text, found in names.items()}
 
     async def update(self, rules: NameRules) -> None:
         """Call this after each commit. It returns when responses to these pods are held, so that a pod may start."""
@@ -202,8 +215,8 @@ class EgressNames:
             return
         repair, self._needs_repair = self._needs_repair, False
         if repair or patterns != self._synced_patterns:
-            sets = patterns and [make_set_name(pattern, size) for pattern in patterns for size in SET_PREFIXES]
-            await self._learner.ask("sync", sets=sets, repair=repair, domain=self._servers.cluster_domain.hex())
+            listed, domain = patterns and sorted(patterns), self._servers.cluster_domain.hex()
+            await self._learner.ask("sync", patterns=listed, repair=repair, domain=domain)
             self._synced_patterns = patterns
         if self._learner is not None and not self._is_paused:
             self.is_learning = True

@@ -11,8 +11,14 @@ from linux.nft.elements import Key, SetMember
 from linux.nft.readback import Element, list_elements, list_sets
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
-from weave_py.npc.names.addresses import LearnedAddresses
-from weave_py.npc.names.patterns import get_address_size, is_name_set
+from weave_py.npc.names.addresses import LearnedAddresses, parse_comment
+from weave_py.npc.names.patterns import (
+    SET_PREFIXES,
+    get_address_size,
+    is_name_set,
+    list_covering_patterns,
+    make_set_name,
+)
 
 POLICY_TABLE = "weave_npc"
 ADDRESS_KEYS = {4: Key.IPV4, 16: Key.IPV6}
@@ -26,21 +32,38 @@ def read_set(channel: NftSession, set_name: str) -> tuple[Element, ...]:
     return list_elements(POLICY_TABLE, set_name, channel=channel)
 
 
+def read_covered_members(channel: NftSession, patterns: Collection[str]) -> dict[str, list[SetMember]]:
+    """Return the first elements for the sets of new patterns: the learned addresses whose names they cover."""
+    members: dict[str, dict[bytes, SetMember]] = {}
+    for set_name in list_name_sets(channel) if patterns else ():
+        for element in read_set(channel, set_name):
+            for pattern in list_covering_patterns(parse_comment(element.comment)[1]):
+                if pattern in patterns:
+                    new_set = members.setdefault(make_set_name(pattern, len(element.key)), {})
+                    new_set[element.key] = SetMember(element.key, comment=element.comment)
+    return {set_name: list(by_address.values()) for set_name, by_address in members.items()}
+
+
 class SetWriter:
     def __init__(self, learned: LearnedAddresses) -> None:
         # An addition denies nothing, and must neither empty the flow cache nor start an audit.
         self._channel = NftSession(unwatched=True)
         self._learned = learned
 
-    def select_sets(self, wanted: Collection[str] | None, now: float) -> None:
-        """Learn for these sets from now on; with None, also for those in the kernel. New ones keep their elements."""
+    def select_sets(self, patterns: Collection[str] | None, now: float) -> None:
+        """Learn for these patterns from now on; with None, also for the kernel's sets. New sets keep their elements."""
         known = set(self._learned.set_names)
-        selected = known | list_name_sets(self._channel) if wanted is None else set(wanted)
-        for set_name in known - selected:
-            self._learned.remove_set(set_name)
+        wanted = {make_set_name(pattern, size): pattern for pattern in patterns or () for size in SET_PREFIXES}
+        selected = known | list_name_sets(self._channel) if patterns is None else set(wanted)
         for set_name in selected - known:
             elements = read_set(self._channel, set_name)
             self._learned.add_set(set_name, ((element.key, element.comment) for element in elements), now)
+        # weave-npc has filled new sets from the kernel, which lacks further names and the latest and retired addresses.
+        if new_patterns := {wanted[set_name] for set_name in wanted.keys() - known}:
+            self._learned.inherit_addresses(new_patterns, now)
+        for set_name in known - selected:
+            self._learned.remove_set(set_name)
+        self.write_changes()
 
     def write_changes(self) -> None:
         """Write all changes in one transaction."""

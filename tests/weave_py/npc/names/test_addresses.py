@@ -5,6 +5,7 @@ import pytest
 from dns.message import encode_labels
 from weave_py.npc.names import addresses
 from weave_py.npc.names.addresses import MAX_LIFETIME_S, MAX_SET_ADDRESSES, LearnedAddresses
+from weave_py.npc.names.aliases import MAX_PATTERN_ALIASES
 from weave_py.npc.names.patterns import make_set_name
 from weave_py.npc.names.responses import Resolution
 
@@ -16,9 +17,14 @@ def pack(number: int) -> bytes:
     return number.to_bytes(4, "big")
 
 
-def resolve(names: str, *numbers: int, ttl: int = 0) -> Resolution:
+def resolve(names: str, *numbers: int, ttl: int = 0, alias_ttl: int = 0) -> Resolution:
     chain = tuple(encode_labels(name.encode().split(b".")) for name in names.split())
-    return Resolution(chain, dict.fromkeys(map(pack, numbers), ttl))
+    return Resolution(chain, dict.fromkeys(map(pack, numbers), ttl), (alias_ttl,) * (len(chain) - 1))
+
+
+def fill_set(learned: LearnedAddresses, name: str, first: int, now: float = 0) -> None:
+    for start in range(first, first + MAX_SET_ADDRESSES, 100):
+        learned.learn(resolve(name, *range(start, start + 100)), now)
 
 
 @pytest.fixture
@@ -86,12 +92,12 @@ def test_next_process_keeps_an_address_for_its_longest_ttl(learned: LearnedAddre
 
 
 def test_full_set_gives_up_its_oldest_unused_address(learned: LearnedAddresses) -> None:
-    learned.learn(resolve("edge.cdn.net", *range(MAX_SET_ADDRESSES)), 0)
+    fill_set(learned, "edge.cdn.net", 0)
     assert pack(0) in learned.list_candidates(1)
     learned.expire(1, {EDGE: {pack(0)}})
     learned.take_changes()
-    learned.learn(resolve("edge.cdn.net", 1, 5000), 2)
-    assert learned.take_changes() == {EDGE: {pack(5000): False, pack(2): True}}
+    learned.learn(resolve("edge.cdn.net", 1, 50_000), 2)
+    assert learned.take_changes() == {EDGE: {pack(50_000): False, pack(2): True}}
     assert (len(learned), learned.evictions) == (MAX_SET_ADDRESSES, 1)
 
 
@@ -108,3 +114,50 @@ def test_long_name_keeps_its_end_in_the_comment(learned: LearnedAddresses) -> No
     learned.learn(resolve(f"{'a' * 60}.{'b' * 60}.example.com", 1, ttl=MAX_LIFETIME_S), 0)
     comment = learned.format_comment(WILDCARD, pack(1))
     assert len(comment) == 127 and comment.endswith("b.example.com")
+
+
+def test_target_counts_for_a_listed_name_until_the_first_alias_expires(learned: LearnedAddresses) -> None:
+    learned.learn(resolve("api.example.com a.cloud.test", alias_ttl=1000), 0)
+    learned.learn(resolve("a.cloud.test b.cloud.test", 1, alias_ttl=9000), 900)
+    learned.learn(resolve("b.cloud.test a.cloud.test", 2, alias_ttl=9000), 999)
+    for target in ("a.cloud.test", "b.cloud.test"):
+        learned.learn(resolve(target, 3), 1000)
+    assert list(learned.list_addresses(API)) == list(learned.list_addresses(WILDCARD)) == [pack(1), pack(2)]
+
+
+@pytest.mark.parametrize("foreign", ["own.example.net", "edge.cdn.net"], ids=["unlisted", "listed"])
+def test_other_zone_adds_no_alias_and_no_address_to_a_listed_name(learned: LearnedAddresses, foreign: str) -> None:
+    learned.learn(resolve("api.example.com lb.cloud.test", 1), 0)
+    for chain in (f"{foreign} api.example.com x.example.net", f"{foreign} lb.cloud.test x.example.net"):
+        learned.learn(resolve(chain, 2), 0)
+        learned.learn(resolve("x.example.net", 3), 0)
+    assert list(learned.list_addresses(API)) == [pack(1)]
+
+
+def test_aliases_below_a_wildcard_displace_only_each_other(learned: LearnedAddresses) -> None:
+    learned.learn(resolve("edge.cdn.net t0.cloud.test"), 0)
+    for number in range(MAX_PATTERN_ALIASES + 1):
+        learned.learn(resolve(f"www.example.com t{number}.cloud.test"), 0)
+    learned.learn(resolve("t0.cloud.test", 1), 0)
+    assert learned.take_changes() == {EDGE: {pack(1): False}}
+
+
+@pytest.mark.parametrize("cause", ["eviction", "expiry"])
+def test_retired_address_keeps_its_name_until_a_later_dump(learned: LearnedAddresses, cause: str) -> None:
+    both = {pack(1), pack(2)}
+    learned.learn(resolve("edge.cdn.net", 1, 2, ttl=9000 if cause == "eviction" else 0), 0)
+    if cause == "eviction":
+        fill_set(learned, "edge.cdn.net", 10, now=1001)
+    learned.expire(1000, {})
+    assert both.isdisjoint(learned.list_addresses(EDGE))
+    assert learned.find_names(both).keys() == both <= set(learned.list_candidates(1060))
+    learned.expire(1060, {EDGE: {pack(1)}})
+    assert learned.find_names(both) == {pack(1): {"edge.cdn.net"}} and pack(1) in learned.list_addresses(EDGE)
+
+
+def test_new_pattern_inherits_an_address_by_any_of_its_names(learned: LearnedAddresses) -> None:
+    learned.learn(resolve("a.example.com", 1, 2), 0)
+    learned.learn(resolve("b.example.com", 2), 0)
+    learned.add_set(narrow := make_set_name("b.example.com", 4), (), 0)
+    learned.inherit_addresses({"b.example.com"}, 0)
+    assert list(learned.list_addresses(narrow)) == [pack(2)]

@@ -119,6 +119,16 @@ def test_alias_of_another_zone_allows_nothing_for_a_listed_name(node: Node) -> N
     assert [node.reaches(address) for address in addresses.values()] == [False, False, True]
 
 
+def test_client_that_follows_an_alias_itself_reaches_new_addresses_of_the_target(node: Node) -> None:
+    node.resolver.records["cached.example.com"] = [make_record("cached.example.com", "lb.cloud.test")]
+    node.in_client(lambda: look_up("cached.example.com"))
+    for version in (4, 6, 4):
+        address = get_outside(next(NUMBERS), version)
+        node.resolver.records["lb.cloud.test"] = [make_record("lb.cloud.test", address)]
+        node.in_client(partial(look_up, "lb.cloud.test", version))
+        assert node.reaches(address)
+
+
 @pytest.mark.parametrize("server", SERVICE)
 @pytest.mark.parametrize("transport", ["fragments", "TCP after truncation"])
 def test_all_addresses_of_a_large_response_behind_aliases_are_allowed(node: Node, server: str, transport: str) -> None:

@@ -20,7 +20,7 @@ def test_paused_learner_holds_no_response_until_the_next_sync() -> None:
         learner = await LearnerProcess.start(300, counts)
         try:
             for topic in ("sync", "pause", "sync"):
-                await learner.ask(topic, sets=[], repair=False, domain="00")
+                await learner.ask(topic, patterns=[], repair=False, domain="00")
                 look_up("n1.example.com", server=_LOOPBACK)
                 await learner.ask("count")
                 held.append(counts.pop("responses", 0))

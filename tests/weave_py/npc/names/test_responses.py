@@ -95,3 +95,7 @@ def test_long_chain_of_pointers_is_followed_once() -> None:
 
 def test_name_is_formatted_as_printable_text() -> None:
     assert format_name(encode_labels([b'a.b\n"\xff', b"com"])) == "a\\046b\\010\\034\\255.com"
+
+
+def test_alias_without_addresses_is_returned_with_its_ttl() -> None:
+    assert parse_response(respond("a.com", "a.com. 70 CNAME b.com.")) == ((b"\1a\3com\0", b"\1b\3com\0"), {}, (70,))

@@ -1,0 +1,42 @@
+"""The targets of listed names' CNAME records. Sans-IO; times are monotonic seconds, and names are in wire format.
+
+Netty and caching resolvers keep an alias for its TTL, and meanwhile ask only for its target. Trust passes only from a
+listed name to the targets in its own response: a zone that points at a listed name gains nothing.
+"""
+
+from collections import OrderedDict
+from typing import NamedTuple
+
+MAX_PATTERN_ALIASES = 1000
+
+
+class Origin(NamedTuple):
+    """A name whose chain leads to a target, until the first record on the way expires."""
+
+    name: bytes
+    expires: float
+
+
+class AliasTargets:
+    """Each set has a bound of its own, so that one namespace's wildcard cannot displace the aliases of another."""
+
+    def __init__(self) -> None:
+        self._by_set: dict[str, OrderedDict[bytes, Origin]] = {}
+
+    def add_target(self, set_name: str, target: bytes, origin: Origin) -> None:
+        """`set_name` is that of the narrowest pattern that covers the origin."""
+        targets = self._by_set.setdefault(set_name, OrderedDict())
+        targets[target] = max(origin, targets.pop(target, origin), key=lambda one: one.expires)
+        if len(targets) > MAX_PATTERN_ALIASES:
+            targets.popitem(last=False)
+
+    def list_origins(self, target: bytes, now: float) -> list[Origin]:
+        origins = (targets[target] for targets in self._by_set.values() if target in targets)
+        return [origin for origin in origins if origin.expires > now]
+
+    def expire(self, now: float) -> None:
+        self._by_set = {
+            set_name: valid
+            for set_name, targets in self._by_set.items()
+            if (valid := OrderedDict(item for item in targets.items() if item[1].expires > now))
+        }
