@@ -380,7 +380,10 @@ _DIAGNOSIS = (
             "clear": "remove all rules",
         },
         examples=("weave npc explain default/web default/db 5432", "weave npc drops -f", "weave npc flows --denied"),
-        notes=("try exits with 1 if a flow would break, 2 after an error, and 3 if a node's flows are missing.",),
+        notes=(
+            "try exits with 1 if a flow would break, and explain if the traffic is denied; both with 2 after an error.",
+            "try, learn and explain exit with 3 if they could not see something, which they then name.",
+        ),
         reads_stdin=True,
     ),
     Command(

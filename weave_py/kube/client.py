@@ -103,7 +103,7 @@ class KubeClient:
             raise KubeError(f"{resource.path(namespace)} did not return a list")
         return page
 
-    async def list_all(self, resource: Resource) -> Sequence[Object]:
+    async def list_all(self, resource: Resource, namespace: str = "") -> Sequence[Object]:
         """List all objects as one consistent snapshot. Use this for resources with few objects.
 
         If a continue token expires, all objects are requested in one response, as client-go's pager does.
@@ -112,12 +112,12 @@ class KubeClient:
         token = ""
         while True:
             try:
-                page = await self.list(resource, token=token)
+                page = await self.list(resource, namespace, token=token)
             except ApiError as error:
                 if not (token and error.gone):
                     raise
                 items.clear()
-                page = await self.list(resource, limit=0)
+                page = await self.list(resource, namespace, limit=0)
             items += page.get("items") or []
             token = page["metadata"].get("continue") or ""
             if not token:

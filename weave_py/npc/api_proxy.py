@@ -28,6 +28,7 @@ from weave_py.kube.client import PROXY_FAILURE, KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.resource import NODES
+from weave_py.npc.kinds import FOREIGN_POLICIES
 
 # No name can be "..", or have a character that means something in a URL.
 _NAME = "[a-z0-9][a-z0-9.-]*"
@@ -37,6 +38,8 @@ _ALLOWED_REQUESTS = (
     r"GET /apis/networking\.k8s\.io/v1/networkpolicies",
     rf"GET /apis/policy\.networking\.k8s\.io(/{_NAME}(/clusternetworkpolicies)?)?",
     "GET /api/v1/namespaces/kube-system/(services/kube-dns|services/weave-dns|configmaps/(kubeadm-config|weave-net))",
+    *(f"GET /apis/{re.escape(kind.group)}(/{_NAME}(/{kind.plural})?)?" for kind in FOREIGN_POLICIES.values()),
+    f"GET /apis/apps/v1/namespaces/{_NAME}/(deployments|statefulsets|daemonsets)",
     f"POST /api/v1/namespaces/{_NAME}/events",
     f"PATCH /api/v1/namespaces/{_NAME}/events/{_NAME}",
 )

@@ -40,6 +40,7 @@ from weave_py.npc.publication import AddressPublisher
 from weave_py.npc.server import ControlServer
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.timing import TIMING
+from weave_py.npc.unenforced import UnenforcedPolicies
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.metrics import MetricFamily, gauge
@@ -121,12 +122,16 @@ def assemble(
         if not settings.flow_history and not settings.api_server_url:
             Problem(problems.NO_FLOW_VOLUME, log).set()
     cluster = ClusterWatch(client, controller, log)
-    flows = FlowRequests(controller, options, recorder)
-    handlers = RequestHandlers(controller, node, names, flows, cluster.publisher, log, closed=settings.startup_closed)
+    flows = FlowRequests(controller, options, recorder, client)
+    unenforced = UnenforcedPolicies(client, controller, log)
+    handlers = RequestHandlers(
+        controller, node, names, flows, cluster.publisher, unenforced, log, closed=settings.startup_closed
+    )
     server = ControlServer(files.control_socket, handlers.answer, handlers.follow, log)
     daemon.add(
         PolicyRules(controller, node, names, log),
         cluster,
+        unenforced,
         FlowRecording(recorder) if recorder else None,
         NpcListeners(server, settings.metrics_address, controller, names, metrics, log),
     )

@@ -21,13 +21,14 @@ from weave_py.npc.kernel.drops import DroppedConnection
 from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import Policy
 from weave_py.npc.model.traffic import Direction
-from weave_py.npc.model.verdict import PolicyConnection, PolicyExemption, Verdict
+from weave_py.npc.model.verdict import PolicyConnection, PolicyExemption, Side, Verdict
 from weave_py.npc.names.service import EgressNames
 from weave_py.npc.node import NodeMonitor
-from weave_py.npc.problems import encode_findings
+from weave_py.npc.problems import API_UNREACHABLE, CLUSTER_POLICIES_FORBIDDEN, OLDER_NODES, encode_findings
 from weave_py.npc.publication import AddressPublisher
 from weave_py.npc.server import Answer, Request, RequestError
 from weave_py.npc.timing import TIMING
+from weave_py.npc.unenforced import UnenforcedPolicies
 
 
 class RequestHandlers:
@@ -40,6 +41,7 @@ class RequestHandlers:
         names: EgressNames,
         flow_requests: FlowRequests,
         publisher: AddressPublisher,
+        unenforced: UnenforcedPolicies,
         log: logging.Logger,
         *,
         closed: bool,
@@ -49,6 +51,7 @@ class RequestHandlers:
         self._names = names
         self._flows = flow_requests
         self._publisher = publisher
+        self._unenforced = unenforced
         self._log = log
         self._fail_closed = closed
         self._started = time.time()
@@ -75,6 +78,8 @@ class RequestHandlers:
             return {"answer": [drop.document() for drop in self._node.drops.last]}
         if topic == "explain":
             return {"answer": await self._explain_connection(request)}
+        if topic == "unenforced":
+            return {"answer": [*self._unenforced.describe_foreign(), *self._describe_stale_model()]}
         if topic == "check":
             return {"answer": await self._controller.audit(repair=False)}
         if topic == "clear":
@@ -207,6 +212,7 @@ class RequestHandlers:
                 # The kubectl-weave of 0.2.0 looks for these words.
                 note = f"only node {sender.node} knows the addresses that DNS has given to {sender}: ask there"
                 document["notes"] = [*explanation.query.notes, note]
+            document |= self._describe_unseen(explanation.verdict, bool(document.get("askNode")))
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
@@ -214,6 +220,24 @@ class RequestHandlers:
             document["text"] = format_lines(document)
             documents.append(document)
         return documents
+
+    def _describe_unseen(self, verdict: Verdict, has_remote_names: bool) -> dict[str, object]:
+        """`unseen` is what the verdict could not consider. A denial is `unconfirmed` if no end is sure to apply it."""
+        pods = [side.pod for side in (verdict.egress, verdict.ingress) if side.pod is not None]
+        unseen = [*self._unenforced.describe_foreign({pod.namespace for pod in pods}), *self._describe_stale_model()]
+        if nodes := self._unenforced.list_older_nodes(pods):
+            unseen.append(OLDER_NODES.line.format(nodes=", ".join(nodes)))
+        if has_remote_names and not verdict.egress.allowed:
+            unseen.append(f"the addresses of DNS names on {pods[0].node}")
+            verdict = replace(verdict, egress=Side(Direction.EGRESS, None, (), None))
+        confirmed = {self._controller.node, *(pod.node for pod in pods)}.difference(nodes)
+        is_denied = any(not verdict.restrict_to(node).allowed for node in confirmed)
+        return {"unseen": unseen, "unconfirmed": not is_denied} if unseen else {}
+
+    def _describe_stale_model(self) -> list[str]:
+        """The problems because of which this node may not know the cluster's present policies."""
+        lines = self._controller.degraded | self._controller.warnings
+        return [lines[one.group] for one in (API_UNREACHABLE, CLUSTER_POLICIES_FORBIDDEN) if one.group in lines]
 
     async def _describe_loaded_rules(self, connection: PolicyConnection, verdict: Verdict) -> str:
         """Describe what the rules loaded on this node do with the connection."""

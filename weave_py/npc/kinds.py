@@ -92,3 +92,15 @@ NODE: Kind[Node, Node] = Kind(
     delete=lambda model, node: model.delete_node(node.name),
 )
 KINDS: tuple[Kind[Any, Any], ...] = (NAMESPACE, POD, NETWORK_POLICY, NODE)
+
+# The policies of a superseded API and of other network plugins, by kind. They are only reported, never enforced.
+FOREIGN_POLICIES = {
+    "AdminNetworkPolicy": Resource("policy.networking.k8s.io", "v1alpha1", "adminnetworkpolicies", False),
+    "BaselineAdminNetworkPolicy": Resource(
+        "policy.networking.k8s.io", "v1alpha1", "baselineadminnetworkpolicies", False
+    ),
+    "Calico NetworkPolicy": Resource("crd.projectcalico.org", "v1", "networkpolicies"),
+    "Calico GlobalNetworkPolicy": Resource("crd.projectcalico.org", "v1", "globalnetworkpolicies", False),
+    "CiliumNetworkPolicy": Resource("cilium.io", "v2", "ciliumnetworkpolicies"),
+    "CiliumClusterwideNetworkPolicy": Resource("cilium.io", "v2", "ciliumclusterwidenetworkpolicies", False),
+}

@@ -63,6 +63,21 @@ CLUSTER_POLICIES_UNREAD = CLUSTER_POLICIES_FORBIDDEN._replace(
     remedy=_SEE_LOG,
     line="",
 )
+FOREIGN_POLICIES_EXIST = _declare_warning(
+    "foreign-policies",
+    "nobody enforces {objects}",
+    "translate them to NetworkPolicy or ClusterNetworkPolicy, and delete them",
+)._replace(event_reason="PolicyNotEnforced")
+FOREIGN_POLICIES_UNREAD = _declare_warning(
+    "foreign-policies-unread",
+    "the cluster may have policies that nobody enforces, since {resources} cannot be read",
+    "apply the current manifest, whose ClusterRole may list and watch them",
+)
+OLDER_NODES = _declare_warning(
+    "older-nodes",
+    "weave-npc on {nodes} is of an older release or does not run, and may ignore cluster policies, names and audit",
+    "upgrade weave-net on these nodes",
+)._replace(event_reason="PolicyNotEnforced")
 OWN_PODS_UNPUBLISHED = _declare_warning(
     "pod-addresses", "other nodes learn late of this node's pods", "check the right to patch nodes/status ({error})"
 )._replace(event_reason="PolicyNotEnforced")

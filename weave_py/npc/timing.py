@@ -20,6 +20,8 @@ class Timing(NamedTuple):
     # A failing watch makes weave-npc unready after this much silence, which is checked at the interval below.
     api_unreachable_after: float = 60.0
     api_check_interval: float = 5.0
+    # Between two searches for the definition of a kind of policy that is not enforced. Most clusters never have one.
+    foreign_discovery_interval: float = 60.0
     # A learner that does not respond to a request is killed. The first request includes the start of its interpreter.
     learner_request_timeout: float = 20.0
     learner_retry: Backoff = Backoff(0.1, 30.0)

@@ -76,7 +76,7 @@ class Objects:
     # --- access for tests; `plural` is `pods`, `networkpolicies`, … ---
 
     def resource(self, plural: str) -> Resource:
-        return next(r for r in self.resources.values() if r.plural == plural)
+        return next(r for r in self.resources.values() if plural in (r.plural, r.qualified))
 
     def install(self, resource: Resource) -> None:
         """Serve a custom resource. If another version of it is served, this one replaces it and takes its objects."""
@@ -216,7 +216,7 @@ class Objects:
                 fresh = copy.deepcopy(before)
                 fresh["metadata"] |= {"deletionTimestamp": self._now(), "deletionGracePeriodSeconds": grace or 30}
                 return self._store_object(resource, (namespace, name), before, fresh)
-            self.remove(resource.plural, name, namespace)
+            self.remove(resource.qualified, name, namespace)
             if resource.plural == "namespaces":
                 self._empty_namespace(name)
                 return typed(before | {"status": {"phase": "Terminating"}}, resource)

@@ -47,6 +47,7 @@ RESOURCES = (
     Resource("", "v1", "events", "Event", short="ev"),
     Resource("apps", "v1", "daemonsets", "DaemonSet", status=True, short="ds"),
     Resource("apps", "v1", "deployments", "Deployment", status=True, short="deploy"),
+    Resource("apps", "v1", "statefulsets", "StatefulSet", status=True, short="sts"),
     Resource("coordination.k8s.io", "v1", "leases", "Lease"),
     Resource("discovery.k8s.io", "v1", "endpointslices", "EndpointSlice"),
     Resource("networking.k8s.io", "v1", "networkpolicies", "NetworkPolicy", short="netpol"),

@@ -88,7 +88,9 @@ def test_new_deny_ends_a_connection_to_the_own_node(
         request = {"ask": "explain", "source": pod, "destination": node, "port": "10250"}
         assert daemon.ask(request)["answer"][0]["programmed"] == "the loaded rules agree: drop"
     server.objects.remove(PLURAL, "kubelet")
-    wait_until("the node's packets pass no chain", lambda: "node" not in nft(place, "list chains"), 20)
+    # Only the chain that counts flows stays.
+    filters = {"to-node", "ended-from-node"}
+    wait_until("no chain filters the node", lambda: filters.isdisjoint(nft(place, "list chains").split()), 20)
 
 
 @contextlib.contextmanager

@@ -16,16 +16,17 @@ from typing import Any, NamedTuple
 from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, NotServedError, build_path, call_router
 from weave_py.console.durations import parse_duration
 from weave_py.console.timing import TIMING as CLI_TIMING
-from weave_py.npc.commands.client import EXIT_FAILED, send_request
+from weave_py.npc.commands.client import EXIT_FAILED, EXIT_INCOMPLETE, send_request
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
+from weave_py.npc.model import selector
 
 # `weave npc flows -f`: between two queries, and by how much they overlap.
 _FOLLOW_INTERVAL_S = 2.0
 _FOLLOW_OVERLAP_S = 10.0
-_EXIT_BREAKS, _EXIT_INCOMPLETE = 1, 3
+_EXIT_BREAKS = 1
 _HEADINGS = ("SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "LAST", "RULE")
 _UNKNOWN_RULE = "unknown: the policies changed meanwhile"
 _BREAKS, _OPENS = "would break", "would open"
@@ -100,16 +101,18 @@ def _try_policies(path: str, seconds: float, options: FlowOptions) -> int:
     records, reports = _fetch_flows(FlowQuery(seconds))
     changed = list(_find_changes(policy_file.policies, records))
     broken = [record for record in changed if not record.key.denied]
-    _print_flows(changed, reports, options.as_json, is_trial=True)
+    unseen = [*_list_undecided(policy_file.policies, records, broken), *_list_unenforced()]
+    unseen += (f"The file's {kind} was not tried: nobody enforces that kind." for kind in sorted(policy_file.foreign))
+    _print_flows(changed, reports, options.as_json, is_trial=True, unseen=unseen)
     if not options.as_json:
         print(f"Of {len(records)} observed flows, {len(broken)} {_BREAKS} and {len(changed) - len(broken)} {_OPENS}.")
-    notes = [_describe_period(reports, seconds), *_list_gaps(reports)]
+    notes = [_describe_period(reports, seconds), *_list_gaps(reports), *unseen]
     if policy_file.skipped:
         notes.append(f"Objects of other kinds were ignored: {', '.join(sorted(policy_file.skipped))}.")
     if policy_file.has_names and any(_is_unnamed_address(record) for record in broken):
         notes.append("An address has a DNS name only once a policy lists that name: apply the file for audit first.")
     _print_notes(notes)
-    return _EXIT_BREAKS if broken else _rate_completeness(reports)
+    return _EXIT_BREAKS if broken else _rate_completeness(reports, unseen)
 
 
 def _is_unnamed_address(record: FlowRecord) -> bool:
@@ -118,14 +121,42 @@ def _is_unnamed_address(record: FlowRecord) -> bool:
 
 def _find_changes(policies: list[dict[str, Any]], records: list[FlowRecord]) -> Iterator[FlowRecord]:
     """Yield the records whose verdict the policies reverse, with the new rule."""
+    for page, changes in _ask_in_pages("try", policies, records):
+        yield from (replace(page[index], rule=rule, audit_rule="") for index, rule in changes)
+
+
+def _list_undecided(
+    policies: list[dict[str, Any]], records: list[FlowRecord], broken: list[FlowRecord]
+) -> Iterator[str]:
+    """Yield a note for each merged record that may hide a broken flow, and for each policy that selects no pod."""
+    decided, idle = {record.key for record in broken}, []
+    for page, answer in _ask_in_pages("undecided", policies, records):
+        idle.append(set(answer["idle"]))
+        for record in (page[index] for index in answer["merged"] if page[index].key not in decided):
+            yield f"{_describe_merged(record)}, and the file may deny some of them."
+    for name in sorted(set.intersection(*idle)):
+        yield f"The policy {name} selects no pod, so nothing was tried on it: check its namespace and selector."
+
+
+def _describe_merged(record: FlowRecord) -> str:
+    line = f"{record.key.source} -> {record.key.destination} {record.describe_port()}"
+    return f"The line {line} merges flows whose addresses or ports were not recorded"
+
+
+def _list_unenforced() -> list[str]:
+    return [f"Not considered: {line}." for line in send_request({"ask": "unenforced"})]
+
+
+def _ask_in_pages(
+    topic: str, policies: list[dict[str, Any]], records: list[FlowRecord]
+) -> Iterator[tuple[list[FlowRecord], Any]]:
     if all(policy["kind"] == "NetworkPolicy" for policy in policies):
         # Each page carries all policies, so the flows of other namespaces are left out.
         namespaces = {policy["metadata"]["namespace"] for policy in policies}
         records = [record for record in records if any(end.namespace in namespaces for end in record.key[:2])]
     # Even without flows there is one request, which fails if weave-npc is not ready.
     for page in list(wire.split_pages(records)) or [[]]:
-        for index, rule in send_request({"ask": "try", "policies": policies, "table": wire.encode_table(page)}):
-            yield replace(page[index], rule=rule, audit_rule="")
+        yield page, send_request({"ask": topic, "policies": policies, "table": wire.encode_table(page)})
 
 
 def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
@@ -141,20 +172,37 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
         for its_namespace, content in contents.items()
         for name, labels in content["workloads"]
     ]
-    policies = learning.learn_policies(namespace, records, present, contents[namespace]["enforced"])
+    enforced = contents[namespace]["enforced"]
+    controllers, unseen = _fetch_selectors(contents)
+    policies = learning.learn_policies(namespace, records, present, enforced, controllers)
     if not policies:
         raise CliError(f"the namespace {namespace} has neither pods nor observed flows")
-    notes = [f"{_describe_period(reports, seconds)} Rarer flows will be denied.", *_list_gaps(reports)]
+    policies.append(learning.make_default_deny(namespace, enforced))
+    unseen += (f"{_describe_merged(record)}." for record in records if record.is_merged and not record.key.denied)
+    unseen += _list_unenforced()
+    notes = [f"{_describe_period(reports, seconds)} Rarer flows will be denied.", *_list_gaps(reports), *unseen]
     if as_json:
         items = [policy.document for policy in policies]
         print(json.dumps({"apiVersion": "v1", "kind": "List", "items": items}, indent=2))
     else:
         print("".join(f"# {note}\n" for note in notes) + learning.format_policies(policies), end="")
     _print_notes([*notes, *dict.fromkeys(f"Warning: {text}." for policy in policies for text in policy.warnings)])
-    return _rate_completeness(reports)
+    return _rate_completeness(reports, unseen)
 
 
 # --- fetching ---
+
+
+def _fetch_selectors(namespaces: Iterable[str]) -> tuple[dict[str, list[tuple[str, selector.Selector]]], list[str]]:
+    """Return the controllers of each namespace, and a note if some could not be read."""
+    controllers: dict[str, list[tuple[str, selector.Selector]]] = {}
+    for namespace in namespaces:
+        answer = send_request({"ask": "selectors", "namespace": namespace})
+        if "error" in answer:
+            error = wire.read_text(answer["error"])
+            return controllers, [f"The selectors of controllers are unknown, so labels were guessed: {error}."]
+        controllers[namespace] = [(name, selector.parse(document, name)) for name, document in answer["controllers"]]
+    return controllers, []
 
 
 def _fetch_flows(query: FlowQuery) -> tuple[list[FlowRecord], list[NodeReport]]:
@@ -183,11 +231,17 @@ def _fetch_own_flows(query: FlowQuery) -> dict[str, Any]:
 
 
 def _print_flows(
-    records: Sequence[FlowRecord], reports: Sequence[NodeReport], as_json: bool, *, is_trial: bool = False
+    records: Sequence[FlowRecord],
+    reports: Sequence[NodeReport],
+    as_json: bool,
+    *,
+    is_trial: bool = False,
+    unseen: Sequence[str] = (),
 ) -> None:
     if as_json:
         flows = [_describe_flow(record, is_trial) for record in records]
-        print(json.dumps({"flows": flows, "nodes": list(map(_describe_node, reports))}, indent=2))
+        of_trial = {"unseen": [*_list_gaps(reports), *unseen]} if is_trial else {}
+        print(json.dumps({"flows": flows, "nodes": list(map(_describe_node, reports)), **of_trial}, indent=2))
     elif records or not is_trial:
         _print_rows([_HEADINGS, *(_format_row(record, is_trial) for record in records)])
 
@@ -275,13 +329,15 @@ def _list_gaps(reports: Iterable[NodeReport]) -> Iterator[str]:
     for report in reports:
         if report.problem:
             yield f"Flows of {report.node} are missing: {report.problem}."
+        if not report.counts_untracked:
+            yield f"{report.node} runs an older release, which misses untracked flows such as those to NodeLocal DNS."
         lost = ["allowed"] * report.allowed_lost + ["denied"] * report.denied_lost
         if lost:
             yield f"{report.node} overflowed in that time, and lost some {' and '.join(lost)} flows."
 
 
-def _rate_completeness(reports: Iterable[NodeReport]) -> int:
-    return _EXIT_INCOMPLETE if any(report.lacks_allowed_flows for report in reports) else 0
+def _rate_completeness(reports: Iterable[NodeReport], unseen: Sequence[str]) -> int:
+    return EXIT_INCOMPLETE if unseen or any(report.lacks_allowed_flows for report in reports) else 0
 
 
 def _print_notes(notes: Iterable[str]) -> None:

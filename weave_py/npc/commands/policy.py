@@ -5,7 +5,7 @@ import json
 import sys
 
 from weave_py.console.client import CliError, SynopsisError
-from weave_py.npc.commands.client import NotRunningError, send_request, stream_responses
+from weave_py.npc.commands.client import EXIT_INCOMPLETE, NotRunningError, send_request, stream_responses
 
 _EXIT_DENIED = 1
 
@@ -167,7 +167,9 @@ def _explain_verdict(source: str, destination: str, port: str, why_not: bool, as
         _print_json(explanations)
     else:
         print("\n".join(line for explanation in explanations for line in explanation["text"]))
-    return 0 if all(explanation["verdict"] == "allow" for explanation in explanations) else _EXIT_DENIED
+    if any(one["verdict"] != "allow" and not one.get("unconfirmed") for one in explanations):
+        return _EXIT_DENIED
+    return EXIT_INCOMPLETE if any(one.get("unseen") for one in explanations) else 0
 
 
 def _print_json(document: object) -> None:

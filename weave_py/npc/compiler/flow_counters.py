@@ -12,12 +12,14 @@ from typing import NamedTuple
 
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, SetMember
-from linux.nft.ruleset import Transaction
+from linux.nft.ruleset import Hook, Transaction
 from weave_py.npc.model.traffic import Protocol
 
 ALLOWED, DENIED = "allowed", "denied"
 # An element stays so many seconds after its last packet, which is long enough for weave-npc to restart.
 ELEMENT_TIMEOUT_S = 300.0
+# The base chain that counts the flows from pods to this node. It runs after `to-node`, which may deny them.
+_TO_NODE, _TO_NODE_PRIORITY = "allowed-to-node", 102
 _MAX_PORTLESS_FLOWS = 4096
 _ADDRESS_KEYS = {4: Key.IPV4, 6: Key.IPV6}
 _ADDRESS_FIELDS = {
@@ -74,23 +76,39 @@ def name_new_flow_chain(verdict: str) -> str:
     return f"{verdict}-new"
 
 
-def add_flow_counters(transaction: Transaction, *, enabled: bool) -> None:
+def add_flow_counters(transaction: Transaction, bridge: str, *, enabled: bool) -> None:
     """Add the chains `allowed` and `denied` to an empty table. Unless `enabled`, they only apply their verdict."""
     for verdict, statement in ((ALLOWED, nf.accept()), (DENIED, nf.drop())):
         transaction.add_chain(verdict)
         if enabled:
             _add_counting_rules(transaction, verdict, statement)
         transaction.add_rule(verdict, statement)
+    if enabled:
+        _add_node_chain(transaction, bridge)
+
+
+def _add_node_chain(transaction: Transaction, bridge: str) -> None:
+    """Conntrack would miss short connections, and NodeLocal DNS exempts its packets from it."""
+    untracked = nf.ct_state(nf.ConntrackState.UNTRACKED)
+    transaction.add_chain(_TO_NODE, Hook.INPUT, _TO_NODE_PRIORITY)
+    transaction.add_rule(_TO_NODE, nf.in_interface(bridge, negate=True), nf.accept())
+    for is_first in (
+        nf.ct_state(nf.ConntrackState.NEW),
+        untracked + nf.protocol(Protocol.UDP),
+        untracked + nf.tcp_flags(nf.TcpFlag.SYN, nf.TcpFlag.SYN),
+    ):
+        transaction.add_rule(_TO_NODE, is_first, nf.to_this_host(), nf.jump(ALLOWED))
 
 
 def _add_counting_rules(transaction: Transaction, verdict: str, statement: nf.Expression) -> None:
     new_flows = name_new_flow_chain(verdict)
     transaction.add_chain(new_flows)
     # A packet from the middle of a connection may be a reply, whose destination port is not that of a server.
+    # An untracked SYN-ACK does count: the rules judge such replies as a flow of their own.
     for is_not_first in (
         nf.ct_state(nf.ConntrackState.INVALID),
         nf.tcp_flags(nf.TcpFlag(0), nf.TcpFlag.SYN),
-        nf.tcp_flags(nf.TcpFlag.ACK, nf.TcpFlag.ACK),
+        nf.ct_state(nf.ConntrackState.NEW) + nf.tcp_flags(nf.TcpFlag.ACK, nf.TcpFlag.ACK),
     ):
         transaction.add_rule(new_flows, is_not_first, statement, comment="opens no connection")
     for flow_set in (flow_set for flow_set in FLOW_SETS if flow_set.verdict == verdict):

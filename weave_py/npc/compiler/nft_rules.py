@@ -59,7 +59,7 @@ def full_table(
     initial = counted or {}
     transaction = Transaction(table)
     transaction.replace_table(_COMMENT)
-    flow_counters.add_flow_counters(transaction, enabled=desired.counts_flows)
+    flow_counters.add_flow_counters(transaction, desired.bridge, enabled=desired.counts_flows)
     for name in desired.counters:
         transaction.add_counter(name, *initial.get(name, (0, 0)))
     for planned_set in desired.sets.values():

@@ -376,6 +376,7 @@ class Plan:
     maps: dict[str, VerdictMap] = field(default_factory=dict)
     counters: set[str] = field(default_factory=set)
     counts_flows: bool = True
+    bridge: str = "weave"
     frames: FramePlan = field(default=FramePlan(), compare=False)
 
 

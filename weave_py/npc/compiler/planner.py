@@ -155,6 +155,7 @@ class Planner:
         self._node = node
         self._editor = PlanEditor()
         self._editor.plan.counts_flows = options.counts_flows
+        self._editor.plan.bridge = options.bridge
         self._names = NameAllocator()
         self._sets = PodSets(model, node, self._editor)
         self._known_addresses = KnownAddresses(model, self._editor) if options.closed else None

@@ -222,6 +222,7 @@ def format_lines(document: Mapping[str, Any]) -> list[str]:
     for direction in (Direction.EGRESS, Direction.INGRESS):
         lines += _format_side(document[direction.name.lower()], direction)
     lines += [f"  note: {note}" for note in document["notes"]]
+    lines += [f"  not considered: {text}" for text in document.get("unseen", ())]
     if "programmed" in document:
         lines.append(f"  on this node: {document['programmed']}")
     lines += [f"  flow: {flow}" for flow in document.get("flows", ())]

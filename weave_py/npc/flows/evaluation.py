@@ -13,7 +13,7 @@ from typing import NamedTuple
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.wire import MAX_TEXT
-from weave_py.npc.flows.workloads import identify_workload
+from weave_py.npc.flows.workloads import identify_workload, name_controller
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import ClusterPolicy
 from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
@@ -95,6 +95,10 @@ class WorkloadIndex:
                 return decision
         return None
 
+    def list_pods(self, endpoint: FlowEndpoint) -> list[Pod]:
+        """The pods that represent an endpoint; none unless it is a workload."""
+        return list(filter(None, self._represent_endpoint(endpoint, ())))
+
     def _list_cases(self, record: FlowRecord) -> Iterator[tuple[PolicyConnection, Ends]]:
         key = record.key
         source, *other_sources = self._represent_endpoint(key.source, ())
@@ -110,6 +114,10 @@ class WorkloadIndex:
             return [None]
         if present := self.list_workloads(endpoint.namespace).get(endpoint):
             return [*present]
+        # A rollout has changed the labels of the controller's pods.
+        same_name = (pods for end, pods in self.list_workloads(endpoint.namespace).items() if end.name == endpoint.name)
+        if successors := next((pods for pods in same_name if name_controller(pods[0])), None):
+            return [*successors]
         key, labels = (endpoint.namespace, endpoint.name), dict(endpoint.labels)
         return [Pod(key, "", "", labels, (), "", host_network=False, finished=False, ports=tuple(ports))]
 

@@ -46,10 +46,12 @@ class NodeReport:
     since: float = 0.0
     allowed_lost: bool = False
     denied_lost: bool = False
+    # Release 0.2.0 does not.
+    counts_untracked: bool = True
 
     @property
     def lacks_allowed_flows(self) -> bool:
-        return bool(self.problem) or self.allowed_lost
+        return bool(self.problem) or self.allowed_lost or not self.counts_untracked
 
 
 class ClusterFlows:
@@ -145,6 +147,7 @@ class NodePages:
             return
         report.node, report.since = wire.read_text(page.get("node")), wire.read_seconds(page.get("since")) - skew
         report.allowed_lost, report.denied_lost = bool(page.get("allowed_lost")), bool(page.get("denied_lost"))
+        report.counts_untracked = bool(page.get("counts_untracked"))
         self._run, self._pages, self._records = run, self._pages + 1, self._records + len(records)
         self.query = self.query._replace(after=after) if after else None
         for record in records:

@@ -2,6 +2,7 @@
 
 Each workload gets one policy for both directions. Peers share a rule only if their ports are equal, since a rule allows
 each of its peers each of its ports. Wherever a policy has to allow more than was observed, it gets a warning.
+A default deny isolates the pods that none of them selects.
 """
 
 import json
@@ -13,19 +14,20 @@ from ipaddress import ip_network
 from typing import Any, NamedTuple
 
 from weave_py.npc.flows.records import ALIAS, OTHER_PORTS, EndpointKind, FlowEndpoint, FlowRecord
+from weave_py.npc.flows.selectors import Controllers, choose_selector
 from weave_py.npc.model.annotations import AUDIT, EGRESS_NAMES
 from weave_py.npc.model.objects import NAMESPACE_LABEL
+from weave_py.npc.model.selector import EVERYTHING, Selector
 from weave_py.npc.model.traffic import PortRange, Protocol
 
 LEARNED = "weave.works/learned"
+_DEFAULT_DENY = "learned-default-deny"
 _WORLD = {4: "0.0.0.0/0", 6: "::/0"}
 _SECTIONS = {"ingress": "from", "egress": "to"}
 _MAX_NAME = 63
 # Words and networks need no quotes in YAML.
 _PLAIN = re.compile(r"[A-Za-z][A-Za-z0-9_./-]*|[0-9a-f][0-9a-f.:]*/[0-9]+")
 _KEYWORDS = ("y", "n", "yes", "no", "on", "off", "true", "false", "null")
-
-Labels = tuple[tuple[str, str], ...]
 
 
 class LearnedPolicy(NamedTuple):
@@ -34,62 +36,100 @@ class LearnedPolicy(NamedTuple):
 
 
 class _Peer(NamedTuple):
-    """Either a network, or the pods with these labels in a namespace."""
+    """Either a network, or the selected pods of a namespace."""
 
     network: str = ""
     namespace: str = ""
-    labels: Labels = ()
+    pods: Selector = EVERYTHING
+
+
+class _Selectors:
+    """The selector of each workload, and what else it selects."""
+
+    def __init__(self, workloads: Collection[FlowEndpoint], controllers: Controllers) -> None:
+        self._choices = {workload: choose_selector(workload, controllers) for workload in workloads}
+        self._with_label: defaultdict[tuple[str, tuple[str, str] | None], set[FlowEndpoint]] = defaultdict(set)
+        self._warnings: dict[tuple[str, Selector], list[str]] = {}
+        for workload in workloads:
+            for label in (None, *workload.labels):
+                self._with_label[workload.namespace, label].add(workload)
+
+    def __getitem__(self, workload: FlowEndpoint) -> Selector:
+        return self._choices[workload].selector
+
+    def list_warnings(self, workload: FlowEndpoint) -> list[str]:
+        if (key := (workload.namespace, self[workload])) not in self._warnings:
+            self._warnings[key] = list(self._describe_selector(workload))
+        return self._warnings[key]
+
+    def _describe_selector(self, workload: FlowEndpoint) -> Iterator[str]:
+        selector, is_guess = self._choices[workload]
+        if selector == EVERYTHING:
+            yield f"{workload} has no lasting labels, so its selector matches every pod of {workload.namespace}"
+            return
+        if is_guess:
+            yield f"{workload} is selected by {selector}, which its next pods may lack: give it the label app"
+        candidates = self._with_label[workload.namespace, selector.required_label()]
+        selected = [other for other in candidates if selector.matches(dict(other.labels))]
+        if others := sorted({one.name for one in selected if (one.name, self[one]) != (workload.name, selector)}):
+            yield f"the labels of {workload} also select {_list_briefly(others)}: give it a label of its own"
 
 
 def learn_policies(
-    namespace: str, records: Iterable[FlowRecord], present: Collection[FlowEndpoint], enforced: Collection[str] = ()
+    namespace: str,
+    records: Iterable[FlowRecord],
+    present: Collection[FlowEndpoint],
+    enforced: Collection[str] = (),
+    controllers: Controllers | None = None,
 ) -> list[LearnedPolicy]:
     """Denied flows are ignored. `present` are the workloads of this and the peers' namespaces that have pods now.
 
     `enforced` are the names of the namespace's enforced policies.
     """
-    flows: defaultdict[tuple[Labels, str], list[FlowRecord]] = defaultdict(list)
-    workloads = set(present)
-    for record in (record for record in records if not record.key.denied):
+    allowed = [record for record in records if not record.key.denied]
+    workloads = {*present, *(end for record in allowed for end in record.key[:2] if end.kind is EndpointKind.WORKLOAD)}
+    selectors = _Selectors(workloads, controllers or {})
+    flows: defaultdict[tuple[Selector, str], list[FlowRecord]] = defaultdict(list)
+    for record in allowed:
         for section, own in (("egress", record.key.source), ("ingress", record.key.destination)):
-            if own.kind is EndpointKind.WORKLOAD:
-                workloads.add(own)
-                if own.namespace == namespace:
-                    flows[own.labels, section].append(record)
-    # Workloads with equal labels share a policy, since no selector can tell them apart.
-    subjects = {end.labels: end for end in sorted(workloads, reverse=True) if end.namespace == namespace}
+            if own.kind is EndpointKind.WORKLOAD and own.namespace == namespace:
+                flows[selectors[own], section].append(record)
+    # The rollouts of a workload share a policy, as do workloads that no selector can tell apart.
+    subjects = {selectors[end]: end for end in sorted(workloads, reverse=True) if end.namespace == namespace}
     names = [_name_policy(subject) for subject in subjects.values()]
-    overlaps = _OverlapIndex(workloads)
     policies = []
     for name, subject in sorted(zip(names, subjects.values(), strict=True)):
-        if names.count(name) > 1:
-            name += "-" + blake2b(repr(subject.labels).encode(), digest_size=3).hexdigest()
-        sections = {section: flows[subject.labels, section] for section in _SECTIONS}
-        warnings = list(dict.fromkeys(_list_warnings(subject, sections, overlaps)))
-        if name in enforced:
-            warnings.append(f"{name} is enforced now, and no longer will be if you apply this with {AUDIT}")
-        policies.append(LearnedPolicy(_make_policy(name, subject, sections), warnings))
+        selector = selectors[subject]
+        if names.count(name) > 1 or name == _DEFAULT_DENY:
+            labels = tuple((one.key, ",".join(one.values)) for one in selector.requirements)
+            name += "-" + blake2b(repr(labels).encode(), digest_size=3).hexdigest()
+        sections = {section: flows[selector, section] for section in _SECTIONS}
+        rules = {section: _make_rules(section, namespace, its, selectors) for section, its in sections.items() if its}
+        warnings = [*dict.fromkeys(_list_warnings(subject, sections, selectors)), *_warn_if_enforced(name, enforced)]
+        policies.append(LearnedPolicy(_make_policy(namespace, name, selector, rules), warnings))
     return policies
+
+
+def make_default_deny(namespace: str, enforced: Collection[str] = ()) -> LearnedPolicy:
+    document = _make_policy(namespace, _DEFAULT_DENY, EVERYTHING, {})
+    return LearnedPolicy(document, list(_warn_if_enforced(_DEFAULT_DENY, enforced)))
 
 
 def _name_policy(workload: FlowEndpoint) -> str:
     return f"learned-{re.sub('[^a-z0-9]+', '-', workload.name.lower()).strip('-')}"[:_MAX_NAME].rstrip("-")
 
 
-def _make_policy(name: str, subject: FlowEndpoint, sections: dict[str, list[FlowRecord]]) -> dict[str, Any]:
-    spec: dict[str, Any] = {"podSelector": _make_selector(subject.labels), "policyTypes": ["Ingress", "Egress"]}
-    for section, records in sections.items():
-        if records:
-            spec[section] = _make_rules(section, subject.namespace, records)
+def _make_policy(namespace: str, name: str, pods: Selector, rules: dict[str, Any]) -> dict[str, Any]:
+    spec = {"podSelector": _format_selector(pods), "policyTypes": ["Ingress", "Egress"], **rules}
     marks = {"labels": {LEARNED: "true"}, "annotations": {AUDIT: "true"}}
-    metadata = {"name": name, "namespace": subject.namespace, **marks}
+    metadata = {"name": name, "namespace": namespace, **marks}
     return {"apiVersion": "networking.k8s.io/v1", "kind": "NetworkPolicy", "metadata": metadata, "spec": spec}
 
 
-def _make_rules(section: str, namespace: str, records: list[FlowRecord]) -> list[dict[str, Any]]:
+def _make_rules(section: str, namespace: str, records: list[FlowRecord], selectors: _Selectors) -> list[dict[str, Any]]:
     by_peer: defaultdict[_Peer, list[FlowRecord]] = defaultdict(list)
     for record in records:
-        by_peer[_make_peer(_find_peer(section, record), record.key.version)].append(record)
+        by_peer[_make_peer(_find_peer(section, record), record.key.version, selectors)].append(record)
     by_ports: defaultdict[tuple[PortRange, ...], list[_Peer]] = defaultdict(list)
     for peer in sorted(by_peer):
         by_ports[_list_ports(by_peer[peer])].append(peer)
@@ -104,9 +144,9 @@ def _find_peer(section: str, record: FlowRecord) -> FlowEndpoint:
     return record.key.source if section == "ingress" else record.key.destination
 
 
-def _make_peer(endpoint: FlowEndpoint, version: int) -> _Peer:
+def _make_peer(endpoint: FlowEndpoint, version: int, selectors: _Selectors) -> _Peer:
     if endpoint.kind is EndpointKind.WORKLOAD:
-        return _Peer("", endpoint.namespace, endpoint.labels)
+        return _Peer("", endpoint.namespace, selectors[endpoint])
     if endpoint.kind is EndpointKind.CLUSTER:
         return _Peer(dict(endpoint.labels)[ALIAS])
     return _Peer(str(ip_network(endpoint.address)) if endpoint.address else _WORLD[version])
@@ -133,14 +173,21 @@ def _list_ports(records: list[FlowRecord]) -> tuple[PortRange, ...]:
     return tuple(sorted(port for port in ports if not is_covered(port)))
 
 
-def _make_selector(labels: Labels) -> dict[str, Any]:
-    return {"matchLabels": dict(labels)} if labels else {}
+def _format_selector(selector: Selector) -> dict[str, Any]:
+    document: dict[str, Any] = {}
+    for one in selector.requirements:
+        if one.operator == "In" and len(one.values) == 1:
+            document.setdefault("matchLabels", {})[one.key] = one.values[0]
+        else:
+            values = {"values": list(one.values)} if one.values else {}
+            document.setdefault("matchExpressions", []).append({"key": one.key, "operator": one.operator, **values})
+    return document
 
 
 def _format_peer(peer: _Peer, namespace: str) -> dict[str, Any]:
     if peer.network:
         return {"ipBlock": {"cidr": peer.network}}
-    pods = {"podSelector": _make_selector(peer.labels)}
+    pods = {"podSelector": _format_selector(peer.pods)}
     if peer.namespace == namespace:
         return pods
     return {"namespaceSelector": {"matchLabels": {NAMESPACE_LABEL: peer.namespace}}, **pods}
@@ -154,22 +201,9 @@ def _format_ports(ports: PortRange) -> dict[str, Any]:
 # --- warnings ---
 
 
-class _OverlapIndex:
-    """Finds the other workloads that a workload's labels select."""
-
-    def __init__(self, workloads: Iterable[FlowEndpoint]) -> None:
-        self._with_label: defaultdict[tuple[str, tuple[str, str] | None], set[FlowEndpoint]] = defaultdict(set)
-        for workload in workloads:
-            for label in (None, *workload.labels):
-                self._with_label[workload.namespace, label].add(workload)
-
-    def describe_overlap(self, workload: FlowEndpoint) -> Iterator[str]:
-        candidates = (self._with_label[workload.namespace, label] for label in workload.labels or (None,))
-        others = sorted({other.name for other in set.intersection(*candidates) - {workload}})
-        if not workload.labels:
-            yield f"{workload} has no lasting labels, so its selector matches every pod of {workload.namespace}"
-        elif others:
-            yield f"the labels of {workload} also select {_list_briefly(others)}: give it a label of its own"
+def _warn_if_enforced(name: str, enforced: Collection[str]) -> Iterator[str]:
+    if name in enforced:
+        yield f"{name} is enforced now, and no longer will be if you apply this with {AUDIT}"
 
 
 def _list_briefly(names: list[str]) -> str:
@@ -177,9 +211,9 @@ def _list_briefly(names: list[str]) -> str:
 
 
 def _list_warnings(
-    subject: FlowEndpoint, sections: dict[str, list[FlowRecord]], overlaps: _OverlapIndex
+    subject: FlowEndpoint, sections: dict[str, list[FlowRecord]], selectors: _Selectors
 ) -> Iterator[str]:
-    yield from overlaps.describe_overlap(subject)
+    yield from selectors.list_warnings(subject)
     if not any(sections.values()):
         yield f"no flow of {subject} was observed, so this policy allows nothing"
     for section, records in sections.items():
@@ -191,7 +225,7 @@ def _list_warnings(
             elif record.key.port == OTHER_PORTS:
                 yield f"{flow} used many ports, as a scan does: all of {port} is allowed"
             if peer.kind is EndpointKind.WORKLOAD:
-                yield from overlaps.describe_overlap(peer)
+                yield from selectors.list_warnings(peer)
             elif peer.kind is EndpointKind.WORLD:
                 yield f"{section} had too many outside peers to list: {port} is allowed for all addresses"
             elif peer.kind is EndpointKind.CLUSTER:

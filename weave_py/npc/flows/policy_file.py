@@ -33,10 +33,14 @@ class PolicyFileError(Exception):
 
 @dataclass(slots=True)
 class PolicyFile:
-    """The valid policies of a file, and the kinds of its other objects. `has_names`: a rule has DNS names."""
+    """The valid policies of a file, and the kinds of its other objects. `has_names`: a rule has DNS names.
+
+    `foreign` are those of the `skipped` kinds that are policies of other network plugins.
+    """
 
     policies: list[dict[str, Any]] = field(default_factory=list)
     skipped: set[str] = field(default_factory=set)
+    foreign: set[str] = field(default_factory=set)
     has_names: bool = False
 
 
@@ -167,6 +171,8 @@ def _add_object(result: PolicyFile, item: Any, namespace: str, validator: policy
     # Other network plugins have kinds of the same names in groups of their own.
     if kind not in _API_GROUPS or ("." in group and not group.endswith(".k8s.io")):
         result.skipped.add(quoted(kind if kind not in _API_GROUPS else f"{kind}.{group}"))
+        if kind.endswith("NetworkPolicy"):
+            result.foreign.add(quoted(f"{kind}.{group}"))
         return
     is_namespaced = kind == "NetworkPolicy"
     if group != _API_GROUPS[kind] or (is_namespaced and version != f"{group}/v1"):
@@ -185,6 +191,7 @@ def _add_object(result: PolicyFile, item: Any, namespace: str, validator: policy
     if fault := getattr(parsed, "error", "") or next(iter(parsed.faults), ""):
         raise PolicyError(fault)
     _check_port_names(document.get("spec", {}))
+    policy_schema.check_values(document)
     result.policies.append(document)
     result.has_names |= bool(parsed.name_patterns)
 

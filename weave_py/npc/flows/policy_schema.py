@@ -4,16 +4,22 @@ The parsers of `weave_py.npc.model` rely on that validation: they ignore a missp
 everything. Source: Kubernetes API reference, networking.k8s.io/v1 and policy.networking.k8s.io/v1alpha2.
 """
 
+import re
 from difflib import get_close_matches
 from typing import Any
 
 from weave_py.npc.model.errors import PolicyError
+from weave_py.npc.model.policy import parse_cidr
 
 # A schema is a tuple of scalar types, a list of its items' schema, or a dict of its fields' schemas.
 Schema = Any
 _ANY_FIELD = "*"
 _TEXT, _NUMBER, _ANYTHING = (str,), (int,), ()
 _TYPE_NAMES = {str: "a string", int: "an integer", list: "a list", dict: "an object"}
+
+_LABEL_NAME = "[A-Za-z0-9]([-A-Za-z0-9_.]{0,61}[A-Za-z0-9])?"
+_LABEL_KEY = re.compile(f"([a-z0-9]([-a-z0-9.]{{0,251}}[a-z0-9])?/)?{_LABEL_NAME}")
+_LABEL_VALUE = re.compile(f"({_LABEL_NAME})?")
 
 _LABELS = {_ANY_FIELD: _TEXT}
 _SELECTOR = {"matchLabels": _LABELS, "matchExpressions": [{"key": _TEXT, "operator": _TEXT, "values": [_TEXT]}]}
@@ -96,3 +102,44 @@ class SchemaValidator:
             if item is not None and field_schema != _ANYTHING:
                 fields[name] = self.validate(item, field_schema, field_path)
         return fields
+
+
+def check_values(fields: dict[str, Any], path: str = "") -> None:
+    """Apply the API's rules for labels and CIDRs to an object that fits its schema. Raises PolicyError."""
+    for name, value in fields.items():
+        field_path = f"{path}.{name}".lstrip(".")
+        match name, value:
+            case "annotations", _:
+                pass
+            case "labels" | "matchLabels", _:
+                for key, text in value.items():
+                    _check_label(key, [text], field_path)
+            case "key", _:
+                _check_label(value, fields.get("values", []), path)
+            case "cidr", _:
+                _check_cidr(value, fields.get("except", []), path)
+            case "networks", _:
+                for cidr in value:
+                    _check_cidr(cidr, [], field_path)
+            case _, dict():
+                check_values(value, field_path)
+            case _, [dict(), *_]:
+                for index, item in enumerate(value):
+                    check_values(item, f"{field_path}[{index}]")
+
+
+def _check_label(key: str, values: list[str], path: str) -> None:
+    for text, pattern in ((key, _LABEL_KEY), *((value, _LABEL_VALUE) for value in values)):
+        if not pattern.fullmatch(text):
+            remedy = "use up to 63 letters and digits, with -, _ or . between them"
+            raise PolicyError(f"{path}: {text!r:.80} is not valid in a label; {remedy}")
+
+
+def _check_cidr(cidr: str, exceptions: list[str], path: str) -> None:
+    for text in (cidr, *exceptions):
+        if not text.partition("/")[2].isdecimal():
+            raise PolicyError(f"{path}: {text!r:.80} has no prefix length; write {parse_cidr(text, path)}")
+    network = parse_cidr(cidr, path)
+    for excepted in (parse_cidr(text, path) for text in exceptions):
+        if excepted.prefixlen <= network.prefixlen or excepted.network_address not in network:
+            raise PolicyError(f"{path}.except: {excepted} must be a smaller network within {network}")

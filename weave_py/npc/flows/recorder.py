@@ -150,7 +150,7 @@ class FlowRecorder:
                 self._missing.clear()
 
     async def _dump_connections(self) -> list[Sighting]:
-        """Find what the counters miss: connections that are older than the sets, and those to this node."""
+        """Find what the counters miss: connections that are older than the sets, and multicast."""
         cpu_started = time.process_time()
         tracked = await asyncio.to_thread(list_tracked_flows, self._attribution.owners.list_local_addresses())
         self._dump.record_run(cpu_started)

@@ -112,6 +112,11 @@ class FlowRecord:
         self.first, self.last = min(self.first, other.first), max(self.last, other.last)
 
     @property
+    def is_merged(self) -> bool:
+        """Whether it stands for ports or addresses that were not recorded."""
+        return self.key.port == OTHER_PORTS or WORLD in self.key[:2]
+
+    @property
     def protocol_name(self) -> str:
         return PROTOCOL_NAMES.get(self.key.protocol, f"protocol {self.key.protocol}")
 

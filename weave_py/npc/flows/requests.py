@@ -3,6 +3,9 @@
 {"ask": "flows", "seconds": 60, "namespace": "", "after": 0}   a page of this node's history, or `busy`
 {"ask": "nodes"}                                               the cluster's nodes that have pods
 {"ask": "try", "policies": [...], "table": {...}}              [index, rule] of each record whose verdict changes
+{"ask": "undecided", "policies": [...], "table": {...}}        the indexes of `merged` records that may hide a flow that
+                                                               breaks, and the policies that are `idle`: select no pod
+{"ask": "selectors", "namespace": "shop"}                      the names and selectors of its `controllers`, or `error`
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
 """
 
@@ -11,13 +14,18 @@ import secrets
 import time
 from dataclasses import replace
 from functools import partial
+from http import HTTPStatus
 from typing import Any
 
+from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import KubeError
+from weave_py.kube.resource import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.controller import Controller
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
 from weave_py.npc.flows.gathering import FlowQuery
+from weave_py.npc.flows.merged import list_samples
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import FlowRecord
 from weave_py.npc.flows.timing import TIMING
@@ -27,7 +35,8 @@ from weave_py.npc.model.policy import Policy
 from weave_py.npc.server import Request, RequestError
 from weave_py.npc.slices import iterate_in_slices
 
-FLOW_TOPICS = ("flows", "nodes", "try", "workloads")
+FLOW_TOPICS = ("flows", "nodes", "try", "undecided", "selectors", "workloads")
+_CONTROLLERS = (DEPLOYMENTS, STATEFUL_SETS, DAEMON_SETS)
 _MAX_PENDING_PAGES = 16
 _POLICY_PARSERS = {kind.name: kind.parse for kind in (NETWORK_POLICY, CLUSTER_POLICY)}
 
@@ -37,7 +46,10 @@ AnyPolicy = Policy | ClusterPolicy
 class FlowRequests:
     """`recorder` is None if this node counts no flows; it can still evaluate those of other nodes."""
 
-    def __init__(self, controller: Controller, options: Options, recorder: FlowRecorder | None) -> None:
+    def __init__(
+        self, controller: Controller, options: Options, recorder: FlowRecorder | None, client: KubeClient
+    ) -> None:
+        self._client = client
         self._controller = controller
         self._model = controller.model
         self._enforced = PolicySet(controller.model, options)
@@ -59,6 +71,10 @@ class FlowRequests:
                     return await self._await_page(FlowQuery.parse(request))
                 case "try":
                     return await self._try_policies(request["policies"], wire.decode_table(request["table"]))
+                case "undecided":
+                    return await self._find_undecided(request["policies"], wire.decode_table(request["table"]))
+                case "selectors":
+                    return await self._fetch_selectors(wire.read_text(request["namespace"]))
                 case "workloads":
                     return self._list_workloads(list(map(wire.read_text, request["namespaces"])))
         except wire.FormatError as error:
@@ -102,6 +118,7 @@ class FlowRequests:
             "since": history.coverage.since,
             "allowed_lost": history.coverage.allowed_lost > since,
             "denied_lost": history.coverage.denied_lost > since,
+            "counts_untracked": True,
             **wire.encode_table(page),
         }
 
@@ -117,10 +134,7 @@ class FlowRequests:
             record.audit_rule, record.audit_version = rules.get(index, ""), version
 
     async def _try_policies(self, documents: Any, records: list[FlowRecord]) -> list[tuple[int, str]]:
-        policies = [
-            replace(_POLICY_PARSERS[document["kind"]](document), audit=False)
-            async for document in iterate_in_slices(documents, TIMING.time_slice)
-        ]
+        policies = await _parse_policies(documents)
         before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
         return list((await self._find_changes(records, before, after, policies)).items())
 
@@ -138,6 +152,35 @@ class FlowRequests:
             and (decision := workloads.find_change(record, before, after))
         }
 
+    async def _find_undecided(self, documents: Any, records: list[FlowRecord]) -> dict[str, object]:
+        policies = await _parse_policies(documents)
+        before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
+        workloads, merged = WorkloadIndex(self._model), []
+        async for index, record in iterate_in_slices(enumerate(records), TIMING.time_slice):
+            if record.is_merged and not record.key.denied and await _may_break(record, workloads, before, after):
+                merged.append(index)
+        # A CronJob between two runs has only its records.
+        endpoints = {end for record in records for end in record.key[:2]}
+        pods = [*self._model.pods.values(), *(pod for end in endpoints for pod in workloads.list_pods(end))]
+        idle = set(map(str, policies))
+        async for pod in iterate_in_slices(pods, TIMING.time_slice):
+            if idle:
+                idle -= {
+                    *map(str, (*after.model.policies_selecting(pod), *after.model.cluster_policies_selecting(pod)))
+                }
+        return {"merged": merged, "idle": sorted(idle)}
+
+    async def _fetch_selectors(self, namespace: str) -> dict[str, object]:
+        """Controllers are read on demand, since only `learn` needs them."""
+        try:
+            items = [item for kind in _CONTROLLERS for item in await self._client.list_all(kind, namespace)]
+        except KubeError as error:
+            if error.status != HTTPStatus.FORBIDDEN:
+                return {"error": str(error)}
+            rule = f"{{apiGroups: [apps], resources: [{', '.join(one.plural for one in _CONTROLLERS)}], verbs: [list]}}"
+            return {"error": f"add {rule} to the ClusterRole of weave-npc"}
+        return {"controllers": [[item["metadata"]["name"], item["spec"]["selector"]] for item in items]}
+
     def _list_workloads(self, namespaces: list[str]) -> dict[str, object]:
         index = WorkloadIndex(self._model)
         return {
@@ -150,3 +193,18 @@ class FlowRequests:
             for namespace in namespaces
             if namespace in self._model.namespaces
         }
+
+
+async def _parse_policies(documents: Any) -> list[AnyPolicy]:
+    return [
+        replace(_POLICY_PARSERS[document["kind"]](document), audit=False)
+        async for document in iterate_in_slices(documents, TIMING.time_slice)
+    ]
+
+
+async def _may_break(merged: FlowRecord, workloads: WorkloadIndex, before: PolicySet, after: PolicySet) -> bool:
+    samples = list_samples(merged, workloads, before.model, after.model)
+    async for sample in iterate_in_slices(samples or (), TIMING.time_slice):
+        if workloads.find_change(sample, before, after):
+            return True
+    return samples is None

@@ -18,14 +18,14 @@ _SCHEDULED_TIME = re.compile(r"-\d{8,}$")
 
 
 def identify_workload(pod: Pod) -> FlowEndpoint:
-    labels = tuple(sorted(pair for pair in pod.labels.items() if not _is_volatile(pair[0])))[:MAX_LABELS]
+    labels = tuple(sorted(pair for pair in pod.labels.items() if not is_volatile(pair[0])))[:MAX_LABELS]
     own_names = (*(pod.labels.get(key) for key in _NAME_LABELS), *(value for _, value in labels))
-    name = _name_controller(pod) or next(filter(None, own_names), pod.name)
+    name = name_controller(pod) or next(filter(None, own_names), pod.name)
     return _make_workload(pod.namespace, name, labels)
 
 
 @lru_cache(maxsize=1024)
-def _is_volatile(label: str) -> bool:
+def is_volatile(label: str) -> bool:
     return bool(_VOLATILE.fullmatch(label))
 
 
@@ -35,7 +35,7 @@ def _make_workload(namespace: str, name: str, labels: tuple[tuple[str, str], ...
     return FlowEndpoint(EndpointKind.WORKLOAD, namespace, name, labels)
 
 
-def _name_controller(pod: Pod) -> str:
+def name_controller(pod: Pod) -> str:
     """The name of the pod's Job, CronJob, Deployment, StatefulSet or DaemonSet, by their conventions for pod names."""
     if job := pod.labels.get("batch.kubernetes.io/job-name") or pod.labels.get("job-name"):
         return _SCHEDULED_TIME.sub("", job)

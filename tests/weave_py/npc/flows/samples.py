@@ -49,7 +49,15 @@ def make_record(
 
 
 def make_page(node: str, records: list[FlowRecord], **fields: Any) -> dict[str, Any]:
-    return {"node": node, "run": 1, "next": 0, "since": NOW, **wire.encode_table(records), **fields}
+    return {
+        "node": node,
+        "run": 1,
+        "next": 0,
+        "since": NOW,
+        "counts_untracked": True,
+        **wire.encode_table(records),
+        **fields,
+    }
 
 
 def make_pod(name: str, address: str, node: str = "n1", labels: dict[str, str] | None = None, **fields: Any) -> Pod:

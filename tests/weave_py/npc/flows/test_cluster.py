@@ -170,8 +170,12 @@ def test_learned_policies_break_nothing_and_try_predicts_what_the_kernel_drops(n
     assert nodes.send(wanted) == wanted
     denied = {identify(flow): flow["rule"] for flow in nodes.list_flows("--denied")}
     assert denied.keys() == unwanted
-    assert denied["ops/cart", "shop/db", 6, "UDP", 53] == "ingress: isolated by shop/learned-db"
-    assert denied["shop/db", "outside", 4, "TCP", 443] == "egress: isolated by shop/learned-db"
+    assert (
+        denied["ops/cart", "shop/db", 6, "UDP", 53] == "ingress: isolated by shop/learned-db, shop/learned-default-deny"
+    )
+    assert (
+        denied["shop/db", "outside", 4, "TCP", 443] == "egress: isolated by shop/learned-db, shop/learned-default-deny"
+    )
     lines = [line.split() for line in nodes.weave("flows").stdout.splitlines()]
     assert lines[0] == ["SOURCE", "DESTINATION", "PORT", "VERDICT", "COUNT", "LAST", "RULE"]
     (line,) = (line for line in lines if line[:4] == ["shop/cart", "shop/db", "5432/TCP", "allowed"])
@@ -279,7 +283,7 @@ def test_follow_prints_each_new_flow_once(nodes: Nodes) -> None:
 def test_missing_flows_and_bad_input_have_exit_codes_of_their_own(
     nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    harmless = json.dumps(make_policy("none", {"podSelector": {"matchLabels": {"app": "absent"}}}))
+    harmless = json.dumps(make_policy("none", {"podSelector": {}, "ingress": [{}]}))
     (tmp_path / "bad.yaml").write_text(harmless.replace("podSelector", "podselector"))
     for arguments, message in (
         (["try", str(tmp_path / "bad.yaml")], "bad.yaml: document 1: spec.podselector: unknown field"),

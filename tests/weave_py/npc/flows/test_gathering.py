@@ -78,7 +78,7 @@ async def test_full_history_arrives_in_pages_and_missing_nodes_are_named(
         history.add(make_record(f"shop/w{number // 10}", "shop/db", 1 + number % 10))
     recorder: Any = SimpleNamespace(history=history, refresh=lambda: asyncio.sleep(0))
     controller: Any = SimpleNamespace(model=make_model(), node="node2", synced=True, cleared=False)
-    requests = FlowRequests(controller, Options(), recorder)
+    requests = FlowRequests(controller, Options(), recorder, None)
 
     async def answer(request: Any) -> dict[str, object]:
         return {"answer": ["node2", "down"] if request["ask"] == "nodes" else await requests.answer(request)}
@@ -124,7 +124,7 @@ async def test_slow_reading_is_answered_with_busy_and_is_not_started_again(monke
     recorder: Any = SimpleNamespace(history=FlowHistory(Coverage(NOW)), refresh=refresh)
     controller: Any = SimpleNamespace(model=make_model(), node="n1", synced=True, cleared=False)
     monkeypatch.setattr("weave_py.npc.flows.requests.TIMING", TIMING._replace(busy_after=0.001, page_retention=1e6))
-    requests, query = FlowRequests(controller, Options(), recorder), {"ask": "flows", "seconds": 60, "nonce": 7}
+    requests, query = FlowRequests(controller, Options(), recorder, None), {"ask": "flows", "seconds": 60, "nonce": 7}
     assert [await requests.answer(query) for _ in range(2)] == [{"busy": True}] * 2
     readings[0].set()
     await asyncio.sleep(0)

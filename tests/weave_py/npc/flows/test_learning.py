@@ -22,11 +22,12 @@ from tests.weave_py.npc.flows.samples import (
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
-from weave_py.npc.flows.learning import format_policies, learn_policies
-from weave_py.npc.flows.policy_file import read_policy_file
+from weave_py.npc.flows.learning import format_policies, learn_policies, make_default_deny
+from weave_py.npc.flows.policy_file import _parse_documents, read_policy_file
 from weave_py.npc.flows.records import OTHER_PORTS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.requests import FlowRequests
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY, NODE
+from weave_py.npc.model import selector
 from weave_py.npc.model.cluster import Alias, Model
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.traffic import Protocol
@@ -89,7 +90,7 @@ def test_peers_with_equal_ports_share_a_rule() -> None:
 
 def test_each_rule_that_is_wider_than_its_flows_gets_a_warning() -> None:
     web, scan = make_endpoint("shop/web"), make_record("blog/scanner", "shop/web", OTHER_PORTS)
-    canary = web._replace(name="canary", labels=(*web.labels, ("track", "canary")))
+    canary = web._replace(name="canary", labels=(*web.labels, ("role", "canary")))
     records = [
         replace(scan, lowest_port=100, highest_port=9000),
         make_record("blog/ping", web, 0, protocol=1),
@@ -117,7 +118,7 @@ def test_named_addresses_share_one_warning() -> None:
 def test_labels_stay_text_and_policy_names_are_valid_and_unique() -> None:
     values = ("y", "no", "1e3", "0x1f", "null", "1.0", "12:30", "", "a: b # c", "True")
     present = [FlowEndpoint(EndpointKind.WORKLOAD, "shop", "My_App" * 20, (("on", value),)) for value in values]
-    documents = read_policy_file(format_policies(learn_policies("shop", [], present)).encode(), "f", "x").policies
+    documents = list(_parse_documents(format_policies(learn_policies("shop", [], present))))
     assert sorted(one["spec"]["podSelector"]["matchLabels"]["on"] for one in documents) == sorted(values)
     names = {one["metadata"]["name"] for one in documents}
     assert len(names) == len(values) and all(name.startswith("learned-my-appmy-app") for name in names)
@@ -185,7 +186,7 @@ async def test_tried_cluster_policy_applies_to_all_namespaces_and_replaces_the_o
     ]
     controller: Any = SimpleNamespace(model=model, synced=True)
     request = {"ask": "try", "policies": [deny_ingress("shop")], "table": wire.encode_table(records)}
-    changes = await FlowRequests(controller, Options(), None).answer(request)
+    changes = await FlowRequests(controller, Options(), None, None).answer(request)
     assert changes == [(1, "ingress: Admin/guard#0 (closed)"), (2, "no policy")]
     assert str(model.cluster_policies["guard"].subject).endswith("=blog")
 
@@ -206,3 +207,50 @@ def test_pods_of_a_joined_cluster_are_one_peer_and_are_learned_as_its_alias() ->
 def test_cluster_without_an_alias_is_malformed(labels: dict[str, str]) -> None:
     with pytest.raises(wire.FormatError):
         wire.decode_table({"endpoints": [["cluster", "", "east", labels, ""]], "flows": []})
+
+
+@pytest.mark.parametrize(
+    ("lasting", "changing", "own_selector"),
+    [
+        ({"svc": "db"}, "commit", {"matchLabels": {"svc": "db"}}),
+        ({"svc": "db"}, "app", {"matchExpressions": [{"key": "svc", "operator": "In", "values": ["db", "sql"]}]}),
+        ({"svc": "db", "version": "v1"}, "commit", {"matchLabels": {"svc": "db", "version": "v1"}}),
+        ({"app": "db"}, "run", None),
+        ({}, "workflows.argoproj.io/workflow", None),
+    ],
+)
+def test_learned_policy_selects_the_next_rollout(lasting: dict[str, str], changing: str, own_selector: Any) -> None:
+    pods = [
+        make_pod(f"shop/db-h{n}-x", f"10.32.0.{n}", labels={**lasting, changing: f"c{n}", "pod-template-hash": f"h{n}"})
+        for n in (1, 2, 3)
+    ]
+    others = [make_pod("blog/web", "10.32.1.1"), make_pod("shop/new", "10.32.1.2")]
+    node = Recording(make_model(*pods[:2], *others))
+    for server in ("10.32.0.1", "10.32.0.2"):
+        node.see("10.32.1.1", server)
+    controllers = {"shop": [("db", selector.parse(own_selector, ""))] if own_selector else []}
+    (policy,) = learn_policies("shop", node.records, [], controllers=controllers)
+    assert own_selector in (None, policy.document["spec"]["podSelector"])
+    documents = read_policy_file(format_policies([policy, make_default_deny("shop")]).encode(), "f", "x").policies
+    later = make_model(pods[2], *others)
+    assert not any(is_changed(later, record, *documents) for record in node.records)
+    ways = (("10.32.1.1", "10.32.0.3"), ("203.0.113.1", "10.32.0.3"), ("10.32.1.1", "10.32.1.2"))
+    verdicts = [judge(enforce(later, documents), PolicyConnection(*map(pack, way), TCP, 80)).allowed for way in ways]
+    assert verdicts == [True, False, False]
+
+
+@pytest.mark.parametrize(
+    ("rule", "undecided"),
+    [
+        ({"ports": [{"port": 80, "endPort": 9000}]}, []),
+        ({"from": [{"ipBlock": {"cidr": cidr}} for cidr in ("0.0.0.0/1", "128.0.0.0/1")]}, []),
+        ({"from": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": ["198.51.100.7/32"]}}]}, [0]),
+        ({"ports": [{"port": 80, "endPort": 499}, {"port": 501, "endPort": 9000}]}, [1]),
+    ],
+)
+async def test_merged_record_is_undecided_if_a_rule_divides_it(rule: dict[str, Any], undecided: list[int]) -> None:
+    scan = replace(make_record("ops/a", "shop/db", OTHER_PORTS), lowest_port=100, highest_port=9000)
+    controller: Any = SimpleNamespace(model=make_model(), synced=True)
+    table = wire.encode_table([make_record(WORLD, "shop/db"), scan])
+    request = {"ask": "undecided", "policies": [allow_ingress(**rule)], "table": table}
+    assert await FlowRequests(controller, Options(), None, None).answer(request) == {"merged": undecided, "idle": []}

@@ -92,6 +92,10 @@ def test_all_valid_policies_of_the_vectors_are_accepted() -> None:
     [
         ("- from:", "- form:", "document 1: spec.ingress[0].form: unknown field; did you mean from?"),
         ("10.0.0.0/8", "10.0.0/8", "document 1: spec.ingress[0].from[0].ipBlock.cidr: '10.0.0/8' is not a valid CIDR"),
+        ("10.0.0.0/8", "10.0.0.1", "document 1: spec.ingress[0].from[0].ipBlock: '10.0.0.1' has no prefix length"),
+        ("/8", "/8\n        except: [11.0.0.0/16]", "document 1: spec.ingress[0].from[0].ipBlock.except: 11.0.0.0/16"),
+        ("app: db", "a b: db", "document 1: spec.podSelector.matchLabels: 'a b' is not valid in a label"),
+        ("app: db", "app: c d", "document 1: spec.podSelector.matchLabels: 'c d' is not valid in a label"),
         ("app: db", "app: y", "document 1: spec.podSelector.matchLabels.app: expected a string, got True; put it in q"),
         ("- port: 5432", "  port: 5432", "document 1: spec.ingress[0].ports: expected a list, got an object"),
         ("5432", "65536", "document 1: spec.ingress[0].ports[0]: 65536 to 65536 is not a valid port range"),
