@@ -95,6 +95,7 @@ class NodeFiles(NamedTuple):
     control_socket: socket.socket
     admitted: Path
     flow_history: Path
+    dns_aliases: Path
 
 
 def assemble(
@@ -115,7 +116,7 @@ def assemble(
         observe=metrics.observe,
     )
     node = NodeMonitor(controller, options, settings.hook, log)
-    names = _create_egress_names(settings, client, controller, log)
+    names = _create_egress_names(settings, client, controller, files.dns_aliases, log)
     recorder = None
     if settings.counts_flows:
         recorder = FlowRecorder(controller, options, files.flow_history, names.find_names, log)
@@ -153,7 +154,7 @@ async def _fetch_pod(client: KubeClient, log: logging.Logger, namespace: str, na
 
 
 def _create_egress_names(
-    settings: NpcSettings, client: KubeClient, controller: Controller, log: logging.Logger
+    settings: NpcSettings, client: KubeClient, controller: Controller, alias_file: Path, log: logging.Logger
 ) -> EgressNames:
     def list_connections(addresses: Collection[bytes]) -> set[tuple[bytes, bytes]]:
         flows = (tracked.flow for tracked in list_tracked_flows(addresses))
@@ -171,7 +172,7 @@ def _create_egress_names(
     resolv_conf = None if settings.api_server_url else _RESOLV_CONF
     servers = TrustedServers(client, settings.dns_servers, resolv_conf)
     enforcement = Enforcement(lambda: controller.cleared, list_connections, list_patterns)
-    names = EgressNames(servers, settings.dns_min_ttl, enforcement, log)
+    names = EgressNames(servers, settings.dns_min_ttl, enforcement, alias_file, log)
     controller.after_commit.append(update_names)
     controller.review.recall_names = names.recall_names
     controller.table.pause_learning = names.pause_learning

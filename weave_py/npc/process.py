@@ -98,6 +98,7 @@ def _prepare_files(settings: NpcSettings) -> NodeFiles:
     """Do what needs root, once the previous process has ended. Raises OSError."""
     path = Path(settings.socket_path)
     state = [path.with_suffix(".admitted.json"), Path(settings.flow_history or path.with_suffix(".flows.jsonl.gz"))]
+    state.append(path.with_suffix(".aliases.json"))
     if settings.user:
         state = [share_state_file(file, path.parent) for file in state]
     return NodeFiles(bind_control_socket(path), *state)

@@ -45,7 +45,7 @@ class LearnedAddresses:
         self._min_ttl = min_ttl
         self._sets: dict[str, OrderedDict[bytes, _Entry]] = {}
         self._count = 0
-        self._aliases = AliasTargets()
+        self.aliases = AliasTargets()
         # By set and address, with the time of the retirement; the oldest comes first.
         self._retired: OrderedDict[tuple[str, bytes], tuple[_Entry, float]] = OrderedDict()
         # By set: the changed addresses, each with whether the set had it before.
@@ -115,7 +115,7 @@ class LearnedAddresses:
         """Add the addresses to the sets of all patterns that cover the name that was asked, or an alias for it."""
         asked = list_asked_names(resolution, cluster_domain)
         origins = [Origin(name, math.inf) for name in asked]
-        origins += (origin for name in asked for origin in self._aliases.list_origins(name, now))
+        origins += (origin for name in asked for origin in self.aliases.list_origins(name, now))
         for origin in origins if resolution.alias_ttls else ():
             self._learn_aliases(origin, resolution, now)
         names = [origin.name for origin in origins]
@@ -140,7 +140,7 @@ class LearnedAddresses:
         if set_name := next(iter(self._find_sets([origin.name], 4)), ""):
             for target, ttl in zip(resolution.names[1:], resolution.alias_ttls, strict=True):
                 origin = Origin(origin.name, min(origin.expires, now + self._limit_ttl(ttl)))
-                self._aliases.add_target(set_name, target, origin)
+                self.aliases.add_target(set_name, target, origin)
 
     def _find_sets(self, names: Iterable[bytes], size: int) -> dict[str, bytes]:
         found: dict[str, bytes] = {}
@@ -187,7 +187,7 @@ class LearnedAddresses:
 
         `now` is the time at which the candidates were listed.
         """
-        self._aliases.expire(now)
+        self.aliases.expire(now)
         for (set_name, address), (entry, retired_at) in list(self._retired.items()):
             if retired_at <= now:
                 del self._retired[set_name, address]

@@ -4,10 +4,16 @@ Netty and caching resolvers keep an alias for its TTL, and meanwhile ask only fo
 listed name to the targets in its own response: a zone that points at a listed name gains nothing.
 """
 
+import json
 from collections import OrderedDict
+from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
+from weave_py.npc.names.responses import format_name
+
 MAX_PATTERN_ALIASES = 1000
+# So many fit into a response of the learner.
+_MAX_ENCODED_ALIASES = 10_000
 
 
 class Origin(NamedTuple):
@@ -40,3 +46,23 @@ class AliasTargets:
             for set_name, targets in self._by_set.items()
             if (valid := OrderedDict(item for item in targets.items() if item[1].expires > now))
         }
+
+    def encode(self, epoch: float) -> str:
+        """Return JSON for the next learner; `epoch` is the Unix time of monotonic 0. The sets share the room."""
+        by_set = (
+            [[set_name, target.hex(), name.hex(), epoch + expires] for target, (name, expires) in targets.items()][::-1]
+            for set_name, targets in self._by_set.items()
+        )
+        newest_first = islice(filter(None, chain.from_iterable(zip_longest(*by_set))), _MAX_ENCODED_ALIASES)
+        return json.dumps(list(newest_first)[::-1])
+
+    def restore(self, text: str, epoch: float) -> None:
+        """Add the result of `encode`. Raises ValueError if it is damaged."""
+        try:
+            for set_name, target, name, expires in json.loads(text):
+                origin = Origin(bytes.fromhex(name), expires - epoch)
+                # This fails unless the name is complete.
+                format_name(origin.name)
+                self.add_target(set_name, bytes.fromhex(target), origin)
+        except (TypeError, IndexError) as error:
+            raise ValueError(error) from None

@@ -8,6 +8,8 @@ and gets one in response:
     pause       serve the waiting responses, and let further ones pass unseen until the next `sync`
     candidates  list the addresses whose use by connections matters
     names       list the names of these `addresses`, also of retired ones
+    save        return the known `aliases`
+    restore     add the `aliases` of an earlier learner
     count       only report the counts since the last response, as every response does
     expire      retire the candidates that have expired and are not among the `used` ones of their set
 
@@ -127,8 +129,7 @@ class Learner:
         return bool(chunk)
 
     def _answer_request(self, request: dict[str, Any]) -> dict[str, object]:
-        candidates: set[bytes] = set()
-        names: dict[str, list[str]] = {}
+        response: dict[str, object] = {}
         match request["ask"]:
             case "sync":
                 self._cluster_domain = bytes.fromhex(request["domain"])
@@ -137,17 +138,25 @@ class Learner:
                 self._drain_queue()
             case "candidates":
                 self._candidates_listed_at = time.monotonic()
-                candidates.update(self._learned.list_candidates(self._candidates_listed_at))
+                candidates = set(self._learned.list_candidates(self._candidates_listed_at))
+                response["candidates"] = [address.hex() for address in candidates]
             case "names":
                 found = self._learned.find_names(set(map(bytes.fromhex, request["addresses"])))
-                names = {address.hex(): sorted(its_names) for address, its_names in found.items()}
+                response["names"] = {address.hex(): sorted(its_names) for address, its_names in found.items()}
+            case "save":
+                response["aliases"] = self._learned.aliases.encode(time.time() - time.monotonic())
+            case "restore":
+                try:
+                    self._learned.aliases.restore(request["aliases"], time.time() - time.monotonic())
+                except ValueError as error:
+                    response["error"] = str(error)
             case "expire":
                 used = {name: set(map(bytes.fromhex, addresses)) for name, addresses in request["used"].items()}
                 self._learned.expire(self._candidates_listed_at, used)
                 self._writer.write_changes()
         counts, self._counts = self._counts, Counter()
         counts["evictions"], self._learned.evictions = self._learned.evictions, 0
-        return {"counts": counts, "candidates": [address.hex() for address in candidates], "names": names}
+        return {"counts": counts, **response}
 
     def _sync_sets(self, patterns: list[str] | None, *, repair: bool) -> None:
         self._writer.select_sets(patterns, time.monotonic())

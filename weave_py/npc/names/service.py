@@ -11,8 +11,10 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from ipaddress import ip_address
+from pathlib import Path
 from typing import NamedTuple
 
+from linux.files import write_atomically
 from linux.netlink.codec import NLMSG_OVERRUN
 from linux.netlink.session import Session
 from linux.nft.events import watch_tables
@@ -25,6 +27,7 @@ from weave_py.npc.names.process import LearnerError, LearnerProcess
 from weave_py.npc.names.queue_table import TABLE, QueueTable
 from weave_py.npc.names.servers import TrustedServers
 from weave_py.npc.names.sets import POLICY_TABLE
+from weave_py.npc.state_files import choose_file_mode
 from weave_py.npc.timing import TIMING
 from weave_py.runtime.problems import Problem
 
@@ -48,9 +51,13 @@ class Enforcement(NamedTuple):
 
 
 class EgressNames:
-    """`counts` has the totals of `EVENTS`."""
+    """`counts` has the totals of `EVENTS`. `alias_file` passes aliases to the next learner."""
 
-    def __init__(self, servers: TrustedServers, min_ttl: int, enforcement: Enforcement, log: logging.Logger) -> None:
+    def __init__(
+        self, servers: TrustedServers, min_ttl: int, enforcement: Enforcement, alias_file: Path, log: logging.Logger
+    ) -> None:
+        self._alias_file = alias_file
+        self._has_restored_aliases = False
         self._servers = servers
         self.counts: Counter[str] = Counter()
         self._min_ttl = min_ttl
@@ -182,6 +189,8 @@ class EgressNames:
                         self._settled.set()
                         await self._changed.wait()
         finally:
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._save_aliases(), _LEARNER_WAIT_S)
             await self._stop_learning()
             self._table.close()
 
@@ -204,6 +213,7 @@ class EgressNames:
             if not self._servers.addresses:
                 await self._refresh_servers()
             self._table.write(rules.pods, self._servers.addresses)
+        await self._restore_aliases()
         await self._sync_learner(None if rules is None else rules.patterns)
 
     async def _sync_learner(self, patterns: frozenset[str] | None) -> None:
@@ -224,7 +234,7 @@ class EgressNames:
 
     async def _start_learner(self) -> None:
         self._learner = await LearnerProcess.start(self._min_ttl, self.counts)
-        self._needs_repair = True
+        self._needs_repair, self._has_restored_aliases = True, False
         self._tasks.create_task(self._supervise_learner(self._learner))
         self._log.info("learning the addresses of DNS names in process %d", self._learner.pid)
 
@@ -257,6 +267,31 @@ class EgressNames:
     def _retry(self) -> None:
         self._retry_at = 0.0
         self._schedule_reconcile()
+
+    # --- aliases ---
+
+    async def _restore_aliases(self) -> None:
+        if self._learner is None or self._has_restored_aliases:
+            return
+        try:
+            error = (await self._learner.ask("restore", aliases=self._alias_file.read_text())).get("error")
+        except FileNotFoundError:
+            error = None
+        except (OSError, ValueError) as failure:
+            error = failure
+        if error:
+            self._log.warning("unable to read %s: %s; aliases are learned again", self._alias_file, error)
+        self._has_restored_aliases = True
+
+    async def _save_aliases(self) -> None:
+        if self._learner is None or not self._has_restored_aliases:
+            return
+        try:
+            # At the exit, the response may be that to a cancelled request.
+            if text := (await self._learner.ask("save")).get("aliases"):
+                await asyncio.to_thread(write_atomically, self._alias_file, text.encode(), choose_file_mode())
+        except (LearnerError, OSError) as error:
+            self._log.warning("unable to save the aliases of names: %s", error)
 
     # --- notifications ---
 
@@ -301,6 +336,7 @@ class EgressNames:
                 self._failures = 0
             await self._refresh_servers()
             self._schedule_reconcile()
+            await self._save_aliases()
             try:
                 await self._expire_addresses(learner)
             except (LearnerError, NftError, OSError) as error:

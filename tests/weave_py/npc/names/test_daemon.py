@@ -253,6 +253,21 @@ def test_dns_and_known_addresses_work_while_weave_npc_is_away(node: Node, number
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("damage", ["", "{", '[["set", "00", "05", 1]]'])
+def test_aliases_outlast_a_restart_unless_their_file_is_damaged(node: Node, damage: str) -> None:
+    target = f"n{(number := next(NUMBERS))}.cloud.test"
+    node.resolver.records["kept.example.com"] = [make_record("kept.example.com", target)]
+    node.in_client(lambda: look_up("kept.example.com"))
+    node.daemon.stop()
+    if damage:
+        Path(node.daemon.socket).with_suffix(".aliases.json").write_text(damage)
+    node.daemon.start()
+    node.await_learning()
+    node.in_client(lambda: look_up(target))
+    assert node.is_learned(get_outside(number)) != bool(damage) and node.reaches(node.learn_address())
+
+
+@pytest.mark.slow
 def test_learning_resumes_before_the_cluster_is_listed(node: Node, tmp_path: Path) -> None:
     node.daemon.stop()
     cut_off = Daemon(node.place, "n1", "http://127.0.0.1:9", tmp_path).start(wait=False)
