@@ -118,6 +118,7 @@ class Scene:
         self.model = Model()
         Cluster({"fixture": "base", "policies": []}, self.model)
         self._servers: dict[tuple[str, int], socket.socket] = {}
+        self.clients = stack.enter_context(contextlib.ExitStack())
         self._client_ports = itertools.count(20_000)
         self._marker = 10_000
         self.change(Rules())
@@ -130,7 +131,7 @@ class Scene:
             server.bind(address)
             self._servers[address] = server
         connection = Connection(self.place, path, self._servers[address], next(self._client_ports))
-        self._stack.enter_context(connection.client)
+        self.clients.enter_context(connection.client)
         return connection
 
     def change(self, rules: Rules, restart: Daemon | None = None) -> None:
@@ -199,6 +200,7 @@ _RULES = st.builds(Rules, draw_rules("from"), draw_rules("to"), st.lists(_PATTER
 
 
 def follow_changes(scene: Scene, steps: Sequence[Rules]) -> None:
+    scene.clients.close()
     scene.change(Rules())
     running = {path: scene.connect(path) for path in PATHS}
     # The names whose addresses the node has known without a break.
