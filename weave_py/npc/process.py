@@ -72,6 +72,9 @@ async def _run_daemon(
         _change_user(settings.user)
         return await _run_disabled(log, stop)
     await _wait_for_predecessor(settings, stop, log)
+    if stop.is_set():
+        # The predecessor may still run, and must keep its control socket.
+        return 0
     files = _prepare_files(settings)
     _change_user(settings.user)
     async with KubeClient(config, agent=_AGENT) as client:
@@ -119,7 +122,9 @@ async def _wait_for_predecessor(settings: NpcSettings, stop: asyncio.Event, log:
     deadline = time.monotonic() + _PREDECESSOR_TIMEOUT_S
     if _is_port_in_use(settings.metrics_address):
         log.info("Waiting for the program that listens on %s to end", settings.metrics_address)
-    while not stop.is_set() and time.monotonic() < deadline and _is_port_in_use(settings.metrics_address):
+    while not stop.is_set() and _is_port_in_use(settings.metrics_address):
+        if time.monotonic() >= deadline:
+            raise OSError(f"another program listens on {settings.metrics_address}: end it, or change --metrics-addr")
         await asyncio.sleep(_PREDECESSOR_POLL_S)
 
 
@@ -129,7 +134,8 @@ def _is_port_in_use(address: str) -> bool:
     if not port.isdecimal():
         return False
     try:
-        socket.create_server((host.strip("[]"), int(port))).close()
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        socket.create_server((host.strip("[]"), int(port)), family=family).close()
     except OSError as error:
         return error.errno == errno.EADDRINUSE
     return False

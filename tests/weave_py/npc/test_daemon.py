@@ -17,7 +17,7 @@ from lab.router import wait_until
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.npc.cases import api_pod, policy
 from tests.weave_py.npc.churn import assert_undisturbed, load
-from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon, judged, nft, reaches
+from tests.weave_py.npc.daemons import ALLOWED_CLIENT, DENIED_CLIENT, SERVER, Daemon, daemons, judged, nft, reaches
 from tests.weave_py.npc.site import Site
 
 Document = dict[str, Any]
@@ -269,3 +269,29 @@ def test_weave_npc_commands_show_the_controllers_state(place: Site, both: list[D
     assert weave("drops") == (0, "")
     assert weave("clear") == (0, "the rules are removed\n")
     assert weave("nonsense")[0] == 1
+
+
+@pytest.mark.parametrize("address", [":6781", "[::]:6781"])
+def test_successor_that_is_stopped_while_it_waits_leaves_the_control_socket_alone(
+    place: Site, api: tuple[ApiServer, str], address: str
+) -> None:
+    flag = f"--metrics-addr={address}"
+    with daemons(place, api[1], flag, nodes=["n1"]) as (running,):
+        successor = Daemon(place, "n1", api[1], Path(running.socket).parent, [flag]).start(wait=False)
+        try:
+            wait_until("it waits", lambda: "Waiting for the program" in successor.log or successor.ended(), 60)
+        finally:
+            successor.stop()
+        assert running.ready()
+
+
+def test_successor_that_gives_up_leaves_the_control_socket_alone(place: Site, api: tuple[ApiServer, str]) -> None:
+    with daemons(place, api[1], nodes=["n1"]) as (running,):
+        successor = Daemon(place, "n1", api[1], Path(running.socket).parent)
+        impatient = "from weave_py.npc import process; process._PREDECESSOR_TIMEOUT_S = 0"
+        successor.program = ("-c", f"{impatient}; from weave_py.programs.npc import main; main()")
+        try:
+            wait_until("it gives up", successor.start(wait=False).ended, 60)
+        finally:
+            successor.stop()
+        assert "another program listens on" in successor.log and running.ready()
