@@ -114,8 +114,10 @@ def verify_encryption(flags: Flags, prefix: str, previous: StartRecord | None, *
             f"{prefix}data.sqlite belongs to an encrypted mesh, but no password is given: {remedy}, "
             f"or {Flags.password_optional.name} once to turn encryption off"
         )
+    if previous is not None:
+        return previous.encryption is not Encryption.UNKNOWN
     # The second is Weave Net's state, which this start would import.
-    return previous is not None or not any(os.path.exists(prefix + name) for name in ("data.sqlite", "data.db"))
+    return not any(os.path.exists(prefix + name) for name in ("data.sqlite", "data.db"))
 
 
 def read_record(prefix: str) -> StartRecord | None:
@@ -139,6 +141,9 @@ def read_record(prefix: str) -> StartRecord | None:
 def write_record(prefix: str, record: StartRecord) -> None:
     """Make this the current record, readable only by root. An unchanged one needs no disk space. Raises OSError."""
     if record != read_record(prefix):
+        # If the write fails, the old record must not pass for that of this start.
+        with contextlib.suppress(FileNotFoundError):
+            os.utime(_get_path(prefix), (0, 0))
         # A fixed name that begins with the state file's, so that a leftover is removed with the state.
         temporary = f"{_get_path(prefix)}.new"
         write_new(temporary, json.dumps(record._asdict()).encode())

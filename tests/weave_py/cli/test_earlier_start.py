@@ -147,3 +147,19 @@ def test_log_is_matched_to_the_state_through_a_symbolic_link(store, tmp_path):
     write_log(tmp_path / "log", started_at, modified_at=started_at)
     (tmp_path / "link").symlink_to(tmp_path)
     assert find_previous_start(f"{tmp_path}/link/", tmp_path / "log").encryption is Encryption.ON
+
+
+def test_start_after_a_rollback_of_unknown_encryption_is_not_verified(store, tmp_path):
+    prefix, settings = f"{tmp_path}/", Settings([], {})
+    startup.record_start(settings, store, LOG, is_unverified=False)
+    os.utime(f"{prefix}data.lock", (1, 1))
+    assert not verify_encryption(settings, prefix, find_previous_start(prefix), has_password=False)
+
+
+@pytest.mark.root
+def test_start_that_a_full_disk_leaves_unrecorded_outdates_the_record(tmp_path):
+    with small_disk(tmp_path / "disk") as disk, contextlib.closing(Store(f"{disk}/")) as store:
+        startup.record_start(Settings([], {}), store, LOG, is_unverified=False)
+        fill(disk / "ballast")
+        startup.record_start(Settings([], {"WEAVE_PASSWORD": "s3cret"}), store, LOG, is_unverified=False)
+        assert find_previous_start(f"{disk}/").encryption is Encryption.UNKNOWN
