@@ -55,6 +55,8 @@ class Timing(NamedTuple):
     # A link is released once another way has lasted for an interval of announcements and this margin: that way may
     # use TCP itself, and its first announcement may have been lost.
     release_margin: float = 0.5
+    # A connection that is no longer spare has this long to get a data path, like a new one.
+    former_spare_wait: float = 60.0
 
 
 TIMING = Timing()
@@ -101,6 +103,8 @@ class TcpFallback:
         self._needless_since: dict[PeerName, float] = {}
         # The neighbours in other components, as of the last decision.
         self._separated: set[PeerName] = set()
+        # When each connection was last spare.
+        self._spare_at: dict[DataPathConnection, float] = {}
         self._announcements: dict[PeerName, _Announcement] = {}
         self._announced = encode_announcement({})
         self._announced_at = -inf
@@ -152,13 +156,14 @@ class TcpFallback:
         announced = needed | {peer for peer in due if self._router.routes.has_link(self._router.ourself, peer)}
         links = {peer: link.working for peer, link in forwarders.items() if link.active or peer in announced}
         self._announce_links(links, now)
-        self._update_spares(self._separated.intersection(due))
+        self._update_spares(self._separated.intersection(due), now)
+        self._expire_former_spares(now)
         if links or any(at > horizon for at in self._due_at.values()):
             self._tick.request()
         elif self._due_at:
             self._tick.request(TIMING.idle_tick)
 
-    def _update_spares(self, separated: Collection[PeerName]) -> None:
+    def _update_spares(self, separated: Collection[PeerName], now: float) -> None:
         """Keep the connections to other components open, and relax them unless an end has frames for TCP."""
         is_idle = all(link.is_dormant for link in self._path.forwarders.values() if link.active)
         for peer, forwarder in self._path.forwarders.items():
@@ -167,6 +172,8 @@ class TcpFallback:
                 continue
             # One that is requested without an answer has to time out soon, and be dialled again.
             overlay.is_spare = peer in separated and not forwarder.requested
+            if overlay.is_spare:
+                self._spare_at[overlay] = now
             theirs = self._announcements.get(peer)
             is_peer_idle = theirs is None or theirs.is_dormant or not theirs.links
             relaxed = forwarder.is_dormant if forwarder.active else overlay.is_spare and is_idle and is_peer_idle
@@ -174,6 +181,13 @@ class TcpFallback:
                 overlay.relax_heartbeats(relaxed)
                 if connection.outbound:
                     connection.wire.relax_keepalive(relaxed or forwarder.active)
+
+    def _expire_former_spares(self, now: float) -> None:
+        """End those without a data path. Sleeve reports its timeout only once, and a spare has ignored that."""
+        for overlay in [each for each, at in self._spare_at.items() if now - at >= TIMING.former_spare_wait]:
+            del self._spare_at[overlay]
+            if not overlay.stopped:
+                overlay.update_choice()
 
     # --- the decision ---
 

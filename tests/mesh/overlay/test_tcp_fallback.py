@@ -148,6 +148,15 @@ def test_connection_without_udp_is_not_spare_beside_a_relay_with_udp():
     assert sites.clock.run(60, lambda: not connection.active)
 
 
+def test_spare_connection_ends_after_a_relay_with_udp_has_appeared():
+    sites = Sites(3)
+    sites.block_udp([3], [1, 2])
+    sites.clock.run(200)
+    connection = sites.nodes[3].router.connections[2]
+    sites.udp_drops -= {(1, 3), (3, 1)}
+    assert sites.clock.run(70, lambda: not connection.active) and sites.keep_frames(1)
+
+
 def test_connection_whose_request_is_unanswered_keeps_its_frequent_keepalives():
     sites = Sites(2)
     sites.block_udp([1], [2])
