@@ -126,5 +126,10 @@ class HostModel(Component):
                 # The waiting notifications are older than the lost ones.
                 session.drain()
         for notify, select, _ in tuple(self._observers):
-            if selected := [event for event in batch if event.kind == NLMSG_OVERRUN or select(event)]:
-                notify(selected)
+            try:
+                if selected := [event for event in batch if event.kind == NLMSG_OVERRUN or select(event)]:
+                    notify(selected)
+            except Exception as error:
+                # The batch cannot be read again, so one observer's bug must not keep it from the others.
+                context = {"message": "an observer of the host failed", "exception": error}
+                asyncio.get_running_loop().call_exception_handler(context)

@@ -112,3 +112,15 @@ def test_address_changes_of_any_interface_reach_the_mesh():
         assert task.cancel()
 
     run_on_host(scenario)
+
+
+def test_observer_that_raises_affects_neither_the_others_nor_the_reader():
+    async def scenario(model, execute):
+        events, errors, bug = [], [], ValueError()
+        asyncio.get_running_loop().set_exception_handler(lambda loop, context: errors.append(context["exception"]))
+        with model.observe(Mock(side_effect=bug)), model.observe(events.extend):
+            execute("ip link add left type bridge")
+            model.read_version()
+        assert events and errors == [bug]
+
+    run_on_host(scenario)
