@@ -52,6 +52,8 @@ _HASHLIMIT, _HASHLIMIT_ABOVE = struct.Struct("=272xI"), 1 << 4
 _MARK = struct.Struct("=II?")
 # struct xt_policy_info: the flags, and their bit for `--pol none`.
 _POLICY, _POLICY_NONE = struct.Struct("=304xH"), 4
+# The bit of `--ctorigdstport`; the address types, and the packet types, of broadcast and multicast.
+_CONNTRACK_ORIGINAL_PORT, _GROUP_ADDRESS_TYPES, _GROUP_PACKET_TYPES = 1 << 9, (1 << 3, 1 << 5), (1, 2)
 # The field and the bits by which the struct of a match says that it is inverted.
 _INVERSIONS = {
     "addrtype": (slice(4, 8), 3),
@@ -123,6 +125,7 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
     _add_match(rule, name)
     if name == "conntrack" and len(options) >= _CONNTRACK.size:
         tested, inverted, states = _CONNTRACK.unpack_from(options)
+        rule.selects_few |= bool(tested & ~inverted & _CONNTRACK_ORIGINAL_PORT)
         if tested & ~_CONNTRACK_ALIAS == _CONNTRACK_STATE and not states & _NAT_STATES:
             states |= UNTRACKED if states & _UNTRACKED_STATE else 0
             return _require_states(rule, states, bool(inverted & _CONNTRACK_STATE))
@@ -144,6 +147,10 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
         if direction in _MULTIPORT_FIELDS:
             ranges = [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))]
             return _require_ports(rule, _MULTIPORT_FIELDS[direction], ranges, inverted)
+    elif name == "addrtype":
+        rule.selects_few |= int.from_bytes(options[2:4], sys.byteorder) in _GROUP_ADDRESS_TYPES and not any(options[4:])
+    elif name == "pkttype":
+        rule.selects_few |= int.from_bytes(options[:4], sys.byteorder) in _GROUP_PACKET_TYPES and not any(options[4:])
     elif name == "set" and len(options) >= _SET_COUNTERS.size and any(_SET_COUNTERS.unpack_from(options)):
         rule.per_packet = "the counters of a set"
     elif name == "hashlimit" and len(options) >= _HASHLIMIT.size:
@@ -239,6 +246,13 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
         case "--tcp-flags", [_, _]:
             mask, value = (sum(_FLAG_BITS.get(name, 0) for name in names.split(",")) for names in values)
             _require_flags(rule, mask, value, inverted)
+        case (
+            ("--ctorigdstport", _)
+            | ("--dst-type", ["BROADCAST" | "MULTICAST"])
+            | ("--pkt-type", ["broadcast" | "multicast"])
+        ):
+            rule.selects_few |= not inverted
+            rule.require_unknown(inverted=inverted)
         case "--tcp-option", _:
             rule.per_packet = "a TCP option"
         case _ if option.startswith(("--packets-", "--bytes-")):

@@ -161,6 +161,9 @@ def test_selective_rules_are_not_named_although_they_have_dropped_packets(node):
         "-p udp --sport 137:139",
         "-p tcp --dport 22 -m length --length 20:9000",
         "-i docker0 -m addrtype --src-type UNICAST",
+        "-m addrtype --dst-type MULTICAST",
+        "-m pkttype --pkt-type broadcast",
+        "-p tcp -m conntrack --ctorigdstport 8080",
     )
     node.write_chain([f"{match} -j DROP" for match in matches])
     node.set_counters(5)
