@@ -76,6 +76,8 @@ class SetEntry(NamedTuple):
     key: bytes
     is_interval: bool
     verdict: Attributes
+    # The key is the first value after an interval.
+    interval_end: bool = False
 
 
 def list_tables(family: Family = Family.INET, channel: NftSession | None = None) -> tuple[str, ...]:
@@ -139,6 +141,7 @@ def list_set_entries(channel: NftSession, family: int, table: str, name: str) ->
             parse_attributes(element.get(1, b"")).get(1, b""),
             is_interval,
             parse_attributes(parse_attributes(element.get(2, b"")).get(2, b"")),
+            bool(decode_be(element.get(3)) & INTERVAL_END),
         )
         for element in elements
     ]

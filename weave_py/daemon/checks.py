@@ -16,7 +16,7 @@ as "not checked". `weave doctor` runs it, and the router repeats it for its log,
 
 from weave_py.addresses import problems as addresses
 from weave_py.agreement import problems as agreement
-from weave_py.bridge.problems import devices, exposure, firewall, inet6, leftovers, routing
+from weave_py.bridge.problems import devices, exposure, firewall, inet6, leftovers, node_rules, routing
 from weave_py.cni import problems as cni
 from weave_py.containers import problems as containers
 from weave_py.daemon.problems import http, kernel, ports, state, tasks
@@ -36,6 +36,8 @@ CHECKS: tuple[Check, ...] = (
     Check("firewall", firewall.find_dropped_dns, root=True, kernel=True),
     Check("firewall", firewall.find_dropping_input_chains, root=True, router=True),
     Check("firewall", firewall.find_closed_mesh_ports, root=True, router=True),
+    Check("firewall", node_rules.find_closed_node_ports, root=True, router=True, watched=False),
+    Check("firewall", node_rules.find_masquerading_rules, root=True, router=True, watched=False),
     Check("firewall", firewall.find_shared_bridges, router=True),
     Check("routes", routing.find_policy_routes, kernel=True),
     Check("routes", routing.find_peers_behind_bridge, router=True, root=True, watched=False),

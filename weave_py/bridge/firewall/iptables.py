@@ -43,7 +43,7 @@ def list_weave_net_chains() -> list[str]:
 
 def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
     """Yield program, table and name of each user-defined chain in the legacy tables. Raises HostError."""
-    for program, table in _list_legacy_tables():
+    for program, table in list_legacy_tables():
         for arguments in map(str.split, run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S").splitlines()):
             if arguments[0] == "-N":
                 yield program, table, arguments[1]
@@ -52,12 +52,12 @@ def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
 def remove_weave_net_rules(bridge: str) -> list[str]:
     """Delete 2.8's chains, rules and ipsets, and return their names. Raises HostError, NftError."""
     removed = [f"chain ip {table} {chain}" for table in _TABLES for chain in _remove_nft(table, bridge)]
-    for program, table in _list_legacy_tables():
+    for program, table in list_legacy_tables():
         removed += [f"chain {table} {chain} (legacy)" for chain in _remove_legacy(program, table, bridge)]
     return removed + _remove_ipsets()
 
 
-def _list_legacy_tables() -> Iterator[tuple[str, str]]:
+def list_legacy_tables() -> Iterator[tuple[str, str]]:
     """Yield the program and the name of each legacy table that is in use."""
     program = find_legacy_iptables()
     if program is not None and LEGACY_TABLES.exists():

@@ -96,6 +96,12 @@ def _apply_verdict(rule: Rule, verdict: Attributes) -> None:
         rule.per_packet = "queue"
 
 
+def _is_in_intervals(value: bytes, entries: Sequence[SetEntry]) -> bool:
+    """The nearest boundary at or below the value decides. An interval may begin where another one ends."""
+    boundaries = [(entry.key, not entry.interval_end) for entry in entries if entry.key <= value]
+    return bool(boundaries) and max(boundaries)[1]
+
+
 def _read_value(attribute: bytes) -> bytes:
     return parse_attributes(attribute).get(1, b"")
 
@@ -252,7 +258,9 @@ class _RuleParser:
         # A named set may be large, and rules can change it without a new generation.
         entries = self._sets.list_entries(name) if self._field and name.startswith("__set") else None
         inverted = bool(decode_be(options.get(5)))
-        if entries is None or any(entry.is_interval for entry in entries):
+        if entries and self._field == "port" and all(entry.is_interval and entry.key for entry in entries):
+            self._finish_test(lambda port: _is_in_intervals(port, entries) != inverted, inverted=inverted)
+        elif entries is None or any(entry.is_interval for entry in entries):
             self._finish_test(None, inverted=inverted)
         else:
             keys = {entry.key for entry in entries}
