@@ -18,11 +18,18 @@ def enable_ipv6_forwarding() -> list[str]:
     # The value is empty if the kernel has no IPv6.
     if read("ipv6/conf/all/forwarding") != "0":
         return []
-    changed = []
-    for name in sorted(path.name for path in _SETTINGS.iterdir() if path.name not in _SKIPPED_INTERFACES):
-        accepts_ra = read(f"ipv6/conf/{name}/accept_ra") == _ACCEPT_RA_UNLESS_FORWARDING
-        if accepts_ra and read(f"ipv6/conf/{name}/forwarding") == "0":
-            write(f"ipv6/conf/{name}/accept_ra", _ACCEPT_RA_ALWAYS)
-            changed.append(name)
+    changed = list_autoconfigured_interfaces()
+    for name in changed:
+        write(f"ipv6/conf/{name}/accept_ra", _ACCEPT_RA_ALWAYS)
     write("ipv6/conf/all/forwarding", "1")
     return changed
+
+
+def list_autoconfigured_interfaces() -> list[str]:
+    """Return the interfaces that accept router advertisements only while the host does not forward."""
+    return [
+        name
+        for name in sorted(path.name for path in _SETTINGS.iterdir() if path.name not in _SKIPPED_INTERFACES)
+        if read(f"ipv6/conf/{name}/accept_ra") == _ACCEPT_RA_UNLESS_FORWARDING
+        and read(f"ipv6/conf/{name}/forwarding") == "0"
+    ]

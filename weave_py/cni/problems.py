@@ -23,12 +23,11 @@ from weave_py.cni.directories import (
 from weave_py.cni.fields import POD_ANNOTATIONS
 from weave_py.cni.install import CONFIGURATION
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
 # The router's container can only read the node's CNI configurations; the init container writes them.
 _REPLACE_IN_POD = "kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_CNI_REPLACE=1"
-RESTART_ROUTERS = "kubectl -n kube-system rollout restart daemonset/weave-net"
 # It lies beside the plugin, where the uninstallation of every release removes it.
 _RECORD = "weave-init.json"
 _RECORDED_FIELDS = ("severity", "what", "remedy", "key", "check", "code")
@@ -59,21 +58,23 @@ CONFIGURATION_INVALID = ProblemType(
     "pods",
     Severity.ERROR,
     "{subject} is invalid, or does not list weave-net",
-    "correct it; or delete it, and run: {setup}",
+    "correct it, or replace it by the default: mv {subject} {subject}.old; then run: {setup}",
 )
 PORTMAP_MISSING = ProblemType(
     "portmap-missing",
     "pods",
     Severity.WARNING,
     "{subject} is missing: pods with host ports do not start",
-    "install the CNI plugins there (Debian: containernetworking-plugins), then run: {setup}",
+    "install the CNI plugins there; on Debian and Ubuntu: apt-get install -y containernetworking-plugins && "
+    "install /usr/lib/cni/portmap {subject}; then run: {setup}",
 )
 CHAINED_PLUGIN_MISSING = ProblemType(
     "chained-plugin-missing",
     "pods",
     Severity.ERROR,
     "no pod starts: {path} lists the plugin {subject}, which is missing",
-    "install that plugin, or remove its entry",
+    "install that plugin, remove its entry, or replace the file by the default, which has no other plugins: "
+    "mv {path} {path}.old; then run: {setup}",
 )
 CAPABILITY_MISSING = ProblemType(
     "cni-capability-missing",
@@ -181,7 +182,7 @@ def _check_location(
         yield PORTMAP_MISSING.describe(name_on_node(location.plugins / PORTMAP), setup=setup)
     for name in sorted(types - own):
         if not has_plugin(name):
-            yield CHAINED_PLUGIN_MISSING.describe(name, path=name_on_node(path))
+            yield CHAINED_PLUGIN_MISSING.describe(name, path=name_on_node(path), setup=setup)
     if "bandwidth" in types:
         yield BANDWIDTH_CHAINED.describe(name_on_node(path))
     declared = weave.get("capabilities")

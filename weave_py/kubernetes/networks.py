@@ -13,20 +13,26 @@ from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.pod_subnet import PodSubnets, read_service_subnets
 from weave_py.kube.resource import SERVICE_CIDRS, Object
 from weave_py.kubernetes.environment import KubeEnvironment
-from weave_py.kubernetes.kube_proxy import ProxySettings, read_proxy_settings
+from weave_py.kubernetes.kube_proxy import ProxySettings, may_have_proxy_rules, read_proxy_settings
 from weave_py.kubernetes.peers import name_of, trim_node
 from weave_py.kubernetes.problems import POD_RANGE_OVERLAP, PODS_MASQUERADED, PROXY_UNSEEN, SERVICE_RANGES_UNSEEN
 from weave_py.runtime.problems import Problem
 
-_COMPARE_INTERVAL_S = 60.0
+# kube-proxy is asked more often than the API server, which all nodes share.
+_PROXY_INTERVAL_S, _PROXY_POLLS = 10.0, 6
 
 
 class ClusterNetworks(NamedTuple):
-    """`used` has the networks that pods must avoid, each with a description. `proxy` is None if it does not answer."""
+    """`used` has the networks that pods must avoid, each with a description. `proxy` is None if it does not answer.
+
+    `added_ranges` has the names of the ServiceCIDRs that can be deleted, by their networks.
+    """
 
     used: dict[IPv4Network | IPv6Network, str]
     proxy: ProxySettings | None
     are_services_hidden: bool
+    is_proxy_hidden: bool
+    added_ranges: dict[IPv4Network | IPv6Network, str]
 
     def describe_overlap(self, pod_ranges: PodSubnets) -> str:
         """Describe the first conflict; empty if there is none."""
@@ -36,12 +42,21 @@ class ClusterNetworks(NamedTuple):
                     return f"the pod range {pods} overlaps {description}"
         return ""
 
+    def advise_on_overlap(self, pod_ranges: PodSubnets) -> str:
+        """Return how to end the conflict without changing the pod range."""
+        for pods in pod_ranges:
+            for network, name in self.added_ranges.items():
+                if pods[0] in network or network[0] in pods:
+                    return f"delete it, and recreate its Services: kubectl delete servicecidr {name} --wait=false"
+        return "move that out of the range"
+
 
 async def read_networks(api: KubeClient, environment: KubeEnvironment, nodes: Collection[Object]) -> ClusterNetworks:
     """Ask the API server and kube-proxy. Raises KubeError if another attempt may succeed."""
-    is_forbidden = False
+    is_forbidden, names = False, {}
     try:
-        services = [cidr for item in await api.list_all(SERVICE_CIDRS) for cidr in item["spec"]["cidrs"]]
+        names = {cidr: name_of(item) for item in await api.list_all(SERVICE_CIDRS) for cidr in item["spec"]["cidrs"]}
+        services = list(names)
     except ApiError as error:
         # Kubernetes has ServiceCIDRs from 1.33 on, and earlier manifests do not allow listing them.
         if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
@@ -54,7 +69,10 @@ async def read_networks(api: KubeClient, environment: KubeEnvironment, nodes: Co
         with contextlib.suppress(ValueError):
             used.setdefault(ip_network(text, strict=False), description)
     # The API server has answered through its Service, so kube-proxy has started by now.
-    return ClusterNetworks(used, await read_proxy_settings(environment.proxy_urls), is_forbidden)
+    proxy = await read_proxy_settings(environment.proxy_urls)
+    is_proxy_hidden = proxy is None and bool(environment.proxy_urls) and await asyncio.to_thread(may_have_proxy_rules)
+    added = {ip_network(cidr, strict=False): name for cidr, name in names.items() if name != "kubernetes"}
+    return ClusterNetworks(used, proxy, is_forbidden, is_proxy_hidden, added)
 
 
 def _describe_networks(services: list[str], api_host: str, nodes: Collection[Object]) -> Iterator[tuple[str, str]]:
@@ -78,12 +96,20 @@ class RangeMonitor:
     ) -> None:
         """Run until cancelled. While the API server fails, which `Membership` reports, the problems stay."""
         while True:
-            if nodes := list(list_nodes()):
-                try:
-                    self.update_problems(await read_networks(api, self._environment, nodes), list_ranges())
-                except KubeError as error:
-                    self._log.debug("[kube] reading the cluster's networks: %s", error)
-            await asyncio.sleep(_COMPARE_INTERVAL_S if nodes else 1.0)
+            if not (nodes := list(list_nodes())):
+                await asyncio.sleep(1.0)
+                continue
+            try:
+                networks = await read_networks(api, self._environment, nodes)
+            except KubeError as error:
+                self._log.debug("[kube] reading the cluster's networks: %s", error)
+                await asyncio.sleep(_PROXY_POLLS * _PROXY_INTERVAL_S)
+                continue
+            self.update_problems(networks, list_ranges())
+            for _ in range(_PROXY_POLLS):
+                await asyncio.sleep(_PROXY_INTERVAL_S)
+                if await read_proxy_settings(self._environment.proxy_urls) != networks.proxy:
+                    break
 
     def update_problems(self, networks: ClusterNetworks, pod_ranges: PodSubnets) -> None:
         overlap, proxy = networks.describe_overlap(pod_ranges), networks.proxy
@@ -92,10 +118,11 @@ class RangeMonitor:
             (POD_RANGE_OVERLAP, bool(overlap)),
             (PODS_MASQUERADED, bool(flag)),
             (SERVICE_RANGES_UNSEEN, networks.are_services_hidden),
-            (PROXY_UNSEEN, proxy is None and bool(self._environment.proxy_urls)),
+            (PROXY_UNSEEN, networks.is_proxy_hidden),
         ):
             problem = Problem(kind, self._log)
             if is_present:
-                problem.set(overlap=overlap, flag=flag, ranges=",".join(map(str, pod_ranges)))
+                ranges, alternative = ",".join(map(str, pod_ranges)), networks.advise_on_overlap(pod_ranges)
+                problem.set(overlap=overlap, flag=flag, ranges=ranges, alternative=alternative)
             else:
                 problem.clear()

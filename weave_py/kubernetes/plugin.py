@@ -5,6 +5,7 @@ Both are filters from standard input to standard output. `cluster_commands` has 
 
 import json
 import re
+import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NotRequired, TypedDict
@@ -13,7 +14,7 @@ from weave_py import __version__
 from weave_py.features import load_hooks
 from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInputError, Section, parse_plugin_input
 from weave_py.log import escape_unprintable
-from weave_py.runtime.finding import Finding, Severity, abbreviate_names, choose_exit_code, pluralize
+from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity, abbreviate_names, choose_exit_code, pluralize
 from weave_py.runtime.problems import ProblemType
 
 _USAGE = """\
@@ -24,6 +25,7 @@ _SECRET_NAME = re.compile(r"PASS|TOKEN|SECRET|KEY|CREDENTIAL|PROXY", re.IGNORECA
 _SECRET_FLAG = re.compile(r"(?<![\w-])--?(?:password|token)(?![\w-])")
 _SECRET_ASSIGNMENT = re.compile(r"\bWEAVE_PASSWORD\b")
 _URL_CREDENTIALS = re.compile(r"(?<=://)[^\s/]+(?=@)")
+_RESTART_ROUTER = "kubectl -n kube-system delete pod -l name=weave-net --field-selector spec.nodeName={}"
 _ROUTER_REMEDIES = {
     "NoPod": "check the DaemonSet's node selector and tolerations: kubectl -n kube-system describe daemonset weave-net",
     "NodeUnreachable": "start the node and its kubelet; if it is gone permanently: kubectl delete node NODE",
@@ -110,9 +112,18 @@ def merge_diagnoses(nodes: Sequence[Section]) -> ClusterDiagnosis:
         for finding in _list_findings(node):
             key = finding["Severity"], finding["Check"], finding["What"], finding["Remedy"]
             findings.setdefault(key, finding)["Nodes"].append(node.name)
+    for finding in findings.values():
+        if len(finding["Nodes"]) == 1:
+            finding["Remedy"] = _narrow_remedy(finding["Remedy"], finding["Nodes"][0])
     # A missing router explains the findings of its peers, so it comes first.
     diagnosis["Findings"] = sorted(findings.values(), key=lambda row: (row["Severity"], row["Check"] != "pod"))
     return diagnosis
+
+
+def _narrow_remedy(remedy: str, node: str) -> str:
+    """Make the commands name the one affected node, and spare the other routers a restart."""
+    name = shlex.quote(node)
+    return remedy.replace(RESTART_ROUTERS, _RESTART_ROUTER.format(name)).replace("node NODE", f"node {name}")
 
 
 def _read_diagnosis(node: Section) -> Object | None:

@@ -17,6 +17,7 @@ _REMEDIES = {
 }
 _DEFAULT_REMEDY = "check the API server and the node's connection to it: kubectl get --raw /readyz"
 _MAX_NAMES = 5
+RESTART_PROXY = "kubectl -n kube-system rollout restart daemonset/kube-proxy"
 
 CLUSTER_NOT_WATCHED = ProblemType(
     "cluster-not-watched",
@@ -44,14 +45,17 @@ POD_RANGE_OVERLAP = ProblemType(
     "cluster",
     Severity.ERROR,
     "{overlap}, which pods therefore cannot reach",
-    "move that out of the range, or run 'kubectl weave uninstall', install with another ipam.range, and recreate pods",
+    "run 'kubectl weave uninstall', install with another ipam.range, and recreate pods; or {alternative}",
 )
 PODS_MASQUERADED = ProblemType(
     "pods-masqueraded",
     "cluster",
     Severity.WARNING,
     "kube-proxy has {flag}, so it masquerades pods, and policies deny their allowed connections through Services",
-    "restart kube-proxy with --cluster-cidr={ranges} instead (kubeadm: clusterCIDR in the ConfigMap kube-proxy)",
+    "restart kube-proxy with --cluster-cidr={ranges} instead; under kubeadm: "
+    "kubectl -n kube-system get configmap kube-proxy -o yaml | sed -E 's|( clusterCIDR:).*|\\1 {ranges}|; "
+    "s|( masqueradeAll:).*|\\1 false|; s|( detectLocalMode:).*|\\1 ClusterCIDR|' | kubectl replace -f - && "
+    + RESTART_PROXY,
 )
 SERVICE_RANGES_UNSEEN = ProblemType(
     "service-ranges-unseen",
@@ -64,8 +68,9 @@ PROXY_UNSEEN = ProblemType(
     "kube-proxy-unseen",
     "cluster",
     Severity.WARNING,
-    "kube-proxy does not answer on port 10249, so this node cannot see whether it masquerades pods",
-    "start kube-proxy, with its default --metrics-bind-address; with another proxy, run 'kubectl weave check'",
+    "kube-proxy has rules here, but does not answer on port 10249: it may have stopped, or masquerade pods",
+    "if it was replaced, remove its rules with 'kube-proxy --cleanup'; otherwise give it the default "
+    f"--metrics-bind-address, or restart it: {RESTART_PROXY}",
 )
 SECRET_STALE = ProblemType(
     "secret-stale",

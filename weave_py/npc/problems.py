@@ -5,7 +5,7 @@ from pathlib import Path
 
 from weave_py.runtime import npc_client
 from weave_py.runtime.check import Check, CheckedHost
-from weave_py.runtime.finding import Finding, Severity, abbreviate_names
+from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity, abbreviate_names
 from weave_py.runtime.problems import ProblemType, list_problems
 
 _NPC_TIMEOUT_S = 2.0
@@ -52,7 +52,10 @@ API_UNREACHABLE = _declare_failure("api", "changes of {kinds} are not received: 
 BRIDGE_UNFILTERED = _declare_failure("bridge", summary="packets between the pods of this node pass no rule")
 COMMIT_REFUSED = _declare_failure("kernel", summary="the kernel refuses the new rules, so the old ones stay")
 RULES_REFUSED = _declare_failure("refused", summary="the kernel refuses some rules, whose pods stay isolated")
-CLEARED = _declare_failure("cleared", "rules were removed by hand", "nothing is filtered until weave-npc starts again")
+_UNTIL_RESTART = "nothing is filtered until weave-npc starts again"
+CLEARED = _declare_failure("cleared", "rules were removed by hand", _UNTIL_RESTART)._replace(
+    remedy=f"{_UNTIL_RESTART}: {RESTART_ROUTERS}"
+)
 DEGRADED = _declare_failure("degraded", summary="the weave-npc of an earlier release is not ready")
 CLUSTER_POLICIES_FORBIDDEN = _declare_failure(
     "cluster-policies", _ONLY_NETWORK_POLICIES, "add {rule} to the ClusterRole of weave-npc"
@@ -72,7 +75,7 @@ FOREIGN_POLICIES_UNREAD = _declare_warning(
     "foreign-policies-unread",
     "the cluster may have policies that nobody enforces, since {resources} cannot be read",
     "apply the current manifest, whose ClusterRole may list and watch them",
-)
+)._replace(code="npc-foreign-policies-unseen")
 OLDER_NODES = _declare_warning(
     "older-nodes",
     "weave-npc on {nodes} is of an older release or does not run, and may ignore cluster policies, names and audit",

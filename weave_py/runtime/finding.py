@@ -15,6 +15,8 @@ DEFAULT_EVENT_REASON = "ProblemFound"
 EXIT_UNSEEN = 3
 # A finding whose code ends like this is a gap in what the doctor sees, and not a fault.
 UNSEEN_SUFFIX = "-unseen"
+# For remedies. `kubectl weave` narrows it to one pod if only one node has the finding.
+RESTART_ROUTERS = "kubectl -n kube-system rollout restart daemonset/weave-net"
 
 
 class Severity(StrEnum):

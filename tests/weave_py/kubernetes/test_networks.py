@@ -11,6 +11,7 @@ import pytest
 from aiohttp import test_utils, web
 
 from tests.kube_nodes import read_rbac_rules
+from tests.namespaces import namespace, run, within
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.resources import SERVICE_CIDRS
 from weave_py.config.settings import SettingsError
@@ -22,6 +23,7 @@ from weave_py.kube.pod_subnet import PEERS_ANNOTATION, RANGE_ANNOTATION, read_me
 from weave_py.kube.resource import BRIDGE_ADDRESSES, Object
 from weave_py.kubernetes import ranges
 from weave_py.kubernetes.environment import KubeEnvironment, parse_environment
+from weave_py.kubernetes.kube_proxy import may_have_proxy_rules
 from weave_py.kubernetes.networks import RangeMonitor, read_networks
 from weave_py.kubernetes.registry import RegistryEntry
 from weave_py.npc.settings import parse_settings
@@ -73,6 +75,7 @@ class Cluster:
 async def cluster(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     monkeypatch.setattr(ranges, "_read_ring_range", lambda ring: ring)
     monkeypatch.setattr(ranges, "find_route_overlap", lambda cidr, bridge: None)
+    monkeypatch.setattr("weave_py.kubernetes.networks.may_have_proxy_rules", lambda: True)
     monkeypatch.setattr(problems, "_REGISTRY", {})
     async with ApiServer() as server:
         cluster, application = Cluster(server), web.Application()
@@ -187,6 +190,22 @@ async def test_kube_proxy_is_a_problem_until_it_is_corrected(cluster: Cluster, p
     assert await cluster.list_problems() == code.split()
     cluster.proxy = {"ClusterCIDR": "10.0.0.0/8,fd00::/64", "IPTables": {"MasqueradeAll": False}}
     assert await cluster.list_problems() == []
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["nft add table ip kube-proxy", "iptables -t nat -N KUBE-SERVICES", "iptables-legacy -t nat -N KUBE-SERVICES"],
+)
+async def test_silent_kube_proxy_is_a_gap_only_where_it_has_rules(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    cluster.proxy = None
+    with namespace() as node:
+        target = "weave_py.kubernetes.networks.may_have_proxy_rules"
+        monkeypatch.setattr(target, lambda: within(node, may_have_proxy_rules))
+        assert await cluster.list_problems() == []
+        run("ip", "netns", "exec", node, *command.split())
+        assert await cluster.list_problems() == ["kube-proxy-unseen"]
 
 
 async def test_added_service_range_is_a_problem_and_so_is_the_missing_right_to_see_it(cluster: Cluster) -> None:

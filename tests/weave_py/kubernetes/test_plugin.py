@@ -8,7 +8,7 @@ import pytest
 
 from weave_py.daemon.examine import CheckResult, build_document
 from weave_py.kubernetes.plugin import redact_secrets, run_plugin_step
-from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity
 
 FORWARDING = Finding(Severity.ERROR, "forwarding is off", "sysctl -w net.ipv4.ip_forward=1", check="kernel")
 SLEEVE = Finding(Severity.WARNING, "frames use sleeve", "open UDP 6784", check="mesh")
@@ -50,6 +50,15 @@ def test_doctor_names_a_gap_and_a_fault_wins_over_it(
     assert summarise(format_node("a") + incomplete, monkeypatch) == 3
     assert gap in capsys.readouterr().out.partition("not checked on b: ")[2]
     assert summarise(format_node("a", SLEEVE) + incomplete, monkeypatch) == 1
+
+
+@pytest.mark.parametrize(("nodes", "ending"), [("a", "spec.nodeName=a"), ("ab", RESTART_ROUTERS)])
+def test_remedy_for_one_node_restarts_only_its_router(
+    nodes: str, ending: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    missing = Finding(Severity.ERROR, "the plugin is missing", RESTART_ROUTERS)
+    summarise("".join(format_node(name, missing) for name in nodes), monkeypatch, "--json")
+    assert json.loads(capsys.readouterr().out)["Findings"][0]["Remedy"].endswith(ending)
 
 
 def test_doctor_lists_joined_clusters_once(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

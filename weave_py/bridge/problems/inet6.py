@@ -1,11 +1,12 @@
 """Checks of IPv6 for containers: forwarding, the default route, the MTU, and whether the prefix is a ULA."""
 
+import shlex
 from collections.abc import Iterator
 from ipaddress import IPv6Network, ip_interface
 from pathlib import Path
 
 from linux.netlink.routes6 import has_default_route6
-from weave_py.bridge.forwarding6 import enable_ipv6_forwarding
+from weave_py.bridge.forwarding6 import enable_ipv6_forwarding, list_autoconfigured_interfaces
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, pluralize
 from weave_py.runtime.problems import ProblemType
@@ -20,8 +21,7 @@ IPV6_FORWARDING_OFF = ProblemType(
     "routes",
     Severity.ERROR,
     "net.ipv6.conf.all.forwarding is 0: containers reach neither services nor other networks by IPv6",
-    "sysctl -w net.ipv6.conf.UPLINK.accept_ra=2 net.ipv6.conf.all.forwarding=1, in this order: the reverse order "
-    "removes this host's default route",
+    "sysctl -w {accept_ra}net.ipv6.conf.all.forwarding=1",
 )
 NO_IPV6_DEFAULT_ROUTE = ProblemType(
     "no-ipv6-default-route",
@@ -59,7 +59,9 @@ def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
     if not host.sections.get("Exposure", {}).get("IPv6"):
         return
     if _FORWARDING.exists() and _FORWARDING.read_text().strip() == "0":
-        yield IPV6_FORWARDING_OFF.describe(fix=_enable_forwarding)
+        # These come first, or the host would lose its default route. With slashes, a name may contain dots.
+        settings = (shlex.quote(f"net/ipv6/conf/{name}/accept_ra=2") for name in list_autoconfigured_interfaces())
+        yield IPV6_FORWARDING_OFF.describe(accept_ra="".join(f"{each} " for each in settings), fix=_enable_forwarding)
     # Only Kubernetes has service addresses, which need a route; podman uses CNI too.
     is_node = "Cluster" in host.sections or (host.files / "var/lib/kubelet").is_dir()
     if is_node and host.sections.get("CNI", {}).get("Calls", {}).get("ADD") and not has_default_route6():

@@ -40,7 +40,7 @@ WEAVE_NET_DEVICES = ProblemType(
     "state",
     Severity.WARNING,
     "unused devices of Weave Net 2.8 remain: {unused}",
-    "unless you may want to roll back to it, remove them: ip link del NAME",
+    "unless you may want to roll back to it, remove them: {removal}",
 )
 STATE_LOST = ProblemType(
     "state-lost",
@@ -85,7 +85,8 @@ def find_weave_net_devices(host: CheckedHost) -> Iterator[Finding]:
     """Unused devices of Weave Net 2.8."""
     unused = [link.name for link in list_links() if _WEAVE_NET_DEVICES.get(link.name) == link.kind]
     if unused:
-        yield WEAVE_NET_DEVICES.describe(unused=", ".join(unused))
+        removal = " && ".join(f"ip link del {name}" for name in unused)
+        yield WEAVE_NET_DEVICES.describe(unused=", ".join(unused), removal=removal)
 
 
 def find_lost_state(host: CheckedHost) -> Iterator[Finding]:

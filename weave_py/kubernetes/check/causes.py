@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from weave_py.kubernetes.plugin import ClusterFinding
+from weave_py.kubernetes.problems import RESTART_PROXY
 from weave_py.runtime.finding import UNSEEN_SUFFIX, Severity
 
 DOCTOR = "kubectl weave doctor"
-_RESTART_PROXY = "kubectl -n kube-system rollout restart daemonset/kube-proxy"
 _PATH_SUBJECTS = ("forwarding", "firewall", "routes", "leftovers")
 # Warnings of other subjects concern speed or safety, and explain no loss.
 _LOSS_SUBJECTS = (*_PATH_SUBJECTS, "connections", "mtu", "cluster")
@@ -38,21 +38,21 @@ PROBE_KINDS = {
     "source": ProbeKind(
         "pod source",
         ("pod",),
-        ("leftovers",),
+        ("firewall", "leftovers"),
         "a NAT rule on {source} or {target} masquerades traffic between pods: exempt the pod range from it",
     ),
     "service": ProbeKind(
         "Service",
         ("pod",),
         ("cluster", *_PATH_SUBJECTS),
-        f"pods reach each other, so check that kube-proxy runs on {{source}}, or restart it: {_RESTART_PROXY}",
+        f"pods reach each other, so check that kube-proxy runs on {{source}}, or restart it: {RESTART_PROXY}",
     ),
     "service-source": ProbeKind(
         "Service source",
         ("pod", "source", "service"),
         ("cluster",),
         "kube-proxy on {source} masquerades pods, so policies cannot recognise them: set its clusterCIDR to the pod "
-        f"range and masqueradeAll to false, then run: {_RESTART_PROXY}",
+        f"range and masqueradeAll to false, then run: {RESTART_PROXY}",
     ),
     "node-port": ProbeKind(
         "node port",
@@ -73,15 +73,16 @@ PROBE_KINDS = {
         "UDP failover",
         ("pod", "service"),
         ("cluster",),
-        f"kube-proxy on {{source}} does not move UDP flows to a new endpoint: {_RESTART_PROXY}",
+        f"kube-proxy on {{source}} does not move UDP flows to a new endpoint: {RESTART_PROXY}",
         "the endpoint was not replaced and probed: that needs the right to patch Services, and the image's plugin",
     ),
     "dns": ProbeKind(
         "cluster DNS",
         ("pod", "service"),
         ("cluster",),
-        "check that CoreDNS runs and that its nodes are reachable: kubectl -n kube-system get pods -o wide "
-        "-l k8s-app=kube-dns",
+        "Services work, so check that no policy isolates CoreDNS; start it if it has no replicas, or else restart it: "
+        "kubectl -n kube-system scale deployment/coredns --current-replicas=0 --replicas=2 || "
+        "kubectl -n kube-system rollout restart deployment/coredns",
     ),
     "weavedns": ProbeKind(
         "weave.local",
