@@ -50,6 +50,10 @@ _SET_COUNTERS = struct.Struct("=16xB15xB")
 _HASHLIMIT, _HASHLIMIT_ABOVE = struct.Struct("=272xI"), 1 << 4
 # struct xt_mark_mtinfo1 and xt_connmark_mtinfo1: the value, the mask, and whether it is inverted.
 _MARK = struct.Struct("=II?")
+# struct xt_iprange_mtinfo: the sources, the destinations, and a bit for each that is tested (0, 1) or inverted (4, 5).
+_IP_RANGE = struct.Struct("=16s16s16s16sB")
+# struct xt_physdev_info: the first byte of the name of each bridge port.
+_PHYSDEV = struct.Struct("=B31xB")
 # struct xt_policy_info: the flags, and their bit for `--pol none`.
 _POLICY, _POLICY_NONE = struct.Struct("=304xH"), 4
 # The bit of `--ctorigdstport`; the address types, and the packet types, of broadcast and multicast.
@@ -58,7 +62,6 @@ _CONNTRACK_ORIGINAL_PORT, _GROUP_ADDRESS_TYPES, _GROUP_PACKET_TYPES = 1 << 9, (1
 _INVERSIONS = {
     "addrtype": (slice(4, 8), 3),
     "conntrack": (slice(148, 150), 0xFFFF),
-    "iprange": (slice(64, 65), 0x30),
     "physdev": (slice(64, 65), 0xFF),
     "set": (slice(3, 4), 1),
 }
@@ -98,6 +101,11 @@ def _require_ports(rule: Rule, field: str, ranges: Sequence[Sequence[int]], inve
         rule.require(
             field, lambda port: any(span[0] <= port <= span[-1] for span in ranges) != inverted, inverted=inverted
         )
+
+
+def _require_range(rule: Rule, field: str, first: bytes, last: bytes, inverted: bool) -> None:
+    # The kernel pads an IPv4 address to 16 bytes.
+    rule.require(field, lambda packed: (first[: len(packed)] <= packed <= last) != inverted, inverted=inverted)
 
 
 def _require_mark(rule: Rule, value: int, mask: int, inverted: bool) -> None:
@@ -147,6 +155,15 @@ def add_stored_match(rule: Rule, name: str, options: bytes) -> None:
         if direction in _MULTIPORT_FIELDS:
             ranges = [ports[at : at + 1 + begins_range[at]] for at in range(len(ports))]
             return _require_ports(rule, _MULTIPORT_FIELDS[direction], ranges, inverted)
+        rule.selects_few |= not inverted
+    elif name == "iprange" and len(options) >= _IP_RANGE.size:
+        *ends, flags = _IP_RANGE.unpack_from(options)
+        for bit, side in enumerate(("source", "destination")):
+            if flags & 1 << bit:
+                _require_range(rule, side, ends[2 * bit], ends[2 * bit + 1], bool(flags & 16 << bit))
+        return None
+    elif name == "physdev" and len(options) >= _PHYSDEV.size:
+        rule.selects_few |= any(_PHYSDEV.unpack_from(options))
     elif name == "addrtype":
         rule.selects_few |= int.from_bytes(options[2:4], sys.byteorder) in _GROUP_ADDRESS_TYPES and not any(options[4:])
     elif name == "pkttype":
@@ -233,6 +250,9 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             field = "source" if option == "-s" else "destination"
             network = ip_network(text, strict=False)
             rule.require(field, lambda packed: (ip_address(packed) in network) != inverted, inverted=inverted)
+        case "--src-range" | "--dst-range", [text]:
+            first, last = (ip_address(end).packed for end in text.split("-"))
+            _require_range(rule, "source" if option == "--src-range" else "destination", first, last, inverted)
         case "--ctstate" | "--state", [names] if "NAT" not in names:
             _require_states(rule, sum(_STATES.get(name, 0) for name in names.split(",")), inverted)
         case "--dport" | "--dports" | "--sport" | "--sports", [ports] if re.fullmatch("[0-9,:]+", ports):
@@ -247,7 +267,7 @@ def _add_option(rule: Rule, option: str, values: Sequence[str], inverted: bool) 
             mask, value = (sum(_FLAG_BITS.get(name, 0) for name in names.split(",")) for names in values)
             _require_flags(rule, mask, value, inverted)
         case (
-            ("--ctorigdstport", _)
+            ("--ctorigdstport" | "--ports" | "--physdev-in" | "--physdev-out", _)
             | ("--dst-type", ["BROADCAST" | "MULTICAST"])
             | ("--pkt-type", ["broadcast" | "multicast"])
         ):

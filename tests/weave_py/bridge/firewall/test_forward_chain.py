@@ -154,6 +154,11 @@ def test_rule_that_cannot_be_judged_is_named_once_it_has_dropped_packets(node):
         assert len(texts) == 3 and all(text.startswith("rule 2 of ") and "may drop" in text for text in texts)
 
 
+def test_range_of_all_addresses_is_named_without_a_counted_packet(node):
+    node.write_chain([f"-m iprange --src-range {'1::-ffff::' if '6' in node.program else '1.0.0.0-223.0.0.0'} -j DROP"])
+    assert node.list_findings()
+
+
 def test_selective_rules_are_not_named_although_they_have_dropped_packets(node):
     matches = (
         "-m mark --mark 0x8000/0x8000",
@@ -164,6 +169,9 @@ def test_selective_rules_are_not_named_although_they_have_dropped_packets(node):
         "-m addrtype --dst-type MULTICAST",
         "-m pkttype --pkt-type broadcast",
         "-p tcp -m conntrack --ctorigdstport 8080",
+        "-p tcp -m multiport --ports 25,465",
+        "-m physdev --physdev-in vnet0",
+        f"-m iprange --dst-range {'2001:db8::1-2001:db8::9' if '6' in node.program else '192.0.2.1-192.0.2.9'}",
     )
     node.write_chain([f"{match} -j DROP" for match in matches])
     node.set_counters(5)
