@@ -7,8 +7,9 @@ An address that expires or is evicted may have a connection that nobody has seen
 leaves its set but keeps its names, until a later conntrack dump either brings it back or shows that it is unused.
 """
 
+import contextlib
 import math
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
@@ -188,6 +189,7 @@ class LearnedAddresses:
         `now` is the time at which the candidates were listed.
         """
         self.aliases.expire(now)
+        used = self._extend_to_covering_sets(used)
         for (set_name, address), (entry, retired_at) in list(self._retired.items()):
             if retired_at <= now:
                 del self._retired[set_name, address]
@@ -200,6 +202,22 @@ class LearnedAddresses:
                     entries.move_to_end(address)
                 elif entry.expires <= now:
                     self._retire_address(set_name, address, now)
+
+    def _extend_to_covering_sets(self, used: Mapping[str, Collection[bytes]]) -> dict[str, set[bytes]]:
+        """Count an address as used in every set that covers its name, since its pod's rule may change to any."""
+        by_name: defaultdict[tuple[str, int], set[bytes]] = defaultdict(set)
+        for set_name, address, entry in self._list_entries():
+            if address in used.get(set_name, ()):
+                for name in entry.names:
+                    by_name[name, len(address)].add(address)
+        extended = {set_name: set(used.get(set_name, ())) for set_name in self._sets}
+        for (name, size), addresses in by_name.items():
+            for pattern in list_covering_patterns(name):
+                # A shortened or escaped name may not be a valid pattern.
+                with contextlib.suppress(ValueError):
+                    if (set_name := make_set_name(pattern, size)) in extended:
+                        extended[set_name] |= addresses
+        return extended
 
     def restore_evicted(self, now: float) -> None:
         """Put the retired addresses that are still valid back into their sets, where the next process finds them."""

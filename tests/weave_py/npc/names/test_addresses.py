@@ -161,3 +161,16 @@ def test_new_pattern_inherits_an_address_by_any_of_its_names(learned: LearnedAdd
     learned.add_set(narrow := make_set_name("b.example.com", 4), (), 0)
     learned.inherit_addresses({"b.example.com"}, 0)
     assert list(learned.list_addresses(narrow)) == [pack(2)]
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_address_in_use_stays_known_to_a_wider_pattern(learned: LearnedAddresses, is_evicted: bool) -> None:
+    """Another pod lists the wildcard, so no new set inherits the address when the user's rule is widened."""
+    learned.learn(resolve("api.example.com", 1), 0)
+    learned.learn(resolve("edge.cdn.net", 1), 0)
+    if is_evicted:
+        fill_set(learned, "www.example.com", 10)
+    for now in (1000, 1060):
+        learned.expire(now, {API: {pack(1)}})
+    learned.remove_set(API)
+    assert list(learned.list_addresses(WILDCARD)) == [pack(1)] and not learned.list_addresses(EDGE)
