@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
+from weave_py.npc.flows.selectors import is_later_rollout
 from weave_py.npc.flows.wire import MAX_TEXT
 from weave_py.npc.flows.workloads import identify_workload, name_controller
 from weave_py.npc.model.cluster import Model
@@ -114,10 +115,9 @@ class WorkloadIndex:
             return [None]
         if present := self.list_workloads(endpoint.namespace).get(endpoint):
             return [*present]
-        # A rollout has changed the labels of the controller's pods.
-        same_name = (pods for end, pods in self.list_workloads(endpoint.namespace).items() if end.name == endpoint.name)
-        if successors := next((pods for pods in same_name if name_controller(pods[0])), None):
-            return [*successors]
+        for workload, pods in self.list_workloads(endpoint.namespace).items():
+            if is_later_rollout(workload, endpoint) and name_controller(pods[0]):
+                return [*pods]
         key, labels = (endpoint.namespace, endpoint.name), dict(endpoint.labels)
         return [Pod(key, "", "", labels, (), "", host_network=False, finished=False, ports=tuple(ports))]
 

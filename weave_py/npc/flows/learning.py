@@ -46,7 +46,10 @@ class _Peer(NamedTuple):
 class _Selectors:
     """The selector of each workload, and what else it selects."""
 
-    def __init__(self, workloads: Collection[FlowEndpoint], controllers: Controllers) -> None:
+    def __init__(
+        self, workloads: Collection[FlowEndpoint], present: Iterable[FlowEndpoint], controllers: Controllers
+    ) -> None:
+        self._present = set(present)
         self._choices = {workload: choose_selector(workload, controllers) for workload in workloads}
         self._with_label: defaultdict[tuple[str, tuple[str, str] | None], set[FlowEndpoint]] = defaultdict(set)
         self._warnings: dict[tuple[str, Selector], list[str]] = {}
@@ -73,6 +76,10 @@ class _Selectors:
         selected = [other for other in candidates if selector.matches(dict(other.labels))]
         if others := sorted({one.name for one in selected if (one.name, self[one]) != (workload.name, selector)}):
             yield f"the labels of {workload} also select {_list_briefly(others)}: give it a label of its own"
+            return
+        variants = [set(one.labels) for one in selected if one in self._present]
+        if keys := sorted({key for labels in variants for key, _ in labels ^ variants[0]}):
+            yield f"the pods of {workload} differ in {_list_briefly(keys)}, but each is allowed the flows of all"
 
 
 def learn_policies(
@@ -88,7 +95,7 @@ def learn_policies(
     """
     allowed = [record for record in records if not record.key.denied]
     workloads = {*present, *(end for record in allowed for end in record.key[:2] if end.kind is EndpointKind.WORKLOAD)}
-    selectors = _Selectors(workloads, controllers or {})
+    selectors = _Selectors(workloads, present, controllers or {})
     flows: defaultdict[tuple[Selector, str], list[FlowRecord]] = defaultdict(list)
     for record in allowed:
         for section, own in (("egress", record.key.source), ("ingress", record.key.destination)):

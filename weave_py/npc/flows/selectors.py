@@ -49,5 +49,15 @@ def choose_selector(workload: FlowEndpoint, controllers: Controllers) -> Choice:
     return Choice(Selector(tuple(requirements)), is_guess=not is_named)
 
 
+def is_later_rollout(present: FlowEndpoint, recorded: FlowEndpoint) -> bool:
+    """Whether a rollout explains how two workloads differ. A name is not enough: a Job may have a Deployment's."""
+    if present.name != recorded.name:
+        return False
+    old, new = dict(recorded.labels), dict(present.labels)
+    changed = {key for key in old if old[key] != new.get(key)}
+    is_renamed = changed == old.keys() and not changed.isdisjoint(_NAMING_LABELS)
+    return old.keys() <= new.keys() and all(old.get(key) == new.get(key) for key in _PART_LABELS) and not is_renamed
+
+
 def _is_unnamed_owner(name: str, selector: Selector, labels: Mapping[str, str]) -> bool:
     return len(name) > _MAX_INTACT_NAME and selector.matches(labels)

@@ -254,3 +254,23 @@ async def test_merged_record_is_undecided_if_a_rule_divides_it(rule: dict[str, A
     table = wire.encode_table([make_record(WORLD, "shop/db"), scan])
     request = {"ask": "undecided", "policies": [allow_ingress(**rule)], "table": table}
     assert await FlowRequests(controller, Options(), None, None).answer(request) == {"merged": undecided, "idle": []}
+
+
+@pytest.mark.parametrize("own", [{"role": "backup"}, {"task": "backup"}, {"app": "backup"}])
+def test_finished_job_is_not_taken_for_the_deployment_of_its_name(own: dict[str, str]) -> None:
+    labels = {"app": "web"} | ({"role": "server"} if "role" in own else {})
+    job = make_pod("shop/web-29000000-x", "10.32.0.1", labels={**labels, **own, "job-name": "web-29000000"})
+    web = make_pod("shop/web-h-x", "10.32.0.2", labels={**labels, "pod-template-hash": "h"})
+    node = Recording(make_model(job, web))
+    node.see("10.32.0.1", "203.0.113.1")
+    denial = make_policy("closed", {"podSelector": {"matchLabels": own}, "policyTypes": ["Egress"]})
+    assert [is_changed(make_model(web), record, denial) for record in node.records] == [True]
+
+
+def test_present_pods_that_one_selector_merges_get_a_warning() -> None:
+    spark = make_endpoint("shop/spark")
+    driver, executor = (spark._replace(labels=(*spark.labels, ("spark-role", one))) for one in ("driver", "executor"))
+    records = [make_record("blog/web", driver)]
+    (policy,) = learn_policies("shop", records, [driver, executor])
+    assert ["differ in spark-role" in warning for warning in policy.warnings] == [True]
+    assert not learn_policies("shop", records, [executor])[0].warnings
