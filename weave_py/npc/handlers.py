@@ -331,7 +331,7 @@ def _describe_flows(connection: PolicyConnection) -> list[str]:
     ends = (connection.source, connection.destination)
     way = " -> ".join(str(ip_address(end)) for end in ends)
     established = [
-        f"{way}, protocol {flow.protocol}, port {flow.port}, is established and passes"
+        f"{way}, protocol {flow.protocol}, port {flow.port}, is established and passes this node"
         for flow in (entry.flow for entry in flows.list_tracked_flows(ends))
         if (flow.source, flow.destination) == ends
     ]

@@ -262,6 +262,16 @@ def test_connection_to_an_evicted_address_ends_only_with_its_rule(scene: Scene) 
 
 
 @pytest.mark.slow
+def test_clients_node_speaks_only_for_itself_of_a_connection_that_the_other_has_ended(scene: Scene) -> None:
+    scene.change(Rules())
+    connection = scene.connect(Path(FRONT, CART, CART))
+    scene.change(Rules(ingress=[]))
+    connection.await_end()
+    (answer,) = scene.daemons[0].ask({"ask": "explain", "source": FRONT, "destination": CART, "port": "1"})["answer"]
+    assert answer["flows"][0].endswith("passes this node")
+
+
+@pytest.mark.slow
 def test_blocked_replies_are_explained_and_pass_once_the_connection_is_allowed_again(scene: Scene) -> None:
     scene.change(Rules())
     connection = scene.connect(Path(FRONT, DB, DB))
