@@ -8,16 +8,19 @@ fails, the process logs the traceback and exits with status 1, so that the kubel
 import asyncio
 import contextlib
 import errno
+import fcntl
 import logging
+import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any
 
 import uvloop
 
+from linux.files import open_private
 from linux.nft.wire import NftError
 from linux.privileges import CAP_NET_ADMIN, become_user
 from weave_py import __version__
@@ -38,11 +41,12 @@ from weave_py.npc.state_files import share_state_file
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.supervisor import Supervisor
 
-# During a rolling update the new process polls the old one's port, and gives up waiting after the timeout.
+# During a rolling update the new process polls the old one's lock and port, and gives up waiting after the timeout.
 _PREDECESSOR_POLL_S = 0.1
 _PREDECESSOR_TIMEOUT_S = 120.0
 # For all attempts to read the cluster's podSubnet at the start. The previous rules stay in force meanwhile.
 _POD_SUBNET_TIMEOUT_S = 120.0
+_MAX_PORT = 65535
 _AGENT = f"weave-npc/{__version__}"
 
 
@@ -70,24 +74,17 @@ async def _run_daemon(
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     if not settings.enforce:
         _change_user(settings.user)
-        return await _run_disabled(log, stop)
-    await _wait_for_predecessor(settings, stop, log)
+        return await _run_disabled(settings, stop, log)
+    await _run_unless_stopped(_wait_for_predecessor(settings, log), stop)
     if stop.is_set():
         # The predecessor may still run, and must keep its control socket.
         return 0
     files = _prepare_files(settings)
     _change_user(settings.user)
     async with KubeClient(config, agent=_AGENT) as client:
-        if settings.closes_pod_subnet:
-            subnets = await retry_request(
-                lambda: read_pod_subnets(client), "read the podSubnet", _POD_SUBNET_TIMEOUT_S, log
-            )
-            settings.closed_networks = tuple(dict.fromkeys((*settings.closed_networks, *subnets)))
-        if settings.closes_mesh_range:
-            pods = await retry_request(
-                lambda: read_mesh_range(client), "read the pod range", _POD_SUBNET_TIMEOUT_S, log
-            )
-            settings.closed_networks = tuple(dict.fromkeys((pods, *settings.closed_networks)))
+        await _run_unless_stopped(_read_closed_networks(settings, client, log), stop)
+        if stop.is_set():
+            return 0
         supervisor = _FailFastSupervisor(stop, log)
         if proxy:
             supervisor.start_tasks({"api-proxy": proxy.supervise})
@@ -95,6 +92,29 @@ async def _run_daemon(
             await supervisor.run_until_stopped()
     log.info("stopped; the rules stay")
     return 0
+
+
+async def _run_unless_stopped(step: Coroutine[Any, Any, None], stop: asyncio.Event) -> None:
+    """Run a step of the start, and cancel it if a signal comes first."""
+    tasks = asyncio.create_task(step), asyncio.create_task(stop.wait())
+    done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in pending:
+        task.cancel()
+    await asyncio.wait(tasks)
+    for task in done:
+        task.result()
+
+
+async def _read_closed_networks(settings: NpcSettings, client: KubeClient, log: logging.Logger) -> None:
+    """Add the networks that only the cluster knows to the settings. Raises KubeError."""
+    if settings.closes_pod_subnet:
+        subnets = await retry_request(
+            lambda: read_pod_subnets(client), "read the podSubnet", _POD_SUBNET_TIMEOUT_S, log
+        )
+        settings.closed_networks = tuple(dict.fromkeys((*settings.closed_networks, *subnets)))
+    if settings.closes_mesh_range:
+        pods = await retry_request(lambda: read_mesh_range(client), "read the pod range", _POD_SUBNET_TIMEOUT_S, log)
+        settings.closed_networks = tuple(dict.fromkeys((pods, *settings.closed_networks)))
 
 
 def _prepare_files(settings: NpcSettings) -> NodeFiles:
@@ -117,21 +137,39 @@ def _change_user(uid: int) -> None:
         raise OSError(f"unable to become user {uid}: {error.strerror}; {remedy}") from error
 
 
-async def _wait_for_predecessor(settings: NpcSettings, stop: asyncio.Event, log: logging.Logger) -> None:
+async def _wait_for_predecessor(settings: NpcSettings, log: logging.Logger) -> None:
     """Wait for a previous weave-npc, ours or Weave Net's, to exit: a rolling update may start the new pod first."""
     deadline = time.monotonic() + _PREDECESSOR_TIMEOUT_S
-    if _is_port_in_use(settings.metrics_address):
-        log.info("Waiting for the program that listens on %s to end", settings.metrics_address)
-    while not stop.is_set() and _is_port_in_use(settings.metrics_address):
-        if time.monotonic() >= deadline:
-            raise OSError(f"another program listens on {settings.metrics_address}: end it, or change --metrics-addr")
-        await asyncio.sleep(_PREDECESSOR_POLL_S)
+    path = Path(settings.socket_path).with_suffix(".lock")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    # It is never closed: the lock must last until the state files are saved, which follows the closing of the port.
+    lock = open_private(path, os.O_WRONLY | os.O_CREAT)
+    for is_taken, address, flag in (
+        # Weave Net and releases up to 0.2.0 take no lock.
+        (lambda: _is_port_in_use(settings.metrics_address), settings.metrics_address, "--metrics-addr"),
+        (lambda: not _try_lock(lock), settings.socket_path, "--socket"),
+    ):
+        if is_taken():
+            log.info("Waiting for the program that listens on %s to end", address)
+        while is_taken():
+            if time.monotonic() >= deadline:
+                raise OSError(f"another program listens on {address}: end it, or change {flag}")
+            await asyncio.sleep(_PREDECESSOR_POLL_S)
+
+
+def _try_lock(descriptor: int) -> bool:
+    """Lock a file unless another process has. Child processes do not inherit this kind of lock."""
+    try:
+        fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def _is_port_in_use(address: str) -> bool:
     """Whether a program listens on `host:port`."""
     host, _, port = address.rpartition(":")
-    if not port.isdecimal():
+    if not port.isdecimal() or int(port) > _MAX_PORT:
         return False
     try:
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -141,16 +179,23 @@ def _is_port_in_use(address: str) -> bool:
     return False
 
 
-async def _run_disabled(log: logging.Logger, stop: asyncio.Event) -> int:
+async def _run_disabled(settings: NpcSettings, stop: asyncio.Event, log: logging.Logger) -> int:
     """EXPECT_NPC=0: write no rules, but keep the container running."""
-    table = PolicyTable()
-    if table.remove():
-        log.info("EXPECT_NPC=0: the rules are removed")
-    table.close()
-    with contextlib.closing(QueueTable()) as queue_table:
-        queue_table.remove()
+    # The port may belong to an unrelated program, so the first removal does not wait. A predecessor undoes it.
+    _remove_rules(log)
+    while not stop.is_set() and _is_port_in_use(settings.metrics_address):
+        await asyncio.sleep(_PREDECESSOR_POLL_S)
+    if not stop.is_set():
+        _remove_rules(log)
     await stop.wait()
     return 0
+
+
+def _remove_rules(log: logging.Logger) -> None:
+    with contextlib.closing(PolicyTable()) as table, contextlib.closing(QueueTable()) as queue_table:
+        if table.remove():
+            log.info("EXPECT_NPC=0: the rules are removed")
+        queue_table.remove()
 
 
 class _FailFastSupervisor(Supervisor):

@@ -295,3 +295,50 @@ def test_successor_that_gives_up_leaves_the_control_socket_alone(place: Site, ap
         finally:
             successor.stop()
         assert "another program listens on" in successor.log and running.ready()
+
+
+def test_disabled_successor_removes_the_rules_that_its_predecessor_restored(
+    place: Site, api: tuple[ApiServer, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with daemons(place, api[1], nodes=["n1"]) as (running,):
+        monkeypatch.setenv("EXPECT_NPC", "0")
+        successor = Daemon(place, "n1", api[1], Path(running.socket).parent).start(wait=False)
+        try:
+            wait_until("they are restored", lambda: running.status()["repairs"] and not judged(place)[1], 60)
+            running.stop()
+            wait_until("everybody passes", lambda: judged(place) == (True, True), 10)
+        finally:
+            successor.stop()
+
+
+def test_signal_ends_the_wait_for_the_pod_range(place: Site, api: tuple[ApiServer, str], tmp_path: Path) -> None:
+    daemon = Daemon(place, "n1", api[1], tmp_path, ["--unknown=drop"]).start(wait=False)
+    try:
+        wait_until("it waits", lambda: "Failed to read the pod range" in daemon.log, 60)
+        os.kill(daemon.pid, signal.SIGTERM)
+        wait_until("it ends", daemon.ended, 10)
+        assert daemon.exit_status == 0
+    finally:
+        daemon.stop(signal.SIGKILL)
+
+
+@pytest.mark.parametrize("address", ["", ":6799"])
+def test_successor_with_another_metrics_address_waits(place: Site, api: tuple[ApiServer, str], address: str) -> None:
+    with daemons(place, api[1], nodes=["n1"]) as (running,):
+        successor = Daemon(place, "n1", api[1], Path(running.socket).parent, [f"--metrics-addr={address}"])
+        try:
+            successor.start(wait=False)
+            wait_until("it waits", lambda: "Waiting for the program" in successor.log, 20)
+            running.stop()
+            successor.await_ready()
+        finally:
+            successor.stop()
+
+
+def test_metrics_port_out_of_range_gets_one_line(place: Site, api: tuple[ApiServer, str], tmp_path: Path) -> None:
+    daemon = Daemon(place, "n1", api[1], tmp_path, ["--metrics-addr=:67810"]).start(wait=False)
+    try:
+        wait_until("it ends", daemon.ended, 60)
+    finally:
+        daemon.stop()
+    assert "':67810' is not host:port" in daemon.log and "Traceback" not in daemon.log
