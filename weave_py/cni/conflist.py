@@ -74,8 +74,9 @@ def update_configuration(text: str, hairpin: bool | None, newest: str, permissio
         weave = renewed
         versions = {key: value for key, value in document.items() if key.startswith("cniVersion")}
         has_default_versions = versions in [{"cniVersion": "0.3.0"}, *map(_offer_versions, VERSIONS)]
-        # Another plugin may not support a newer version.
-        if has_default_versions and document["plugins"] == [weave, _SHIM_ENTRY]:
+        # Another plugin may not support a newer version, so beside one the list only gets shorter.
+        is_alone = document["plugins"] == [weave, _SHIM_ENTRY]
+        if has_default_versions and (is_alone or newest in versions.get("cniVersions", ())):
             document = _offer_versions(newest) | {key: document[key] for key in document if key not in versions}
     weave.update(tables)
     if permissions:

@@ -13,7 +13,7 @@ from pathlib import Path
 from linux.files import rename_durably, write_atomically
 from weave_py.cni import competing, conflist
 from weave_py.cni.conflist import FALLBACK_VERSION, NO_PERMISSIONS, PORTMAP, PORTMAP_SHIM, VERSIONS, Permissions
-from weave_py.cni.directories import CniDirectories, find_plugin, is_same_directory
+from weave_py.cni.directories import CniDirectories, find_plugin, is_same_directory, list_further_plugin_directories
 
 _VERSION_TIMEOUT_S = 5.0  # for another plugin's response to VERSION
 
@@ -71,7 +71,7 @@ def install(
         messages = _install_plugin(plugins, version, shim)
         if configurations is None:
             return messages
-        newest = _find_newest_common_version(find_plugin(root, plugins, PORTMAP))
+        newest = _find_newest_common_version(find_portmap(root, plugins))
         messages += _install_configuration(configurations, hairpin, newest, permissions)
         for path in competing.list_preferred_files(configurations, CONFIGURATION) if replace else ():
             messages.append(f"moved {path} aside, to {competing.move_aside(path).name}")
@@ -130,9 +130,15 @@ def restore_configurations(configurations: Path) -> list[str]:
     return messages
 
 
-def _find_newest_common_version(portmap: Path) -> str:
+def find_portmap(root: Path, plugins: Path) -> Path | None:
+    """Find the portmap of a runtime whose first directory is `plugins`."""
+    paths = (find_plugin(root, directory, PORTMAP) for directory in (plugins, *list_further_plugin_directories(root)))
+    return next((path for path in paths if path.exists()), None)
+
+
+def _find_newest_common_version(portmap: Path | None) -> str:
     """Find the highest CNI version that portmap supports too."""
-    if not portmap.exists():
+    if portmap is None:
         return VERSIONS[-1]
     supported = query_versions(portmap)
     common = [version for version in VERSIONS if version in supported]
@@ -170,8 +176,10 @@ def _install_configuration(directory: Path, hairpin: bool | None, newest: str, p
         if obsolete.exists():
             obsolete.unlink()
             messages.append(f"removed {obsolete}")
-    path = directory / CONFIGURATION
+    path, mode = directory / CONFIGURATION, 0o644
     if path.exists():
+        # The entry of another plugin may have credentials.
+        mode &= path.stat().st_mode
         existing = path.read_text(encoding="utf-8", errors="replace")
         text = conflist.update_configuration(existing, hairpin, newest, permissions)
         if text == existing:
@@ -183,5 +191,5 @@ def _install_configuration(directory: Path, hairpin: bool | None, newest: str, p
     else:
         text = conflist.render_configuration(hairpin is not False, newest, permissions)
     directory.mkdir(parents=True, exist_ok=True)
-    write_atomically(path, text.encode(), 0o644)
+    write_atomically(path, text.encode(), mode)
     return [*messages, f"wrote {path}"]

@@ -2,7 +2,7 @@
 
 A runtime cannot end a pod without calling DEL, and containerd refuses to call it without a configuration. While pods
 remain and no other network is configured, a placeholder therefore stays. It sorts last, so any network replaces it.
-Its only plugin, portmap, accepts every DEL and refuses every ADD.
+Its only plugin, portmap, accepts every DEL and refuses every ADD. On a node without it, weave-portmap stays for that.
 
 No later DEL reaches the plugins that were chained after ours, so they are called here, from libcni's cache of
 attachments. That cache is then removed, since CRI-O would call our plugin from it. Source: CNI specification 1.1.
@@ -19,15 +19,12 @@ from typing import Any
 
 from linux.files import write_atomically
 from weave_py.cni import competing
-from weave_py.cni.directories import CniDirectories
-from weave_py.cni.install import CONFIGURATION, PLACEHOLDER, restore_configurations
+from weave_py.cni.conflist import PORTMAP, PORTMAP_SHIM
+from weave_py.cni.directories import CniDirectories, find_cni_directories, list_further_plugin_directories
+from weave_py.cni.install import CONFIGURATION, PLACEHOLDER, find_portmap, restore_configurations
 
 # Runtimes show the plugin's name in the error of a pod that cannot start.
-_PLACEHOLDER_NETWORK = {
-    "cniVersion": "0.4.0",
-    "name": "weave-removed",
-    "plugins": [{"type": "portmap", "name": "weave was removed: install another pod network"}],
-}
+_PLACEHOLDER_NAME = "weave was removed: install another pod network"
 _OWN_TYPE = "weave-net"
 _CACHE = "var/lib/cni/results"
 # The network namespaces of pods, as containerd and CRI-O name them.
@@ -39,19 +36,27 @@ _DEL_TIMEOUT_S = 30.0
 def uninstall_all(root: Path, locations: Sequence[CniDirectories]) -> Iterator[str]:
     """Uninstall from all locations. `root` is the node's root. Yields messages. Raises InstallError, OSError."""
     has_pods = any(root.glob(_POD_NAMESPACES))
+    searched = (location.plugins for location in find_cni_directories(root)[1:] or locations)
+    needs_shim = any((plugins / PORTMAP_SHIM).exists() and not find_portmap(root, plugins) for plugins in searched)
     for directory in dict.fromkeys(location.configurations for location in locations):
-        yield from _remove_configuration(directory, has_pods)
-    yield from _release_attachments(root, [location.plugins for location in locations])
+        yield from _remove_configuration(directory, has_pods, PORTMAP_SHIM if needs_shim else PORTMAP)
+    directories = [location.plugins for location in reversed(locations)] + list_further_plugin_directories(root)
+    yield from _release_attachments(root, directories)
+    placeholders = (location.configurations / PLACEHOLDER for location in locations)
+    keeps_shim = any(path.exists() and PORTMAP_SHIM.encode() in path.read_bytes() for path in placeholders)
     for location in locations:
         for path in sorted(location.plugins.glob("weave-*")):
-            path.unlink()
-            yield f"removed {path}"
+            if not (keeps_shim and path.name == PORTMAP_SHIM):
+                path.unlink()
+                yield f"removed {path}"
 
 
-def _remove_configuration(directory: Path, has_pods: bool) -> Iterator[str]:
+def _remove_configuration(directory: Path, has_pods: bool, plugin: str) -> Iterator[str]:
     placeholder = directory / PLACEHOLDER
     if has_pods and (directory / CONFIGURATION).exists():
-        write_atomically(placeholder, json.dumps(_PLACEHOLDER_NETWORK, indent=4).encode() + b"\n", 0o644)
+        entry = {"type": plugin, "name": _PLACEHOLDER_NAME}
+        network = {"cniVersion": "0.4.0", "name": "weave-removed", "plugins": [entry]}
+        write_atomically(placeholder, json.dumps(network, indent=4).encode() + b"\n", 0o644)
     yield from restore_configurations(directory)
     if not placeholder.exists():
         return
@@ -64,7 +69,7 @@ def _remove_configuration(directory: Path, has_pods: bool) -> Iterator[str]:
 
 def _release_attachments(root: Path, plugin_directories: Sequence[Path]) -> Iterator[str]:
     """Call DEL of the chained plugins for each of our pods, which removes host ports and bandwidth limits."""
-    search_path = [f"/{path.relative_to(root)}" for path in reversed(plugin_directories) if path.is_relative_to(root)]
+    search_path = [f"/{path.relative_to(root)}" for path in plugin_directories if path.is_relative_to(root)]
     for path in sorted((root / _CACHE).glob("*")):
         try:
             attachment = json.loads(path.read_bytes())

@@ -372,3 +372,28 @@ def test_permissions_are_applied_and_withdrawn_beside_another_plugin(tmp_path: P
         weave, _, last = document["plugins"]
         extra = {key: weave[key] for key in weave.keys() - {"name", "type", "capabilities", "hairpinMode"}}
         assert (extra, last, document["cniVersions"][-1]) == (edit | permissions, istio, "1.0.0")
+
+
+def test_portmap_in_a_later_directory_of_the_runtime_limits_the_versions(tmp_path: Path) -> None:
+    (tmp_path / "etc/crio").mkdir(parents=True)
+    (tmp_path / "etc/crio/crio.conf").write_text(CRI_O.replace('["/usr', '["/opt/cni/bin", "/usr'))
+    portmap(tmp_path / "usr/libexec/cni", "0.4.0", "1.0.0")
+    install_all(find_cni_directories(tmp_path), "1.2", None, root=tmp_path)
+    assert offered(tmp_path / "etc/cni/net.d")[1][-1] == "1.0.0"
+
+
+def test_portmap_that_comes_after_another_plugin_limits_the_versions(tmp_path: Path) -> None:
+    document = json.loads(render_configuration(True))
+    document["plugins"].append({"type": "istio-cni"})
+    (tmp_path / "10-weave.conflist").write_text(json.dumps(document))
+    portmap(tmp_path, "0.4.0", "1.0.0")
+    install(tmp_path, tmp_path, "1.2", None)
+    assert offered(tmp_path)[1][-1] == "1.0.0"
+
+
+def test_private_configuration_stays_private(tmp_path: Path) -> None:
+    path = tmp_path / "10-weave.conflist"
+    path.write_text(earlier_default({"type": "linkerd-cni", "policy": {"k8s_auth_token": "secret"}}))
+    path.chmod(0o600)
+    assert f"wrote {path}" in install(tmp_path, tmp_path, "1.2", None)
+    assert path.stat().st_mode & 0o777 == 0o600
