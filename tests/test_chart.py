@@ -365,3 +365,10 @@ def test_objects_have_helms_labels_and_the_selector_has_none() -> None:
 def test_kubernetes_before_the_supported_versions_is_refused() -> None:
     assert "kubeVersion" in run_helm("template", {}, "--kube-version=1.26.9").stderr
     assert render({}, "v1.27.4-eks-1") and render({}, "v1.33.1+k3s1")
+
+
+@pytest.mark.parametrize(("reserved", "presumes"), [("10.45.200.0/24", True), ("02:00:00:00:00:05", False)])
+def test_new_mesh_gets_the_range_that_reserved_addresses_were_checked_against(reserved: str, presumes: bool) -> None:
+    variables = get_variables(render({"ipam": {"reservedAddresses": {"db": [reserved]}}}), "weave")
+    assert "IPALLOC_RANGE" not in variables, "an existing mesh keeps its range"
+    assert parse_environment(variables).presumes_default_range == presumes

@@ -35,6 +35,7 @@ from weave_py.cni.pod import list_pod_ports
 from weave_py.daemon.core import Core
 from weave_py.ipam.inet6 import Families
 from weave_py.kube.client import KubeClient
+from weave_py.kube.errors import KubeError
 from weave_py.kube.pod_subnet import read_service_subnets
 from weave_py.kube.resource import Object
 from weave_py.kubernetes.component import ClusterMember
@@ -273,7 +274,9 @@ class ClusterSetRoutes:
 
 async def _find_service_networks(client: KubeClient) -> dict[Prefix, str]:
     """Only kubeadm states the Service range. In other clusters, the first Service's address stands for it."""
-    networks: dict[Prefix, str] = {net: f"the Service range {net}" for net in await read_service_subnets(client)}
+    networks: dict[Prefix, str] = {}
+    with contextlib.suppress(KubeError):
+        networks = {net: f"the Service range {net}" for net in await read_service_subnets(client)}
     for host in (os.environ.get("KUBERNETES_SERVICE_HOST"), urlsplit(client.config.url).hostname):
         with contextlib.suppress(ValueError):
             networks[ip_network(ip_address(host or ""))] = f"the API server's address {host}"

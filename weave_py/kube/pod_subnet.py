@@ -51,11 +51,15 @@ def _find_networks(key: str, configuration: str) -> str:
 
 
 async def read_service_subnets(client: KubeClient) -> PodSubnets:
-    """Ask the cluster for its Service range; empty if it does not tell."""
+    """Ask the cluster for its Service range; empty if it does not tell. Raises KubeError if a retry may succeed."""
     try:
         config_map = await client.get(CONFIG_MAPS, _NAME, _NAMESPACE)
         return parse_pod_subnets(_find_networks("serviceSubnet", _read_configuration(config_map)))
-    except KubeError:
+    except ApiConfigError:
+        return ()
+    except ApiError as error:
+        if error.status not in (HTTPStatus.NOT_FOUND, HTTPStatus.FORBIDDEN):
+            raise
         return ()
 
 

@@ -52,6 +52,7 @@ class KubeEnvironment:
     peers: tuple[str, ...] | None
     ring_init: str
     expose: tuple[AddressRequest, ...]
+    reserves_addresses: bool
     db_prefix: str
     host_root: str
     prepares_node: bool
@@ -83,7 +84,8 @@ class KubeEnvironment:
         """Whether other settings name addresses of the range, or peers that may be outside the cluster."""
         subnet = Flags.ipalloc_default_subnet
         has_subnet = any(flag is subnet for flag, _ in scan_arguments(self.flags, [subnet], Syntax.GO))
-        return has_subnet or self.peers is not None or any(one.address or one.subnet for one in self.expose)
+        has_addresses = self.reserves_addresses or any(one.address or one.subnet for one in self.expose)
+        return has_subnet or has_addresses or self.peers is not None
 
     def with_pod_subnets(self, subnets: Sequence[IPv4Network | IPv6Network]) -> "KubeEnvironment":
         """Replace `cluster` by the cluster's networks, whose order is the default order of the families.
@@ -149,6 +151,8 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
         peers=tuple(get_variable("KUBE_PEERS").split()) if get_variable("KUBE_PEERS") else None,
         ring_init=get_variable("IPALLOC_INIT"),
         expose=_parse_exposed_addresses(get_variable("WEAVE_EXPOSE_IP", "net:default")),
+        # Neither namespaces nor MAC addresses have dots.
+        reserves_addresses="." in get_variable("WEAVE_RESERVED_ADDRESSES"),
         db_prefix=prefix,
         host_root=host_root,
         prepares_node=get_variable("INIT_CONTAINER") != "true",

@@ -25,7 +25,7 @@ from weave_py.kubernetes.component import ClusterMember
 from weave_py.kubernetes.environment import KubeEnvironment
 from weave_py.kubernetes.manual_targets import ManualTargets
 from weave_py.kubernetes.peers import name_of, peer_addresses, trim_node
-from weave_py.kubernetes.ranges import settle_range
+from weave_py.kubernetes.ranges import is_ring_superseded, settle_range
 from weave_py.kubernetes.reclaim import PeerRegistry
 from weave_py.kubernetes.registry import RegistryEntry
 from weave_py.runtime.component import Component
@@ -86,7 +86,10 @@ class LocalNode:
     async def _query_cluster(
         self, registry: PeerRegistry, api: KubeClient, store: Store, local_ips: frozenset[str]
     ) -> tuple[list[str], int]:
-        if store.ring() is not None and store.flag(_LISTED_KEY) == _LISTED and await registry.was_own_peer_removed():
+        was_listed = store.ring() is not None and store.flag(_LISTED_KEY) == _LISTED
+        if was_listed and (
+            await is_ring_superseded(self._environment, registry, store) or await registry.was_own_peer_removed()
+        ):
             # Another node took over our ranges while we were away, so the host's address in them is not restored.
             # If the bridge still has it, it stays unless the ring assigns it to another peer.
             lease = store.owned().get(EXPOSED)

@@ -63,6 +63,12 @@ async def settle_range(
     return environment
 
 
+async def is_ring_superseded(environment: KubeEnvironment, registry: PeerRegistry, store: Store) -> bool:
+    """Whether a new cluster has chosen another range than that of the stored ring. Raises KubeError."""
+    stored = _read_ring_range(store) if environment.range == FROM_MESH else None
+    return stored is not None and not await registry.offer_stored_range(str(stored))
+
+
 async def _agree_on_range(api: KubeClient, registry: PeerRegistry, environment: KubeEnvironment) -> str:
     nodes = await api.list_all(NODES)
     networks = await read_networks(api, environment, nodes)

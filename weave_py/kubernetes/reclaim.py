@@ -19,7 +19,7 @@ from random import Random
 
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError
-from weave_py.kube.pod_subnet import CHOSEN_RANGE_ANNOTATION
+from weave_py.kube.pod_subnet import CHOSEN_RANGE_ANNOTATION, find_mesh_range
 from weave_py.kube.resource import CONFIG_MAPS, NODES, Object
 from weave_py.kube.timing import TIMING
 from weave_py.kubernetes import registry
@@ -84,6 +84,24 @@ class PeerRegistry:
             return registry.with_range(document, choose(document), CHOSEN_RANGE_ANNOTATION)
 
         return str((await self._edit_config_map(record))["metadata"]["annotations"][CHOSEN_RANGE_ANNOTATION])
+
+    async def offer_stored_range(self, stored: str) -> bool:
+        """Offer the range of our ring to a cluster without peers. False if a new node has chosen another one first."""
+        while True:
+            document = await self._read_config_map()
+            if registry.listed_peers(document):
+                return True
+            if chosen := find_mesh_range(document):
+                return str(chosen) == stored
+            offered = registry.with_range(document, stored, CHOSEN_RANGE_ANNOTATION) or document
+            try:
+                await self._client.update(CONFIG_MAPS, offered, manager=registry.MANAGER)
+            except ApiError as error:
+                # A node with a ring has no time for the usual pause, and only few writes precede the choice.
+                if not error.conflict:
+                    raise
+            else:
+                return True
 
     async def mark_founded(self, address_range: str) -> None:
         """Record that a ring of this range exists, so that no node creates another one."""

@@ -214,3 +214,10 @@ async def test_added_service_range_is_a_problem_and_so_is_the_missing_right_to_s
     cluster.server.allow("t", "old", [rule for rule in read_rbac_rules() if rule["resources"] != ["servicecidrs"]])
     assert await cluster.list_problems() == ["service-ranges-unseen"]
     assert await cluster.start_node() == DEFAULT_RANGE
+
+
+async def test_passing_error_does_not_hide_the_service_range(cluster: Cluster) -> None:
+    cluster.put_config_map("kubeadm-config", {}, ClusterConfiguration="serviceSubnet: 10.96.0.0/12")
+    cluster.server.fail(503, path="/api/v1/namespaces/kube-system/configmaps/kubeadm-config", times=1)
+    with pytest.raises(SettingsError, match="overlaps the Service range"):
+        await cluster.start_node(IPALLOC_RANGE="10.100.0.0/16")

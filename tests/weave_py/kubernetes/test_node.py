@@ -1,5 +1,7 @@
 """The start of a node, with and without a usable API server."""
 
+import asyncio
+import contextlib
 import logging
 import shutil
 from pathlib import Path
@@ -11,9 +13,15 @@ import pytest
 from mesh.base.names import PeerName
 from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.certificate import self_signed, signed_by
+from weave_py.ipam import wire
+from weave_py.ipam.ranges import Subnet
+from weave_py.ipam.ring import Ring
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.errors import KubeError
 from weave_py.kubernetes import node as module
+from weave_py.kubernetes import ranges
+from weave_py.kubernetes.environment import parse_environment
+from weave_py.store.store import Store
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="openssl is not installed: apt-get install openssl")
@@ -50,3 +58,30 @@ async def test_node_with_a_ring_does_not_retry_before_it_starts(monkeypatch: pyt
         server.fail(503, times=1)
         node = module.LocalNode(environment, ApiConfig(server.url), PeerName(1), logging.getLogger("node"))
         assert await node.join(store) == (["h2"], 1)
+
+
+@pytest.mark.parametrize(
+    ("order", "expected"), [("reused new", "10.7.0.0/16"), ("new reused", "10.32.0.0/12"), ("", None)]
+)
+async def test_node_of_a_former_cluster_and_a_new_node_agree_on_the_range(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, order: str, expected: str | None
+) -> None:
+    monkeypatch.setattr(module, "TIMING", module.TIMING._replace(kube_api_timeout_with_ring=30.0))
+    monkeypatch.setattr(ranges, "find_route_overlap", lambda cidr, bridge: None)
+
+    async def start_node(name: str) -> str:
+        peer, environment = PeerName(len(name)), parse_environment({"HOSTNAME": name})
+        node = module.LocalNode(environment, ApiConfig(server.url), peer, logging.getLogger("node"))
+        with contextlib.closing(Store(f"{tmp_path}/{name}")) as store:
+            if name == "reused":
+                store.commit_addresses(wire.encode_ring(Ring(Subnet.parse("10.7.0.0/16")).seeded([peer]), peer), {})
+                store.set_flag("peer-reclaim", "ok")
+            await node.join(store)
+            return (await node.settle_range(store)).range
+
+    async with ApiServer() as server:
+        if order:
+            assert [await start_node(name) for name in order.split()] == [expected] * 2
+        else:
+            server.delay(0.3, method="PUT", times=2)
+            assert len(set(await asyncio.gather(start_node("new"), start_node("reused")))) == 1

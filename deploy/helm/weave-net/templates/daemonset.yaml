@@ -106,6 +106,7 @@ spec:
             {{- include "weave-net.variables" (dict "field" "router" "extra" .Values.router.extraEnv "set" (dict
                   "IPALLOC_RANGE" .Values.ipam.range
                   "IPALLOC_RANGE6" .Values.ipam.range6
+                  "WEAVE_RESERVED_ADDRESSES" (and (not .Values.ipam.range) $reserved (toJson $reserved))
                   "WEAVE_IP_FAMILIES" (and (contains "6" $families) $families)
                   "WEAVE_MTU" .Values.mtu
                   "WEAVE_FLOW_CACHE" (include "weave-net.mode" .Values.flowCache)
