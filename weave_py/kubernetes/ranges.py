@@ -95,9 +95,8 @@ def _propose_range(
 ) -> IPv4Network:
     """Choose a range where none is recorded. One that the cluster states is proposed even if it will be refused."""
     default = _FALLBACK_RANGES[0]
-    if environment.presumes_default_range:
-        return default
-    candidates = [network for network in stated if isinstance(network, IPv4Network)]
+    candidates = [default] if environment.presumes_default_range else []
+    candidates += (network for network in stated if isinstance(network, IPv4Network))
     candidates += (
         network
         for network in _FALLBACK_RANGES

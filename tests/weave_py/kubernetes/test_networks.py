@@ -221,3 +221,8 @@ async def test_passing_error_does_not_hide_the_service_range(cluster: Cluster) -
     cluster.server.fail(503, path="/api/v1/namespaces/kube-system/configmaps/kubeadm-config", times=1)
     with pytest.raises(SettingsError, match="overlaps the Service range"):
         await cluster.start_node(IPALLOC_RANGE="10.100.0.0/16")
+
+
+async def test_addresses_in_use_outweigh_reserved_ones_without_the_config_map(cluster: Cluster) -> None:
+    cluster.server.objects.put("nodes", {"metadata": {"name": "n9", "annotations": {BRIDGE_ADDRESSES: "10.244.0.1"}}})
+    assert await cluster.start_node(WEAVE_RESERVED_ADDRESSES='{"db": ["10.244.9.0/24"]}') == "10.244.0.0/16"
