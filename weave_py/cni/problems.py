@@ -30,7 +30,6 @@ from weave_py.runtime.problems import ProblemType
 _REPLACE_IN_POD = "kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_CNI_REPLACE=1"
 # It lies beside the plugin, where the uninstallation of every release removes it.
 _RECORD = "weave-init.json"
-_RECORDED_FIELDS = ("severity", "what", "remedy", "key", "check", "code")
 _CAPABILITY_EFFECTS = {
     POD_ANNOTATIONS: "the annotations weave.works/... of pods have no effect",
     "bandwidth": "weave-net does not limit the bandwidth of pods",
@@ -107,7 +106,7 @@ def find_cni_conflicts(host: CheckedHost) -> Iterator[Finding]:
         try:
             record = json.loads(path.read_bytes())
             yield from _find_visible_problems(locations[0], host.files, sees_plugins=record["seesPlugins"])
-            yield from (Finding(Severity(row.pop("severity")), **row) for row in record["findings"])
+            yield from map(Finding.decode_fields, record["findings"])
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise HostError(f"{path} is damaged: {RESTART_ROUTERS}") from error
     else:
@@ -137,7 +136,7 @@ def record_install_problems(locations: Sequence[CniDirectories], root: Path, *, 
     visible = list(_find_visible_problems(default, root, sees_plugins=sees_plugins))
     findings = list(find_install_problems(locations, root, in_pod=True)) if sees_node else visible
     codes = {finding.code for finding in visible}
-    rows = [{name: getattr(found, name) for name in _RECORDED_FIELDS} for found in findings if found.code not in codes]
+    rows = [found.encode_fields() for found in findings if found.code not in codes]
     for row in rows:
         if not row["remedy"].endswith((RESTART_ROUTERS, _REPLACE_IN_POD)):
             row["remedy"] += f"; then run: {RESTART_ROUTERS}"

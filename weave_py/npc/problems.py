@@ -9,7 +9,6 @@ from weave_py.runtime.finding import RESTART_ROUTERS, Finding, Severity, abbrevi
 from weave_py.runtime.problems import ProblemType, list_problems
 
 _NPC_TIMEOUT_S = 2.0
-_FINDING_FIELDS = ("code", "check", "key", "severity", "what", "remedy", "event_reason")
 _SEE_LOG = "see 'weave npc status' and its log"
 _ONLY_NETWORK_POLICIES = "{objects} are not enforced, only NetworkPolicies are"
 
@@ -108,7 +107,7 @@ def describe_problems(*, fails_ready: bool) -> dict[str, str]:
 
 def encode_findings() -> list[dict[str, str]]:
     """Return the status's `problems`, from which the doctor restores the findings."""
-    return [{name: getattr(record.finding, name) for name in _FINDING_FIELDS} for record in list_problems()]
+    return [record.finding.encode_fields() for record in list_problems()]
 
 
 def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Finding]:
@@ -122,9 +121,7 @@ def find_unenforced_policy(host: CheckedHost, path: str = "") -> Iterator[Findin
     except (OSError, ValueError, KeyError) as failure:
         yield NPC_NOT_ANSWERING.describe(path=path, failure=failure)
         return
-    for row in status.get("problems", ()):
-        fields = {name: row[name] for name in _FINDING_FIELDS}
-        yield Finding(Severity(fields.pop("severity")), **fields)
+    yield from map(Finding.decode_fields, status.get("problems", ()))
     if "problems" not in status:
         yield from (DEGRADED.describe(key, error=text) for key, text in degraded.items())
     if nodes := status.get("unpublishedNodes"):

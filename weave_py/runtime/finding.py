@@ -1,9 +1,9 @@
 """A finding of `weave doctor`: a problem with its remedy."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from weave_py.ipam.report_types import IpamReport
@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 # Findings quote names of interfaces, processes and files, which may be any bytes. A remedy may list hundreds of routes.
 MAX_CHARACTERS = 1 << 16
 DEFAULT_EVENT_REASON = "ProblemFound"
+_ENCODED_FIELDS = ("code", "check", "key", "severity", "what", "remedy", "event_reason")
 # The exit code of a tool that has found no fault, but could not see everything.
 EXIT_UNSEEN = 3
 # A finding whose code ends like this is a gap in what the doctor sees, and not a fault.
@@ -42,6 +43,16 @@ class Finding:
     check: str = ""
     code: str = ""
     event_reason: str = DEFAULT_EVENT_REASON
+
+    def encode_fields(self) -> dict[str, str]:
+        """Return all but `fix`, for the doctor in another process."""
+        return {name: getattr(self, name) for name in _ENCODED_FIELDS}
+
+    @classmethod
+    def decode_fields(cls, row: Mapping[str, Any]) -> "Finding":
+        """Raises KeyError or ValueError."""
+        values = {name: row[name] for name in _ENCODED_FIELDS}
+        return cls(Severity(values.pop("severity")), **values)
 
 
 def choose_exit_code(codes: Iterable[str], *, has_gaps: bool) -> int:

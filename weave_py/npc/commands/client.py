@@ -8,8 +8,6 @@ from weave_py.console.timing import TIMING
 from weave_py.runtime import npc_client
 
 EXIT_FAILED = 2
-# The command could not see all that its result depends on.
-EXIT_INCOMPLETE = 3
 
 
 class NotRunningError(CliError):

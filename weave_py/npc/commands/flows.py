@@ -16,12 +16,13 @@ from typing import Any, NamedTuple
 from weave_py.console.client import JSON_TYPE, CliError, NoRouterError, NotServedError, build_path, call_router
 from weave_py.console.durations import parse_duration
 from weave_py.console.timing import TIMING as CLI_TIMING
-from weave_py.npc.commands.client import EXIT_FAILED, EXIT_INCOMPLETE, send_request
+from weave_py.npc.commands.client import EXIT_FAILED, send_request
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.gathering import ClusterFlows, FlowQuery, NodePages, NodeReport, decode_cluster_flows
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.model import selector
+from weave_py.runtime.finding import EXIT_UNSEEN
 
 # `weave npc flows -f`: between two queries, and by how much they overlap.
 _FOLLOW_INTERVAL_S = 2.0
@@ -337,7 +338,7 @@ def _list_gaps(reports: Iterable[NodeReport]) -> Iterator[str]:
 
 
 def _rate_completeness(reports: Iterable[NodeReport], unseen: Sequence[str]) -> int:
-    return EXIT_INCOMPLETE if unseen or any(report.lacks_allowed_flows for report in reports) else 0
+    return EXIT_UNSEEN if unseen or any(report.lacks_allowed_flows for report in reports) else 0
 
 
 def _print_notes(notes: Iterable[str]) -> None:

@@ -5,7 +5,8 @@ import json
 import sys
 
 from weave_py.console.client import CliError, SynopsisError
-from weave_py.npc.commands.client import EXIT_INCOMPLETE, NotRunningError, send_request, stream_responses
+from weave_py.npc.commands.client import NotRunningError, send_request, stream_responses
+from weave_py.runtime.finding import EXIT_UNSEEN
 
 _EXIT_DENIED = 1
 
@@ -169,7 +170,7 @@ def _explain_verdict(source: str, destination: str, port: str, why_not: bool, as
         print("\n".join(line for explanation in explanations for line in explanation["text"]))
     if any(one["verdict"] != "allow" and not one.get("unconfirmed") for one in explanations):
         return _EXIT_DENIED
-    return EXIT_INCOMPLETE if any(one.get("unseen") for one in explanations) else 0
+    return EXIT_UNSEEN if any(one.get("unseen") for one in explanations) else 0
 
 
 def _print_json(document: object) -> None:
