@@ -31,7 +31,7 @@ from weave_py.npc.names.addresses import MAX_SET_ADDRESSES
 Document = dict[str, Any]
 FRONT, CART, DB, BRIDGE = "10.32.1.1", "10.32.1.2", "10.32.1.3", "10.32.0.1"
 SERVICE, MASQUERADING, LOCAL_SERVICE = "10.96.1.1", "10.96.1.2", "10.96.1.3"
-_NAT = f"""table ip proxy {{
+NAT = f"""table ip proxy {{
     chain pre {{
         type nat hook prerouting priority -90; ip daddr {{ {SERVICE}, {MASQUERADING} }} dnat to {CART}
         ip daddr {LOCAL_SERVICE} dnat to {DB}
@@ -183,7 +183,7 @@ def _list_ports(*ports: int) -> list[Document]:
 def scene() -> Iterator[Scene]:
     with resolvers.make_site() as (place, resolver), contextlib.ExitStack() as stack:
         place.add_pod("n2", [CART, "fd00:32:1::2"])
-        nft(place, _NAT)
+        nft(place, NAT)
         yield Scene(place, resolver, stack)
 
 
@@ -281,3 +281,17 @@ def test_blocked_replies_are_explained_and_pass_once_the_connection_is_allowed_a
     assert any("is dropped by table weave_npc_ended" in line for line in answer["text"])
     scene.change(Rules(egress=[{"to": [{"podSelector": {}}], "ports": []}]))
     wait_until("the former server's datagrams pass", connection.passes_reply, _TIMEOUT_S)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_running", [True, False], ids=["after a restart", "during a restart"])
+def test_wildcard_is_narrowed_to_the_second_name_of_an_address(scene: Scene, is_running: bool) -> None:
+    scene.change(Rules(egress=[]))
+    address = get_outside(number := next(NUMBERS))
+    scene.resolver.records["second.example.com"] = [make_record("second.example.com", address)]
+    within(scene.place.pods[FRONT], partial(look_up, f"n{number}.example.com"))
+    connection = scene.connect(Path(FRONT, address, address, name="second.example.com"))
+    if is_running:
+        scene.change(Rules(egress=[]), scene.daemons[0])
+    scene.change(Rules(egress=[], names=["second.example.com"]), None if is_running else scene.daemons[0])
+    assert connection.passes_reply(_TIMEOUT_S)

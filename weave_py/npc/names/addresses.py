@@ -1,25 +1,30 @@
 """The learned addresses of each set, with their lifetimes and bounds. Sans-IO; times are monotonic seconds.
 
-An element's comment has its lifetime and its name, so the kernel holds all that the next process needs. That one counts
-the lifetime from its own start, since a response with a known address changes nothing in the kernel.
+An element's comment has its lifetime and its first name; further names are saved with the aliases. The next process
+counts the lifetime from its own start, since a response with a known address changes nothing in the kernel.
 
 An address that expires or is evicted may have a connection that nobody has seen yet. It is therefore *retired*: it
 leaves its set but keeps its names, until a later conntrack dump either brings it back or shows that it is unused.
 """
 
 import contextlib
+import json
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import islice
 from typing import NamedTuple
 
 from weave_py.npc.names.aliases import AliasTargets, Origin
-from weave_py.npc.names.patterns import ELLIPSIS, list_covering_patterns, list_set_names, make_set_name
+from weave_py.npc.names.patterns import ELLIPSIS, SET_PREFIXES, list_covering_patterns, list_set_names, make_set_name
 from weave_py.npc.names.responses import CLUSTER_DOMAIN, Resolution, format_name, list_asked_names
 
 MAX_SET_ADDRESSES, MAX_NODE_ADDRESSES = 10_000, 50_000
 _MAX_RETIRED_ADDRESSES = 50_000
-_MAX_RESPONSE_ADDRESSES, _MAX_ADDRESS_NAMES = 1000, 16
+_MAX_RESPONSE_ADDRESSES = 1000
+# Each address has room for some names. Those with more, such as a load balancer's, share the node's spare room.
+_ADDRESS_NAMES, _SPARE_NAMES = 16, 10_000
+_MAX_SAVED_NAMES = 10_000
 # The limit that RFC 8767 §4 recommends for caches.
 MAX_LIFETIME_S = 7 * 24 * 3600
 # nft limits a comment to 127 bytes.
@@ -46,6 +51,9 @@ class LearnedAddresses:
         self._min_ttl = min_ttl
         self._sets: dict[str, OrderedDict[bytes, _Entry]] = {}
         self._count = 0
+        self._spare_names = _SPARE_NAMES
+        # By set and address: the further names from an earlier learner. Their set may be gone by now.
+        self._saved: dict[tuple[str, bytes], _Entry] = {}
         self.aliases = AliasTargets()
         # By set and address, with the time of the retirement; the oldest comes first.
         self._retired: OrderedDict[tuple[str, bytes], tuple[_Entry, float]] = OrderedDict()
@@ -65,7 +73,9 @@ class LearnedAddresses:
         entries = self._sets[set_name] = OrderedDict()
         for address, comment in elements:
             lifetime, name = parse_comment(comment)
-            entries[address] = _Entry(now + max(lifetime, self._min_ttl), lifetime, (name,))
+            saved = self._saved.pop((set_name, address), None)
+            names = self._merge_names((name,), saved.names if saved else ())
+            entries[address] = _Entry(now + max(lifetime, self._min_ttl), lifetime, names)
         self._count += len(entries)
 
     def inherit_addresses(self, patterns: Collection[str], now: float) -> None:
@@ -73,7 +83,7 @@ class LearnedAddresses:
         for old_set, address, entry in list(self._list_entries()):
             for pattern, names in _group_by_pattern(entry.names, patterns).items():
                 set_name, inherited = make_set_name(pattern, len(address)), entry._replace(names=tuple(names))
-                if address in self._sets[old_set]:
+                if address in self._sets.get(old_set, ()):
                     self._add_address(set_name, address, inherited)
                 elif address not in self._sets[set_name]:
                     self._retired[set_name, address] = inherited, now
@@ -86,6 +96,7 @@ class LearnedAddresses:
         for set_name, entries in self._sets.items():
             yield from ((set_name, address, entry) for address, entry in entries.items())
         yield from ((*key, entry) for key, (entry, _) in self._retired.items() if key[0] in self._sets)
+        yield from ((*key, entry) for key, entry in self._saved.items())
 
     def find_names(self, addresses: Collection[bytes]) -> dict[bytes, set[str]]:
         """Return the names of those addresses that are in a set or retired."""
@@ -110,6 +121,36 @@ class LearnedAddresses:
         changes, self._changes = self._changes, {}
         return changes
 
+    # --- restarts ---
+
+    def encode(self, epoch: float) -> str:
+        """Return what the kernel lacks, as two lines of JSON; `epoch` is the Unix time of monotonic 0."""
+        rows = (
+            (set_name, address.hex(), name, epoch + entry.expires)
+            for set_name, address, entry in self._list_entries()
+            for name in entry.names[1:]
+        )
+        return f"{self.aliases.encode(epoch)}\n{json.dumps(list(islice(rows, _MAX_SAVED_NAMES)))}"
+
+    def restore(self, text: str, epoch: float, now: float) -> None:
+        """Take the result of `encode`, before any set is added. Raises ValueError if it is damaged."""
+        aliases, _, names = text.partition("\n")
+        self.aliases.restore(aliases, epoch)
+        try:
+            for set_name, address, name, expires in json.loads(names or "[]"):
+                saved = self._saved.get(key := (set_name, bytes.fromhex(address)))
+                if len(key[1]) not in SET_PREFIXES:
+                    raise ValueError(f"{address} is not an address")
+                # An address in use is renewed only after it has expired.
+                if expires - epoch + self._min_ttl > now:
+                    self._saved[key] = _Entry(expires - epoch, 0, (*(saved.names if saved else ()), str(name)))
+        except TypeError as error:
+            raise ValueError(error) from None
+
+    def forget_saved_names(self) -> None:
+        """Call this once the sets of all patterns have been added, and have inherited their addresses."""
+        self._saved.clear()
+
     # --- learning ---
 
     def learn(self, resolution: Resolution, now: float, cluster_domain: bytes = CLUSTER_DOMAIN) -> None:
@@ -122,8 +163,8 @@ class LearnedAddresses:
         names = [origin.name for origin in origins]
         for size in set(map(len, resolution.addresses)):
             records = [record for record in resolution.addresses.items() if len(record[0]) == size]
-            for set_name, name in self._find_sets(names, size).items():
-                texts = (format_name(name),)
+            for set_name, covered in self._find_sets(names, size).items():
+                texts = tuple(map(format_name, covered))
                 for address, ttl in records[:_MAX_RESPONSE_ADDRESSES]:
                     lifetime = self._limit_ttl(ttl)
                     self._add_address(set_name, address, _Entry(now + lifetime, lifetime, texts))
@@ -143,12 +184,12 @@ class LearnedAddresses:
                 origin = Origin(origin.name, min(origin.expires, now + self._limit_ttl(ttl)))
                 self.aliases.add_target(set_name, target, origin)
 
-    def _find_sets(self, names: Iterable[bytes], size: int) -> dict[str, bytes]:
-        found: dict[str, bytes] = {}
+    def _find_sets(self, names: Iterable[bytes], size: int) -> dict[str, list[bytes]]:
+        found: dict[str, list[bytes]] = {}
         for name in names:
             for set_name in list_set_names(name, size):
                 if set_name in self._sets:
-                    found.setdefault(set_name, name)
+                    found.setdefault(set_name, []).append(name)
         return found
 
     def _add_address(self, set_name: str, address: bytes, entry: _Entry) -> None:
@@ -157,10 +198,15 @@ class LearnedAddresses:
         if known is None or entry.lifetime > known.lifetime:
             self._count += known is None
             self._changes.setdefault(set_name, {}).setdefault(address, known is not None)
-        if known is not None:
-            names = tuple(filter(None, dict.fromkeys(known.names + entry.names)))[:_MAX_ADDRESS_NAMES] or entry.names
-            entry = _Entry(max(known.expires, entry.expires), max(known.lifetime, entry.lifetime), names)
-        entries[address] = entry
+        names = self._merge_names(known.names if known else (), entry.names)
+        known = known or entry
+        entries[address] = _Entry(max(known.expires, entry.expires), max(known.lifetime, entry.lifetime), names)
+
+    def _merge_names(self, known: tuple[str, ...], added: Iterable[str]) -> tuple[str, ...]:
+        room = max(len(known), _ADDRESS_NAMES)
+        names = tuple(filter(None, dict.fromkeys((*known, *added))))[: room + self._spare_names]
+        self._spare_names -= max(0, len(names) - room)
+        return names or ("",)
 
     def _evict_oldest(self, set_name: str, count: int, now: float) -> None:
         for _ in range(count):
@@ -202,6 +248,8 @@ class LearnedAddresses:
                     entries.move_to_end(address)
                 elif entry.expires <= now:
                     self._retire_address(set_name, address, now)
+        taken = sum(max(0, len(entry.names) - _ADDRESS_NAMES) for _, _, entry in self._list_entries())
+        self._spare_names = max(0, _SPARE_NAMES - taken)
 
     def _extend_to_covering_sets(self, used: Mapping[str, Collection[bytes]]) -> dict[str, set[bytes]]:
         """Count an address as used in every set that covers its name, since its pod's rule may change to any."""

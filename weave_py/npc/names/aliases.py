@@ -6,12 +6,14 @@ listed name to the targets in its own response: a zone that points at a listed n
 
 import json
 from collections import OrderedDict
+from collections.abc import Iterator
 from itertools import chain, islice, zip_longest
 from typing import NamedTuple
 
 from weave_py.npc.names.responses import format_name
 
 MAX_PATTERN_ALIASES = 1000
+_MAX_TARGET_ORIGINS = 100
 # So many fit into a response of the learner.
 _MAX_ENCODED_ALIASES = 10_000
 
@@ -27,34 +29,39 @@ class AliasTargets:
     """Each set has a bound of its own, so that one namespace's wildcard cannot displace the aliases of another."""
 
     def __init__(self) -> None:
-        self._by_set: dict[str, OrderedDict[bytes, Origin]] = {}
+        # By set and target: when each origin expires.
+        self._by_set: dict[str, OrderedDict[bytes, dict[bytes, float]]] = {}
 
     def add_target(self, set_name: str, target: bytes, origin: Origin) -> None:
         """`set_name` is that of the narrowest pattern that covers the origin."""
         targets = self._by_set.setdefault(set_name, OrderedDict())
-        targets[target] = max(origin, targets.pop(target, origin), key=lambda one: one.expires)
+        origins = targets[target] = targets.pop(target, {})
+        origins[origin.name] = max(origin.expires, origins.get(origin.name, origin.expires))
+        if len(origins) > _MAX_TARGET_ORIGINS:
+            del origins[min(origins, key=origins.__getitem__)]
         if len(targets) > MAX_PATTERN_ALIASES:
             targets.popitem(last=False)
 
     def list_origins(self, target: bytes, now: float) -> list[Origin]:
-        origins = (targets[target] for targets in self._by_set.values() if target in targets)
+        origins = (Origin(*item) for targets in self._by_set.values() for item in targets.get(target, {}).items())
         return [origin for origin in origins if origin.expires > now]
 
     def expire(self, now: float) -> None:
         self._by_set = {
             set_name: valid
             for set_name, targets in self._by_set.items()
-            if (valid := OrderedDict(item for item in targets.items() if item[1].expires > now))
+            if (valid := OrderedDict(item for item in targets.items() if max(item[1].values()) > now))
         }
 
     def encode(self, epoch: float) -> str:
         """Return JSON for the next learner; `epoch` is the Unix time of monotonic 0. The sets share the room."""
-        by_set = (
-            [[set_name, target.hex(), name.hex(), epoch + expires] for target, (name, expires) in targets.items()][::-1]
-            for set_name, targets in self._by_set.items()
-        )
+        by_set = (self._list_rows(set_name, epoch) for set_name in self._by_set)
         newest_first = islice(filter(None, chain.from_iterable(zip_longest(*by_set))), _MAX_ENCODED_ALIASES)
         return json.dumps(list(newest_first)[::-1])
+
+    def _list_rows(self, set_name: str, epoch: float) -> Iterator[tuple[str, str, str, float]]:
+        for target, origins in reversed(self._by_set[set_name].items()):
+            yield from ((set_name, target.hex(), name.hex(), epoch + expires) for name, expires in origins.items())
 
     def restore(self, text: str, epoch: float) -> None:
         """Add the result of `encode`. Raises ValueError if it is damaged."""

@@ -8,7 +8,7 @@ and gets one in response:
     pause       serve the waiting responses, and let further ones pass unseen until the next `sync`
     candidates  list the addresses whose use by connections matters
     names       list the names of these `addresses`, also of retired ones
-    save        return the known `aliases`
+    save        return the known `aliases`, with the further names of addresses
     restore     add the `aliases` of an earlier learner
     count       only report the counts since the last response, as every response does
     expire      retire the candidates that have expired and are not among the `used` ones of their set
@@ -144,10 +144,10 @@ class Learner:
                 found = self._learned.find_names(set(map(bytes.fromhex, request["addresses"])))
                 response["names"] = {address.hex(): sorted(its_names) for address, its_names in found.items()}
             case "save":
-                response["aliases"] = self._learned.aliases.encode(time.time() - time.monotonic())
+                response["aliases"] = self._learned.encode(time.time() - time.monotonic())
             case "restore":
                 try:
-                    self._learned.aliases.restore(request["aliases"], time.time() - time.monotonic())
+                    self._learned.restore(request["aliases"], time.time() - time.monotonic(), time.monotonic())
                 except ValueError as error:
                     response["error"] = str(error)
             case "expire":

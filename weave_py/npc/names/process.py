@@ -18,7 +18,7 @@ from weave_py.npc.timing import TIMING
 # The learner of DNS names is killed when it has held a response this long. Resolvers ask again after 1 to 5 s.
 _LEARNER_STALL_S = 1.0
 # The list of all addresses fits into the socket, so that the learner never waits for weave-npc.
-_MAX_LINE_BYTES = 16 << 20
+_MAX_LINE_BYTES = 32 << 20
 _SO_SNDBUFFORCE = 32
 _STALL_CHECKS = 4
 

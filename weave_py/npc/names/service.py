@@ -109,6 +109,9 @@ class EgressNames:
         """Return the names of connections' destinations, also of those that have just left their sets."""
         names: dict[str, list[str]] = {}
         texts = [address.hex() for address in addresses]
+        if texts and self._index is not None:
+            # A learner may be starting, and lack the saved names.
+            await self._await_settled()
         # Without a learner, the sets are all that is known.
         with contextlib.suppress(LearnerError):
             while texts and self._learner is not None:

@@ -49,18 +49,22 @@ class SetWriter:
         # An addition denies nothing, and must neither empty the flow cache nor start an audit.
         self._channel = NftSession(unwatched=True)
         self._learned = learned
+        self._patterns: set[str] = set()
 
     def select_sets(self, patterns: Collection[str] | None, now: float) -> None:
         """Learn for these patterns from now on; with None, also for the kernel's sets. New sets keep their elements."""
         known = set(self._learned.set_names)
-        wanted = {make_set_name(pattern, size): pattern for pattern in patterns or () for size in SET_PREFIXES}
-        selected = known | list_name_sets(self._channel) if patterns is None else set(wanted)
+        wanted = {make_set_name(pattern, size) for pattern in patterns or () for size in SET_PREFIXES}
+        selected = known | list_name_sets(self._channel) if patterns is None else wanted
         for set_name in selected - known:
             elements = read_set(self._channel, set_name)
             self._learned.add_set(set_name, ((element.key, element.comment) for element in elements), now)
         # weave-npc has filled new sets from the kernel, which lacks further names and the latest and retired addresses.
-        if new_patterns := {wanted[set_name] for set_name in wanted.keys() - known}:
-            self._learned.inherit_addresses(new_patterns, now)
+        if patterns is not None:
+            if new_patterns := set(patterns) - self._patterns:
+                self._learned.inherit_addresses(new_patterns, now)
+            self._patterns = set(patterns)
+            self._learned.forget_saved_names()
         for set_name in known - selected:
             self._learned.remove_set(set_name)
         self.write_changes()

@@ -174,3 +174,37 @@ def test_address_in_use_stays_known_to_a_wider_pattern(learned: LearnedAddresses
         learned.expire(now, {API: {pack(1)}})
     learned.remove_set(API)
     assert list(learned.list_addresses(WILDCARD)) == [pack(1)] and not learned.list_addresses(EDGE)
+
+
+@pytest.mark.parametrize("number", [0, 20, 39])
+@pytest.mark.parametrize("is_alias", [False, True])
+def test_narrowed_wildcard_keeps_an_address_of_many_names(
+    learned: LearnedAddresses, number: int, is_alias: bool
+) -> None:
+    names = [f"n{one}.example.com" for one in range(40)]
+    for name in names:
+        learned.learn(resolve(f"{name} lb.cloud.test") if is_alias else resolve(name, 1), 0)
+    learned.learn(resolve("lb.cloud.test", 1), 0)
+    learned.add_set(narrow := make_set_name(names[number], 4), (), 0)
+    learned.inherit_addresses({names[number]}, 0)
+    learned.remove_set(WILDCARD)
+    learned.learn(resolve("lb.cloud.test", 2), 0)
+    assert list(learned.list_addresses(narrow)) == [pack(1)] + [pack(2)] * is_alias
+
+
+def test_names_are_bounded_until_their_addresses_expire(learned: LearnedAddresses) -> None:
+    for now in (0, 2000):
+        for number in range(200):
+            learned.learn(resolve(f"n{number}.example.com", *range(100)), now)
+        assert sum(map(len, learned.find_names(set(map(pack, range(100)))).values())) == 100 * 16 + 10_000
+        learned.expire(now + 1000, {})
+        learned.expire(now + 1060, {})
+
+
+@pytest.mark.parametrize(("now", "expected"), [(100, {pack(1): {"b.example.com"}}), (1000, {})])
+def test_saved_name_counts_until_it_is_outdated(learned: LearnedAddresses, now: int, expected: object) -> None:
+    for name in ("a.example.com", "b.example.com"):
+        learned.learn(resolve(name, 1), 0)
+    successor = LearnedAddresses(MIN_TTL)
+    successor.restore(learned.encode(5000), 5000, now)
+    assert successor.find_names({pack(1)}) == expected
