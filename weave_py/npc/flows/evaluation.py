@@ -14,7 +14,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.selectors import is_later_rollout
 from weave_py.npc.flows.wire import MAX_TEXT
-from weave_py.npc.flows.workloads import identify_workload, name_controller
+from weave_py.npc.flows.workloads import identify_workload, is_volatile, name_controller
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import ClusterPolicy
 from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
@@ -117,7 +117,9 @@ class WorkloadIndex:
             return [*present]
         for workload, pods in self.list_workloads(endpoint.namespace).items():
             if is_later_rollout(workload, endpoint) and name_controller(pods[0]):
-                return [*pods]
+                # Records lack the controller's kind, so this may still be a Job: the recorded labels count too.
+                unrecorded = {key: value for key, value in pods[0].labels.items() if is_volatile(key)}
+                return [replace(pods[0], labels=unrecorded | dict(endpoint.labels)), *pods]
         key, labels = (endpoint.namespace, endpoint.name), dict(endpoint.labels)
         return [Pod(key, "", "", labels, (), "", host_network=False, finished=False, ports=tuple(ports))]
 

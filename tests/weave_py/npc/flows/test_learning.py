@@ -274,3 +274,15 @@ def test_present_pods_that_one_selector_merges_get_a_warning() -> None:
     (policy,) = learn_policies("shop", records, [driver, executor])
     assert ["differ in spark-role" in warning for warning in policy.warnings] == [True]
     assert not learn_policies("shop", records, [executor])[0].warnings
+
+
+@pytest.mark.parametrize("own", [{}, {"app": "web"}, {"app": "web", "task": "backup"}])
+def test_policy_that_allows_only_the_deployment_breaks_the_job_of_its_name(own: dict[str, str]) -> None:
+    labels = {"app": "web", "task": "serve"}
+    job = make_pod("shop/web-29000000-x", "10.32.0.1", labels={**own, "job-name": "web-29000000"})
+    web = make_pod("shop/web-h-x", "10.32.0.2", labels={**labels, "pod-template-hash": "h"})
+    db = make_pod("shop/db", "10.32.0.3")
+    node = Recording(make_model(job, web, db))
+    node.see("10.32.0.1", "10.32.0.3")
+    policy = make_policy("web", {"podSelector": {}, "ingress": [{"from": [{"podSelector": {"matchLabels": labels}}]}]})
+    assert [is_changed(make_model(web, db), record, policy) for record in node.records] == [True]
