@@ -5,11 +5,15 @@ have lost a permission are judged again by the model. The replies of an ended co
 allowed again, or one of its addresses has another owner.
 
 A node judges only the ends that are its own pods. The other node may see another source after NAT, and it alone knows
-the addresses that DNS has given to its pods.
+the addresses that DNS has given to its pods. That node therefore keeps its conntrack entry, and would accept the
+server's packets without any rule. So the block of such a connection is renewed.
 """
 
 import asyncio
+import contextlib
 import logging
+import socket
+import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from ipaddress import ip_address
 from typing import Protocol
@@ -28,6 +32,8 @@ from weave_py.npc.statistics import Statistics
 _REVIEW_INTERVAL_S = 1.0
 # A review gives way to commits after this many seconds, since a connection may have to be tried against many rules.
 _REVIEW_SLICE_S = 0.01
+# Most of a block's time is left for weave-npc to restart.
+_RENEWAL_INTERVAL_S = flows.BLOCK_REPLIES_S / 10
 
 
 class RulesInForce(Protocol):
@@ -54,6 +60,7 @@ class ConnectionReview:
         self._to_review: set[bytes] = set()
         # The UIDs of the client and the server of each ended connection; None until the kernel's list has been read.
         self._ended: dict[FiveTuple, tuple[str, str]] | None = None
+        self._renew_at = 0.0
 
     def schedule(self, addresses: Iterable[bytes]) -> None:
         """Review the connections of these addresses, and the ended ones. Call this after every commit."""
@@ -65,7 +72,9 @@ class ConnectionReview:
     async def run(self) -> None:
         """Review connections until cancelled."""
         while True:
-            await self._due.wait()
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_RENEWAL_INTERVAL_S if self._ended else None):
+                    await self._due.wait()
             self._due.clear()
             addresses, self._to_review = self._to_review, set()
             try:
@@ -109,6 +118,25 @@ class ConnectionReview:
             self._rules.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
         self._ended = ended | {entry.reply_tuple: denied[entry.flow] for entry in stale}
+        if time.monotonic() >= self._renew_at:
+            self._renew_at = time.monotonic() + _RENEWAL_INTERVAL_S
+            if lasting := [one async for one in iterate_in_slices(ended, _REVIEW_SLICE_S) if self._needs_renewal(one)]:
+                await asyncio.to_thread(flows.renew_blocks, lasting)
+
+    def _needs_renewal(self, reply: FiveTuple) -> bool:
+        """Whether another node's conntrack entry could let a former server's packets bypass the policies."""
+        model, options = self._rules.model, self._rules.options
+        server, client = model.owner(reply.source), model.owner(reply.destination)
+        if client is None:
+            # A node may have masqueraded any of its pods.
+            return model.in_pod_networks(reply.destination) or bool(model.node_of(reply.destination))
+        if server is None or server.node == client.node:
+            return False
+        if reply.protocol == socket.IPPROTO_TCP:
+            return True
+        # Between fixed ports, datagrams in the other direction may be an allowed flow of their own.
+        reverse = PolicyConnection(reply.source, reply.destination, reply.protocol, reply.destination_port)
+        return not judge(model, reverse, multicast=options.multicast, closed=options.closed).allowed
 
     async def _select_denied(
         self,

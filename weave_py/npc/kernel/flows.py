@@ -8,6 +8,7 @@ direction in which it was opened, with its destination after NAT. It leaves the 
 one of its addresses has another owner.
 """
 
+import contextlib
 import struct
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
@@ -17,7 +18,7 @@ from linux.nft.elements import Key, SetMember
 from linux.nft.expressions import ConntrackState, PacketField, counter, ct_state, drop, in_set
 from linux.nft.readback import list_chains, list_elements
 from linux.nft.ruleset import Hook, Transaction
-from linux.nft.wire import as_nft_error
+from linux.nft.wire import NftSession, as_nft_error
 from weave_py.npc.model.link_local import is_link_local
 
 TABLE = "weave_npc_ended"
@@ -27,7 +28,7 @@ _NODE_CHAIN = "ended-from-node"
 # Before the policy table, which accepts the packets of established connections.
 _PRIORITY = -6
 # Longer than TCP retransmits to a silent peer.
-_BLOCK_REPLIES_S = 1200.0
+BLOCK_REPLIES_S = 1200.0
 # Each part of a concatenated key is padded to four bytes.
 _TRANSPORT = struct.Struct(">B3xH2xH2x")
 _TRANSPORT_KEYS = (Key.PROTOCOL, Key.PORT, Key.PORT)
@@ -124,6 +125,19 @@ def unblock_replies(replies: Iterable[FiveTuple]) -> None:
             change.delete_members(*element)
 
 
+def renew_blocks(replies: Iterable[FiveTuple]) -> None:
+    """Restart the timeout of these blocked packets. Raises NftError."""
+    change = Transaction(TABLE)
+    for element in map(_encode_reply, replies):
+        # Adding an existing element keeps its timeout, and deleting an expired one would fail.
+        change.add_members(*element)
+        change.delete_members(*element)
+        change.add_members(*element)
+    # No verdict changes, so the router need not empty its flow cache.
+    with contextlib.closing(NftSession(unwatched=True)) as channel:
+        channel.commit(change.messages)
+
+
 def unblock_node_replies() -> None:
     """Remove the base chain that all packets of this node pass, once no rule can deny the node. Raises NftError."""
     if _NODE_CHAIN in list_chains(TABLE):
@@ -139,7 +153,7 @@ def _block_replies(replies: Iterable[FiveTuple], *, from_node: bool = False) -> 
             change.add_chain(chain, hook, _PRIORITY)
             change.flush_chain(chain)
         for name, (key_type, fields) in _SETS.items():
-            change.add_set(name, key_type, timeout=_BLOCK_REPLIES_S)
+            change.add_set(name, key_type, timeout=BLOCK_REPLIES_S)
             for chain in chains:
                 change.add_rule(chain, ct_state(ConntrackState.NEW), in_set(fields, name), counter(), drop())
         for reply in replies:
