@@ -71,6 +71,7 @@ case "$*" in
     version) [ -z "${INTERRUPTS-}" ] || kill -TERM "$PPID" ;;
     *"containers[0].image"*) echo weave-py:test ;;
     *"old "*"weave doctor"* | *"old "*"weave report --bundle"*) exec sleep 600 ;;
+    *"weave doctor"*) echo "${DIAGNOSIS-\"Version\": 1}" ;;
     *summarise-doctor*) cat ;;
     "config view "*) echo of-context ;;
     *" one "*"weave npc explain shop/web shop/db 80 --json") echo '"askNode": "n2",'; exit 1 ;;
@@ -399,3 +400,8 @@ def test_check_names_an_older_image_and_asks_the_doctor_after_a_failure(
     code, output, errors = plugin.run("check", "--node=n1", VERDICT=verdict)
     assert code == expected and "Not tested, since one runs an older release" in errors
     assert ("@doctor n1 Ready" in output) == (verdict == "1")
+
+
+def test_doctor_names_an_older_image_whose_summary_hides_gaps(plugin: Plugin) -> None:
+    code, _, errors = plugin.run("doctor", "--node=n1", DIAGNOSIS='{"Findings": []}')
+    assert code == 3 and "older release" in errors

@@ -73,6 +73,8 @@ def run_plugin_step(arguments: Sequence[str]) -> int:
         match list(arguments):
             case ["summarise-doctor", *options] if options in ([], ["--json"]):
                 diagnosis = merge_diagnoses(parse_plugin_input(sys.stdin.read()).select_sections("node"))
+                if not diagnosis["Nodes"]:
+                    raise PluginInputError("the nodes' results did not arrive: repeat 'kubectl weave doctor'")
                 print(json.dumps(diagnosis, indent=2) if options else format_diagnosis(diagnosis))
                 codes = (finding["Code"] for finding in diagnosis["Findings"])
                 return choose_exit_code(codes, has_gaps=bool(diagnosis["NotChecked"]))

@@ -159,6 +159,11 @@ def test_policy_passes_only_if_the_allowed_port_stays_open(pair: Pair) -> None:
     assert pair.find_errors(policy=True) == {("policy", "an allowed port is blocked (TCP over IPv6: timed out)")}
 
 
+def test_denied_port_of_a_service_must_be_open_before_the_policy(pair: Pair) -> None:
+    pair.drop("ip daddr 10.96.0.2 tcp dport 8081")
+    assert ("service", "TCP: timed out") in pair.find_errors()
+
+
 def test_mtu_probe_finds_the_largest_packet_that_passes(pair: Pair) -> None:
     pair.drop("meta l4proto udp meta length > 1333")
     assert pair.find_errors() == {
@@ -309,3 +314,21 @@ def test_pod_that_did_not_start_is_explained_by_its_event() -> None:
     assert list_failures(evaluate('@pod run-1 probe\n{"Results": []}\n', objects)) == {
         "test pods": ["b: no address is free"]
     }
+
+
+def test_row_that_lacks_some_paths_is_unknown() -> None:
+    """A quota may allow node ports for only some of the Services."""
+    row = evaluate(format_results(1).replace('"node-port"', '"other"') + format_results(2))["node port"]
+    assert row.verdict is CheckVerdict.UNKNOWN and "not tested: a -> b" in row.summary
+
+
+def test_node_whose_pod_was_deleted_is_no_success() -> None:
+    orphan = {"kind": "Service", "spec": {"selector": {"weave.works/check-pod": "run-3"}}}
+    checks = evaluate(format_results(1) + format_results(2), [*start_objects(define_daemonset()), orphan])
+    assert list_failures(checks) == {"test pods": ["test pods were deleted"]}
+
+
+def test_links_of_a_node_that_the_mesh_lacks_are_unknown() -> None:
+    objects = start_objects(define_daemonset())
+    objects[-1]["spec"]["nodeName"] = "c"
+    assert evaluate(format_results(1) + format_results(2), objects)["links"].verdict is CheckVerdict.UNKNOWN

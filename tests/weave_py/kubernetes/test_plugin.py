@@ -67,6 +67,10 @@ def test_doctor_lists_joined_clusters_once(monkeypatch: pytest.MonkeyPatch, caps
     assert capsys.readouterr().out.splitlines()[:-1] == ["cluster east: connected"]
 
 
+def test_doctor_without_results_is_no_success(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert summarise("", monkeypatch) == 1
+
+
 def test_doctor_ignores_warnings_of_kubectl(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

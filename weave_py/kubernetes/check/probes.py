@@ -98,8 +98,9 @@ def run_probes(given: PluginInput, own_name: str, *, policy: bool) -> list[Probe
             probes += _plan_node_port_probes(pods[own_name], pod, services[name])
         elif given.select_objects("NetworkPolicy"):
             probes += [_Probe("policy", name, partial(_probe_policy, ip, name)) for ip in _list_addresses(pod)]
-            for address in _list_service_addresses(pod, services[name]):
-                probes.append(_Probe("service-policy", name, partial(_probe_policy, address, name)))
+            if _has_port(services[name], DENIED_PORT):
+                for address in _list_service_addresses(pod, services[name]):
+                    probes.append(_Probe("service-policy", name, partial(_probe_policy, address, name)))
     return _run_concurrently(probes)
 
 
@@ -136,6 +137,11 @@ def _list_service_addresses(pod: Object, service: Object) -> list[str]:
     return [address for address in addresses if _find_family(address) in families] or addresses
 
 
+def _has_port(service: Object, number: int) -> bool:
+    """The Service of an older plugin has only the open port."""
+    return any(port["port"] == number for port in service["spec"]["ports"])
+
+
 def _plan_node_port_probes(own: Object, pod: Object, service: Object) -> Iterator[_Probe]:
     """The client's node forwards to a remote endpoint, and the server's node to a local one."""
     name = pod["metadata"]["name"]
@@ -152,9 +158,8 @@ def _plan_probes(pod: Object, service: Object) -> Iterator[_Probe]:
         yield _Probe("mtu", name, partial(_probe_mtu, address))
         yield _Probe("source", name, partial(_probe_source, address))
     for address in _list_service_addresses(pod, service):
-        yield _Probe("service", name, partial(_probe_tcp, address, OPEN_PORT, name))
-        # The Service of an older plugin lacks this port.
-        if any(port["port"] == STREAM_PORT for port in service["spec"]["ports"]):
+        yield _Probe("service", name, partial(_probe_service, service, address, name))
+        if _has_port(service, STREAM_PORT):
             yield _Probe("service-source", name, partial(_probe_source, address))
             yield _Probe("half-close", name, partial(_probe_half_close, address))
     # The search path completes this name, whatever the cluster's domain is.
@@ -247,6 +252,13 @@ def _probe_pod(address: str, name: str) -> None:
     for port in (OPEN_PORT, DENIED_PORT):
         _probe_tcp(address, port, name)
     _send_datagram(address, _SMALL_PACKET_BYTES)
+
+
+def _probe_service(service: Object, address: str, name: str) -> None:
+    """The denied port must be open now, or its closing would prove nothing about the policy."""
+    for port in (OPEN_PORT, DENIED_PORT):
+        if _has_port(service, port):
+            _probe_tcp(address, port, name)
 
 
 def _probe_policy(address: str, name: str) -> None:

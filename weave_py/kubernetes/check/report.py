@@ -5,7 +5,7 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 
 from weave_py.kubernetes.check.causes import DOCTOR, POD_START_SUBJECTS, PROBE_KINDS, select_causes
-from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION
+from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION, POD_LABEL
 from weave_py.kubernetes.check.probes import ProbeResult, is_pod_ready
 from weave_py.kubernetes.plugin import ClusterFinding, merge_diagnoses
 from weave_py.kubernetes.plugin_input import Object, PluginInput
@@ -105,6 +105,9 @@ def _evaluate_links(mesh: Object | None, nodes: set[str]) -> ClusterCheck:
     if mesh is None:
         return ClusterCheck("links", CheckVerdict.UNKNOWN, "unknown", ["the router did not describe the mesh"], DOCTOR)
     nicknames = {node["Name"]: node["NickName"] for node in mesh["Nodes"] if node["NickName"] in nodes}
+    if absent := sorted(nodes - set(nicknames.values())):
+        problem = f"the router knows no peer named {abbreviate_names(absent)}"
+        return ClusterCheck("links", CheckVerdict.UNKNOWN, "unknown", [problem], DOCTOR)
     links = [link for link in mesh["Links"] if link["One"] in nicknames and link["Other"] in nicknames]
     if not links:
         return ClusterCheck("links", CheckVerdict.SKIPPED, "none between the tested nodes")
@@ -133,7 +136,8 @@ def _evaluate_pods(given: PluginInput, findings: Sequence[ClusterFinding]) -> Cl
             problems[name] = pod["spec"]["nodeName"], _explain_unready_pod(pod, given.select_objects("Event"))
         elif errors or not sections:
             problems[name] = pod["spec"]["nodeName"], f"its probes did not run: {errors[0] if errors else 'no output'}"
-    if len(pods) < 2:
+    created = {service["spec"]["selector"][POD_LABEL] for service in given.select_objects("Service")}
+    if len(pods) < max(2, len(created)):
         return ClusterCheck(
             "test pods", CheckVerdict.FAILED, f"{len(pods)} exist", ["test pods were deleted"], "repeat the check"
         )
@@ -183,6 +187,11 @@ def _evaluate_probes(
     was_measured = any(row["Error"] and row["MTU"] for _, row in rows)
     failed = [(nodes[source], nodes[target]) for (source, target), row in rows if row["Error"]]
     if not failed:
+        # A flow leads only to the endpoints of its Service. All other probes take every path.
+        expected = {path for path, row in every_row if row["Check"] == "pod" and check != "flow"}
+        if missing := expected - broken - {path for path, _ in rows}:
+            paths = abbreviate_names(sorted({f"{nodes[source]} -> {nodes[target]}" for source, target in missing}))
+            return ClusterCheck(kind.title, CheckVerdict.UNKNOWN, f"{summary}; not tested: {paths}")
         return ClusterCheck(kind.title, CheckVerdict.PASSED, summary)
     template = DOCTOR if check == "mtu" and not was_measured else kind.remedy
     remedy = template.format(mtu=mtu, source=failed[0][0], target=failed[0][1])
