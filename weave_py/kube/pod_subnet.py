@@ -98,6 +98,13 @@ def find_mesh_range(config_map: Object) -> IPv4Network | None:
 
 async def read_mesh_range(client: KubeClient) -> IPv4Network:
     """Ask the cluster for the routers' range. Raises KubeError, also while they have none."""
-    if (found := find_mesh_range(await client.get(CONFIG_MAPS, "weave-net", _NAMESPACE))) is None:
+    try:
+        config_map = await client.get(CONFIG_MAPS, "weave-net", _NAMESPACE)
+    except ApiError as error:
+        if error.status != HTTPStatus.NOT_FOUND:
+            raise
+        remedy = "if it was deleted, set ipam.range or IPALLOC_RANGE to the range in 'kubectl weave status'"
+        raise KubeError(f"there is no ConfigMap {_NAMESPACE}/weave-net; {remedy}") from None
+    if (found := find_mesh_range(config_map)) is None:
         raise KubeError("no router has chosen one yet; read the log of the container weave")
     return found

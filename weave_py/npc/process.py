@@ -73,7 +73,6 @@ async def _run_daemon(
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     if not settings.enforce:
-        _change_user(settings.user)
         return await _run_disabled(settings, stop, log)
     await _run_unless_stopped(_wait_for_predecessor(settings, log), stop)
     if stop.is_set():
@@ -140,7 +139,7 @@ def _change_user(uid: int) -> None:
 async def _wait_for_predecessor(settings: NpcSettings, log: logging.Logger) -> None:
     """Wait for a previous weave-npc, ours or Weave Net's, to exit: a rolling update may start the new pod first."""
     deadline = time.monotonic() + _PREDECESSOR_TIMEOUT_S
-    path = Path(settings.socket_path).with_suffix(".lock")
+    path = _locate_lock(settings)
     path.parent.mkdir(parents=True, exist_ok=True)
     # It is never closed: the lock must last until the state files are saved, which follows the closing of the port.
     lock = open_private(path, os.O_WRONLY | os.O_CREAT)
@@ -156,6 +155,10 @@ async def _wait_for_predecessor(settings: NpcSettings, log: logging.Logger) -> N
             if time.monotonic() >= deadline:
                 raise OSError(f"another program listens on {address}: end it, or change {flag}")
             await asyncio.sleep(_PREDECESSOR_POLL_S)
+
+
+def _locate_lock(settings: NpcSettings) -> Path:
+    return Path(settings.socket_path).with_suffix(".lock")
 
 
 def _try_lock(descriptor: int) -> bool:
@@ -182,14 +185,29 @@ def _is_port_in_use(address: str) -> bool:
 
 async def _run_disabled(settings: NpcSettings, stop: asyncio.Event, log: logging.Logger) -> int:
     """EXPECT_NPC=0: write no rules, but keep the container running."""
+    try:
+        lock = os.open(_locate_lock(settings), os.O_WRONLY)
+    except OSError:
+        # No predecessor has left one that we can open. The rules must go nevertheless.
+        lock = None
+    _change_user(settings.user)
     # The port may belong to an unrelated program, so the first removal does not wait. A predecessor undoes it.
     _remove_rules(log)
-    while not stop.is_set() and _is_port_in_use(settings.metrics_address):
-        await asyncio.sleep(_PREDECESSOR_POLL_S)
-    if not stop.is_set():
-        _remove_rules(log)
+    await _run_unless_stopped(_remove_restored_rules(settings, lock, log), stop)
     await stop.wait()
     return 0
+
+
+async def _remove_restored_rules(settings: NpcSettings, lock: int | None, log: logging.Logger) -> None:
+    """Remove the rules again when the predecessor has ended, whether its lock or only its port shows it."""
+    if lock is not None:
+        while not _try_lock(lock):
+            await asyncio.sleep(_PREDECESSOR_POLL_S)
+        _remove_rules(log)
+        os.close(lock)
+    while _is_port_in_use(settings.metrics_address):
+        await asyncio.sleep(_PREDECESSOR_POLL_S)
+    _remove_rules(log)
 
 
 def _remove_rules(log: logging.Logger) -> None:

@@ -297,10 +297,11 @@ def test_successor_that_gives_up_leaves_the_control_socket_alone(place: Site, ap
         assert "another program listens on" in successor.log and running.ready()
 
 
+@pytest.mark.parametrize("address", [":6781", ""])
 def test_disabled_successor_removes_the_rules_that_its_predecessor_restored(
-    place: Site, api: tuple[ApiServer, str], monkeypatch: pytest.MonkeyPatch
+    place: Site, api: tuple[ApiServer, str], monkeypatch: pytest.MonkeyPatch, address: str
 ) -> None:
-    with daemons(place, api[1], nodes=["n1"]) as (running,):
+    with daemons(place, api[1], f"--metrics-addr={address}", nodes=["n1"]) as (running,):
         monkeypatch.setenv("EXPECT_NPC", "0")
         successor = Daemon(place, "n1", api[1], Path(running.socket).parent).start(wait=False)
         try:
@@ -315,6 +316,7 @@ def test_signal_ends_the_wait_for_the_pod_range(place: Site, api: tuple[ApiServe
     daemon = Daemon(place, "n1", api[1], tmp_path, ["--unknown=drop"]).start(wait=False)
     try:
         wait_until("it waits", lambda: "Failed to read the pod range" in daemon.log, 60)
+        assert "if it was deleted, set ipam.range" in daemon.log
         os.kill(daemon.pid, signal.SIGTERM)
         wait_until("it ends", daemon.ended, 10)
         assert daemon.exit_status == 0
