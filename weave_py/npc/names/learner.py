@@ -173,7 +173,7 @@ def main() -> None:
     """The arguments are the queue's number, the descriptors of the queue and the control socket, and the least TTL."""
     number, queue, control, min_ttl = map(int, sys.argv[1:])
     # A signal to the whole process group is for weave-npc, which ends this process in order.
-    for signal_number in (signal.SIGINT, signal.SIGHUP):
+    for signal_number in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM):
         signal.signal(signal_number, signal.SIG_IGN)
     try:
         Learner(PacketQueue(number, socket.socket(fileno=queue)), socket.socket(fileno=control), min_ttl).run()

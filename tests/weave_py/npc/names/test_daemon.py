@@ -258,6 +258,8 @@ def test_aliases_outlast_a_restart_unless_their_file_is_damaged(node: Node, dama
     target = f"n{(number := next(NUMBERS))}.cloud.test"
     node.resolver.records["kept.example.com"] = [make_record("kept.example.com", target)]
     node.in_client(lambda: look_up("kept.example.com"))
+    # A service manager signals all processes of a service.
+    os.kill(node.await_learning(), signal.SIGTERM)
     node.daemon.stop()
     if damage:
         Path(node.daemon.socket).with_suffix(".aliases.json").write_text(damage)
