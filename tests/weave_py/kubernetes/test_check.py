@@ -272,6 +272,11 @@ def test_broken_path_fails_only_the_check_that_explains_it() -> None:
     }
 
 
+def test_stopped_proxy_is_not_blamed_on_node_ports() -> None:
+    results = format_results(1, service="timed out") + format_results(2, **{"node-port": "connection refused"})
+    assert list(list_failures(evaluate(results))) == ["Service"]
+
+
 def test_masquerading_is_not_blamed_on_the_policy() -> None:
     errors = {"service-source": "another address", "service-policy": "an allowed port is blocked"}
     assert list(list_failures(evaluate(format_results(1, **errors) + format_results(2)))) == ["Service source"]

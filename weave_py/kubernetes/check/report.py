@@ -170,6 +170,9 @@ def _evaluate_probes(
         # These depend on other paths from their source than that to their target.
         sources = {source for source, _ in broken}
         broken = {path for path in results if path[0] in sources}
+    elif check == "node-port":
+        # The port on the target's node needs that node's proxy, which the reverse path tests.
+        broken |= {(target, source) for source, target in broken}
     rows = [(path, row) for path, row in every_row if row["Check"] == check and path not in broken]
     if not rows and (broken or not results):
         return ClusterCheck(kind.title, CheckVerdict.SKIPPED, "it depends on a row that did not pass")
