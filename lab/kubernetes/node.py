@@ -80,6 +80,9 @@ class Node:
         for name in ("root", "work", "upper/etc/containerd", "upper/etc/kubernetes", "var/lib", "var/log"):
             (self._disk / name).mkdir(parents=True)
         (self._disk / "var/run").symlink_to("/run")
+        # With these, apt-get knows which packages are installed.
+        for name in ("var/lib/dpkg", "var/lib/apt", "var/cache/apt"):
+            shutil.copytree(self._artifacts.node_root / name, self._disk / name, ignore=shutil.ignore_patterns("info"))
         copy_store(self._artifacts.image_store, self._disk / "var/lib/containerd")
         credentials = self._enclosure.directory / "credentials"
         values = {
@@ -115,9 +118,19 @@ class Node:
         self._enclosure.start_process(self.name, (*unshare, "env", *variables, "sh", f"{FILES}/boot-node.sh", *INIT))
         logs = self._enclosure.directory / "log"
         self._connect_to_switch(await_pid(self._pid_file, logs / f"{self.name}.log"))
-        group = cgroups.move_into_leaf(self._enclosure.locate_group(self.name), "system")
-        for name, command in self._compose_services().items():
-            start_daemon(group, self.enter, command, logs / f"{self.name}-{name}.log")
+        cgroups.move_into_leaf(self._enclosure.locate_group(self.name), "system")
+        for name in self._compose_services():
+            self.start_service(name)
+
+    def start_service(self, name: str) -> None:
+        """Start `containerd`, `kubelet` or `kube-proxy`, in a process group of its own."""
+        command = ("sh", "-c", 'echo $$ > "$0"; exec "$@"', f"/run/{name}.group", *self._compose_services()[name])
+        log = self._enclosure.directory / f"log/{self.name}-{name}.log"
+        start_daemon(self._enclosure.locate_group(f"{self.name}/system"), self.enter, command, log)
+
+    def stop_service(self, name: str) -> None:
+        """Kill a service that `start_service` has started."""
+        self.run("kill", "-KILL", "--", f"-{int(self.run('cat', f'/run/{name}.group'))}")
 
     def power_off(self) -> None:
         """End all processes of the node at once. Its disk stays."""
