@@ -23,6 +23,8 @@ class Timing(NamedTuple):
     # An incomplete reclaim, and an update conflict, are retried after one to two times these values.
     reclaim_retry: float = 60.0
     conflict_retry: float = 2.0
+    # Routers may not watch the ConfigMap of peers, so each reads it after one to two times this value.
+    registry_interval: float = 60.0
     # The router's health is polled at this interval. Only a lasting failure sets NetworkUnavailable, since that keeps
     # new pods off the node. A condition that another program changed is restored at most once in `condition_repeat`.
     health_interval: float = 5.0

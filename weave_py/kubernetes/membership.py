@@ -258,12 +258,16 @@ class Membership:
                 self._log.debug("[kube] checking the nodes whose routers are absent: %s", error)
 
     async def _record_ring(self) -> None:
-        """Record in the cluster that a ring exists, as soon as there is one."""
+        """Record in the cluster that a ring exists, as soon as there is one, and again if the record is deleted."""
         while not (address_range := self._router.get_ring_range()):
             await self._sleep(TIMING.health_interval)
         await self._retry_operation(
             "recording that there is a ring", lambda: self._registry.mark_founded(address_range)
         )
+        restore = partial(self._registry.restore_records, address_range)
+        while True:
+            await self._sleep(TIMING.registry_interval * (1 + self._rng.random()))
+            await self._retry_operation("checking the list of peers", restore)
 
     async def _retry_operation(self, description: str, operation: Callable[[], Awaitable[_T]]) -> _T:
         """Repeat an operation with backoff until it raises no KubeError."""

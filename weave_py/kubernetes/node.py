@@ -32,7 +32,7 @@ from weave_py.runtime.component import Component
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
 
-# Stored once the cluster has listed our peer. If it is missing from the list after that, another node removed it.
+# Stored once the cluster has listed our peer. Only after that can another node have removed it.
 _LISTED_KEY, _LISTED = "peer-reclaim", "ok"
 
 

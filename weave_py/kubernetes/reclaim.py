@@ -52,14 +52,25 @@ class PeerRegistry:
         self._rng = rng or Random()
         self._sleep = sleep
         self._log = log
+        # The UID of the ConfigMap that listed our peer when we last looked.
+        self._listed_in: str | None = None
 
     async def was_own_peer_removed(self) -> bool:
         """Whether other peers are listed but ours is not. They then took over our ranges, so our stored state is stale.
 
-        An empty list proves nothing, since the peer that removes others is always listed.
+        An empty list proves nothing, since the peer that removes others is always listed. Nor does a list that the
+        routers are filling again after its deletion.
         """
-        peers = registry.listed_peers(await self._read_config_map())
-        return bool(peers) and all(entry.peer != self.own.peer for entry in peers)
+        document = await self._read_config_map()
+        peers = registry.listed_peers(document)
+        if not peers or any(entry.peer == self.own.peer for entry in peers):
+            return False
+        try:
+            return not registry.was_entry_lost(document, await self._client.get(NODES, self.own.node))
+        except ApiError as error:
+            if error.status != 404:
+                raise
+            return True
 
     async def choose_consensus_size(self, nodes: Sequence[Object]) -> int:
         """Return N for `--ipalloc-init consensus=N`, counting our node. The first caller in the cluster records it.
@@ -115,7 +126,24 @@ class PeerRegistry:
 
     async def register_own_peer(self) -> None:
         """Add this node's peer to the list unless it is there."""
-        await self._edit_config_map(lambda document: registry.with_peer(document, self.own))
+        document = await self._edit_config_map(lambda current: registry.with_peer(current, self.own))
+        self._listed_in = document["metadata"].get("uid")
+
+    async def restore_records(self, address_range: str) -> None:
+        """Record the ring and our peer again if the ConfigMap that listed it was deleted.
+
+        A peer that another node has removed stays unlisted, so that it discards its state at its next start.
+        """
+        if self._listed_in is None:
+            return
+        document = await self._read_config_map()
+        if document["metadata"].get("uid") != self._listed_in:
+            # The range comes first, since a list without one stands for the default range.
+            await self.mark_founded(address_range)
+            await self.register_own_peer()
+            self._log.warning("[kube] the ConfigMap %s was deleted: recorded our peer and range again", registry.NAME)
+        elif self.own not in registry.listed_peers(document):
+            self._listed_in = None
 
     async def reclaim(self, remove_peer: Callable[[str], Awaitable[None]]) -> bool:
         """Have the router take over the addresses of departed peers, and remove these from the list.

@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 from weave_py.kube.errors import KubeError
 from weave_py.kube.pod_subnet import PEERS_ANNOTATION, RANGE_ANNOTATION
-from weave_py.kube.resource import Object
-from weave_py.kubernetes.peers import kubelet_is_alive, runs_router
+from weave_py.kube.resource import BRIDGE_ADDRESSES, Object
+from weave_py.kubernetes.peers import kubelet_is_alive, name_of, runs_router
 
 NAMESPACE, NAME = "kube-system", "weave-net"
 MANAGER = "kube-peers.weave.works"
@@ -133,6 +133,21 @@ def may_have_ring(document: Object) -> bool:
     """Whether pods may have addresses. Weave Net records only its peers."""
     recorded = ring(document)
     return bool(listed_peers(document)) if recorded is None else recorded.founded
+
+
+def was_entry_lost(document: Object, node: Object) -> bool:
+    """Whether a node's peer is unlisted only because the ConfigMap was deleted and created again.
+
+    A peer is removed when its Node is deleted, or gets another peer. Neither has happened if the Node is older than the
+    list, has no entry in it, and still has its router's annotation. A list that counts nodes was begun by a router
+    without a ring, as in a new installation, where the stored ring is not valid.
+    """
+    recorded = ring(document)
+    if (recorded and recorded.nodes) or any(entry.node == name_of(node) for entry in listed_peers(document)):
+        return False
+    if not _get_annotations(node).get(BRIDGE_ADDRESSES):
+        return False
+    return bool(node["metadata"]["creationTimestamp"] < document["metadata"]["creationTimestamp"])
 
 
 def is_first_peer(document: Object, own: RegistryEntry) -> bool:

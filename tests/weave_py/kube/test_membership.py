@@ -14,6 +14,7 @@ from tests.weave_py.kube.nodes import node
 from tests.weave_py.kube.resources import StatusError
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
+from weave_py.kube.pod_subnet import PEERS_ANNOTATION, RANGE_ANNOTATION
 from weave_py.kubernetes.membership import AbsentRouters, Membership
 from weave_py.kubernetes.node_status import AVAILABLE, patch_condition
 from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of, name_of
@@ -199,3 +200,18 @@ async def test_unexpected_error_of_one_task_ends_the_membership() -> None:
         with pytest.raises(ExceptionGroup) as raised:
             await asyncio.wait_for(Membership(client, PeerRegistry(client, OWN), BrokenRouter(), ()).run(), 60)
     assert [str(error) for error in raised.value.exceptions] == ["injected fault"]
+
+
+async def test_running_router_restores_a_deleted_config_map() -> None:
+    def is_recorded() -> bool:
+        with contextlib.suppress(StatusError):
+            found = server.objects.get("configmaps", "weave-net", "kube-system")["metadata"].get("annotations", {})
+            return OWN.peer in found.get(PEERS_ANNOTATION, "") and found.get(RANGE_ANNOTATION) == "10.32.0.0/12"
+        return False
+
+    async with ApiServer() as server:
+        put(server, 1)
+        async with member(server, Router()):
+            for _ in range(2):
+                await until(is_recorded)
+                server.objects.remove("configmaps", "weave-net", "kube-system")

@@ -1,5 +1,6 @@
 """The list of peers in Weave Net 2.8's format, and the record about the first ring."""
 
+import asyncio
 import json
 import re
 from collections.abc import Iterator
@@ -209,3 +210,34 @@ async def test_connected_peer_keeps_its_addresses() -> None:
         connected.clear()
         assert await ours.reclaim(remove)
         assert removed == [B.peer]
+
+
+@pytest.mark.parametrize("event", ["none", "node recreated", "node cleaned", "peer replaced", "reinstalled"])
+async def test_recreated_list_alone_does_not_prove_removal(event: str) -> None:
+    own = node(A.node)
+    own["metadata"]["annotations"] = {} if event == "node cleaned" else {"weave.works/bridge-addresses": "10.32.0.1"}
+    own["metadata"]["creationTimestamp"] = f"{2999 if event == 'node recreated' else 1999}-01-01T00:00:00Z"
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        server.objects.put("nodes", own)
+        await PeerRegistry(client, A).register_own_peer()
+        server.objects.remove("configmaps", "weave-net", "kube-system")
+        first = PeerRegistry(client, B._replace(node=A.node) if event == "peer replaced" else B)
+        if event == "reinstalled":
+            await first.choose_consensus_size([own])
+        await first.register_own_peer()
+        await first.mark_founded("10.32.0.0/12")
+        assert await PeerRegistry(client, A).was_own_peer_removed() == (event != "none")
+
+
+async def test_removed_peer_does_not_restore_its_entry() -> None:
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        server.objects.put("nodes", node(B.node))
+        ours, other = PeerRegistry(client, A), PeerRegistry(client, B)
+        await ours.register_own_peer()
+        await other.register_own_peer()
+        assert await other.reclaim(lambda peer: asyncio.sleep(0))
+        for _ in range(2):
+            await ours.restore_records("10.32.0.0/12")
+            await other.restore_records("10.32.0.0/12")
+            assert await ours.was_own_peer_removed()
+            server.objects.remove("configmaps", "weave-net", "kube-system")
