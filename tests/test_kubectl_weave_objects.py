@@ -66,6 +66,7 @@ def list_submitted(plugin: Plugin):
     [
         ([], ["n1", "n2"], {}),
         (["--node=n2"], ["n2", "n2"], {"EXPECT_NPC": "0", "WEAVE_KUBE_DNS_NAMES": "1"}),
+        (["--node=n2"], ["n2", "n2"], {"EXPECT_NPC": "false"}),
         (["--namespace=123"], ["n1", "n2"], {}),
     ],
 )

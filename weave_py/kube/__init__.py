@@ -9,3 +9,5 @@ FROM_CLUSTER = "cluster"
 FROM_MESH = "mesh"
 # The range of Weave Net and of releases up to 0.2.0 without IPALLOC_RANGE.
 DEFAULT_RANGE = "10.32.0.0/12"
+# The values of EXPECT_NPC that turn network policy off.
+NPC_OFF_VALUES = ("0", "false")

@@ -12,7 +12,7 @@ from weave_py.arguments.parser import Other, Syntax, scan_arguments
 from weave_py.config.flags import Flags
 from weave_py.console.address_arguments import AddressRequest, parse_address_request
 from weave_py.console.client import CliError
-from weave_py.kube import DEFAULT_RANGE, FROM_CLUSTER, FROM_MESH
+from weave_py.kube import DEFAULT_RANGE, FROM_CLUSTER, FROM_MESH, NPC_OFF_VALUES
 from weave_py.kubernetes.password_secret import SecretKey
 
 _PROXY_METRICS_PORT = 10249
@@ -133,7 +133,7 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
         values[Flags.dns_listen_address.name] = f"{get_variable('HOST_IP', '0.0.0.0')}:{_PODS_DNS_PORT}"
     switches = {
         Flags.fastdp.name: bool(get_variable("WEAVE_NO_FASTDP")),
-        Flags.expect_npc.name: get_variable("EXPECT_NPC") != "0",
+        Flags.expect_npc.name: get_variable("EXPECT_NPC") not in NPC_OFF_VALUES,
         Flags.no_masq_local.name: get_variable("NO_MASQ_LOCAL") != "0",
         Flags.no_dns.name: not names,
     }

@@ -7,7 +7,7 @@ from ipaddress import ip_address, ip_network
 
 from weave_py.arguments.fields import ExpectedError, Flag, FlagSet, one_of
 from weave_py.arguments.parser import Other, Syntax, UsageError, scan_arguments
-from weave_py.kube import FROM_CLUSTER, FROM_MESH
+from weave_py.kube import FROM_CLUSTER, FROM_MESH, NPC_OFF_VALUES
 from weave_py.npc.model.ranges import Network
 from weave_py.npc.names.addresses import MAX_LIFETIME_S
 from weave_py.runtime.npc_client import SOCKET
@@ -125,7 +125,7 @@ def parse_settings(arguments: Sequence[str], environment: Mapping[str, str]) -> 
             )
         except ValueError as error:
             raise UsageError(f"--ipalloc-range: {error}") from error
-    settings.enforce = environment.get("EXPECT_NPC", "1") not in ("0", "false")
+    settings.enforce = environment.get("EXPECT_NPC") not in NPC_OFF_VALUES
     settings.ignored = (*ignored, "IPTABLES_BACKEND") if environment.get("IPTABLES_BACKEND") else tuple(ignored)
     return settings
 

@@ -70,8 +70,9 @@ def test_single_node_gets_two_pods_and_none_is_refused() -> None:
         choose_nodes(join_input(sections="@node a NoPod\n"), random.Random(), all_nodes=True)
 
 
-def test_existing_namespace_is_not_created_and_policy_follows_the_installation() -> None:
-    manifest = build_manifest(join_input(define_daemonset(EXPECT_NPC="0")), "ab", "run", "shop", "", NOW)
+@pytest.mark.parametrize("off", ["0", "false"])
+def test_existing_namespace_is_not_created_and_policy_follows_the_installation(off: str) -> None:
+    manifest = build_manifest(join_input(define_daemonset(EXPECT_NPC=off)), "ab", "run", "shop", "", NOW)
     assert {(item["kind"], item["metadata"]["namespace"]) for item in manifest["items"]} == {
         ("Pod", "shop"),
         ("Service", "shop"),

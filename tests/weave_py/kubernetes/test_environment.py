@@ -58,6 +58,7 @@ def test_consensus_count_includes_this_node() -> None:
         ("WEAVE_STATUS_ADDR", "0.0.0.0:7001", "status_address", "0.0.0.0:7001"),
         ("WEAVE_SOCKET", "/run/other.sock", "socket_path", "/run/other.sock"),
         ("EXPECT_NPC", "0", "expect_npc", False),
+        ("EXPECT_NPC", "false", "expect_npc", False),
         ("EXPECT_NPC", "", "expect_npc", True),
         ("NO_MASQ_LOCAL", "0", "no_masq_local", False),
         ("CONN_LIMIT", "30", "conn_limit", 30),

@@ -7,6 +7,7 @@ import random
 from collections.abc import Sequence
 from datetime import datetime
 
+from weave_py.kube import NPC_OFF_VALUES
 from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInput, PluginInputError
 
 # The NetworkPolicy allows the first port, which also serves UDP, and denies the second.
@@ -65,7 +66,7 @@ def build_manifest(
         return {"apiVersion": version, "kind": kind, "metadata": metadata, "spec": spec}
 
     items = _build_namespace(run) if namespace == run else []
-    if variables.get("EXPECT_NPC") != "0":
+    if variables.get("EXPECT_NPC") not in NPC_OFF_VALUES:
         items.append(build_object("networking.k8s.io/v1", "NetworkPolicy", run, _build_policy_spec(run)))
     # The plugin later moves this Service to the second pod.
     udp_ports = [{"port": OPEN_PORT, "protocol": "UDP"}]
