@@ -394,12 +394,10 @@ def test_uninstall_leaves_the_other_clusters_while_the_routers_still_run(plugin:
 
 
 @pytest.mark.parametrize(("verdict", "expected"), [("0", 3), ("1", 1)])
-def test_check_names_an_older_image_and_asks_the_doctor_after_a_failure(
-    plugin: Plugin, verdict: str, expected: int
-) -> None:
+def test_check_names_an_older_image_and_always_asks_the_doctor(plugin: Plugin, verdict: str, expected: int) -> None:
     code, output, errors = plugin.run("check", "--node=n1", VERDICT=verdict)
     assert code == expected and "Not tested, since one runs an older release" in errors
-    assert ("@doctor n1 Ready" in output) == (verdict == "1")
+    assert "@doctor n1 Ready" in output
 
 
 def test_doctor_names_an_older_image_whose_summary_hides_gaps(plugin: Plugin) -> None:

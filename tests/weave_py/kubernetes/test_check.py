@@ -25,6 +25,7 @@ from weave_py.kubernetes.check.report import (
     format_checks,
 )
 from weave_py.kubernetes.plugin_input import Object, PluginInput, PluginInputError, parse_plugin_input
+from weave_py.runtime.finding import Finding, Severity
 
 NOW = 1_000_000_000.0
 DNS_SERVICE = {"kind": "Service", "metadata": {"creationTimestamp": "2001-09-09T01:45:40Z"}}
@@ -304,6 +305,24 @@ def test_failure_is_explained_by_related_findings_on_its_nodes() -> None:
 )
 def test_missing_result_is_no_success(sections: str, code: int, line: str) -> None:
     checks = list(evaluate(format_results(1) + sections).values())
+    assert compute_exit_code(checks) == code and line in format_checks(checks)
+
+
+UNENFORCED = Finding(Severity.WARNING, "nobody enforces x", "delete it", check="policy", code="npc-foreign-policies")
+
+
+@pytest.mark.parametrize(
+    ("doctor", "code", "line"),
+    [
+        (format_node("a", SLEEVE), 0, "2 of 2 run"),
+        (format_node("a", UNENFORCED), 3, "a: nobody enforces x"),
+        (format_node("a").replace('"Version"', '"Other"'), 3, "a: the router runs an older release"),
+        ("@node a Ready\nerror: EOF\n", 3, "a: 'weave doctor' did not run"),
+    ],
+    ids=["complete", "unenforced", "older", "silent"],
+)
+def test_passing_run_names_what_its_probes_cannot_show(doctor: str, code: int, line: str) -> None:
+    checks = list(evaluate(format_results(1) + format_results(2) + doctor.replace("@node", "@doctor")).values())
     assert compute_exit_code(checks) == code and line in format_checks(checks)
 
 

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from weave_py import __version__
 from weave_py.kubernetes.check.causes import DOCTOR, POD_START_SUBJECTS, PROBE_KINDS, select_causes
 from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION, POD_LABEL
 from weave_py.kubernetes.check.probes import ProbeResult, is_pod_ready
@@ -11,6 +12,9 @@ from weave_py.kubernetes.plugin import ClusterFinding, merge_diagnoses
 from weave_py.kubernetes.plugin_input import Object, PluginInput
 from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import EXIT_UNSEEN, abbreviate_names, pluralize
+
+# The doctor's findings about what no probe can show.
+_GAP_CODES = ("npc-foreign-policies", "npc-foreign-policies-unseen", "npc-older-nodes", "node-unseen")
 
 
 class CheckVerdict(StrEnum):
@@ -56,6 +60,8 @@ def evaluate_checks(given: PluginInput, mesh: Object | None) -> list[ClusterChec
         if rows["service-source"].verdict is CheckVerdict.FAILED:
             rows["service-source"] = replace(rows["service-source"], verdict=CheckVerdict.WARNING)
     links = _evaluate_links(mesh, set(nodes.values()))
+    if gaps := _list_gaps(given, findings):
+        rows["coverage"] = ClusterCheck("coverage", CheckVerdict.UNKNOWN, "incomplete", gaps, DOCTOR)
     return [_evaluate_routers(given), links, _evaluate_pods(given, findings), *rows.values()]
 
 
@@ -85,6 +91,15 @@ def _group_problems(problems: Iterable[tuple[str, str]]) -> list[str]:
     for place, error in problems:
         places.setdefault(error, {})[place] = None
     return [f"{abbreviate_names(list(names))}: {error}" for error, names in places.items()]
+
+
+def _list_gaps(given: PluginInput, findings: Sequence[ClusterFinding]) -> list[str]:
+    """Name the unenforced policies and the nodes of another release, with which all probes may pass."""
+    gaps = [(node, row["What"]) for row in findings if row["Code"] in _GAP_CODES for node in row["Nodes"]]
+    for node in given.select_sections("doctor"):
+        if node.document and (version := node.document.get("Version", "an older release")) != __version__:
+            gaps.append((node.name, f"the router runs {version}: finish the upgrade"))
+    return _group_problems(gaps)
 
 
 def _build_check(title: str, summary: str, problems: Sequence[tuple[str, str]], remedy: str) -> ClusterCheck:
