@@ -187,3 +187,25 @@ def test_range_with_a_service_is_refused_when_new_and_a_finding_when_in_use(kube
     await_ready(router)
     wait_until("the overlap is reported", lambda: "pod-range-overlap" in str(router.report()), 60)
     assert router.report()["IPAM"]["Range"] == RANGE
+
+
+def test_routers_keep_their_addresses_after_the_config_map_is_deleted(kube: Kube) -> None:
+    # The stand-in's clock stands still, but the node must be older than the new ConfigMap.
+    kube.api.objects.put("nodes", {"metadata": {"name": node(2), "creationTimestamp": "2001-01-01T00:00:00Z"}})
+    for number in (1, 2):
+        kube.testbed.underlay.host(number)
+        kube.add(number)
+        kube.start(number)
+    wait_until("both peers are listed", lambda: len(kube.listed()) == 2, 60)
+    wait_until(
+        "host 2 has published its address",
+        lambda: "weave.works/bridge-addresses" in str(kube.api.objects.get("nodes", node(2))),
+        60,
+    )
+    for router in kube.testbed.routers.values():
+        router.stop()
+    kube.api.objects.remove("configmaps", "weave-net", "kube-system")
+    for number in (1, 2):
+        router = kube.start(number)
+        wait_until("it is listed", lambda number=number: peer_name(number) in kube.listed(), 60)
+        assert "removing persisted data" not in router.log
