@@ -1,12 +1,15 @@
 """Ends the established connections that policy no longer allows.
 
 The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
-have lost a permission are judged again by the model. The replies of an ended connection stay blocked until it is
-allowed again, or one of its addresses has another owner.
+have lost a permission are judged again by the model. The replies of an ended connection are blocked.
 
 A node judges only the ends that are its own pods. The other node may see another source after NAT, and it alone knows
 the addresses that DNS has given to its pods. That node therefore keeps its conntrack entry, and would accept the
 server's packets without any rule. So the block of such a connection is renewed.
+
+If the connection is allowed again, the client's next packet reopens it in spite of the block. The server's must not:
+conntrack would swap the roles, and later reviews would judge the wrong direction. So a block is lifted early only where
+the server's packets can be a flow of their own, or an address has another owner.
 """
 
 import asyncio
@@ -87,7 +90,7 @@ class ConnectionReview:
             await asyncio.sleep(_REVIEW_INTERVAL_S)
 
     async def _review_flows(self, addresses: set[bytes]) -> None:
-        """End the connections of these addresses that are now denied, and unblock ended ones that no longer are."""
+        """End the connections of these addresses that are now denied, and lift the blocks that are needless."""
         node_addresses, bridge_addresses, known, blocked = await asyncio.to_thread(
             lambda: (
                 bridge.list_node_addresses(),
@@ -111,19 +114,28 @@ class ConnectionReview:
             for reply, flow in blocked.items()
             if flow in denied and earlier.get(reply, denied[flow]) == denied[flow]
         }
-        if obsolete := blocked.keys() - ended.keys():
+        expiring = {
+            reply: owners
+            async for reply in iterate_in_slices(blocked.keys() - ended.keys(), _REVIEW_SLICE_S)
+            if (owners := self._identify_owners(blocked[reply])) == earlier.get(reply, owners)
+            and (reply.protocol == socket.IPPROTO_TCP or self._may_bypass_policies(reply))
+        }
+        if obsolete := blocked.keys() - ended.keys() - expiring.keys():
             await asyncio.to_thread(flows.unblock_replies, obsolete)
         if stale := [entry for entry in known if entry.flow in denied]:
+            if reopened := blocked.keys() & {entry.reply_tuple for entry in stale}:
+                await asyncio.to_thread(flows.renew_blocks, reopened)
             cut = await asyncio.to_thread(flows.terminate_flows, stale, node_addresses)
             self._rules.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
-        self._ended = ended | {entry.reply_tuple: denied[entry.flow] for entry in stale}
+        self._ended = expiring | ended | {entry.reply_tuple: denied[entry.flow] for entry in stale}
         if time.monotonic() >= self._renew_at:
             self._renew_at = time.monotonic() + _RENEWAL_INTERVAL_S
-            if lasting := [one async for one in iterate_in_slices(ended, _REVIEW_SLICE_S) if self._needs_renewal(one)]:
+            replies = iterate_in_slices(ended, _REVIEW_SLICE_S)
+            if lasting := [reply async for reply in replies if self._may_bypass_policies(reply)]:
                 await asyncio.to_thread(flows.renew_blocks, lasting)
 
-    def _needs_renewal(self, reply: FiveTuple) -> bool:
+    def _may_bypass_policies(self, reply: FiveTuple) -> bool:
         """Whether another node's conntrack entry could let a former server's packets bypass the policies."""
         model, options = self._rules.model, self._rules.options
         server, client = model.owner(reply.source), model.owner(reply.destination)

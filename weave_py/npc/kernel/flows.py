@@ -4,8 +4,7 @@ Packets of established connections are accepted before any policy rule. So when 
 connections of the affected pods are evaluated again, and the conntrack entries of denied ones are deleted. The client's
 next packet then counts as new and meets the rules. A packet from the server would look like a new connection in the
 other direction, so such packets are dropped for a while, by a set in a second table. A connection is evaluated in the
-direction in which it was opened, with its destination after NAT. It leaves the set early once it is allowed again, or
-one of its addresses has another owner.
+direction in which it was opened, with its destination after NAT.
 """
 
 import contextlib
