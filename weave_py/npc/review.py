@@ -3,9 +3,9 @@
 The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
 have lost a permission are judged again by the model. The replies of an ended connection are blocked.
 
-A node judges only the ends that are its own pods. The other node may see another source after NAT, and it alone knows
-the addresses that DNS has given to its pods. That node therefore keeps its conntrack entry, and would accept the
-server's packets without any rule. So the block of such a connection is renewed.
+Both nodes of a denied connection delete their entries: one that stayed would accept the server's packets without any
+rule. A node judges the other's end only by what that node sees, such as the source after NAT. It cannot know the
+addresses that DNS has given to remote pods, so an entry may stay nevertheless, and the block is renewed.
 
 If the connection is allowed again, the client's next packet reopens it in spite of the block. The server's must not:
 conntrack would swap the roles, and later reviews would judge the wrong direction. So a block is lifted early only where
@@ -27,7 +27,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.verdict import Ends, PolicyConnection, judge
+from weave_py.npc.model.verdict import Ends, PolicyConnection, Verdict, judge
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.npc.statistics import Statistics
 
@@ -184,15 +184,30 @@ class ConnectionReview:
         return not ip_address(flow.destination).is_multicast
 
     def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes], names: tuple[str, ...]) -> bool:
-        """Whether this node's rules allow a connection. Between the node and its pods, only cluster policies apply."""
-        model, options = self._rules.model, self._rules.options
+        """Whether no node is known to deny a connection. Between a node and its pods, only cluster policies apply."""
+        model = self._rules.model
         if flow.source in node_addresses:
             return True
         if flow.source in model.orphaned or flow.destination in model.orphaned:
             # Its packets are dropped anyway. The Pod may return, as the mirror of a static pod does.
             return True
-        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
-        ends = Ends(model.owner(flow.source), model.owner(flow.destination), names)
-        verdict = judge(model, connection, multicast=options.multicast, closed=options.closed, ends=ends)
-        verdict = verdict.restrict_to(self._rules.node)
-        return not verdict.egress.denied_by_tier if flow.destination in node_addresses else verdict.allowed
+        verdict = self._judge_flow(flow, flow.source, names)
+        own = verdict.restrict_to(self._rules.node)
+        if flow.destination in node_addresses:
+            return not own.egress.denied_by_tier
+        if not own.allowed:
+            return False
+        client, server = verdict.egress.pod, verdict.ingress.pod
+        knows_egress = client is not None and not (flow.is_redirected or model.name_patterns_of(client))
+        if client is not None and knows_egress and not verdict.restrict_to(client.node).allowed:
+            return False
+        if server is None or server.node == self._rules.node:
+            return True
+        seen = self._judge_flow(flow, flow.masqueraded_to, names) if flow.masqueraded_to else verdict
+        return seen.restrict_to(server.node).allowed
+
+    def _judge_flow(self, flow: flows.Flow, source: bytes, names: tuple[str, ...]) -> Verdict:
+        model, options = self._rules.model, self._rules.options
+        connection = PolicyConnection(source, flow.destination, flow.protocol, flow.port)
+        ends = Ends(model.owner(source), model.owner(flow.destination), names)
+        return judge(model, connection, multicast=options.multicast, closed=options.closed, ends=ends)

@@ -4,6 +4,7 @@ import contextlib
 import select
 import socket
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
@@ -63,3 +64,22 @@ def test_udp_exchange_ends_again_although_its_server_sent_first(scene: Scene, pa
     wait_until("replies pass", lambda: connection.passes_reply(1), _TIMEOUT_S)
     scene.change(Rules([], _TO_PODS))
     connection.await_end()
+
+
+@pytest.mark.slow
+def test_ended_connection_does_not_survive_turning_policy_off_and_on(scene, monkeypatch):
+    client, server = connect_tcp(scene, CART)
+    scene.change(Rules([], _TO_PODS))
+    with monkeypatch.context() as patch:
+        patch.setenv("EXPECT_NPC", "0")
+        for daemon in scene.daemons:
+            daemon.stop()
+            daemon.start(wait=False)
+    tables = partial(nft, scene.place, "list tables")
+    wait_until("the rules are gone", lambda: "weave_npc" not in tables("n1") + tables("n2"), _TIMEOUT_S)
+    assert passes(server, client, _TIMEOUT_S)
+    for daemon in scene.daemons:
+        daemon.stop()
+        daemon.start()
+    scene.change(Rules([], _TO_PODS))
+    assert not passes(server, client) and not passes(client, server)

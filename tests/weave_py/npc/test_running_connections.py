@@ -262,13 +262,17 @@ def test_connection_to_an_evicted_address_ends_only_with_its_rule(scene: Scene) 
 
 
 @pytest.mark.slow
-def test_clients_node_speaks_only_for_itself_of_a_connection_that_the_other_has_ended(scene: Scene) -> None:
-    scene.change(Rules())
-    connection = scene.connect(Path(FRONT, CART, CART))
-    scene.change(Rules(ingress=[]))
-    connection.await_end()
-    (answer,) = scene.daemons[0].ask({"ask": "explain", "source": FRONT, "destination": CART, "port": "1"})["answer"]
-    assert answer["flows"][0].endswith("passes this node")
+def test_clients_node_forgets_a_connection_that_the_servers_node_denies(scene: Scene) -> None:
+    def count_entries() -> int:
+        request = {"ask": "explain", "source": FRONT, "destination": CART, "port": "1"}
+        return sum(line.endswith("passes this node") for line in scene.daemons[0].ask(request)["answer"][0]["flows"])
+
+    for path in (Path(FRONT, CART, CART), MASQUERADED):
+        scene.change(Rules())
+        scene.connect(path)
+        assert count_entries()
+        scene.change(Rules(ingress=[]))
+        wait_until("the entry is deleted", lambda: not count_entries(), _TIMEOUT_S)
 
 
 @pytest.mark.slow

@@ -50,12 +50,17 @@ ANY_LINK_LOCAL = b"\xfe\x80"
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """A connection as policy sees it: source, destination after NAT, protocol, and destination port (0 without one)."""
+    """A connection as policy sees it: source, destination after NAT, protocol, and destination port (0 without one).
+
+    Other nodes see it differently if this one has `masqueraded_to` another source, or if it `is_redirected` by DNAT.
+    """
 
     source: bytes
     destination: bytes
     protocol: int
     port: int
+    masqueraded_to: bytes = b""
+    is_redirected: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,10 +91,16 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
 
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
         return [
-            TrackedFlow(Flow(entry.original.source, reply.source, reply.protocol, reply.source_port), entry)
+            TrackedFlow(_describe_flow(entry.original, entry.reply), entry)
             for entry in conntrack.list_entries(may_match)
-            if is_wanted((reply := entry.reply).source) or is_wanted(entry.original.source)
+            if is_wanted(entry.reply.source) or is_wanted(entry.original.source)
         ]
+
+
+def _describe_flow(original: FiveTuple, reply: FiveTuple) -> Flow:
+    masqueraded_to = b"" if reply.destination == original.source else reply.destination
+    is_redirected = (original.destination, original.destination_port) != (reply.source, reply.source_port)
+    return Flow(original.source, reply.source, reply.protocol, reply.source_port, masqueraded_to, is_redirected)
 
 
 def terminate_flows(denied: Collection[TrackedFlow], node_addresses: Collection[bytes] = ()) -> int:
