@@ -228,6 +228,8 @@ class Planner:
         self._update_base_chains()
         change = self._editor.take_change()
         change.has_new_frames = self.plan.frames != earlier_frames
+        # Reviews skip orphaned addresses, so a Pod that returns may have missed one.
+        change.review.update(filter(self._model.owner, earlier_frames.orphaned - self._model.orphaned))
         self._record_review(change)
         self._tiers.record_review(change)
         return change
