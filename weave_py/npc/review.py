@@ -3,9 +3,9 @@
 The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
 have lost a permission are judged again by the model. The replies of an ended connection are blocked.
 
-Both nodes of a denied connection delete their entries: one that stayed would accept the server's packets without any
-rule. A node judges the other's end only by what that node sees, such as the source after NAT. It cannot know the
-addresses that DNS has given to remote pods, so an entry may stay nevertheless, and the block is renewed.
+A review also judges a remote end, since an entry that stayed here would accept the server's packets without any rule.
+It uses only what that end's node sees, such as the source after NAT. The other node's entry may stay nevertheless, if
+its own rules have not changed or a DNS name decides. So the block of such a connection is renewed.
 
 If the connection is allowed again, the client's next packet reopens it in spite of the block. The server's must not:
 conntrack would swap the roles, and later reviews would judge the wrong direction. So a block is lifted early only where
