@@ -29,9 +29,9 @@ from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import Object, Resource
 from weave_py.clusters.gateway.manifest import GatewayExposure, build_manifest
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, STATUS_PORT
-from weave_py.clusters.secret import KEY_BYTES, SETTINGS_KEY, ClusterSettings, encode_settings
+from weave_py.clusters.secret import SETTINGS_KEY, ClusterSettings, encode_settings
 from weave_py.clusters.state import ClusterSetStatus, read_status
-from weave_py.clusters.token import MESH_ID_BYTES, SECRET_BYTES
+from weave_py.clusters.token import KEY_BYTES, MESH_ID_BYTES, SECRET_BYTES
 
 TIMEOUT_S = 60.0
 # The routers' IPv6 prefix, and the part of it that pods use.

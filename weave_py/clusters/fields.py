@@ -63,14 +63,14 @@ class Fields:
             raise self._build_error(key)
         return number
 
-    def get_bytes(self, key: str, size: int | None = None) -> bytes:
-        return self._decode_bytes(key, self.get_text(key), size)
+    def get_bytes(self, key: str, *sizes: int) -> bytes:
+        return self._decode_bytes(key, self.get_text(key), sizes)
 
     def get_texts(self, key: str) -> tuple[str, ...]:
         return self._get_list(key, str)
 
-    def get_byte_strings(self, key: str, size: int | None = None) -> tuple[bytes, ...]:
-        return tuple(self._decode_bytes(key, text, size) for text in self.get_texts(key))
+    def get_byte_strings(self, key: str, *sizes: int) -> tuple[bytes, ...]:
+        return tuple(self._decode_bytes(key, text, sizes) for text in self.get_texts(key))
 
     def get_networks(self, key: str) -> tuple[Network, ...]:
         try:
@@ -102,12 +102,12 @@ class Fields:
             raise self._build_error(key)
         return tuple(items)
 
-    def _decode_bytes(self, key: str, text: str, size: int | None) -> bytes:
+    def _decode_bytes(self, key: str, text: str, sizes: tuple[int, ...]) -> bytes:
         try:
             value = base64.b64decode(text, validate=True)
         except ValueError:
             raise self._build_error(key) from None
-        if size is not None and len(value) != size:
+        if sizes and len(value) not in sizes:
             raise self._build_error(key)
         return value
 

@@ -14,8 +14,7 @@ from weave_py.clusters.aliases import AddressPlan, check_plan
 from weave_py.clusters.fields import Fields, encode_bytes, encode_document, format_networks
 from weave_py.clusters.keys import PROOF_BYTES, SIGNATURE_BYTES, ClusterKey, verify_signature
 from weave_py.clusters.names import ClusterError, check_cluster_name
-from weave_py.clusters.secret import KEY_BYTES
-from weave_py.clusters.token import MAX_ADDRESSES, parse_address
+from weave_py.clusters.token import KEY_BYTES, MAX_ADDRESSES, parse_address
 
 # The limit on a cluster's networks of Services and nodes.
 MAX_NETWORKS = 64

@@ -11,11 +11,21 @@ from typing import Any
 
 from weave_py.clusters.fields import Fields, Network, encode_bytes, encode_document, format_networks
 from weave_py.clusters.names import OBJECT_NAME, ClusterError, check_cluster_name
-from weave_py.clusters.token import MESH_ID_BYTES, SECRET_BYTES, parse_address
+from weave_py.clusters.token import KEY_BYTES, MESH_ID_BYTES, SECRET_BYTES, parse_address
 
 SETTINGS_KEY, MEMBERS_KEY = "settings", "members"
-KEY_BYTES = 32
 _SOURCE = f"the Secret {OBJECT_NAME}"
+
+
+@dataclass(frozen=True, slots=True)
+class Invitation:
+    """What the inviter keeps of a token. `expires_at`, in Unix seconds, and `uses` are 0 if there is no limit."""
+
+    secret: bytes = field(repr=False)
+    # The number of removed keys when it was issued. A further removal ends it.
+    removals: int = 0
+    expires_at: int = 0
+    uses: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,20 +36,26 @@ class ClusterSettings:
     # The seed of the cluster's Ed25519 key, which is its identity.
     private_key: bytes = field(repr=False)
     mesh_id: bytes
-    # The mesh's secret when the cluster founded it, or that of the last token.
+    # The secret of the last token with which the cluster has joined, if any.
     secret: bytes = field(repr=False)
     # The pods' ranges, one of each family, and the cluster's other networks: those of Services and nodes.
     pods: tuple[Network, ...]
     networks: tuple[Network, ...] = ()
     # The aliases that `--alias` gave.
     aliases: tuple[Network, ...] = ()
+    # The ranges outside of the alias space in which other clusters may have their aliases.
+    accepted: tuple[Network, ...] = ()
     # Where other clusters reach this one. If these are addresses of nodes, `node_port` is their port.
     addresses: tuple[str, ...] = ()
     node_port: int = 0
-    # The name and the addresses in the last token, and the revision that brought it. The mesh's founder has none.
+    # The name, key and addresses in the last token, and the revision that brought it. The mesh's founder has none.
     inviter: str = ""
+    inviter_key: bytes = b""
     inviter_addresses: tuple[str, ...] = ()
     token_revision: int = 1
+    invitations: tuple[Invitation, ...] = ()
+    # The revision of the last `adopt`.
+    adopted_revision: int = 0
     # The public keys of the clusters that were removed here.
     removed: tuple[bytes, ...] = ()
     is_leaving: bool = False
@@ -67,11 +83,18 @@ def encode_settings(settings: ClusterSettings) -> str:
         "pods": format_networks(settings.pods),
         "networks": format_networks(settings.networks),
         "aliases": format_networks(settings.aliases),
+        "accepted": format_networks(settings.accepted),
         "addresses": settings.addresses,
         "nodePort": settings.node_port,
         "inviter": settings.inviter,
+        "inviterKey": encode_bytes(settings.inviter_key),
         "inviterAddresses": settings.inviter_addresses,
         "tokenRevision": settings.token_revision,
+        "invitations": [
+            {"secret": encode_bytes(one.secret), "removals": one.removals, "expires": one.expires_at, "uses": one.uses}
+            for one in settings.invitations
+        ],
+        "adoptedRevision": settings.adopted_revision,
         "removed": list(map(encode_bytes, settings.removed)),
         "leaving": settings.is_leaving,
     }
@@ -97,15 +120,22 @@ def read_settings(secret: Mapping[str, Any]) -> ClusterSettings:
         name=check_cluster_name(fields.get_text("name")),
         private_key=fields.get_bytes("privateKey", KEY_BYTES),
         mesh_id=fields.get_bytes("mesh", MESH_ID_BYTES),
-        secret=fields.get_bytes("secret", SECRET_BYTES),
+        secret=fields.get_bytes("secret", 0, SECRET_BYTES),
         pods=fields.get_networks("pods"),
         networks=fields.get_networks("networks"),
         aliases=fields.get_networks("aliases"),
+        accepted=fields.get_networks("accepted"),
         addresses=tuple(map(parse_address, fields.get_texts("addresses"))),
         node_port=fields.get_number("nodePort"),
         inviter=inviter and check_cluster_name(inviter),
+        inviter_key=fields.get_bytes("inviterKey", 0, KEY_BYTES),
         inviter_addresses=tuple(map(parse_address, fields.get_texts("inviterAddresses"))),
         token_revision=fields.get_number("tokenRevision"),
+        invitations=tuple(
+            Invitation(one.get_bytes("secret", SECRET_BYTES), *map(one.get_number, ("removals", "expires", "uses")))
+            for one in fields.get_objects("invitations")
+        ),
+        adopted_revision=fields.get_number("adoptedRevision"),
         removed=fields.get_byte_strings("removed", KEY_BYTES),
         is_leaving=fields.get_flag("leaving"),
         revision=fields.get_number("revision"),

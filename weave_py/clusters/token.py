@@ -1,13 +1,14 @@
-"""The token that `cluster invite` prints: the mesh's identifier and secret, and where the inviting cluster listens.
+"""The token that `cluster invite` prints: an invitation's secret, who has issued it, and where that cluster listens.
 
-    weave1-  and base64url without padding of:
-    u16 size of all, mesh id (8), secret (32), texts (u8 size and ASCII): the name, then the addresses, an empty text,
-    bytes of later releases, CRC-32 of all before
+    weave2-  and base64url without padding of:
+    u16 size of all, mesh id (8), secret (32), the inviter's key (32; not after weave1-), texts (u8 size and ASCII): the
+    name, then the addresses, an empty text, bytes of later releases, CRC-32 of all before
 
 No error quotes a token. Source: docs/protocol/clusters.md, "Token".
 """
 
 import base64
+import io
 import re
 import zlib
 from dataclasses import dataclass, field
@@ -15,10 +16,10 @@ from ipaddress import ip_address
 
 from weave_py.clusters.names import ClusterError, check_cluster_name, quote_value
 
-MESH_ID_BYTES, SECRET_BYTES = 8, 32
+MESH_ID_BYTES, SECRET_BYTES, KEY_BYTES = 8, 32, 32
 MAX_ADDRESSES = 8
 
-_PREFIX = "weave1-"
+_PREFIX, _KEYLESS_PREFIX = "weave2-", "weave1-"
 _SIZE_BYTES, _CHECKSUM_BYTES = 2, 4
 _REMEDY = "copy the whole line that 'kubectl weave cluster invite' prints"
 _ADDRESS = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<host>[a-z0-9.-]{1,240}))(?::(?P<port>[0-9]{1,5}))?")
@@ -27,12 +28,13 @@ _HOST_NAME = re.compile(r"(?:[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?\.)*[a-z](?:[a-
 
 @dataclass(frozen=True, slots=True)
 class Token:
-    """`addresses` are `HOST:PORT` of the cluster `inviter`."""
+    """`addresses` are `HOST:PORT` of the cluster `inviter`. A token of 0.2.0 has no `inviter_key`."""
 
     mesh_id: bytes
     secret: bytes = field(repr=False)
     inviter: str
     addresses: tuple[str, ...]
+    inviter_key: bytes = b""
 
 
 def parse_address(text: str, default_port: int = 0) -> str:
@@ -53,10 +55,10 @@ def parse_address(text: str, default_port: int = 0) -> str:
 
 def encode_token(token: Token) -> str:
     texts = b"".join(bytes((len(text),)) + text.encode() for text in (token.inviter, *token.addresses, ""))
-    body = token.mesh_id + token.secret + texts
+    body = token.mesh_id + token.secret + token.inviter_key + texts
     checked = (_SIZE_BYTES + len(body) + _CHECKSUM_BYTES).to_bytes(_SIZE_BYTES) + body
     raw = checked + zlib.crc32(checked).to_bytes(_CHECKSUM_BYTES)
-    return _PREFIX + base64.urlsafe_b64encode(raw).decode().rstrip("=")
+    return (_PREFIX if token.inviter_key else _KEYLESS_PREFIX) + base64.urlsafe_b64encode(raw).decode().rstrip("=")
 
 
 def decode_token(given: str) -> Token:
@@ -64,20 +66,22 @@ def decode_token(given: str) -> Token:
     text = "".join(given.split()).strip("\ufeff'\"")
     if not text:
         raise ClusterError(f"the token is empty: {_REMEDY}")
-    if not text.startswith(_PREFIX):
+    if not text.startswith((_PREFIX, _KEYLESS_PREFIX)):
         if re.match(r"weave[0-9]+-", text):
             raise ClusterError("the token is of a later release: upgrade this cluster's weave-net")
         raise ClusterError(f"the token does not begin with {_PREFIX!r}: {_REMEDY}")
-    raw = _check_bytes(text.removeprefix(_PREFIX))
-    secret_at = _SIZE_BYTES + MESH_ID_BYTES
-    texts = _split_texts(raw[secret_at + SECRET_BYTES : -_CHECKSUM_BYTES])
+    body = io.BytesIO(_check_bytes(text[len(_PREFIX) :])[_SIZE_BYTES:-_CHECKSUM_BYTES])
+    mesh_id, secret, key = map(body.read, (MESH_ID_BYTES, SECRET_BYTES, KEY_BYTES if text.startswith(_PREFIX) else 0))
+    texts: list[str] = []
+    while len(texts) <= MAX_ADDRESSES + 1 and (size := int.from_bytes(body.read(1))):
+        texts.append(body.read(size).decode("ascii", "replace"))
     try:
         inviter, addresses = check_cluster_name("".join(texts[:1])), tuple(map(parse_address, texts[1:]))
     except ClusterError:
         inviter, addresses = "", ()
     if not 0 < len(addresses) <= MAX_ADDRESSES:
         raise ClusterError("the token is malformed: get a new one with 'kubectl weave cluster invite'")
-    return Token(raw[_SIZE_BYTES:secret_at], raw[secret_at : secret_at + SECRET_BYTES], inviter, addresses)
+    return Token(mesh_id, secret, inviter, addresses, key)
 
 
 def _check_bytes(text: str) -> bytes:
@@ -94,12 +98,3 @@ def _check_bytes(text: str) -> bytes:
     if len(raw) > size or zlib.crc32(raw[:-_CHECKSUM_BYTES]) != int.from_bytes(raw[-_CHECKSUM_BYTES:]):
         raise damaged
     return raw
-
-
-def _split_texts(raw: bytes) -> list[str]:
-    texts: list[str] = []
-    position = 0
-    while position < len(raw) and (size := raw[position]) and len(texts) <= MAX_ADDRESSES + 1:
-        texts.append(raw[position + 1 : position + 1 + size].decode("ascii", "replace"))
-        position += 1 + size
-    return texts

@@ -45,8 +45,8 @@ def test_every_changed_character_is_noticed_and_never_quoted() -> None:
     ("text", "message"),
     [
         (" \n", "is empty"),
-        (TOKEN[3:], "does not begin with 'weave1-'"),
-        (TOKEN.replace("weave1", "weave2"), "later release"),
+        (TOKEN[3:], "does not begin with 'weave2-'"),
+        (TOKEN.replace("weave1", "weave3"), "later release"),
         (TOKEN + TOKEN, "damaged"),
         (TOKEN + "é", "damaged"),
         (encode_token(Token(bytes(8), bytes(32), "west", ())), "malformed"),

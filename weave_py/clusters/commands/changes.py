@@ -20,7 +20,6 @@ from weave_py.clusters.names import (
 )
 from weave_py.clusters.networks import choose_node_addresses, list_other_networks
 from weave_py.clusters.secret import (
-    KEY_BYTES,
     SETTINGS_KEY,
     ClusterSettings,
     encode_settings,
@@ -29,6 +28,7 @@ from weave_py.clusters.secret import (
 )
 from weave_py.clusters.services.manifest import build_crds
 from weave_py.clusters.token import (
+    KEY_BYTES,
     MAX_ADDRESSES,
     MESH_ID_BYTES,
     SECRET_BYTES,
