@@ -14,9 +14,8 @@ import os
 import signal
 import socket
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import uvloop
 
@@ -38,8 +37,8 @@ from weave_py.npc.node import choose_hook
 from weave_py.npc.server import bind_control_socket
 from weave_py.npc.settings import NpcSettings
 from weave_py.npc.state_files import share_state_file
-from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.supervisor import Supervisor
+from weave_py.runtime.waiting import run_until_first_ends
 
 # During a rolling update the new process polls the old one's lock and port, and gives up waiting after the timeout.
 _PREDECESSOR_POLL_S = 0.1
@@ -61,8 +60,6 @@ def run_process(settings: NpcSettings, config: ApiConfig, log: logging.Logger) -
             return runner.run(_run_daemon(settings, hook, config, proxy, log))
     except (NftError, OSError, ValueError, KubeError) as error:
         log.critical("%s", str(error) or repr(error))
-    except ExceptionGroup:
-        log.critical("a task failed; the rules stay as they are", exc_info=True)
     return 1
 
 
@@ -74,34 +71,27 @@ async def _run_daemon(
         asyncio.get_running_loop().add_signal_handler(number, stop.set)
     if not settings.enforce:
         return await _run_disabled(settings, stop, log)
-    await _run_unless_stopped(_wait_for_predecessor(settings, log), stop)
+    await run_until_first_ends(_wait_for_predecessor(settings, log), stop.wait())
     if stop.is_set():
         # The predecessor may still run, and must keep its control socket.
         return 0
     files = _prepare_files(settings)
     _change_user(settings.user)
     async with KubeClient(config, agent=_AGENT) as client:
-        await _run_unless_stopped(_read_closed_networks(settings, client, log), stop)
+        await run_until_first_ends(_read_closed_networks(settings, client, log), stop.wait())
         if stop.is_set():
             return 0
-        supervisor = _FailFastSupervisor(stop, log)
+        # Only a new process is sure to bring model and rules into agreement.
+        supervisor = Supervisor(stop.set, log, fails_fast=True)
         if proxy:
             supervisor.start_tasks({"api-proxy": proxy.supervise})
         async with assemble(settings, hook, files, client, supervisor, log).running():
-            await supervisor.run_until_stopped()
+            await stop.wait()
+    if supervisor.fatal_failures:
+        log.critical("a task failed; the rules stay as they are")
+        return 1
     log.info("stopped; the rules stay")
     return 0
-
-
-async def _run_unless_stopped(step: Coroutine[Any, Any, None], stop: asyncio.Event) -> None:
-    """Run a step of the start, and cancel it if a signal comes first."""
-    tasks = asyncio.create_task(step), asyncio.create_task(stop.wait())
-    done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    for task in pending:
-        task.cancel()
-    await asyncio.wait(tasks)
-    for task in done:
-        task.result()
 
 
 async def _read_closed_networks(settings: NpcSettings, client: KubeClient, log: logging.Logger) -> None:
@@ -193,7 +183,7 @@ async def _run_disabled(settings: NpcSettings, stop: asyncio.Event, log: logging
     _change_user(settings.user)
     # The port may belong to an unrelated program, so the first removal does not wait. A predecessor undoes it.
     _remove_rules(log)
-    await _run_unless_stopped(_remove_restored_rules(settings, lock, log), stop)
+    await run_until_first_ends(_remove_restored_rules(settings, lock, log), stop.wait())
     await stop.wait()
     return 0
 
@@ -215,28 +205,3 @@ def _remove_rules(log: logging.Logger) -> None:
         if table.remove():
             log.info("EXPECT_NPC=0: the rules are removed")
         queue_table.remove()
-
-
-class _FailFastSupervisor(Supervisor):
-    """Restarts no task and hides no error: only a new process is sure to bring model and rules into agreement."""
-
-    def __init__(self, stop: asyncio.Event, log: logging.Logger) -> None:
-        super().__init__(stop.set, log)
-        self._stop = stop
-        self._queued: list[Callable[[], Any]] = []
-
-    def start_tasks(self, tasks: Tasks) -> None:
-        """Queue the tasks for `run_until_stopped`."""
-        self._queued += tasks.values()
-
-    async def run_until_stopped(self) -> None:
-        """If a task fails, the others are cancelled and an ExceptionGroup is raised."""
-        async with asyncio.TaskGroup() as group:
-            tasks = [group.create_task(run()) for run in self._queued]
-            await self._stop.wait()
-            for task in tasks:
-                task.cancel()
-
-    @contextlib.contextmanager
-    def isolate_failure(self, step: str, component: Component) -> Iterator[None]:
-        yield

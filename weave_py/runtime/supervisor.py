@@ -57,7 +57,11 @@ class _ObservedTask(asyncio.Task[Any]):
 
 
 class Supervisor(Component):
-    """The long-running tasks and the unexpected errors of one event loop. `stop_router` is called as a last resort."""
+    """The long-running tasks and the unexpected errors of one event loop. `stop_router` is called as a last resort.
+
+    With `fails_fast`, it is called at a task's first failure, and no error is hidden: those of components are
+    raised, and cancelled tasks are awaited to their end.
+    """
 
     def __init__(
         self,
@@ -65,7 +69,10 @@ class Supervisor(Component):
         log: logging.Logger,
         clock: Callable[[], float] = time.monotonic,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+        *,
+        fails_fast: bool = False,
     ) -> None:
+        self._fails_fast = fails_fast
         self._stop_router = stop_router
         self._log = log
         self._clock = clock
@@ -87,7 +94,7 @@ class Supervisor(Component):
         for task in self._tasks:
             task.cancel()
         if self._tasks:
-            done, _ = await asyncio.wait(self._tasks, timeout=_TASK_CANCEL_TIMEOUT_S)
+            done, _ = await asyncio.wait(self._tasks, timeout=None if self._fails_fast else _TASK_CANCEL_TIMEOUT_S)
             for task in done:
                 if not task.cancelled() and task.exception():
                     self._record_failure(task.get_name(), task.exception())
@@ -105,6 +112,11 @@ class Supervisor(Component):
                 if supervising.cancelling():
                     raise
                 # A CancelledError that gets here has leaked from a future that the attempt awaited.
+                if self._fails_fast:
+                    self._record_failure(name, error)
+                    self.fatal_failures.append(f"task {name} has failed")
+                    self._stop_router()
+                    return
                 failures = 1 if self._clock() - started >= TIMING.task_stable_after else failures + 1
                 if failures > _TASK_MAX_RESTARTS:
                     self._record_failure(name, error)
@@ -122,6 +134,8 @@ class Supervisor(Component):
         try:
             yield
         except Exception:
+            if self._fails_fast:
+                raise
             self._log.exception("the %s of component %s failed", step, type(component).__name__)
 
     def _record_failure(self, name: str, error: BaseException | None, *, restarting: bool = False) -> None:

@@ -9,7 +9,7 @@ import logging
 import os
 import signal
 import sys
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import NoReturn
 
@@ -44,6 +44,7 @@ from weave_py.runtime.errors import StartError
 from weave_py.runtime.problems import list_problems
 from weave_py.runtime.report import build_finding_row, to_json
 from weave_py.runtime.supervisor import Supervisor
+from weave_py.runtime.waiting import run_until_first_ends
 
 # How long the active gateway waits for its Secret.
 _SECRET_TIMEOUT_S = 30.0
@@ -162,7 +163,7 @@ async def _run_replica(name: str, node: str, log: logging.Logger) -> NoReturn:
         replica = GatewayReplica(context, supervisor)
         async with replica.daemon.running():
             try:
-                await _run_until_first_ends(stopping.wait(), _take_over(replica, context))
+                await run_until_first_ends(stopping.wait(), _take_over(replica, context))
             finally:
                 await replica.lease.release()
     logging.shutdown()
@@ -176,7 +177,7 @@ async def _run_replica(name: str, node: str, log: logging.Logger) -> NoReturn:
 async def _take_over(replica: GatewayReplica, context: ReplicaContext) -> None:
     """Wait for the Lease, and be the active gateway until it is lost."""
     await replica.lease.acquire()
-    await _run_until_first_ends(replica.lease.hold(), _run_active(replica, context))
+    await run_until_first_ends(replica.lease.hold(), _run_active(replica, context))
 
 
 async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
@@ -184,17 +185,3 @@ async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
     async with replica.assemble_active(secret).running():
         await asyncio.Event().wait()
-
-
-async def _run_until_first_ends(*coroutines: Coroutine[None, None, object]) -> None:
-    """Run coroutines until one returns or raises, and wait until the others are cancelled."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.wait(tasks)
-    for task in tasks:
-        if not task.cancelled():
-            task.result()
