@@ -60,10 +60,14 @@ class ImportedService(NamedTuple):
 class ClusterSetZone:
     """The zone's authoritative server. `describe(namespace, name)` returns a Service that exists.
 
-    Until `is_loaded` is set, names are not known to be absent, so every response is SERVFAIL.
+    Until `is_loaded` is set, names are not known to be absent, so every response is SERVFAIL. `addresses` are
+    those of the server, one of each family.
     """
 
-    def __init__(self, describe: Callable[[str, str], ImportedService], rng: Random) -> None:
+    def __init__(
+        self, describe: Callable[[str, str], ImportedService], rng: Random, addresses: Iterable[bytes] = ()
+    ) -> None:
+        self._fixed_names = _FIXED_NAMES | {(b"ns",): {_ADDRESS_TYPES[len(own)]: [own] for own in addresses}}
         self.is_loaded = False
         self._describe = describe
         self._rng = rng
@@ -109,7 +113,7 @@ class ClusterSetZone:
     def _find_records(self, labels: _Labels) -> _Records | None:
         """The records of a name below the zone; None if the name does not exist."""
         if len(labels) < 2 or labels[-1] != b"svc":
-            return _FIXED_NAMES.get(labels)
+            return self._fixed_names.get(labels)
         services = self._services.get(labels[-2])
         if services is None or len(labels) == 2:
             return None if services is None else {}

@@ -188,7 +188,8 @@ class ServicesController(Component):
         if merged is None:
             writes = plan_removal(key, self._cache)
         else:
-            writes = ImportPlan(key, merged, self._cache, self._families, self.writer.get_refusal(key)).list_writes(now)
+            plan = ImportPlan(key, merged, self._cache, self._families, self.writer.get_refusal(key))
+            writes = plan.list_writes(self._versions.get(SERVICE_IMPORTS.plural, ""), now)
         if verdict and (export := self._cache.get_one(ExportObject, key)):
             writes += plan_export_status(export, verdict, merged, now)
         return writes

@@ -26,6 +26,8 @@ from weave_py.clusters.services.table import ExportTable
 
 _VALID = Condition("Valid", True, "Valid", "The Service can be exported")
 _EXPORTED = Condition("Ready", True, "Exported", "The Service is exported to the other clusters")
+_NO_ROOM = f"this namespace has used up its share of the cluster's {wire.MAX_STATE_BYTES >> 20} MiB; export less"
+_FROZEN = Condition("Ready", False, "Failed", f"Changes and new endpoints are not exported: {_NO_ROOM}")
 
 
 class ExportVerdict(NamedTuple):
@@ -50,13 +52,18 @@ class Exporter:
         """Examine these Services again. Returns the changes of the table, and all Services that were examined."""
         changes: dict[ServiceKey, ServiceChange | None] = {}
         examined, size = set(keys), self.table.size
-        for key in sorted(examined):
+        for key in sorted(examined, key=self._rank_export):
             self._update_export(key, changes)
         if self.table.size < size:
-            for key in sorted(self._without_room - examined):
+            for key in sorted(self._without_room - examined, key=self._rank_export):
                 examined.add(key)
                 self._update_export(key, changes)
         return changes, examined
+
+    def _rank_export(self, key: ServiceKey) -> tuple[bool, int, ServiceKey]:
+        """Room goes first to what the previous gateway has exported, and then to the older export."""
+        export = self._cache.get_one(ExportObject, key)
+        return (not _was_exported(export), export.created, key) if export else (False, 0, key)
 
     def _update_export(self, key: ServiceKey, changes: dict[ServiceKey, ServiceChange | None]) -> None:
         was_exported = key in self.table.services
@@ -94,14 +101,34 @@ class Exporter:
             outside += others
             if inside.endpoints:
                 reachable[name] = inside
+        held, size, ready = self.table.services.get(key), self.table.size, _judge_endpoints(bool(reachable), outside)
         if change := self.table.compute_change(key, ExportedService(export, reachable)):
             wire.check_change(key, change)
             self.table.apply_change(key, change)
-            if self.table.is_too_large:
+            has_grown = self.table.size > size if held else not _was_exported(request)
+            if self.table.is_too_large or (has_grown and self.table.exceeds_share(key.namespace)):
                 self._without_room.add(key)
-                raise ProtocolError(f"this cluster's exports exceed {wire.MAX_STATE_BYTES >> 20} MiB; export fewer")
+                if held is None:
+                    raise ProtocolError(_NO_ROOM)
+                change, ready = _drop_ended_endpoints(held, reachable.values()), _FROZEN
+                self.table.apply_change(key, None)
+                self.table.apply_change(key, change)
             changes[key] = change
-        return ExportVerdict(_VALID, _judge_endpoints(bool(reachable), outside), ExportedService(export, slices))
+        return ExportVerdict(_VALID, ready, ExportedService(export, slices))
+
+
+def _was_exported(export: ExportObject) -> bool:
+    return any(condition.get("reason") == _EXPORTED.reason for condition in export.conditions)
+
+
+def _drop_ended_endpoints(held: ExportedService, current: Iterable[Slice]) -> ServiceChange:
+    """The change for a Service that has no room to grow."""
+    ready = {endpoint for part in current for endpoint in part.endpoints}
+    slices = {
+        name: part._replace(endpoints=tuple(endpoint for endpoint in part.endpoints if endpoint in ready))
+        for name, part in held.slices.items()
+    }
+    return ServiceChange(held.export, slices)
 
 
 def _refuse_export(reason: str, message: str) -> ExportVerdict:

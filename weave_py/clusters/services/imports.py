@@ -2,10 +2,10 @@
 
 An import consists of EndpointSlices, one for each slice of each source; unless it is headless, a derived Service
 without selector, whose cluster IPs are the clusterset IPs; and the ServiceImport. A plan has the writes that are
-possible now: the ServiceImport follows once the derived Service has its addresses, and its status after that.
+possible now: the ServiceImport follows once the derived Service has its addresses, and the rest after that.
 
-No object owns another. The derived Service and the ServiceImport both have the addresses, so either can be deleted and
-restored with the same ones. Source: KEP-1645, "Importing Services".
+The ServiceImport owns the slices, but not the derived Service. These two both have the addresses, so either can be
+deleted and restored with the same ones. Source: KEP-1645, "Importing Services".
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -32,6 +32,8 @@ from weave_py.kube.resource import ENDPOINT_SLICES, SERVICE_IMPORTS, SERVICES, O
 
 _READY = Condition("Ready", True, "Ready", "The Service is imported")
 _NO_FAMILY = Condition("Ready", False, "IPFamilyNotSupported", "This cluster's pods have no IP family of the Service")
+# The values of `trafficDistribution` that ask for near endpoints.
+_PREFER_LOCAL = ("PreferClose", "PreferSameZone", "PreferSameNode")
 
 
 def plan_removal(key: ServiceKey, cache: ObjectCache) -> list[Write]:
@@ -61,24 +63,27 @@ class ImportPlan:
         self._derived = cache.get_one(DerivedService, key)
         self._slices = cache.get_all(ImportedSlice, key)
 
-    def list_writes(self, now: float) -> list[Write]:
-        """Endpoints come first, since they are the most urgent."""
+    def list_writes(self, version: str, now: float) -> list[Write]:
+        """Endpoints come first, since they are the most urgent. `version` is the served one of ServiceImports."""
         service_writes = list(self._plan_derived_service())
         waits = self._needs_address and not self._refusal and any(write.verb != "patch" for write in service_writes)
-        return [*self._plan_slices(), *service_writes, *(() if waits else self._plan_service_import(now))]
+        return [*self._plan_slices(version), *service_writes, *(() if waits else self._plan_service_import(now))]
 
     # --- EndpointSlices ---
 
-    def _plan_slices(self) -> Iterator[Write]:
-        stale = dict(self._slices)
+    def _plan_slices(self, version: str) -> Iterator[Write]:
+        stale, local_ports = dict(self._slices), self._list_preferred_ports()
+        owner = {"apiVersion": f"{SERVICE_IMPORTS.group}/{version}", "kind": "ServiceImport", "name": self._key.name}
+        owners = [owner | {"uid": self._import.revision.uid}] if self._import else []
         for source in self._merged.sources:
             labels = self._build_slice_labels(source)
-            for name, content in self._list_slices(source):
+            for name, content in self._list_slices(source, () if source.is_local else local_ports):
                 held = stale.pop(name, None)
-                if held is None:
-                    yield plan_create(ENDPOINT_SLICES, "EndpointSlice", self._key, name, _render_slice(labels, content))
-                elif held.content != content or not _has_pairs(held.labels, labels):
-                    yield plan_patch(ENDPOINT_SLICES, held, _render_slice(labels, content))
+                if held is None and owners:
+                    body = _render_slice(labels, owners, content)
+                    yield plan_create(ENDPOINT_SLICES, "EndpointSlice", self._key, name, body)
+                elif held and ((held.content, held.owners) != (content, owners) or not _has_pairs(held.labels, labels)):
+                    yield plan_patch(ENDPOINT_SLICES, held, _render_slice(labels, owners, content))
         unknown = {source.cluster for source in self._merged.sources if source.slices is None}
         for held in stale.values():
             if held.labels.get(objects.SOURCE_CLUSTER) not in unknown:
@@ -100,7 +105,14 @@ class ImportPlan:
             objects.ONLY_SERVING: "" if self._spec.headless and source.is_local else None,
         }
 
-    def _list_slices(self, source: Source) -> Iterator[tuple[str, Slice]]:
+    def _list_preferred_ports(self) -> set[tuple[str, str]]:
+        """The family and name of each port that only this cluster is to serve, since it has a ready endpoint for it."""
+        if self._spec.headless or self._spec.distribution not in _PREFER_LOCAL:
+            return set()
+        parts = (part for source in self._merged.sources if source.is_local for _, part in self._list_slices(source))
+        return {(part.family, port.name) for part in parts for port in part.ports}
+
+    def _list_slices(self, source: Source, omitted: Collection[tuple[str, str]] = ()) -> Iterator[tuple[str, Slice]]:
         """A source serves the import's ports whose protocol and number it has, each at its own target port."""
         own_names = {(port.protocol, port.number): port.name for port in source.export.spec.ports}
         for identifier, part in (source.slices or {}).items():
@@ -109,6 +121,7 @@ class ImportPlan:
                 port._replace(number=targets[name])
                 for port in self._ports
                 if (name := own_names.get((port.protocol, port.number))) is not None and name in targets
+                if (part.family, port.name) not in omitted
             )
             if part.family in self._spec.families and (ports or self._spec.headless):
                 name = f"{self._derived_name}-{source.cluster}-{part.family.lower()}-{identifier}"
@@ -242,10 +255,10 @@ def _render_endpoint(endpoint: ServiceEndpoint) -> Object:
     return {name: value for name, value in fields.items() if value}
 
 
-def _render_slice(labels: Mapping[str, str | None], content: Slice) -> Object:
+def _render_slice(labels: Mapping[str, str | None], owners: list[Object], content: Slice) -> Object:
     conditions = {"ready": True} if labels[objects.ONLY_SERVING] is None else {"ready": False, "serving": True}
     return {
-        "metadata": {"labels": labels},
+        "metadata": {"labels": labels, "ownerReferences": owners},
         "addressType": content.family,
         "ports": list(map(_render_port, content.ports)),
         "endpoints": [_render_endpoint(endpoint) | {"conditions": conditions} for endpoint in content.endpoints],

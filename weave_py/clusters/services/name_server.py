@@ -45,7 +45,9 @@ class NameServer(Component):
         self._cache = ObjectCache()
         self._imports = Informer(SERVICE_IMPORTS, objects.trim_import, optional=True, log=log)
         self._slices = Informer(ENDPOINT_SLICES, objects.trim_slice, query=_HEADLESS_SLICES, log=log)
-        self.zone = ClusterSetZone(self._describe_service, Random())
+        self.zone = ClusterSetZone(
+            self._describe_service, Random(), [ip_address(own).packed for own, _ in self._addresses]
+        )
 
     def list_failures(self) -> Iterable[str]:
         """Every response is SERVFAIL until both watches have delivered their first list."""

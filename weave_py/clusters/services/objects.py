@@ -107,6 +107,7 @@ class ImportedSlice(NamedTuple):
     revision: Revision
     labels: Mapping[str, str]
     content: Slice
+    owners: list[Object]
 
 
 WrittenObject = ExportObject | ImportObject | DerivedService | ImportedSlice
@@ -156,7 +157,9 @@ def trim_slice(document: Object) -> LocalSlice | ImportedSlice | None:
     content = Slice(str(family), _read_ports(document), endpoints)
     if labels.get(MANAGED_BY) == MANAGER:
         key = ServiceKey(meta["namespace"], labels.get(IMPORT_NAME, ""))
-        return ImportedSlice(key, meta["name"], _read_revision(meta), labels, content)
+        return ImportedSlice(
+            key, meta["name"], _read_revision(meta), labels, content, meta.get("ownerReferences") or []
+        )
     if SERVICE_NAME not in labels or not endpoints:
         return None
     return LocalSlice(ServiceKey(meta["namespace"], labels[SERVICE_NAME]), meta["name"], content)

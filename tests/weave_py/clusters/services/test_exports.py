@@ -34,7 +34,7 @@ async def test_export_reaches_a_chain_of_clusters_and_ends_with_its_deletion(
     assert east.list_backends() == north.list_backends() == {"http 248.16.0.5:8080", "http 248.31.255.6:8080"}
     assert east.controller.catalog.count_exports() == {"west": (1, 2), "east": (0, 0), "north": (0, 0)}
     assert east.take_writes() == [
-        *("create endpointslices", "create services", "create serviceimports", "patch serviceimports/status")
+        *("create services", "create serviceimports", "create endpointslices", "patch serviceimports/status")
     ]
 
     west.objects.remove("serviceexports", "web", NAMESPACE)
@@ -124,11 +124,41 @@ async def test_export_beyond_the_size_limit_fails_until_there_is_room(
     await clusters.settle()
     export_service(west.objects, ["10.32.0.5"])
     await clusters.settle()
-    assert "exceed 4 MiB" in west.get_conditions()["Ready"]["message"]
+    assert "share of the cluster's 4 MiB" in west.get_conditions()["Ready"]["message"]
     assert east.list_backends() == {"http 248.16.0.6:8080"}
     west.objects.remove("serviceexports", "db", NAMESPACE)
     await clusters.settle()
     assert east.list_backends() == {"http 248.16.0.5:8080"}
+
+
+async def test_namespace_that_fills_the_table_displaces_no_other_even_after_a_failover(
+    clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "MAX_STATE_BYTES", 4000)
+    west.objects.put("namespaces", {"metadata": {"name": "a"}})
+    export_service(west.objects, ["10.32.0.5"], created=NEW)
+    await clusters.settle()
+    for number in range(30):
+        export_service(west.objects, ["10.32.1.1"], f"s{number}", namespace="a")
+    await clusters.settle()
+    await west.stop_gateway()
+    west.start_gateway()
+    await clusters.settle()
+    export_service(west.objects, ["10.32.0.6"], "db", created=NEW)
+    await clusters.settle()
+    assert east.list_backends() == {"http 248.16.0.5:8080", "http 248.16.0.6:8080"}
+
+
+async def test_export_without_room_to_grow_keeps_its_endpoints_that_are_still_ready(
+    clusters: ClusterSet, west: Cluster, east: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(table, "MAX_STATE_BYTES", 400)
+    export_service(west.objects, ["10.32.0.5", "10.32.0.6"])
+    await clusters.settle()
+    put_slice(west.objects, [f"10.32.0.{host}" for host in range(6, 60)])
+    await clusters.settle()
+    assert east.list_backends() == {"http 248.16.0.6:8080"}
+    assert "new endpoints are not exported" in west.get_conditions()["Ready"]["message"]
 
 
 async def test_conflict_is_reported_in_both_clusters_and_the_oldest_export_wins(

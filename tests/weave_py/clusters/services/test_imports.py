@@ -42,6 +42,7 @@ async def test_import_has_the_specified_spec_status_and_labels(
         "multicluster.kubernetes.io/source-cluster": "west",
         "kubernetes.io/service-name": service["metadata"]["name"],
     }
+    assert [owner["uid"] for owner in part["metadata"]["ownerReferences"]] == [east.get_import()["metadata"]["uid"]]
     # Both clusters may have a node of this name.
     assert "nodeName" not in part["endpoints"][0]
     assert west.list_imported("endpointslices")[0]["endpoints"][0]["nodeName"] == "node1"
@@ -67,6 +68,20 @@ async def test_each_cluster_serves_the_united_ports_that_it_has_at_its_own_targe
         *("unnamed-0 10.32.0.5:8080", "unnamed-0 248.32.0.6:3000", "unnamed-0 248.32.0.7:4000", "admin 248.32.0.6:3001")
     }
     assert west.list_reasons()[2] == east.list_reasons()[2] == "Conflict=True PortConflict"
+
+
+@pytest.mark.parametrize("distribution", ["PreferClose", "PreferSameZone", "PreferSameNode"])
+async def test_local_cluster_is_preferred_for_each_port_while_it_has_a_ready_endpoint(
+    clusters: ClusterSet, west: Cluster, east: Cluster, distribution: str
+) -> None:
+    export_service(west.objects, ["10.32.0.5"], trafficDistribution=distribution)
+    put_service(east.objects, ports=[{"name": "http", "port": 80}, {"name": "admin", "port": 81}])
+    put_slice(east.objects, ["10.32.0.6"], ports={"http": 8080, "admin": 81})
+    put_export(east.objects, created=NEW)
+    for local, used in (("10.32.0.5", "10.32.0.5"), ("!10.32.0.5", "248.32.0.6"), ("10.32.0.7", "10.32.0.7")):
+        put_slice(west.objects, [local])
+        await clusters.settle()
+        assert west.list_backends() == {f"http {used}:8080", "admin 248.32.0.6:81"}
 
 
 async def test_import_waits_for_its_namespace(clusters: ClusterSet, west: Cluster, east: Cluster) -> None:

@@ -70,3 +70,9 @@ async def test_response_is_servfail_until_both_lists_have_arrived(clusters: Clus
         west.server.release()
         await until(lambda: not server.list_failures())
         assert (await ask(server, "web")).header.rcode == RCODE.NXDOMAIN
+
+
+async def test_name_server_of_the_zone_has_an_address(east: Cluster) -> None:
+    async with run_server(east) as server:
+        await until(lambda: server.zone.is_loaded)
+        assert texts(DNSRecord.parse(server.zone.answer(make_query("ns.clusterset.local"), tcp=False))) == ["127.0.0.1"]
