@@ -164,7 +164,7 @@ def test_policy_change_invalidates_flows_and_ends_a_denied_one(site: Site) -> No
     wait_until("the flow is examined again", has_missed, TIMEOUT_S, 0.02)
     host = mesh.testbed.underlay.host(2).namespace
     tracked = within(host, lambda: flows.list_tracked_flows([socket.inet_aton(site.far.addresses[4])]))
-    assert within(host, lambda: flows.terminate_flows([one for one in tracked if one.flow.port == port])) == 1
+    within(host, lambda: flows.replace_ended([one.connection for one in tracked if one.flow.port == port]))
     wait_until("the flow ends", lambda: is_blocked(flow), TIMEOUT_S, 0)
 
 

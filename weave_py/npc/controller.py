@@ -22,7 +22,7 @@ from typing import Any
 from linux.nft.wire import NftError
 from weave_py.npc import problems
 from weave_py.npc.admitted import AdmittedPod, AdmittedPods
-from weave_py.npc.compiler.base_chains import TO_NODE, Options
+from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Change
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import flows, ports
@@ -332,8 +332,6 @@ class Controller:
                     full = not await self._write_change(change)
                 if full:
                     await self._write_table()
-                if TO_NODE in change.gone_chains:
-                    await asyncio.to_thread(flows.unblock_node_replies)
             except (NftError, OSError) as error:
                 self._on_commit_refused(error)
                 return False
@@ -399,8 +397,11 @@ class Controller:
     # --- changes by other programs ---
 
     def _on_table_event(self) -> None:
-        if any(name in ("", self.table.name) for name in list(self.table.events.read_changes())):
+        tables = set(self.table.events.read_changes())
+        if tables & {"", self.table.name}:
             self._audit_due.set()
+        if flows.TABLE in tables and self.synced:
+            self.review.schedule(())
 
     async def _run_audits(self) -> None:
         await self._all_listed.wait()

@@ -330,18 +330,19 @@ def _describe_flows(connection: PolicyConnection) -> list[str]:
     """Describe the packets between two ends that meet no rule: those of established and ended connections. Blocks."""
     ends = (connection.source, connection.destination)
     way = " -> ".join(str(ip_address(end)) for end in ends)
+    ended = flows.list_ended()
     established = [
         f"{way}, protocol {flow.protocol}, port {flow.port}, is established and passes this node"
-        for flow in (entry.flow for entry in flows.list_tracked_flows(ends))
+        for flow in (entry.flow for entry in flows.list_tracked_flows(ends) if entry.connection not in ended)
         if (flow.source, flow.destination) == ends
     ]
-    ended = [
-        f"{way}, protocol {reply.protocol}, from port {reply.source_port} to {reply.destination_port}, is dropped by "
+    dropped = [
+        f"{way}, protocol {flow.protocol}, from port {flow.port} to {client_port}, is dropped by "
         f"table {flows.TABLE}: it answers a connection that policy has ended and still denies"
-        for reply in flows.list_blocked_replies()
-        if (reply.source, reply.destination) == ends
+        for flow, client_port in ended
+        if (flow.destination, flow.source) == ends
     ]
-    return established[:3] + ended[:3]
+    return established[:3] + dropped[:3]
 
 
 def _parse_addresses(texts: object) -> list[bytes]:

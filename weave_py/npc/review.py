@@ -1,15 +1,14 @@
 """Ends the established connections that policy no longer allows.
 
 The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
-have lost a permission are judged again by the model. The replies of an ended connection are blocked.
+have lost a permission are judged again by the model. A node judges only what its own rules enforce.
 
-A review also judges a remote end, since an entry that stayed here would accept the server's packets without any rule.
-It uses only what that end's node sees, such as the source after NAT. The other node's entry may stay nevertheless, if
-its own rules have not changed or a DNS name decides. So the block of such a connection is renewed.
+The packets of a denied connection are dropped in both directions, until it is allowed again or conntrack has forgotten
+it. Its entry stays, since only that tells the client from the server: any later review reaches the same verdict, also
+after the loss of all rules. An entry is deleted only where it would hold up allowed traffic:
 
-If the connection is allowed again, the client's next packet reopens it in spite of the block. The server's must not:
-conntrack would swap the roles, and later reviews would judge the wrong direction. So a block is lifted early only where
-the server's packets can be a flow of their own, or an address has another owner.
+    its server's packets are an allowed flow of their own    nothing is dropped, and the rules judge both directions
+    DNAT has chosen its server                               the client's next packet may get another endpoint
 """
 
 import asyncio
@@ -21,9 +20,9 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from ipaddress import ip_address
 from typing import Protocol
 
-from linux.netlink.conntrack import FiveTuple
 from linux.nft.wire import NftError
 from weave_py.npc.compiler.base_chains import Options
+from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.model.cluster import Model
@@ -35,13 +34,18 @@ from weave_py.npc.statistics import Statistics
 _REVIEW_INTERVAL_S = 1.0
 # A review gives way to commits after this many seconds, since a connection may have to be tried against many rules.
 _REVIEW_SLICE_S = 0.01
-# Most of a block's time is left for weave-npc to restart.
-_RENEWAL_INTERVAL_S = flows.BLOCK_REPLIES_S / 10
+# Ended connections are judged this often, since a DNS response can allow one without a commit.
+_RECHECK_INTERVAL_S = 10.0
+# An ended connection is forgotten when two sweeps in a row find no entry. TCP gives up on a silent peer sooner.
+_SWEEP_INTERVAL_S = 1200.0
+# Linux's default. Datagrams to such a port are taken for replies.
+_EPHEMERAL_PORTS = range(32768, 61000)
 
 
 class RulesInForce(Protocol):
     """The controller, as a review uses it."""
 
+    cleared: bool
     model: Model
     node: str
     options: Options
@@ -61,22 +65,24 @@ class ConnectionReview:
         self._keep_established = keep_established
         self._due = asyncio.Event()
         self._to_review: set[bytes] = set()
-        # The UIDs of the client and the server of each ended connection; None until the kernel's list has been read.
-        self._ended: dict[FiveTuple, tuple[str, str]] | None = None
-        self._renew_at = 0.0
+        self._ended: set[flows.FlowConnection] = set()
+        # Whether no connection is ended, and no running review may end one.
+        self._is_idle = False
+        self._untracked: set[flows.FlowConnection] = set()
+        self._sweep_at = 0.0
 
     def schedule(self, addresses: Iterable[bytes]) -> None:
         """Review the connections of these addresses, and the ended ones. Call this after every commit."""
         if not self._keep_established:
             self._to_review.update(addresses)
-        if self._to_review or self._ended != {}:
+        if self._to_review or not self._is_idle:
             self._due.set()
 
     async def run(self) -> None:
         """Review connections until cancelled."""
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_RENEWAL_INTERVAL_S if self._ended else None):
+                async with asyncio.timeout(_RECHECK_INTERVAL_S if self._ended else None):
                     await self._due.wait()
             self._due.clear()
             addresses, self._to_review = self._to_review, set()
@@ -90,65 +96,73 @@ class ConnectionReview:
             await asyncio.sleep(_REVIEW_INTERVAL_S)
 
     async def _review_flows(self, addresses: set[bytes]) -> None:
-        """End the connections of these addresses that are now denied, and lift the blocks that are needless."""
-        node_addresses, bridge_addresses, known, blocked = await asyncio.to_thread(
+        """End the connections of these addresses that are now denied, and release the ended ones that are not."""
+        self._is_idle = False
+        node_addresses, bridge_addresses, tracked, in_kernel = await asyncio.to_thread(
             lambda: (
                 bridge.list_node_addresses(),
                 bridge.list_bridge_addresses(self._rules.options.bridge),
                 flows.list_tracked_flows(addresses) if addresses else [],
-                flows.list_blocked_replies(),
+                flows.list_ended(),
             )
         )
         # In this order, every address that a listed connection was allowed by name is known.
         await self._rules.refresh_learned()
-        earlier = self._ended or {}
-        # From now on every commit is followed by a review, so none is missed while this one runs.
-        self._ended = None if known or blocked else {}
-        candidates = {entry.flow for entry in known} | {*blocked.values()}
-        denied = await self._select_denied(candidates, node_addresses, bridge_addresses, {})
+        earlier = await self._sweep_ended(self._ended | in_kernel)
+        connections = earlier | {one.connection for one in tracked}
+        denied = await self._select_denied({one.flow for one in connections}, node_addresses, bridge_addresses, {})
         # An address that has expired or was evicted still has its names for the connections that it had.
         if self.recall_names and (names := await self.recall_names({flow.destination for flow in denied})):
             denied = await self._select_denied(denied, node_addresses, bridge_addresses, names)
-        ended = {
-            reply: denied[flow]
-            for reply, flow in blocked.items()
-            if flow in denied and earlier.get(reply, denied[flow]) == denied[flow]
-        }
-        expiring = {
-            reply: owners
-            async for reply in iterate_in_slices(blocked.keys() - ended.keys(), _REVIEW_SLICE_S)
-            if (owners := self._identify_owners(blocked[reply])) == earlier.get(reply, owners)
-            and (reply.protocol == socket.IPPROTO_TCP or self._may_bypass_policies(reply))
-        }
-        if obsolete := blocked.keys() - ended.keys() - expiring.keys():
-            await asyncio.to_thread(flows.unblock_replies, obsolete)
-        if stale := [entry for entry in known if entry.flow in denied]:
-            if reopened := blocked.keys() & {entry.reply_tuple for entry in stale}:
-                await asyncio.to_thread(flows.renew_blocks, reopened)
-            cut = await asyncio.to_thread(flows.terminate_flows, stale, node_addresses)
+        connections = {one for one in connections if one.flow in denied}
+        ended = {one async for one in iterate_in_slices(connections, _REVIEW_SLICE_S) if not self._is_two_way(*one)}
+        two_way = connections - ended
+        tracked += await _list_entries(two_way & earlier)
+        # IPVS keeps a connection's endpoint in a table of its own.
+        uses_ipvs = self._rules.options.hook is Hook.POSTROUTING
+        obstacles = [
+            one
+            for one in tracked
+            if one.flow in denied and (one.connection in two_way or (one.is_redirected and not uses_ipvs))
+        ]
+        if self._rules.cleared:
+            return
+        # If a write fails, the next review must know the connections whose entries are gone.
+        self._ended = ended
+        if obstacles:
+            await asyncio.to_thread(flows.delete_entries, obstacles)
+        if obstacles or ended != in_kernel:
+            filters_node = uses_ipvs or any(one.flow.destination in node_addresses for one in ended)
+            await asyncio.to_thread(flows.replace_ended, ended, filters_node=filters_node)
+        self._is_idle = not ended
+        self._untracked &= ended
+        if cut := len(connections - earlier):
             self._rules.statistics.flows_cut += cut
             self._log.info("%d connections that policy no longer allows were ended", cut)
-        self._ended = expiring | ended | {entry.reply_tuple: denied[entry.flow] for entry in stale}
-        if time.monotonic() >= self._renew_at:
-            self._renew_at = time.monotonic() + _RENEWAL_INTERVAL_S
-            replies = iterate_in_slices(ended, _REVIEW_SLICE_S)
-            if lasting := [reply async for reply in replies if self._may_bypass_policies(reply)]:
-                await asyncio.to_thread(flows.renew_blocks, lasting)
 
-    def _may_bypass_policies(self, reply: FiveTuple) -> bool:
-        """Whether another node's conntrack entry could let a former server's packets bypass the policies."""
-        model, options = self._rules.model, self._rules.options
-        server, client = model.owner(reply.source), model.owner(reply.destination)
-        if client is None:
-            # A node may have masqueraded any of its pods.
-            return model.in_pod_networks(reply.destination) or bool(model.node_of(reply.destination))
-        if server is None or server.node == client.node:
+    async def _sweep_ended(self, ended: set[flows.FlowConnection]) -> set[flows.FlowConnection]:
+        """Return the ended connections that may still exist."""
+        if time.monotonic() < self._sweep_at:
+            return ended
+        untracked = ended - {one.connection for one in await _list_entries(ended)}
+        gone, self._untracked = untracked & self._untracked, untracked
+        self._sweep_at = time.monotonic() + _SWEEP_INTERVAL_S
+        return ended - gone
+
+    def _is_two_way(self, flow: flows.Flow, client_port: int) -> bool:
+        """Whether the server's packets are a flow of their own: without ports, or allowed UDP between fixed ones."""
+        if flow.protocol in (socket.IPPROTO_TCP, socket.IPPROTO_SCTP):
             return False
-        if reply.protocol == socket.IPPROTO_TCP:
+        if flow.protocol != socket.IPPROTO_UDP:
             return True
-        # Between fixed ports, datagrams in the other direction may be an allowed flow of their own.
-        reverse = PolicyConnection(reply.source, reply.destination, reply.protocol, reply.destination_port)
-        return not judge(model, reverse, multicast=options.multicast, closed=options.closed).allowed
+        if client_port in _EPHEMERAL_PORTS and client_port != flow.port:
+            return False
+        model = self._rules.model
+        if model.owner(flow.source) is None and (model.in_pod_networks(flow.source) or model.node_of(flow.source)):
+            # A node may have masqueraded any of its pods.
+            return False
+        # Both ends count here, since the other node's entry accepts these packets as replies.
+        return self._judge_flow(flows.Flow(flow.destination, flow.source, flow.protocol, client_port), ()).allowed
 
     async def _select_denied(
         self,
@@ -156,18 +170,13 @@ class ConnectionReview:
         node_addresses: Collection[bytes],
         bridge_addresses: Collection[bytes],
         names: Mapping[bytes, tuple[str, ...]],
-    ) -> dict[flows.Flow, tuple[str, str]]:
-        """Return the denied connections, with the UIDs of their ends."""
+    ) -> set[flows.Flow]:
         return {
-            flow: self._identify_owners(flow)
+            flow
             async for flow in iterate_in_slices(candidates, _REVIEW_SLICE_S)
             if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
             or not self._is_allowed(flow, node_addresses, names.get(flow.destination, ()))
         }
-
-    def _identify_owners(self, flow: flows.Flow) -> tuple[str, str]:
-        client, server = map(self._rules.model.owner, (flow.source, flow.destination))
-        return client.uid if client else "", server.uid if server else ""
 
     def _is_link_local_bypass(
         self, flow: flows.Flow, node_addresses: Collection[bytes], bridge_addresses: Collection[bytes]
@@ -184,30 +193,24 @@ class ConnectionReview:
         return not ip_address(flow.destination).is_multicast
 
     def _is_allowed(self, flow: flows.Flow, node_addresses: Collection[bytes], names: tuple[str, ...]) -> bool:
-        """Whether no node is known to deny a connection. Between a node and its pods, only cluster policies apply."""
+        """Whether this node's rules allow a connection. Between a node and its pods, only cluster policies apply."""
         model = self._rules.model
         if flow.source in node_addresses:
             return True
         if flow.source in model.orphaned or flow.destination in model.orphaned:
             # Its packets are dropped anyway. The Pod may return, as the mirror of a static pod does.
             return True
-        verdict = self._judge_flow(flow, flow.source, names)
-        own = verdict.restrict_to(self._rules.node)
-        if flow.destination in node_addresses:
-            return not own.egress.denied_by_tier
-        if not own.allowed:
-            return False
-        client, server = verdict.egress.pod, verdict.ingress.pod
-        knows_egress = client is not None and not (flow.is_redirected or model.name_patterns_of(client))
-        if client is not None and knows_egress and not verdict.restrict_to(client.node).allowed:
-            return False
-        if server is None or server.node == self._rules.node:
-            return True
-        seen = self._judge_flow(flow, flow.masqueraded_to, names) if flow.masqueraded_to else verdict
-        return seen.restrict_to(server.node).allowed
+        verdict = self._judge_flow(flow, names).restrict_to(self._rules.node)
+        return not verdict.egress.denied_by_tier if flow.destination in node_addresses else verdict.allowed
 
-    def _judge_flow(self, flow: flows.Flow, source: bytes, names: tuple[str, ...]) -> Verdict:
+    def _judge_flow(self, flow: flows.Flow, names: tuple[str, ...]) -> Verdict:
         model, options = self._rules.model, self._rules.options
-        connection = PolicyConnection(source, flow.destination, flow.protocol, flow.port)
-        ends = Ends(model.owner(source), model.owner(flow.destination), names)
+        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
+        ends = Ends(model.owner(flow.source), model.owner(flow.destination), names)
         return judge(model, connection, multicast=options.multicast, closed=options.closed, ends=ends)
+
+
+async def _list_entries(connections: Collection[flows.FlowConnection]) -> list[flows.TrackedFlow]:
+    clients = {one.flow.source for one in connections}
+    tracked = await asyncio.to_thread(flows.list_tracked_flows, clients) if clients else []
+    return [one for one in tracked if one.connection in connections]

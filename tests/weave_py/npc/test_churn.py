@@ -215,10 +215,10 @@ def test_revoked_stream_ends_whichever_side_sends(place: Site) -> None:
             known = [
                 one
                 for one in place.on_host("n1", lambda: flows.list_tracked_flows({ip_address(SERVER).packed}))
-                if port in (one.flow.port, one.reply_tuple[3])
+                if port in (one.flow.port, one.connection.client_port)
             ]
             assert [one.flow.port for one in known] == [PORT]
-            assert place.on_host("n1", lambda: flows.terminate_flows(known)) > 0
+            place.on_host("n1", lambda: flows.replace_ended([known[0].connection]))
             passes(stream, client)
             assert [passes(stream, client) for _ in range(3)] == [0, 0, 0]
     finally:

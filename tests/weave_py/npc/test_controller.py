@@ -47,7 +47,7 @@ class MemoryTable:
 
 @pytest.fixture
 def table(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryTable]:
-    monkeypatch.setattr(flows, "list_blocked_replies", dict)
+    monkeypatch.setattr(flows, "list_ended", set)
     events, other_end = socket.socketpair()
     with events, other_end:
         yield MemoryTable(events)
@@ -140,7 +140,8 @@ async def test_review_keeps_connections_that_a_dns_name_may_have_allowed(
     ]
     ended: list[flows.TrackedFlow] = []
     monkeypatch.setattr(flows, "list_tracked_flows", lambda addresses: tracked)
-    monkeypatch.setattr(flows, "terminate_flows", lambda denied, own: ended.extend(denied) or len(denied))  # type: ignore[func-returns-value]
+    monkeypatch.setattr(flows, "delete_entries", ended.extend)
+    monkeypatch.setattr(flows, "replace_ended", Mock())
     monkeypatch.setattr("weave_py.npc.kernel.bridge.list_node_addresses", frozenset)
     controller = make_controller(table)
     for name, node, address in (("db", "n1", "10.32.0.5"), ("far", "n2", "10.32.0.6")):

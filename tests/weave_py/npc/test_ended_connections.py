@@ -1,42 +1,191 @@
-"""An ended connection stays ended, although the node of its other end still tracks it."""
+"""A connection stays ended exactly as long as it is denied, whatever happens to rules and conntrack entries."""
 
 import contextlib
+import select
+import socket
 from collections.abc import Iterator
+from functools import partial
 
 import pytest
 
-from lab.router import wait_until
+from lab.router import socket_in, wait_until
 from tests.weave_py.npc.daemons import Daemon, nft
 from tests.weave_py.npc.names import resolvers
-from tests.weave_py.npc.test_running_connections import CART, DB, FRONT, MASQUERADED, NAT, Path, Rules, Scene
+from tests.weave_py.npc.test_running_connections import CART, DB, FRONT, MASQUERADED, NAT, SERVICE, Path, Rules, Scene
+from weave_py.npc.kernel import flows
 
 pytestmark = pytest.mark.slow
-_BLOCK_S = 8
-_HASTY = f"""
-from weave_py.npc.kernel import flows
-flows.BLOCK_REPLIES_S = {_BLOCK_S}
-from weave_py.programs.npc import main
-main()
-"""
+_TIMEOUT_S = 30
+_TO_PODS = [{"to": [{"ipBlock": {"cidr": "10.32.0.0/12"}}], "ports": []}]
 
 
 @pytest.fixture
-def scene(monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
-    monkeypatch.setattr(Daemon, "program", ("-c", _HASTY))
+def scene() -> Iterator[Scene]:
     with resolvers.make_site() as (place, resolver), contextlib.ExitStack() as stack:
         place.add_pod("n2", [CART, "fd00:32:1::2"])
         nft(place, NAT)
         yield Scene(place, resolver, stack)
 
 
-def test_former_server_reaches_only_the_client_that_allows_it(scene: Scene) -> None:
-    paths = (Path(DB, CART, CART), Path(FRONT, CART, CART), MASQUERADED)
-    allowed, *denied = connections = list(map(scene.connect, paths))
-    spec = {"podSelector": {"matchLabels": {"app": "db"}}, "ingress": [{}]}
-    scene.api.objects.put("networkpolicies", {"metadata": {"namespace": "shop", "name": "db"}, "spec": spec})
-    scene.change(Rules(ingress=[], egress=[{"to": [{"ipBlock": {"cidr": "10.32.0.0/12"}}], "ports": []}]))
-    for connection in connections:
-        connection.await_end()
-        connection.client.send(b"keeps the entry on the client's node")
-    wait_until("the block expires", allowed.passes_reply, 10 * _BLOCK_S)
-    assert [connection.passes_reply(1) for connection in denied] == [False, False]
+def connect_tcp(scene: Scene, address: str) -> tuple[socket.socket, socket.socket]:
+    listener, client = (
+        scene.clients.enter_context(socket_in(scene.place.pods[pod], socket.SOCK_STREAM)) for pod in (address, FRONT)
+    )
+    listener.bind((address, resolvers.PORT))
+    listener.listen()
+    client.settimeout(_TIMEOUT_S)
+    client.connect(listener.getsockname())
+    return client, scene.clients.enter_context(listener.accept()[0])
+
+
+def passes(sender: socket.socket, receiver: socket.socket, timeout: float = 1) -> bool:
+    sender.send(b"data")
+    return bool(select.select([receiver], [], [], timeout)[0] and receiver.recv(100))
+
+
+@pytest.mark.parametrize("address", [CART, DB], ids=["two nodes", "one node"])
+def test_tcp_connection_ends_again_although_its_server_sent_first(scene: Scene, address: str) -> None:
+    client, server = connect_tcp(scene, address)
+    denying = Rules([{"from": [{"ipBlock": {"cidr": f"{DB}/32"}}]}], _TO_PODS)
+    scene.change(denying)
+    scene.change(Rules(egress=_TO_PODS), scene.daemons[1])
+    passes(server, client)
+    assert passes(client, server, _TIMEOUT_S)
+    scene.change(denying)
+    wait_until("the connection ends", lambda: not passes(client, server), _TIMEOUT_S)
+
+
+@pytest.mark.parametrize("path", [Path(FRONT, CART, CART), MASQUERADED], ids=["direct", "masqueraded"])
+def test_udp_exchange_ends_again_although_its_server_sent_first(scene: Scene, path: Path) -> None:
+    connection = scene.connect(path)
+    scene.change(Rules([], _TO_PODS))
+    scene.change(Rules([{"ports": [{"protocol": "UDP", "port": path.port}]}], _TO_PODS))
+    connection.passes_reply(1)
+    connection.client.send(b"request")
+    wait_until("replies pass", lambda: connection.passes_reply(1), _TIMEOUT_S)
+    scene.change(Rules([], _TO_PODS))
+    connection.await_end()
+
+
+@pytest.mark.slow
+def test_ended_connection_does_not_survive_turning_policy_off_and_on(scene, monkeypatch):
+    client, server = connect_tcp(scene, CART)
+    scene.change(Rules([], _TO_PODS))
+    with monkeypatch.context() as patch:
+        patch.setenv("EXPECT_NPC", "0")
+        for daemon in scene.daemons:
+            daemon.stop()
+            daemon.start(wait=False)
+    tables = partial(nft, scene.place, "list tables")
+    wait_until("the rules are gone", lambda: "weave_npc" not in tables("n1") + tables("n2"), _TIMEOUT_S)
+    assert passes(server, client, _TIMEOUT_S)
+    for daemon in scene.daemons:
+        daemon.stop()
+        daemon.start()
+    scene.change(Rules([], _TO_PODS))
+    assert not passes(server, client) and not passes(client, server)
+
+
+def test_connection_that_was_denied_while_its_pod_was_missing_ends_when_the_pod_returns(scene: Scene) -> None:
+    """The mirror of a static pod returns with the same UID. No policy selects this one."""
+    objects, daemon = scene.api.objects, scene.daemons[0]
+    front = objects.get("pods", "front", "shop")
+    assert daemon.ask({"wait": [FRONT], "namespace": "shop", "name": "front", "uid": front["metadata"]["uid"]})["ok"]
+    connection, marker = (scene.connect(Path(client, DB, DB)) for client in (FRONT, CART))
+    objects.remove("pods", "front", "shop")
+    connection.await_end()
+    spec = {"podSelector": {"matchLabels": {"app": "db"}}}
+    objects.put("networkpolicies", {"metadata": {"namespace": "shop", "name": "all"}, "spec": spec})
+    marker.await_end()
+    objects.put("pods", front)
+    scene.connect(Path(FRONT, CART, CART))
+    connection.await_end()
+
+
+def list_entries(scene: Scene, node: str) -> list[flows.TrackedFlow]:
+    tracked = scene.place.on_host(node, lambda: flows.list_tracked_flows([socket.inet_aton(CART)]))
+    return [one for one in tracked if one.flow.port == resolvers.PORT]
+
+
+def flush_entries(scene: Scene, node: str) -> None:
+    scene.place.on_host(node, partial(flows.delete_entries, list_entries(scene, node)))
+
+
+def is_ended(scene: Scene, node: str) -> bool:
+    return any(one.flow.port == resolvers.PORT for one in scene.place.on_host(node, flows.list_ended))
+
+
+def test_connection_stays_ended_after_the_loss_of_its_table_or_its_entry(scene: Scene) -> None:
+    client, server = connect_tcp(scene, CART)
+    scene.change(denying := Rules([], _TO_PODS))
+    assert not is_ended(scene, "n1")
+    nft(scene.place, f"delete table inet {flows.TABLE}", "n2")
+    wait_until("the table is restored", lambda: is_ended(scene, "n2"), _TIMEOUT_S)
+    assert not passes(server, client) and not passes(client, server)
+    flush_entries(scene, "n2")
+    scene.change(denying, scene.daemons[1])
+    assert is_ended(scene, "n2") and not passes(server, client)
+
+
+def test_allowed_connection_that_is_tracked_backwards_continues(scene: Scene) -> None:
+    scene.change(rules := Rules([{"ports": [{"port": resolvers.PORT}]}], _TO_PODS))
+    client, server = connect_tcp(scene, CART)
+    flush_entries(scene, "n2")
+    assert passes(server, client, _TIMEOUT_S)
+    scene.change(rules)
+    assert passes(client, server, _TIMEOUT_S) and passes(server, client, _TIMEOUT_S)
+
+
+def test_former_server_reaches_only_a_fixed_port_that_allows_it(scene: Scene) -> None:
+    direct = Path(FRONT, CART, CART)
+    clients = ((direct, 7000), (direct, 6000), (direct, 50_000), (MASQUERADED, 7001))
+    allowed, *denied = (scene.connect(*client) for client in clients)
+    scene.change(Rules([], _TO_PODS))
+    allowed.await_end()
+    scene.change(Rules([{"ports": [{"protocol": "UDP", "port": port} for port in (7000, 7001, 50_000)]}], _TO_PODS))
+    assert allowed.passes_reply(_TIMEOUT_S)
+    assert not any(connection.passes_reply(0.5) for connection in denied)
+
+
+def test_client_of_a_denied_endpoint_reaches_the_next_one_from_the_same_port(scene: Scene) -> None:
+    first = scene.connect(Path(FRONT, SERVICE, CART), 50_000)
+    scene.change(Rules(egress=[{"to": [{"ipBlock": {"cidr": f"{DB}/32"}}]}]))
+    first.await_end()
+    first.client.close()
+    nft(scene.place, f"insert rule ip proxy pre ip daddr {SERVICE} dnat to {DB}")
+    scene.connect(Path(FRONT, SERVICE, DB), 50_000)
+
+
+def test_connection_is_forgotten_only_after_its_entry(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
+    hasty = "from weave_py.npc import review; review._SWEEP_INTERVAL_S = 0"
+    monkeypatch.setattr(Daemon, "program", ("-c", f"{hasty}; from weave_py.programs.npc import main; main()"))
+    connect_tcp(scene, CART)
+    scene.change(Rules([]), scene.daemons[1])
+    scene.change(Rules([]))
+    assert is_ended(scene, "n2")
+    flush_entries(scene, "n2")
+    for _ in range(2):
+        scene.change(Rules([]))
+    assert not is_ended(scene, "n2")
+
+
+def test_connection_that_an_older_release_ended_is_taken_over(scene: Scene) -> None:
+    scene.change(Rules([]))
+    scene.daemons[1].stop()
+    older = f"""delete table inet {flows.TABLE}
+    table inet {flows.TABLE} {{
+        set ended4 {{
+            type ipv4_addr . ipv4_addr . inet_proto . inet_service . inet_service; timeout 20m
+            elements = {{ {CART} . {FRONT} . tcp . {resolvers.PORT} . 50000 }}
+        }}
+        chain ended {{
+            type filter hook forward priority -6
+            ct state new ip saddr . ip daddr . meta l4proto . th sport . th dport @ended4 drop
+        }}
+    }}"""
+    nft(scene.place, older, "n2")
+    scene.daemons[1].start()
+    scene.change(Rules([]))
+    assert is_ended(scene, "n2")
+    scene.change(Rules())
+    assert not is_ended(scene, "n2")

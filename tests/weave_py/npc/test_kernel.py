@@ -10,7 +10,6 @@ from ipaddress import ip_address
 
 import pytest
 
-from linux.netlink.conntrack import Conntrack
 from linux.nft.events import watch_tables
 from linux.nft.nflog import PacketLog
 from linux.nft.readback import list_tables
@@ -175,23 +174,19 @@ def test_conntrack_entries_of_an_address_are_deleted(place: str) -> None:
         for many in ((), [packed(f"10.0.0.{n}") for n in range(40)]):
             found = within(place, partial(flows.list_tracked_flows, {packed("127.0.0.9"), *many}))
             assert [one.flow for one in found] == [flows.Flow(packed("127.0.0.7"), packed("127.0.0.9"), 17, 99)]
-        assert within(place, lambda: flows.terminate_flows(found)) == 1
-        assert within(place, lambda: flows.terminate_flows(found)) == 0
+        within(place, lambda: flows.delete_entries(found * 2))
         assert len(within(place, lambda: flows.list_tracked_flows({packed("127.0.0.7")}))) == 1
 
 
-def test_router_is_notified_after_conntrack_entries_are_deleted(place: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise a flow that was cached just before the deletion would go on until its lease ends."""
+def test_router_is_notified_even_if_no_connection_is_left_to_drop(place: str) -> None:
+    """Otherwise a cached flow whose entry was deleted would go on until its lease ends."""
     with table(place) as made, within(place, lambda: watch_tables("weave")) as router:
         within(place, lambda: made.replace(small(Hook.POSTROUTING)))
         assert router.drain()
         run("ip", "netns", "exec", place, "nft", "add table inet kube-proxy")
         assert not router.drain()
-        within(place, lambda: send("127.0.0.7", "127.0.0.9"))
-        found = within(place, partial(flows.list_tracked_flows, {packed("127.0.0.9")}))
-        monkeypatch.setattr(Conntrack, "delete_entry", lambda conntrack, entry: router.drain())
-        within(place, lambda: flows.terminate_flows(found))
-        assert found and router.drain()
+        within(place, lambda: flows.replace_ended(()))
+        assert router.drain()
 
 
 def test_bridged_packets_traverse_the_rules_once_enabled(place: str) -> None:

@@ -99,7 +99,6 @@ class Connection:
         return False
 
     def passes_reply(self, timeout: float = 0.01) -> bool:
-        """The server sends, since a packet of the client would open an ended connection again."""
         self._server.sendto(b"reply", self._peer)
         return bool(select.select([self.client], [], [], timeout)[0] and self.client.recv(100))
 
@@ -119,18 +118,18 @@ class Scene:
         Cluster({"fixture": "base", "policies": []}, self.model)
         self._servers: dict[tuple[str, int], socket.socket] = {}
         self.clients = stack.enter_context(contextlib.ExitStack())
-        self._client_ports = itertools.count(20_000)
+        self._client_ports = itertools.count(40_000)
         self._marker = 10_000
         self.change(Rules())
 
-    def connect(self, path: Path) -> Connection:
+    def connect(self, path: Path, client_port: int = 0) -> Connection:
         if path.name:
             within(self.place.pods[FRONT], partial(look_up, path.name))
         if (address := (path.server, path.port)) not in self._servers:
             server = self._stack.enter_context(socket_in(self.place.namespace_of(path.server), socket.SOCK_DGRAM))
             server.bind(address)
             self._servers[address] = server
-        connection = Connection(self.place, path, self._servers[address], next(self._client_ports))
+        connection = Connection(self.place, path, self._servers[address], client_port or next(self._client_ports))
         self.clients.enter_context(connection.client)
         return connection
 
@@ -259,20 +258,6 @@ def test_connection_to_an_evicted_address_ends_only_with_its_rule(scene: Scene) 
         assert connection.passes_reply(_TIMEOUT_S)
     scene.change(Rules(egress=[], names=["example.org"]))
     connection.await_end()
-
-
-@pytest.mark.slow
-def test_clients_node_forgets_a_connection_that_the_servers_node_denies(scene: Scene) -> None:
-    def count_entries() -> int:
-        request = {"ask": "explain", "source": FRONT, "destination": CART, "port": "1"}
-        return sum(line.endswith("passes this node") for line in scene.daemons[0].ask(request)["answer"][0]["flows"])
-
-    for path in (Path(FRONT, CART, CART), MASQUERADED):
-        scene.change(Rules())
-        scene.connect(path)
-        assert count_entries()
-        scene.change(Rules(ingress=[]))
-        wait_until("the entry is deleted", lambda: not count_entries(), _TIMEOUT_S)
 
 
 @pytest.mark.slow

@@ -1,47 +1,40 @@
-"""Terminates tracked connections that network policy no longer allows.
+"""Lists tracked connections, and drops the packets of those that network policy has ended.
 
-Packets of established connections are accepted before any policy rule. So when policies become stricter, the
-connections of the affected pods are evaluated again, and the conntrack entries of denied ones are deleted. The client's
-next packet then counts as new and meets the rules. A packet from the server would look like a new connection in the
-other direction, so such packets are dropped for a while, by a set in a second table. A connection is evaluated in the
-direction in which it was opened, with its destination after NAT.
+Packets of established connections are accepted before any policy rule, so a second table drops those of ended ones
+first. It exists only while there are some. It lists them in sets, since a bit of the connection mark could be set,
+cleared or routed on by the operator's rules.
 """
 
-import contextlib
 import struct
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
+from linux.netlink.conntrack import Conntrack, ConntrackEntry
 from linux.nft.elements import Key, SetMember
 from linux.nft.expressions import ConntrackState, PacketField, counter, ct_state, drop, in_set
-from linux.nft.readback import list_chains, list_elements
+from linux.nft.readback import list_elements, list_rules
 from linux.nft.ruleset import Hook, Transaction
-from linux.nft.wire import NftSession, as_nft_error
+from linux.nft.wire import as_nft_error
 from weave_py.npc.model.link_local import is_link_local
 
 TABLE = "weave_npc_ended"
+# After a rollback, 0.2.0 replaces the rules of the chain with this name.
 _CHAIN = "ended"
-# The replies of this node itself pass OUTPUT instead of FORWARD.
-_NODE_CHAIN = "ended-from-node"
+_NODE_CHAINS = {"ended-to-node": Hook.INPUT, "ended-from-node": Hook.OUTPUT}
 # Before the policy table, which accepts the packets of established connections.
 _PRIORITY = -6
-# Longer than TCP retransmits to a silent peer.
-BLOCK_REPLIES_S = 1200.0
 # Each part of a concatenated key is padded to four bytes.
 _TRANSPORT = struct.Struct(">B3xH2xH2x")
 _TRANSPORT_KEYS = (Key.PROTOCOL, Key.PORT, Key.PORT)
-_TRANSPORT_FIELDS = (PacketField.PROTOCOL, PacketField.SOURCE_PORT, PacketField.DESTINATION_PORT)
-_SETS: Mapping[str, tuple[tuple[Key, ...], tuple[PacketField, ...]]] = {
-    "ended4": (
-        (Key.IPV4, Key.IPV4, *_TRANSPORT_KEYS),
-        (PacketField.SOURCE4, PacketField.DESTINATION4, *_TRANSPORT_FIELDS),
-    ),
-    "ended6": (
-        (Key.IPV6, Key.IPV6, *_TRANSPORT_KEYS),
-        (PacketField.SOURCE6, PacketField.DESTINATION6, *_TRANSPORT_FIELDS),
-    ),
+_PORTS = (PacketField.SOURCE_PORT, PacketField.DESTINATION_PORT)
+# An element has the addresses and ports of the server's packets.
+_SETS = {
+    "denied4": (4, Key.IPV4, (PacketField.SOURCE4, PacketField.DESTINATION4)),
+    "denied6": (16, Key.IPV6, (PacketField.SOURCE6, PacketField.DESTINATION6)),
 }
+# The sets of 0.2.0 and earlier, whose elements have the same format.
+_OLDER_SETS = ("ended4", "ended6")
 # Up to this many addresses, searching each message for their bytes is faster than parsing it.
 _MAX_SEARCHED_ADDRESSES = 16
 # Among the addresses of `list_tracked_flows`, this prefix stands for all link-local ones.
@@ -50,17 +43,19 @@ ANY_LINK_LOCAL = b"\xfe\x80"
 
 @dataclass(frozen=True, slots=True)
 class Flow:
-    """A connection as policy sees it: source, destination after NAT, protocol, and destination port (0 without one).
-
-    Other nodes see it differently if this one has `masqueraded_to` another source, or if it `is_redirected` by DNAT.
-    """
+    """A connection as policy sees it: source, destination after NAT, protocol, and destination port or 0."""
 
     source: bytes
     destination: bytes
     protocol: int
     port: int
-    masqueraded_to: bytes = b""
-    is_redirected: bool = False
+
+
+class FlowConnection(NamedTuple):
+    """One of the connections of a flow."""
+
+    flow: Flow
+    client_port: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,9 +66,12 @@ class TrackedFlow:
     entry: ConntrackEntry
 
     @property
-    def reply_tuple(self) -> FiveTuple:
-        """The addresses and ports of the server's packets."""
-        return self.entry.reply
+    def connection(self) -> FlowConnection:
+        return FlowConnection(self.flow, self.entry.original.source_port)
+
+    @property
+    def is_redirected(self) -> bool:
+        return self.entry.original.destination != self.flow.destination
 
 
 def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
@@ -91,87 +89,59 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
 
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
         return [
-            TrackedFlow(_describe_flow(entry.original, entry.reply), entry)
+            TrackedFlow(_describe_flow(entry), entry)
             for entry in conntrack.list_entries(may_match)
             if is_wanted(entry.reply.source) or is_wanted(entry.original.source)
         ]
 
 
-def _describe_flow(original: FiveTuple, reply: FiveTuple) -> Flow:
-    masqueraded_to = b"" if reply.destination == original.source else reply.destination
-    is_redirected = (original.destination, original.destination_port) != (reply.source, reply.source_port)
-    return Flow(original.source, reply.source, reply.protocol, reply.source_port, masqueraded_to, is_redirected)
+def _describe_flow(entry: ConntrackEntry) -> Flow:
+    return Flow(entry.original.source, entry.reply.source, entry.reply.protocol, entry.reply.source_port)
 
 
-def terminate_flows(denied: Collection[TrackedFlow], node_addresses: Collection[bytes] = ()) -> int:
-    """Terminate connections; return how many of their conntrack entries still existed. Raises NftError, OSError."""
-    from_node = any(tracked.flow.destination in node_addresses for tracked in denied)
-    _block_replies((tracked.reply_tuple for tracked in denied), from_node=from_node)
+def delete_entries(denied: Iterable[TrackedFlow]) -> None:
+    """Make the next packet of each connection meet the rules. Raises NftError."""
     with as_nft_error("unable to delete a tracked connection"), Conntrack() as conntrack:
-        deleted = sum(conntrack.delete_entry(tracked.entry) for tracked in denied)
-    # The router empties its flow cache at every change of our tables. Until now, these connections could re-enter it.
-    _block_replies(())
-    return deleted
+        for tracked in denied:
+            conntrack.delete_entry(tracked.entry)
 
 
-def list_blocked_replies() -> dict[FiveTuple, Flow]:
-    """Return the tuples of the servers' packets that are dropped, each with its connection. Raises NftError."""
-    blocked = {}
-    for name in _SETS:
+def list_ended() -> set[FlowConnection]:
+    """Return the connections whose packets are dropped. Raises NftError."""
+    ended = set()
+    for name in (*_SETS, *_OLDER_SETS) if list_rules(TABLE, _CHAIN) else ():
         for member in list_elements(TABLE, name):
             size = (len(member.key) - _TRANSPORT.size) // 2
             server, client = member.key[:size], member.key[size : 2 * size]
             protocol, port, client_port = _TRANSPORT.unpack_from(member.key, 2 * size)
-            blocked[FiveTuple(server, client, port, client_port, protocol)] = Flow(client, server, protocol, port)
-    return blocked
+            ended.add(FlowConnection(Flow(client, server, protocol, port), client_port))
+    return ended
 
 
-def unblock_replies(replies: Iterable[FiveTuple]) -> None:
-    """Let these packets meet the policies again. Raises NftError."""
+def replace_ended(ended: Collection[FlowConnection], *, filters_node: bool = False) -> None:
+    """Drop the packets of exactly these connections, and make the router empty its flow cache. Raises NftError.
+
+    `filters_node` is for connections that pass INPUT and OUTPUT: those to this node, and those through IPVS.
+    """
+    chains = {_CHAIN: Hook.FORWARD} | (_NODE_CHAINS if filters_node else {})
     with Transaction(TABLE) as change:
-        for element in map(_encode_reply, replies):
-            # The element may have expired, and deleting a missing one would fail.
-            change.add_members(*element)
-            change.delete_members(*element)
-
-
-def renew_blocks(replies: Iterable[FiveTuple]) -> None:
-    """Restart the timeout of these blocked packets. Raises NftError."""
-    change = Transaction(TABLE)
-    for element in map(_encode_reply, replies):
-        # Adding an existing element keeps its timeout, and deleting an expired one would fail.
-        change.add_members(*element)
-        change.delete_members(*element)
-        change.add_members(*element)
-    # No verdict changes, so the router need not empty its flow cache.
-    with contextlib.closing(NftSession(unwatched=True)) as channel:
-        channel.commit(change.messages)
-
-
-def unblock_node_replies() -> None:
-    """Remove the base chain that all packets of this node pass, once no rule can deny the node. Raises NftError."""
-    if _NODE_CHAIN in list_chains(TABLE):
-        with Transaction(TABLE) as change:
-            change.delete_chain(_NODE_CHAIN)
-
-
-def _block_replies(replies: Iterable[FiveTuple], *, from_node: bool = False) -> None:
-    chains = {_CHAIN: Hook.FORWARD} | ({_NODE_CHAIN: Hook.OUTPUT} if from_node else {})
-    with Transaction(TABLE) as change:
-        change.ensure_table("connections that network policy ended; written by weave-npc")
+        if not ended:
+            change.delete_table()
+            return
+        change.replace_table("connections that network policy ended; written by weave-npc")
         for chain, hook in chains.items():
             change.add_chain(chain, hook, _PRIORITY)
-            change.flush_chain(chain)
-        for name, (key_type, fields) in _SETS.items():
-            change.add_set(name, key_type, timeout=BLOCK_REPLIES_S)
+        for name, (size, address_key, addresses) in _SETS.items():
+            key = (address_key, address_key, *_TRANSPORT_KEYS)
+            change.add_set(name, key)
+            change.add_members(name, key, [_encode_member(*one) for one in ended if len(one.flow.source) == size])
+            from_server = in_set((*addresses, PacketField.PROTOCOL, *_PORTS), name)
+            from_client = in_set((*reversed(addresses), PacketField.PROTOCOL, *reversed(_PORTS)), name)
             for chain in chains:
-                change.add_rule(chain, ct_state(ConntrackState.NEW), in_set(fields, name), counter(), drop())
-        for reply in replies:
-            change.add_members(*_encode_reply(reply))
+                change.add_rule(chain, from_server, counter(), drop())
+                # The client's other packets meet the policies, which log and count them.
+                change.add_rule(chain, ct_state(ConntrackState.ESTABLISHED), from_client, counter(), drop())
 
 
-def _encode_reply(reply: FiveTuple) -> tuple[str, tuple[Key, ...], list[SetMember]]:
-    """Return the name of the set, its key type, and the element."""
-    transport = _TRANSPORT.pack(reply.protocol, reply.source_port, reply.destination_port)
-    name = "ended4" if len(reply.source) == 4 else "ended6"
-    return name, _SETS[name][0], [SetMember(reply.source + reply.destination + transport)]
+def _encode_member(flow: Flow, client_port: int) -> SetMember:
+    return SetMember(flow.destination + flow.source + _TRANSPORT.pack(flow.protocol, flow.port, client_port))
