@@ -33,7 +33,7 @@ from mesh.peering.name_collisions import NameCollisions
 from mesh.peering.pending_handshakes import PendingHandshakes
 from mesh.session.connection import Connection, Wire
 from mesh.session.features import has_extension
-from mesh.session.handshake import Handshake
+from mesh.session.handshake import Handshake, SessionSigner
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.rekeying import KEY_EXTENSION, Rekeying
 from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, TopologyGossip
@@ -83,6 +83,9 @@ class Router:
         self.passwords = config.passwords
         # Returns the passwords to try in this attempt at an address.
         self.choose_passwords: Callable[[str, int], tuple[bytes, ...]] = lambda address, attempt: self.passwords
+        # For a mesh whose peers have keys. The second raises MeshError to refuse a peer, before that has any effect.
+        self.sign_session: SessionSigner | None = None
+        self.authenticate_peer: Callable[[Connection], None] = lambda connection: None
         self.underlay = Underlay()
         self._context = context = Context(scheduler, rng, timing, limits, log)
         self._scheduler, self._rng, self._timing, self._limits, self._log = context
@@ -213,6 +216,7 @@ class Router:
         """Start the handshake on an open stream. `attempt` numbers the attempts at a target; 0 means inbound."""
         outbound = attempt > 0
         handshake = self._make_handshake(remote, attempt, punched)
+        handshake.sign_session = self.sign_session
         connection = Connection(self, wire, handshake, self._context, local=local, remote=remote, outbound=outbound)
         connection.punched = punched
         self._handshaking.add(connection)
@@ -311,6 +315,7 @@ class Router:
             connection.rekeying = Rekeying(
                 connection.session_key, outbound=connection.outbound, entropy=self._entropy, now=self._scheduler.now()
             )
+        self.authenticate_peer(connection)
         self.connection_maker.on_identified(connection)
         admission.check_identity(connection, self.topology.ourself)
         name = connection.name

@@ -29,7 +29,11 @@ class AddressGoneError(MeshError):
     """This host no longer has the connection's local address."""
 
 
-class NameCollisionError(MeshError):
+class RefusalError(MeshError):
+    """The peer is refused, and has been sent the reason."""
+
+
+class NameCollisionError(RefusalError):
     """Another host has the peer's name, or ours."""
 
 

@@ -23,7 +23,7 @@ from typing import Protocol
 
 from mesh.base.config import MAX_PROTOCOL_VERSION
 from mesh.base.context import Context
-from mesh.base.errors import DowngradeError, MeshError, NameCollisionError, PeerTimeoutError, SlowPeerError
+from mesh.base.errors import DowngradeError, MeshError, PeerTimeoutError, RefusalError, SlowPeerError
 from mesh.base.interfaces import OverlayConnection
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import Timer
@@ -214,7 +214,7 @@ class Connection:
         else:
             self._owner.on_handshake_failed(self, error)
         self._cancel_timeout()
-        if (identified and not isinstance(error, NameCollisionError)) or self.silent:
+        if (identified and not isinstance(error, RefusalError)) or self.silent:
             self.wire.abort()
         else:
             self._close_gracefully()

@@ -29,6 +29,8 @@ MAX_HANDSHAKE_BYTES = 64 << 10
 MAX_PROOF_BYTES = 1 << 20
 # The feature that repeats the header's two versions encrypted, so that a downgrade attack is detected.
 VERSIONS_FEATURE = "ProtocolVersions"
+# Gets the session key and whether we dialled, and returns further features, which are thus bound to this session.
+SessionSigner = Callable[[bytes, bool], Mapping[str, str]]
 
 
 class FrameCodec:
@@ -195,6 +197,7 @@ class Handshake:
         # The round-trip time, measured from our header to the peer's.
         self._round_trip = 0.0
         self._their_versions = ""
+        self.sign_session: SessionSigner | None = None
         self.version = 0
         self.deadline: float | None = None
         self.result: HandshakeResult | None = None
@@ -340,6 +343,8 @@ class Handshake:
 
     def _send_features(self) -> None:
         assert self._codec is not None
+        if self.sign_session is not None and self._session_key is not None:
+            self._features.update(self.sign_session(self._session_key, self._outbound))
         self._features_sent = True
         self._output.append(self._codec.encode(gob.encode(FEATURE_MAP, self._features)))
 

@@ -29,7 +29,8 @@ from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import Object, Resource
 from weave_py.clusters.gateway.manifest import GatewayExposure, build_manifest
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, STATUS_PORT
-from weave_py.clusters.secret import SETTINGS_KEY, ClusterSettings, encode_settings
+from weave_py.clusters.secret import SETTINGS_KEY, ClusterSettings, Invitation, encode_settings
+from weave_py.clusters.settings import issue_token
 from weave_py.clusters.state import ClusterSetStatus, read_status
 from weave_py.clusters.token import KEY_BYTES, MESH_ID_BYTES, SECRET_BYTES
 
@@ -139,16 +140,17 @@ class KubeCluster:
             rule = f"{match} dnat to {self.nodes[number - 1].host.address}:{NODE_PORT}"
             run(*inside(self.nat_gateway.namespace, "nft", f"add rule ip gateway inbound {rule}"))
         addresses = tuple(f"{self.nodes[0].host.public}:{NODE_PORT + number}" for number in via)
+        settings = {"addresses": addresses, "invitations": (Invitation(os.urandom(SECRET_BYTES)),), **settings}
         if self.gateways:
-            self.change_settings(addresses=addresses, **settings)
+            self.change_settings(**settings)
         else:
-            secrets = {"mesh_id": os.urandom(MESH_ID_BYTES), "secret": os.urandom(SECRET_BYTES)}
-            self._deploy_gateways(gateways, {**secrets, "addresses": addresses, **settings})
+            self._deploy_gateways(gateways, {"mesh_id": os.urandom(MESH_ID_BYTES), "secret": b"", **settings})
 
     def join(self, inviter: "KubeCluster", *, gateways: Sequence[int] = (1,), **settings: Any) -> None:
         """Join the inviter's mesh. The arguments are those of `invite`."""
-        token = {"mesh_id": inviter.settings.mesh_id, "secret": inviter.settings.secret, "inviter": inviter.name}
-        self._deploy_gateways(gateways, {**token, "inviter_addresses": inviter.settings.addresses, **settings})
+        token = dataclasses.asdict(issue_token(inviter.settings, inviter.settings.invitations[-1]))
+        token["inviter_addresses"] = token.pop("addresses")
+        self._deploy_gateways(gateways, token | settings)
 
     def change_settings(self, **changes: Any) -> None:
         """Write the next revision of the settings into the Secret."""

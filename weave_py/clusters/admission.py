@@ -7,8 +7,7 @@ a member. Source: docs/protocol/clusters.md, "Admission".
 
 from collections.abc import Iterable, Sequence
 
-from weave_py.clusters.aliases import choose_aliases, find_free_alias, find_overlap
-from weave_py.clusters.keys import derive_peer_name
+from weave_py.clusters.aliases import choose_aliases, is_accepted, judge_alias
 from weave_py.clusters.records import Record
 from weave_py.clusters.state import GatewayProblem
 
@@ -26,21 +25,29 @@ def find_conflict(record: Record, members: Sequence[Record]) -> GatewayProblem |
     """Why this cluster cannot be admitted beside these members. The text reads the same in every cluster."""
     name = record.name
     for member in members:
-        if member.name == name or derive_peer_name(member.key) == derive_peer_name(record.key):
-            remedy = f"join with another --name, or run 'kubectl weave cluster remove {name}' in a member"
+        if member.name == name:
+            remedy = f"join with another --name, or first run 'kubectl weave cluster remove {name}' in a member"
             return GatewayProblem("duplicate-name", f"the name {name} is taken by another cluster", remedy)
-        if overlap := find_overlap(record.plan.aliases, member.plan):
-            alias, network, kind = overlap
-            reason = f"the alias {alias} of {name} overlaps the {kind} {network} of {member.name}"
-            return GatewayProblem("alias-overlap", reason, f"join {name} again without --alias, or with a free one")
-        if overlap := find_overlap(member.plan.aliases, record.plan):
-            alias, network, kind = overlap
-            reason = f"the alias {alias} of {member.name} overlaps the {kind} {network} of {name}"
-            taken = [network for other in (record, *members) for network in other.plan.list_networks()]
-            free = find_free_alias(alias, taken, member.key) or "FREE_NETWORK"
-            return GatewayProblem(
-                "alias-overlap", reason, f"let {member.name} leave, and join again with --alias {free}"
-            )
+        for alias in record.plan.aliases:
+            if conflict := judge_alias(alias, member.plan.describe_networks(member.name)):
+                remedy = f"join {name} again without --alias, or with a free one"
+                return GatewayProblem("alias-overlap", f"the alias {alias} of {name} {conflict}", remedy)
+        for alias in member.plan.aliases:
+            if conflict := judge_alias(alias, record.plan.describe_networks(name)):
+                remedy = f"let {member.name} leave, and join again after {name}"
+                return GatewayProblem("alias-overlap", f"the alias {alias} of {member.name} {conflict}", remedy)
+    return None
+
+
+def find_unaccepted(one: Record, other: Record) -> GatewayProblem | None:
+    """Why one of two members does not route the other's aliases. A gateway of 0.2.0 routes all."""
+    for receiver, owner in (one, other), (other, one):
+        refused = [alias for alias in owner.plan.aliases if not is_accepted(alias, owner.key, receiver.accepted)]
+        if refused and receiver.signs_links:
+            ranges = ",".join(map(str, refused))
+            reason = f"{receiver.name} has not accepted the alias {ranges} of {owner.name}"
+            remedy = f"if {receiver.name} needs no other host there, run 'kubectl weave cluster accept {ranges}' in it"
+            return GatewayProblem("alias-not-accepted", reason, remedy)
     return None
 
 

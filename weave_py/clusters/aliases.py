@@ -1,11 +1,11 @@
-"""Chooses a cluster's aliases, and finds conflicts between clusters.
+"""Chooses a cluster's aliases, and judges them for the commands, the gateway and the nodes.
 
 An alias is the network at which the other clusters see a pod range. The invariant: no member's alias overlaps the pod
 ranges, the other networks or the aliases of another member. Source: docs/protocol/clusters.md, "Aliases".
 """
 
 import hashlib
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import NamedTuple
 
@@ -14,15 +14,20 @@ from weave_py.clusters.names import ClusterError, quote_value
 
 # Part of the reserved 240.0.0.0/4 (RFC 1112). Linux routes it, and no later member or VPN is likely to use it.
 ALIAS_SPACE = IPv4Network("248.0.0.0/6")
-# The defaults of weave, kubeadm, flannel, k3s and Calico. A later member may well have one, so none counts as unique.
-_DEFAULT_RANGES = tuple(
-    map(IPv4Network, ("10.32.0.0/12", "10.96.0.0/12", "10.244.0.0/16", "10.42.0.0/15", "192.168.0.0/16"))
-)
-# "This network", loopback, link-local, multicast and broadcast addresses.
-_UNROUTABLE: tuple[Network, ...] = (
-    *map(IPv4Network, ("0.0.0.0/8", "127.0.0.0/8", "169.254.0.0/16", "224.0.0.0/4", "255.255.255.255/32")),
-    *map(IPv6Network, ("::/8", "fe80::/10", "ff00::/8")),
-)
+# Of this, the alias space has only the prefixes that are derived from a cluster's key.
+UNIQUE_LOCAL = IPv6Network("fd00::/8")
+# A larger alias is a mistake, such as a default route.
+_MIN_PREFIX_BITS = {4: 8, 6: 32}
+_UNROUTABLE = {
+    ip_network(network): f"the {purpose} addresses {network}"
+    for purpose, networks in (
+        ("reserved", ("0.0.0.0/8", "255.255.255.255/32", "::/8")),
+        ("loopback", ("127.0.0.0/8",)),
+        ("link-local", ("169.254.0.0/16", "fe80::/10")),
+        ("multicast", ("224.0.0.0/4", "ff00::/8")),
+    )
+    for network in networks
+}
 _ULA_PREFIX_BITS = 48
 _IPV6_CANDIDATES = 4
 
@@ -37,31 +42,35 @@ class AddressPlan(NamedTuple):
     def list_networks(self) -> tuple[Network, ...]:
         return *self.pods, *self.networks, *self.aliases
 
-
-class Overlap(NamedTuple):
-    """An alias, and the network of another cluster that it overlaps. `kind` names that network in messages."""
-
-    alias: Network
-    network: Network
-    kind: str
+    def describe_networks(self, owner: str) -> dict[Network, str]:
+        kinds = ("pod range", self.pods), ("network of Services or nodes", self.networks), ("alias", self.aliases)
+        return {network: f"the {kind} {network} of {owner}" for kind, networks in kinds for network in networks}
 
 
 def find_overlapping(network: Network, others: Iterable[Network]) -> Network | None:
     return next((other for other in others if other.version == network.version and other.overlaps(network)), None)
 
 
-def find_overlap(aliases: Iterable[Network], plan: AddressPlan) -> Overlap | None:
-    """The first of the aliases that overlaps anything in another cluster's plan."""
-    kinds = ("alias", plan.aliases), ("pod range", plan.pods), ("network of Services or nodes", plan.networks)
-    for alias in aliases:
-        for kind, networks in kinds:
-            if network := find_overlapping(alias, networks):
-                return Overlap(alias, network, kind)
-    return None
+def is_within(network: Network, ranges: Iterable[Network]) -> bool:
+    return find_overlapping(network, (one for one in ranges if one.prefixlen <= network.prefixlen)) is not None
 
 
-def parse_aliases(texts: Iterable[str]) -> tuple[Network, ...]:
-    """Parse the values of `--alias`, each of which may be a list with commas. Raises ClusterError."""
+def judge_alias(alias: Network, used: Mapping[Network, str]) -> str:
+    """Why the alias cannot be routed beside these networks, each of which has a description; empty if it can."""
+    if alias.prefixlen < _MIN_PREFIX_BITS[alias.version]:
+        return f"is larger than a /{_MIN_PREFIX_BITS[alias.version]}"
+    taken = {**used, **_UNROUTABLE}
+    return f"overlaps {taken[network]}" if (network := find_overlapping(alias, taken)) else ""
+
+
+def is_accepted(alias: Network, key: bytes, accepted: Iterable[Network]) -> bool:
+    """Whether an alias of the cluster with this key is in the alias space, or in one of the `accepted` ranges."""
+    derived = _list_ipv6_candidates(IPv6Network((0, _ULA_PREFIX_BITS)), key)
+    return is_within(alias, (ALIAS_SPACE, *derived, *accepted))
+
+
+def parse_aliases(texts: Iterable[str], noun: str = "alias") -> tuple[Network, ...]:
+    """Parse the values of `--alias` or `--accept`, each of which may be a list with commas. Raises ClusterError."""
     aliases = []
     for text in (item.strip() for value in texts for item in value.split(",")):
         try:
@@ -69,7 +78,7 @@ def parse_aliases(texts: Iterable[str]) -> tuple[Network, ...]:
                 raise ValueError
             aliases.append(ip_network(text))
         except ValueError:
-            raise ClusterError(f"invalid alias {quote_value(text)}: give a network such as 10.64.0.0/12") from None
+            raise ClusterError(f"invalid {noun} {quote_value(text)}: give a network such as 10.64.0.0/12") from None
     return tuple(sorted(aliases, key=lambda alias: alias.version))
 
 
@@ -88,24 +97,14 @@ def check_plan(plan: AddressPlan) -> None:
 
 
 def choose_aliases(own: AddressPlan, others: Sequence[AddressPlan], key: bytes) -> tuple[Network, ...] | None:
-    """An alias for each pod range: the given one, the range itself if all are unique, or a free one; else None."""
+    """An alias for each pod range: the given one, or a free one in the alias space; None if there is none."""
     given = {alias.version: alias for alias in own.aliases}
-    taken = [network for plan in others for network in plan.list_networks()]
-    is_unique = not any(find_overlapping(pods, (*taken, *_DEFAULT_RANGES, *_UNROUTABLE)) for pods in own.pods)
-    aliases = []
-    for pods in own.pods:
-        if pods.version in given:
-            aliases.append(given[pods.version])
-        elif is_unique:
-            aliases.append(pods)
-        elif free := find_free_alias(pods, [*taken, *own.list_networks()], key):
-            aliases.append(free)
-        else:
-            return None
-    return tuple(aliases)
+    taken = [network for plan in (own, *others) for network in plan.list_networks()]
+    aliases = [given.get(pods.version) or _find_free_alias(pods, taken, key) for pods in own.pods]
+    return tuple(filter(None, aliases)) if all(aliases) else None
 
 
-def find_free_alias(pods: Network, taken: Sequence[Network], key: bytes) -> Network | None:
+def _find_free_alias(pods: Network, taken: Sequence[Network], key: bytes) -> Network | None:
     """The first network of this size that overlaps none of `taken`."""
     candidates = _list_ipv4_candidates(pods, taken) if pods.version == 4 else _list_ipv6_candidates(pods, key)
     return next((candidate for candidate in candidates if not find_overlapping(candidate, taken)), None)

@@ -2,7 +2,9 @@
 
 from collections.abc import Iterable, Mapping
 
-from weave_py.clusters.admission import find_refusal
+from weave_py.clusters.admission import find_refusal, find_unaccepted
+from weave_py.clusters.keys import derive_peer_name
+from weave_py.clusters.links import NOT_A_MEMBER, Notice
 from weave_py.clusters.members import MAX_CLUSTERS
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.records import Record
@@ -11,11 +13,10 @@ from weave_py.links.problems.failures import classify_failure
 
 # A member counts as faulty after this time without a route, which exceeds that of a failover.
 _UNREACHABLE_GRACE_S = 12.0
-# A newcomer counts as refused after this time with a connection.
-_ADMISSION_GRACE_S = 5.0
 _WRONG_SECRET = "refuses the secret"
 _FAULTS_BY_CODE = {"password-mismatch": _WRONG_SECRET, "connection-refused": "refuses connections"}
 _REJOIN = "get a new token with 'kubectl weave cluster invite' in a member, and join again"
+_END_COPY = "run 'kubectl weave cluster leave' in the copy, or 'kubectl weave cluster adopt' if the original is gone"
 
 
 class Diagnosis:
@@ -23,9 +24,8 @@ class Diagnosis:
 
     def __init__(self, channel: MembersChannel) -> None:
         self._channel = channel
-        self._roster, self._router = channel.roster, channel.router
+        self._roster, self._router, self._has_notice = channel.roster, channel.router, channel.links.has_notice
         self._unreachable_since: dict[bytes, float] = {}
-        self._connected_since: float | None = None
         self._faults: dict[str, str] = {}
 
     def list_clusters(self, lookup_errors: Mapping[str, str], exports: Mapping[str, Exports]) -> list[ClusterStatus]:
@@ -52,36 +52,39 @@ class Diagnosis:
         self._faults |= dict.fromkeys(lookup_errors, "cannot be resolved")
         unreachable = (record.key for record in self._roster.members if not self._channel.is_reachable(record))
         self._unreachable_since = {key: self._unreachable_since.get(key, now) for key in unreachable}
-        if not self._router.connections:
-            self._connected_since = None
-        elif self._connected_since is None:
-            self._connected_since = now
 
     def _judge_own(self, is_member: bool) -> tuple[State, GatewayProblem | None]:
         roster, inviter = self._roster, self._roster.settings.inviter
         if roster.settings.is_leaving:
             return State.LEFT, self._explain_departure()
         if roster.remover is not None:
-            return State.REMOVED, GatewayProblem("removed", "this cluster was removed from the mesh", _REJOIN)
-        problem = self._explain_faults(inviter, roster.settings.inviter_addresses) if self._channel.is_joining else None
+            cause = "was restored from before it left" if roster.own.has_left else "was removed from"
+            return State.REMOVED, GatewayProblem("removed", f"this cluster {cause} the mesh", _REJOIN)
+        if roster.is_copy:
+            reason = f"this cluster is refused as a copy of {roster.own.name}, such as a restored backup"
+            return State.REFUSED, GatewayProblem("copy", reason, _END_COPY)
+        problem = self._explain_faults(inviter, roster.settings.inviter_addresses) if roster.is_joining else None
         if is_member:
-            return State.MEMBER, problem
+            return State.MEMBER, problem or self._explain_copy(roster.own)
         if refusal := find_refusal(roster.own, roster.members):
             return State.REFUSED, refusal
         if not inviter:
             return State.WAITING, None
-        if self._connected_since is None:
+        if not self._has_notice(Notice.FULL):
             return State.JOINING, problem
-        if self._router.now() - self._connected_since < _ADMISSION_GRACE_S:
-            return State.JOINING, None
         reason = f"{inviter} has not admitted this cluster, although the token is right"
         remedy = f"check 'kubectl weave cluster status' there; a mesh has at most {MAX_CLUSTERS} clusters"
         return State.REFUSED, GatewayProblem("not-admitted", reason, remedy)
 
+    def _explain_copy(self, record: Record) -> GatewayProblem | None:
+        problem = GatewayProblem("copied", f"a copy of {record.name} has its key, and is refused", _END_COPY)
+        return problem if self._has_notice(Notice.COPY, derive_peer_name(record.key)) else None
+
     def _explain_departure(self) -> GatewayProblem | None:
         """One cluster that has received the last record is enough, since it relays that to all others."""
         own, present = self._roster.own, self._roster.list_present()
-        if self._roster.remover is not None or not present or any(own.key not in other.known for other in present):
+        is_excluded = self._roster.remover is not None or self._roster.is_copy
+        if is_excluded or not present or any(own.key not in other.known for other in present):
             return None
         remedy = f"run 'kubectl weave cluster remove {own.name}' in one of them"
         return GatewayProblem("unreachable", "no other cluster could be notified that this one leaves", remedy)
@@ -89,8 +92,11 @@ class Diagnosis:
     def _judge_other(self, record: Record, is_member: bool) -> tuple[State, GatewayProblem | None]:
         name = record.name
         if not is_member:
-            refusal = find_refusal(record, self._roster.members)
+            own, members = self._roster.own, self._roster.members
+            refusal = find_unaccepted(own, record) if record in members else find_refusal(record, members)
             return State.JOINING if refusal is None else State.REFUSED, refusal
+        if problem := self._explain_copy(record):
+            return State.UNREACHABLE if record.key in self._unreachable_since else State.CONNECTED, problem
         if (since := self._unreachable_since.get(record.key)) is None:
             if {pods.version for pods in record.plan.pods} & {pods.version for pods in self._roster.own.plan.pods}:
                 return State.CONNECTED, None
@@ -113,9 +119,16 @@ class Diagnosis:
     def _explain_faults(self, name: str, addresses: Iterable[str]) -> GatewayProblem | None:
         """Why none of a cluster's addresses works; None while one may still do."""
         faults = {address: self._faults.get(address) for address in addresses}
-        if refusing := [address for address, fault in faults.items() if fault == _WRONG_SECRET]:
-            reason = f"{name} at {refusing[0]} refuses the token, which is wrong or was ended by 'cluster remove'"
+        refusing = [address for address, fault in faults.items() if fault == _WRONG_SECRET]
+        if refusing or (faults and self._has_notice(Notice.UNKNOWN_KEY)):
+            reason = f"{name} at {next(iter(refusing or faults))} " + (
+                "refuses the token, which is wrong, expired, used up or revoked"
+                if self._roster.is_joining
+                else "does not know this cluster: it has removed it, or was restored from an earlier backup"
+            )
             return GatewayProblem("wrong-token", reason, _REJOIN)
+        if self._has_notice(Notice.DUPLICATE):
+            return GatewayProblem("copy", f"{name} reaches another gateway with this cluster's key", _END_COPY)
         if not faults or not all(faults.values()):
             return None
         reason = f"{name} cannot be reached ({', '.join(f'{address} {fault}' for address, fault in faults.items())})"
@@ -128,6 +141,8 @@ class Diagnosis:
 
 def _describe_fault(error: str) -> str:
     """Return constant words for a router's error, whose text has changing port numbers."""
+    if error == NOT_A_MEMBER:
+        return "is the gateway of an unknown cluster"
     problem, _, while_dialling = classify_failure(error)
     if problem is None:
         return "is this cluster's own gateway"

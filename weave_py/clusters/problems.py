@@ -33,6 +33,13 @@ JOINED_CLUSTER_FAULT = ProblemType(
     "{remedy}",
     summary="the gateway reports a fault of one cluster",
 )
+OPEN_POLICIES = ProblemType(
+    "policies-include-clusters",
+    "policy",
+    Severity.WARNING,
+    "an ipBlock of {policies} includes the pods of {clusters}",
+    "add {aliases} to its 'except', or to the same rule as a block of its own if that is intended",
+)
 GATEWAY_RULES_UNWRITTEN = ProblemType(
     "gateway-rules-unwritten",
     "cluster",

@@ -7,11 +7,11 @@ Records are stored and relayed as they were signed, so fields of later releases 
 Source: docs/protocol/clusters.md, "Records".
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable
+from dataclasses import dataclass
 
 from weave_py.clusters.aliases import AddressPlan, check_plan
-from weave_py.clusters.fields import Fields, encode_bytes, encode_document, format_networks
+from weave_py.clusters.fields import Fields, Network, encode_bytes, encode_document, format_networks
 from weave_py.clusters.keys import PROOF_BYTES, SIGNATURE_BYTES, ClusterKey, verify_signature
 from weave_py.clusters.names import ClusterError, check_cluster_name
 from weave_py.clusters.token import KEY_BYTES, MAX_ADDRESSES, parse_address
@@ -37,17 +37,20 @@ class Record:
     # The time of its claim to the name and the aliases, in Unix seconds; 0 if it has none. The earlier claim wins.
     claimed_at: int = 0
     addresses: tuple[str, ...] = ()
-    # The proof of its secret, which none of the `removed` clusters knows.
-    proof: bytes = bytes(PROOF_BYTES)
+    # The ranges outside of the alias space in which it routes aliases.
+    accepted: tuple[Network, ...] = ()
+    # The keys of all removed clusters, and of the other clusters that it has accepted.
     removed: frozenset[bytes] = frozenset()
-    # The keys of the other clusters that it has accepted, and its secret, sealed for those of them that lack it.
     known: frozenset[bytes] = frozenset()
-    sealed: Mapping[bytes, bytes] = field(default_factory=dict)
+    # For each use of a token with a limit, its own proof of that token.
+    spent: tuple[bytes, ...] = ()
     has_left: bool = False
+    # For `shared_secret`: False in a record of 0.2.0, and the proof of that secret.
+    signs_links: bool = True
+    proof: bytes = bytes(PROOF_BYTES)
 
 
 def sign_record(record: Record, key: ClusterKey) -> bytes:
-    sealed = [{"for": encode_bytes(other), "box": encode_bytes(box)} for other, box in sorted(record.sealed.items())]
     document = encode_document(
         {
             "version": record.version,
@@ -60,7 +63,9 @@ def sign_record(record: Record, key: ClusterKey) -> bytes:
             "proof": encode_bytes(record.proof),
             "removed": list(map(encode_bytes, sorted(record.removed))),
             "known": list(map(encode_bytes, sorted(record.known))),
-            "sealed": sealed,
+            "accepted": format_networks(record.accepted),
+            "spent": list(map(encode_bytes, record.spent)),
+            "signsLinks": record.signs_links,
             "left": record.has_left,
         }
     ).encode()
@@ -88,7 +93,9 @@ def decode_record(key: bytes, document: bytes) -> Record:
         proof=fields.get_bytes("proof", PROOF_BYTES),
         removed=frozenset(fields.get_byte_strings("removed", KEY_BYTES)),
         known=frozenset(fields.get_byte_strings("known", KEY_BYTES)),
-        sealed={item.get_bytes("for", KEY_BYTES): item.get_bytes("box") for item in fields.get_objects("sealed")},
+        accepted=fields.get_networks("accepted"),
+        spent=fields.get_byte_strings("spent", PROOF_BYTES),
+        signs_links=fields.get_flag("signsLinks"),
         has_left=fields.get_flag("left"),
     )
     check_plan(record.plan)

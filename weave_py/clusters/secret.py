@@ -64,12 +64,17 @@ class ClusterSettings:
 
 @dataclass(frozen=True, slots=True)
 class StoredMembers:
-    """The mesh's current secret, and the signed records of all clusters, this one included."""
+    """The signed records of all clusters, this one included."""
 
-    secret: bytes = field(repr=False)
     records: tuple[bytes, ...] = ()
     # The `token_revision` of the last token whose inviter was reached.
     joined_revision: int = 0
+    # The UID of the Secret in which the key may be used, and the `adopted_revision` of the settings at that time.
+    home: str = ""
+    adopted_revision: int = 0
+    # The state of `shared_secret`.
+    secret: bytes = field(default=b"", repr=False)
+    kept_aliases: tuple[Network, ...] = ()
 
 
 def encode_settings(settings: ClusterSettings) -> str:
@@ -107,6 +112,9 @@ def encode_members(members: StoredMembers) -> str:
         "secret": encode_bytes(members.secret),
         "records": list(map(encode_bytes, members.records)),
         "joinedRevision": members.joined_revision,
+        "home": members.home,
+        "adoptedRevision": members.adopted_revision,
+        "keptAliases": format_networks(members.kept_aliases),
     }
     return encode_bytes(encode_document(document).encode())
 
@@ -147,7 +155,8 @@ def read_members(secret: Mapping[str, Any]) -> StoredMembers | None:
     if (fields := _parse_key(secret, MEMBERS_KEY)) is None:
         return None
     records, revision = fields.get_byte_strings("records"), fields.get_number("joinedRevision")
-    return StoredMembers(fields.get_bytes("secret", SECRET_BYTES), records, revision)
+    shared = fields.get_bytes("secret", 0, SECRET_BYTES), fields.get_networks("keptAliases")
+    return StoredMembers(records, revision, fields.get_text("home"), fields.get_number("adoptedRevision"), *shared)
 
 
 def _parse_key(secret: Mapping[str, Any], key: str) -> Fields | None:

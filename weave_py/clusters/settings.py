@@ -15,7 +15,7 @@ Entropy = Callable[[int], bytes]
 
 def found_set(name: str, plan: AddressPlan, entropy: Entropy) -> ClusterSettings:
     """A new identity, alone in a new set."""
-    return ClusterSettings(name, entropy(KEY_BYTES), entropy(MESH_ID_BYTES), entropy(KEY_BYTES), *plan)
+    return ClusterSettings(name, entropy(KEY_BYTES), entropy(MESH_ID_BYTES), b"", *plan)
 
 
 def join_set(settings: ClusterSettings, token: Token) -> ClusterSettings:

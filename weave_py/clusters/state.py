@@ -68,7 +68,7 @@ class ClusterStatus:
 class ClusterSetStatus:
     """This cluster and the others. A refused cluster may have the name of a member.
 
-    `revision` is that of the Secret's settings on which the gateway has acted.
+    `revision` is that of the Secret's settings on which the gateway has acted. `note` is a line that is no problem.
     """
 
     local: ClusterStatus
@@ -76,6 +76,7 @@ class ClusterSetStatus:
     gateway_pod: str = ""
     gateway_addresses: tuple[IPv4Address | IPv6Address, ...] = ()
     revision: int = 0
+    note: str = ""
 
     def list_problems(self) -> list[tuple[str, GatewayProblem]]:
         """Each problem with the name of its cluster, this one first."""
@@ -90,6 +91,7 @@ def encode_status(status: ClusterSetStatus) -> str:
             "gateway": {"pod": status.gateway_pod, "addresses": list(map(str, status.gateway_addresses))},
             "local": _encode_cluster(status.local),
             "others": list(map(_encode_cluster, status.others)),
+            "note": status.note,
         }
     )
 
@@ -122,7 +124,9 @@ def decode_status(text: str | bytes) -> ClusterSetStatus:
         raise ClusterError(f"{_SOURCE} has an invalid field 'addresses'") from None
     others = tuple(map(_decode_cluster, fields.get_objects("others")))
     revision = fields.get_number("revision")
-    return ClusterSetStatus(_decode_cluster(local), others, gateway.get_text("pod"), addresses, revision)
+    return ClusterSetStatus(
+        _decode_cluster(local), others, gateway.get_text("pod"), addresses, revision, fields.get_text("note")
+    )
 
 
 def _decode_cluster(fields: Fields) -> ClusterStatus:

@@ -11,7 +11,7 @@ from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import decode_message
-from weave_py.clusters.secret import ClusterSettings, StoredMembers
+from weave_py.clusters.secret import ClusterSettings
 from weave_py.clusters.state import decode_status
 from weave_py.clusters.token import decode_token
 
@@ -31,14 +31,14 @@ def _decode_checked_token(body: bytes) -> None:
 
 
 def _merge_message(message: bytes) -> None:
-    Roster(_RECEIVER, None, bytes, float).merge_records(decode_message(message))
+    Roster(_RECEIVER, None, "uid", float).merge_records(decode_message(message))
 
 
 def _merge_signed_document(document: bytes) -> None:
     """Whatever a member signs, the roster can sign and read its own record afterwards."""
-    roster = Roster(_RECEIVER, None, bytes, float)
+    roster = Roster(_RECEIVER, None, "uid", float)
     roster.merge_records([_SENDER.public + _SENDER.sign_document(document) + document])
-    Roster(_RECEIVER, StoredMembers(roster.secret, roster.list_signed()), bytes, float)
+    Roster(_RECEIVER, roster.build_stored(), "uid", float)
 
 
 TARGETS = {

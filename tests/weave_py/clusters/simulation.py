@@ -6,19 +6,21 @@ from ipaddress import ip_network
 from mesh.base.names import PeerName
 from mesh.peering.address_book import DirectPeer
 from tests.mesh.sim import Network, Node
+from weave_py.clusters.aliases import AddressPlan
 from weave_py.clusters.diagnosis import Diagnosis
 from weave_py.clusters.fields import Network as IpNetwork
 from weave_py.clusters.gateway.members import CHECK_INTERVAL_S
 from weave_py.clusters.gateway.tunnel import MESH_TIMING
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.members import Roster
-from weave_py.clusters.members_channel import CHANNEL, MembersChannel
-from weave_py.clusters.secret import ClusterSettings, StoredMembers
+from weave_py.clusters.members_channel import MembersChannel
+from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers
+from weave_py.clusters.settings import found_set, issue_token, join_set
 from weave_py.clusters.state import ClusterStatus
 from weave_py.clusters.token import Token
 
 DEFAULT_RANGE = "10.32.0.0/12"
-_EPOCH = 1_800_000_000
+EPOCH = 1_800_000_000
 
 
 def parse_networks(text: str) -> tuple[IpNetwork, ...]:
@@ -28,34 +30,33 @@ def parse_networks(text: str) -> tuple[IpNetwork, ...]:
 class Cluster:
     """One cluster with its Secret, and its active gateway while that runs."""
 
-    def __init__(self, clusters: "Clusters", settings: ClusterSettings) -> None:
+    def __init__(
+        self, clusters: "Clusters", settings: ClusterSettings, stored: StoredMembers | None = None, uid: str = "uid"
+    ) -> None:
         self._network = clusters.network
         self.settings = settings
-        self.stored: StoredMembers | None = None
+        self.stored, self.uid = stored, uid
         self.is_storing = True
         self.key = ClusterKey(settings.private_key).public
         self.number: PeerName = derive_peer_name(self.key)
         self.address = f"192.0.2.{len(clusters.all) + 1}:6783"
-        # Every gossip message that this cluster has received.
-        self.received: list[bytes] = []
         self.start()
 
     def start(self) -> None:
         network = self._network
-        self.node: Node = network.add(self.number, passwords=(self.settings.secret,), discovery=False)
+        self.node: Node = network.add(self.number, passwords=(self.settings.mesh_id,), discovery=False)
         del network.by_address[self.node.address]
         self.node.address = self.address
         network.by_address[self.address] = self.node
         self.router = self.node.router
-        self.roster = Roster(self.settings, self.stored, network.rng.randbytes, lambda: _EPOCH + network.clock.now())
-        joined_revision = self.stored.joined_revision if self.stored else 0
-        self.channel = MembersChannel(self.roster, self.router, joined_revision, lambda: None)
-        self.channel.start(self.router.open_channel(CHANNEL, self.channel))
-        self.router.set_state_listener(lambda peer, channel, message: self.received.append(message))
+        self.roster = Roster(self.settings, self.stored, self.uid, lambda: EPOCH + network.clock.now())
+        self.channel = MembersChannel(self.roster, self.router, lambda: None)
         self._diagnosis = Diagnosis(self.channel)
         self._check(self.node)
 
     def stop(self) -> None:
+        # A copy has the number of its original.
+        self._network.nodes[self.number] = self.node
         self.node.die()
 
     def _check(self, node: Node) -> None:
@@ -63,7 +64,7 @@ class Cluster:
             return
         self.channel.check_connections()
         if self.is_storing:
-            self.stored = self.channel.build_stored()
+            self.stored = self.roster.build_stored()
         maker, addresses = self.router.connection_maker, self.channel.list_addresses()
         if set(addresses) != set(maker.direct_peers):
             maker.add_direct_peers([DirectPeer(address, (address,), True) for address in addresses], replace=True)
@@ -75,15 +76,14 @@ class Cluster:
         if self.node.alive:
             self.channel.apply_settings(self.settings)
 
-    def invite(self) -> Token:
-        self.change(addresses=(self.address,))
-        return Token(self.settings.mesh_id, self.roster.secret, self.settings.name, self.settings.addresses)
+    def invite(self, expires_at: int = 0, uses: int = 0) -> Token:
+        invitation = Invitation(self._network.rng.randbytes(32), len(self.roster.own.removed), expires_at, uses)
+        self.change(addresses=(self.address,), invitations=(*self.settings.invitations, invitation))
+        return issue_token(self.settings, invitation)
 
     def join_again(self, token: Token) -> None:
-        revision = self.settings.revision + 1
-        self.change(
-            secret=token.secret, inviter=token.inviter, inviter_addresses=token.addresses, token_revision=revision
-        )
+        self.settings = join_set(replace(self.settings, revision=self.settings.revision + 1), token)
+        self.change()
 
     def remove(self, other: "Cluster") -> None:
         self.change(removed=(*self.settings.removed, other.key))
@@ -111,11 +111,13 @@ class Clusters:
         self, name: str, token: Token | None = None, pods: str = DEFAULT_RANGE, networks: str = "", aliases: str = ""
     ) -> Cluster:
         """Found a mesh, or join the one of the token."""
-        rng = self.network.rng
-        token = token or Token(rng.randbytes(8), rng.randbytes(32), "", ())
-        plan = map(parse_networks, (pods, networks, aliases))
-        settings = ClusterSettings(name, rng.randbytes(32), token.mesh_id, token.secret, *plan)  # type: ignore[arg-type]
-        self.all.append(Cluster(self, replace(settings, inviter=token.inviter, inviter_addresses=token.addresses)))
+        plan = AddressPlan(*map(parse_networks, (pods, networks, aliases)))
+        settings = found_set(name, plan, self.network.rng.randbytes)
+        return self.restore(settings if token is None else join_set(settings, token), None)
+
+    def restore(self, settings: ClusterSettings, stored: StoredMembers | None, uid: str = "uid") -> Cluster:
+        """Start a cluster with this Secret. Only a restore of etcd keeps the `uid`."""
+        self.all.append(Cluster(self, settings, stored, uid))
         return self.all[-1]
 
     def start_star(self, *names: str) -> list[Cluster]:

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.weave_py.clusters.simulation import parse_networks
-from weave_py.clusters.aliases import AddressPlan, check_plan, choose_aliases, find_overlap
+from weave_py.clusters.aliases import AddressPlan, check_plan, choose_aliases, judge_alias
 from weave_py.clusters.networks import choose_node_addresses, list_other_networks
 from weave_py.clusters.records import MAX_NETWORKS
 from weave_py.kube.resource import Object
@@ -36,7 +36,7 @@ def test_chosen_aliases_overlap_nothing_of_any_other_cluster(networks: list[tupl
         assert aliases is not None and len(aliases) == 2
         plans[number] = plan._replace(aliases=aliases)
         check_plan(plans[number])
-        assert not any(find_overlap(aliases, other) for other in others)
+        assert not any(judge_alias(alias, other.describe_networks("")) for alias in aliases for other in others)
 
 
 def test_alias_is_given_for_one_family_and_chosen_for_the_other() -> None:

@@ -51,11 +51,11 @@ def plan_settings(line: str, *objects: Object) -> ClusterSettings:
 
 
 def define_object(kind: str, **keys: str) -> Object:
-    return {"kind": kind, "metadata": {"name": "weave-clusters", "resourceVersion": "7"}, "data": keys}
+    return {"kind": kind, "metadata": {"name": "weave-clusters", "resourceVersion": "7", "uid": "uid"}, "data": keys}
 
 
 def export_secret(cluster: Cluster) -> Object:
-    stored = cluster.channel.build_stored()
+    stored = cluster.roster.build_stored()
     return define_object("Secret", settings=encode_settings(cluster.settings), members=encode_members(stored))
 
 
@@ -87,9 +87,11 @@ def test_first_invitation_waits_for_the_node_port_and_keeps_its_identity() -> No
     assert first is not None and not first.is_complete
     secret = define_object("Secret", **first.objects[0]["data"])
     settings, created = plan_settings("invite --name west", secret, define_service()), read_settings(secret)
-    assert settings == replace(created, addresses=("192.168.1.11:31000",), node_port=31000, revision=2)
+    assert replace(settings, invitations=()) == replace(
+        created, addresses=("192.168.1.11:31000",), node_port=31000, revision=2
+    )
     assert settings.networks == parse_networks("10.96.0.0/12 192.168.1.0/24")
-    assert created.secret != plan_settings("invite --name west", define_service()).secret
+    assert created.private_key != plan_settings("invite --name west", define_service()).private_key
 
 
 @pytest.mark.parametrize(
@@ -105,11 +107,13 @@ def test_given_addresses_replace_those_of_nodes_and_stay(options: str, service: 
     assert (again.addresses, again.node_port) == (tuple(addresses.split()), 0)
 
 
-def test_token_has_the_current_secret_of_the_same_mesh(mesh: dict[str, Cluster]) -> None:
+def test_token_has_the_last_invitation_and_the_key_of_the_inviter(mesh: dict[str, Cluster]) -> None:
     west = mesh["west"]
     text, explanation = build_token(parse_request(format_input("invite", export_secret(west), define_service())))
-    assert decode_token(text) == Token(west.settings.mesh_id, west.roster.secret, "west", (west.address,))
-    assert west.roster.secret != west.settings.secret and "port 31000 of every node" in explanation
+    assert decode_token(text) == Token(
+        west.settings.mesh_id, west.settings.invitations[-1].secret, "west", (west.address,), west.key
+    )
+    assert "port 31000 of every node" in explanation
 
 
 def test_join_opens_no_port_and_puts_the_token_only_into_the_secret() -> None:
@@ -139,8 +143,9 @@ def test_member_keeps_its_identity_with_a_new_token_and_others_start_over(mesh: 
         assert plan(f"join --name north {token}", export_secret(mesh[name])) is None
 
 
-def test_remove_names_the_member_or_else_the_refused_cluster_of_our_name(mesh: dict[str, Cluster]) -> None:
-    assert plan_settings("remove east", export_secret(mesh["west"])).removed == (mesh["removed"].key, mesh["east"].key)
+def test_remove_names_all_other_clusters_of_that_name(mesh: dict[str, Cluster]) -> None:
+    removed = plan_settings("remove east", export_secret(mesh["west"])).removed
+    assert set(removed) == {mesh[name].key for name in ("removed", "east", "refused")}
     assert plan_settings("remove east", export_secret(mesh["east"])).removed == (mesh["refused"].key,)
 
 
@@ -168,6 +173,10 @@ def test_leave_changes_only_the_version_of_the_secret_that_was_read(mesh: dict[s
         ("", "invite --name a --alias fd00::/108", "no IPv6 pod range is left"),
         ("", "invite --name a --alias 127.0.0.0/12", "cannot be routed"),
         ("", "invite --name a --alias 10.96.0.0/12", "overlaps the network of Services or nodes 10.96.0.0/12"),
+        ("", "invite --name a --uses 0", "--uses: expected a number of clusters, got '0'"),
+        ("", "invite --name a --expires soon", "--expires: expected a duration such as 15m, got 'soon'"),
+        ("", "invite --name a --accept 10.0.0.1", "invalid range '10.0.0.1'"),
+        ("west", "accept", "usage: kubectl weave cluster accept <cidr>"),
         ("", "join --name a", "usage: kubectl weave cluster join"),
         ("", f"join --name a --address b {TOKEN}", "does not take '--address'"),
         ("", f"join --name west {TOKEN}", "the name west is taken by the inviting cluster"),

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.weave_py.clusters.simulation import Cluster, Clusters
+from tests.weave_py.clusters.simulation import Cluster, Clusters, parse_networks
 from weave_py.clusters import members
-from weave_py.clusters.aliases import find_overlap
+from weave_py.clusters.aliases import judge_alias
 from weave_py.clusters.state import State
 
 
@@ -16,7 +16,7 @@ def assert_all_connected(clusters: list[Cluster]) -> None:
     for one, other in itertools.permutations(clusters, 2):
         seen = one.find_other(other.settings.name)
         assert (one.status.state, seen.state, seen.aliases) == (State.MEMBER, State.CONNECTED, other.status.aliases)
-        assert find_overlap(one.status.aliases, other.roster.own.plan) is None
+        assert not any(judge_alias(alias, other.roster.own.plan.describe_networks("")) for alias in one.status.aliases)
 
 
 def test_clusters_with_equal_ranges_get_aliases_in_the_order_of_joining() -> None:
@@ -35,14 +35,13 @@ def test_inviter_waits_without_alias_or_problem() -> None:
 @pytest.mark.parametrize(
     ("west", "east", "expected"),
     [
-        ("10.50.0.0/16", "10.60.0.0/14", ("10.50.0.0/16", "10.60.0.0/14")),
+        ("10.50.0.0/16", "10.60.0.0/14", ("248.0.0.0/16", "248.4.0.0/14")),
         ("10.50.0.0/16", "10.50.0.0/16", ("248.0.0.0/16", "248.1.0.0/16")),
         ("10.50.0.0/16", "10.48.0.0/12", ("248.0.0.0/16", "248.16.0.0/12")),
-        ("10.32.0.0/12", "10.60.0.0/16", ("248.0.0.0/12", "10.60.0.0/16")),
-        ("10.0.0.0/12 fd01::a00:0/108", "10.32.0.0/12", ("10.0.0.0/12 fd01::a00:0/108", "248.0.0.0/12")),
+        ("10.32.0.0/12", "10.60.0.0/16", ("248.0.0.0/12", "248.16.0.0/16")),
     ],
 )
-def test_alias_is_the_range_itself_only_if_that_is_unique(west: str, east: str, expected: tuple[str, str]) -> None:
+def test_every_pod_range_is_translated(west: str, east: str, expected: tuple[str, str]) -> None:
     world = Clusters()
     inviter = world.add("west", pods=west)
     joiner = world.add("east", inviter.invite(), pods=east)
@@ -112,7 +111,7 @@ def test_later_join_yields_its_alias_when_a_partition_heals() -> None:
             {"networks": "10.60.7.0/24"},
             "alias-overlap",
             "the alias 10.60.0.0/16 of east overlaps the network of Services or nodes 10.60.7.0/24 of north: "
-            "let east leave, and join again with --alias 248.16.0.0/16",
+            "let east leave, and join again after north",
         ),
         ("north", {"pods": "32.0.0.0/5", "networks": "248.0.0.0/6"}, "alias-overlap", "the alias 248.0.0.0/12 of west"),
     ],
@@ -122,7 +121,8 @@ def test_refused_cluster_gets_one_line_at_both_ends_and_disturbs_nobody(
 ) -> None:
     world = Clusters()
     west = world.add("west")
-    east = world.add("east", west.invite(), pods="10.60.0.0/16")
+    west.change(accepted=parse_networks("10.60.0.0/16"))
+    east = world.add("east", west.invite(), pods="10.60.0.0/16", aliases="10.60.0.0/16")
     world.run(5)
     views, link = [west.channel.build_view(), east.channel.build_view()], west.router.connections[east.number]
     refused = world.add(name, west.invite(), **plan)
@@ -142,22 +142,6 @@ def test_cluster_without_room_for_an_alias_is_asked_to_give_one() -> None:
     east = world.add("east", west.invite(), pods="8.0.0.0/5")
     world.run(2)
     assert east.status.problem is not None and east.status.problem.code == "no-alias"
-
-
-def test_only_member_changes_its_alias_for_a_newcomer_with_that_range_and_for_no_other() -> None:
-    world = Clusters()
-    west = world.add("west", pods="10.50.0.0/16")
-    first = world.add("first", west.invite())
-    world.run(2)
-    assert west.aliases == "10.50.0.0/16"
-    first.change(is_leaving=True)
-    world.add("given", west.invite(), aliases="10.48.0.0/12")
-    world.add("west", west.invite(), pods="10.50.0.0/16")
-    world.run(5)
-    assert west.aliases == "10.50.0.0/16"
-    second = world.add("second", west.invite(), pods="10.50.0.0/16")
-    world.run(2)
-    assert (west.aliases, second.aliases) == ("248.0.0.0/16", "248.1.0.0/16")
 
 
 def test_clusters_without_a_common_family_report_it() -> None:

@@ -1,7 +1,6 @@
 """Records and keys against their vectors, and which records a roster accepts."""
 
 import json
-import os
 from dataclasses import replace
 from typing import Any
 
@@ -16,6 +15,7 @@ from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import Record, decode_message, encode_message, sign_record, verify_record
 from weave_py.clusters.secret import ClusterSettings
+from weave_py.clusters.shared_secret import derive_pair_password
 
 SECRET, PODS = b"s" * 32, parse_networks("10.32.0.0/12")
 EAST = ClusterKey(b"e" * 32)
@@ -23,7 +23,7 @@ RECORD = Record(EAST.public, 1, "east", AddressPlan(PODS), proof=compute_proof(S
 
 
 def create_roster() -> Roster:
-    return Roster(ClusterSettings("west", b"w" * 32, bytes(8), SECRET, PODS), None, os.urandom, lambda: 1000.0)
+    return Roster(ClusterSettings("west", b"w" * 32, bytes(8), SECRET, PODS), None, "uid", lambda: 1000.0)
 
 
 @vectors("clusters", "records.json")
@@ -32,10 +32,9 @@ def test_record_and_keys_match_their_vector(vector: dict[str, Any]) -> None:
     message, secret = bytes.fromhex(vector["message"]), bytes.fromhex(vector["secret"])
     (record,) = map(verify_record, decode_message(message))
     assert (record.key, record.name, record.proof) == (key.public, "west", compute_proof(secret, key.public))
-    assert other.open_secret(key.public, record.sealed[other.public]) == secret
     assert format_peer_name(derive_peer_name(key.public)) == vector["peerName"]
-    assert other.derive_pair_password(key.public).hex() == vector["pairPassword"]
-    assert vector["name"] == "later-release" or encode_message([sign_record(record, key)]) == message
+    assert derive_pair_password(bytes.fromhex(vector["seed"]), other.public).hex() == vector["pairPassword"]
+    assert not record.signs_links and verify_record(sign_record(record, key)) == record
 
 
 def test_unknown_fields_are_relayed_and_unknown_formats_skipped() -> None:
@@ -70,7 +69,7 @@ def test_invalid_record_changes_nothing(signed: bytes) -> None:
 
 def test_older_version_is_ignored() -> None:
     roster = create_roster()
-    assert roster.merge_records([sign_record(replace(RECORD, version=2, has_left=True), EAST)])
+    assert roster.merge_records([sign_record(replace(RECORD, version=2), EAST)])
     assert not roster.merge_records([sign_record(RECORD, EAST)])
 
 
@@ -87,5 +86,5 @@ def test_new_key_with_the_old_secret_is_not_accepted_beside_the_removal() -> Non
             sign_record(replace(RECORD, version=2, proof=bytes(16), removed=frozenset({removed.public})), EAST),
         ]
     )
-    assert roster.secret != SECRET
-    assert roster.records.keys() == roster.own.sealed.keys() == {EAST.public}
+    assert not roster.shared.secret
+    assert roster.records.keys() == {EAST.public}

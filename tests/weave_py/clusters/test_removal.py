@@ -1,24 +1,15 @@
-"""`cluster remove`: the others change the secret without an outage, and the removed cluster does not learn it."""
-
-import base64
+"""`cluster remove`: the key loses its links for good, and the others keep theirs."""
 
 import pytest
 
 from tests.weave_py.clusters.simulation import Cluster, Clusters
 from tests.weave_py.clusters.test_members import assert_all_connected
-from weave_py.clusters.records import decode_message, verify_record
 from weave_py.clusters.state import State
 
 
 def assert_locked_out(removed: Cluster, remaining: list[Cluster]) -> None:
-    """The others share a secret that nothing in the removed cluster's gossip reveals, and accept none of its own."""
-    (secret,) = {cluster.roster.secret for cluster in remaining}
-    for message in removed.received:
-        assert secret not in message and base64.b64encode(secret)[:40] not in message
-        for record in map(verify_record, decode_message(message)):
-            assert secret not in {removed.roster.key.open_secret(record.key, box) for box in record.sealed.values()}
     for cluster in remaining:
-        assert set(cluster.router.passwords).isdisjoint(removed.router.passwords)
+        assert removed.key in cluster.roster.own.removed
         assert removed.number not in cluster.router.connections
         assert removed.key not in cluster.roster.records
 
@@ -27,13 +18,11 @@ def test_removal_keeps_the_links_of_the_others_and_notifies_the_removed_cluster(
     world = Clusters()
     a, b, c, x = world.start_full_mesh("a", "b", "c", "x")
     links = [link for one in (a, b, c) for link in one.router.connections.values() if link.name != x.number]
-    x.received.clear()
     a.remove(x)
-    assert not a.channel.is_settled
+    assert x.number not in a.router.connections
     assert [member.name for member in a.channel.build_view().others] == ["b", "c"]
     world.run(3)
-    assert a.channel.is_settled and len(links) == 6 and all(link.active for link in links)
-    assert any(verify_record(signed).sealed for message in x.received for signed in decode_message(message))
+    assert len(links) == 6 and all(link.active for link in links)
     assert_locked_out(x, [a, b, c])
     assert_all_connected([a, b, c])
     assert (x.status.state, x.others, x.channel.list_addresses()) == (State.REMOVED, [], [])
@@ -69,7 +58,7 @@ def test_member_that_was_offline_during_two_removals_returns_by_itself(offline_c
     assert_locked_out(y, [first, second])
 
 
-def test_cluster_that_was_offline_at_its_removal_reports_that_its_token_has_ended() -> None:
+def test_cluster_that_was_offline_at_its_removal_learns_of_it() -> None:
     world = Clusters()
     a, x = world.start_star("a", "x")
     x.stop()
@@ -77,12 +66,12 @@ def test_cluster_that_was_offline_at_its_removal_reports_that_its_token_has_ende
     x.start()
     world.run(20)
     assert_locked_out(x, [a])
-    assert "was ended by 'cluster remove'" in str(x.find_other("a").problem)
+    assert x.status.state is State.REMOVED
 
 
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("is_partitioned", [False, True])
-def test_concurrent_removals_lead_to_a_secret_that_neither_cluster_has(seed: int, is_partitioned: bool) -> None:
+def test_concurrent_removals_lock_both_clusters_out(seed: int, is_partitioned: bool) -> None:
     world = Clusters(seed)
     a, b, x, y = world.start_full_mesh("a", "b", "x", "y")
     if is_partitioned:
@@ -116,7 +105,7 @@ def test_removal_completes_after_a_restart_of_the_remover(delay: float, has_stor
     a.is_storing = False
     a.remove(x)
     world.run(delay)
-    a.stored, a.is_storing = a.channel.build_stored() if has_stored else a.stored, True
+    a.stored, a.is_storing = a.roster.build_stored() if has_stored else a.stored, True
     a.stop()
     a.start()
     world.run(15)
@@ -155,15 +144,3 @@ def test_returning_member_reaches_the_mesh_through_a_newcomer_with_a_new_token()
     world.run(5)
     assert_all_connected([a, offline, newcomer])
     assert_locked_out(x, [a, offline, newcomer])
-
-
-def test_removal_frees_the_name_for_a_cluster_that_was_installed_anew() -> None:
-    world = Clusters()
-    a, old = world.start_star("a", "b")
-    old.stop()
-    new = world.add("b", a.invite())
-    world.run(2)
-    assert new.status.state is State.REFUSED
-    a.remove(old)
-    world.run(3)
-    assert_all_connected([a, new])

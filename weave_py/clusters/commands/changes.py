@@ -1,11 +1,25 @@
-"""Turns `invite`, `join`, `remove` and `leave` into new settings, and the objects to apply. It does no I/O."""
+"""Turns a command into new settings, and the objects to apply. It does no I/O."""
 
+import math
+import time
 from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from weave_py.clusters.aliases import AddressPlan, check_plan, find_overlap, parse_aliases
-from weave_py.clusters.commands.request import ADDRESS, ALIAS, LOAD_BALANCER, NAME, NOT_JOINED, PORT, StepRequest
+from weave_py.clusters.aliases import AddressPlan, check_plan, judge_alias, parse_aliases
+from weave_py.clusters.commands.request import (
+    ACCEPT,
+    ADDRESS,
+    ALIAS,
+    EXPIRES,
+    LOAD_BALANCER,
+    NAME,
+    NOT_JOINED,
+    ONLY,
+    PORT,
+    USES,
+    StepRequest,
+)
 from weave_py.clusters.fields import Network
 from weave_py.clusters.gateway.manifest import DAEMONSET, LABEL, GatewayExposure, build_manifest
 from weave_py.clusters.members import Roster
@@ -22,27 +36,30 @@ from weave_py.clusters.networks import choose_node_addresses, list_other_network
 from weave_py.clusters.secret import (
     SETTINGS_KEY,
     ClusterSettings,
+    Invitation,
     encode_settings,
     read_members,
     read_settings,
 )
 from weave_py.clusters.services.manifest import build_crds
+from weave_py.clusters.settings import Entropy, accept_ranges, found_set, issue_token, join_set
 from weave_py.clusters.token import (
     KEY_BYTES,
     MAX_ADDRESSES,
-    MESH_ID_BYTES,
     SECRET_BYTES,
     Token,
     decode_token,
     encode_token,
     parse_address,
 )
+from weave_py.config.values import ExpectedError, parse_duration
 from weave_py.kube.resource import Object
+from weave_py.runtime.finding import pluralize
 
 _LEAVE_FIRST = "run 'kubectl weave cluster leave' first"
+_MAX_LIFETIME_S = 100 * 365 * 86400
 
 FetchRanges = Callable[[], tuple[Network, ...]]
-Entropy = Callable[[int], bytes]
 
 
 class ChangePlan(NamedTuple):
@@ -54,7 +71,7 @@ class ChangePlan(NamedTuple):
 
 def plan_change(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ChangePlan | None:
     """None if the Secret and the gateways are to be deleted first. Raises ClusterError and PluginInputError."""
-    roster = _read_roster(request, entropy)
+    roster = _read_roster(request)
     if request.action == "invite":
         return _plan_invitation(request, roster, fetch_ranges, entropy)
     if request.action == "join":
@@ -62,25 +79,39 @@ def plan_change(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entrop
         return None if settings is None else ChangePlan(_build_objects(request, settings, None))
     if roster is None:
         raise ClusterError(NOT_JOINED)
+    return ChangePlan([_build_secret(request, _change_settings(request, roster, entropy))])
+
+
+def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> ClusterSettings:
     settings = _revise_settings(roster.settings)
     if request.action == "leave":
-        return ChangePlan([_build_secret(request, replace(settings, is_leaving=True))])
-    removed = tuple(dict.fromkeys((*settings.removed, *_find_keys(roster, check_cluster_name(request.operand)))))
-    return ChangePlan([_build_secret(request, replace(settings, removed=removed))])
+        return replace(settings, is_leaving=True)
+    if request.action == "adopt":
+        return replace(settings, adopted_revision=settings.revision)
+    if request.action == "accept":
+        kept = () if ONLY in request.values else settings.accepted
+        return accept_ranges(settings, (*kept, *parse_aliases([request.operand], "range")))
+    # Every removal ends all tokens in all members, so a revocation is the removal of a key that nobody has.
+    keys = [entropy(KEY_BYTES)] if request.action == "revoke" else _find_keys(roster, request.operand)
+    return replace(settings, removed=tuple(dict.fromkeys((*settings.removed, *keys))), invitations=())
 
 
 def build_token(request: StepRequest) -> tuple[str, str]:
     """The token, and lines for its reader. Raises ClusterError."""
-    secret, service = request.find_object("Secret"), request.find_object("Service", GATEWAY_NAME)
-    if secret is None or service is None or (stored := read_members(secret)) is None:
+    roster, service = _read_roster(request), request.find_object("Service", GATEWAY_NAME)
+    if roster is None or service is None:
         raise ClusterError(f"the Secret {OBJECT_NAME} or the Service {GATEWAY_NAME} was deleted: repeat the command")
-    settings, exposure = read_settings(secret), _read_exposure(service)
+    settings, exposure = roster.settings, _read_exposure(service)
+    if not settings.invitations or (invitation := settings.invitations[-1]) not in roster.list_invitations():
+        raise ClusterError("the token has expired or was revoked meanwhile: repeat the command")
+    clusters = pluralize(invitation.uses, "cluster") if invitation.uses else "any number of clusters"
+    end = time.strftime("%F %T UTC", time.gmtime(invitation.expires_at)) if invitation.expires_at else "it is revoked"
     listener = f"port {exposure.port} of {'every node' if exposure.type == 'NodePort' else 'its load balancer'}"
     explanation = (
         f"{settings.name} listens on TCP and UDP {listener}. Other clusters dial {', '.join(settings.addresses)}.\n"
-        "The token is a lasting secret. In another cluster, run: kubectl weave cluster join --name NAME TOKEN"
+        f"The token admits {clusters} until {end}. There, run: kubectl weave cluster join --name NAME TOKEN"
     )
-    return encode_token(Token(settings.mesh_id, stored.secret, settings.name, settings.addresses)), explanation
+    return encode_token(issue_token(settings, invitation)), explanation
 
 
 # --- invite ---
@@ -95,11 +126,12 @@ def _plan_invitation(
     given = request.values.get(ADDRESS, [])
     if len({parse_address(address, exposure.port or MESH_PORT) for address in given}) > MAX_ADDRESSES:
         raise ClusterError(f"a token holds at most {MAX_ADDRESSES} addresses: give fewer with --address")
+    invitations = _add_invitation(request, roster, entropy)
     if roster is None or roster.settings.is_leaving:
-        settings = _create_settings(request, entropy(MESH_ID_BYTES), entropy(SECRET_BYTES), fetch_ranges, entropy)
+        settings = _create_settings(request, fetch_ranges, entropy)
         if roster is not None:
             return None
-    elif roster.remover is not None or (roster.settings.inviter and not _is_member(roster)):
+    elif roster.remover is not None or roster.is_copy or (roster.settings.inviter and not roster.is_member):
         raise ClusterError(f"only a member can invite: see 'kubectl weave cluster status', or {_LEAVE_FIRST}")
     else:
         settings = _confirm_settings(request, roster)
@@ -111,7 +143,20 @@ def _plan_invitation(
     elif settings.node_port or not settings.addresses or request.values.keys() & {PORT, LOAD_BALANCER}:
         node_port = exposure.port if exposure.type == "NodePort" else 0
         settings = replace(settings, addresses=_find_addresses(request, service, exposure), node_port=node_port)
-    return ChangePlan(_build_objects(request, settings, exposure))
+    return ChangePlan(_build_objects(request, replace(settings, invitations=invitations), exposure))
+
+
+def _add_invitation(request: StepRequest, roster: Roster | None, entropy: Entropy) -> tuple[Invitation, ...]:
+    """The valid invitations, and this command's as the last. One without limits is used again."""
+    text, uses = request.get_value(EXPIRES), request.get_number(USES, "a number of clusters")
+    try:
+        expires_at = 0 if text is None else math.ceil(time.time() + min(parse_duration(text), _MAX_LIFETIME_S))
+    except ExpectedError:
+        raise ClusterError(f"--expires: expected a duration such as 15m, got {quote_value(text or '')}") from None
+    valid, removals = (roster.list_invitations(), len(roster.own.removed)) if roster else ([], 0)
+    unlimited = (one for one in valid if not (one.expires_at or one.uses or expires_at or uses))
+    new = next(unlimited, Invitation(entropy(SECRET_BYTES), removals, expires_at, uses))
+    return *(one for one in valid if one != new), new
 
 
 def _read_exposure(service: Object) -> GatewayExposure:
@@ -125,11 +170,7 @@ def _choose_exposure(request: StepRequest, current: GatewayExposure | None) -> G
     exposure = current or GatewayExposure()
     if LOAD_BALANCER in request.values and exposure.type != "LoadBalancer":
         exposure = GatewayExposure("LoadBalancer", MESH_PORT)
-    if (port := request.get_value(PORT)) is None:
-        return exposure
-    if not (port.isascii() and port.isdecimal() and len(port) <= 5 and 0 < int(port) < 1 << 16):
-        raise ClusterError(f"--port: expected a port number, got {quote_value(port)}")
-    return exposure._replace(port=int(port))
+    return exposure._replace(port=request.get_number(PORT, "a port number") or exposure.port)
 
 
 def _find_addresses(request: StepRequest, service: Object, exposure: GatewayExposure) -> tuple[str, ...]:
@@ -150,7 +191,7 @@ def _plan_join(
     request: StepRequest, roster: Roster | None, fetch_ranges: FetchRanges, entropy: Entropy
 ) -> ClusterSettings | None:
     token = decode_token(request.operand)
-    if roster is not None and _is_member(roster) and len(roster.members) > 1:
+    if roster is not None and roster.is_member and len(roster.members) > 1:
         if token.mesh_id != roster.settings.mesh_id:
             raise ClusterError(f"{roster.own.name} is a member of another mesh than the token's: {_LEAVE_FIRST}")
         _refuse_own_token(token, roster)
@@ -158,13 +199,17 @@ def _plan_join(
     else:
         if roster is not None and not roster.settings.inviter:
             _refuse_own_token(token, roster)
-        settings = _create_settings(request, token.mesh_id, token.secret, fetch_ranges, entropy)
+        settings = _create_settings(request, fetch_ranges, entropy)
         if settings.name == token.inviter:
             raise ClusterError(f"the name {settings.name} is taken by the inviting cluster: join with another --name")
         if roster is not None:
-            return None
-    invited = replace(settings, inviter=token.inviter, inviter_addresses=token.addresses)
-    return replace(invited, secret=token.secret, token_revision=settings.revision)
+            old = roster.settings
+            is_spent = roster.remover is not None or roster.is_copy or old.is_leaving or roster.is_member
+            if is_spent or (old.mesh_id, old.secret) != (token.mesh_id, token.secret):
+                return None
+            # The token may have spent its only use on this key.
+            settings = replace(settings, private_key=old.private_key, revision=old.revision + 1)
+    return join_set(settings, token)
 
 
 def _refuse_own_token(token: Token, roster: Roster) -> None:
@@ -173,44 +218,37 @@ def _refuse_own_token(token: Token, roster: Roster) -> None:
 
 
 def _find_keys(roster: Roster, name: str) -> list[bytes]:
-    """The clusters to remove. A refused cluster that has the name of another member stays, and can take its place."""
-    if not _is_member(roster):
+    """The clusters to remove: all of this name, and all that wait for admission."""
+    if not roster.is_member:
         raise ClusterError("only a member can remove a cluster: see 'kubectl weave cluster status'")
+    check_cluster_name(name)
     named = [record for record in roster.records.values() if record.name == name]
-    if any(record in roster.members for record in named):
-        named = [record for record in named if record in roster.members]
     if not named and name == roster.own.name:
         raise ClusterError(f"{name} is this cluster: use 'kubectl weave cluster leave'")
     if not named:
         names = ", ".join(sorted({record.name for record in roster.list_present()})) or "none"
         raise ClusterError(f"there is no cluster {name}; the other clusters are: {names}")
-    return [record.key for record in named]
+    return [record.key for record in (*named, *(one for one in roster.list_present() if one not in roster.members))]
 
 
 # --- settings ---
 
 
-def _read_roster(request: StepRequest, entropy: Entropy) -> Roster | None:
+def _read_roster(request: StepRequest) -> Roster | None:
     """The roster is only read here: nothing that it derives is kept."""
     if (secret := request.find_object("Secret")) is None:
         return None
     try:
-        return Roster(read_settings(secret), read_members(secret), entropy, lambda: 0.0)
+        return Roster(read_settings(secret), read_members(secret), secret["metadata"]["uid"], time.time)
     except ClusterError as error:
         raise ClusterError(f"{error}; 'kubectl weave cluster leave' deletes the Secret") from error
-
-
-def _is_member(roster: Roster) -> bool:
-    return roster.remover is None and roster.own in roster.members
 
 
 def _revise_settings(settings: ClusterSettings) -> ClusterSettings:
     return replace(settings, revision=settings.revision + 1)
 
 
-def _create_settings(
-    request: StepRequest, mesh_id: bytes, secret: bytes, fetch_ranges: FetchRanges, entropy: Entropy
-) -> ClusterSettings:
+def _create_settings(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ClusterSettings:
     if (name := request.get_value(NAME)) is None:
         raise ClusterError(f"cluster {request.action} needs --name, by which the other clusters know this one")
     check_cluster_name(name)
@@ -219,10 +257,15 @@ def _create_settings(
     networks = list_other_networks(given.select_objects("Node"), given.select_objects("ServiceCIDR"), api_service)
     plan = AddressPlan(fetch_ranges(), networks, aliases)
     check_plan(plan)
-    if overlap := find_overlap(set(aliases) - set(plan.pods), plan._replace(aliases=())):
-        alias, network, kind = overlap
-        raise ClusterError(f"the alias {alias} overlaps the {kind} {network} of this cluster: give another")
-    return ClusterSettings(name, entropy(KEY_BYTES), mesh_id, secret, *plan)
+    used = plan._replace(aliases=()).describe_networks("this cluster")
+    for alias in aliases:
+        if conflict := judge_alias(alias, {} if alias in plan.pods else used):
+            raise ClusterError(f"the alias {alias} {conflict}: give another")
+    return _add_ranges(request, found_set(name, plan, entropy))
+
+
+def _add_ranges(request: StepRequest, settings: ClusterSettings) -> ClusterSettings:
+    return accept_ranges(settings, (*settings.accepted, *parse_aliases(request.values.get(ACCEPT, ()), "range")))
 
 
 def _confirm_settings(request: StepRequest, roster: Roster) -> ClusterSettings:
@@ -232,7 +275,7 @@ def _confirm_settings(request: StepRequest, roster: Roster) -> ClusterSettings:
         raise ClusterError(f"this cluster has the name {settings.name}: omit --name, or {_LEAVE_FIRST}")
     if not set(parse_aliases(request.values.get(ALIAS, ()))) <= {*settings.aliases, *roster.own.plan.aliases}:
         raise ClusterError(f"the alias of {settings.name} cannot be changed: omit --alias, or {_LEAVE_FIRST}")
-    return _revise_settings(settings)
+    return _add_ranges(request, _revise_settings(settings))
 
 
 # --- objects ---

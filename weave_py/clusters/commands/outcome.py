@@ -4,18 +4,22 @@ import asyncio
 import time
 from typing import NamedTuple
 
+from weave_py.clusters.aliases import ALIAS_SPACE, UNIQUE_LOCAL
 from weave_py.clusters.commands.request import TIMEOUT, StepRequest
 from weave_py.clusters.commands.status import format_status
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, ClusterError
+from weave_py.clusters.policy import find_open_policies
+from weave_py.clusters.problems import OPEN_POLICIES
 from weave_py.clusters.secret import ClusterSettings, read_settings
 from weave_py.clusters.state import ClusterSetStatus, State, read_status
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.kube.resource import CONFIG_MAPS
 from weave_py.kubernetes.subcommand import locate_api_server
+from weave_py.npc.model import cluster_policy, policy
 
 _POLL_S, _DEFAULT_TIMEOUT_S = 0.1, 120
-# A problem must last to count: a member may still choose another alias, and a closed port may be a failover.
+# A problem must last to count: a concurrent join may still settle, and a closed port may be a failover.
 _PROBLEM_S, _CLOSED_PORT_S = 4.0, 10.0
 # After a removal, the routes that led through the removed cluster are withdrawn within this time.
 _ROUTES_S = 1.0
@@ -54,7 +58,7 @@ async def await_outcome(request: StepRequest) -> Outcome:
             if outcome._replace(output="") != previous:
                 previous, since = outcome._replace(output=""), now
             if now >= min(since + outcome.patience, deadline):
-                return outcome
+                return outcome._replace(errors=(*list_policy_warnings(request, settings), *outcome.errors))
             await asyncio.sleep(_POLL_S)
 
 
@@ -66,10 +70,13 @@ def judge_status(request: StepRequest, settings: ClusterSettings, status: Cluste
             f"see 'kubectl -n {NAMESPACE} describe pods -l name={GATEWAY_NAME}'"
         )
     problem = status.local.problem
-    if request.action == "invite":
-        return Outcome()
+    if request.action == "join" and problem is None:
+        inviters = (other.problem for other in status.others if other.name == settings.inviter)
+        problem = next((one for one in inviters if one and one.code == "alias-not-accepted"), None)
+    if request.action in ("invite", "accept", "adopt"):
+        return Outcome(output="" if request.action == "invite" else format_status(status))
     is_removed = status.local.state is State.REMOVED
-    if request.action == "remove" and not is_removed:
+    if request.action in ("remove", "revoke") and not is_removed and status.local.state is not State.REFUSED:
         return _judge_removal(request.operand, status)
     if request.action == "join" and is_removed:
         return Outcome(is_removed=True)
@@ -83,13 +90,26 @@ def judge_status(request: StepRequest, settings: ClusterSettings, status: Cluste
 
 
 def _judge_removal(name: str, status: ClusterSetStatus) -> Outcome:
+    """`name` is empty for a revocation."""
     warnings = (
-        f"{other.name} is unreachable. If it has missed the removal, it accepts {name} until it connects again."
+        f"{other.name} is unreachable. If it has missed this, it accepts {name or 'tokens'} until it connects again."
         for other in status.others
         if other.state is State.UNREACHABLE
     )
-    output = (
-        f"{name} is locked out. The mesh has a new secret, so earlier tokens have ended.\n"
-        "Delete the policies that allow its alias, which the next cluster to join may get."
-    )
+    removal = f"{name} is locked out. Delete the policies that allow its alias, which the next cluster may get.\n"
+    output = f"{removal if name else ''}All earlier tokens have ended. These clusters remain:\n{format_status(status)}"
     return Outcome(output=output, errors=tuple(warnings), patience=_ROUTES_S)
+
+
+def list_policy_warnings(request: StepRequest, settings: ClusterSettings) -> list[str]:
+    """Name the policies that allow ranges in which other clusters have, or may get, their aliases."""
+    policies: list[policy.Policy | cluster_policy.ClusterPolicy] = [
+        *map(policy.parse, request.given.select_objects("NetworkPolicy")),
+        *map(cluster_policy.parse, request.given.select_objects("ClusterNetworkPolicy")),
+    ]
+    spaces = (ALIAS_SPACE if pods.version == 4 else UNIQUE_LOCAL for pods in settings.pods)
+    return [
+        f"An ipBlock of {', '.join(names)} includes other clusters: {OPEN_POLICIES.remedy.format(aliases=network)}."
+        for network in dict.fromkeys((*spaces, *settings.accepted))
+        if (names := find_open_policies(policies, network))
+    ]

@@ -11,21 +11,23 @@ from weave_py.kubernetes.plugin_input import PluginInput, parse_plugin_input
 NAME, ALIAS, ADDRESS, PORT, TIMEOUT = (
     Option(name, "", "value") for name in ("--name", "--alias", "--address", "--port", "--timeout")
 )
-LOAD_BALANCER, JSON = Option("--load-balancer", "", ""), Option("--json", "", "")
+ACCEPT, EXPIRES, USES = (Option(name, "", "value") for name in ("--accept", "--expires", "--uses"))
+LOAD_BALANCER, JSON, ONLY = (Option(name, "", "") for name in ("--load-balancer", "--json", "--only"))
 _OPTIONS = {
-    "invite": (NAME, ALIAS, ADDRESS, PORT, LOAD_BALANCER, TIMEOUT),
-    "join": (NAME, ALIAS, TIMEOUT),
+    "invite": (NAME, ALIAS, ACCEPT, EXPIRES, USES, ADDRESS, PORT, LOAD_BALANCER, TIMEOUT),
+    "join": (NAME, ALIAS, ACCEPT, TIMEOUT),
     "status": (JSON,),
-    "remove": (TIMEOUT,),
+    "accept": (ONLY, TIMEOUT),
+    **dict.fromkeys(("revoke", "remove", "adopt"), (TIMEOUT,)),
     "leave": (TIMEOUT,),
 }
-_OPERANDS = {"join": "<token>", "remove": "<name>"}
+_OPERANDS = {"join": "<token>", "remove": "<name>", "accept": "<cidr>"}
 NOT_JOINED = "this cluster has joined no other: see 'invite' and 'join' in 'kubectl weave --help'"
 
 
 @dataclass(frozen=True, slots=True)
 class StepRequest:
-    """A command. `operand` is the token of `join`, or the name of `remove`."""
+    """A command. `operand` is the token of `join`, the ranges of `accept`, or the name of `remove`."""
 
     action: str
     operand: str
@@ -37,6 +39,14 @@ class StepRequest:
 
     def get_value(self, option: Option) -> str | None:
         return self.values[option][-1] if option in self.values else None
+
+    def get_number(self, option: Option, noun: str) -> int:
+        """A value from 1 to 65535; 0 without the option. Raises UsageError."""
+        if (text := self.get_value(option)) is None:
+            return 0
+        if not (text.isascii() and text.isdecimal() and len(text) <= 5 and 0 < int(text) < 1 << 16):
+            raise UsageError(f"{option.name}: expected {noun}, got {quote_value(text)}")
+        return int(text)
 
     def find_object(self, kind: str, name: str = OBJECT_NAME) -> Object | None:
         return next((item for item in self.given.select_objects(kind) if item["metadata"]["name"] == name), None)

@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -11,9 +10,10 @@ from weave_py.clusters.diagnosis import Diagnosis
 from weave_py.clusters.gateway.context import GatewayContext, MeshIdentity
 from weave_py.clusters.gateway.publication import retry_write
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
+from weave_py.clusters.links import Notice
 from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import Roster
-from weave_py.clusters.members_channel import CHANNEL, MembersChannel
+from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.names import OBJECT_NAME, ClusterError
 from weave_py.clusters.networks import choose_node_addresses
 from weave_py.clusters.secret import MEMBERS_KEY, encode_members, read_members, read_settings
@@ -21,7 +21,7 @@ from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus,
 from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Applied, Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, Object, Resource
-from weave_py.runtime.component import Component, OpenChannel, Tasks
+from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.waiting import wait_for_event
 
@@ -40,7 +40,7 @@ def read_identity(secret: Object) -> MeshIdentity:
         settings = read_settings(secret)
     except ClusterError as error:
         raise StartError(f"{error}; 'kubectl weave cluster leave' deletes the Secret") from error
-    return MeshIdentity(derive_peer_name(ClusterKey(settings.private_key).public), settings.name, (settings.secret,))
+    return MeshIdentity(derive_peer_name(ClusterKey(settings.private_key).public), settings.name, (settings.mesh_id,))
 
 
 class _WrittenKey:
@@ -100,12 +100,11 @@ class Members(Component):
         self._log = context.log
         try:
             self._settings, stored = read_settings(context.secret), read_members(context.secret)
-            roster = Roster(self._settings, stored, os.urandom, time.time)
+            roster = Roster(self._settings, stored, context.secret["metadata"]["uid"], time.time)
         except ClusterError as error:
             raise StartError(str(error)) from error
         self._changed, self._addresses_changed = asyncio.Event(), asyncio.Event()
-        joined_revision = 0 if stored is None else stored.joined_revision
-        self._channel = MembersChannel(roster, context.service.router, joined_revision, self._changed.set)
+        self._channel = MembersChannel(roster, context.service.router, self._changed.set)
         self._diagnosis = Diagnosis(self._channel)
         self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, context.secret)
         self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
@@ -125,8 +124,9 @@ class Members(Component):
         """Have `callback(view)` called after each change."""
         self._subscribers.append(callback)
 
-    def open_channels(self, open_channel: OpenChannel) -> None:
-        self._channel.start(open_channel(CHANNEL, self._channel))
+    def has_rival(self) -> bool:
+        """Whether other clusters refuse a gateway that may be our successor, because this one still answers."""
+        return self._channel.links.has_notice(Notice.RIVAL)
 
     async def start(self) -> None:
         self._set_aliases(self.view)
@@ -187,8 +187,8 @@ class Members(Component):
         while True:
             self._changed.clear()
             channel.check_connections()
-            self._secret.set_value(encode_members(channel.build_stored()))
-            if channel.is_settled and self._secret.is_current:
+            self._secret.set_value(encode_members(channel.roster.build_stored()))
+            if self._secret.is_current:
                 self._revision = self._settings.revision
             self._publish_status()
             if channel.list_addresses() != self._dialled:
@@ -209,8 +209,8 @@ class Members(Component):
 
     def _publish_status(self) -> None:
         local, *others = clusters = self._diagnosis.list_clusters(self._lookup_errors, self._exports)
-        pod = self._context.pod
-        status = ClusterSetStatus(local, tuple(others), pod.name, pod.addresses, self._revision)
+        pod, note = self._context.pod, self._channel.roster.shared.describe_upgrade(self._settings)
+        status = ClusterSetStatus(local, tuple(others), pod.name, pod.addresses, self._revision, note)
         self._config_map.set_value(encode_status(status))
         lines = {_describe_cluster(cluster): cluster.problem for cluster in clusters}
         for line in sorted(lines.keys() - self._logged):

@@ -25,7 +25,6 @@ from weave_py.links.component import explain_bind_error
 from weave_py.links.datapaths.assembly import UdpBindError, build_datapaths
 from weave_py.links.datapaths.setup import HostDatapath
 from weave_py.runtime.component import Component, Detail, Report, Tasks
-from weave_py.runtime.errors import StartError
 from weave_py.runtime.metrics import MetricFamily, counter
 from weave_py.runtime.report import build_report
 
@@ -48,8 +47,6 @@ class GatewayTunnel(Component):
     """Creates the TAP device and the sockets. Raises StartError and HostError."""
 
     def __init__(self, identity: MeshIdentity, pod: OwnPod, log: logging.Logger) -> None:
-        if not identity.passwords or not all(identity.passwords):
-            raise StartError("the gateways' mesh has no secret: run 'kubectl weave cluster leave', and join again")
         config = MeshConfig(
             identity.name,
             identity.nickname,

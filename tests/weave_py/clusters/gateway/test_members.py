@@ -72,7 +72,6 @@ class Site:
         async with KubeClient(ApiConfig(self.api.url)) as client, asyncio.TaskGroup() as group:
             members = Members(GatewayContext(client, NAMESPACE, LOG, pod, secret, service, set_aliases))
             members.count_exports = lambda: {"west": (1, 2)}
-            members.open_channels(service.router.open_channel)
             await service.start()
             await members.start()
             tasks = [group.create_task(run()) for run in members.list_tasks().values()]  # type: ignore[arg-type, var-annotated]
@@ -127,11 +126,11 @@ async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.
             west.write_settings(removed=(ClusterKey(east.settings.private_key).public,))
             assert (await west.await_status(lambda status: status.revision == west.settings.revision)).others == ()
             stored = read_members(west.api.objects.get("secrets", OBJECT_NAME, NAMESPACE))
-            assert stored is not None and stored.secret != west.settings.secret
+            assert stored is not None and not stored.secret
             await east.await_status(lambda status: status.local.state == "removed")
             assert east.routed == ((), {})
     assert "east: removed" in caplog.text
-    assert not any(text in caplog.text for text in ("s" * 32, "c3Nzc3Nz", stored.secret.hex()))
+    assert not any(text in caplog.text for text in ("s" * 32, "c3Nzc3Nz"))
 
 
 async def test_config_map_is_restored_and_a_failed_write_repeated() -> None:

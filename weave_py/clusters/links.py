@@ -1,0 +1,167 @@
+"""Decides which links of the gateways' mesh may exist, and tells a refused gateway why. It does no I/O.
+
+Each end signs the session key with its cluster's key, in a feature of the handshake. A link exists only while the
+roster has that key. The password is the set's identifier, which grants nothing.
+
+A copy of a cluster has its key, too. It is refused while the original has a route. Once it knows that it is a copy, it
+says so in each handshake, and cannot take over in the original's next failover.
+Source: docs/protocol/clusters.md, "Links" and "Copies".
+"""
+
+import contextlib
+from collections.abc import Callable, Sequence
+from enum import Enum
+from math import inf
+
+from mesh.base.errors import ProtocolError, RefusalError
+from mesh.base.interfaces import Gossip, GossipError
+from mesh.base.names import PeerName
+from mesh.router import Router
+from mesh.session.connection import Connection
+from mesh.session.messages import Tag, encode_gossip
+from weave_py.clusters.fields import Fields, encode_bytes, encode_document
+from weave_py.clusters.keys import LINK_CONTEXT, SIGNATURE_BYTES, compute_proof, derive_peer_name, verify_signature
+from weave_py.clusters.members import Roster
+from weave_py.clusters.names import ClusterError
+from weave_py.clusters.records import encode_message
+from weave_py.clusters.token import KEY_BYTES
+
+CHANNEL = "clusters"
+NOT_A_MEMBER = "the peer's cluster is not a member"
+_FEATURE = "Cluster"
+# A notice counts for this long, which covers two attempts of a refused gateway.
+_NOTICE_S = 16.0
+# A gateway that is a duplicate for this long is no successor in a failover.
+_COPY_S = 30.0
+
+
+class Notice(Enum):
+    """The messages of the channel besides records."""
+
+    # To a refused gateway: its key is not accepted; its token is right, but the set is full; its cluster is connected.
+    UNKNOWN_KEY = b"\x02"
+    FULL = b"\x03"
+    DUPLICATE = b"\x04"
+    # To the connected gateway: a second one was refused, which may be its successor, or which knows that it is a copy.
+    RIVAL = b"\x05"
+    COPY = b"\x06"
+
+
+class LinkGuard:
+    """The router's authenticator. `on_change` is called when a handshake has changed the roster."""
+
+    def __init__(self, roster: Roster, router: Router, gossip: Gossip, on_change: Callable[[], None]) -> None:
+        self._roster, self._router, self._gossip, self._on_change = roster, router, gossip, on_change
+        # The key that has signed each open link.
+        self._keys: dict[Connection, bytes] = {}
+        # When each notice was last received, or sent about another peer.
+        self._noticed_at: dict[tuple[Notice, PeerName], float] = {}
+        self._duplicate_since = inf
+        router.choose_passwords = self._choose_passwords
+        router.sign_session, router.authenticate_peer = self._sign_session, self._authenticate_peer
+        self.review_links()
+
+    def review_links(self) -> None:
+        """Apply the roster to the passwords, and to the open links."""
+        self._router.passwords = (self._roster.settings.mesh_id, *self._roster.shared.list_passwords())
+        for connection in list(self._router.connections.values()):
+            if not self._permits_link(connection):
+                connection.close(self._refuse_key(connection, Notice.UNKNOWN_KEY))
+
+    def has_notice(self, notice: Notice, about: PeerName | None = None) -> bool:
+        noticed_at = self._noticed_at.get((notice, about or self._router.ourself), -inf)
+        return self._router.now() - noticed_at < _NOTICE_S
+
+    def on_notice(self, notice: Notice) -> None:
+        now = self._router.now()
+        if notice is Notice.DUPLICATE:
+            self._duplicate_since = self._duplicate_since if self.has_notice(notice) else now
+            if now - self._duplicate_since >= _COPY_S:
+                self._roster.is_copy = True
+                self._on_change()
+        self._noticed_at[notice, self._router.ourself] = now
+
+    def forget_notices(self) -> None:
+        self._noticed_at.clear()
+
+    def _choose_passwords(self, address: str, attempt: int) -> tuple[bytes, ...]:
+        roster, given = self._roster, self._router.connection_maker.find_direct_peers(address)
+        # A gateway of 0.2.0 would give the original's link to a copy.
+        shared = [] if roster.is_copy else roster.shared.choose_passwords(given, roster.settings, roster.is_joining)
+        return (shared[(attempt - 1) % len(shared)] if shared else roster.settings.mesh_id,)
+
+    def _sign_session(self, session_key: bytes, outbound: bool) -> dict[str, str]:
+        roster, key = self._roster, self._roster.key
+        signature = key.sign_document(bytes((outbound,)) + session_key, LINK_CONTEXT)
+        proof = {"key": encode_bytes(key.public), "signature": encode_bytes(signature), "copy": roster.is_copy}
+        if outbound:
+            # The inviter's record vouches for us where our own is unknown, even in the inviter after a restore.
+            proof["records"] = list(map(encode_bytes, roster.list_signed({key.public, roster.settings.inviter_key})))
+            proof["token"] = encode_bytes(compute_proof(roster.settings.secret, key.public))
+        return {_FEATURE: encode_document(proof)}
+
+    def _authenticate_peer(self, connection: Connection) -> None:
+        """Raises MeshError to refuse the link."""
+        assert connection.features is not None
+        self._keys = {link: key for link, key in self._keys.items() if not link.closed}
+        roster, invitation = self._roster, None
+        if (text := connection.features.raw.get(_FEATURE)) is not None:
+            key, token, records, is_copy = _verify_proof(connection, text)
+            if key == roster.own.key:
+                # The router refuses its own name.
+                return
+            self._keys[connection], invitation = key, roster.find_invitation(key, token)
+            if key in roster.records:
+                self._refuse_duplicate(connection, is_copy)
+            if not (is_copy or roster.is_copy) and roster.merge_records(records, key, token):
+                self._on_change()
+        if not self._permits_link(connection):
+            raise self._refuse_key(connection, Notice.UNKNOWN_KEY if invitation is None else Notice.FULL)
+        if text is None:
+            self._refuse_duplicate(connection, is_copy=False)
+
+    def _permits_link(self, connection: Connection) -> bool:
+        roster, key = self._roster, self._keys.get(connection)
+        if roster.is_copy:
+            return False
+        is_accepted = key is not None and roster.accepts_link(key)
+        token_secret = roster.settings.secret if roster.is_joining else b""
+        return is_accepted or roster.shared.permits_link(connection, token_secret, roster.own.removed)
+
+    def _refuse_key(self, connection: Connection, notice: Notice) -> RefusalError:
+        """A former member gets the records that show its removal or departure. Others learn nothing of the set."""
+        roster = self._roster
+        if roster.is_copy:
+            return RefusalError("this cluster is a copy")
+        keys = {key for key in (*roster.records, *roster.own.removed) if derive_peer_name(key) == connection.name}
+        message = encode_message(roster.list_signed({roster.own.key, *keys})) if keys else notice.value
+        connection.send(Tag.GOSSIP, encode_gossip(CHANNEL, self._router.ourself, message))
+        return RefusalError(NOT_A_MEMBER)
+
+    def _refuse_duplicate(self, connection: Connection, is_copy: bool) -> None:
+        """Raises RefusalError for a second gateway of one cluster. A silent one loses its route within seconds."""
+        assert connection.features is not None
+        router, name = self._router, connection.name
+        entry = router.topology.get(name)
+        if not is_copy and (entry is None or entry.uid in (0, connection.features.uid) or not router.unicast(name)):
+            return
+        notice = Notice.COPY if is_copy else Notice.RIVAL
+        self._noticed_at[notice, name] = router.now()
+        with contextlib.suppress(GossipError):
+            self._gossip.unicast(name, notice.value)
+        connection.send(Tag.GOSSIP, encode_gossip(CHANNEL, router.ourself, Notice.DUPLICATE.value))
+        raise RefusalError("another gateway has the key of the peer's cluster")
+
+
+def _verify_proof(connection: Connection, text: str) -> tuple[bytes, bytes, Sequence[bytes], bool]:
+    """The peer's key, its proof of a token, its records, and whether it is a copy. Raises ProtocolError."""
+    assert connection.session_key is not None
+    try:
+        fields = Fields.parse("the peer's proof", text)
+        key, signature = fields.get_bytes("key", KEY_BYTES), fields.get_bytes("signature", SIGNATURE_BYTES)
+        session = bytes((not connection.outbound,)) + connection.session_key
+        if derive_peer_name(key) != connection.name or not verify_signature(key, session, signature, LINK_CONTEXT):
+            raise ProtocolError("the peer has not proved the key of its cluster")
+        return key, fields.get_bytes("token"), fields.get_byte_strings("records"), fields.get_flag("copy")
+    except ClusterError as error:
+        raise ProtocolError(str(error)) from error
