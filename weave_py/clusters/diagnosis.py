@@ -1,12 +1,13 @@
 """Derives the state of each cluster, with the reason and the remedy of each fault, from the roster and the router."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 from weave_py.clusters.admission import find_refusal, find_unaccepted
 from weave_py.clusters.keys import derive_peer_name
 from weave_py.clusters.links import NOT_A_MEMBER, Notice
 from weave_py.clusters.members import MAX_CLUSTERS
 from weave_py.clusters.members_channel import MembersChannel
+from weave_py.clusters.names import SIGNAL_PORT
 from weave_py.clusters.records import Record
 from weave_py.clusters.state import ClusterStatus, Exports, GatewayProblem, State
 from weave_py.links.problems.failures import classify_failure
@@ -20,9 +21,13 @@ _END_COPY = "run 'kubectl weave cluster leave' in the copy, or 'kubectl weave cl
 
 
 class Diagnosis:
-    """Keeps since when clusters are unreachable, and the last fault of each address."""
+    """Keeps since when clusters are unreachable, and the last fault of each address.
 
-    def __init__(self, channel: MembersChannel) -> None:
+    `is_delivering` tells by a member's key whether the packets of pods pass to it and back.
+    """
+
+    def __init__(self, channel: MembersChannel, is_delivering: Callable[[bytes], bool]) -> None:
+        self._is_delivering = is_delivering
         self._channel = channel
         self._roster, self._router, self._has_notice = channel.roster, channel.router, channel.links.has_notice
         self._unreachable_since: dict[bytes, float] = {}
@@ -45,12 +50,21 @@ class Diagnosis:
             clusters.append(ClusterStatus(record.name, state, aliases.get(record.key, ()), counts, problem))
         return clusters
 
+    def is_isolated(self) -> bool:
+        """Whether there are other members or an inviter, and this gateway reaches none."""
+        if others := self._channel.build_view().others:
+            return all(member.key in self._unreachable_since for member in others)
+        return self._channel.is_joining and not self._router.connections
+
+    def _is_connected(self, record: Record) -> bool:
+        return self._channel.is_reachable(record) and self._is_delivering(record.key)
+
     def _update_faults(self, lookup_errors: Mapping[str, str]) -> None:
         maker, now = self._router.connection_maker, self._router.now()
         errors = {given: error for ip, error in maker.list_errors().items() for given in maker.find_direct_peers(ip)}
         self._faults = {address: _describe_fault(error) for address, error in errors.items()}
         self._faults |= dict.fromkeys(lookup_errors, "cannot be resolved")
-        unreachable = (record.key for record in self._roster.members if not self._channel.is_reachable(record))
+        unreachable = (record.key for record in self._roster.members if not self._is_connected(record))
         self._unreachable_since = {key: self._unreachable_since.get(key, now) for key in unreachable}
 
     def _judge_own(self, is_member: bool) -> tuple[State, GatewayProblem | None]:
@@ -106,6 +120,10 @@ class Diagnosis:
             )
         if self._router.now() - since < _UNREACHABLE_GRACE_S:
             return State.UNREACHABLE, None
+        if self._channel.is_reachable(record):
+            reason = f"the gateway of {name} answers, but packets between the clusters' pods do not arrive"
+            remedy = f"run 'kubectl weave doctor' in both; policies must allow UDP {SIGNAL_PORT} to the gateways' pods"
+            return State.UNREACHABLE, GatewayProblem("no-delivery", reason, remedy)
         if problem := self._explain_faults(name, record.addresses):
             return State.UNREACHABLE, problem
         remedy = (

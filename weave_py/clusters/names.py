@@ -4,8 +4,8 @@ import re
 
 # TCP and UDP: the only port that other clusters reach.
 MESH_PORT = 7783
-# UDP: the new holder of the Lease tells the previous one to resign.
-RESIGN_PORT = 7784
+# UDP: the replicas' messages about the Lease, and the probes of other clusters.
+SIGNAL_PORT = 7784
 # TCP: probes and metrics.
 STATUS_PORT = 6782
 # TCP and UDP: the zone clusterset.local.
@@ -16,6 +16,8 @@ NAMESPACE = "kube-system"
 OBJECT_NAME = "weave-clusters"
 # The name of the gateways' Deployment, Lease, ServiceAccount and Service, and the value of their label `name`.
 GATEWAY_NAME = "weave-gateway"
+# Every object of the gateways has this label.
+LABEL = {"app.kubernetes.io/part-of": "weave-clusters"}
 
 _DNS_LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
 

@@ -265,6 +265,7 @@ class ClusterSetRoutes:
             "Local": _describe_cluster(status.local) if status else None,
             "Others": list(map(_describe_cluster, status.others)) if status else [],
             "Gateway": gateway,
+            "SharedNode": self._watch.shared_node if len(list(self._list_nodes())) > 1 else "",
             "Stale": self._watch.is_synced and not is_active,
             "Routed": list(map(str, self._exposure.aliases)),
             "NextHops": sorted(map(str, self._next_hops)),

@@ -1,6 +1,9 @@
 """Checks and describes the joined Kubernetes clusters, as their gateway reports them."""
 
+import contextlib
+import socket
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from weave_py.runtime.check import Check, CheckedHost
@@ -9,6 +12,9 @@ from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ClusterSetReport, JoinedCluster
+
+_RESOLV_CONF = Path("/etc/resolv.conf")
+_DNS_ATTEMPTS, _DNS_TIMEOUT_S = 3, 2.0
 
 CLUSTER_SET_FAULT = ProblemType(
     "cluster-set-fault",
@@ -40,6 +46,21 @@ OPEN_POLICIES = ProblemType(
     "an ipBlock of {policies} includes the pods of {clusters}",
     "add {aliases} to its 'except', or to the same rule as a block of its own if that is intended",
 )
+CLUSTERSET_UNRESOLVED = ProblemType(
+    "clusterset-unresolved",
+    "cluster",
+    Severity.ERROR,
+    "the pods' DNS server {subject} does not resolve clusterset.local",
+    "'kubectl weave doctor --fix' restores the block in CoreDNS; "
+    "NodeLocal DNSCache or another server must forward that zone to the Service weave-clusterset-dns",
+)
+GATEWAYS_ON_ONE_NODE = ProblemType(
+    "gateways-on-one-node",
+    "cluster",
+    Severity.WARNING,
+    "both gateways run on the node {subject}, so neither can replace the other if it fails",
+    "once a second node can take one: kubectl -n kube-system rollout restart deployment/weave-gateway",
+)
 GATEWAY_RULES_UNWRITTEN = ProblemType(
     "gateway-rules-unwritten",
     "cluster",
@@ -67,11 +88,40 @@ def find_cluster_set_problems(host: CheckedHost) -> Iterator[Finding]:
     if report["Stale"]:
         yield NO_ACTIVE_GATEWAY.describe()
         return
+    if node := report.get("SharedNode"):
+        yield GATEWAYS_ON_ONE_NODE.describe(node)
     for cluster in _list_clusters(report):
         if fault := cluster.get("Problem"):
             yield JOINED_CLUSTER_FAULT.describe(
                 f"cluster {cluster['Name']} {fault['Code']}", what=fault["Reason"], remedy=fault["Remedy"]
             )
+
+
+def find_name_problems(host: CheckedHost) -> Iterator[Finding]:
+    """The names of exported Services do not resolve."""
+    if (report := host.sections.get("ClusterSet")) and not report["Stale"] and (finding := probe_cluster_dns()):
+        yield finding
+
+
+def probe_cluster_dns() -> Finding | None:
+    """Query the zone at the server that the kubelet gives to pods, the router's included. None if it resolves."""
+    # Imported late, since most clusters have no gateway.
+    from dns.clusterset import build_version_query, has_answer
+    from dns.resolv_conf import parse_resolv_conf
+
+    text = _RESOLV_CONF.read_text(errors="replace") if _RESOLV_CONF.exists() else ""
+    if "search kube-system.svc." not in text or not (servers := parse_resolv_conf(text, "")):
+        # The kubelet names no server.
+        return None
+    family = socket.AF_INET6 if ":" in servers[0].host else socket.AF_INET
+    for _ in range(_DNS_ATTEMPTS):
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as udp:
+            udp.settimeout(_DNS_TIMEOUT_S)
+            udp.connect(servers[0])
+            udp.send(build_version_query())
+            if has_answer(udp.recv(512)):
+                return None
+    return CLUSTERSET_UNRESOLVED.describe(servers[0].host)
 
 
 def describe_clusters(host: CheckedHost) -> list[str]:
@@ -95,4 +145,7 @@ def list_notes(host: CheckedHost) -> Mapping[str, Sequence[str]]:
     return {"Clusters": describe_clusters(host)}
 
 
-CHECKS = (Check("cluster", find_cluster_set_problems, router=True),)
+CHECKS = (
+    Check("cluster", find_cluster_set_problems, router=True),
+    Check("cluster", find_name_problems, router=True, watched=False),
+)

@@ -23,6 +23,8 @@ class State(StrEnum):
     # Another member.
     CONNECTED = "connected"
     UNREACHABLE = "unreachable"
+    # Packets arrive, but names do not resolve. Only `cluster status` finds that out.
+    NO_DNS = "no-dns"
     # This cluster: a member; or it has invited, and nobody has joined yet.
     MEMBER = "member"
     WAITING = "waiting"

@@ -79,6 +79,12 @@ class GatewayWatch:
         return list(self._pods.objects.values())
 
     @property
+    def shared_node(self) -> str:
+        """The node of all replicas, if there are several; empty otherwise."""
+        nodes = [pod.node for pod in self.pods]
+        return nodes[0] if len(nodes) > len(set(nodes)) == 1 else ""
+
+    @property
     def last_error(self) -> str:
         """Why the ConfigMap is needed and cannot be followed; empty otherwise."""
         return "" if self._config_maps is None else str(self._refusal or self._config_maps.error or self._format_error)

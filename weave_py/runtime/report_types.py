@@ -384,6 +384,7 @@ class ClusterSetReport(TypedDict):
     Others: list[JoinedCluster]
     Gateway: str  # the pod that wrote the states
     Stale: bool
+    SharedNode: NotRequired[str]  # the node of both gateways, if the cluster has others
     Routed: list[str]  # the aliases for which this node has routes
     NextHops: list[str]
     Problems: list[ClusterProblem]  # of this node

@@ -51,7 +51,7 @@ class Cluster:
         self.router = self.node.router
         self.roster = Roster(self.settings, self.stored, self.uid, lambda: EPOCH + network.clock.now())
         self.channel = MembersChannel(self.roster, self.router, lambda: None)
-        self._diagnosis = Diagnosis(self.channel)
+        self._diagnosis = Diagnosis(self.channel, lambda key: True)
         self._check(self.node)
 
     def stop(self) -> None:

@@ -1,12 +1,18 @@
 """Joined clusters in the doctor, the metrics, the alerts and the web UI."""
 
 import json
+import socketserver
 import subprocess
+import threading
 from pathlib import Path
+from random import Random
 from typing import Any
 
+import pytest
 import yaml
 
+from dns.clusterset import ClusterSetZone, ImportedService
+from dns.resolv_conf import UpstreamServer
 from tests import prometheus
 from tests.weave_py.monitor import browser
 from tests.weave_py.monitor.served import Served
@@ -124,3 +130,29 @@ def test_web_ui_offers_the_clusters_only_with_a_gateway_and_marks_stale_states()
             assert page.complaints() == []
     finally:
         served.stop()
+
+
+def test_doctor_warns_of_replicas_on_one_node() -> None:
+    report = build_report()
+    report["ClusterSet"]["SharedNode"] = "n1"
+    assert any(line.startswith("warning cluster: both gateways run on the node n1") for line in run_doctor(report))
+
+
+@pytest.mark.parametrize("resolves", [True, False])
+def test_doctor_asks_the_dns_server_of_pods_for_the_zone(resolves: bool, tmp_path: Path, monkeypatch) -> None:
+    zone = ClusterSetZone(lambda namespace, name: ImportedService(), Random())
+    zone.is_loaded = resolves
+
+    class Handler(socketserver.DatagramRequestHandler):
+        def handle(self) -> None:
+            self.wfile.write(zone.answer(self.packet, tcp=False) or b"")
+
+    (tmp_path / "resolv.conf").write_text("search kube-system.svc.cluster.local\n")
+    monkeypatch.setattr("weave_py.clusters.problems._RESOLV_CONF", tmp_path / "resolv.conf")
+    with socketserver.UDPServer(("127.0.0.1", 0), Handler) as server:
+        servers = [UpstreamServer(*server.socket.getsockname())]
+        monkeypatch.setattr("dns.resolv_conf.parse_resolv_conf", lambda text, own: servers)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        lines = run_doctor(build_report())
+        server.shutdown()
+    assert any("127.0.0.1 does not resolve clusterset.local" in line for line in lines) != resolves

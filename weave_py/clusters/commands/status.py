@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from weave_py.clusters.commands.request import JSON, NOT_JOINED, StepRequest
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, ClusterError
+from weave_py.clusters.problems import probe_cluster_dns
 from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, GatewayProblem, State, encode_status, read_status
 from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import pluralize
@@ -24,6 +25,12 @@ def describe_clusters(request: StepRequest) -> tuple[str, bool]:
         problem = GatewayProblem("no-gateway", "no gateway is active, so the table may be outdated", _SEE_PODS)
         # The last gateway may have blamed the other clusters for its own end.
         others = tuple(replace(other, problem=None) for other in status.others)
+        status = replace(status, local=replace(status.local, problem=status.local.problem or problem), others=others)
+    elif finding := probe_cluster_dns():
+        problem = GatewayProblem("no-dns", finding.what, finding.remedy)
+        others = tuple(
+            replace(one, state=State.NO_DNS) if one.state is State.CONNECTED else one for one in status.others
+        )
         status = replace(status, local=replace(status.local, problem=status.local.problem or problem), others=others)
     if status.local.state is State.LEFT:
         problem = GatewayProblem(

@@ -1,18 +1,44 @@
 """The rules of the gateways' leader election, and the contents of its Lease. Sans-IO.
 
-They differ from client-go's in two ways, so that an outage of the API server stops no traffic. The holder stays active
-until it learns of a successor, however long its renewals fail. And a standby counts only the time between successful
-reads towards the expiry, since the holder could not renew while the API server was away. No clocks are compared.
+They differ from client-go's, so that a slow or absent API server stops no traffic. The holder stays active until it
+learns of a successor, however long its renewals fail. A standby counts only the time between successful reads towards
+the expiry, and asks the holder directly before it takes over. No clocks are compared.
 """
 
+import hmac
+import math
 from datetime import UTC, datetime
+from enum import Enum
 from typing import NamedTuple
 
 from weave_py.kube.resource import Object
 
-# A standby takes over once it has seen no renewal for this long, while the API server was answering.
-LEASE_DURATION = 3
-_ADDRESS, _RESIGN_TOKEN = "weave.works/holder-address", "weave.works/resign-token"
+_ADDRESS, _RESIGN_TOKEN, _YIELDS = "weave.works/holder-address", "weave.works/resign-token", "weave.works/yields"
+
+
+class LeaseTiming(NamedTuple):
+    """In seconds: the silence after which a standby takes over, and the limit for one request."""
+
+    duration: int = 3
+    timeout: int = 2
+
+    @property
+    def interval(self) -> float:
+        """The holder renews the Lease at this interval, and a standby reads it as often."""
+        return self.duration / 3
+
+    @property
+    def patience(self) -> float:
+        """For how long a holder that answers may be without the API server."""
+        return 3 * (self.duration + self.timeout)
+
+
+class Signal(Enum):
+    """The standby's question, and the holder's answers: the API server responds to it, or does not."""
+
+    QUESTION = b"question"
+    HEALTHY = b"healthy"
+    CUT_OFF = b"cut-off"
 
 
 class Holder(NamedTuple):
@@ -22,6 +48,10 @@ class Holder(NamedTuple):
     address: str
     resign_token: str
 
+    def encode_signal(self, signal: Signal) -> bytes:
+        """Only readers of the Lease can make the datagram, and it reveals no other."""
+        return hmac.digest(self.resign_token.encode(), signal.value, "sha256")
+
 
 def read_holder(lease: Object) -> Holder | None:
     """Return the holder of a Lease; None if it is free."""
@@ -29,13 +59,19 @@ def read_holder(lease: Object) -> Holder | None:
     return Holder(identity, annotations.get(_ADDRESS, ""), annotations.get(_RESIGN_TOKEN, "")) if identity else None
 
 
-def claim_lease(lease: Object, holder: Holder, unix_time: float) -> Object:
+def read_yields(lease: Object) -> int:
+    """Return how many holders in a row have given the Lease up because they reached no other cluster."""
+    text = (lease["metadata"].get("annotations") or {}).get(_YIELDS, "")
+    return int(text) if text.isdecimal() else 0
+
+
+def claim_lease(lease: Object, holder: Holder, unix_time: float, duration: int, yields: int) -> Object:
     """Return the Lease as acquired or renewed by this holder."""
     now, spec = datetime.fromtimestamp(unix_time, UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ"), lease.get("spec") or {}
     if read_holder(lease) != holder:
         spec = {"acquireTime": now, "leaseTransitions": spec.get("leaseTransitions", -1) + 1}
-    spec = spec | {"holderIdentity": holder.identity, "leaseDurationSeconds": LEASE_DURATION, "renewTime": now}
-    annotations = {_ADDRESS: holder.address, _RESIGN_TOKEN: holder.resign_token}
+    spec = spec | {"holderIdentity": holder.identity, "leaseDurationSeconds": duration, "renewTime": now}
+    annotations = {_ADDRESS: holder.address, _RESIGN_TOKEN: holder.resign_token, _YIELDS: str(yields)}
     metadata = lease["metadata"] | {"annotations": (lease["metadata"].get("annotations") or {}) | annotations}
     return lease | {"metadata": metadata, "spec": spec}
 
@@ -48,21 +84,25 @@ def release_lease(lease: Object) -> Object:
 class Expiry:
     """Decides when the standby with this identity may acquire the Lease."""
 
-    def __init__(self, identity: str) -> None:
+    def __init__(self, identity: str, timing: LeaseTiming) -> None:
+        self._timing = timing
         self._identity = identity
         self._observed: object = None
-        self._remaining = 0.0
+        self._unrenewed = 0.0
 
-    def on_read(self, lease: Object, waited: float) -> float:
+    def on_read(self, lease: Object, waited: float, answer: Signal | None = None) -> float:
         """Return the seconds that are left, 0 if none. `waited` is the pause since the previous request."""
         holder, exists = read_holder(lease), "resourceVersion" in lease["metadata"]
         # A Lease with our identity is that of this pod's previous process. A deleted one may still have a holder.
         if exists and (holder is None or holder.identity == self._identity):
             return 0.0
         observed = (holder, (lease.get("spec") or {}).get("renewTime"))
-        self._remaining = self._remaining - waited if observed == self._observed else LEASE_DURATION
+        self._unrenewed = self._unrenewed + waited if observed == self._observed else 0.0
         self._observed = observed
-        return max(0.0, self._remaining)
+        # The holder may have other settings than this replica.
+        duration = (lease.get("spec") or {}).get("leaseDurationSeconds") or self._timing.duration
+        limit: float = {None: duration, Signal.CUT_OFF: self._timing.patience}.get(answer, math.inf)
+        return max(0.0, limit - self._unrenewed)
 
     def on_failure(self) -> None:
         """A request has failed, so the holder gets a full duration again."""

@@ -7,16 +7,26 @@ datagram with the token that it found in the Lease, which other pods cannot read
 import asyncio
 import contextlib
 import hmac
+import math
 import secrets
-import socket
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from random import Random
 
-from linux.netlink.rtnetlink.address import FAMILY_BY_VERSION
+from mesh.base.timers import Backoff
 from weave_py.clusters.gateway.context import ReplicaContext
-from weave_py.clusters.gateway.election import Expiry, Holder, claim_lease, read_holder, release_lease
-from weave_py.clusters.gateway.manifest import build_lease
-from weave_py.clusters.names import GATEWAY_NAME, RESIGN_PORT
+from weave_py.clusters.gateway.election import (
+    Expiry,
+    Holder,
+    LeaseTiming,
+    Signal,
+    claim_lease,
+    read_holder,
+    read_yields,
+    release_lease,
+)
+from weave_py.clusters.gateway.signals import SignalPort
+from weave_py.clusters.names import GATEWAY_NAME, LABEL
 from weave_py.clusters.problems import GATEWAY_LEASE_FAILED
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.informer import Informer
@@ -25,36 +35,38 @@ from weave_py.kubernetes.subcommand import find_object
 from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.waiting import run_until_first_ends
 
-# The limit for one request about the Lease, and the pause after a failed one.
-_LEASE_TIMEOUT_S = 2.0
-_LEASE_RETRY_S = 0.25
-# The holder renews the Lease at this interval, and a standby reads it as often.
-_LEASE_INTERVAL_S = 1.0
+# The pause after a failed request, and between the datagrams to the other replica.
+_RETRY_S = 0.25
+# The other replica counts as gone after this part of the Lease's duration without a datagram.
+_SILENCE = 2 / 3
 # For how long the previous holder is told to resign. It reads the Lease itself as soon as it can.
 _RESIGN_NOTICES_S = 60.0
-_MAX_NOTICE_BYTES = 256
+# For how long a holder may reach nobody. The jitter keeps two clusters from changing their gateways in step.
+_YIELD_AFTER = Backoff(20.0, 300.0, jitter=(1.0, 1.3))
 
 
 class LeaderLease(Component):
     """This replica's part in the election. Call `acquire`, then `hold`, and `release` when the process stops."""
 
-    def __init__(self, context: ReplicaContext) -> None:
+    def __init__(self, context: ReplicaContext, port: SignalPort, timing: LeaseTiming) -> None:
         self._client, self._namespace, self._log = context.client, context.namespace, context.log
-        self._address = context.pod.addresses[0]
-        self._ourself = Holder(context.pod.name, str(self._address), secrets.token_hex(16))
-        self._socket = socket.socket(FAMILY_BY_VERSION[self._address.version], socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
+        self._port, self._timing = port, timing
+        self._ourself = Holder(context.pod.name, str(context.pod.addresses[0]), secrets.token_hex(16))
         self._predecessor: Holder | None = None
+        # The other replica's last signal, with its address and time.
+        self._signal: Signal | None = None
+        self._sender, self._heard_at = "", -math.inf
+        # When the API server last responded.
+        self._served_at = -math.inf
+        self._yields = 0
+        self._resigned = asyncio.Event()
         # The Lease as we last wrote it; None after a failed request.
         self._written: Object | None = None
         self._problem = Problem(GATEWAY_LEASE_FAILED, context.log, GATEWAY_NAME)
         self._has_read = self._is_active = False
-
-    async def start(self) -> None:
-        self._socket.bind((str(self._address), RESIGN_PORT))
-
-    async def stop(self) -> None:
-        self._socket.close()
+        port.on_signal = self._on_signal
 
     def list_failures(self) -> Iterable[str]:
         # Later failures do not count: an outage of the API server would otherwise make both replicas unready.
@@ -64,15 +76,32 @@ class LeaderLease(Component):
     def metrics(self) -> Iterable[MetricFamily]:
         yield gauge("weave_gateway_active", "1 while this replica is the active gateway.", self._is_active)
 
+    # --- the other replica ---
+
+    def choose_probe_target(self) -> str:
+        """Return the address of the standby, or our own if none is heard."""
+        return self._sender if self._get_signal() is Signal.QUESTION else self._ourself.address
+
+    def _get_signal(self) -> Signal | None:
+        return self._signal if time.monotonic() - self._heard_at < _SILENCE * self._timing.duration else None
+
+    def _on_signal(self, sender: str, payload: bytes) -> None:
+        holder, now = self._ourself if self._is_active else self._predecessor, time.monotonic()
+        if hmac.compare_digest(payload, self._ourself.resign_token.encode()):
+            self._resigned.set()
+        for signal in [Signal.QUESTION] if self._is_active else [Signal.HEALTHY, Signal.CUT_OFF]:
+            if holder and hmac.compare_digest(payload, holder.encode_signal(signal)):
+                self._signal, self._sender, self._heard_at = signal, sender, now
+                if self._is_active:
+                    answer = Signal.HEALTHY if now - self._served_at < self._timing.patience else Signal.CUT_OFF
+                    self._port.send_datagram(sender, holder.encode_signal(answer))
+
     # --- as the standby ---
 
     async def acquire(self) -> None:
         """Return once this replica holds the Lease."""
         changed = asyncio.Event()
-        async with asyncio.TaskGroup() as tasks:
-            watcher = tasks.create_task(self._watch_holder(changed))
-            await self._await_expiry(changed)
-            watcher.cancel()
+        await run_until_first_ends(self._await_expiry(changed), self._watch_holder(changed), self._ask_holder())
         self._is_active = True
         predecessor = "" if self._predecessor is None else f", in place of {self._predecessor.identity}"
         self._log.info("This gateway is now active%s", predecessor)
@@ -82,24 +111,34 @@ class LeaderLease(Component):
         lease = Informer(LEASES, read_holder, namespace=self._namespace, name=GATEWAY_NAME, log=self._log)
         await lease.run(self._client, lambda change: changed.set())
 
+    async def _ask_holder(self) -> None:
+        while True:
+            if holder := self._predecessor:
+                self._port.send_datagram(holder.address, holder.encode_signal(Signal.QUESTION))
+            await asyncio.sleep(_RETRY_S)
+
     async def _await_expiry(self, changed: asyncio.Event) -> None:
-        expiry, waited = Expiry(self._ourself.identity), 0.0
+        expiry, waited = Expiry(self._ourself.identity, self._timing), 0.0
         while True:
             changed.clear()
             try:
-                async with asyncio.timeout(_LEASE_TIMEOUT_S):
+                async with asyncio.timeout(self._timing.timeout):
                     lease = await self._read_lease()
-                    if not (remaining := expiry.on_read(lease, waited)):
-                        if (holder := read_holder(lease)) is None or holder.identity != self._ourself.identity:
-                            self._predecessor = holder
+                    holder, self._yields = read_holder(lease), read_yields(lease)
+                    if holder == self._ourself:
+                        # Our claim has timed out, and was stored nevertheless.
+                        return
+                    if holder is None or holder.identity != self._ourself.identity:
+                        self._predecessor = holder
+                    if not (remaining := expiry.on_read(lease, waited, self._get_signal())):
                         await self._write_claim(lease)
                         return
                 self._problem.clear()
             except (KubeError, TimeoutError) as error:
                 expiry.on_failure()
                 self._record_failure(error)
-                remaining = _LEASE_INTERVAL_S
-            started, waited = time.monotonic(), min(remaining, _LEASE_INTERVAL_S)
+                remaining = self._timing.interval
+            started, waited = time.monotonic(), min(remaining, self._timing.interval)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(changed.wait(), waited)
                 waited = min(waited, time.monotonic() - started)
@@ -108,20 +147,32 @@ class LeaderLease(Component):
 
     async def hold(self) -> None:
         """Renew the Lease. Returns when another replica has taken it."""
-        async with asyncio.TaskGroup() as tasks:
-            notices = tasks.create_task(self._send_resign_notices())
-            ends = [tasks.create_task(self._renew_until_replaced()), tasks.create_task(self._await_resign_notice())]
-            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            for task in (notices, *ends):
-                task.cancel()
+        await run_until_first_ends(self._renew_until_replaced(), self._resigned.wait(), self._send_resign_notices())
         self._is_active = False
         self._log.warning("another gateway has taken the Lease; this one becomes the standby")
 
+    async def await_isolation(self, is_isolated: Callable[[], bool]) -> None:
+        """Return when this holder has reached no other cluster for so long that it is to release the Lease.
+
+        Only a takeover shows whether the standby's node does better, since the other clusters may be those that dial.
+        """
+        while True:
+            deadline = time.monotonic() + _YIELD_AFTER.delay(self._yields + 1, Random())
+            await asyncio.sleep(self._timing.interval)
+            while is_isolated():
+                # Without the API server, the standby could not take over.
+                if time.monotonic() > deadline and self._get_signal() is Signal.QUESTION and self._written:
+                    self._log.warning("This gateway reaches no other cluster, so the standby gets its turn")
+                    self._yields += 1
+                    return
+                await asyncio.sleep(_RETRY_S)
+            self._yields = 0
+
     async def _renew_until_replaced(self) -> None:
         while True:
-            await asyncio.sleep(_LEASE_RETRY_S if self._written is None else _LEASE_INTERVAL_S)
+            await asyncio.sleep(_RETRY_S if self._written is None else self._timing.interval)
             try:
-                async with asyncio.timeout(_LEASE_TIMEOUT_S):
+                async with asyncio.timeout(self._timing.timeout):
                     lease = self._written or await self._read_lease()
                     if read_holder(lease) not in (None, self._ourself):
                         return
@@ -129,27 +180,21 @@ class LeaderLease(Component):
             except (KubeError, TimeoutError) as error:
                 self._record_failure(error)
 
-    async def _await_resign_notice(self) -> None:
-        loop, token = asyncio.get_running_loop(), self._ourself.resign_token.encode()
-        while not hmac.compare_digest(await loop.sock_recv(self._socket, _MAX_NOTICE_BYTES), token):
-            # `sock_recv` need not yield while datagrams are queued.
-            await asyncio.sleep(0)
-
     async def _send_resign_notices(self) -> None:
-        if self._predecessor is not None and self._predecessor.address:
-            _, address, token = self._predecessor
-            for _ in range(round(_RESIGN_NOTICES_S / _LEASE_RETRY_S)):
-                with contextlib.suppress(OSError):
-                    self._socket.sendto(token.encode(), (address, RESIGN_PORT))
-                await asyncio.sleep(_LEASE_RETRY_S)
+        """Run until cancelled."""
+        if holder := self._predecessor:
+            for _ in range(round(_RESIGN_NOTICES_S / _RETRY_S)):
+                self._port.send_datagram(holder.address, holder.resign_token.encode())
+                await asyncio.sleep(_RETRY_S)
+        await asyncio.Event().wait()
 
     async def release(self) -> None:
         """Let the standby take over at once, if this replica holds the Lease."""
         try:
-            async with asyncio.timeout(_LEASE_TIMEOUT_S):
+            async with asyncio.timeout(self._timing.timeout):
                 while read_holder(lease := await self._read_lease()) == self._ourself:
                     try:
-                        await self._client.update(LEASES, release_lease(lease))
+                        await self._client.update(LEASES, release_lease(self._build_claim(lease)))
                         return
                     except ApiError as error:
                         # A renewal that was cancelled may still arrive.
@@ -163,15 +208,19 @@ class LeaderLease(Component):
     async def _read_lease(self) -> Object:
         """Return the Lease, or a new one without a resourceVersion if it does not exist."""
         lease = await find_object(self._client, LEASES, GATEWAY_NAME, self._namespace)
-        self._has_read = True
-        return lease or build_lease()
+        self._has_read, self._served_at = True, time.monotonic()
+        return lease or {"metadata": {"name": GATEWAY_NAME, "namespace": self._namespace, "labels": LABEL}}
+
+    def _build_claim(self, lease: Object) -> Object:
+        return claim_lease(lease, self._ourself, time.time(), self._timing.duration, self._yields)
 
     async def _write_claim(self, lease: Object) -> None:
-        self._written, claimed = None, claim_lease(lease, self._ourself, time.time())
+        self._written, claimed = None, self._build_claim(lease)
         if "resourceVersion" in lease["metadata"]:
             self._written = await self._client.update(LEASES, claimed)
         else:
             self._written = await self._client.create(LEASES, claimed, self._namespace)
+        self._served_at = time.monotonic()
         self._problem.clear()
 
     def _record_failure(self, error: Exception) -> None:

@@ -7,7 +7,7 @@ They include the rights of the gateways, and those that nodes need while there a
 
 from typing import NamedTuple
 
-from weave_py.clusters.names import DNS_PORT, GATEWAY_NAME, MESH_PORT, NAMESPACE, OBJECT_NAME, RESIGN_PORT, STATUS_PORT
+from weave_py.clusters.names import DNS_PORT, GATEWAY_NAME, MESH_PORT, NAMESPACE, OBJECT_NAME, SIGNAL_PORT, STATUS_PORT
 from weave_py.clusters.services.manifest import CLUSTER_RULES
 from weave_py.kube.resource import Object
 from weave_py.kubernetes.plugin_input import PluginInputError
@@ -210,7 +210,7 @@ def _build_dns_service_spec() -> Object:
 def _build_policy_spec() -> Object:
     """The gateway's own traffic must pass a default-deny policy of the namespace."""
     listeners = [(protocol, port) for port in (MESH_PORT, DNS_PORT) for protocol in _PROTOCOLS]
-    listeners += [("TCP", STATUS_PORT), ("UDP", RESIGN_PORT)]
+    listeners += [("TCP", STATUS_PORT), ("UDP", SIGNAL_PORT)]
     return {
         "podSelector": {"matchLabels": _SELECTOR},
         "policyTypes": ["Ingress", "Egress"],

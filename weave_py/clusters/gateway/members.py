@@ -94,7 +94,7 @@ class _WrittenKey:
 class Members(Component):
     """`view` has the members. `count_exports` returns the numbers of Services and endpoints by cluster name."""
 
-    def __init__(self, context: GatewayContext) -> None:
+    def __init__(self, context: GatewayContext, is_delivering: Callable[[bytes], bool]) -> None:
         """Raises StartError."""
         self._context = context
         self._log = context.log
@@ -105,7 +105,7 @@ class Members(Component):
             raise StartError(str(error)) from error
         self._changed, self._addresses_changed = asyncio.Event(), asyncio.Event()
         self._channel = MembersChannel(roster, context.service.router, self._changed.set)
-        self._diagnosis = Diagnosis(self._channel)
+        self.diagnosis = Diagnosis(self._channel, is_delivering)
         self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, context.secret)
         self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
         self.view = self._channel.build_view()
@@ -208,7 +208,7 @@ class Members(Component):
         self._context.set_aliases(own, {member.gateway: member.aliases for member in view.others})
 
     def _publish_status(self) -> None:
-        local, *others = clusters = self._diagnosis.list_clusters(self._lookup_errors, self._exports)
+        local, *others = clusters = self.diagnosis.list_clusters(self._lookup_errors, self._exports)
         pod, note = self._context.pod, self._channel.roster.shared.describe_upgrade(self._settings)
         status = ClusterSetStatus(local, tuple(others), pod.name, pod.addresses, self._revision, note)
         self._config_map.set_value(encode_status(status))

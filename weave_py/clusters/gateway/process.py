@@ -21,10 +21,13 @@ from sleeve.select_path import preload_packet_path
 from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
 from weave_py.clusters.gateway.context import GatewayContext, ReplicaContext
+from weave_py.clusters.gateway.election import LeaseTiming
 from weave_py.clusters.gateway.lease import LeaderLease
 from weave_py.clusters.gateway.members import Members, read_identity
 from weave_py.clusters.gateway.network import PodNetwork, read_pod, require_forwarding
+from weave_py.clusters.gateway.probes import PathProbes
 from weave_py.clusters.gateway.publication import Publication
+from weave_py.clusters.gateway.signals import SignalPort
 from weave_py.clusters.gateway.tunnel import GatewayTunnel
 from weave_py.clusters.names import DNS_PORT, NAMESPACE, OBJECT_NAME, STATUS_PORT
 from weave_py.clusters.services.controller import ServicesController
@@ -48,6 +51,7 @@ from weave_py.runtime.waiting import run_until_first_ends
 
 # How long the active gateway waits for its Secret.
 _SECRET_TIMEOUT_S = 30.0
+_MAX_LEASE_S = 300
 _DEBUG = Option("--debug", "log every step", "")
 
 
@@ -78,7 +82,7 @@ class StatusListener(Component):
         return Response("alive\n")
 
     async def _show_readiness(self, request: Request) -> Response:
-        """The links to other clusters do not count, since no other replica could do better."""
+        """The links to other clusters do not count: an unready replica would serve no names, and block updates."""
         failures = dict.fromkeys(failure for daemon in self._daemons for failure in daemon.list_failures())
         return Response("".join(f"{line}\n" for line in failures or ["ready"]), 503 if failures else 200)
 
@@ -98,15 +102,17 @@ class StatusListener(Component):
 class GatewayReplica:
     """One gateway pod. `daemon` has the components that both replicas run."""
 
-    def __init__(self, context: ReplicaContext, supervisor: Supervisor) -> None:
+    def __init__(self, context: ReplicaContext, supervisor: Supervisor, timing: LeaseTiming) -> None:
         self._context = context
         self._supervisor = supervisor
         self._network = PodNetwork(context.pod, context.log)
-        self.lease = LeaderLease(context)
+        self._port = SignalPort(context.pod)
+        self.lease = LeaderLease(context, self._port, timing)
         self.daemon = Daemon(None, supervisor)
         self._daemons = [self.daemon]
         self.daemon.add(
             self._network,
+            self._port,
             self.lease,
             NameServer(context.client, context.pod.addresses, DNS_PORT, context.log),
             supervisor,
@@ -117,7 +123,9 @@ class GatewayReplica:
         """Return the further components of the active gateway, not yet started. Raises StartError and HostError."""
         tunnel = GatewayTunnel(read_identity(secret), self._context.pod, self._context.log)
         context = GatewayContext(*self._context, secret, tunnel.service, self._network.set_aliases)
-        members = Members(context)
+        probes = PathProbes(self._port, self.lease.choose_probe_target)
+        members = Members(context, probes.is_delivering)
+        members.subscribe(probes.set_members)
         ourself, scheduler = tunnel.service.router.ourself, LoopScheduler(asyncio.get_running_loop())
         services = ServicesController(context.client, ourself, context.pod.ranges, scheduler, context.log)
         services.catalog.set_members(members.view)
@@ -125,7 +133,7 @@ class GatewayReplica:
         members.count_exports = services.catalog.count_exports
         daemon = Daemon(tunnel.service.router.open_channel, self._supervisor)
         # They stop in reverse order, so the last gossip still finds the mesh.
-        daemon.add(tunnel, Publication(self._context), members, services)
+        daemon.add(tunnel, Publication(self._context), members, probes, services)
         self._daemons.append(daemon)
         return daemon
 
@@ -143,13 +151,25 @@ def run_gateway(arguments: Sequence[str]) -> int:
     log.info("weave gateway %s in the pod %s", __version__, name)
     preload_packet_path()
     try:
-        uvloop.run(_run_replica(name, node, log))
+        uvloop.run(_run_replica(name, node, _read_lease_timing(), log))
     except (HostError, KubeError, StartError) as error:
         log.critical("%s", error)
     return 1
 
 
-async def _run_replica(name: str, node: str, log: logging.Logger) -> NoReturn:
+def _read_lease_timing() -> LeaseTiming:
+    """Raises UsageError."""
+    seconds = []
+    for field, default in LeaseTiming()._asdict().items():
+        variable = f"WEAVE_LEASE_{field.upper()}"
+        text = os.environ.get(variable) or str(default)
+        if not text.isdecimal() or not 1 <= int(text) <= _MAX_LEASE_S:
+            raise UsageError(f"{variable}: expected 1 to {_MAX_LEASE_S} seconds, got {text!r}")
+        seconds.append(int(text))
+    return LeaseTiming(*seconds)
+
+
+async def _run_replica(name: str, node: str, timing: LeaseTiming, log: logging.Logger) -> NoReturn:
     pod = read_pod(name, node)
     require_forwarding(pod)
     loop, stopping = asyncio.get_running_loop(), asyncio.Event()
@@ -160,7 +180,7 @@ async def _run_replica(name: str, node: str, log: logging.Logger) -> NoReturn:
         loop.add_signal_handler(number, stopping.set)
     async with KubeClient(locate_api_server(), agent="weave-gateway") as client:
         context = ReplicaContext(client, NAMESPACE, log, pod)
-        replica = GatewayReplica(context, supervisor)
+        replica = GatewayReplica(context, supervisor, timing)
         async with replica.daemon.running():
             try:
                 await run_until_first_ends(stopping.wait(), _take_over(replica, context))
@@ -175,7 +195,7 @@ async def _run_replica(name: str, node: str, log: logging.Logger) -> NoReturn:
 
 
 async def _take_over(replica: GatewayReplica, context: ReplicaContext) -> None:
-    """Wait for the Lease, and be the active gateway until it is lost."""
+    """Wait for the Lease, and be the active gateway until it is lost or given up."""
     await replica.lease.acquire()
     await run_until_first_ends(replica.lease.hold(), _run_active(replica, context))
 
@@ -183,5 +203,6 @@ async def _take_over(replica: GatewayReplica, context: ReplicaContext) -> None:
 async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     read_secret = partial(context.client.get, SECRETS, OBJECT_NAME, context.namespace)
     secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
-    async with replica.assemble_active(secret).running():
-        await asyncio.Event().wait()
+    daemon = replica.assemble_active(secret)
+    async with daemon.running():
+        await replica.lease.await_isolation(daemon.get_component(Members).diagnosis.is_isolated)

@@ -23,7 +23,7 @@ from sleeve.path import FRAME_OVERHEAD, SEALED_OVERHEAD
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.fields import Network
 from weave_py.clusters.gateway.context import OwnPod
-from weave_py.clusters.names import DNS_PORT, RESIGN_PORT, STATUS_PORT
+from weave_py.clusters.names import DNS_PORT, SIGNAL_PORT, STATUS_PORT
 
 TABLE = "weave_gateway"
 _BASE_CHAINS = {
@@ -46,7 +46,10 @@ _LISTENERS = (
     (nf.TransportProtocol.TCP, STATUS_PORT),
     (nf.TransportProtocol.TCP, DNS_PORT),
     (nf.TransportProtocol.UDP, DNS_PORT),
-    (nf.TransportProtocol.UDP, RESIGN_PORT),
+    (nf.TransportProtocol.UDP, SIGNAL_PORT),
+)
+_PROBE = nf.destination_port(nf.TransportProtocol.UDP, SIGNAL_PORT) + nf.source_port(
+    nf.TransportProtocol.UDP, SIGNAL_PORT
 )
 _FROM_MESH, _TO_MESH = nf.in_interface(TAP_NAME), nf.out_interface(TAP_NAME)
 
@@ -160,6 +163,7 @@ def _translate_inbound_errors(translations: Sequence[Translation]) -> Iterator[_
 
 def _protect_listeners(pod: OwnPod) -> Iterator[_Rule]:
     """Other clusters reach the standby like any pod, so the source address decides."""
+    yield _PROBE, nf.accept()
     yield _FROM_MESH, _drop_packet(DropReason.LISTENER)
     yield nf.in_interface("lo"), nf.accept()
     yield from ((nf.address_in(AddressField.SOURCE, pods), nf.accept()) for pods in pod.ranges)
@@ -187,7 +191,8 @@ def _filter_forwarded(translations: Sequence[Translation], mtu: int) -> Iterator
 
 
 def _filter_own_packets() -> Iterator[_Rule]:
-    """The gateway sends only ICMP errors into the mesh: its own connections must not run through themselves."""
+    """The gateway sends only probes and ICMP errors into the mesh: its links must not run through themselves."""
+    yield _PROBE, nf.accept()
     for version, redirect in _ICMP_REDIRECT.items():
         # The kernel sends a redirect before the forward hook drops the packet.
         yield nf.icmp(version, redirect), nf.drop()

@@ -2,44 +2,61 @@
 
 import pytest
 
-from weave_py.clusters.gateway.election import Expiry, Holder, claim_lease, read_holder, release_lease
-from weave_py.clusters.gateway.manifest import build_lease
+from weave_py.clusters.gateway.election import (
+    Expiry,
+    Holder,
+    LeaseTiming,
+    Signal,
+    claim_lease,
+    read_holder,
+    release_lease,
+)
 from weave_py.kube.resource import Object
 
 ONE, OTHER = Holder("one", "10.32.0.2", "a"), Holder("other", "10.32.0.3", "b")
 FREE: Object = {"metadata": {"resourceVersion": "1", "annotations": {"note": "kept"}}}
-HELD = claim_lease(FREE, ONE, 0.0)
+HELD = claim_lease(FREE, ONE, 0.0, 3, 0)
 
 
 @pytest.mark.parametrize(
     "lease",
-    [FREE, release_lease(HELD), claim_lease(FREE, OTHER._replace(resign_token="old"), 0.0)],
+    [FREE, release_lease(HELD), claim_lease(FREE, OTHER._replace(resign_token="old"), 0.0, 3, 0)],
     ids=["new", "released", "held by the pod's previous process"],
 )
 def test_lease_without_a_live_holder_is_taken_at_once(lease: Object) -> None:
-    assert Expiry("other").on_read(lease, 0.0) == 0
+    assert Expiry("other", LeaseTiming()).on_read(lease, 0.0) == 0
 
 
-@pytest.mark.parametrize("lease", [HELD, build_lease()], ids=["not renewed", "deleted"])
+@pytest.mark.parametrize("lease", [HELD, {"metadata": {}}], ids=["not renewed", "deleted"])
 def test_lease_expires_after_its_duration(lease: Object) -> None:
-    expiry = Expiry("other")
+    expiry = Expiry("other", LeaseTiming())
     assert [expiry.on_read(lease, 1.0) for _ in range(4)] == [3, 2, 1, 0]
 
 
 def test_renewed_lease_never_expires_whatever_the_holders_clock_says() -> None:
-    expiry = Expiry("other")
-    assert {expiry.on_read(claim_lease(HELD, ONE, 100.0 - second), 1.0) for second in range(10)} == {3}
+    expiry = Expiry("other", LeaseTiming())
+    assert {expiry.on_read(claim_lease(HELD, ONE, 100.0 - second, 3, 0), 1.0) for second in range(10)} == {3}
 
 
 def test_outage_of_the_api_server_does_not_count_towards_the_expiry() -> None:
-    expiry = Expiry("other")
+    expiry = Expiry("other", LeaseTiming())
     assert [expiry.on_read(HELD, 1.0) for _ in range(3)] == [3, 2, 1]
     expiry.on_failure()
     assert expiry.on_read(HELD, 1.0) == 3
 
 
 def test_renewal_changes_only_the_time_and_a_takeover_counts_as_a_transition() -> None:
-    assert claim_lease(HELD, ONE, 1.5)["spec"] == HELD["spec"] | {"renewTime": "1970-01-01T00:00:01.500000Z"}
-    taken = claim_lease(HELD, OTHER, 5.0)
+    assert claim_lease(HELD, ONE, 1.5, 3, 0)["spec"] == HELD["spec"] | {"renewTime": "1970-01-01T00:00:01.500000Z"}
+    taken = claim_lease(HELD, OTHER, 5.0, 3, 0)
     assert (read_holder(taken), taken["spec"]["leaseTransitions"]) == (OTHER, 1)
     assert taken["metadata"]["annotations"]["note"] == "kept"
+
+
+@pytest.mark.parametrize(("answer", "expiry_s"), [(None, 3), (Signal.CUT_OFF, 15), (Signal.HEALTHY, None)])
+def test_holder_that_answers_is_replaced_only_if_it_has_lost_the_api_server(answer, expiry_s) -> None:
+    expiry = Expiry("other", LeaseTiming())
+    assert next((second for second in range(100) if not expiry.on_read(HELD, 1.0, answer)), None) == expiry_s
+
+
+def test_duration_of_the_holder_counts() -> None:
+    assert Expiry("other", LeaseTiming()).on_read(claim_lease(FREE, ONE, 0.0, 15, 0), 0.0) == 15

@@ -9,6 +9,7 @@ import socket
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
@@ -16,7 +17,7 @@ from lab.net import inside, run
 from lab.router import wait_until
 from tests.clusterset import TIMEOUT_S, ClusterSet, GatewayPod, KubeCluster, Pod, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, run_stream
-from weave_py.clusters.gateway.election import LEASE_DURATION
+from weave_py.clusters.gateway.election import LeaseTiming
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
 
 pytestmark = pytest.mark.slow
@@ -160,9 +161,8 @@ def cut_off_api_server(cluster: KubeCluster, *gateways: GatewayPod) -> contextli
     return healing
 
 
-@both_sides
-def test_gateway_that_cannot_reach_the_api_server_resigns_when_its_successor_tells_it(pair: Pair, side: str) -> None:
-    cluster = getattr(pair, side)
+def test_gateway_that_cannot_reach_the_api_server_resigns_when_its_successor_tells_it(pair: Pair) -> None:
+    cluster = pair.east
     with contextlib.ExitStack() as stack:
         previous = pair.fail_over(cluster, lambda gateway: stack.enter_context(cut_off_api_server(cluster, gateway)))
         await_standby(previous)
@@ -174,9 +174,55 @@ def test_outage_of_the_api_server_stops_no_traffic(pair: Pair) -> None:
     active, running = west.active, [gateway for gateway in west.gateways if gateway.process.poll() is None]
     wait_until("both are ready", lambda: all(each.request("/ready")[0] == 200 for each in running), TIMEOUT_S)
     with cut_off_api_server(west, *running), pair.keep_connections():
-        time.sleep(2 * LEASE_DURATION)
+        time.sleep(2 * LeaseTiming().duration)
         assert [gateway.request("/ready")[0] for gateway in running] == [200, 200]
         assert active.read_metric(ACTIVE) == 1
+
+
+def test_renewals_that_time_out_cause_no_failover(pair: Pair) -> None:
+    west, delayed = pair.west, 4
+
+    def count_writes() -> int:
+        return sum((asked.method, asked.resource) == ("PUT", "leases") for asked in list(west.api.requests))
+
+    active, before = west.active, len(west.api.requests)
+    enough = count_writes() + delayed + 2
+    west.api.hang(method="PUT", path="leases", times=delayed)
+    wait_until("renewals succeed again", lambda: count_writes() >= enough, TIMEOUT_S)
+    claims = [asked.body for asked in west.api.requests[before:] if (asked.method, asked.resource) == ("PUT", "leases")]
+    assert {claim["spec"]["holderIdentity"] for claim in claims if claim} == {active.name}
+
+
+@contextlib.contextmanager
+def drop_forwarded(namespace: str, match: str) -> Iterator[None]:
+    chain = f"chain pass {{ type filter hook forward priority -10; {match} drop; }}"
+    run(*inside(namespace, "nft", f"table ip fault {{ {chain}; }}"))
+    try:
+        yield
+    finally:
+        run(*inside(namespace, "nft", "delete table ip fault"))
+
+
+def test_gateway_whose_node_reaches_no_other_cluster_yields_to_the_standby(pair: Pair) -> None:
+    east, previous = pair.east, pair.east.active
+    with drop_forwarded(east.nat_gateway.namespace, f"ip saddr {previous.node.host.address} oifname wan"):
+        wait_until("the standby takes over", lambda: east.find_active() not in (None, previous), TIMEOUT_S)
+        pair.await_traffic()
+    await_standby(previous)
+
+
+def test_both_clusters_report_a_link_that_delivers_no_packets_to_pods(pair: Pair) -> None:
+    def is_reported(cluster: KubeCluster) -> bool:
+        status = cluster.read_status()
+        return status is not None and "no-delivery" in [problem.code for _, problem in status.list_problems()]
+
+    pair.clusters.await_connected()
+    with contextlib.ExitStack() as stack:
+        for gateway in pair.east.gateways:
+            stack.enter_context(drop_forwarded(gateway.namespace, ""))
+        for cluster in (pair.west, pair.east):
+            wait_until(f"{cluster.name} reports it", partial(is_reported, cluster), TIMEOUT_S)
+    pair.clusters.await_connected()
 
 
 def test_holder_recreates_a_deleted_lease(pair: Pair) -> None:

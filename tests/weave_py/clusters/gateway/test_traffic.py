@@ -16,7 +16,7 @@ from mesh.overlay.frames import checksum
 from tests.clusterset import TIMEOUT_S, ClusterSet, GatewayPod, KubeCluster, Pod, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, open_socket, run_stream
 from weave_py.bridge.tap import TAP_NAME
-from weave_py.clusters.names import DNS_PORT, MESH_PORT, RESIGN_PORT, STATUS_PORT
+from weave_py.clusters.names import DNS_PORT, MESH_PORT, SIGNAL_PORT, STATUS_PORT
 
 pytestmark = pytest.mark.slow
 both_families = pytest.mark.parametrize("family", [0, 1], ids=["IPv4", "IPv6"])
@@ -231,7 +231,7 @@ def test_listeners_of_both_replicas_are_closed_to_other_clusters(chain: Chain, f
         with expect_drop(gateway, "listener"), open_socket(chain.in_east, address) as client:
             client.setblocking(False)
             client.connect_ex((address, port))
-    for gateway, port in ((active, RESIGN_PORT), (standby, RESIGN_PORT), (standby, DNS_PORT)):
+    for gateway, port in ((active, SIGNAL_PORT), (standby, SIGNAL_PORT), (standby, DNS_PORT)):
         with expect_drop(gateway, "listener"):
             send_datagram(chain.in_east, chain.west.translate(gateway.addresses[family]), port)
     with open_socket(chain.in_west, standby.addresses[family]) as client:

@@ -1,0 +1,98 @@
+"""Finds out whether the packets of pods arrive. Source: docs/protocol/clusters.md, "Probes".
+
+Each active gateway offers the others its standby as a target, or itself if it has none. The standby is an ordinary pod,
+so a probe and its reply pass the tunnel, both translations, and the overlay, routes and filters of that cluster.
+The offer also says whether the sender's own probes are answered, so both ends know both halves of the path.
+
+Time is counted in rounds, so a pause of this process fails no path.
+"""
+
+import asyncio
+import contextlib
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+
+from mesh.base.interfaces import Gossiper, GossipError
+from mesh.base.names import PeerName
+from weave_py.clusters.gateway.signals import PROBE, SignalPort
+from weave_py.clusters.member import Member, MemberView
+from weave_py.runtime.component import Component, OpenChannel
+
+_CHANNEL = "cluster-probes"
+_ROUND_S = 0.5
+# An offer or a reply counts for longer than it takes to replace a dead standby as the target, or UDP by TCP.
+_VALID_ROUNDS = 12
+
+
+@dataclass(slots=True)
+class _Path:
+    """A member with a route: its last offer, and by IP version the round of the last reply."""
+
+    member: Member
+    offered_in: int
+    targets: tuple[str, ...] = ()
+    reaches_us: bool = False
+    replied_in: dict[int, float] = field(default_factory=dict)
+
+
+class PathProbes(Component, Gossiper):
+    """`choose_target` returns the address of the pod that the other clusters are to probe."""
+
+    name = "probes"
+
+    def __init__(self, port: SignalPort, choose_target: Callable[[], str]) -> None:
+        self._port = port
+        self._choose_target = choose_target
+        self._paths: dict[PeerName, _Path] = {}
+        self._versions: set[int] = set()
+        self._round = 0
+        port.on_probe_reply = self._record_reply
+
+    def open_channels(self, open_channel: OpenChannel) -> None:
+        self._channel = open_channel(_CHANNEL, self)
+
+    def set_members(self, view: MemberView) -> None:
+        self._versions = {alias.version for alias in view.local.aliases} if view.local else set()
+        kept = {path.member: path for path in self._paths.values()}
+        reachable = (member for member in view.others if member.is_reachable)
+        self._paths = {member.gateway: kept.get(member) or _Path(member, self._round) for member in reachable}
+
+    def is_delivering(self, key: bytes) -> bool:
+        """Whether both halves of the path to a member work. A gateway of 0.2.0 makes no offers, so its route counts."""
+        return any(
+            not self._is_valid(path.offered_in) or (path.reaches_us and self._is_answered(path))
+            for path in self._paths.values()
+            if path.member.key == key
+        )
+
+    async def run(self) -> None:
+        while True:
+            self._round += 1
+            for peer, path in list(self._paths.items()):
+                with contextlib.suppress(GossipError):
+                    offer = bytes([self._is_answered(path)]) + ip_address(self._choose_target()).packed[-4:]
+                    self._channel.unicast(peer, offer)
+                for target in path.targets:
+                    self._port.send_datagram(target, PROBE)
+            await asyncio.sleep(_ROUND_S)
+
+    def on_unicast(self, sender: PeerName, message: bytes) -> None:
+        if path := self._paths.get(sender):
+            # A pod has the same offset in the ranges of both families.
+            offset = int.from_bytes(message[1:5])
+            path.targets = tuple(str(alias[offset & int(alias.hostmask)]) for alias in path.member.aliases)
+            path.offered_in, path.reaches_us = self._round, message[:1] == b"\x01"
+
+    def _record_reply(self, sender: str) -> None:
+        for path in self._paths.values():
+            if sender in path.targets:
+                path.replied_in[ip_address(sender).version] = self._round
+
+    def _is_answered(self, path: _Path) -> bool:
+        common = self._versions.intersection(alias.version for alias in path.member.aliases)
+        return all(self._is_valid(path.replied_in.get(version, -math.inf)) for version in common)
+
+    def _is_valid(self, since: float) -> bool:
+        return self._round - since <= _VALID_ROUNDS
