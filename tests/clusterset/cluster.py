@@ -18,6 +18,7 @@ import yaml
 
 from lab.environment import read_offload_settings
 from lab.net import inside, run, run_ip
+from lab.releases import list_build_variables
 from lab.router import RANGE, Router, peer_name, socket_in, wait_until
 from lab.wan.gateway import Nat
 from lab.wan.network import Network, SiteHost
@@ -114,6 +115,8 @@ class KubeCluster:
     ) -> None:
         self.name = name
         self.gateways: list[GatewayPod] = []
+        # The release that further gateways run; None for this checkout.
+        self.gateway_build: Path | None = None
         self._network, self._directory, self._variables = network, directory, variables
         self._cleanup = contextlib.ExitStack()
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -152,6 +155,14 @@ class KubeCluster:
         token["inviter_addresses"] = token.pop("addresses")
         self._deploy_gateways(gateways, token | settings)
 
+    def restore_secret(self, original: "KubeCluster") -> None:
+        """Start a gateway with a backup of another cluster's Secret."""
+        self.settings, metadata = original.settings, {"name": OBJECT_NAME, "namespace": NAMESPACE}
+        backup = original.api.objects.get("secrets", OBJECT_NAME, NAMESPACE)["data"]
+        self.api.objects.put("secrets", {"metadata": metadata, "data": backup})
+        self.api.objects.put("configmaps", {"metadata": metadata})
+        self.start_gateway(1)
+
     def change_settings(self, **changes: Any) -> None:
         """Write the next revision of the settings into the Secret."""
         self.settings = dataclasses.replace(self.settings, revision=self.settings.revision + 1, **changes)
@@ -175,6 +186,9 @@ class KubeCluster:
     def read_status(self) -> ClusterSetStatus | None:
         """Return what the active gateway has published."""
         return read_status(self.api.objects.get("configmaps", OBJECT_NAME, NAMESPACE))
+
+    def await_status(self, what: str, check: Callable[[ClusterSetStatus], object]) -> None:
+        wait_until(f"{self.name}: {what}", lambda: bool((status := self.read_status()) and check(status)), TIMEOUT_S)
 
     def find_active(self) -> GatewayPod | None:
         """Return the holder of the Lease."""
@@ -222,7 +236,13 @@ class KubeCluster:
         limit = ("setpriv", "--bounding-set=-all" + "".join(f",+{each.lower()}" for each in capabilities))
         variables = {"POD_NAME": name, "NODE_NAME": pod.node.name}
         log_file = self._directory / f"{name}.log"
-        process = self._spawn(inside(pod.namespace, *limit), ["gateway"], GATEWAY_NAME, variables, log_file)
+        process = self._spawn(
+            inside(pod.namespace, *limit, "env", *list_build_variables(self.gateway_build)),
+            ["gateway"],
+            GATEWAY_NAME,
+            variables,
+            log_file,
+        )
         gateway = GatewayPod(name, pod.node, pod.namespace, pod.addresses, process, log_file)
         self.gateways.append(gateway)
         _await_start(name, process, lambda: gateway.request("/healthz")[0] == 200)

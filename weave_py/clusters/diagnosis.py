@@ -97,7 +97,7 @@ class Diagnosis:
     def _explain_departure(self) -> GatewayProblem | None:
         """One cluster that has received the last record is enough, since it relays that to all others."""
         own, present = self._roster.own, self._roster.list_present()
-        is_excluded = self._roster.remover is not None or self._roster.is_copy
+        is_excluded = self._roster.remover is not None or self._roster.is_copy or self._has_notice(Notice.DUPLICATE)
         if is_excluded or not present or any(own.key not in other.known for other in present):
             return None
         remedy = f"run 'kubectl weave cluster remove {own.name}' in one of them"

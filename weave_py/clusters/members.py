@@ -106,6 +106,8 @@ class Roster:
         self._merge_removals()
         invitation = None if sender in self.records else self.find_invitation(sender, token_proof)
         invited = {self.settings.inviter_key, sender if invitation else b""}
+        # After a restore, our own lost record knows the later members, whatever its version.
+        invited.update(*(one.known for one in received.values() if one.key == self.own.key))
         while new := next((item for item in received.items() if self._accepts_key(item[1], invited)), None):
             self._store_record(received.pop(new[0]), new[0])
             self._merge_removals()

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
+from weave_py.arguments.fields import ExpectedError
 from weave_py.clusters.aliases import AddressPlan, check_plan, judge_alias, parse_aliases
 from weave_py.clusters.commands.request import (
     ACCEPT,
@@ -52,7 +53,7 @@ from weave_py.clusters.token import (
     encode_token,
     parse_address,
 )
-from weave_py.config.values import ExpectedError, parse_duration
+from weave_py.config.values import parse_duration
 from weave_py.kube.resource import Object
 from weave_py.runtime.finding import pluralize
 

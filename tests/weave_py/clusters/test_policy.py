@@ -1,0 +1,70 @@
+"""The policies whose blocks include other clusters are named by the commands and the doctor."""
+
+import asyncio
+import logging
+
+import pytest
+
+from tests.weave_py.clusters.test_cluster_commands import SETTINGS, STATUS, format_input
+from tests.weave_py.kube.api_server import ApiServer
+from weave_py.clusters import policy
+from weave_py.clusters.commands.outcome import list_policy_warnings
+from weave_py.clusters.commands.request import parse_request
+from weave_py.clusters.state import encode_status
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
+from weave_py.kube.resource import Object
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.policy import parse
+from weave_py.npc.problems import describe_problems
+
+INTERNET = {"cidr": "0.0.0.0/0", "except": ["10.0.0.0/8"]}
+
+
+def define_policy(*blocks: Object) -> Object:
+    spec = {"egress": [{"to": [{"ipBlock": block} for block in blocks]}]}
+    return {"kind": "NetworkPolicy", "metadata": {"namespace": "ci", "name": "out"}, "spec": spec}
+
+
+def define_cluster_policy(action: str) -> Object:
+    rule = {"action": action, "to": [{"networks": ["0.0.0.0/0"]}]}
+    spec = {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": [rule]}
+    return {"kind": "ClusterNetworkPolicy", "metadata": {"name": "out"}, "spec": spec}
+
+
+@pytest.mark.parametrize(
+    ("document", "is_named"),
+    [
+        (define_policy(INTERNET), True),
+        (define_policy(INTERNET | {"except": ["248.0.0.0/12"]}), True),
+        (define_policy(INTERNET | {"except": ["240.0.0.0/4"]}), False),
+        (define_policy(INTERNET, {"cidr": "248.0.0.0/6"}), False),
+        (define_policy({"cidr": "248.16.0.0/12"}, {"cidr": "::/0"}), False),
+        (define_cluster_policy("Accept"), True),
+        (define_cluster_policy("Deny"), False),
+    ],
+)
+def test_command_names_a_policy_that_includes_the_alias_space(document: Object, is_named: bool) -> None:
+    lines = list_policy_warnings(parse_request(format_input("invite", document)), SETTINGS)
+    assert ["/out includes other clusters: add 248.0.0.0/6" in line for line in lines] == [True] * is_named
+
+
+async def test_policy_is_a_finding_until_it_is_corrected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(policy, "_REVIEW_INTERVAL_S", 0.01)
+    model = Model()
+    model.put_policy(parse(define_policy(INTERNET)))
+
+    async def await_finding(line: str | None) -> None:
+        while describe_problems(fails_ready=False).get("policies-include-clusters") != line:
+            await asyncio.sleep(0.01)
+
+    async with ApiServer() as api, KubeClient(ApiConfig(api.url)) as client, asyncio.TaskGroup() as tasks:
+        metadata = {"name": "weave-clusters", "namespace": "kube-system", "labels": {"name": "weave-gateway"}}
+        api.objects.put("configmaps", {"metadata": metadata, "data": {"status": encode_status(STATUS)}})
+        api.objects.put("pods", {"metadata": metadata, "spec": {"serviceAccountName": "weave-gateway"}})
+        task = tasks.create_task(policy.update_model(model, client, logging.getLogger(__name__)))
+        async with asyncio.timeout(60):
+            await await_finding("an ipBlock of ci/out includes the pods of west")
+            model.put_policy(parse(define_policy(INTERNET | {"except": ["248.0.0.0/6"]})))
+            await await_finding(None)
+        task.cancel()

@@ -1,0 +1,65 @@
+"""Upgraded gateways with the Secrets and tokens of 0.2.0. `gateway/test_upgrade.py` runs that release itself."""
+
+from dataclasses import replace
+
+from tests.weave_py.clusters.simulation import DEFAULT_RANGE, Cluster, Clusters, parse_networks
+from tests.weave_py.clusters.test_members import assert_all_connected
+from tests.weave_py.clusters.test_trust import get_code, list_routed, run_command
+from weave_py.clusters.secret import ClusterSettings
+from weave_py.clusters.token import Token
+
+SETTINGS = ClusterSettings("west", b"w" * 32, b"m" * 8, b"s" * 32, parse_networks(DEFAULT_RANGE))
+
+
+def start_inviter(world: Clusters) -> tuple[Cluster, Token]:
+    west = world.restore(SETTINGS, None)
+    return west, replace(west.invite(), secret=SETTINGS.secret, inviter_key=b"")
+
+
+def test_old_token_works_until_it_is_revoked() -> None:
+    world = Clusters()
+    west, token = start_inviter(world)
+    east = world.add("east", token)
+    world.run(3)
+    link = west.router.connections[east.number]
+    run_command(east, "revoke")
+    world.run(1)
+    late = world.add("late", token)
+    world.run(5)
+    assert link.active and get_code(late.status) == "wrong-token"
+    west.stop()
+    west.start()
+    world.run(15)
+    assert west.links == {"east": "connected"}
+
+
+def test_old_token_opens_no_link_in_the_name_of_an_upgraded_member() -> None:
+    world = Clusters()
+    west, token = start_inviter(world)
+    east = world.add("east", token)
+    world.run(3)
+    assert_all_connected([west, east])
+    east.stop()
+    east.start()
+    east.router.sign_session, east.router.choose_passwords = None, lambda address, attempt: (token.secret,)
+    world.run(10)
+    assert west.links == {"east": "unreachable"}
+
+
+def test_alias_from_before_the_upgrade_is_accepted_until_its_cluster_leaves() -> None:
+    world = Clusters()
+    west, token = start_inviter(world)
+    east = world.add("east", token, aliases="172.16.0.0/12")
+    world.run(3)
+    assert west.stored is not None and not list_routed(west)
+    west.stored = replace(west.stored, home="")
+    for _ in range(2):
+        west.stop()
+        west.start()
+        world.run(10)
+        assert list_routed(west) == ["172.16.0.0/12"]
+    east.change(is_leaving=True)
+    world.run(1)
+    world.add("next", token, aliases="172.16.0.0/12")
+    world.run(3)
+    assert get_code(west.find_other("next")) == "alias-not-accepted"

@@ -1,0 +1,271 @@
+"""What a cluster accepts: ranges, tokens, keys on links, and copies. The commands run on simulated gateways."""
+
+import time
+from dataclasses import replace
+
+import pytest
+
+from mesh.session.connection import Connection
+from tests.weave_py.clusters.simulation import EPOCH, Cluster, Clusters, parse_networks
+from tests.weave_py.clusters.test_cluster_commands import define_service, export_secret, plan, plan_settings
+from tests.weave_py.clusters.test_members import assert_all_connected
+from tests.weave_py.clusters.test_removal import assert_locked_out
+from weave_py.clusters.keys import ClusterKey
+from weave_py.clusters.records import sign_record
+from weave_py.clusters.state import ClusterStatus, State
+from weave_py.clusters.token import encode_token
+
+
+def run_command(cluster: Cluster, line: str) -> None:
+    cluster.settings = plan_settings(line, export_secret(cluster))
+    cluster.change()
+
+
+def get_code(status: ClusterStatus) -> str:
+    return status.problem.code if status.problem else ""
+
+
+def list_routed(cluster: Cluster) -> list[str]:
+    """The aliases that the gateway routes, which must be those that it gives to the nodes."""
+    routed = [alias for member in cluster.channel.build_view().others for alias in member.aliases]
+    assert routed == [alias for other in cluster.others for alias in other.aliases]
+    return list(map(str, routed))
+
+
+# --- ranges ---
+
+
+@pytest.mark.parametrize("network", ["172.16.0.0/16", "198.51.100.0/24", "fd00:db::/108"])
+def test_alias_outside_of_the_alias_space_is_routed_only_where_it_is_accepted(network: str) -> None:
+    world = Clusters()
+    west, north = world.start_star("west", "north")
+    east = world.add("east", west.invite(), pods=network, aliases=network)
+    world.run(3)
+    assert (list_routed(west), list_routed(east)) == ([north.aliases], [])
+    assert west.find_other("east").problem == east.find_other("west").problem
+    assert f"kubectl weave cluster accept {network}" in str(west.find_other("east").problem)
+    run_command(west, f"accept {network}")
+    run_command(west, "accept 10.200.0.0/16")
+    world.run(1)
+    assert (list_routed(west), list_routed(north)) == ([network, north.aliases], [west.aliases])
+    run_command(west, "accept --only 172.16.0.0/17")
+    world.run(1)
+    assert list_routed(west) == [north.aliases]
+
+
+# --- tokens ---
+
+
+@pytest.mark.parametrize("revoker", [0, 1], ids=["the inviter", "another member"])
+def test_revocation_ends_the_token_and_no_link(revoker: int) -> None:
+    world = Clusters()
+    west, east = members = world.start_star("west", "east")
+    token, link = west.invite(), west.router.connections[east.number]
+    run_command(members[revoker], "revoke")
+    world.run(1)
+    late, invited = world.add("late", token), world.add("invited", west.invite())
+    world.run(10)
+    assert link.active and get_code(late.status) == "wrong-token" and not late.roster.records
+    assert_all_connected([west, east, invited])
+
+
+def test_expired_token_admits_nobody_and_its_clusters_reconnect() -> None:
+    world = Clusters()
+    west = world.add("west")
+    token = west.invite(expires_at=int(EPOCH + world.network.clock.now()) + 5)
+    east = world.add("east", token)
+    world.run(6)
+    east.stop()
+    east.start()
+    late = world.add("late", token)
+    world.run(5)
+    assert (west.links, get_code(late.status)) == ({"east": "connected"}, "wrong-token")
+
+
+@pytest.mark.parametrize("has_stored", [False, True])
+def test_uses_of_a_token_hold_for_concurrent_joins_a_failover_and_a_departure(has_stored: bool) -> None:
+    world = Clusters()
+    west = world.add("west")
+    token, west.is_storing = west.invite(uses=2), has_stored
+    newcomers = [world.add(name, token) for name in "abc"]
+    world.run(5)
+    first, second, refused = sorted(newcomers, key=lambda cluster: get_code(cluster.status))
+    refused.stop()
+    west.stop()
+    west.start()
+    world.run(10)
+    assert_all_connected([west, first, second])
+    first.change(is_leaving=True)
+    refused.start()
+    world.run(10)
+    assert (list(west.links), get_code(refused.status)) == ([second.settings.name], "wrong-token")
+
+
+def test_refused_cluster_corrects_its_name_with_the_same_single_use_token() -> None:
+    world = Clusters()
+    west, _ = world.start_star("west", "east")
+    token = west.invite(uses=1)
+    second = world.add("east", token)
+    world.run(3)
+    run_command(second, f"join --name north {encode_token(token)}")
+    world.run(3)
+    assert_all_connected(world.all)
+
+
+def test_options_of_invite_limit_only_their_own_token() -> None:
+    west, before = Clusters().add("west"), time.time()
+    for line in "invite", "invite --expires 15m --uses 1", "invite":
+        west.settings = plan_settings(line, export_secret(west), define_service())
+    limited, unlimited = west.settings.invitations
+    assert before + 900 <= limited.expires_at <= time.time() + 901
+    assert (limited.uses, unlimited.uses, unlimited.expires_at) == (1, 0, 0)
+
+
+def test_holder_of_a_token_cannot_stand_in_for_its_inviter() -> None:
+    world = Clusters()
+    west = world.add("west")
+    token = west.invite()
+    other = world.restore(replace(west.settings, private_key=bytes(32)), None)
+    east = world.add("east", replace(token, addresses=(other.address,)))
+    world.run(5)
+    assert not east.roster.records and "the gateway of an unknown cluster" in str(east.status.problem)
+
+
+# --- keys ---
+
+
+@pytest.mark.parametrize("proof", ["none", "malformed", "another key", "another session", "reflected"])
+def test_link_in_the_name_of_a_member_needs_its_signature_of_that_session(proof: str) -> None:
+    world = Clusters()
+    west, east, north = world.start_star("west", "east", "north")
+    east.stop()
+    east.start()
+    own, other = east.router.sign_session, north.router.sign_session
+    assert own is not None
+    east.router.sign_session = {
+        "none": None,
+        "malformed": lambda key, outbound: {"Cluster": "[]"},
+        "another key": other,
+        "another session": lambda key, outbound: own(bytes(32), outbound),
+        "reflected": lambda key, outbound: own(key, not outbound),
+    }[proof]
+    admitted: list[Connection] = []
+    west.router.on_peer_may_accept = admitted.append
+    world.run(10)
+    assert not admitted
+    east.router.sign_session = own
+    world.run(10)
+    assert_all_connected(world.all)
+
+
+def test_removal_includes_the_identities_that_wait_for_the_name_or_the_alias() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    waiting = world.add("east", west.invite()), world.add("other", west.invite(), aliases=east.aliases)
+    world.run(3)
+    run_command(west, "remove east")
+    world.run(10)
+    for cluster in (east, *waiting):
+        assert_locked_out(cluster, [west])
+
+
+def test_departure_is_final() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    returning = sign_record(replace(east.roster.own, version=1000), ClusterKey(east.settings.private_key))
+    east.change(is_leaving=True)
+    world.run(1)
+    assert not west.roster.merge_records([returning])
+    assert not west.router.connections
+
+
+def test_cluster_that_a_removed_one_admits_behind_a_partition_is_removed_with_it() -> None:
+    world = Clusters()
+    a, b, x = world.start_full_mesh("a", "b", "x")
+    second = world.add("second", x.invite())
+    world.partition([a], [b, x, second])
+    a.remove(x)
+    world.run(5)
+    assert b.links["second"] == "connected"
+    world.partition()
+    world.run(20)
+    assert_all_connected([a, b])
+    assert_locked_out(second, [a, b])
+
+
+# --- copies and backups ---
+
+
+@pytest.mark.parametrize("uid", ["another", "uid"], ids=["the Secret", "etcd"])
+def test_copy_is_refused_until_it_is_adopted_and_all_three_say_why(uid: str) -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    link, copy = west.router.connections[east.number], world.restore(east.settings, east.stored, uid)
+    world.run(60)
+    assert link.active and not list_routed(copy)
+    assert [get_code(one) for one in (copy.status, east.status, west.find_other("east"))] == ["copy", *["copied"] * 2]
+    east.stop()
+    copy.stop()
+    copy.start()
+    world.run(20)
+    assert west.links == {"east": "unreachable"}
+    run_command(copy, "adopt")
+    world.run(20)
+    assert_all_connected([west, copy])
+    assert (copy.aliases, copy.status.problem, west.find_other("east").problem) == (east.aliases, None, None)
+
+
+def test_copy_is_refused_by_a_member_that_reaches_the_original_through_a_relay() -> None:
+    world = Clusters()
+    a, _, c = world.start_chain()
+    c.router.connection_maker.stop()
+    world.run(30)
+    world.network.tcp_drops.clear()
+    copy = world.restore(c.settings, c.stored)
+    world.run(60)
+    assert get_code(copy.status) == "copy" and c.number not in a.router.connections
+
+
+@pytest.mark.parametrize("uid", ["another", "uid"])
+def test_copy_leaves_without_its_original(uid: str) -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    copy = world.restore(east.settings, east.stored, uid)
+    world.run(1)
+    assert uid == "uid" or plan(f"join --name staging {encode_token(west.invite())}", export_secret(copy)) is None
+    run_command(copy, "leave")
+    world.run(5)
+    assert (copy.status.state, copy.status.problem) == (State.LEFT, None)
+    assert_all_connected([west, east])
+
+
+def test_member_restored_from_before_its_departure_is_told_so() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    backup = east.settings, east.stored
+    east.change(is_leaving=True)
+    world.run(1)
+    east.stop()
+    restored = world.restore(*backup)
+    world.run(3)
+    assert str(restored.status.problem).startswith("this cluster was restored from before it left the mesh: get a new")
+    assert not west.others
+
+
+def test_inviter_restored_from_before_a_removal_and_a_join_learns_both_from_the_later_member() -> None:
+    world = Clusters()
+    west, removed = world.start_star("west", "removed")
+    backup = west.settings, west.stored
+    west.remove(removed)
+    later = world.add("later", west.invite())
+    world.run(3)
+    west.stop()
+    west.settings, west.stored = backup
+    west.start()
+    # Its own record overtakes the one that it has lost.
+    for number in range(10):
+        west.change(accepted=parse_networks(f"10.{number}.0.0/16"))
+    world.run(15)
+    assert_all_connected([west, later])
+    assert_locked_out(removed, [west, later])
+    assert not west.roster.list_invitations()
