@@ -237,7 +237,7 @@ class KubeCluster:
         variables = {"POD_NAME": name, "NODE_NAME": pod.node.name}
         log_file = self._directory / f"{name}.log"
         process = self._spawn(
-            inside(pod.namespace, *limit, "env", *list_build_variables(self.gateway_build)),
+            inside(pod.namespace, *limit),
             ["gateway"],
             GATEWAY_NAME,
             variables,
@@ -309,7 +309,9 @@ class KubeCluster:
         """Start `weave-kube` with the token of a service account."""
         inherited = {name: os.environ[name] for name in ("PATH", "PYTHONPATH", "HOME", "LANG") if name in os.environ}
         api = {"WEAVE_KUBE_API": self.api.url, "WEAVE_KUBE_TOKEN_FILE": str(self._directory / account)}
-        command = [*prefix, sys.executable, "-m", "weave_py.programs.kube", *arguments]
+        build = self.gateway_build if account == GATEWAY_NAME else None
+        module = "weave_py.programs.kube.launch" if build else "weave_py.programs.kube"
+        command = [*prefix, "env", *list_build_variables(build), sys.executable, "-m", module, *arguments]
         with log.open("ab") as output:
             process = subprocess.Popen(
                 command,

@@ -52,9 +52,12 @@ class Diagnosis:
 
     def is_isolated(self) -> bool:
         """Whether there are other members or an inviter, and this gateway reaches none."""
+        # The standby would be refused, too, and a copy needs time to learn what it is.
+        if any(map(self._has_notice, (Notice.DUPLICATE, Notice.UNKNOWN_KEY, Notice.FULL))):
+            return False
         if others := self._channel.build_view().others:
             return all(member.key in self._unreachable_since for member in others)
-        return self._channel.is_joining and not self._router.connections
+        return self._roster.is_joining and not self._router.connections
 
     def _is_connected(self, record: Record) -> bool:
         return self._channel.is_reachable(record) and self._is_delivering(record.key)

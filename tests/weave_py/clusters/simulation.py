@@ -51,7 +51,7 @@ class Cluster:
         self.router = self.node.router
         self.roster = Roster(self.settings, self.stored, self.uid, lambda: EPOCH + network.clock.now())
         self.channel = MembersChannel(self.roster, self.router, lambda: None)
-        self._diagnosis = Diagnosis(self.channel, lambda key: True)
+        self.diagnosis = Diagnosis(self.channel, lambda key: True)
         self._check(self.node)
 
     def stop(self) -> None:
@@ -68,7 +68,7 @@ class Cluster:
         maker, addresses = self.router.connection_maker, self.channel.list_addresses()
         if set(addresses) != set(maker.direct_peers):
             maker.add_direct_peers([DirectPeer(address, (address,), True) for address in addresses], replace=True)
-        self.status, *self.others = self._diagnosis.list_clusters({}, {})
+        self.status, *self.others = self.diagnosis.list_clusters({}, {})
         self._network.clock.call_later(CHECK_INTERVAL_S, lambda: self._check(node))
 
     def change(self, **changes: object) -> None:

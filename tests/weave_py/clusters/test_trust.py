@@ -201,7 +201,9 @@ def test_copy_is_refused_until_it_is_adopted_and_all_three_say_why(uid: str) -> 
     world = Clusters()
     west, east = world.start_star("west", "east")
     link, copy = west.router.connections[east.number], world.restore(east.settings, east.stored, uid)
-    world.run(60)
+    world.run(20)
+    assert not copy.diagnosis.is_isolated()
+    world.run(40)
     assert link.active and not list_routed(copy)
     assert [get_code(one) for one in (copy.status, east.status, west.find_other("east"))] == ["copy", *["copied"] * 2]
     east.stop()

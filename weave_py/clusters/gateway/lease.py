@@ -168,6 +168,12 @@ class LeaderLease(Component):
                 await asyncio.sleep(_RETRY_S)
             self._yields = 0
 
+    async def await_successor(self, has_rival: Callable[[], bool]) -> None:
+        """Return when other clusters report a second gateway, while we hear neither the API server nor a standby."""
+        while not has_rival() or self._get_signal() or time.monotonic() - self._served_at < self._timing.duration:
+            await asyncio.sleep(_RETRY_S)
+        self._log.warning("This gateway is cut off from its cluster, and makes way for its successor")
+
     async def _renew_until_replaced(self) -> None:
         while True:
             await asyncio.sleep(_RETRY_S if self._written is None else self._timing.interval)

@@ -205,4 +205,6 @@ async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
     daemon = replica.assemble_active(secret)
     async with daemon.running():
-        await replica.lease.await_isolation(daemon.get_component(Members).diagnosis.is_isolated)
+        lease, members = replica.lease, daemon.get_component(Members)
+        isolation = lease.await_isolation(members.diagnosis.is_isolated)
+        await run_until_first_ends(isolation, lease.await_successor(members.has_rival))

@@ -18,7 +18,7 @@ from lab.router import wait_until
 from tests.clusterset import TIMEOUT_S, ClusterSet, GatewayPod, KubeCluster, Pod, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, run_stream
 from weave_py.clusters.gateway.election import LeaseTiming
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
+from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, SIGNAL_PORT
 
 pytestmark = pytest.mark.slow
 both_sides = pytest.mark.parametrize("side", ["west", "east"], ids=["inviting", "joining"])
@@ -167,6 +167,18 @@ def test_gateway_that_cannot_reach_the_api_server_resigns_when_its_successor_tel
         previous = pair.fail_over(cluster, lambda gateway: stack.enter_context(cut_off_api_server(cluster, gateway)))
         await_standby(previous)
         pair.await_traffic()
+
+
+def test_gateway_that_reaches_only_other_clusters_makes_way_for_its_successor(pair: Pair) -> None:
+    def isolate_gateway(gateway: GatewayPod) -> None:
+        stack.enter_context(cut_off_api_server(pair.east, gateway))
+        rule = f"type filter hook input priority 0; ip saddr 10.0.0.0/8 udp dport {SIGNAL_PORT} drop;"
+        gateway.run("nft", f"table ip outage {{ chain in {{ {rule} }}; }}")
+
+    with contextlib.ExitStack() as stack:
+        previous = pair.fail_over(pair.east, isolate_gateway)
+        await_standby(previous)
+        assert "makes way for its successor" in previous.log
 
 
 def test_outage_of_the_api_server_stops_no_traffic(pair: Pair) -> None:

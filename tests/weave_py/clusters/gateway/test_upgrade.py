@@ -2,18 +2,17 @@
 
 import os
 from ipaddress import ip_network
-from pathlib import Path
 
 import pytest
 
-from lab.releases import FAST_PATH_BUILD, build_release, find_missing_source
+from lab.releases import FAST_PATH_BUILD
 from tests.clusterset import KubeCluster, await_reply, create_cluster_set
+from tests.releases import require_release
 from tests.weave_py.clusters.gateway.sockets import connect_pods, run_stream
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.state import State
 
-_MISSING = find_missing_source(FAST_PATH_BUILD)
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(_MISSING is not None, reason=str(_MISSING))]
+pytestmark = pytest.mark.slow
 
 
 def upgrade_gateway(cluster: KubeCluster) -> None:
@@ -25,11 +24,11 @@ def upgrade_gateway(cluster: KubeCluster) -> None:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("first", ["west", "east"], ids=["inviter first", "inviter last"])
-def test_clusters_keep_aliases_traffic_and_tokens_through_an_upgrade(tmp_path: Path, first: str) -> None:
-    build_release(FAST_PATH_BUILD, tmp_path)
+def test_clusters_keep_aliases_traffic_and_tokens_through_an_upgrade(first: str) -> None:
+    build = require_release(FAST_PATH_BUILD)
     with create_cluster_set() as clusters:
         west, east, north = map(clusters.add, ("west", "east", "north"))
-        west.gateway_build = east.gateway_build = tmp_path
+        west.gateway_build = east.gateway_build = build
         secret = os.urandom(32)
         west.invite(secret=secret)
         east.join(west, secret=secret, inviter_key=b"", aliases=(ip_network("172.16.0.0/12"),))
