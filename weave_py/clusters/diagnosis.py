@@ -57,10 +57,11 @@ class Diagnosis:
             return False
         if others := self._channel.build_view().others:
             return all(member.key in self._unreachable_since for member in others)
-        return self._roster.is_joining and not self._router.connections
+        return bool(self._channel.list_addresses()) and not self._router.connections
 
     def _is_connected(self, record: Record) -> bool:
-        return self._channel.is_reachable(record) and self._is_delivering(record.key)
+        """A gateway of 0.2.0 answers no probes, so its route counts."""
+        return self._channel.is_reachable(record) and (not record.signs_links or self._is_delivering(record.key))
 
     def _update_faults(self, lookup_errors: Mapping[str, str]) -> None:
         maker, now = self._router.connection_maker, self._router.now()

@@ -22,7 +22,7 @@ from weave_py.runtime.component import Component, OpenChannel
 
 _CHANNEL = "cluster-probes"
 _ROUND_S = 0.5
-# An offer or a reply counts for longer than it takes to replace a dead standby as the target, or UDP by TCP.
+# A reply counts for longer than it takes to replace a dead standby as the target, or UDP by TCP.
 _VALID_ROUNDS = 12
 
 
@@ -31,7 +31,6 @@ class _Path:
     """A member with a route: its last offer, and by IP version the round of the last reply."""
 
     member: Member
-    offered_in: int
     targets: tuple[str, ...] = ()
     reaches_us: bool = False
     replied_in: dict[int, float] = field(default_factory=dict)
@@ -57,14 +56,12 @@ class PathProbes(Component, Gossiper):
         self._versions = {alias.version for alias in view.local.aliases} if view.local else set()
         kept = {path.member: path for path in self._paths.values()}
         reachable = (member for member in view.others if member.is_reachable)
-        self._paths = {member.gateway: kept.get(member) or _Path(member, self._round) for member in reachable}
+        self._paths = {member.gateway: kept.get(member) or _Path(member) for member in reachable}
 
     def is_delivering(self, key: bytes) -> bool:
-        """Whether both halves of the path to a member work. A gateway of 0.2.0 makes no offers, so its route counts."""
+        """Whether both halves of the path to a member work."""
         return any(
-            not self._is_valid(path.offered_in) or (path.reaches_us and self._is_answered(path))
-            for path in self._paths.values()
-            if path.member.key == key
+            path.reaches_us and self._is_answered(path) for path in self._paths.values() if path.member.key == key
         )
 
     async def run(self) -> None:
@@ -83,7 +80,7 @@ class PathProbes(Component, Gossiper):
             # A pod has the same offset in the ranges of both families.
             offset = int.from_bytes(message[1:5])
             path.targets = tuple(str(alias[offset & int(alias.hostmask)]) for alias in path.member.aliases)
-            path.offered_in, path.reaches_us = self._round, message[:1] == b"\x01"
+            path.reaches_us = message[:1] == b"\x01"
 
     def _record_reply(self, sender: str) -> None:
         for path in self._paths.values():
@@ -92,7 +89,4 @@ class PathProbes(Component, Gossiper):
 
     def _is_answered(self, path: _Path) -> bool:
         common = self._versions.intersection(alias.version for alias in path.member.aliases)
-        return all(self._is_valid(path.replied_in.get(version, -math.inf)) for version in common)
-
-    def _is_valid(self, since: float) -> bool:
-        return self._round - since <= _VALID_ROUNDS
+        return all(self._round - path.replied_in.get(version, -math.inf) <= _VALID_ROUNDS for version in common)

@@ -70,7 +70,9 @@ class Site:
             self.routed = own, others
 
         async with KubeClient(ApiConfig(self.api.url)) as client, asyncio.TaskGroup() as group:
-            members = Members(GatewayContext(client, NAMESPACE, LOG, pod, secret, service, set_aliases))
+            members = Members(
+                GatewayContext(client, NAMESPACE, LOG, pod, secret, service, set_aliases), lambda key: True
+            )
             members.count_exports = lambda: {"west": (1, 2)}
             await service.start()
             await members.start()
