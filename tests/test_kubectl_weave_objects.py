@@ -126,7 +126,17 @@ def test_cluster_applies_its_own_objects(plugin: Plugin, line: str, exposure: st
     assert list_submitted(plugin) == plan.objects
 
 
-@pytest.mark.parametrize("line", ["cluster remove east", "cluster leave", "uninstall --yes"])
+@pytest.mark.parametrize(
+    "line",
+    [
+        "cluster remove east",
+        "cluster revoke",
+        "cluster adopt",
+        "cluster accept 10.0.0.0/8",
+        "cluster leave",
+        "uninstall --yes",
+    ],
+)
 def test_removal_and_departure_apply_only_the_secret(plugin: Plugin, line: str) -> None:
     print_tampered_objects(plugin, [define_object("Secret", settings="e30=", members="e30=")])
     plugin.run(*line.split(), GATEWAY="secret")

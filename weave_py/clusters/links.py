@@ -18,6 +18,7 @@ from mesh.base.interfaces import Gossip, GossipError
 from mesh.base.names import PeerName
 from mesh.router import Router
 from mesh.session.connection import Connection
+from mesh.session.handshake import MAX_HANDSHAKE_BYTES
 from mesh.session.messages import Tag, encode_gossip
 from weave_py.clusters.fields import Fields, encode_bytes, encode_document
 from weave_py.clusters.keys import LINK_CONTEXT, SIGNATURE_BYTES, compute_proof, derive_peer_name, verify_signature
@@ -96,7 +97,8 @@ class LinkGuard:
         proof = {"key": encode_bytes(key.public), "signature": encode_bytes(signature), "copy": roster.is_copy}
         if outbound:
             # The inviter's record vouches for us where our own is unknown, even in the inviter after a restore.
-            proof["records"] = list(map(encode_bytes, roster.list_signed({key.public, roster.settings.inviter_key})))
+            records = roster.list_signed({key.public, roster.settings.inviter_key})
+            proof["records"] = [encode_bytes(signed) for signed in records if len(signed) < MAX_HANDSHAKE_BYTES // 4]
             proof["token"] = encode_bytes(compute_proof(roster.settings.secret, key.public))
         return {_FEATURE: encode_document(proof)}
 
@@ -133,7 +135,8 @@ class LinkGuard:
         roster = self._roster
         if roster.is_copy:
             return RefusalError("this cluster is a copy")
-        keys = {key for key in (*roster.records, *roster.own.removed) if derive_peer_name(key) == connection.name}
+        former = (key for key in (*roster.records, *roster.own.removed) if not roster.accepts_link(key))
+        keys = {key for key in former if derive_peer_name(key) == connection.name}
         message = encode_message(roster.list_signed({roster.own.key, *keys})) if keys else notice.value
         connection.send(Tag.GOSSIP, encode_gossip(CHANNEL, self._router.ourself, message))
         return RefusalError(NOT_A_MEMBER)

@@ -232,6 +232,21 @@ def test_command_fails_at_a_lasting_problem_or_else_at_its_timeout(
     assert outcome.has_failed and text in error and (outcome.patience < 60) == is_final
 
 
+def test_join_fails_with_the_remedy_if_an_alias_is_not_accepted() -> None:
+    west = ClusterStatus("west", State.REFUSED, problem=GatewayProblem("alias-not-accepted", "why", "do"))
+    outcome = judge_status(parse_request(format_input("join t")), SETTINGS, replace(STATUS, others=(west,)))
+    assert outcome.has_failed and outcome.errors == ("kubectl weave: why: do",)
+
+
+@pytest.mark.parametrize("line", ["revoke", "remove north"])
+def test_command_prints_what_remains_and_fails_in_a_copy(line: str) -> None:
+    request = parse_request(format_input(line))
+    output = judge_status(request, SETTINGS, replace(STATUS, note="It is not final.")).output
+    assert "west     connected" in output and output.endswith("It is not final.")
+    copy = ClusterStatus("east", State.REFUSED, problem=GatewayProblem("copy", "why", "do"))
+    assert judge_status(request, SETTINGS, replace(STATUS, local=copy)).has_failed
+
+
 def test_removal_warns_of_members_that_may_have_missed_it() -> None:
     status = replace(STATUS, others=(replace(WEST, state=State.UNREACHABLE),))
     outcome = judge_status(parse_request(format_input("remove north")), SETTINGS, status)

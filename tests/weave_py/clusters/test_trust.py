@@ -69,6 +69,18 @@ def test_revocation_ends_the_token_and_no_link(revoker: int) -> None:
     assert_all_connected([west, east, invited])
 
 
+def test_links_open_after_more_revocations_than_fit_into_a_handshake() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    west.change(removed=tuple(number.to_bytes(32) for number in range(1000)))
+    world.run(1)
+    east.stop()
+    east.start()
+    world.add("north", west.invite())
+    world.run(5)
+    assert_all_connected(world.all)
+
+
 def test_expired_token_admits_nobody_and_its_clusters_reconnect() -> None:
     world = Clusters()
     west = world.add("west")
@@ -151,8 +163,10 @@ def test_link_in_the_name_of_a_member_needs_its_signature_of_that_session(proof:
     }[proof]
     admitted: list[Connection] = []
     west.router.on_peer_may_accept = admitted.append
+    held = east.roster.list_signed()
+    west.change(accepted=parse_networks("10.200.0.0/16"))
     world.run(10)
-    assert not admitted
+    assert not admitted and east.roster.list_signed() == held
     east.router.sign_session = own
     world.run(10)
     assert_all_connected(world.all)
