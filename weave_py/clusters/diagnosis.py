@@ -53,7 +53,7 @@ class Diagnosis:
     def is_isolated(self) -> bool:
         """Whether there are other members or an inviter, and this gateway reaches none."""
         # The standby would be refused, too, and a copy needs time to learn what it is.
-        if any(map(self._has_notice, (Notice.DUPLICATE, Notice.UNKNOWN_KEY, Notice.FULL))):
+        if self._roster.is_copy or any(map(self._has_notice, (Notice.DUPLICATE, Notice.UNKNOWN_KEY, Notice.FULL))):
             return False
         if others := self._channel.build_view().others:
             return all(member.key in self._unreachable_since for member in others)
