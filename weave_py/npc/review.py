@@ -65,7 +65,8 @@ class ConnectionReview:
         self._keep_established = keep_established
         self._due = asyncio.Event()
         self._to_review: set[bytes] = set()
-        self._ended: set[flows.FlowConnection] = set()
+        # Each with the UIDs that its client and its server had when it was ended.
+        self._ended: dict[flows.FlowConnection, tuple[str, str]] = {}
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
@@ -108,7 +109,7 @@ class ConnectionReview:
         )
         # In this order, every address that a listed connection was allowed by name is known.
         await self._rules.refresh_learned()
-        earlier = await self._sweep_ended(self._ended | in_kernel)
+        earlier = await self._sweep_ended(self._ended.keys() | in_kernel)
         connections = earlier | {one.connection for one in tracked}
         denied = await self._select_denied({one.flow for one in connections}, node_addresses, bridge_addresses, {})
         # An address that has expired or was evicted still has its names for the connections that it had.
@@ -128,7 +129,7 @@ class ConnectionReview:
         if self._rules.cleared:
             return
         # If a write fails, the next review must know the connections whose entries are gone.
-        self._ended = ended
+        self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
         if obstacles:
             await asyncio.to_thread(flows.delete_entries, obstacles)
         if obstacles or ended != in_kernel:
@@ -142,6 +143,9 @@ class ConnectionReview:
 
     async def _sweep_ended(self, ended: set[flows.FlowConnection]) -> set[flows.FlowConnection]:
         """Return the ended connections that may still exist."""
+        # The router deletes the entries of a released address, and its next owner inherits nothing.
+        inherited = {one for one, owners in self._ended.items() if owners != self._identify_owners(one.flow)}
+        ended = (ended - inherited) | {one.connection for one in await _list_entries(inherited)}
         if time.monotonic() < self._sweep_at:
             return ended
         untracked = ended - {one.connection for one in await _list_entries(ended)}
@@ -177,6 +181,10 @@ class ConnectionReview:
             if self._is_link_local_bypass(flow, node_addresses, bridge_addresses)
             or not self._is_allowed(flow, node_addresses, names.get(flow.destination, ()))
         }
+
+    def _identify_owners(self, flow: flows.Flow) -> tuple[str, str]:
+        client, server = map(self._rules.model.owner, (flow.source, flow.destination))
+        return client.uid if client else "", server.uid if server else ""
 
     def _is_link_local_bypass(
         self, flow: flows.Flow, node_addresses: Collection[bytes], bridge_addresses: Collection[bytes]

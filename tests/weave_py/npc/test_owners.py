@@ -341,17 +341,18 @@ def test_policies_reach_the_port_of_a_pod_and_ended_connections_are_forgotten(pl
     )
     for sock in (client, server, bystander):
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"eth0")
-        sock.bind(("", PORT))
-    group, to_client, to_server = ("224.0.0.1", PORT), (near.addresses[0], PORT), (db.addresses[0], PORT)
+        sock.bind(("", 0 if sock is client else PORT))
+    port = client.getsockname()[1]
+    group, to_client, to_server = ("224.0.0.1", PORT), (near.addresses[0], port), (db.addresses[0], PORT)
 
     def end_connection() -> None:
         wait_until("the connection works", lambda: exchange(client, server, to_server), TIMEOUT_S)
         put_policy(place, ingress("Deny", namespace("town")))
-        wait_until("the connection is ended", lambda: place.count_rules(1, f"udp . {PORT} . {PORT}"), TIMEOUT_S)
-        wait_until("its entry is gone", lambda: not exchange(client, server, to_server), TIMEOUT_S)
+        wait_until("the connection is ended", lambda: place.count_rules(1, f"udp . {PORT} . {port}"), TIMEOUT_S)
+        wait_until("its requests are dropped", lambda: not exchange(client, server, to_server), TIMEOUT_S)
 
     def await_no_block() -> None:
-        wait_until("replies are not blocked", lambda: not place.count_rules(1, f"udp . {PORT} . {PORT}"), TIMEOUT_S)
+        wait_until("replies are not blocked", lambda: not place.count_rules(1, f"udp . {PORT} . {port}"), TIMEOUT_S)
 
     wait_until("multicast arrives", lambda: exchange(client, server, group), TIMEOUT_S)
     end_connection()
