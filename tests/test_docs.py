@@ -105,3 +105,15 @@ def test_every_variable_is_described() -> None:
 )
 def test_manual_warns_of_what_the_code_cannot_change(page: str, warning: str) -> None:
     assert re.search(warning, " ".join((ROOT / "docs" / page).read_text().split()))
+
+
+def test_installation_page_requires_the_shared_mounts_that_the_manifest_needs() -> None:
+    manifest = (ROOT / "deploy/weave-daemonset.yaml").read_text()
+    (root,) = set(re.findall(r"mountPath: (/\w+)\S*\s+mountPropagation:", manifest))
+    assert f"`mount --make-rshared {root}`" in (ROOT / "docs/kubernetes/install.md").read_text()
+
+
+def test_upgrade_instructions_begin_with_pulling_the_image() -> None:
+    """A node has no router while it pulls."""
+    section = (ROOT / "docs/kubernetes/install.md").read_text().split("\n## Upgrade\n")[1]
+    assert "pull the image" in section.partition("helm upgrade")[0]

@@ -13,13 +13,14 @@ from tests.test_image import KUBECTL
 from tests.test_kubectl_weave import Plugin, plugin
 from tests.weave_py.clusters.test_cluster_commands import INSTALLATION, PODS, TOKEN, define_object, format_input
 from tests.weave_py.kube.test_corefile import BLOCK, CLUSTER, HAND_MADE, SPELLINGS
+from tests.weave_py.kubernetes.test_check import plugin_in_image
 from weave_py.clusters.commands.changes import plan_change
 from weave_py.clusters.commands.request import parse_request
 from weave_py.kubernetes.check.manifest import MAX_NODES, build_manifest
 from weave_py.kubernetes.corefile import Corefile
 from weave_py.kubernetes.plugin_input import PluginInput
 
-__all__ = ["plugin"]
+__all__ = ["plugin", "plugin_in_image"]
 
 ADDRESS = "10.96.0.53"
 FOREIGN = {"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRoleBinding", "metadata": {"name": "foreign"}}

@@ -1,4 +1,4 @@
-"""Checks whether an IPv6 prefix overlaps with this host's routes, and whether the host has an IPv6 default route."""
+"""Checks whether an IPv6 prefix overlaps with this host's routes, and whether the host has a route to it."""
 
 import socket
 from ipaddress import IPv6Network
@@ -24,8 +24,9 @@ def describe_route_overlap6(prefix: IPv6Network, bridge: str) -> str:
     return ""
 
 
-def has_default_route6() -> bool:
-    return any(network.prefixlen == 0 and index for network, index in _list_routes())
+def has_route6(prefix: str = "::/0") -> bool:
+    """Whether one route covers the whole prefix."""
+    return any(network.supernet_of(IPv6Network(prefix, strict=False)) and index for network, index in _list_routes())
 
 
 def _list_routes() -> list[tuple[IPv6Network, int | None]]:

@@ -28,6 +28,7 @@ from weave_py.runtime.problems import ProblemType
 
 # The router's container can only read the node's CNI configurations; the init container writes them.
 _REPLACE_IN_POD = "kubectl -n kube-system set env daemonset/weave-net -c weave-init WEAVE_CNI_REPLACE=1"
+_RESET_FILE = "replace the file by the default, which has no other plugins: mv {path} {path}.old; then run: {setup}"
 # It lies beside the plugin, where the uninstallation of every release removes it.
 _RECORD = "weave-init.json"
 _CAPABILITY_EFFECTS = {
@@ -72,22 +73,21 @@ CHAINED_PLUGIN_MISSING = ProblemType(
     "pods",
     Severity.ERROR,
     "no pod starts: {path} lists the plugin {subject}, which is missing",
-    "install that plugin, remove its entry, or replace the file by the default, which has no other plugins: "
-    "mv {path} {path}.old; then run: {setup}",
+    f"install that plugin, remove its entry, or {_RESET_FILE}",
 )
 CAPABILITY_MISSING = ProblemType(
     "cni-capability-missing",
     "pods",
     Severity.WARNING,
     "with {path}, {effect}",
-    'add "{subject}": true to the capabilities of weave-net, or false if that is intended',
+    'add "{subject}": true to the capabilities of weave-net, or false if that is intended; or ' + _RESET_FILE,
 )
 BANDWIDTH_CHAINED = ProblemType(
     "bandwidth-plugin-chained",
     "pods",
     Severity.WARNING,
     "with {subject}, pods with an egress limit do not start",
-    "remove the plugin bandwidth from that file",
+    f"remove the plugin bandwidth from that file, or {_RESET_FILE}",
 )
 MANUAL_TABLE = ProblemType(
     "cni-manual-table",
@@ -183,11 +183,11 @@ def _check_location(
         if not has_plugin(name):
             yield CHAINED_PLUGIN_MISSING.describe(name, path=name_on_node(path), setup=setup)
     if "bandwidth" in types:
-        yield BANDWIDTH_CHAINED.describe(name_on_node(path))
+        yield BANDWIDTH_CHAINED.describe(name_on_node(path), path=name_on_node(path), setup=setup)
     declared = weave.get("capabilities")
     for name, effect in _CAPABILITY_EFFECTS.items():
         if not (isinstance(declared, dict) and name in declared):
-            yield CAPABILITY_MISSING.describe(name, path=name_on_node(path), effect=effect)
+            yield CAPABILITY_MISSING.describe(name, path=name_on_node(path), effect=effect, setup=setup)
     # Without a DaemonSet, the file is the usual place for the tables.
     for key, variable in find_manual_tables(text).items() if in_pod else ():
         yield MANUAL_TABLE.describe(key, path=name_on_node(path), variable=variable)

@@ -82,6 +82,7 @@ class ClusterMember(Component):
         self._secret = None
         if environment.password_secret and isinstance(stored := core.passwords.stored, SecretPasswordFile):
             self._secret = SecretFollower(environment.password_secret, core.passwords, stored, self._events, log)
+        self._ranges = RangeMonitor(self.environment, self._log)
 
     async def start(self) -> None:
         if self.client is not None:
@@ -100,8 +101,7 @@ class ClusterMember(Component):
                 name_existing_ports, self.client, self.environment.node, self._core.exposure.bridge
             )
             tasks["kube-pods"] = partial(self._pods.run, self.client)
-            monitor = RangeMonitor(self.environment, self._log)
-            tasks["kube-ranges"] = partial(monitor.run, self.client, self._list_pod_ranges, self.list_nodes)
+            tasks["kube-ranges"] = partial(self._ranges.run, self.client, self._list_pod_ranges, self.list_nodes)
             if self._secret is not None:
                 tasks["kube-secret"] = partial(self._secret.watch_secret, self.client)
                 tasks["kube-password"] = self._secret.converge
@@ -115,6 +115,8 @@ class ClusterMember(Component):
             report["Cluster"]["Code"] = self._membership.error.code
         if self._secret is not None:
             report["Cluster"]["Secret"] = self._secret.report()
+        if self._ranges.service_ranges:
+            report["Cluster"]["ServiceRanges"] = self._ranges.service_ranges
         if self._pods.detached.confirmed:
             report["Cluster"]["DetachedPods"] = sorted(self._pods.detached.confirmed)
         return report

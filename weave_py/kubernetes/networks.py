@@ -33,6 +33,7 @@ class ClusterNetworks(NamedTuple):
     are_services_hidden: bool
     is_proxy_hidden: bool
     added_ranges: dict[IPv4Network | IPv6Network, str]
+    service_ranges: list[str]
 
     def describe_overlap(self, pod_ranges: PodSubnets) -> str:
         """Describe the first conflict; empty if there is none."""
@@ -72,7 +73,7 @@ async def read_networks(api: KubeClient, environment: KubeEnvironment, nodes: Co
     proxy = await read_proxy_settings(environment.proxy_urls)
     is_proxy_hidden = proxy is None and bool(environment.proxy_urls) and await asyncio.to_thread(may_have_proxy_rules)
     added = {ip_network(cidr, strict=False): name for cidr, name in names.items() if name != "kubernetes"}
-    return ClusterNetworks(used, proxy, is_forbidden, is_proxy_hidden, added)
+    return ClusterNetworks(used, proxy, is_forbidden, is_proxy_hidden, added, services)
 
 
 def _describe_networks(services: list[str], api_host: str, nodes: Collection[Object]) -> Iterator[tuple[str, str]]:
@@ -90,6 +91,7 @@ class RangeMonitor:
     def __init__(self, environment: KubeEnvironment, log: logging.Logger) -> None:
         self._environment = environment
         self._log = log
+        self.service_ranges: list[str] = []
 
     async def run(
         self, api: KubeClient, list_ranges: Callable[[], PodSubnets], list_nodes: Callable[[], Collection[Object]]
@@ -105,6 +107,7 @@ class RangeMonitor:
                 self._log.debug("[kube] reading the cluster's networks: %s", error)
                 await asyncio.sleep(_PROXY_POLLS * _PROXY_INTERVAL_S)
                 continue
+            self.service_ranges = networks.service_ranges
             self.update_problems(networks, list_ranges())
             for _ in range(_PROXY_POLLS):
                 await asyncio.sleep(_PROXY_INTERVAL_S)

@@ -36,7 +36,7 @@ _DEFAULT_ROUTER_REMEDY = (
     "read the pod's log and events: kubectl weave logs --node NODE; kubectl -n kube-system get events"
 )
 _NO_ROUTER = ProblemType("router-not-running", "pod", Severity.ERROR, "no router runs: {state}", "{remedy}")
-_NO_DIAGNOSIS = ProblemType(
+NO_DIAGNOSIS = ProblemType(
     "node-unseen", "pod", Severity.ERROR, "'weave doctor' did not run: {error}", _DEFAULT_ROUTER_REMEDY
 )
 _UNREADY = ProblemType(
@@ -165,7 +165,7 @@ def _list_findings(node: Section) -> Iterator[ClusterFinding]:
         remedy = _ROUTER_REMEDIES.get(node.detail, _DEFAULT_ROUTER_REMEDY)
         yield build_error(_NO_ROUTER.describe(state=node.detail, remedy=remedy))
     elif (document := _read_diagnosis(node)) is None:
-        yield build_error(_NO_DIAGNOSIS.describe(error=node.error))
+        yield build_error(NO_DIAGNOSIS.describe(error=node.error))
     else:
         if node.detail != "Ready":
             yield build_error(_UNREADY.describe())

@@ -18,6 +18,10 @@ _REMEDIES = {
 _DEFAULT_REMEDY = "check the API server and the node's connection to it: kubectl get --raw /readyz"
 _MAX_NAMES = 5
 RESTART_PROXY = "kubectl -n kube-system rollout restart daemonset/kube-proxy"
+EDIT_PROXY = (
+    "under kubeadm: kubectl -n kube-system get configmap kube-proxy -o yaml | sed -E '{script}' | "
+    f"kubectl replace -f - && {RESTART_PROXY}"
+)
 
 CLUSTER_NOT_WATCHED = ProblemType(
     "cluster-not-watched",
@@ -52,10 +56,11 @@ PODS_MASQUERADED = ProblemType(
     "cluster",
     Severity.WARNING,
     "kube-proxy has {flag}, so it masquerades pods, and policies deny their allowed connections through Services",
-    "restart kube-proxy with --cluster-cidr={ranges} instead; under kubeadm: "
-    "kubectl -n kube-system get configmap kube-proxy -o yaml | sed -E 's|( clusterCIDR:).*|\\1 {ranges}|; "
-    "s|( masqueradeAll:).*|\\1 false|; s|( detectLocalMode:).*|\\1 ClusterCIDR|' | kubectl replace -f - && "
-    + RESTART_PROXY,
+    "restart kube-proxy with --cluster-cidr={ranges} instead; "
+    + EDIT_PROXY.format(
+        script=r"s|( clusterCIDR:).*|\1 {ranges}|; s|( masqueradeAll:).*|\1 false|; "
+        r"s|( detectLocalMode:).*|\1 ClusterCIDR|"
+    ),
 )
 SERVICE_RANGES_UNSEEN = ProblemType(
     "service-ranges-unseen",

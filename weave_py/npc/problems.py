@@ -10,6 +10,7 @@ from weave_py.runtime.problems import ProblemType, list_problems
 
 _NPC_TIMEOUT_S = 2.0
 _SEE_LOG = "see 'weave npc status' and its log"
+_TRANSLATE = "translate them to NetworkPolicy or ClusterNetworkPolicy, and delete them"
 _ONLY_NETWORK_POLICIES = "{objects} are not enforced, only NetworkPolicies are"
 
 NPC_NOT_ANSWERING = ProblemType(
@@ -68,8 +69,8 @@ CLUSTER_POLICIES_UNREAD = CLUSTER_POLICIES_FORBIDDEN._replace(
 FOREIGN_POLICIES_EXIST = _declare_warning(
     "foreign-policies",
     "nobody enforces {objects}",
-    "translate them to NetworkPolicy or ClusterNetworkPolicy, and delete them",
-)._replace(event_reason="PolicyNotEnforced")
+    _TRANSLATE,
+)._replace(event_reason="PolicyNotEnforced", remedy=f"{_TRANSLATE} afterwards: kubectl delete {{kinds}} --all -A")
 FOREIGN_POLICIES_UNREAD = _declare_warning(
     "foreign-policies-unread",
     "the cluster may have policies that nobody enforces, since {resources} cannot be read",

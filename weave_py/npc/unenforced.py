@@ -112,9 +112,10 @@ class UnenforcedPolicies(Component):
         while True:
             await asyncio.sleep(TIMING.api_check_interval)
             nodes = self.list_older_nodes(self._controller.model.pods.values()) if self._controller.synced else []
+            kinds = ",".join(kind.resource_name for kind in self._kinds.values() if kind.objects)
             for problem, field, text in (
                 (foreign, "objects", self._name_objects()),
                 (unread, "resources", self._name_unread_resources()),
                 (older, "nodes", abbreviate_names(nodes)),
             ):
-                problem.set(**{field: text}) if text else problem.clear()
+                problem.set(**{field: text, "kinds": kinds}) if text else problem.clear()

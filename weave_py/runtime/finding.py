@@ -18,6 +18,10 @@ EXIT_UNSEEN = 3
 UNSEEN_SUFFIX = "-unseen"
 # For remedies. `kubectl weave` narrows it to one pod if only one node has the finding.
 RESTART_ROUTERS = "kubectl -n kube-system rollout restart daemonset/weave-net"
+SET_CLUSTER_MTU = (
+    "set the Helm value mtu to {mtu}, or without Helm: "
+    "kubectl -n kube-system set env daemonset/weave-net -c weave WEAVE_MTU={mtu}"
+)
 
 
 class Severity(StrEnum):

@@ -359,6 +359,7 @@ class ClusterReport(TypedDict):
     Problem: str
     Code: NotRequired[str]  # of `Problem`: unknown-node, certificate, http-STATUS, or empty
     Secret: NotRequired[SecretReport]
+    ServiceRanges: NotRequired[list[str]]  # if they are known
     DetachedPods: NotRequired[list[str]]  # running pods without a port, as NAMESPACE/NAME
 
 

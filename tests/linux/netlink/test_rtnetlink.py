@@ -5,7 +5,7 @@ from ipaddress import ip_address, ip_network
 
 import pytest
 
-from linux.netlink.routes6 import has_default_route6
+from linux.netlink.routes6 import has_route6
 from linux.netlink.rtnetlink import Route, Rtnetlink
 from tests.namespaces import namespace, run, within
 
@@ -39,6 +39,6 @@ def test_added_route_is_deleted_and_a_missing_one_is_no_error(
 
 
 def test_multipath_default_route_counts_as_a_default_route(host: str) -> None:
-    assert not within(host, has_default_route6)
+    assert not within(host, has_route6)
     run("ip", "-n", host, "-6", "route", "add", "default", "nexthop", "via", "fd00::8", "nexthop", "via", "fd00::9")
-    assert within(host, has_default_route6)
+    assert within(host, has_route6)

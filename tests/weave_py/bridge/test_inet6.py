@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from lab.router import wait_until
-from linux.netlink.routes6 import describe_route_overlap6, has_default_route6
+from linux.netlink.routes6 import describe_route_overlap6, has_route6
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.views import ruleset
 from weave_py.bridge.device import ensure_bridge
@@ -81,7 +81,7 @@ def test_the_learnt_default_route_survives_forwarding(host: str, tmp_path: Path)
         daemon = subprocess.Popen(["ip", "netns", "exec", router, *command], stderr=subprocess.DEVNULL)
         try:
             wait_until("a default route is learnt", lambda: expiry(host) > 0, 30)
-            assert within(host, has_default_route6)
+            assert within(host, has_route6)
             assert within(host, enable_ipv6_forwarding) == ["near"]
             assert expiry(host) > 0
             # Advertisements are still accepted, so the route is renewed.

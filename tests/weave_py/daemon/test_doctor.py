@@ -594,7 +594,7 @@ def test_read_only_state_directory_is_reported(tmp_path: Path) -> None:
 def test_missing_ipv6_default_route_matters_only_on_kubernetes(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, kubernetes: bool
 ) -> None:
-    monkeypatch.setattr(inet6, "has_default_route6", lambda: False)
+    monkeypatch.setattr(inet6, "has_route6", lambda: False)
     monkeypatch.setattr(inet6, "_FORWARDING", tmp_path / "missing")
     sections = {"Exposure": {"IPv6": True}, "CNI": {"Calls": {"ADD": 1}}} | ({"Cluster": {}} if kubernetes else {})
     assert len(list(inet6.find_missing_egress(CheckedHost(sections, files=tmp_path)))) == kubernetes

@@ -31,6 +31,13 @@ NOW = 1_000_000_000.0
 DNS_SERVICE = {"kind": "Service", "metadata": {"creationTimestamp": "2001-09-09T01:45:40Z"}}
 
 
+@pytest.fixture(autouse=True)
+def plugin_in_image(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        "weave_py.kubernetes.check.manifest._PLUGIN", Path(__file__).parents[3] / "deploy/kubectl-weave"
+    )
+
+
 def join_input(*objects: Object, sections: str = "") -> PluginInput:
     return parse_plugin_input("".join(f"{json.dumps(item, indent=4)}\n" for item in objects) + sections)
 
@@ -191,6 +198,15 @@ def test_faults_of_one_protocol_and_of_a_service_are_told_apart(pair: Pair) -> N
     }
 
 
+def test_node_ports_are_probed_in_both_families(pair: Pair) -> None:
+    *_, service, pod = objects = start_objects(define_daemonset())
+    service["spec"]["clusterIPs"].append("fd32::2")
+    pod["status"]["hostIPs"] = [{"ip": "10.96.0.2"}, {"ip": "fd32::2"}]
+    pair.drop("ip6 nexthdr tcp")
+    results = within(pair.client, lambda: probes.run_probes(join_input(*objects), "run-1", policy=False))
+    assert [row["Error"] for row in results if row["Check"] == "node-port"] == ["", "TCP over IPv6: timed out"]
+
+
 def test_masquerading_and_a_lost_half_close_are_found(pair: Pair) -> None:
     chain = "chain c { type nat hook postrouting priority 100; ip daddr 10.96.0.2 snat to 10.32.0.1; }"
     run("ip", "netns", "exec", pair.client, "nft", f"table ip proxy {{ {chain}; }}")
@@ -217,7 +233,7 @@ def format_results(source: int, /, **errors: str) -> str:
     """The output of both phases in the pod with this number, whose probes of the other pod have these errors."""
     results = [
         {"Check": check, "Target": f"run-{3 - source}", "Error": errors.get(check, ""), "MTU": 0}
-        | ({"MTU": 1200 if check in errors else 1376} if check == "mtu" else {})
+        | ({"MTU": 1300 if check in errors else 1376} if check == "mtu" else {})
         for check in PROBE_KINDS
     ]
     return f"@pod run-{source} probe\n{json.dumps({'Results': results})}\n"
@@ -262,8 +278,8 @@ def test_table_is_followed_by_problems_and_remedies() -> None:
         "",
         "MTU:",
         "  a -> b, b -> a: too large",
-        "  remedy: raise the MTU of the nodes' network; or set the Helm value mtu or the variable WEAVE_MTU to 1200 or "
-        "less, and recreate the pods",
+        "  remedy: raise the MTU of the nodes' network; or set the Helm value mtu to 1300, or without Helm: "
+        "kubectl -n kube-system set env daemonset/weave-net -c weave WEAVE_MTU=1300",
     ]
 
 
@@ -298,6 +314,7 @@ def test_failure_is_explained_by_related_findings_on_its_nodes() -> None:
     ("sections", "code", "line"),
     [
         (format_results(2), 0, "2 of 2 run"),
+        (format_results(2) + "@node c Ready\n", 3, "kubectl weave check --node a --node c"),
         ("", 3, "b: its probes did not run: no output"),
         ("@pod run-2 probe\nerror: EOF\n", 3, "b: its probes did not run: error: EOF"),
         ("@node c ErrImagePull\n", 1, "c: ErrImagePull"),

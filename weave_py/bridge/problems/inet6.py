@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from ipaddress import IPv6Network, ip_interface
 from pathlib import Path
 
-from linux.netlink.routes6 import has_default_route6
+from linux.netlink.routes6 import has_route6
 from weave_py.bridge.forwarding6 import enable_ipv6_forwarding, list_autoconfigured_interfaces
 from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity, pluralize
@@ -28,7 +28,7 @@ NO_IPV6_DEFAULT_ROUTE = ProblemType(
     "routes",
     Severity.WARNING,
     "this host has no IPv6 default route: its pods reach IPv6 services, but the host itself does not",
-    "ip -6 route add SERVICE_RANGE dev lo, with the API server's --service-cluster-ip-range",
+    "ip -6 route add {subject} dev lo{hint}",
 )
 PUBLIC_IPV6_PREFIX = ProblemType(
     "public-ipv6-prefix",
@@ -64,8 +64,15 @@ def find_missing_egress(host: CheckedHost) -> Iterator[Finding]:
         yield IPV6_FORWARDING_OFF.describe(accept_ra="".join(f"{each} " for each in settings), fix=_enable_forwarding)
     # Only Kubernetes has service addresses, which need a route; podman uses CNI too.
     is_node = "Cluster" in host.sections or (host.files / "var/lib/kubelet").is_dir()
-    if is_node and host.sections.get("CNI", {}).get("Calls", {}).get("ADD") and not has_default_route6():
-        yield NO_IPV6_DEFAULT_ROUTE.describe()
+    if is_node and host.sections.get("CNI", {}).get("Calls", {}).get("ADD"):
+        ranges = host.sections.get("Cluster", {}).get("ServiceRanges", [])
+        for cidr in ranges:
+            if ":" in cidr and not has_route6(cidr):
+                yield NO_IPV6_DEFAULT_ROUTE.describe(cidr, hint="")
+        if not ranges and not has_route6():
+            yield NO_IPV6_DEFAULT_ROUTE.describe(
+                "SERVICE_RANGE", hint=", with the API server's --service-cluster-ip-range"
+            )
 
 
 def _enable_forwarding() -> str:

@@ -8,10 +8,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from weave_py.kubernetes.plugin import ClusterFinding
-from weave_py.kubernetes.problems import RESTART_PROXY
-from weave_py.runtime.finding import UNSEEN_SUFFIX, Severity
+from weave_py.kubernetes.problems import EDIT_PROXY, RESTART_PROXY
+from weave_py.runtime.finding import SET_CLUSTER_MTU, UNSEEN_SUFFIX, Severity
 
 DOCTOR = "kubectl weave doctor"
+RAISE_MTU = "raise the MTU of the nodes' network"
 _PATH_SUBJECTS = ("forwarding", "firewall", "routes", "leftovers")
 # Warnings of other subjects concern speed or safety, and explain no loss.
 _LOSS_SUBJECTS = (*_PATH_SUBJECTS, "connections", "mtu", "cluster")
@@ -59,7 +60,10 @@ PROBE_KINDS = {
         ("pod", "service"),
         _PATH_SUBJECTS,
         "the Service works by its cluster address: open the node ports (by default TCP 30000-32767) of {source} and "
-        "{target}, and check kube-proxy's nodePortAddresses",
+        "{target}, or reset kube-proxy's nodePortAddresses; "
+        + EDIT_PROXY.format(
+            script=r"/ nodePortAddresses:/,/^ *[a-z]/{{/^ *- /d;}}; s|( nodePortAddresses:).*|\1 null|"
+        ),
         "the test Services got no node ports: check the namespace's quota, and use the image's plugin",
     ),
     "half-close": ProbeKind(
@@ -95,8 +99,7 @@ PROBE_KINDS = {
         "MTU",
         ("pod",),
         ("mtu",),
-        "raise the MTU of the nodes' network; or set the Helm value mtu or the variable WEAVE_MTU to {mtu} or less, "
-        "and recreate the pods",
+        f"{RAISE_MTU}; or {SET_CLUSTER_MTU}",
     ),
     "policy": ProbeKind(
         "network policy",

@@ -146,8 +146,15 @@ def _plan_node_port_probes(own: Object, pod: Object, service: Object) -> Iterato
     """The client's node forwards to a remote endpoint, and the server's node to a local one."""
     name = pod["metadata"]["name"]
     if port := service["spec"]["ports"][0].get("nodePort"):
-        for address in sorted({own["status"]["hostIP"], pod["status"]["hostIP"]}):
-            yield _Probe("node-port", name, partial(_probe_tcp, address, port, name))
+        families = set(map(_find_family, _list_service_addresses(pod, service)))
+        for address in sorted({*_list_node_addresses(own), *_list_node_addresses(pod)}):
+            if _find_family(address) in families:
+                yield _Probe("node-port", name, partial(_probe_tcp, address, port, name))
+
+
+def _list_node_addresses(pod: Object) -> list[str]:
+    """Before Kubernetes 1.29, a pod shows its node's address in only one family."""
+    return [entry["ip"] for entry in pod["status"].get("hostIPs", ())] or [pod["status"]["hostIP"]]
 
 
 def _plan_probes(pod: Object, service: Object) -> Iterator[_Probe]:

@@ -4,17 +4,19 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum
 
+from mesh.overlay.icmp import IPV6_MIN_MTU
 from weave_py import __version__
-from weave_py.kubernetes.check.causes import DOCTOR, POD_START_SUBJECTS, PROBE_KINDS, select_causes
-from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION, POD_LABEL
+from weave_py.kubernetes.check.causes import DOCTOR, POD_START_SUBJECTS, PROBE_KINDS, RAISE_MTU, select_causes
+from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION, MAX_NODES, POD_LABEL
 from weave_py.kubernetes.check.probes import ProbeResult, is_pod_ready
-from weave_py.kubernetes.plugin import ClusterFinding, merge_diagnoses
-from weave_py.kubernetes.plugin_input import Object, PluginInput
+from weave_py.kubernetes.plugin import NO_DIAGNOSIS, ClusterFinding, merge_diagnoses
+from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInput
 from weave_py.log import escape_unprintable
+from weave_py.npc.problems import FOREIGN_POLICIES_EXIST, FOREIGN_POLICIES_UNREAD, OLDER_NODES
 from weave_py.runtime.finding import EXIT_UNSEEN, abbreviate_names, pluralize
 
 # The doctor's findings about what no probe can show.
-_GAP_CODES = ("npc-foreign-policies", "npc-foreign-policies-unseen", "npc-older-nodes", "node-unseen")
+_GAP_CODES = {kind.code for kind in (FOREIGN_POLICIES_EXIST, FOREIGN_POLICIES_UNREAD, OLDER_NODES, NO_DIAGNOSIS)}
 
 
 class CheckVerdict(StrEnum):
@@ -159,8 +161,14 @@ def _evaluate_pods(given: PluginInput, findings: Sequence[ClusterFinding]) -> Cl
     nodes = sorted({pod["spec"]["nodeName"] for pod in pods})
     summary = f"{len(pods) - len(problems)} of {len(pods)} run, on {abbreviate_names(nodes)}"
     remedy = f"{DOCTOR}; if the nodes are only slow, raise --timeout"
-    if untested := [node.name for node in given.select_sections("node") if node.name not in nodes]:
-        summary += f"; not tested: {abbreviate_names(untested)}"
+    if untested := [node for node in given.select_sections("node") if node.name not in nodes]:
+        summary += f"; not tested: {abbreviate_names([node.name for node in untested])}"
+    if not problems and (unsampled := [node.name for node in untested if node.detail in RUNNING_STATES]):
+        # A tested node comes first, so that even one remaining node is probed from another.
+        options = " ".join(f"--node {name}" for name in [nodes[0], *unsampled][:MAX_NODES])
+        gap = f"{abbreviate_names(unsampled)}: not in this run's sample"
+        remedy = f"test them in groups, beginning with: kubectl weave check {options}"
+        return ClusterCheck("test pods", CheckVerdict.UNKNOWN, summary, [gap], remedy)
     check = _build_check("test pods", summary, list(problems.values()), remedy)
     unready = {pod["spec"]["nodeName"] for pod in pods if not is_pod_ready(pod)}
     if problems and not unready:
@@ -211,7 +219,10 @@ def _evaluate_probes(
             paths = abbreviate_names(sorted({f"{nodes[source]} -> {nodes[target]}" for source, target in missing}))
             return ClusterCheck(kind.title, CheckVerdict.UNKNOWN, f"{summary}; not tested: {paths}")
         return ClusterCheck(kind.title, CheckVerdict.PASSED, summary)
-    template = DOCTOR if check == "mtu" and not was_measured else kind.remedy
+    template = kind.remedy
+    if check == "mtu" and (not was_measured or mtu < IPV6_MIN_MTU):
+        # A smaller MTU would turn off IPv6 in pods.
+        template = RAISE_MTU if was_measured else DOCTOR
     remedy = template.format(mtu=mtu, source=failed[0][0], target=failed[0][1])
     causes = select_causes(findings, kind.subjects, {node for path in failed for node in path})
     return ClusterCheck(kind.title, CheckVerdict.FAILED, summary, _group_problems(problems), remedy, causes)

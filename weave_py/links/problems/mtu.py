@@ -11,7 +11,7 @@ from mesh.overlay.icmp import IPV6_MIN_MTU
 from sleeve.pmtu import MIN_MTU
 from weave_py.bridge.device import MAX_TAP_MTU
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, Severity
+from weave_py.runtime.finding import SET_CLUSTER_MTU, Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
@@ -73,7 +73,9 @@ def compare_bridge_mtu(host: CheckedHost, bridge_mtu: int) -> Iterator[Finding]:
     overhead = _preferred_overhead(host, row)
     largest_mtu = _path_mtu(row) - overhead
     remedy = f"raise {_UNDERLAY}, from {_path_mtu(row)} to {bridge_mtu + overhead}"
-    if largest_mtu >= IPV6_MIN_MTU:
+    if largest_mtu >= IPV6_MIN_MTU and "Cluster" in host.sections:
+        remedy += f"; or {SET_CLUSTER_MTU.format(mtu=largest_mtu)}"
+    elif largest_mtu >= IPV6_MIN_MTU:
         remedy = f"launch all hosts with --mtu {largest_mtu}, or {remedy}"
     else:
         remedy += f"; an --mtu below {IPV6_MIN_MTU} would disable IPv6 in containers"
