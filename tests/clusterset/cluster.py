@@ -28,7 +28,7 @@ from tests.weave_py.cni.plugin import Plugin
 from tests.weave_py.kube.api_server import serving
 from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import Object, Resource
-from weave_py.clusters.gateway.manifest import GatewayExposure, build_manifest
+from weave_py.clusters.commands.manifest import GatewayExposure, build_manifest
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, STATUS_PORT
 from weave_py.clusters.secret import SETTINGS_KEY, ClusterSettings, Invitation, encode_settings
 from weave_py.clusters.settings import issue_token

@@ -18,7 +18,8 @@ _SYNC_DELAY_S = 1.0
 
 
 def _read_endpoint(objects: Objects) -> str:
-    endpoints = objects.get("endpointslices", f"{GATEWAY_NAME}-ipv4", NAMESPACE).get("endpoints")
+    slices = {item["metadata"]["name"]: item for item in objects.all("endpointslices")}
+    endpoints = slices.get(f"{GATEWAY_NAME}-ipv4", {}).get("endpoints")
     return str(endpoints[0]["addresses"][0]) if endpoints else ""
 
 

@@ -114,7 +114,8 @@ def start_cluster(artifacts: Artifacts) -> Iterator[Callable[..., Cluster]]:
 
 
 @pytest.fixture
-def cluster_set(artifacts: Artifacts) -> Iterator[ClusterSet]:
-    """Two empty clusters of two nodes, dual stack: `west`, and `east` behind NAT."""
-    yield _SLOT.start_cluster_set(artifacts, Settings(nodes=2, dual_stack=True, proxy_mode=PROXY_MODE))
+def cluster_set(artifacts: Artifacts, request: pytest.FixtureRequest) -> Iterator[ClusterSet]:
+    """Two empty clusters of two nodes: `west`, and `east` behind NAT. The indirect parameter False turns IPv6 off."""
+    dual_stack = getattr(request, "param", True)
+    yield _SLOT.start_cluster_set(artifacts, Settings(nodes=2, dual_stack=dual_stack, proxy_mode=PROXY_MODE))
     _SLOT.end_cluster()

@@ -32,6 +32,7 @@ class Diagnosis:
         self._roster, self._router, self._has_notice = channel.roster, channel.router, channel.links.has_notice
         self._unreachable_since: dict[bytes, float] = {}
         self._faults: dict[str, str] = {}
+        self.get_values_problem: Callable[[], GatewayProblem | None] = lambda: None
 
     def list_clusters(self, lookup_errors: Mapping[str, str], exports: Mapping[str, Exports]) -> list[ClusterStatus]:
         """This cluster, then the others by name. `lookup_errors` are by address, and `exports` by name."""
@@ -46,6 +47,8 @@ class Diagnosis:
             state, problem = (
                 self._judge_own(is_member) if record is roster.own else self._judge_other(record, is_member)
             )
+            if record is roster.own:
+                problem = self.get_values_problem() or problem
             counts = exports.get(record.name, Exports()) if is_member else Exports()
             clusters.append(ClusterStatus(record.name, state, aliases.get(record.key, ()), counts, problem))
         return clusters

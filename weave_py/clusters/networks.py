@@ -7,6 +7,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address, ip_netw
 from mesh.base.names import address_text
 from weave_py.clusters.fields import Network
 from weave_py.clusters.records import MAX_NETWORKS
+from weave_py.clusters.token import MAX_ADDRESSES, parse_address
 from weave_py.kube.resource import Object
 
 # Every node's port leads to the gateway, and all addresses are dialled at once, so a few are enough.
@@ -14,6 +15,23 @@ _PUBLISHED_NODES, _PUBLISHED_ADDRESSES = 3, 5
 # By IP version: the assumed prefix lengths of a network of nodes, and of the Service range.
 _NODE_BITS, _SERVICE_BITS = {4: 24, 6: 64}, {4: 16, 6: 108}
 _KUBEADM_SERVICES = IPv4Network("10.96.0.0/12")
+
+
+def list_serving_nodes(service: Object, slices: Iterable[Object]) -> set[str]:
+    """The only nodes whose port answers, now or after a failover; empty if all do. `slices` have the gateways' pods."""
+    if service["spec"].get("externalTrafficPolicy") != "Local":
+        return set()
+    return {endpoint.get("nodeName", "") for part in slices for endpoint in part.get("endpoints") or ()}
+
+
+def choose_addresses(service: Object, nodes: Iterable[Object]) -> tuple[str, ...]:
+    """Where other clusters reach the gateways' Service: at its load balancer, or at some of these nodes."""
+    port = service["spec"]["ports"][0]
+    if service["spec"]["type"] == "NodePort":
+        return choose_node_addresses(nodes, port["nodePort"])
+    ingress = service.get("status", {}).get("loadBalancer", {}).get("ingress") or []
+    hosts = [host for entry in ingress if (host := entry.get("ip") or entry.get("hostname"))]
+    return tuple(parse_address(host, port["port"]) for host in hosts[:MAX_ADDRESSES])
 
 
 def choose_node_addresses(nodes: Iterable[Object], port: int) -> tuple[str, ...]:

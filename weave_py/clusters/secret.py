@@ -1,7 +1,8 @@
-"""The Secret `weave-clusters`. Each of its two keys has one writer, so no update overwrites another.
+"""The Secret `weave-clusters`. No update of its two keys overwrites another.
 
 `settings` is written by `kubectl weave cluster`, and `members` by the active gateway, which persists what it has
-learned there. Source: docs/protocol/clusters.md, "Secret".
+learned there. It also writes the chart's values into `settings`, but only over the version that it has read.
+Source: docs/protocol/clusters.md, "Secret".
 """
 
 import base64
@@ -48,6 +49,8 @@ class ClusterSettings:
     # Where other clusters reach this one. If these are addresses of nodes, `node_port` is their port.
     addresses: tuple[str, ...] = ()
     node_port: int = 0
+    # Whether the gateway publishes the current addresses of its Service instead. A `node_port` implies it.
+    follows_service: bool = False
     # The name, key and addresses in the last token, and the revision that brought it. The mesh's founder has none.
     inviter: str = ""
     inviter_key: bytes = b""
@@ -91,6 +94,7 @@ def encode_settings(settings: ClusterSettings) -> str:
         "accepted": format_networks(settings.accepted),
         "addresses": settings.addresses,
         "nodePort": settings.node_port,
+        "followsService": settings.follows_service and not settings.node_port,
         "inviter": settings.inviter,
         "inviterKey": encode_bytes(settings.inviter_key),
         "inviterAddresses": settings.inviter_addresses,
@@ -119,6 +123,11 @@ def encode_members(members: StoredMembers) -> str:
     return encode_bytes(encode_document(document).encode())
 
 
+def has_settings(secret: Mapping[str, Any]) -> bool:
+    """The chart creates the Secret without them."""
+    return bool((secret.get("data") or {}).get(SETTINGS_KEY))
+
+
 def read_settings(secret: Mapping[str, Any]) -> ClusterSettings:
     """Read the settings from the Secret. Raises ClusterError."""
     if (fields := _parse_key(secret, SETTINGS_KEY)) is None:
@@ -135,6 +144,7 @@ def read_settings(secret: Mapping[str, Any]) -> ClusterSettings:
         accepted=fields.get_networks("accepted"),
         addresses=tuple(map(parse_address, fields.get_texts("addresses"))),
         node_port=fields.get_number("nodePort"),
+        follows_service=fields.get_flag("followsService") or bool(fields.get_number("nodePort")),
         inviter=inviter and check_cluster_name(inviter),
         inviter_key=fields.get_bytes("inviterKey", 0, KEY_BYTES),
         inviter_addresses=tuple(map(parse_address, fields.get_texts("inviterAddresses"))),

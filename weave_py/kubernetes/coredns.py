@@ -16,7 +16,7 @@ from weave_py.arguments.parser import Option, UsageError
 from weave_py.config.flags import Flags
 from weave_py.kube.client import KubeClient
 from weave_py.kube.resource import CONFIG_MAPS, SERVICES, Object
-from weave_py.kubernetes.corefile import Corefile, CorefileError, Edit
+from weave_py.kubernetes.corefile import Corefile, CorefileError, Edit, choose_service
 from weave_py.kubernetes.names import is_host_name
 from weave_py.kubernetes.registry import NAMESPACE
 from weave_py.kubernetes.subcommand import find_object, parse_subcommand, run_with_retries
@@ -96,6 +96,7 @@ class StubDomain:
 
     def __init__(self, domain: str, config_map: str, log: logging.Logger) -> None:
         self._domain = domain
+        self._service = choose_service(domain)
         self._config_map = config_map
         self._log = log
 
@@ -126,7 +127,7 @@ class StubDomain:
 
     async def remove(self, client: KubeClient) -> None:
         """Remove the block, then delete the Service, whose address identifies a block without our comment."""
-        service = await find_object(client, SERVICES, _SERVICE, NAMESPACE)
+        service = await find_object(client, SERVICES, self._service, NAMESPACE)
         address = service["spec"].get("clusterIP", "") if service else ""
         main = await find_object(client, CONFIG_MAPS, self._config_map, NAMESPACE) if self._config_map else None
         if main is not None and _COREFILE_KEY in _get_files(main):
@@ -135,9 +136,10 @@ class StubDomain:
             except CorefileError as error:
                 # A file that we cannot parse must not prevent an uninstallation.
                 self._log.warning("%s; a block for %s was not removed", error, self._domain)
-        if service is not None:
-            await client.delete(SERVICES, _SERVICE, NAMESPACE)
-            self._log.info("Deleted the Service %s/%s", NAMESPACE, _SERVICE)
+        # The Service of the gateways belongs to the chart.
+        if service is not None and self._service == _SERVICE:
+            await client.delete(SERVICES, self._service, NAMESPACE)
+            self._log.info("Deleted the Service %s/%s", NAMESPACE, self._service)
 
     async def _remove_blocks(self, client: KubeClient, main: Object, address: str) -> None:
         corefile = _parse_file(main, _COREFILE_KEY)
@@ -151,16 +153,16 @@ class StubDomain:
 
     async def _ensure_service(self, client: KubeClient) -> str:
         """Create the Service unless it exists, and return its address."""
-        service = await find_object(client, SERVICES, _SERVICE, NAMESPACE)
+        service = await find_object(client, SERVICES, self._service, NAMESPACE)
         if service is None:
-            document = _build_object(_SERVICE, _SERVICE_LABELS) | {"spec": _SERVICE_SPEC}
+            document = _build_object(self._service, _SERVICE_LABELS) | {"spec": _SERVICE_SPEC}
             service = await client.create(SERVICES, document, NAMESPACE)
-            self._log.info("Created the Service %s/%s", NAMESPACE, _SERVICE)
+            self._log.info("Created the Service %s/%s", NAMESPACE, self._service)
         try:
             return str(ip_address(service["spec"].get("clusterIP", "")))
         except ValueError:
             raise CorefileError(
-                f"the Service {NAMESPACE}/{_SERVICE} has no cluster IP: delete it and run this again"
+                f"the Service {NAMESPACE}/{self._service} has no cluster IP: delete it and run this again"
             ) from None
 
     async def _edit_file(

@@ -132,7 +132,7 @@ class Corefile:
     def remove_block(self, domain: str, address: str, importer: "Corefile | None" = None) -> Edit:
         """Remove our block, also if the mesh had another domain. `address` is empty if the Service does not exist."""
         ours = [block for block in self._blocks if block.is_ours(domain, address)]
-        service = "weave-clusterset-dns" if domain == _GATEWAY_DOMAIN else "weave-dns"
+        service = choose_service(domain)
         notes = [
             f"the block for {domain} in line {block.line} was written by hand: delete it if it forwards to {service}"
             for block in self._blocks
@@ -258,6 +258,11 @@ class Corefile:
 
     def _locate_line(self, position: int) -> int:
         return self._text.count("\n", 0, position) + 1
+
+
+def choose_service(domain: str) -> str:
+    """Return the name of the Service to which the domain is forwarded."""
+    return "weave-clusterset-dns" if domain == _GATEWAY_DOMAIN else "weave-dns"
 
 
 def _choose_marker(domain: str) -> str:

@@ -70,6 +70,33 @@ dns:
   # CoreDNS's ConfigMap in kube-system. Empty: add only the Service, and leave the cluster's DNS server to you.
   configMap: coredns
 
+# Joins this cluster to others (docs/clusters/helm.md). dns.configMap gets a block for clusterset.local.
+clusters:
+  # The name by which the other clusters know this one. Empty: the chart has no gateways.
+  name: ""
+  # A Secret in kube-system whose key `token` has the output of `kubectl weave cluster invite`. Empty: the first cluster.
+  tokenSecret: ""
+  # The networks at which the others see this cluster's pods. Empty: chosen from the alias space.
+  aliases: []
+  # Ranges outside of the alias space in which other clusters may have their aliases.
+  accept: []
+  # The port that other clusters dial.
+  service:
+    # NodePort or LoadBalancer. Empty: none, so this cluster cannot invite.
+    type: ""
+    # 0: any node port, or 7783 on a load balancer.
+    port: 0
+    externalTrafficPolicy: Cluster
+    annotations: {}
+  # Where they dial it, as HOST or HOST:PORT. Empty: at the nodes or the load balancer.
+  addresses: []
+  # Further labels that the gateways' nodes must have.
+  nodeSelector: {}
+  # In seconds: the silence after which the standby takes over, and the limit for one request about the Lease.
+  lease: {duration: 3, timeout: 2}
+  # Install the CRDs of ServiceExport and ServiceImport, unless the cluster has others. The chart never deletes them.
+  crds: true
+
 antiSpoofing:
   # For each namespace, or "*" for all: the source addresses that a pod may request with the annotation
   # weave.works/allowed-sources. A source is an IP address, a network, a MAC address or `any`. For example:

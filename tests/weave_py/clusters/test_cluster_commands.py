@@ -88,7 +88,7 @@ def test_first_invitation_waits_for_the_node_port_and_keeps_its_identity() -> No
     secret = define_object("Secret", **first.objects[0]["data"])
     settings, created = plan_settings("invite --name west", secret, define_service()), read_settings(secret)
     assert replace(settings, invitations=()) == replace(
-        created, addresses=("192.168.1.11:31000",), node_port=31000, revision=2
+        created, addresses=("192.168.1.11:31000",), node_port=31000, follows_service=True, revision=2
     )
     assert settings.networks == parse_networks("10.96.0.0/12 192.168.1.0/24")
     assert created.private_key != plan_settings("invite --name west", define_service()).private_key
@@ -289,3 +289,11 @@ def test_status_names_the_remedy_for_an_interrupted_leave(
     config_map = define_object("ConfigMap", status=encode_status(ClusterSetStatus(ClusterStatus("east", State.LEFT))))
     assert run_step("status", format_input("status", config_map), monkeypatch) == 1
     assert capsys.readouterr().out.endswith("repeat 'kubectl weave cluster leave'\n")
+
+
+def test_invitation_has_the_current_address_of_the_load_balancer() -> None:
+    first = plan_settings("invite --name west --load-balancer", define_service("LoadBalancer", ip="192.0.2.1"))
+    secret = define_object("Secret", settings=encode_settings(first))
+    assert plan_settings("invite", define_service("LoadBalancer", ip="192.0.2.2"), secret).addresses == (
+        "192.0.2.2:7783",
+    )

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from weave_py.arguments.fields import ExpectedError
 from weave_py.clusters.aliases import AddressPlan, check_plan, judge_alias, parse_aliases
+from weave_py.clusters.commands.manifest import DAEMONSET, GatewayExposure, build_manifest
 from weave_py.clusters.commands.request import (
     ACCEPT,
     ADDRESS,
@@ -22,10 +23,10 @@ from weave_py.clusters.commands.request import (
     StepRequest,
 )
 from weave_py.clusters.fields import Network
-from weave_py.clusters.gateway.manifest import DAEMONSET, LABEL, GatewayExposure, build_manifest
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import (
     GATEWAY_NAME,
+    LABEL,
     MESH_PORT,
     NAMESPACE,
     OBJECT_NAME,
@@ -33,16 +34,16 @@ from weave_py.clusters.names import (
     check_cluster_name,
     quote_value,
 )
-from weave_py.clusters.networks import choose_node_addresses, list_other_networks
+from weave_py.clusters.networks import choose_addresses, list_other_networks, list_serving_nodes
 from weave_py.clusters.secret import (
     SETTINGS_KEY,
     ClusterSettings,
     Invitation,
     encode_settings,
+    has_settings,
     read_members,
     read_settings,
 )
-from weave_py.clusters.services.manifest import build_crds
 from weave_py.clusters.settings import Entropy, accept_ranges, found_set, issue_token, join_set
 from weave_py.clusters.token import (
     KEY_BYTES,
@@ -81,6 +82,27 @@ def plan_change(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entrop
     if roster is None:
         raise ClusterError(NOT_JOINED)
     return ChangePlan([_build_secret(request, _change_settings(request, roster, entropy))])
+
+
+def plan_declaration(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ClusterSettings:
+    """Settings with exactly the request's ranges and addresses. A token is used only once. Raises ClusterError."""
+    roster, service = _read_roster(request), request.find_object("Service", GATEWAY_NAME)
+    if request.operand and (roster is None or _is_new_join(request, roster)):
+        settings = _plan_join(request, roster, fetch_ranges, entropy)
+        settings = settings or join_set(_create_settings(request, fetch_ranges, entropy), decode_token(request.operand))
+    else:
+        settings = _confirm_settings(request, roster) if roster else _create_settings(request, fetch_ranges, entropy)
+    given = _parse_addresses(request, _read_exposure(service)) if service else ()
+    follows_service = bool(service and not given)
+    if not (follows_service and settings.follows_service):
+        settings = replace(settings, addresses=given, node_port=0, follows_service=follows_service)
+    return accept_ranges(settings, parse_aliases(request.values[ACCEPT], "range"))
+
+
+def _is_new_join(request: StepRequest, roster: Roster) -> bool:
+    old, claim = roster.settings, (request.get_value(NAME), parse_aliases(request.values[ALIAS]))
+    has_new_claim = not roster.is_member and not roster.is_copy and claim != (old.name, old.aliases)
+    return not old.is_leaving and (has_new_claim or decode_token(request.operand).secret != old.secret)
 
 
 def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> ClusterSettings:
@@ -124,9 +146,7 @@ def _plan_invitation(
     service = request.find_object("Service", GATEWAY_NAME)
     current = None if service is None else _read_exposure(service)
     exposure = _choose_exposure(request, current)
-    given = request.values.get(ADDRESS, [])
-    if len({parse_address(address, exposure.port or MESH_PORT) for address in given}) > MAX_ADDRESSES:
-        raise ClusterError(f"a token holds at most {MAX_ADDRESSES} addresses: give fewer with --address")
+    given = _parse_addresses(request, exposure)
     invitations = _add_invitation(request, roster, entropy)
     if roster is None or roster.settings.is_leaving:
         settings = _create_settings(request, fetch_ranges, entropy)
@@ -139,11 +159,10 @@ def _plan_invitation(
     if service is None or exposure != current:
         return ChangePlan(_build_objects(request, settings, exposure), is_complete=False)
     if given:
-        addresses = tuple(dict.fromkeys(parse_address(address, exposure.port) for address in given))
-        settings = replace(settings, addresses=addresses, node_port=0)
-    elif settings.node_port or not settings.addresses or request.values.keys() & {PORT, LOAD_BALANCER}:
-        node_port = exposure.port if exposure.type == "NodePort" else 0
-        settings = replace(settings, addresses=_find_addresses(request, service, exposure), node_port=node_port)
+        settings = replace(settings, addresses=given, node_port=0, follows_service=False)
+    elif settings.follows_service or not settings.addresses or request.values.keys() & {PORT, LOAD_BALANCER}:
+        addresses, node_port = _find_addresses(request, service), exposure.port if exposure.type == "NodePort" else 0
+        settings = replace(settings, addresses=addresses, node_port=node_port, follows_service=True)
     return ChangePlan(_build_objects(request, replace(settings, invitations=invitations), exposure))
 
 
@@ -174,14 +193,22 @@ def _choose_exposure(request: StepRequest, current: GatewayExposure | None) -> G
     return exposure._replace(port=request.get_number(PORT, "a port number") or exposure.port)
 
 
-def _find_addresses(request: StepRequest, service: Object, exposure: GatewayExposure) -> tuple[str, ...]:
-    if exposure.type == "NodePort":
-        if addresses := choose_node_addresses(request.given.select_objects("Node"), exposure.port):
-            return addresses
+def _parse_addresses(request: StepRequest, exposure: GatewayExposure) -> tuple[str, ...]:
+    given = dict.fromkeys(parse_address(text, exposure.port or MESH_PORT) for text in request.values.get(ADDRESS, ()))
+    if len(given) > MAX_ADDRESSES:
+        raise ClusterError(f"a token holds at most {MAX_ADDRESSES} addresses: give fewer with --address")
+    return tuple(given)
+
+
+def _find_addresses(request: StepRequest, service: Object) -> tuple[str, ...]:
+    serving = list_serving_nodes(service, request.given.select_objects("EndpointSlice"))
+    nodes = [
+        node for node in request.given.select_objects("Node") if not serving or node["metadata"]["name"] in serving
+    ]
+    if addresses := choose_addresses(service, nodes):
+        return addresses
+    if service["spec"]["type"] == "NodePort":
         raise ClusterError("no node has an IP address in its status: give one with --address")
-    ingress = service.get("status", {}).get("loadBalancer", {}).get("ingress") or []
-    if hosts := [host for entry in ingress if (host := entry.get("ip") or entry.get("hostname"))]:
-        return tuple(parse_address(host, exposure.port) for host in hosts[:MAX_ADDRESSES])
     raise ClusterError(f"the load balancer {GATEWAY_NAME} has no address yet: repeat the command, or give --address")
 
 
@@ -237,7 +264,7 @@ def _find_keys(roster: Roster, name: str) -> list[bytes]:
 
 def _read_roster(request: StepRequest) -> Roster | None:
     """The roster is only read here: nothing that it derives is kept."""
-    if (secret := request.find_object("Secret")) is None:
+    if (secret := request.find_object("Secret")) is None or not has_settings(secret):
         return None
     try:
         return Roster(read_settings(secret), read_members(secret), secret["metadata"]["uid"], time.time)
@@ -285,10 +312,9 @@ def _confirm_settings(request: StepRequest, roster: Roster) -> ClusterSettings:
 def _build_objects(request: StepRequest, settings: ClusterSettings, exposure: GatewayExposure | None) -> list[Object]:
     if (daemonset := request.find_object("DaemonSet", DAEMONSET)) is None:
         raise ClusterError("weave-net is not installed: kube-system has no DaemonSet of that name")
-    crds = [crd for crd in build_crds(LABEL) if request.find_object(crd["kind"], crd["metadata"]["name"]) is None]
-    config_map = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": _build_metadata(request)}
     gateway = build_manifest(daemonset, exposure, owner=request.find_object("ClusterRole", DAEMONSET))
-    return [_build_secret(request, settings), config_map, *crds, *gateway]
+    crds = {crd["metadata"]["name"] for crd in request.given.select_objects("CustomResourceDefinition")}
+    return [_build_secret(request, settings), *(item for item in gateway if item["metadata"]["name"] not in crds)]
 
 
 def _build_secret(request: StepRequest, settings: ClusterSettings) -> Object:

@@ -7,31 +7,26 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from weave_py.clusters.diagnosis import Diagnosis
-from weave_py.clusters.gateway.context import GatewayContext, MeshIdentity
-from weave_py.clusters.gateway.publication import retry_write
+from weave_py.clusters.gateway.context import GatewayContext, MeshIdentity, ReplicaContext
+from weave_py.clusters.gateway.publication import follow_addresses, retry_write
 from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.links import Notice
 from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import Roster
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.names import OBJECT_NAME, ClusterError
-from weave_py.clusters.networks import choose_node_addresses
 from weave_py.clusters.secret import MEMBERS_KEY, encode_members, read_members, read_settings
 from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, Exports, encode_status
-from weave_py.kube.errors import KubeError
 from weave_py.kube.informer import Applied, Change, Informer
-from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, Object, Resource
+from weave_py.kube.resource import CONFIG_MAPS, SECRETS, Object, Resource
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.waiting import wait_for_event
 
-# The intervals at which the gateway reads its routes, counts the exports, resolves names, and lists the nodes.
+# The intervals at which the gateway reads its routes, counts the exports, and resolves names.
 CHECK_INTERVAL_S = 0.2
 _COUNT_INTERVAL_S = 2.0
 _RESOLVE_INTERVAL_S = 5.0
-_NODES_INTERVAL_S = 60.0
-# The nodes among which addresses are chosen.
-_LISTED_NODES = 20
 
 
 def read_identity(secret: Object) -> MeshIdentity:
@@ -114,8 +109,7 @@ class Members(Component):
         self._exports: dict[str, Exports] = {}
         self._dialled: list[str] = []
         self._lookup_errors: dict[str, str] = {}
-        self._node_port_changed = asyncio.Event()
-        self._node_addresses: tuple[str, ...] = ()
+        self._service_addresses: tuple[str, ...] = ()
         self._logged: set[str] = set()
         # The revision of the settings whose effects are complete and stored.
         self._revision = 0
@@ -140,7 +134,7 @@ class Members(Component):
             "members-settings": lambda: self._secret.watch_object(self._on_secret_changed),
             "members-status-watch": self._config_map.watch_object,
             "members-exports": self._count_exports,
-            "members-nodes": self._follow_nodes,
+            "members-nodes": lambda: follow_addresses(ReplicaContext(*self._context[:4]), self._set_addresses),
         }
 
     # --- settings ---
@@ -154,31 +148,17 @@ class Members(Component):
             self._log.error("[clusters] %s", error)
             return
         if settings != self._settings:
-            if settings.node_port != self._settings.node_port:
-                self._node_addresses = ()
-                self._node_port_changed.set()
             self._settings = settings
             self._apply_settings()
 
-    def _apply_settings(self) -> None:
-        self._channel.apply_settings(
-            replace(self._settings, addresses=self._node_addresses or self._settings.addresses)
-        )
+    def _set_addresses(self, addresses: tuple[str, ...]) -> None:
+        if addresses != self._service_addresses:
+            self._service_addresses = addresses
+            self._apply_settings()
 
-    async def _follow_nodes(self) -> None:
-        """Publish the addresses of current nodes, since those of the invitation may all be replaced in time."""
-        while True:
-            self._node_port_changed.clear()
-            if port := self._settings.node_port:
-                try:
-                    nodes = (await self._context.client.list(NODES, limit=_LISTED_NODES)).get("items") or []
-                except KubeError as error:
-                    self._log.warning("[kube] listing the nodes: %s", error)
-                else:
-                    if port == self._settings.node_port:
-                        self._node_addresses = choose_node_addresses(nodes, port)
-                        self._apply_settings()
-            await wait_for_event(self._node_port_changed, _NODES_INTERVAL_S)
+    def _apply_settings(self) -> None:
+        current = self._service_addresses if self._settings.follows_service else ()
+        self._channel.apply_settings(replace(self._settings, addresses=current or self._settings.addresses))
 
     # --- the roster's effects ---
 

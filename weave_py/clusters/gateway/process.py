@@ -20,7 +20,9 @@ from mesh.tcp import LoopScheduler
 from sleeve.select_path import preload_packet_path
 from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
+from weave_py.clusters.fields import Fields
 from weave_py.clusters.gateway.context import GatewayContext, ReplicaContext
+from weave_py.clusters.gateway.declaration import Declaration
 from weave_py.clusters.gateway.election import LeaseTiming
 from weave_py.clusters.gateway.lease import LeaderLease
 from weave_py.clusters.gateway.members import Members, read_identity
@@ -29,7 +31,8 @@ from weave_py.clusters.gateway.probes import PathProbes
 from weave_py.clusters.gateway.publication import Publication
 from weave_py.clusters.gateway.signals import SignalPort
 from weave_py.clusters.gateway.tunnel import GatewayTunnel
-from weave_py.clusters.names import DNS_PORT, NAMESPACE, OBJECT_NAME, STATUS_PORT
+from weave_py.clusters.names import DNS_PORT, NAMESPACE, OBJECT_NAME, STATUS_PORT, ClusterError
+from weave_py.clusters.secret import has_settings
 from weave_py.clusters.services.controller import ServicesController
 from weave_py.clusters.services.name_server import NameServer
 from weave_py.daemon import routes as server
@@ -51,6 +54,8 @@ from weave_py.runtime.waiting import run_until_first_ends
 
 # How long the active gateway waits for its Secret.
 _SECRET_TIMEOUT_S = 30.0
+# The variable with the chart's values.
+_VALUES = "WEAVE_CLUSTER"
 _MAX_LEASE_S = 300
 _DEBUG = Option("--debug", "log every step", "")
 
@@ -108,6 +113,8 @@ class GatewayReplica:
         self._network = PodNetwork(context.pod, context.log)
         self._port = SignalPort(context.pod)
         self.lease = LeaderLease(context, self._port, timing)
+        values = os.environ.get(_VALUES)
+        self.declaration = Declaration(context, Fields.parse(_VALUES, values)) if values else None
         self.daemon = Daemon(None, supervisor)
         self._daemons = [self.daemon]
         self.daemon.add(
@@ -131,16 +138,18 @@ class GatewayReplica:
         services.catalog.set_members(members.view)
         members.subscribe(services.catalog.set_members)
         members.count_exports = services.catalog.count_exports
+        members.diagnosis.get_values_problem = lambda: self.declaration.problem if self.declaration else None
+        publication = Publication(self._context, secret, follows_image=self.declaration is None)
         daemon = Daemon(tunnel.service.router.open_channel, self._supervisor)
         # They stop in reverse order, so the last gossip still finds the mesh.
-        daemon.add(tunnel, Publication(self._context), members, probes, services)
+        daemon.add(tunnel, publication, members, probes, services)
         self._daemons.append(daemon)
         return daemon
 
 
 def run_gateway(arguments: Sequence[str]) -> int:
     """Run until SIGTERM. Returns only if the gateway cannot start."""
-    purpose = "connect this cluster to others; 'kubectl weave cluster' deploys it"
+    purpose = "connect this cluster to others; the chart or 'kubectl weave cluster' deploys it"
     operands, values = parse_subcommand("gateway", "", purpose, [_DEBUG], arguments)
     if operands:
         raise UsageError(f"unexpected argument {operands[0]!r}")
@@ -152,7 +161,7 @@ def run_gateway(arguments: Sequence[str]) -> int:
     preload_packet_path()
     try:
         uvloop.run(_run_replica(name, node, _read_lease_timing(), log))
-    except (HostError, KubeError, StartError) as error:
+    except (ClusterError, HostError, KubeError, StartError) as error:
         log.critical("%s", error)
     return 1
 
@@ -203,8 +212,14 @@ async def _take_over(replica: GatewayReplica, context: ReplicaContext) -> None:
 async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     read_secret = partial(context.client.get, SECRETS, OBJECT_NAME, context.namespace)
     secret = await retry_request(read_secret, f"read the Secret {OBJECT_NAME}", _SECRET_TIMEOUT_S, context.log)
+    if (declaration := replica.declaration) and not has_settings(secret):
+        await declaration.follow_values()
+        await declaration.store_identity()
+        secret = await read_secret()
     daemon = replica.assemble_active(secret)
     async with daemon.running():
         lease, members = replica.lease, daemon.get_component(Members)
-        isolation = lease.await_isolation(members.diagnosis.is_isolated)
-        await run_until_first_ends(isolation, lease.await_successor(members.has_rival))
+        ends = [lease.await_isolation(members.diagnosis.is_isolated), lease.await_successor(members.has_rival)]
+        await run_until_first_ends(*ends, *([declaration.follow_values()] if declaration else []))
+    if declaration:
+        await declaration.store_identity()

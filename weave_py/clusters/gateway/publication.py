@@ -1,4 +1,4 @@
-"""What the active gateway keeps up to date: the endpoints of its Service, and the image of its Deployment."""
+"""What the active gateway keeps up to date: its Service's endpoints and addresses, and its Deployment's image."""
 
 import asyncio
 import itertools
@@ -7,27 +7,37 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from mesh.base.timers import Backoff
+from weave_py.clusters.commands.manifest import DAEMONSET, find_router_container
 from weave_py.clusters.gateway.context import ReplicaContext
-from weave_py.clusters.gateway.manifest import CONTAINER, DAEMONSET, build_endpoint_slice, find_router_container
-from weave_py.clusters.names import GATEWAY_NAME
+from weave_py.clusters.names import GATEWAY_NAME, LABEL, MESH_PORT
+from weave_py.clusters.networks import choose_addresses, list_serving_nodes
+from weave_py.clusters.services.objects import MANAGED_BY, SERVICE_NAME
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.informer import Applied, Change, Informer, Synced, Trim
-from weave_py.kube.resource import DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, Object, Resource
+from weave_py.kube.resource import DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, NODES, SERVICES, Object, Resource
 from weave_py.runtime.component import Component, Tasks
+from weave_py.runtime.waiting import wait_for_event
 
 # The pause after a failed write, in seconds.
 _WRITE_RETRY = Backoff(0.25, 10.0)
+# The nodes among which addresses are chosen, and the interval at which they are listed.
+_LISTED_NODES, _NODES_INTERVAL_S = 20, 60.0
+_REPLICAS = {"labelSelector": f"{SERVICE_NAME}=weave-clusterset-dns"}
+_SLICE_LABELS = LABEL | {SERVICE_NAME: GATEWAY_NAME, MANAGED_BY: "gateway.weave.works"}
+_PORTS = [{"name": f"mesh-{protocol.lower()}", "protocol": protocol, "port": MESH_PORT} for protocol in ("TCP", "UDP")]
 
 
 class Publication(Component):
     """The Service has no selector, since both replicas are ready, and a dead node's pods stay so for a minute."""
 
-    def __init__(self, context: ReplicaContext) -> None:
+    def __init__(self, context: ReplicaContext, secret: Object, *, follows_image: bool) -> None:
+        self._owner = {"apiVersion": "v1", "kind": "Secret"} | {key: secret["metadata"][key] for key in ("name", "uid")}
+        self._follows_image = follows_image
         self._client, self._namespace, self._log, self._pod = context
 
     def list_tasks(self) -> Tasks:
         tasks = {f"endpoints-ipv{version}": partial(self._publish_endpoint, version) for version in (4, 6)}
-        return {**tasks, "image": self._follow_image}
+        return {**tasks, "image": self._follow_image} if self._follows_image else tasks
 
     async def _publish_endpoint(self, version: int) -> None:
         endpoints = [
@@ -35,8 +45,9 @@ class Publication(Component):
             for address in self._pod.addresses
             if address.version == version
         ]
-        wanted: Object = build_endpoint_slice(version) | {"endpoints": endpoints}
-        name = wanted["metadata"]["name"]
+        name = f"{GATEWAY_NAME}-ipv{version}"
+        metadata = {"name": name, "labels": _SLICE_LABELS, "ownerReferences": [self._owner]}
+        wanted = {"metadata": metadata, "addressType": f"IPv{version}", "ports": _PORTS, "endpoints": endpoints}
 
         async def write_slice(change: Change | None) -> None:
             if change == Applied(endpoints):
@@ -55,7 +66,7 @@ class Publication(Component):
     async def _follow_image(self) -> None:
         async def write_image(change: Change) -> None:
             if isinstance(change, Applied):
-                patch = {"spec": {"template": {"spec": {"containers": [{"name": CONTAINER, "image": change.object}]}}}}
+                patch = {"spec": {"template": {"spec": {"containers": [{"name": "gateway", "image": change.object}]}}}}
                 await self._client.patch(DEPLOYMENTS, GATEWAY_NAME, patch, namespace=self._namespace)
 
         await self._handle_events(DAEMON_SETS, DAEMONSET, _read_image, write_image)
@@ -76,6 +87,29 @@ class Publication(Component):
         informer = Informer(resource, trim, namespace=self._namespace, name=name, log=self._log)
         async with asyncio.TaskGroup() as tasks:
             await informer.run(self._client, on_change)
+
+
+async def follow_addresses(context: ReplicaContext, publish: Callable[[tuple[str, ...]], None]) -> None:
+    """Publish where the gateways' Service is reached, since nodes and load balancers are replaced in time."""
+    client, namespace, log, _ = context
+    services = Informer(SERVICES, dict, namespace=namespace, name=GATEWAY_NAME, log=log)
+    slices = Informer(ENDPOINT_SLICES, dict, namespace=namespace, query=_REPLICAS, log=log)
+    changed = asyncio.Event()
+
+    async def publish_addresses() -> None:
+        if slices.synced and (service := services.objects.get((namespace, GATEWAY_NAME))):
+            serving = list_serving_nodes(service, slices.objects.values())
+            queries = [{"fieldSelector": f"metadata.name={name}"} for name in serving] or [{}]
+            pages = [await client.list(NODES, query=query, limit=_LISTED_NODES) for query in queries]
+            publish(choose_addresses(service, [node for page in pages for node in page.get("items") or ()]))
+
+    async with asyncio.TaskGroup() as tasks:
+        for informer in (services, slices):
+            tasks.create_task(informer.run(client, lambda change: changed.set()))
+        while True:
+            await wait_for_event(changed, _NODES_INTERVAL_S)
+            changed.clear()
+            await retry_write("listing the nodes", publish_addresses, log)
 
 
 async def retry_write(subject: str, write: Callable[[], Awaitable[None]], log: logging.Logger) -> None:

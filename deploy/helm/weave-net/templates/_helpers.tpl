@@ -84,3 +84,6 @@ A variable at its default is left out, so that applying the manifest again keeps
 {{- define "weave-net.corednsBlock" -}}
 {{ if .Values.dns.enabled }}{{ pick .Values.dns "domain" "configMap" | toJson }}{{ end }}
 {{- end }}
+{{- define "weave-net.clustersetBlock" -}}
+{{ if (.Values.clusters).name }}{{ dict "domain" "clusterset.local" "configMap" .Values.dns.configMap | toJson }}{{ end }}
+{{- end }}

@@ -87,8 +87,9 @@ metadata:
 {{- $core := dict "apiGroups" (list "") }}
 {{- $services := merge (dict "resources" (list "services")) $core }}
 {{- $configMaps := merge (dict "resources" (list "configmaps")) $core }}
-{{- $rules := list (merge (dict "resourceNames" (list "weave-dns") "verbs" (ternary (list "get") (list "get" "delete") $add)) $services) }}
-{{- if $add }}
+{{- $service := ternary "weave-clusterset-dns" "weave-dns" (eq $block.domain "clusterset.local") }}
+{{- $rules := list (merge (dict "resourceNames" (list $service) "verbs" (ternary (list "get") (list "get" "delete") $add)) $services) }}
+{{- if and $add (eq $service "weave-dns") }}
 {{- $rules = append $rules (merge (dict "verbs" (list "create")) $services) }}
 {{- end }}
 {{- with $block.configMap }}

@@ -46,6 +46,21 @@
 {{- $name := printf `%s(\.%s)*` $label $label }}
 {{- with .Values }}
 
+{{- with .clusters }}
+{{- if regexMatch `^weave\d+-.{40}` (.tokenSecret | default "") }}
+{{- fail "clusters.tokenSecret: this is a token; put it into a Secret, and give that Secret's name" }}
+{{- end }}
+{{- if or .name .tokenSecret (.service).type }}
+{{- include "weave-net.expect" (list "clusters.name" (.name | default "") `[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?` "give a DNS label such as west") }}
+{{- end }}
+{{- range $field, $networks := pick . "aliases" "accept" }}
+{{- range $networks }}
+{{- include "weave-net.expect" (list (print "clusters." $field) . (printf `(%s|%s)/\d+` $ipv4 $ipv6) "give a network such as 10.64.0.0/12") }}
+{{- include "weave-net.expectNetwork" (list (print "clusters." $field) .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- include "weave-net.expect" (list "image.repository" .image.repository `([\w.:\[\]-]+/)*[a-z0-9._-]+`
       "give a name such as REGISTRY/weave-py, and its tag in image.tag") }}
 {{- include "weave-net.expect" (list "image.tag" .image.tag `|\w[\w.-]*(@\w+:[[:xdigit:]]+)?`

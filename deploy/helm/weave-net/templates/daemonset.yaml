@@ -10,10 +10,11 @@ apiVersion: apps/v1
 kind: DaemonSet
 metadata:
   {{- include "weave-net.metadata" . | nindent 2 }}
-  {{- if .Values.dns.enabled }}
+  {{- if or .Values.dns.enabled (.Values.clusters).name }}
   annotations:
-    # Tells a later upgrade which block the chart added to a Corefile.
+    # Tells a later upgrade which blocks the chart added to a Corefile.
     weave.works/coredns-block: {{ include "weave-net.corednsBlock" . | quote }}
+    weave.works/clusterset-block: {{ include "weave-net.clustersetBlock" . | quote }}
   {{- end }}
 spec:
   minReadySeconds: 5

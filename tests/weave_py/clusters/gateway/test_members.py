@@ -109,6 +109,8 @@ async def test_gateway_joins_resumes_from_its_secret_and_removes(caplog: pytest.
     ):
         await east.await_status(lambda status: status.local.problem and status.local.problem.code == "closed-port")
         west.api.objects.put("nodes", define_node("n1", "127.0.0.1"))
+        spec = {"type": "NodePort", "ports": [{"port": 7783, "nodePort": west.port}]}
+        west.api.objects.put("services", {"metadata": METADATA | {"name": "weave-gateway"}, "spec": spec})
         west.write_settings(node_port=west.port)
         async with west.run_gateway() as members:
             status = await east.await_status(lambda status: status.others and status.others[0].state == "connected")

@@ -6,9 +6,10 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from ipaddress import ip_address
 
+from tests.weave_py.clusters.test_aliases import define_node
 from tests.weave_py.kube.api_server import ApiServer
 from weave_py.clusters.gateway.context import OwnPod, ReplicaContext
-from weave_py.clusters.gateway.publication import Publication
+from weave_py.clusters.gateway.publication import Publication, follow_addresses
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -27,7 +28,11 @@ def define_workload(name: str, container: str, image: str) -> Object:
 async def publish() -> AsyncIterator[ApiServer]:
     async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         server.objects.put("deployments", define_workload(GATEWAY_NAME, "gateway", "weave:1"))
-        component = Publication(ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD))
+        component = Publication(
+            ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD),
+            {"metadata": {"name": "s", "uid": "u"}},
+            follows_image=True,
+        )
         tasks = [asyncio.ensure_future(run()) for run in component.list_tasks().values()]
         try:
             await await_condition(lambda: server.watching == len(tasks))
@@ -72,3 +77,26 @@ async def test_deployment_gets_the_latest_image_although_an_earlier_one_is_still
         await await_condition(lambda: server.objects.get("deployments", GATEWAY_NAME, NAMESPACE)["spec"] == wanted)
         patches = [asked for asked in server.requests if asked.resource == "deployments"]
         assert len(patches) == 2
+
+
+async def test_addresses_follow_the_nodes_of_the_replicas_and_the_load_balancer() -> None:
+    metadata = {"name": GATEWAY_NAME, "namespace": NAMESPACE}
+    spec = {"type": "NodePort", "externalTrafficPolicy": "Local", "ports": [{"port": 1, "nodePort": 2}]}
+    published: list[tuple[str, ...]] = []
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        for number in range(1, 7):
+            server.objects.put("nodes", define_node(f"n{number}", f"192.0.2.{number}"))
+        server.objects.put("services", {"metadata": metadata, "spec": spec})
+        context = ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD)
+        task = asyncio.create_task(follow_addresses(context, published.append))
+        labels = {"kubernetes.io/service-name": "weave-clusterset-dns"}
+        replicas = [{"nodeName": "n5"}, {"nodeName": "n6"}]
+        server.objects.put("endpointslices", {"metadata": metadata | {"labels": labels}, "endpoints": replicas})
+        await await_condition(lambda: published[-1:] == [("192.0.2.5:2", "192.0.2.6:2")])
+        status = {"loadBalancer": {"ingress": [{"ip": "192.0.2.9"}]}}
+        server.objects.put(
+            "services", {"metadata": metadata, "spec": spec | {"type": "LoadBalancer"}, "status": status}
+        )
+        await await_condition(lambda: published[-1] == ("192.0.2.9:1",))
+        task.cancel()
+        await asyncio.wait([task])

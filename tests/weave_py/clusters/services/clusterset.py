@@ -18,14 +18,18 @@ from tests.weave_py.kube.api_server import ApiServer
 from tests.weave_py.kube.members import until
 from tests.weave_py.kube.objects import Objects
 from tests.weave_py.kube.resources import MULTICLUSTER, Object
+from weave_py.clusters.commands.manifest import build_manifest
 from weave_py.clusters.member import Member, MemberView
 from weave_py.clusters.services.controller import ServicesController
-from weave_py.clusters.services.manifest import CLUSTER_RULES
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 
 LOG = logging.getLogger("services")
 PODS = ip_network("10.32.0.0/12"), ip_network("fd32::/108")
+_MANIFEST = build_manifest({"spec": {"template": {"spec": {"containers": [{"name": "weave", "image": "any"}]}}}}, None)
+CLUSTER_RULES = next(
+    item["rules"] for item in _MANIFEST if (item["kind"], item["metadata"]["name"]) == ("ClusterRole", "weave-gateway")
+)
 
 
 class _Deadlines(Clock):

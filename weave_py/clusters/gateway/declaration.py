@@ -1,0 +1,98 @@
+"""Keeps the cluster's settings as the chart's values declare them (docs/clusters/helm.md).
+
+The values are planned as the options of `invite` or `join` are. What these would refuse changes nothing, and is shown
+in the status.
+"""
+
+import asyncio
+import base64
+import contextlib
+import os
+from dataclasses import replace
+
+from weave_py.clusters.commands.changes import plan_declaration
+from weave_py.clusters.commands.request import ACCEPT, ADDRESS, ALIAS, NAME, StepRequest
+from weave_py.clusters.fields import Fields
+from weave_py.clusters.gateway.context import ReplicaContext
+from weave_py.clusters.names import GATEWAY_NAME, OBJECT_NAME, ClusterError
+from weave_py.clusters.secret import MEMBERS_KEY, SETTINGS_KEY, encode_settings, has_settings, read_settings
+from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, GatewayProblem, State, encode_status
+from weave_py.kube.errors import ApiError, KubeError
+from weave_py.kube.resource import CONFIG_MAPS, NODES, SECRETS, SERVICE_CIDRS, SERVICES, Object
+from weave_py.kubernetes.plugin_input import PluginInput
+from weave_py.kubernetes.subcommand import find_object
+
+_INTERVAL_S = 5.0
+_REMEDY = "see the chart's values under 'clusters', which stand for the options"
+
+
+class Declaration:
+    """`problem` is why the values cannot be applied."""
+
+    def __init__(self, context: ReplicaContext, values: Fields) -> None:
+        self._client, self._namespace, self._log, self._pod = context
+        self._name, self._token_secret = values.get_text("name"), values.get_text("tokenSecret")
+        lists = {ALIAS: "aliases", ACCEPT: "accept", ADDRESS: "addresses"}
+        self._options = {NAME: [self._name]} | {option: list(values.get_texts(key)) for option, key in lists.items()}
+        self._networks: list[Object] = []
+        self._pending: Object = {}
+        self.problem: GatewayProblem | None = None
+
+    async def follow_values(self) -> None:
+        """Write each change. Returns if the cluster needs a new identity, which a running mesh cannot take."""
+        while not self._pending:
+            try:
+                await self._apply_values()
+            except KubeError as error:
+                self._log.warning("[kube] applying the chart's values: %s", error)
+            await asyncio.sleep(0 if self._pending else _INTERVAL_S)
+
+    async def store_identity(self) -> None:
+        """Write the identity for which `follow_values` has returned, if it has. Raises KubeError."""
+        if self._pending:
+            await self._client.merge(SECRETS, OBJECT_NAME, self._pending, namespace=self._namespace)
+            self._pending = {}
+
+    async def _apply_values(self) -> None:
+        secret = await self._client.get(SECRETS, OBJECT_NAME, self._namespace)
+        try:
+            old = read_settings(secret) if has_settings(secret) else None
+            new = plan_declaration(await self._build_request(secret), lambda: self._pod.ranges, os.urandom)
+        except ClusterError as error:
+            self.problem = GatewayProblem("values", str(error), _REMEDY)
+            if not has_settings(secret):
+                local = ClusterStatus(self._name, State.JOINING, problem=self.problem)
+                status = {STATUS_KEY: encode_status(ClusterSetStatus(local, gateway_pod=self._pod.name))}
+                await self._client.merge(CONFIG_MAPS, OBJECT_NAME, {"data": status}, namespace=self._namespace)
+            return
+        self.problem, version = None, secret["metadata"]["resourceVersion"]
+        patch: Object = {"metadata": {"resourceVersion": version}, "data": {SETTINGS_KEY: encode_settings(new)}}
+        if old is None or new.private_key != old.private_key:
+            patch["data"][MEMBERS_KEY] = None
+            self._pending = patch
+        elif replace(new, revision=old.revision) != old:
+            await self._client.merge(SECRETS, OBJECT_NAME, patch, namespace=self._namespace)
+
+    async def _build_request(self, secret: Object) -> StepRequest:
+        """Collect what the plugin would send. A member needs its token no longer. Raises ClusterError and KubeError."""
+        token = ""
+        if self._token_secret:
+            found = await find_object(self._client, SECRETS, self._token_secret, self._namespace) or {}
+            token = base64.b64decode((found.get("data") or {}).get("token", "")).decode(errors="replace")
+            if not token and not has_settings(secret):
+                raise ClusterError(f"no Secret {self._namespace}/{self._token_secret} has the key 'token': create it")
+        self._networks = self._networks or await self._list_networks()
+        objects = secret | {"kind": "Secret"}, *self._networks, *await self._list_service(self._namespace, GATEWAY_NAME)
+        return StepRequest("join" if token else "invite", token, self._options, PluginInput(objects, ()))
+
+    async def _list_networks(self) -> list[Object]:
+        nodes = await self._client.list_all(NODES)
+        objects = [{"kind": "Node", "status": {"addresses": node["status"].get("addresses")}} for node in nodes]
+        # Kubernetes has ServiceCIDRs from 1.33 on.
+        with contextlib.suppress(ApiError):
+            objects += [item | {"kind": "ServiceCIDR"} for item in await self._client.list_all(SERVICE_CIDRS)]
+        return objects + await self._list_service("default", "kubernetes")
+
+    async def _list_service(self, namespace: str, name: str) -> list[Object]:
+        page = await self._client.list(SERVICES, namespace, query={"fieldSelector": f"metadata.name={name}"})
+        return [item | {"kind": "Service"} for item in page.get("items") or ()]
