@@ -70,6 +70,7 @@ nav:
           - docs/policy/egress-by-name.md
           - docs/policy/flows.md
           - docs/clusters/services.md
+          - docs/clusters/helm.md
           - Monitoring: docs/kubernetes/monitoring.md
       - Migration:
           - From Weave Net: docs/kubernetes/migration.md

@@ -160,6 +160,7 @@ def test_plain_manifests_are_those_of_the_chart(helm: str, tmp_path: Path) -> No
     assert {path.relative_to(tmp_path): path.read_text() for path in tmp_path.rglob("*.yaml")} == {
         path.relative_to(DEPLOY): path.read_text() for path in committed
     }
+    assert (tmp_path / "kubectl-weave").read_text() == (DEPLOY / "kubectl-weave").read_text()
 
 
 def test_chart_has_the_version_of_the_project() -> None:
@@ -342,6 +343,9 @@ def test_jobs_start_on_any_live_node_and_are_not_taken_for_routers(changed: dict
         ("router.resources.limits.memory=1GB", "router.resources.limits.memory", "100Mi"),
         ("router.extraArgs={--password=s3cret}", "router.extraArgs", "weave-passwd"),
         ("router.extraEnv[0].name=IPALLOC_RANGE", "router.extraEnv", "ipam.range"),
+        ("clusters.tokenSecret=t", "clusters.name", "DNS label"),
+        (f"clusters.name=a,clusters.tokenSecret=weave2-{'s3cret' * 9}", "clusters.tokenSecret", "into a Secret"),
+        ("clusters.name=a,clusters.accept={10.0.0.1/8}", "clusters.accept", "to zero"),
         ("mtu=auto,router.extraEnv[0].name=WEAVE_MTU", "router.extraEnv", "remove one"),
     ],
 )
@@ -372,3 +376,24 @@ def test_new_mesh_gets_the_range_that_reserved_addresses_were_checked_against(re
     variables = get_variables(render({"ipam": {"reservedAddresses": {"db": [reserved]}}}), "weave")
     assert "IPALLOC_RANGE" not in variables, "an existing mesh keeps its range"
     assert parse_environment(variables).presumes_default_range == presumes
+
+
+def test_declared_membership_has_gateways_and_no_secret_content() -> None:
+    declared = {"name": "east", "tokenSecret": "invitation", "accept": ["10.64.0.0/12"]}
+    placed = {"service": {"type": "NodePort", "port": 30783}, "nodeSelector": {"edge": "a"}, "lease": {"duration": 15}}
+    objects = render({"clusters": declared | placed})
+    for (kind, _), one in objects.items():
+        if kind != "CustomResourceDefinition":
+            kubernetes_validate.validate(one, "1.30", strict=True)
+        if kind in ("CustomResourceDefinition", "Secret"):
+            assert one["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"} and "data" not in one
+    pod = objects["Deployment", "weave-gateway"]["spec"]["template"]["spec"]
+    variables = {one["name"]: one.get("value") for one in pod["containers"][0]["env"]}
+    assert json.loads(variables["WEAVE_CLUSTER"]).items() >= declared.items()
+    assert (variables["WEAVE_LEASE_DURATION"], pod["nodeSelector"]) == (
+        "15",
+        {"edge": "a", "kubernetes.io/os": "linux"},
+    )
+    assert [port["nodePort"] for port in objects["Service", "weave-gateway"]["spec"]["ports"]] == [30783, 30783]
+    assert "deployments" not in json.dumps(objects["Role", "weave-gateway"])
+    assert ("Job", "weave-net-clusterset-add") in objects

@@ -47,6 +47,10 @@ case "$*" in
     *"k8s-app=kube-dns"*) echo deployment/coredns ;;
     *"{.spec.strategy}") echo '{"type":"Recreate"}' ;;
     "get crd/serviceimports"*) echo "${CRD-crd}" ;;
+    "get crd/serviceexports"*) echo "${EXPORT_CRD-}" ;;
+    "get crds "*) echo "${OWN_CRD-}" ;;
+    "get serviceexports"*) echo serviceexport/web ;;
+    *WEAVE_CLUSTER*) echo "${DECLARATION-}" ;;
     "get serviceimports"*) echo "${FOREIGN_IMPORT-}" ;;
     *"pods --selector=name=weave-net"*) printf 'pod %s\n' "n2 old Ready" "n1 one Ready" "n2 new NotReady" \
         "n3 three CrashLoopBackOff" "n4 four Ready"; seq -f 'pod m%g more Ready' "${MORE_NODES-0}" ;;
@@ -376,6 +380,12 @@ def test_leave_goes_on_without_a_gateway_and_keeps_crds_that_others_use(plugin: 
 def test_leave_reports_that_a_cluster_without_gateways_is_not_joined(plugin: Plugin, gateway: str) -> None:
     code, output, _ = plugin.run("cluster", "leave", GATEWAY=gateway, COREFILE=". { }")
     assert (code, "not joined to any other" in output) == (0, not gateway)
+
+
+def test_leave_keeps_the_crds_while_exports_exist(plugin: Plugin) -> None:
+    code, _, errors = plugin.run("cluster", "leave", COREFILE=". { }", OWN_CRD="crd/serviceexports")
+    assert code == 0 and "Your ServiceExports stay" in errors
+    assert "delete crds" not in plugin.list_changes()
 
 
 def test_leave_deletes_every_kind_that_joining_creates(plugin: Plugin) -> None:

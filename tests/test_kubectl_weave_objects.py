@@ -162,6 +162,21 @@ def test_node_cannot_turn_a_removal_into_the_deletion_of_the_gateways(plugin: Pl
     assert plugin.list_changes() == ["plan"]
 
 
+def test_join_uses_the_chosen_nodes_and_leaves_a_foreign_crd_alone(plugin: Plugin) -> None:
+    options = ["--node-selector", "example.org/edge=true", "--node-selector=rack=1"]
+    plugin.run("cluster", "join", *options, TOKEN, EXPORT_CRD="crd/serviceexports.multicluster.x-k8s.io")
+    specs = [(item["kind"], item.get("spec")) for item in list_submitted(plugin)]
+    assert dict(specs)["Deployment"]["template"]["spec"]["nodeSelector"] == {"example.org/edge": "true", "rack": "1"}
+    assert [spec["names"]["kind"] for kind, spec in specs if kind == "CustomResourceDefinition"] == ["ServiceImport"]
+
+
+def test_commands_leave_the_objects_of_the_chart_alone(plugin: Plugin) -> None:
+    for line in (f"join {TOKEN}", "invite --port 30000", "accept 10.0.0.0/8"):
+        assert "change its values" in plugin.run("cluster", *line.split(), DECLARATION="{}")[2]
+    plugin.run("cluster", "invite", DECLARATION="{}")
+    assert [item["kind"] for item in list_submitted(plugin)] == ["Secret"]
+
+
 def test_invite_prints_nothing_but_a_token(plugin: Plugin) -> None:
     assert plugin.run("cluster", "invite", "--name=west", TOKEN="weave1-a -s=b", COREFILE=". { }")[:2] == (1, "")
     assert "token" in plugin.list_changes()

@@ -73,6 +73,8 @@ def test_two_clusters_join_as_the_page_says(cluster_set: ClusterSet, tmp_path: P
     reader.follow_sections(until="Remove a cluster")
     alias = west.list_aliases(west.near)[0]
     wait_until("east is locked out", lambda: not east.near.fetch(alias), TIMEOUT_S)
+    for site in sites:
+        site.cluster.kubectl("delete", "serviceexports", "--all", "--namespace", NAMESPACE)
     reader.follow_sections(until="Leave")
     assert not reader.list_remaining_sections()
     for site, inventory in zip(sites, before, strict=True):

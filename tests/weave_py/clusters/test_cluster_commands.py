@@ -13,7 +13,7 @@ from tests.weave_py.clusters.simulation import Cluster, Clusters, parse_networks
 from tests.weave_py.clusters.test_aliases import define_node
 from tests.weave_py.kube.api_server import serving
 from weave_py.arguments.parser import UsageError
-from weave_py.clusters.commands.changes import ChangePlan, build_token, plan_change
+from weave_py.clusters.commands.changes import ChangePlan, build_token, plan_change, plan_declaration
 from weave_py.clusters.commands.outcome import judge_status
 from weave_py.clusters.commands.request import parse_request
 from weave_py.clusters.names import ClusterError
@@ -297,3 +297,23 @@ def test_invitation_has_the_current_address_of_the_load_balancer() -> None:
     assert plan_settings("invite", define_service("LoadBalancer", ip="192.0.2.2"), secret).addresses == (
         "192.0.2.2:7783",
     )
+
+
+def declare(line: str, *objects: Object) -> ClusterSettings:
+    return plan_declaration(parse_request(format_input(line, *INSTALLATION, *objects)), lambda: PODS, os.urandom)
+
+
+@pytest.mark.parametrize("line", ["invite --name west", "invite --name west --address gw", f"join --name east {TOKEN}"])
+def test_declaration_is_idempotent_and_has_exactly_its_ranges(line: str) -> None:
+    first = declare(f"{line} --accept 10.64.0.0/12", define_object("Secret"), define_service())
+    again = declare(line, define_object("Secret", settings=encode_settings(first)), define_service())
+    assert first.accepted and first.follows_service != bool(first.addresses)
+    assert again == replace(first, accepted=(), revision=2)
+
+
+def test_declaration_gives_a_removed_cluster_a_new_key_but_never_a_member(mesh: dict[str, Cluster]) -> None:
+    removed = mesh["removed"]
+    assert declare(f"join --name old {TOKEN}", export_secret(removed)).private_key != removed.settings.private_key
+    for line in (f"join --name east {TOKEN}", "invite --name north"):
+        with pytest.raises(ClusterError, match="leave' first"):
+            declare(line, export_secret(mesh["east"]))

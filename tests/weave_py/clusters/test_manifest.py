@@ -68,3 +68,10 @@ def test_daemonset_that_is_being_uninstalled_is_refused(daemonset: Object) -> No
     daemonset["spec"]["template"]["spec"]["containers"] = [{"name": "reset"}]
     with pytest.raises(PluginInputError, match="being removed"):
         build_manifest(daemonset, None)
+
+
+def test_exports_have_a_closed_schema_and_viewers_may_list_them(daemonset: Object) -> None:
+    objects = {item["metadata"]["name"]: item for item in build_manifest(daemonset, None)}
+    for version in objects["serviceexports.multicluster.x-k8s.io"]["spec"]["versions"]:
+        assert version["schema"]["openAPIV3Schema"]["properties"]["spec"].keys() == {"type", "properties"}
+    assert objects["weave-clusters-view"]["metadata"]["labels"]["rbac.authorization.k8s.io/aggregate-to-view"] == "true"

@@ -96,11 +96,11 @@ def plan_declaration(request: StepRequest, fetch_ranges: FetchRanges, entropy: E
     follows_service = bool(service and not given)
     if not (follows_service and settings.follows_service):
         settings = replace(settings, addresses=given, node_port=0, follows_service=follows_service)
-    return accept_ranges(settings, parse_aliases(request.values[ACCEPT], "range"))
+    return accept_ranges(settings, parse_aliases(request.values.get(ACCEPT, ()), "range"))
 
 
 def _is_new_join(request: StepRequest, roster: Roster) -> bool:
-    old, claim = roster.settings, (request.get_value(NAME), parse_aliases(request.values[ALIAS]))
+    old, claim = roster.settings, (request.get_value(NAME), parse_aliases(request.values.get(ALIAS, ())))
     has_new_claim = not roster.is_member and not roster.is_copy and claim != (old.name, old.aliases)
     return not old.is_leaving and (has_new_claim or decode_token(request.operand).secret != old.secret)
 

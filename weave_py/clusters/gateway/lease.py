@@ -151,17 +151,19 @@ class LeaderLease(Component):
         self._is_active = False
         self._log.warning("another gateway has taken the Lease; this one becomes the standby")
 
-    async def await_isolation(self, is_isolated: Callable[[], bool]) -> None:
+    async def await_isolation(self, is_isolated: Callable[[], bool], has_link: Callable[[], bool]) -> None:
         """Return when this holder has reached no other cluster for so long that it is to release the Lease.
 
         Only a takeover shows whether the standby's node does better, since the other clusters may be those that dial.
+        With a link, each replica yields only once: the fault may be at the standby, while other pods have traffic.
         """
         while True:
             deadline = time.monotonic() + _YIELD_AFTER.delay(self._yields + 1, Random())
             await asyncio.sleep(self._timing.interval)
             while is_isolated():
                 # Without the API server, the standby could not take over.
-                if time.monotonic() > deadline and self._get_signal() is Signal.QUESTION and self._written:
+                has_standby = self._get_signal() is Signal.QUESTION and self._written
+                if time.monotonic() > deadline and has_standby and (self._yields < 2 or not has_link()):
                     self._log.warning("This gateway reaches no other cluster, so the standby gets its turn")
                     self._yields += 1
                     return

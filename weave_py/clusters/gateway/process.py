@@ -219,7 +219,10 @@ async def _run_active(replica: GatewayReplica, context: ReplicaContext) -> None:
     daemon = replica.assemble_active(secret)
     async with daemon.running():
         lease, members = replica.lease, daemon.get_component(Members)
-        ends = [lease.await_isolation(members.diagnosis.is_isolated), lease.await_successor(members.has_rival)]
+        isolation = lease.await_isolation(
+            members.diagnosis.is_isolated, lambda: any(other.is_reachable for other in members.view.others)
+        )
+        ends = [isolation, lease.await_successor(members.has_rival)]
         await run_until_first_ends(*ends, *([declaration.follow_values()] if declaration else []))
     if declaration:
         await declaration.store_identity()
