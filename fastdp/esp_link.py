@@ -46,8 +46,13 @@ class EspLink:
 
     def on_received(self) -> None:
         """A heartbeat or the reply to a kernel probe has arrived."""
-        self._trials.on_received(self._loop.time())
+        self._trials.on_received(self._loop.time(), self._link.extra_wait)
         self._publish_state()
+
+    def on_hold(self) -> None:
+        """The link has a fault, so a trial must not wait for a slow heartbeat."""
+        self._trials.end_extra_wait()
+        self._timer.arm()
 
     def on_control_message(self, tag: int, payload: bytes) -> None:
         """Handle the messages of trials, and ignore others."""

@@ -60,17 +60,21 @@ class EspTrials:
         self._effects = effects
         self.in_udp = in_udp
         self.fault = EspFault.NONE
-        self._silent_at = now + _ESP_FIRST_SILENCE_S
+        self._silent_at = self._usually_silent_at = now + _ESP_FIRST_SILENCE_S
         self._retry_at, self._return_at = now, now + ESP_RETURN_S
         # The encapsulation of the running trial, whether the peer has reported, and the end of the current wait.
         self._trial_in_udp: bool | None = None
         self._reported = False
         self._deadline = now
 
-    def on_received(self, now: float) -> None:
-        """A heartbeat or the reply to a kernel probe has arrived."""
-        self._silent_at = now + _ESP_SILENCE_S
+    def on_received(self, now: float, extra_wait: float = 0.0) -> None:
+        """A heartbeat or the reply to a kernel probe has arrived. `extra_wait` is that of slow heartbeats."""
+        self._usually_silent_at = now + _ESP_SILENCE_S
+        self._silent_at = self._usually_silent_at + extra_wait
         self.fault = EspFault.NONE
+
+    def end_extra_wait(self) -> None:
+        self._silent_at = self._usually_silent_at
 
     def on_trial_sent(self, now: float) -> None:
         """The peer reports that it has sent the packets of the trial."""

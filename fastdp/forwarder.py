@@ -184,6 +184,10 @@ class FastForwarder:
     def list_probers(self) -> Sequence[Prober]:
         return (self.prober,)
 
+    def set_slow_heartbeats(self, slow: bool) -> None:
+        self.link.set_slow_heartbeats(slow)
+        self._timer.arm()
+
     def accept_new_key(self, key: bytes) -> None:
         if self.esp is not None and not self._stopped:
             self.esp.key = key
@@ -303,6 +307,9 @@ class FastForwarder:
     def on_health_changed(self, healthy: bool) -> None:
         self.log_event("works again" if healthy else f"on hold: {self.link.reason}")
         self._events.on_health_changed(healthy)
+        self._timer.arm()
+        if not healthy and self.esp_link is not None:
+            self.esp_link.on_hold()
 
     def on_mtu_recovered(self) -> None:
         """Flush the kernel's cached path MTU, which it would otherwise use for ten minutes."""

@@ -29,6 +29,7 @@ from typing import Protocol
 from fastdp.codec import IPV6_EXTRA_BYTES, OVERHEAD_BYTES, ControlTag, HoldCause, is_heartbeat, parse_reception
 from fastdp.esp import UDP_HEADER_BYTES
 from fastdp.timing import TIMING
+from mesh.base.interfaces import SLOW_HEARTBEAT_S
 from mesh.base.timers import HoldTimer
 
 # The heartbeat interval until a link is established.
@@ -98,7 +99,8 @@ class FastLink:
         self._acknowledged_by_peer = False
         self._receiving = self._peer_receiving = self._healthy = True
         self._hold_cause = self._peer_hold_cause = HoldCause.NONE
-        self._unanswered = self._stopped = False
+        self._unanswered = self._stopped = self._is_slow = False
+        self._overdue_at = 0.0
         self._fitting_heartbeats = 0
         # These count the bytes of the outer IP packet. `path_mtu` is None unless it is too small.
         self._plain_mtu = mtu + OVERHEAD_BYTES + (IPV6_EXTRA_BYTES if v6 else 0) + (esp_overhead or 0)
@@ -151,9 +153,14 @@ class FastLink:
         """Whether the peer's heartbeats arrive."""
         return self._receiving
 
+    @property
+    def extra_wait(self) -> float:
+        """The seconds that slow heartbeats add to the interval, and to each wait for the peer's."""
+        return SLOW_HEARTBEAT_S - TIMING.heartbeat if self._is_slow and self.works else 0.0
+
     def is_overdue(self, now: float) -> bool:
         """Return whether an established link to a weave_py router has missed a heartbeat."""
-        return self._weave_py and self.established and now - (self._last_received_at or 0.0) > _OVERDUE_S
+        return self._weave_py and self.established and now > self._overdue_at
 
     # --- events ---
 
@@ -180,8 +187,10 @@ class FastLink:
             self._effects.send_control(ControlTag.HEARTBEAT_ACK, b"")
         consecutive = self._last_received_at is not None and now - self._last_received_at <= _CONSECUTIVE_S
         self._last_received_at = now
-        self._hold_timer.restart(now)
-        self._next_request_at = now + TIMING.hold_time / 2 if self._weave_py else None
+        waits_from = now + self.extra_wait
+        self._overdue_at = waits_from + _OVERDUE_S
+        self._hold_timer.restart(waits_from)
+        self._next_request_at = waits_from + TIMING.hold_time / 2 if self._weave_py else None
         if self._weave_py and (peer_receiving := parse_reception(frame)) is not None:
             self._set_peer_receiving(peer_receiving, now)
         if not self._receiving and (consecutive or not self._weave_py):
@@ -231,6 +240,11 @@ class FastLink:
             self._hold_cause = cause
             self._advertise_health()
 
+    def set_slow_heartbeats(self, slow: bool) -> None:
+        """The next heartbeat comes at the usual time in either case, and the peer's waits follow from it."""
+        self._is_slow = slow
+        self._end_extra_wait()
+
     def set_unanswered(self, unanswered: bool) -> None:
         """Put the link on hold at both ends because our probes are lost, or release it."""
         self._unanswered = unanswered
@@ -265,7 +279,11 @@ class FastLink:
         if not self.established and self._receiving:
             return _FAST_HEARTBEAT_S
         # A link on hold is probed more often than Weave Net does it, so that it recovers soon.
-        return TIMING.heartbeat if self._weave_py or not self._healthy else _WEAVE_NET_HEARTBEAT_S
+        return TIMING.heartbeat + self.extra_wait if self._weave_py or not self._healthy else _WEAVE_NET_HEARTBEAT_S
+
+    def _end_extra_wait(self) -> None:
+        if self._next_heartbeat_at is not None:
+            self._next_heartbeat_at = min(self._next_heartbeat_at, self._last_sent_at + self._heartbeat_interval)
 
     def _establish_if_ready(self, now: float) -> None:
         if self._acknowledged_by_peer and self._last_received_at is not None and not self.established:
@@ -312,4 +330,6 @@ class FastLink:
         if healthy != self._healthy:
             self._healthy = healthy
             self.health_changes += 1
+            if self._is_slow:
+                self._end_extra_wait()
             self._effects.on_health_changed(healthy)

@@ -18,12 +18,13 @@ from mesh.base.errors import MeshError
 from mesh.base.interfaces import Gossiper, Overlay
 from mesh.base.names import PeerName, address_text
 from mesh.base.status import MeshStatus, PeerCounts
-from mesh.base.timers import CoalescedCall, Scheduler, Timer, until_aligned_tick
+from mesh.base.timers import CoalescedCall, Scheduler, Timer
 from mesh.base.timing import TIMING, Timing
 from mesh.base.underlay import Underlay
 from mesh.failover.links import Failover
 from mesh.gossip.channels import Channels, GossipChannel, RevisionReader
 from mesh.handshakes import HandshakeFactory
+from mesh.heartbeats import HeartbeatRounds
 from mesh.nat.traversal import NatTraversal
 from mesh.nat.wire import NAT_CHANNEL, PUNCHED_FEATURES
 from mesh.peering import admission
@@ -123,8 +124,8 @@ class Router:
         )
         self._removal = PeerRemoval(self.topology, self._on_peers_removed, context)
         self._gossip_timer: Timer | None = None
-        self._heartbeat_timer: Timer | None = None
-        self._phase = 0.0
+        book = self.connection_maker.book
+        self._heartbeats = HeartbeatRounds(self, self._channels, self.failover, self.nat, book, context)
         self._stopped = False
 
     # --- start and stop ---
@@ -140,9 +141,8 @@ class Router:
 
     def start(self, phase: float = 0.0) -> None:
         """Start periodic gossip, dialling, and heartbeats, whose ticks are aligned to the time `phase`."""
-        self._phase = phase
         self.routes.recalculate()
-        self._schedule_heartbeats()
+        self._heartbeats.start(phase)
         self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)
         self.connection_maker.evaluate_targets()
 
@@ -157,9 +157,9 @@ class Router:
         self._removal.cancel()
         self._topology_gossip.stop()
         self.failover.stop()
-        for timer in (self._gossip_timer, self._heartbeat_timer):
-            if timer is not None:
-                timer.cancel()
+        self._heartbeats.stop()
+        if self._gossip_timer is not None:
+            self._gossip_timer.cancel()
 
     def open_channel(self, name: str, gossiper: Gossiper, *, digest: bool = False) -> GossipChannel:
         """Register the gossiper of a gossip channel (`Channels.open`)."""
@@ -485,17 +485,6 @@ class Router:
         self.failover.on_routes_changed()
         self._channels.membership.refresh()
         self.nat.request_review()
-
-    def _send_heartbeats(self) -> None:
-        """Send the heartbeats of all connections together, with a single timer."""
-        self._schedule_heartbeats()
-        for connection in list(self.connections.values()):
-            connection.send_heartbeat()
-        self._channels.send_digests(is_metered=self.nat.crosses_nat)
-
-    def _schedule_heartbeats(self) -> None:
-        wait = until_aligned_tick(self._timing.heartbeat, self._scheduler.now() - self._phase)
-        self._heartbeat_timer = self._scheduler.call_later(wait, self._send_heartbeats)
 
     def _gossip_periodically(self) -> None:
         self._gossip_timer = self._scheduler.call_later(self._timing.periodic_gossip, self._gossip_periodically)

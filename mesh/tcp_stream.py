@@ -169,6 +169,9 @@ class TcpStream(asyncio.Protocol):
             socket.TCP_KEEPIDLE, timing.keepalive_idle_relaxed if relaxed else timing.keepalive_idle_outbound
         )
 
+    def enable_keepalive(self, enabled: bool) -> None:
+        self.set_option(socket.SO_KEEPALIVE, enabled, level=socket.SOL_SOCKET)
+
     def tcp_info(self) -> bytes:
         """The kernel's struct tcp_info; empty once the stream is closed."""
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
@@ -177,11 +180,11 @@ class TcpStream(asyncio.Protocol):
         except OSError:
             return b""
 
-    def set_option(self, option: int, value: int | bytes) -> None:
+    def set_option(self, option: int, value: int | bytes, *, level: int = socket.IPPROTO_TCP) -> None:
         sock = None if self._transport is None else self._transport.get_extra_info("socket")
         if sock is not None:
             with contextlib.suppress(OSError):
-                sock.setsockopt(socket.IPPROTO_TCP, option, value)
+                sock.setsockopt(level, option, value)
 
 
 def normalise_address(raw: Sequence[object]) -> tuple[str, int]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import TYPE_CHECKING
 
-from mesh.base.interfaces import AttrValue, ConnectionParams, OverlayError
+from mesh.base.interfaces import SLOW_HEARTBEAT_S, AttrValue, ConnectionParams, OverlayError
 from mesh.base.names import PeerName, address_text, format_peer_name, peer_label
 from mesh.base.probing import Prober, has_failover
 from mesh.base.timers import LinkTimer, until_aligned_tick
@@ -118,9 +118,8 @@ class SleeveForwarder:
         return self.link.fragments_pass and self._peer_limit == MAX_MTU
 
     def read_traffic(self) -> LinkTraffic:
-        counts = self.channel.counts
         names = "bytes-in", "bytes-out", "datagrams-in", "datagrams-out", "frames-in", "frames-out"
-        return LinkTraffic(*(counts.get(name, 0) for name in names))
+        return LinkTraffic(*map(self.channel.read_count, names))
 
     # --- calls from the data path selection ---
 
@@ -145,6 +144,9 @@ class SleeveForwarder:
     def relax_heartbeats(self, relaxed: bool) -> None:
         self.link.is_relaxed = relaxed
 
+    def set_slow_heartbeats(self, slow: bool) -> None:
+        self.link.is_slow = slow
+
     def on_selected(self) -> None:
         # Another data path may have failed because the path MTU has shrunk.
         if self.link.established and not self._stopped:
@@ -163,8 +165,7 @@ class SleeveForwarder:
             self._old_key_timer = self._path.loop.call_later(_PREVIOUS_KEY_LIFETIME_S, self.channel.forget_key)
 
     def count_encrypted_packets(self) -> int:
-        counts = self.channel.counts
-        return counts.get("datagrams-out", 0) + counts.get("datagrams-in", 0) - self._sealed_before
+        return self.channel.read_count("datagrams-out") + self.channel.read_count("datagrams-in") - self._sealed_before
 
     def stop(self) -> None:
         if self._stopped:
@@ -294,7 +295,7 @@ class SleeveForwarder:
 
     def set_remote(self, remote: Address) -> None:
         self.channel.set_remote(remote)
-        self.foreign_before_move = self.counts.get("foreign-address", 0)
+        self.foreign_before_move = self.channel.read_count("foreign-address")
         self._path.on_address_learned(self.peer)
         self._path.on_link_moved(self.peer, remote)
 
@@ -324,13 +325,19 @@ class SleeveForwarder:
 
     # --- calls from the data path's round ---
 
-    def send_round_heartbeat(self, now: float) -> bool:
+    def send_round_heartbeat(self, now: float, *, includes_slow: bool) -> bool:
         """Send a heartbeat. Return whether the frames since the last round may have filled a large datagram."""
-        self.link.on_heartbeat_round(now)
+        if (
+            not includes_slow
+            and self.link.may_skip_round
+            and self.channel.read_count("bytes-out") == self._bytes_accounted
+        ):
+            return False
+        self.link.on_heartbeat_round(now, includes_slow=includes_slow)
         if self.link.misses_heartbeat(now):
             self._prober.on_heartbeat_missed()
         self._apply_link_state()
-        sent = self.channel.counts.get("bytes-out", 0)
+        sent = self.channel.read_count("bytes-out")
         in_use, self._bytes_accounted = sent - self._bytes_accounted > MIN_MTU, sent
         return in_use
 
@@ -487,8 +494,10 @@ class SleeveDataPath:
         """Send the heartbeats of all links and check the path MTUs of those in use, in one wake-up."""
         self._schedule_round()
         now = self.loop.time()
+        # All routers choose the same round, so their heartbeats arrive together.
+        includes_slow = (time.time() + TIMING.heartbeat / 2) % SLOW_HEARTBEAT_S < TIMING.heartbeat
         for link in self.links():
-            if link.send_round_heartbeat(now):
+            if link.send_round_heartbeat(now, includes_slow=includes_slow):
                 link.check_mtu(now)
 
     def _schedule_round(self) -> None:

@@ -17,6 +17,7 @@ from enum import IntEnum
 from math import inf
 from typing import Protocol
 
+from mesh.base.interfaces import SLOW_HEARTBEAT_S
 from mesh.base.timers import Backoff, HoldTimer
 from mesh.overlay.frames import ETHERNET_HEADER
 from sleeve.ecn import ECN_TESTS, EcnValidation
@@ -29,6 +30,9 @@ _FIRST_HEARTBEATS = Backoff(0.02, 0.5)
 _HELD_HEARTBEAT_S = 3.0
 # While no frames would gain from its return, it sends only one of this many.
 _RELAXED_HEARTBEATS = 10
+# With two for each request, a link with slow heartbeats has as many attempts within its hold time as any other.
+_REQUESTED_HEARTBEATS = 2
+_SLOW_DEADLINE_S = SLOW_HEARTBEAT_S + TIMING.round_deadline - TIMING.heartbeat
 HEARTBEAT_SIZE = ETHERNET_HEADER + 8
 FRAGMENT_TEST_SIZE = 60001
 _HEADER = bytes(ETHERNET_HEADER)
@@ -42,6 +46,7 @@ class ControlTag(IntEnum):
     ESTABLISHED = 1
     FRAGMENTED = 2
     MTU_VERIFIED = 3
+    HEARTBEAT_REQUEST = 4
 
 
 class LinkEffects(Protocol):
@@ -103,7 +108,7 @@ class SleeveLink:
         self.remote = remote
         self.established = False
         self.fragments_pass = False
-        self.on_hold = self.is_relaxed = False
+        self.on_hold = self.is_relaxed = self.is_slow = False
         self._acknowledged = self._acknowledged_by_peer = False
         self._received_at = -inf
         self._confirmed_at = inf  # until the mesh has added the connection
@@ -122,7 +127,13 @@ class SleeveLink:
 
     def misses_heartbeat(self, now: float) -> bool:
         """Whether the link counts as working, although the peer's heartbeat is overdue."""
-        return not self.reason and now - self._received_at > TIMING.round_deadline
+        deadline = _SLOW_DEADLINE_S if self.is_slow else TIMING.round_deadline
+        return not self.reason and now - self._received_at > deadline
+
+    @property
+    def may_skip_round(self) -> bool:
+        """Whether a round between two slow heartbeats would change nothing."""
+        return self.is_slow and not self.ecn.is_valid and self._effects.heartbeat_age() <= _SLOW_DEADLINE_S
 
     # --- events ---
 
@@ -150,6 +161,9 @@ class SleeveLink:
             self._establish_if_ready(now)
         elif tag == ControlTag.FRAGMENTED:
             self.fragments_pass = True
+        elif tag == ControlTag.HEARTBEAT_REQUEST:
+            for _ in range(_REQUESTED_HEARTBEATS):
+                self._effects.send_special(self.heartbeat, df=True)
         elif tag == ControlTag.MTU_VERIFIED and len(payload) >= 2:
             size = int.from_bytes(payload[:2], "big")
             self.ecn.on_acknowledged(size)
@@ -182,13 +196,17 @@ class SleeveLink:
         if self.established and self._fragment_test_at is None:
             self._test_fragments(now)
 
-    def on_heartbeat_round(self, now: float) -> None:
+    def on_heartbeat_round(self, now: float, *, includes_slow: bool = True) -> None:
         """The data path's round: send a heartbeat unless the link's own timer does, and account for the peer's."""
-        if self._heartbeat_at is None and self.remote is not None:
+        if (includes_slow or not self.is_slow) and self._heartbeat_at is None and self.remote is not None:
             self._effects.send_special(self.heartbeat, df=True)
         self.ecn.end_round()
         self._ecn_due = self._tests_ecn
         self._poll_heartbeat_age(now)
+        if self.is_slow and self.misses_heartbeat(now):
+            # Our own heartbeat comes first, since a stateful firewall may have closed.
+            self._effects.send_special(self.heartbeat, df=True)
+            self._effects.send_control(ControlTag.HEARTBEAT_REQUEST, b"")
 
     def next_timer(self) -> float | None:
         """The time for the next `tick`, None for never."""

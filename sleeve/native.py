@@ -136,6 +136,11 @@ class NativeChannel:
         # Adding counters takes longer than reading them.
         return counts + self._python_counts if self._python_counts else counts
 
+    def read_count(self, name: str) -> int:
+        if self.session is None:
+            return self._final_counts[name]
+        return int(lib.session_count(self.session, _SESSION_INDEXES[name]))
+
     def listen(self) -> None:
         if self.session is not None:
             lib.session_listen(self._path.core, self.session)

@@ -74,6 +74,9 @@ class PacketChannel(Protocol):
     @property
     def counts(self) -> Mapping[str, int]: ...
 
+    def read_count(self, name: str) -> int:
+        """Return one counter of frames or datagrams, which is much cheaper than `counts`."""
+
     def listen(self) -> None:
         """Receive datagrams with the peer's name from now on, in place of an older channel."""
 

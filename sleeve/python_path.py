@@ -105,6 +105,9 @@ class PythonChannel:
         if isinstance(self._session, SealedSession):
             self._session.forget_key()
 
+    def read_count(self, name: str) -> int:
+        return self.counts[name]
+
     def heartbeat_age(self) -> float:
         return inf
 

@@ -69,6 +69,8 @@ class Limits(NamedTuple):
     unsent_bytes: int = 32 << 20
     # With `--mesh-degree`, a router accepts this multiple of its own degree from peers that it already reaches.
     degree_slack: int = 2
+    # From this many links on, a router offers slow heartbeats (`mesh.heartbeats`).
+    many_links: int = 32
     channels: int = 64
     surrogate_messages: int = 4096
     # Inbound connections in the handshake: in total, and from one source. A hundred peers behind one address complete

@@ -5,11 +5,12 @@ block. Source: docs/protocol/gossip.md, "Overlay control" and "Channels".
 """
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from mesh.base.names import PeerName
 
 AttrValue = str | int | bool
+SLOW_HEARTBEAT_S = 30.0
 
 
 class OverlayError(Exception):
@@ -77,6 +78,14 @@ class OverlayConnection(Protocol):
 
     def attrs(self) -> Mapping[str, AttrValue]:
         """For status: `name` of the chosen overlay (or `none`), `mtu`, and `encrypted` if True. More may follow."""
+
+
+@runtime_checkable
+class HeartbeatSender(Protocol):
+    """A forwarder or an overlay's connection that supports slow heartbeats (`mesh.heartbeats`)."""
+
+    def set_slow_heartbeats(self, slow: bool) -> None:
+        """While the link works, send and expect a heartbeat only every `SLOW_HEARTBEAT_S`; or as usual again."""
 
 
 class Overlay(Protocol):

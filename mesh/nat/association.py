@@ -163,6 +163,9 @@ class Association:
     def extend_timeout(self) -> None:
         """Nothing to change: connectivity checks watch an association from its start."""
 
+    def enable_keepalive(self, enabled: bool) -> None:
+        """Nothing to change: the stream has no keep-alives."""
+
     def relax_keepalive(self, relaxed: bool) -> None:
         """Nothing to change: the stream has no keep-alives."""
 

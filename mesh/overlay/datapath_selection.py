@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, OverlayError
+from mesh.base.interfaces import AttrValue, ConnectionEvents, ConnectionParams, HeartbeatSender, OverlayError
 from mesh.base.names import UNKNOWN, PeerName, peer_label
 from mesh.base.probing import Probed, Prober
 from mesh.overlay.interfaces import DataPath, Forwarder, PathTraits
@@ -216,6 +216,11 @@ class DataPathConnection:
         for forwarder in self._list_forwarders():
             if isinstance(forwarder, Retrying):
                 forwarder.relax_heartbeats(relaxed)
+
+    def set_slow_heartbeats(self, slow: bool) -> None:
+        for forwarder in self._list_forwarders():
+            if isinstance(forwarder, HeartbeatSender):
+                forwarder.set_slow_heartbeats(slow)
 
     def _list_forwarders(self) -> Iterator[Forwarder]:
         return (slot.forwarder for slot in self.slots if slot.forwarder is not None)

@@ -24,7 +24,7 @@ from typing import Protocol
 from mesh.base.config import MAX_PROTOCOL_VERSION
 from mesh.base.context import Context
 from mesh.base.errors import DowngradeError, MeshError, PeerTimeoutError, RefusalError, SlowPeerError
-from mesh.base.interfaces import OverlayConnection
+from mesh.base.interfaces import HeartbeatSender, OverlayConnection
 from mesh.base.names import PeerName, address_text, peer_label
 from mesh.base.timers import Timer
 from mesh.session.features import Features
@@ -32,6 +32,9 @@ from mesh.session.handshake import FrameCodec, Handshake, HandshakeResult, Messa
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.outbox import Outbox
 from mesh.session.rekeying import Rekeying
+
+# The payload of a heartbeat whose sender offers slow heartbeats. Other releases ignore it.
+_SLOW_OFFER = b"\1"
 
 
 class Wire(Protocol):
@@ -53,6 +56,8 @@ class Wire(Protocol):
 
     def relax_keepalive(self, relaxed: bool) -> None:
         """Send the keep-alives of a dialled stream less often, or as usual again."""
+
+    def enable_keepalive(self, enabled: bool) -> None: ...
 
 
 class ConnectionState(Enum):
@@ -90,11 +95,11 @@ class Connection:
     """A connection to one peer. `address` is the peer's, as text (`ip:port`, IPv6 in brackets)."""
 
     __slots__ = (
-        "_codec", "_handshake", "_limits", "_log", "_owner", "_scheduler", "_timer", "_timing", "_unverified",
-        "address", "bytes_in", "bytes_out", "encrypted_overlay", "ended_by_peer", "error", "established", "features",
-        "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched",
-        "rekeying", "remote", "session_key", "state", "supports_digests", "supports_early_entries", "uid", "version",
-        "wire", "withdrawn",
+        "_codec", "_handshake", "_has_keepalive", "_limits", "_log", "_offers_slow", "_owner", "_peer_offers_slow",
+        "_scheduler", "_timer", "_timing", "_unverified", "address", "bytes_in", "bytes_out", "encrypted_overlay",
+        "ended_by_peer", "error", "established", "features", "has_slow_heartbeats", "last_received_at", "local",
+        "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched", "rekeying", "remote",
+        "session_key", "state", "supports_digests", "supports_early_entries", "uid", "version", "wire", "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -134,6 +139,8 @@ class Connection:
         self.established = False
         # Whether the link is left out of our topology entry, because it is silent (`mesh.failover`).
         self.withdrawn = False
+        self._offers_slow = self._peer_offers_slow = self.has_slow_heartbeats = False
+        self._has_keepalive = True
         self.encrypted_overlay = False
         # Whether the peer supports topology digests and notices, and early entries (docs/protocol/extensions.md).
         self.supports_digests = False
@@ -281,7 +288,10 @@ class Connection:
             elif plaintext[0] == ExtensionTag.KEY:
                 self._on_rekey_message(plaintext[1:])
                 rekeyed = True
-            elif plaintext[0] != Tag.HEARTBEAT:
+            elif plaintext[0] == Tag.HEARTBEAT:
+                self._peer_offers_slow = plaintext[1:] == _SLOW_OFFER
+                self._apply_offers()
+            else:
                 self._owner.on_message(self, plaintext[0], plaintext[1:])
             if self.closed:
                 return False
@@ -386,12 +396,26 @@ class Connection:
         stage = "failed to receive remote protocol header: " if self.silent else ""
         self.close(PeerTimeoutError(f"{stage}read tcp {address_text(self.local)}->{self.address}: i/o timeout"))
 
+    def offer_slow_heartbeats(self, offers: bool, *, needs_keepalive: bool) -> None:
+        """Make or withdraw the offer, which the next heartbeat carries. With it, TCP's keep-alives may end."""
+        self._offers_slow = offers
+        self._apply_offers()
+        if (has_keepalive := needs_keepalive or not self.has_slow_heartbeats) != self._has_keepalive:
+            self._has_keepalive = has_keepalive
+            self.wire.enable_keepalive(has_keepalive)
+
+    def _apply_offers(self) -> None:
+        if (slow := self._offers_slow and self._peer_offers_slow) != self.has_slow_heartbeats:
+            self.has_slow_heartbeats = slow
+            if isinstance(self.overlay, HeartbeatSender):
+                self.overlay.set_slow_heartbeats(slow)
+
     def send_heartbeat(self) -> None:
         """Send a heartbeat, or close the connection if the peer was silent for too long."""
         self._enforce_read_timeout()
         if not self.active:
             return
-        self.send(Tag.HEARTBEAT)
+        self.send(Tag.HEARTBEAT, _SLOW_OFFER if self._offers_slow else b"")
         if self.rekeying is not None:
             packets = 0 if self.overlay is None else self.overlay.count_encrypted_packets()
             if self.rekeying.is_due(packets, self._scheduler.now(), self._timing.key_lifetime):

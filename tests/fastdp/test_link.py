@@ -364,3 +364,37 @@ def test_only_a_link_to_weave_py_is_overdue_after_three_seconds() -> None:
         side.establish()
     assert [weave_py.link.is_overdue(now) for now in (3.0, 3.25)] == [False, True]
     assert not weave_net.link.is_overdue(50.0)
+
+
+@pytest.fixture
+def slow_side() -> Side:
+    """Both ends have sent their last fast heartbeat at 2 s."""
+    side = Side(weave_py=True)
+    side.establish()
+    side.link.set_slow_heartbeats(True)
+    side.until(2.0)
+    side.receive()
+    side.heartbeats = 0
+    return side
+
+
+def test_slow_heartbeats_keep_a_link_without_requests_or_probes(slow_side: Side) -> None:
+    for at in range(32, 303, 30):
+        slow_side.until(at + 0.5)
+        assert not slow_side.link.is_overdue(slow_side.now)
+        slow_side.receive()
+    assert (slow_side.heartbeats, slow_side.events) == (10, [])
+
+
+def test_missing_slow_heartbeat_is_requested_before_the_link_is_put_on_hold(slow_side: Side) -> None:
+    slow_side.until(41.5)
+    assert slow_side.link.works and slow_side.link.is_overdue(41.5) and slow_side.events == [REQUEST] * 6
+    slow_side.until(42.5)
+    assert not slow_side.link.works
+
+
+@pytest.mark.parametrize("end", [lambda link: link.set_unanswered(True), lambda link: link.set_slow_heartbeats(False)])
+def test_fault_or_withdrawn_offer_ends_slow_heartbeats_at_once(slow_side: Side, end) -> None:
+    end(slow_side.link)
+    slow_side.until(8.5)
+    assert slow_side.heartbeats == 3

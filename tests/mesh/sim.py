@@ -197,7 +197,7 @@ class SimWire:
         self.owner = owner
         self.other: SimWire | None = None
         self.connection: Connection | None = None
-        self.open = True
+        self.open = self.has_keepalive = True
         self._arrival = 0.0
         # Bytes that met a cut path, and those behind them.
         self._stalled: deque[bytes] | None = None
@@ -235,6 +235,9 @@ class SimWire:
     def extend_timeout(self) -> None:
         """The simulated kernel ends no stream by itself."""
 
+    def enable_keepalive(self, enabled: bool) -> None:
+        self.has_keepalive = enabled
+
     def relax_keepalive(self, relaxed: bool) -> None:
         self.has_relaxed_keepalive = relaxed
 
@@ -249,7 +252,7 @@ class SimWire:
         assert self.other is not None
         if self._stalled is not None:
             self.network.clock.call_later(self.network.rng.uniform(0, _RETRANSMISSION_S), self._retransmit_stalled)
-        elif self.connection is not None and not self.other.open:
+        elif self.connection is not None and not self.other.open and self.has_keepalive:
             idle = self.network.rng.uniform(0, _KEEPALIVE_S[self.connection.outbound])
             self.network.clock.call_later(idle, partial(self._deliver_bytes, b""))
 

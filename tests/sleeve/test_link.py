@@ -343,3 +343,24 @@ def test_fragments_are_tested_again_when_the_path_shrinks() -> None:
     path.limit = 1400
     path.run(15.0)
     assert not path.link.fragments_pass
+
+
+def test_slow_link_skips_rounds_until_a_heartbeat_is_missing_and_then_requests_one() -> None:
+    link, effects = make_link(PEER)
+    link.confirm(0.0)
+    link.on_special_frame(heartbeat(), PEER, 0.0)
+    link.on_control(ControlTag.ESTABLISHED, b"", 0.0)
+    link.is_slow = True
+    rounds = []
+    for now in (10, 20, 30, 40):
+        effects.sent, effects.controls, effects.quiet_for = [], [], now
+        may_skip = link.may_skip_round
+        link.on_heartbeat_round(now, includes_slow=now == 30)
+        rounds.append((may_skip, len(effects.sent), effects.controls))
+    assert rounds == [(True, 0, []), (True, 0, []), (True, 1, []), (False, 1, [(ControlTag.HEARTBEAT_REQUEST, b"")])]
+
+
+def test_requested_heartbeat_is_sent_twice() -> None:
+    link, effects = make_link(PEER)
+    link.on_control(ControlTag.HEARTBEAT_REQUEST, b"", 0.0)
+    assert effects.sent == [(heartbeat(), True)] * 2

@@ -1,0 +1,57 @@
+"""The round in which all control connections send their heartbeats, and the choice of *slow heartbeats*. Sans-IO.
+
+Probes find the failure of a link that carries frames, so the data paths' heartbeats matter only for idle links. A
+router with many links would spend most of its idle time on them. It therefore offers to exchange them only once in each
+round, and a link on which both ends offer that does so. Source: docs/protocol/extensions.md, "Slow heartbeats".
+"""
+
+from mesh.base.context import Context
+from mesh.base.timers import Timer, until_aligned_tick
+from mesh.failover.links import Failover
+from mesh.gossip.channels import Channels
+from mesh.nat.traversal import NatTraversal
+from mesh.peering.address_book import AddressBook
+from mesh.topology.local_router import LocalRouter
+
+
+class HeartbeatRounds:
+    """One timer for all connections."""
+
+    def __init__(
+        self,
+        router: LocalRouter,
+        channels: Channels,
+        failover: Failover,
+        nat: NatTraversal,
+        book: AddressBook,
+        context: Context,
+    ) -> None:
+        self._router, self._channels, self._failover, self._nat, self._book = router, channels, failover, nat, book
+        self._scheduler, _, self._timing, self._limits, _ = context
+        self._timer: Timer | None = None
+        self._phase = 0.0
+
+    def start(self, phase: float) -> None:
+        """Begin the rounds, which are aligned to the time `phase`."""
+        self._phase = phase
+        self._schedule_round()
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _schedule_round(self) -> None:
+        wait = until_aligned_tick(self._timing.heartbeat, self._scheduler.now() - self._phase)
+        self._timer = self._scheduler.call_later(wait, self._run_round)
+
+    def _run_round(self) -> None:
+        self._schedule_round()
+        connections, many = self._router.connections, self._limits.many_links
+        # After a reboot, a hub may know no peer, so we must notice and dial. Where all peers are given, it dials too.
+        hubs = self._book.direct_addresses if len(self._book.direct_peers) < many else ()
+        for name, connection in list(connections.items()):
+            # Heartbeats keep a NAT's mappings, and find the end of a silence.
+            may_slow = len(connections) >= many and not (self._nat.crosses_nat(name) or self._failover.is_silent(name))
+            connection.offer_slow_heartbeats(may_slow, needs_keepalive=connection.address in hubs)
+            connection.send_heartbeat()
+        self._channels.send_digests(is_metered=self._nat.crosses_nat)
