@@ -16,11 +16,13 @@ from mesh.peering.name_collisions import COLLISION_EXTENSION
 from mesh.session.features import EXTENSIONS_FEATURE
 from mesh.session.handshake import VERSIONS_FEATURE, Handshake
 from mesh.session.rekeying import KEY_EXTENSION
+from mesh.topology.deltas import DELTA_EXTENSION
 from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION
 from mesh.topology.peers import Topology
 
 _EXTENSIONS = (
     SUMMARY_EXTENSION, COLLISION_EXTENSION, KEY_EXTENSION, EARLY_ENTRY_EXTENSION, REPLICATION_EXTENSION, NAT_EXTENSION,
+    DELTA_EXTENSION,
 )  # fmt: skip
 
 

@@ -37,6 +37,7 @@ from mesh.session.features import has_extension
 from mesh.session.handshake import Handshake, SessionSigner
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.session.rekeying import KEY_EXTENSION, Rekeying
+from mesh.topology.deltas import DELTA_EXTENSION
 from mesh.topology.gossip import EARLY_ENTRY_EXTENSION, SUMMARY_EXTENSION, TopologyGossip
 from mesh.topology.peers import PeerEntry, Topology, TopologyMerge
 from mesh.topology.removal import PeerRemoval
@@ -311,6 +312,7 @@ class Router:
         self._pending_handshakes.remove(connection)
         connection.supports_digests = has_extension(features, SUMMARY_EXTENSION)
         connection.supports_early_entries = has_extension(features, EARLY_ENTRY_EXTENSION)
+        connection.supports_deltas = has_extension(features, DELTA_EXTENSION)
         if connection.session_key is not None and has_extension(features, KEY_EXTENSION):
             connection.rekeying = Rekeying(
                 connection.session_key, outbound=connection.outbound, entropy=self._entropy, now=self._scheduler.now()
@@ -374,7 +376,7 @@ class Router:
         elif tag == Tag.OVERLAY_CONTROL or Tag.SLEEVE_ESTABLISHED <= tag <= Tag.SLEEVE_MTU_VERIFIED:
             if connection.overlay is not None:
                 connection.overlay.on_control_message(tag, payload)
-        elif ExtensionTag.DIGEST <= tag <= ExtensionTag.WANT or tag == ExtensionTag.EARLY_ENTRY:
+        elif ExtensionTag.DIGEST <= tag <= ExtensionTag.WANT or tag in (ExtensionTag.EARLY_ENTRY, ExtensionTag.DELTA):
             self._topology_gossip.on_extension(connection, tag, payload)
         elif tag == ExtensionTag.NAME_COLLISION:
             self.name_collisions.on_notice(payload)
@@ -452,7 +454,7 @@ class Router:
             established = (name for name, connection in self.connections.items() if connection.established)
             self._topology_gossip.send_early_entry(established)
             self._topology_gossip.announce()
-        if unlinked := merge.new.difference(self.routes.unicast_all, stale_entries):
+        if unlinked := merge.new.difference(self.routes.unicast_all) - stale_entries:
             self._removal.spare(unlinked, self._timing.unlinked_peer_grace + self._topology_gossip.longest_delay)
         if merge.new or merge.our_version_bumped:
             self._recalculation.request()

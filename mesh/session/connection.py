@@ -96,10 +96,11 @@ class Connection:
 
     __slots__ = (
         "_codec", "_handshake", "_has_keepalive", "_limits", "_log", "_offers_slow", "_owner", "_peer_offers_slow",
-        "_scheduler", "_timer", "_timing", "_unverified", "address", "bytes_in", "bytes_out", "encrypted_overlay",
-        "ended_by_peer", "error", "established", "features", "has_slow_heartbeats", "last_received_at", "local",
-        "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched", "rekeying", "remote",
-        "session_key", "state", "supports_digests", "supports_early_entries", "uid", "version", "wire", "withdrawn",
+        "_scheduler", "_timer", "_timing", "_unverified", "address", "announced_version", "bytes_in", "bytes_out",
+        "encrypted_overlay", "ended_by_peer", "error", "established", "features", "has_slow_heartbeats",
+        "last_received_at", "local", "opened_at", "outbound", "outbox", "overlay", "password", "paused", "punched",
+        "rekeying", "remote", "session_key", "state", "supports_deltas", "supports_digests", "supports_early_entries",
+        "uid", "version", "wire", "withdrawn",
     )  # fmt: skip
 
     def __init__(
@@ -142,9 +143,10 @@ class Connection:
         self._offers_slow = self._peer_offers_slow = self.has_slow_heartbeats = False
         self._has_keepalive = True
         self.encrypted_overlay = False
-        # Whether the peer supports topology digests and notices, and early entries (docs/protocol/extensions.md).
-        self.supports_digests = False
-        self.supports_early_entries = False
+        # Whether the peer supports topology digests and notices, early entries, and deltas (`mesh.topology.gossip`).
+        self.supports_digests = self.supports_early_entries = self.supports_deltas = False
+        # The version of our entry that this connection has last carried, which is the base of the next delta.
+        self.announced_version: int | None = None
         self.overlay: OverlayConnection | None = None
         self.outbox = Outbox(self._limits)
         self.paused = False

@@ -36,6 +36,7 @@ class ExtensionTag(IntEnum):
     KEY = 204
     # 205 is the hold time of earlier releases.
     EARLY_ENTRY = 206
+    DELTA = 207
 
 
 # Type id and marker of a []byte value.

@@ -23,6 +23,7 @@ has no digests, and gets a rotating part of all entries every 30 s. Peers that a
     SUMMARY      u8 complete, then notices
     WANT         names of 6 bytes each
     EARLY_ENTRY  the sender's entry, which is not relayed before its announcement
+    DELTA        an announcement that has only the changed links (`mesh.topology.deltas`)
 
 Source: docs/protocol/topology.md, "Announcements"; docs/protocol/extensions.md, "Topology digests".
 """
@@ -37,6 +38,7 @@ from mesh.base.names import NAME_SIZE, PeerName
 from mesh.base.timers import CoalescedCall
 from mesh.session.connection import Connection
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip
+from mesh.topology.deltas import Delta, decode_delta, encode_delta
 from mesh.topology.local_router import LocalRouter
 from mesh.topology.peers import TopologyMerge
 from mesh.topology.requests import Stamp, TopologyRequests
@@ -69,6 +71,7 @@ class TopologyGossip:
         self._own_change_at = self._any_change_at = 0.0
         self._announce_by = inf
         self._urgent = False
+        self._last_delta = (-1, -1), b""
         self._early_entries = CoalescedCall(scheduler, timing.prompt_delay, self._send_early_entries)
         self._early_receivers: set[PeerName] = set()
         # The other end of the link that was withdrawn last. Its connection may be closed.
@@ -188,6 +191,7 @@ class TopologyGossip:
         entry = self._topology.encode([self._topology.ourself.name])
         for connection in filter(None, map(self._router.connections.get, sorted(receivers))):
             if connection.supports_early_entries:
+                connection.announced_version = self._topology.ourself.version
                 connection.send(ExtensionTag.EARLY_ENTRY, entry)
             else:
                 self._send_entries(connection, entry)
@@ -260,7 +264,9 @@ class TopologyGossip:
 
     def on_gossip(self, connection: Connection, data: bytes) -> None:
         """Merge entries from a neighbour and relay the new ones. Raises GobError."""
-        merge = self._merge_update(connection, data)
+        self._relay_announced(connection, self._merge_update(connection, data))
+
+    def _relay_announced(self, connection: Connection, merge: TopologyMerge) -> None:
         names = merge.new | (merge.described & self._withheld)
         self._withheld -= names
         self._queue_relay(names, connection)
@@ -288,11 +294,24 @@ class TopologyGossip:
             self._on_summary(connection, payload)
         elif tag == ExtensionTag.WANT:
             self._on_want(connection, payload)
+        elif tag == ExtensionTag.DELTA:
+            self._on_delta(connection, decode_delta(payload))
         else:
             self._on_early_entry(connection, payload)
 
     def _merge_update(self, connection: Connection, data: bytes) -> TopologyMerge:
-        merge = self._topology.merge(data)
+        return self._follow_merge(connection, self._topology.merge(data))
+
+    def _on_delta(self, connection: Connection, delta: Delta) -> None:
+        entry = delta.entry
+        if entry.name != connection.name:
+            raise ProtocolError("topology delta of another peer than its sender")
+        if (merge := self._topology.merge_delta(delta)) is None:
+            self._requests.request(connection, [(entry.name, (entry.version, entry.uid))])
+        else:
+            self._relay_announced(connection, self._follow_merge(connection, merge))
+
+    def _follow_merge(self, connection: Connection, merge: TopologyMerge) -> TopologyMerge:
         returned = filter(None, map(self._topology.get, self._tombstones.keys() & merge.new))
         stale_entries = {entry.name for entry in returned if self._is_stale(entry.name, (entry.version, entry.uid))}
         if merge.new:
@@ -373,6 +392,8 @@ class TopologyGossip:
         raw = (payload[at : at + NAME_SIZE] for at in range(0, len(payload), NAME_SIZE))
         names = (PeerName(int.from_bytes(neighbour, "big")) for neighbour in raw)
         connection.outbox.names.update(filter(self._topology.has_entry, names))
+        if self._topology.ourself.name in connection.outbox.names:
+            connection.announced_version = None
         self.flush(connection)
 
     # --- relaying the entries of other peers ---
@@ -428,10 +449,23 @@ class TopologyGossip:
         if connection.paused or not connection.active:
             return
         names, notices = connection.outbox.take_topology()
-        for chunk in self._topology.encode_chunks(names, _CHUNK_BYTES):
+        ourself = self._topology.ourself
+        if connection.supports_deltas and ourself.name in names:
+            base, connection.announced_version = connection.announced_version, ourself.version
+            if base is not None and (delta := self._encode_delta(base, ourself.version)):
+                names.remove(ourself.name)
+                connection.send(ExtensionTag.DELTA, delta)
+        for chunk in self._topology.encode_chunks(names, _CHUNK_BYTES) if names else ():
             self._send_entries(connection, chunk)
         if notices:
             self._send_summary(connection, notices, complete=False)
+
+    def _encode_delta(self, base: int, version: int) -> bytes:
+        """Return nothing if too much has changed. Most neighbours have the same base, so the last result is kept."""
+        if self._last_delta[0] != (base, version):
+            delta = self._topology.make_delta(base)
+            self._last_delta = (base, version), b"" if delta is None else encode_delta(delta)
+        return self._last_delta[1]
 
     def _send_entries(self, connection: Connection, data: bytes) -> None:
         connection.send(Tag.GOSSIP, encode_gossip(TOPOLOGY_CHANNEL, self._topology.ourself.name, data))

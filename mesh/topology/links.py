@@ -5,10 +5,9 @@ Source: docs/protocol/topology.md, "Encoding".
 """
 
 import re
-from array import array
-from collections.abc import ItemsView, Iterator, Mapping, ValuesView
+from collections.abc import ItemsView, Iterable, Iterator, Mapping, ValuesView
 from functools import lru_cache
-from itertools import accumulate
+from itertools import accumulate, compress, pairwise
 from typing import NamedTuple
 
 from mesh import gob
@@ -36,16 +35,17 @@ class ListedLink(NamedTuple):
 
 
 class PackedLinks(Mapping[PeerName, ListedLink]):
-    """Links by their remote ends, made by `pack_links`. `pending`: the ends of those that are not established."""
+    """Links by their remote ends, made by `pack_links`. `pending`: the ends of those that are not established.
 
-    __slots__ = ("_names", "_offsets", "_raw", "pending")
+    `raw` is the encoded list, which begins with its count. `sizes` has the length of each link in it.
+    """
 
-    def __init__(
-        self, raw: bytes, names: tuple[PeerName, ...], offsets: "array[int]", pending: tuple[PeerName, ...]
-    ) -> None:
-        self._raw = raw
+    __slots__ = ("_names", "_sizes", "pending", "raw")
+
+    def __init__(self, raw: bytes, names: tuple[PeerName, ...], sizes: bytes, pending: tuple[PeerName, ...]) -> None:
+        self.raw = raw
         self._names = names
-        self._offsets = offsets
+        self._sizes = sizes
         self.pending = pending
 
     def __len__(self) -> int:
@@ -60,14 +60,36 @@ class PackedLinks(Mapping[PeerName, ListedLink]):
     def __getitem__(self, name: PeerName) -> ListedLink:
         """This is a linear search; for many links, use `links_to` or `items`."""
         try:
-            return self.link_at(self._names.index(name))
+            index = self._names.index(name)
         except ValueError:
             raise KeyError(name) from None
+        start = len(self.raw) - sum(self._sizes[index:])
+        return _decode_link(self.raw[start : start + self._sizes[index]])
 
-    def link_at(self, index: int) -> ListedLink:
-        match = _LINK.match(self._raw, self._offsets[index])
-        assert match is not None, "pack_links matched a link at this offset"
-        return ListedLink(self._names[index], match[4].decode(), *FLAGS[match[5]])
+    def select_links(self, names: set[PeerName]) -> list[ListedLink]:
+        spans = pairwise(accumulate(self._sizes, initial=self._start))
+        return [
+            _decode_link(self.raw[start:end]) for start, end in compress(spans, map(names.__contains__, self._names))
+        ]
+
+    def apply_changes(self, changed: "PackedLinks", removed: Iterable[PeerName]) -> "PackedLinks":
+        """Return a copy in which the `changed` links replace or join ours. No other link is decoded."""
+        names, sizes, body = self._names, self._sizes, self.raw[self._start :]
+        touched = {*changed, *removed}
+        for name in touched:
+            if name in names:
+                index = names.index(name)
+                start = len(body) - sum(sizes[index:])
+                body = body[:start] + body[start + sizes[index] :]
+                names, sizes = names[:index] + names[index + 1 :], sizes[:index] + sizes[index + 1 :]
+        names += changed._names
+        raw = b"".join((gob.encode_uint(len(names)), body, changed.raw[changed._start :]))
+        pending = (*(name for name in self.pending if name not in touched), *changed.pending)
+        return PackedLinks(raw, names, sizes + changed._sizes, pending)
+
+    @property
+    def _start(self) -> int:
+        return len(gob.encode_uint(len(self._names)))
 
     def items(self) -> ItemsView[PeerName, ListedLink]:
         return self._decode_all().items()
@@ -76,8 +98,16 @@ class PackedLinks(Mapping[PeerName, ListedLink]):
         return self._decode_all().values()
 
     def _decode_all(self) -> dict[PeerName, ListedLink]:
-        rows = zip(self._names, _LINK.findall(self._raw, self._offsets[0]), strict=True)
+        rows = zip(self._names, _LINK.findall(self.raw, self._start), strict=True)
         return {name: ListedLink(name, row[3].decode(), *FLAGS[row[4]]) for name, row in rows}
+
+
+# All links that were dialled to one peer are equal.
+@lru_cache(maxsize=1024)
+def _decode_link(raw: bytes) -> ListedLink:
+    match = _LINK.match(raw)
+    assert match is not None, "pack_links has matched these bytes"
+    return ListedLink(_intern_name(match[2]), match[4].decode(), *FLAGS[match[5]])
 
 
 def pack_links(raw: bytes, count: int) -> PackedLinks | None:
@@ -87,14 +117,18 @@ def pack_links(raw: bytes, count: int) -> PackedLinks | None:
     if len(rows) != count or not raw.startswith(head):
         return None
     links, raw_names, lengths, addresses, flags = zip(*rows, strict=True) if rows else ((),) * 5
-    offsets = array("I", accumulate(map(len, links), initial=len(head)))
+    sizes = bytes(map(len, links))
     names = tuple(map(_intern_name, raw_names))
-    if offsets[-1] != len(raw) or b"".join(lengths) != bytes(map(len, addresses)) or len(set(names)) != count:
+    if (
+        len(head) + sum(sizes) != len(raw)
+        or b"".join(lengths) != bytes(map(len, addresses))
+        or len(set(names)) != count
+    ):
         return None
     pending: tuple[PeerName, ...] = ()
     if not _PENDING.isdisjoint(flags):
         pending = tuple(name for name, flag in zip(names, flags, strict=True) if flag in _PENDING)
-    return PackedLinks(raw, names, offsets, pending)
+    return PackedLinks(raw, names, sizes, pending)
 
 
 def pending_ends(links: Mapping[PeerName, ListedLink]) -> tuple[PeerName, ...]:
@@ -109,5 +143,5 @@ def links_to(links: Mapping[PeerName, ListedLink], names: set[PeerName]) -> list
     if names.isdisjoint(links):
         return []
     if isinstance(links, PackedLinks):
-        return [links.link_at(index) for index, name in enumerate(links) if name in names]
+        return links.select_links(names)
     return [link for name, link in links.items() if name in names]

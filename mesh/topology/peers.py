@@ -14,7 +14,8 @@ from typing import NamedTuple
 from mesh.base.config import LIMITS, Limits
 from mesh.base.names import PeerName
 from mesh.topology import wire
-from mesh.topology.links import ListedLink, pending_ends
+from mesh.topology.deltas import Delta, LinkHistory
+from mesh.topology.links import ListedLink, PackedLinks, pending_ends
 from mesh.topology.short_ids import ShortIds
 from mesh.topology.wire import DecodedEntry, EncodedEntry
 
@@ -23,6 +24,8 @@ _MASK = (1 << 64) - 1
 MAX_SHORT_ID = 4095
 # The highest version accepted for a previous incarnation of this router, so that higher ones remain for us.
 MAX_PREVIOUS_VERSION = 1 << 63
+# The other ends of the links that have changed in an entry, and whether it now lists each.
+LinkChanges = dict[PeerName, bool]
 
 
 class PeerEntry:
@@ -73,17 +76,17 @@ class PeerEntry:
     def pair(self) -> EncodedEntry:
         """The entry's bytes in our own encoding."""
         if self._pair is None:
-            self._pair = wire.encode_entry(self._describe_with(self.links))
+            self._pair = wire.encode_entry(self.describe_with(self.links))
         return self._pair
 
     @property
     def summary(self) -> bytes:
         """The entry's bytes without its links, which identify it."""
         if self._summary is None:
-            self._summary = wire.encode_summary(self._describe_with({})) if self._pair is None else self._pair.summary
+            self._summary = wire.encode_summary(self.describe_with({})) if self._pair is None else self._pair.summary
         return self._summary
 
-    def _describe_with(self, links: Mapping[PeerName, ListedLink]) -> DecodedEntry:
+    def describe_with(self, links: Mapping[PeerName, ListedLink]) -> DecodedEntry:
         return DecodedEntry(self.name, self.nickname, self.uid, self.version, self.short_id, self.has_short_id, links)
 
     @property
@@ -143,8 +146,9 @@ class Topology:
         self.digest = 0
         # True if no change since the last removal can have made a peer unreachable.
         self._all_reachable = False
-        # Names whose entries changed since the routes were last calculated.
-        self.changed: set[PeerName] = set()
+        # The entries that changed since the routes were last calculated, each with its changed links if they are known.
+        self.changed: dict[PeerName, LinkChanges | None] = {}
+        self._history = LinkHistory()
         self._name = name
         if short_id is None:
             short_id = self.short_ids.choose(rng)
@@ -199,22 +203,35 @@ class Topology:
 
     def add_link(self, remote: PeerName, address: str, outbound: bool) -> None:
         """List a connection that was added to the mesh, and is not established yet."""
-        self._change_links({**self.ourself.links, remote: ListedLink(remote, address, outbound, False)})
+        self._change_link(remote, ListedLink(remote, address, outbound, False))
 
     def establish_link(self, remote: PeerName) -> None:
         """List the link as established: the overlay works on it."""
-        link = self.ourself.links[remote]
-        self._change_links({**self.ourself.links, remote: link._replace(established=True)})
+        self._change_link(remote, self.ourself.links[remote]._replace(established=True))
 
     def restore_link(self, link: ListedLink) -> None:
         """List a link again that `delete_link` had withdrawn."""
-        self._change_links({**self.ourself.links, link.remote: link})
+        self._change_link(link.remote, link)
 
     def delete_link(self, remote: PeerName) -> None:
-        self._change_links({name: link for name, link in self.ourself.links.items() if name != remote})
+        self._change_link(remote, None)
 
-    def _change_links(self, links: Mapping[PeerName, ListedLink]) -> None:
-        self._store_entry(self.ourself.with_changes(version=self.ourself.version + 1, links=links))
+    def _change_link(self, remote: PeerName, link: ListedLink | None) -> None:
+        links, version = dict(self.ourself.links), self.ourself.version + 1
+        if link is None:
+            links.pop(remote, None)
+        else:
+            links[remote] = link
+        self._history.record_change(remote, version)
+        self._store_entry(self.ourself.with_changes(version=version, links=links), {remote: link is not None})
+
+    def make_delta(self, base: int) -> Delta | None:
+        """Return the changes of our entry after a version; None if they are too many."""
+        if (names := self._history.list_changed(base)) is None:
+            return None
+        links = self.ourself.links
+        changed = self.ourself.describe_with({name: links[name] for name in names if name in links})
+        return Delta(base, [name for name in names if name not in links], changed)
 
     def choose_short_id(self, rng: Random) -> bool:
         """Take a free short id if there is one. Returns whether ours changed."""
@@ -267,6 +284,26 @@ class Topology:
         short_id_lost = bool(new or bumped) and self.lacks_short_id
         return TopologyMerge(frozenset(new), frozenset(described), bumped, short_id_lost, placeholders)
 
+    def merge_delta(self, delta: Delta) -> TopologyMerge | None:
+        """Merge a neighbour's delta. Return None and change nothing if its full entry is needed."""
+        part, known = _make_entry(delta.entry), self._peers.get(delta.entry.name)
+        described, changed = frozenset((part.name,)), part.links
+        if not self._is_newer(part):
+            return TopologyMerge(frozenset(), described, False, False)
+        if known is None or known.uid != part.uid or known.version < delta.base:
+            return None
+        if not (isinstance(known.links, PackedLinks) and isinstance(changed, PackedLinks)):
+            return None
+        links = known.links.apply_changes(changed, delta.removed)
+        entry = part.with_changes(version=part.version, links=links)
+        entry._pair = EncodedEntry(part.summary, links.raw)
+        if len(links) > self._limits.links or not self._has_room(entry):
+            return None
+        self._store_entry(entry, dict.fromkeys(delta.removed, False) | dict.fromkeys(changed, True))
+        return TopologyMerge(
+            described, described, False, self.lacks_short_id, self._add_placeholders([part], described)
+        )
+
     def matches(self, data: bytes) -> bool | None:
         """Whether a message with all peers equals our state; None if it lacks a peer that we know.
 
@@ -298,7 +335,7 @@ class Topology:
                 self._store_entry(entry)
         return new, bumped
 
-    def _add_placeholders(self, entries: list[PeerEntry], new: set[PeerName]) -> frozenset[PeerName]:
+    def _add_placeholders(self, entries: list[PeerEntry], new: Collection[PeerName]) -> frozenset[PeerName]:
         """Add the unknown peers that these entries list. Returns those that are listed by a `new` one."""
         added: list[PeerName] = []
         for entry in sorted(entries, key=lambda entry: entry.name not in new):
@@ -337,7 +374,7 @@ class Topology:
             return entry.uid > known.uid
         return entry.has_short_id and not known.has_short_id
 
-    def _store_entry(self, entry: PeerEntry) -> None:
+    def _store_entry(self, entry: PeerEntry, changes: LinkChanges | None = None) -> None:
         old = self._peers.get(entry.name)
         if old is not None:
             self._names_by_summary.pop(old.summary, None)
@@ -348,8 +385,11 @@ class Topology:
         self._peers[entry.name] = entry
         self._names_by_summary[entry.summary] = entry.name
         self.digest = (self.digest + entry.fingerprint) & _MASK
-        self.changed.add(entry.name)
-        if self._all_reachable and (old is None or not set(entry.links).issuperset(old.links)):
+        earlier = self.changed.get(entry.name, {})
+        self.changed[entry.name] = None if earlier is None or changes is None else earlier | changes
+        if changes is not None:
+            self._all_reachable &= all(changes.values())
+        elif self._all_reachable and (old is None or not set(entry.links).issuperset(old.links)):
             self._all_reachable = False
 
     def _remove_entry(self, entry: PeerEntry) -> None:
@@ -358,7 +398,7 @@ class Topology:
         self.all_links -= len(entry.links)
         self.digest = (self.digest - entry.fingerprint) & _MASK
         self._update_short_id_claim(entry.name, entry, None)
-        self.changed.add(entry.name)
+        self.changed[entry.name] = None
 
     def _update_short_id_claim(self, name: PeerName, old: PeerEntry | None, new: PeerEntry | None) -> None:
         """Update the claims after a change of short id; nothing to do if the entry keeps its own."""

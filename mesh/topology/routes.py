@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from random import Random
 
 from mesh.base.names import UNKNOWN, PeerName
-from mesh.topology.peers import PeerEntry, Topology
+from mesh.topology.peers import LinkChanges, PeerEntry, Topology
 
 
 def _set_bits(row: int) -> Iterator[int]:
@@ -183,7 +183,7 @@ class Routes:
 
     def _update_rows(self) -> None:
         topology = self._topology
-        changed, topology.changed = topology.changed, set()
+        changed, topology.changed = topology.changed, {}
         removed = [name for name in changed if name in self._index and not topology.knows(name)]
         added = [name for name in changed if name not in self._index and topology.knows(name)]
         if removed:
@@ -192,12 +192,12 @@ class Routes:
             self._add_peer(name)
         if added:
             self._rank_names()
-            changed |= self._incomplete
-        self._incomplete -= changed
-        for name in changed:
+            changed |= dict.fromkeys(self._incomplete)
+        self._incomplete.difference_update(changed)
+        for name, changes in changed.items():
             entry = topology.get(name)
             if entry is not None:
-                self._set_row(self._index[name], entry)
+                self._set_row(self._index[name], entry, changes)
 
     def _remove_peers(self, names: list[PeerName]) -> None:
         """Free these peers' numbers, and take them out of all rows."""
@@ -235,8 +235,11 @@ class Routes:
             if name < ourself:
                 self._lower_names |= 1 << number
 
-    def _set_row(self, number: int, entry: PeerEntry) -> None:
-        listed = self._row_of(entry.links)
+    def _set_row(self, number: int, entry: PeerEntry, changes: LinkChanges | None) -> None:
+        if changes is None:
+            listed = self._row_of(entry.links)
+        else:
+            listed = self._listed[number] & ~self._row_of(changes) | self._row_of(filter(changes.get, changes))
         if listed.bit_count() < len(entry.links):
             self._incomplete.add(entry.name)
         # Equal rows share one integer.

@@ -7,6 +7,7 @@ send; other streams go to the general decoder. Source: docs/protocol/topology.md
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import NamedTuple
 
 from mesh import gob
@@ -317,6 +318,8 @@ def encode_entry(peer: DecodedEntry) -> EncodedEntry:
     return EncodedEntry(encode_summary(peer), links)
 
 
+# A router encodes its own links again after each change.
+@lru_cache(maxsize=2048)
 def _encode_link(link: ListedLink) -> bytes:
     name = b"\1\6" + peer_name_to_bytes(link.remote)
     if link.address:
