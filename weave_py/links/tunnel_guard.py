@@ -5,7 +5,6 @@ long as it may still accept that address: while a connection or the kernel's dat
 The links by which we accept a peer's VXLAN end sooner, since that peer guards a former link only for the same while.
 """
 
-import asyncio
 import logging
 import re
 import socket
@@ -15,7 +14,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from fastdp.forwarder import PORT_FEATURE
 from linux.nft.wire import NftError, NftSession
 from mesh.base.names import PeerName
-from mesh.base.timers import until_aligned_tick
 from mesh.overlay.datapath_selection import FLOOD_MARK_FEATURE
 from mesh.router import Router
 from mesh.session.connection import Connection
@@ -26,6 +24,7 @@ from weave_py.links.datapaths.assembly import DataPaths
 from weave_py.runtime.component import Component
 from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import Problem, ProblemType
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 
 _TUNNEL_LINK_LINGER_S = 30.0  # a former link must close well before the peer's guard of it ends
@@ -36,6 +35,7 @@ _TUNNEL_OPEN = ProblemType(
     Severity.ERROR,
     "the tunnel may be open to other processes: {error}",
     "remove the cause; the router then closes it by itself",
+    line="unable to close the tunnel to other processes: {error}",
 )
 
 
@@ -54,18 +54,20 @@ class TunnelGuard(Component):
         self._router = router
         self._datapaths = datapaths
         self._list_peers = list_peers
+        self._log = log
         # It stays open, since closing a session waits for the kernel to free what it has deleted. It is unwatched, or
         # every new peer would empty the flow cache.
         self._session: NftSession | None = None
         # When each element was last needed, on the monotonic clock.
         self._needed_at: dict[SetElement, float] = {}
+        # The elements that the last check needed, and what they follow from. Any call from the mesh outdates them.
+        self._needed: set[SetElement] = set()
+        self._inputs: object = None
         # The generation of the ruleset in which the sets were last compared with that.
         self._generation: int | None = None
         # The peers whose sleeve has moved since the last check. A further move waits for the next one.
         self._moved: set[PeerName] = set()
-        self._failure = Problem(
-            _TUNNEL_OPEN, log, log_text="unable to close the tunnel to other processes: {error}", threshold=3
-        )
+        self._failure = Problem(_TUNNEL_OPEN, log, threshold=3)
         router.on_peer_may_accept = self._guard_connection
         datapaths.on_sleeve_moved = self._guard_moved_sleeve
 
@@ -74,9 +76,10 @@ class TunnelGuard(Component):
         self._add_elements(sets.encode_vxlan_ports(self._datapaths.list_vxlan_ports()))
 
     async def run(self) -> None:
-        while True:
-            await asyncio.sleep(until_aligned_tick(TIMING.rules_check, time.time()))
+        async def check() -> None:
             self.update_elements(time.monotonic())
+
+        await Reconciler(self.name, check, self._log, interval=TIMING.rules_check).run(at_once=False)
 
     async def stop(self) -> None:
         if self._session is not None:
@@ -88,12 +91,24 @@ class TunnelGuard(Component):
 
     def update_elements(self, now: float) -> None:
         """Remove the elements that have expired, and restore those that another program has changed."""
-        previous = set(self._needed_at)
-        self._needed_at.update(dict.fromkeys(list(self._list_needed()), now))
-        self._needed_at = {key: at for key, at in self._needed_at.items() if now - at < _get_linger(key)}
-        self._moved.clear()
-        if previous != self._needed_at.keys():
+        paths = self._datapaths
+        inputs = (
+            [*self._router.all_connections()],
+            paths.list_vxlan_hosts(),
+            paths.list_vxlan_ports(),
+            [*self._list_peers()],
+        )
+        if inputs != self._inputs or paths.has_per_peer_devices:
+            self._inputs, self._needed = inputs, set(self._list_needed())
+        expired = [
+            key for key in self._needed_at.keys() - self._needed if now - self._needed_at[key] >= _get_linger(key)
+        ]
+        if expired or self._needed.difference(self._needed_at):
             self._generation = None
+        self._needed_at.update(dict.fromkeys(self._needed, now))
+        for key in expired:
+            del self._needed_at[key]
+        self._moved.clear()
         self._run_logged(self._repair_sets)
 
     # --- what is needed ---
@@ -170,7 +185,7 @@ class TunnelGuard(Component):
 
     def _guard_connection(self, connection: Connection) -> None:
         ports = sets.encode_vxlan_ports(self._datapaths.list_vxlan_ports())
-        unneeded = []
+        self._inputs, unneeded = None, []
         if connection.features is not None and (connection.encrypted_overlay or self._checks_source_port(connection)):
             sleeve = sets.encode_endpoint(*self._find_mesh_port(connection))
             others = (other for other in self._router.connections.values() if other.remote[0] == connection.remote[0])
@@ -180,6 +195,7 @@ class TunnelGuard(Component):
         self._add_elements((*self._list_elements(connection), *ports), unneeded)
 
     def _guard_moved_sleeve(self, peer: PeerName) -> None:
+        self._inputs = None
         if peer not in self._moved and (connection := self._router.connections.get(peer)) is not None:
             self._moved.add(peer)
             self._add_elements(self._list_elements(connection))

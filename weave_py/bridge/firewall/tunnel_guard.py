@@ -6,6 +6,7 @@ change with the peers: they look the peers up in sets, and a packet of the data 
 """
 
 from collections.abc import Collection, Iterable, Iterator
+from functools import lru_cache
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -14,7 +15,7 @@ from linux.nft import readback
 from linux.nft.elements import Key, KeyType, SetMember, encode_key
 from linux.nft.expressions import PacketField, TransportProtocol
 from linux.nft.ruleset import Transaction
-from linux.nft.wire import NftSession
+from linux.nft.wire import NftError, NftSession
 from mesh.base.config import ROUTER_PRIORITY
 
 # Sets by IP version: the peers' addresses, their endpoints that accept our address, and the links by which they send.
@@ -22,6 +23,8 @@ _HOSTS, _ENDPOINTS, _LINKS = ({4: name, 6: f"{name}6"} for name in ("peer_hosts"
 _VXLAN_PORTS, _VXLAN_DEVICES = "vxlan_ports", "vxlan_devices"
 # The prefixes of the devices in `weave_py.bridge.vxlan`.
 _VXLAN_PREFIX, _PER_PEER_PREFIX = "vxlan-", "vxlan-p"
+# Parsing addresses would otherwise be most of the work for each peer.
+_CACHED_ELEMENTS = 4096
 _ADDRESS_KEYS = {4: Key.IPV4, 6: Key.IPV6}
 _KEYS: dict[str, KeyType] = {
     _VXLAN_PORTS: Key.PORT,
@@ -110,10 +113,12 @@ def match_arrivals_off_link(mesh_port: int) -> Iterator[Match]:
 # --- elements ---
 
 
+@lru_cache(maxsize=_CACHED_ELEMENTS)
 def encode_host(address: str) -> SetElement:
     return _encode_element(_HOSTS[ip_address(address).version], address)
 
 
+@lru_cache(maxsize=_CACHED_ELEMENTS)
 def encode_endpoint(address: str, port: int) -> SetElement:
     return _encode_element(_ENDPOINTS[ip_address(address).version], address, str(port))
 
@@ -133,6 +138,7 @@ def decode_device(element: SetElement) -> str:
     return element.key.rstrip(b"\0").decode(errors="replace") if element.name == _VXLAN_DEVICES else ""
 
 
+@lru_cache(maxsize=_CACHED_ELEMENTS)
 def encode_link(remote: str, local: str, port: int) -> SetElement:
     """Return the element that admits a peer's VXLAN at one of our addresses and ports."""
     return _encode_element(_LINKS[ip_address(remote).version], remote, local, str(port))
@@ -142,6 +148,7 @@ def is_link(element: SetElement) -> bool:
     return element.name in _LINKS.values()
 
 
+@lru_cache(maxsize=_CACHED_ELEMENTS)
 def decode_peer(element: SetElement) -> tuple[str, int | None]:
     """Return the address of an element's peer, or "", and the peer's port if the element has one."""
     for version, key in _ADDRESS_KEYS.items():
@@ -176,11 +183,16 @@ def change_elements(
 ) -> None:
     """Add and remove elements in one transaction, whichever of them exist. Raises NftError, OSError."""
     change = Transaction(table)
-    change.ensure_table()
-    add_sets(change)
     for name in sorted({element.name for element in (*added, *removed)}):
         old = [SetMember(element.key) for element in removed if element.name == name]
         # The kernel refuses to delete an element that is missing.
         change.add_members(name, _KEYS[name], [*old, *(SetMember(new.key) for new in added if new.name == name)])
         change.delete_members(name, _KEYS[name], old)
-    session.commit(change.messages)
+    try:
+        session.commit(change.messages)
+    except NftError:
+        # The sets are seldom missing, and declaring them costs several times as much as the change.
+        creation = Transaction(table)
+        creation.ensure_table()
+        add_sets(creation)
+        session.commit([*creation.messages, *change.messages])
