@@ -307,15 +307,12 @@ class LocalContainers(Component):
             dns.watched.clear()
         ipam = None if self._ipam is None else self._ipam.service
         leased = set() if ipam is None else _list_leased(ipam)
-        endpoints = await asyncio.to_thread(discovery.list_endpoints)
+        endpoints = [] if ipam is None else await asyncio.to_thread(discovery.list_endpoints)
         if ipam is not None:
             # A pod that has just been added may get its DEL during the scan. Nothing would end a second lease.
             leased |= _list_leased(ipam)
-        attached = await asyncio.to_thread(discovery.scan_bridge, self._bridge, self._proc)
-        await asyncio.to_thread(discovery.disable_hairpin, attached)
+        attached, is_complete = await asyncio.to_thread(self._scan_ports)
         live = _index_addresses((container.ident, container.cidrs) for container in attached)
-        # A port whose namespace is not visible may belong to any container, so none counts as gone.
-        is_complete = not await asyncio.to_thread(list_undiscovered_ports, self._bridge, attached)
         if ipam is not None:
             self._reconcile_leases(ipam, attached, endpoints, leased, is_complete=is_complete)
         if not is_complete:
@@ -328,6 +325,13 @@ class LocalContainers(Component):
                 dns.container_died(ident)
             dns.reconcile(containers, _format_addresses(live))
         self._attached = containers
+
+    def _scan_ports(self) -> tuple[list[AttachedContainer], bool]:
+        """Return the containers on the bridge, and whether they are all. Blocks."""
+        attached = discovery.scan_bridge(self._bridge, self._proc)
+        discovery.disable_hairpin(attached)
+        # A port whose namespace is not visible may belong to any container, so none counts as gone.
+        return attached, not list_undiscovered_ports(self._bridge, attached)
 
     def _reconcile_leases(
         self,
