@@ -11,6 +11,7 @@ from mesh.overlay.datapath_selection import PUNCHED_REASON, DataPathConnection
 from mesh.overlay.tcp_path import TcpForwarder
 from mesh.router import Router
 from mesh.session.connection import Connection
+from mesh.topology.links import links_to
 
 # A link that has been pending for this many seconds is not merely being set up.
 _SETUP_S = 5.0
@@ -112,9 +113,10 @@ class _PathDescriber:
     @cached_property
     def _hosts(self) -> Mapping[PeerName, Sequence[str]]:
         router, hosts = self._router, dict[PeerName, list[str]]()
+        unconnected = router.names() - router.connections.keys() - {router.ourself}
         for entry in router.topology.entries():
-            for peer in entry.links.keys() - router.connections.keys() - {router.ourself}:
-                hosts.setdefault(peer, []).append(host_of(entry.links[peer].address))
+            for link in links_to(entry.links, unconnected):
+                hosts.setdefault(link.remote, []).append(host_of(link.address))
         return hosts
 
 

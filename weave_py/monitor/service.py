@@ -55,6 +55,7 @@ _DORMANT_ECHO_S = 600.0
 # From a tick to its echoes: all routers are busy at the tick, which would inflate the round-trip time.
 _ECHO_DELAY_S = 0.4
 _RTT_SAMPLES = 3
+_MAX_POSTPONEMENTS = 4
 # The monitor shows this finding at once: the doctor's rounds take a minute to confirm it.
 _CUT_OFF = NodeFinding("error", "connections", CUT_OFF.text, CUT_OFF.remedy)
 # The rate limits on queries: the burst and the rate for one peer, and the rate for all. Probes have their own buckets.
@@ -143,6 +144,10 @@ class MeshMonitor:
             except Exception:
                 self._log.exception("unexpected error while collecting this node's state")
             await asyncio.sleep(until_aligned_tick(self.tick_interval, time.time()))
+            # The state of an overloaded mesh is outdated before it is published.
+            for _ in range(_MAX_POSTPONEMENTS):
+                if delay := self._service.router.congestion_delay():
+                    await asyncio.sleep(delay)
 
     def open_channel(self) -> None:
         """Join the gossip channel, unless that has been done."""
@@ -161,9 +166,9 @@ class MeshMonitor:
 
     @property
     def tick_interval(self) -> float:
-        """Seconds between two ticks. In a large mesh it is a multiple of five, to coincide with other timers."""
+        """Seconds between two ticks. In a large mesh it is a multiple of ten, to coincide with other timers."""
         interval = _TICK.for_peers(len(self._service.topology) - 1)
-        return round(interval) if interval < _LONG_TICK_S else 5 * round(interval / 5)
+        return round(interval) if interval < _LONG_TICK_S else 10 * max(1, round(interval / 10))
 
     async def wait_for_change(self, since: int, timeout: float) -> bool:
         """Wait until `serial` differs from `since`, at most `timeout` seconds. Returns whether it differs."""
