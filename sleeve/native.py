@@ -46,6 +46,11 @@ _CORE_COUNTS = (
 AEGIS = "aegis-256"
 _EVENT_RINGS = (lib.EVENTS_PYTHON, lib.EVENTS_TX, lib.EVENTS_RX)
 _FRAME_RINGS = (lib.FRAMES_TX, lib.FRAMES_RX)
+_ACTIVITIES = {
+    sent | received: Activity(bool(sent), bool(received))
+    for sent in (0, lib.FRAME_SENT)
+    for received in (0, lib.FRAME_RECEIVED)
+}
 _MAX_RECORDS_PER_TURN = 64
 # With at most this many CPUs both loops share a thread: waking a second one costs more than it saves (bench/sleeve).
 _SINGLE_THREAD_CPUS = 2
@@ -196,8 +201,7 @@ class NativeChannel:
         return inf if age < 0 else age
 
     def take_activity(self) -> Activity:
-        bits = 0 if self.session is None else lib.session_take_activity(self.session)
-        return Activity(bool(bits & lib.FRAME_SENT), bool(bits & lib.FRAME_RECEIVED))
+        return _ACTIVITIES[0 if self.session is None else lib.session_take_activity(self.session)]
 
     def close(self) -> None:
         if self.session is not None:

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from sleeve.path import PacketChannel
 
 _PROBE = struct.Struct(">14xBH")
+_KINDS = {kind.value: kind for kind in ProbeKind}
 # An MTU test that is smaller than all those of path MTU discovery, and its acknowledgement.
 _MTU_TEST = bytes(ETHERNET_HEADER + 10)
 _MTU_TEST_ACK = (ControlTag.MTU_VERIFIED, b"\0\x0a")
@@ -46,7 +47,7 @@ def parse_probe(frame: bytes) -> Probe | None:
     if len(frame) != _PROBE.size or not is_special(frame):
         return None
     kind, serial = _PROBE.unpack(frame)
-    return Probe(ProbeKind(kind), serial) if kind in tuple(ProbeKind) else None
+    return Probe(_KINDS[kind], serial) if kind in _KINDS else None
 
 
 class SleeveProber:
@@ -77,7 +78,7 @@ class SleeveProber:
 
     @property
     def works(self) -> bool:
-        return not self._link.reason
+        return self._link.established and not self._link.on_hold
 
     @property
     def receives(self) -> bool:

@@ -31,7 +31,7 @@ from enum import Enum, auto
 from math import inf
 from typing import Protocol
 
-from mesh.base.probing import RECEIPT, Activity, ProbePurpose, Prober
+from mesh.base.probing import RECEIPT, ProbePurpose, Prober
 from mesh.base.timing import Timing
 from mesh.failover.quality import ProbeHistory
 
@@ -112,8 +112,9 @@ class LinkDetector:
     @property
     def is_silent(self) -> bool:
         """Whether no data path works. One that cannot be probed shares the fate of those that can."""
-        working = (prober for prober in self._probers if prober.works and prober not in self._silent)
-        return not any(prober.can_probe or not self._silent for prober in working)
+        if self._find_current() is not None:
+            return False
+        return bool(self._silent) or not any(prober.works for prober in self._probers)
 
     @property
     def is_recovering(self) -> bool:
@@ -137,16 +138,14 @@ class LinkDetector:
 
     def tick(self, now: float, *, routed: bool, late: bool) -> bool:
         """Advance by one tick. `routed` if frames are routed over the link. Return whether to tick again."""
-        activity = {prober: prober.take_activity() for prober in self._probers}
+        sent, received = self._read_activity()
         replied, self._replied = self._replied, set()
-        sent = any(frames.sent for frames in activity.values())
-        received = any(frames.received for frames in activity.values())
         if sent or received:
             self.used_at = now
         self._quiet_ticks = 0 if received or replied else self._quiet_ticks + 1
         self._routed_since = min(self._routed_since, now) if routed else inf
-        self._send_receipts(activity)
-        self._probe_silent_paths(replied, now)
+        if self._silent:
+            self._probe_silent_paths(replied, now)
         if not self._peer_detects and (sent or received):
             # Such a peer does not notice when its frames stop arriving, so we probe on its behalf.
             self._probe_until = now + self._timing.probe_linger
@@ -165,9 +164,10 @@ class LinkDetector:
 
     def _find_current(self) -> Prober | None:
         """Return the prober that speaks for the data path in use."""
-        return next(
-            (each for each in self._probers if each.works and each.can_probe and each not in self._silent), None
-        )
+        for prober in self._probers:
+            if prober.can_probe and prober not in self._silent and prober.works:
+                return prober
+        return None
 
     def _awaits_reply(self, sent: bool, replied: bool, now: float) -> bool:
         """Return whether this tick calls for a probe."""
@@ -175,12 +175,19 @@ class LinkDetector:
             return True
         return sent and (not replied or now - self._sampled_at >= self._timing.probe_sample)
 
-    def _send_receipts(self, activity: dict[Prober, Activity]) -> None:
-        streaming = {prober for prober, frames in activity.items() if frames.received >= prober.min_frames}
+    def _read_activity(self) -> tuple[bool, bool]:
+        """Return whether frames were sent and received since the last tick, and send the receipts for them."""
+        has_sent = has_received = False
         for prober in self._probers:
-            if prober in streaming and prober in self._streaming and not activity[prober].sent:
+            sent, received = prober.take_activity()
+            has_sent, has_received = has_sent or sent, has_received or received > 0
+            if received < prober.min_frames:
+                self._streaming.discard(prober)
+            elif prober not in self._streaming:
+                self._streaming.add(prober)
+            elif not sent:
                 prober.send_receipt()
-        self._streaming = streaming
+        return has_sent, has_received
 
     def _send_probe(self, prober: Prober, purpose: ProbePurpose, now: float) -> None:
         if is_sample := purpose is ProbePurpose.FIRST:
@@ -250,8 +257,6 @@ class LinkDetector:
     # --- recovery ---
 
     def _probe_silent_paths(self, replied: set[Prober], now: float) -> None:
-        if not self._silent:
-            return
         timing = self._timing
         recovery_s = timing.recovery.delay(max(1, self._failures - _UNDAMPED_FAILURES + 1))
         for prober, silence in list(self._silent.items()):
