@@ -22,7 +22,7 @@ class Congestion:
     def __init__(self, timing: Timing = TIMING) -> None:
         self._timing = timing
         self._setups: deque[float] = deque(maxlen=_SAMPLES)
-        self._recorded_at = 0.0
+        self._recorded_at = self._excess = 0.0
 
     def record_setup(self, seconds: float, now: float) -> None:
         """Record that a link was established this many seconds after its TCP connection."""
@@ -30,11 +30,10 @@ class Congestion:
             self._setups.extend([0.0] * _SAMPLES)
         self._setups.append(seconds)
         self._recorded_at = now
+        self._excess = max(0.0, sorted(self._setups)[_SAMPLES // 2] - self._timing.normal_setup)
 
     def delay(self, now: float, peers: int) -> float:
         """Seconds by which deferrable work is postponed; 0 unless routers are overloaded."""
         if not self._setups or now - self._recorded_at > self._timing.congestion_memory:
             return 0.0
-        median = sorted(self._setups)[_SAMPLES // 2]
-        excess = max(0.0, median - self._timing.normal_setup)
-        return min(_DELAY_FACTOR * excess, self._timing.max_congestion_delay.for_peers(peers))
+        return min(_DELAY_FACTOR * self._excess, self._timing.max_congestion_delay.for_peers(peers))

@@ -39,6 +39,7 @@ class MeshMembership(Gossiper):
         self.scheduler, self.timing = context.scheduler, context.timing
         self.ourself = router.config.name
         self._router, self._topology = router, router.topology
+        self.congestion_delay = router.congestion_delay
         self._broadcast = broadcast
         self._log = context.log
         self._subscribers: list[tuple[str, Subscriber]] = []
@@ -71,7 +72,7 @@ class MeshMembership(Gossiper):
     @property
     def convergence_time(self) -> float:
         """Seconds in which a broadcast or a topology change normally reaches all routers."""
-        return self.timing.convergence_time.for_peers(len(self._topology)) + self._router.congestion_delay()
+        return self.timing.convergence_time.for_peers(len(self._topology)) + self.congestion_delay()
 
     def refresh(self) -> None:
         """Read the incarnations from the topology, and notify the subscribers of changes."""

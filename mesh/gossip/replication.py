@@ -39,6 +39,8 @@ _MASK = (1 << 64) - 1
 UPDATES_PER_MESSAGE, _SPLIT_BYTES = 32, MAX_MESSAGE_BYTES // 2
 # The number of peers whose requests can wait. Further ones send another request after the next digest.
 _MAX_DEFERRED = 64
+# If more peers differ at once, they get our digest instead of a request.
+_MAX_REQUESTS = 4
 
 
 class Version(NamedTuple):
@@ -239,7 +241,7 @@ class Replica(Generic[Content]):
                     self._merge_update(sender, update)
                 if self._digest != before:
                     # Neighbours often missed the same broadcast.
-                    self._next_digest.request()
+                    self._next_digest.request(self._digest_delay + self._membership.congestion_delay())
             case None:
                 self._other_unicast(sender, message)
 
@@ -277,7 +279,8 @@ class Replica(Generic[Content]):
             for at in range(0, len(updates), UPDATES_PER_MESSAGE):
                 self._answered_at[peer] = now
                 self._send_updates(peer, updates[at : at + UPDATES_PER_MESSAGE])
-        for version in filter(self._is_newer, versions or ()):
+        others = (version for version in versions or () if version != self._versions.get(version.origin))
+        for version in filter(self._is_newer, others):
             self._note_missing(version, peer)
 
     def _answer_deferred(self) -> None:
@@ -384,7 +387,11 @@ class Replica(Generic[Content]):
         self._differing = {peer: self._differing[peer] for peer in differing if peer not in chosen}
         self._requested_with = self._digest if self._differing else None
         for peer in chosen:
-            self._send_request(peer)
+            # Most digests are outdated by now, and a request lists all versions. A peer that still differs will ask.
+            if len(chosen) > _MAX_REQUESTS and not self._membership.mixed:
+                self.channel.send_state(self.channel.name, peer)
+            else:
+                self._send_request(peer)
 
     def _send_request(self, peer: PeerName) -> None:
         self._send_unicast(peer, self._codec.encode(RepairRequest(list(self._versions.values()))))
