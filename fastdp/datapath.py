@@ -8,7 +8,7 @@ import asyncio
 import logging
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from math import inf
 
 from fastdp import maps
@@ -22,7 +22,7 @@ from fastdp.maps import KernelPathKind, KernelRoute, LinkCounters, UpcallReason,
 from fastdp.probes import KernelProbes
 from fastdp.table import KernelTable
 from fastdp.timing import TIMING
-from fastdp.transmit_devices import TransmitBackend, TransmitPool
+from fastdp.transmit_devices import TransmitBackend, TransmitPool, Tunnel
 from fastdp.underlay import UnderlayLinks, UnderlayOptions
 from mesh.base.interfaces import ConnectionParams, OverlayError
 from mesh.base.names import PeerName
@@ -60,6 +60,11 @@ class EbpfDataPath(VxlanDataPath):
         self._frames: list[tuple[int, int]] = []
         self._traffic_read_at = -inf
         self._counted_links = 0
+        # All counters, and the turn of the event loop in which they were read.
+        self._counters, self._counters_read_at = b"", -inf
+        # The transmit devices that links want and those that routes use, at a revision of the table.
+        self._tx_needs: tuple[Collection[Tunnel], Collection[int]] = (), ()
+        self._tx_revision = -1
         self._encryption = encryption
         if encryption.required:
             kernel.offload.clear_links()
@@ -215,7 +220,10 @@ class EbpfDataPath(VxlanDataPath):
         self.table.release_source(forwarder.route.next_hop)
 
     def read_link_counters(self, index: int) -> LinkCounters:
-        return self.kernel.read_link_counters(index)
+        # A report asks for every link, and each reading copies the counters of all links and CPUs.
+        if self._counters_read_at != (now := self.loop.time()):
+            self._counters, self._counters_read_at = self.kernel.read_cpus(), now
+        return LinkCounters.unpack(self._counters, index)
 
     def poll_frames(self, forwarder: FastForwarder) -> None:
         if self.loop.time() - self._traffic_read_at > _TRAFFIC_AGE_S:
@@ -230,7 +238,7 @@ class EbpfDataPath(VxlanDataPath):
             return
         previous, self._frames, self._traffic = self._frames, maps.sum_frames(traffic), traffic
         for link in self._links.values():
-            if (index := link.route.link) < len(previous):
+            if (index := link.route.link) < len(previous) and self._frames[index] != previous[index]:
                 link.prober.add_frames(
                     *(now - then for now, then in zip(self._frames[index], previous[index], strict=True))
                 )
@@ -312,11 +320,16 @@ class EbpfDataPath(VxlanDataPath):
 
     def _reconcile_tx_devices(self) -> None:
         """Give every neighbour on an established, unencrypted link a transmit device."""
-        own_id, tunnels = self.short_id(self.ourself), []
+        if self._tx_revision != self.table.revision:
+            self._tx_revision = self.table.revision
+            self._tx_needs = dict.fromkeys(filter(None, self._describe_tunnels())), self.table.list_used_tx_ifindexes()
+        self.tx_devices.reconcile(*self._tx_needs)
+
+    def _describe_tunnels(self) -> Iterator[Tunnel | None]:
+        own_id = self.short_id(self.ourself)
         for link in self._links.values():
             if link.link.established and own_id is not None and (peer_id := self.short_id(link.peer)) is not None:
-                tunnels.append(link.describe_tunnel(make_vni(own_id, peer_id)))
-        self.tx_devices.reconcile(list(filter(None, tunnels)), self.table.list_used_tx_ifindexes())
+                yield link.describe_tunnel(make_vni(own_id, peer_id))
 
     def _recreate_device(self, port: int) -> None:
         """Replace a VXLAN device that another program has removed."""

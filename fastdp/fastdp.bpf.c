@@ -89,18 +89,23 @@ GLOBAL int send_copy(struct __sk_buff *skb, __u32 hop, __u32 source, __u32 ttl)
     return link;
 }
 
-// Sends copies to all next hops on fastdp, counted as one flood. Returns whether there are next hops on sleeve.
-INLINE int flood_tree(struct __sk_buff *skb, struct cpu *cpu, const struct tree *tree, __u32 source, __u32 ttl,
-                      __u32 counter)
+// Sends copies to SLICE_HOPS next hops of a source's tree, from the one at `first` on. Returns whether more may follow.
+// The verifier follows every iteration of a loop, so two short ones load much faster than a long one.
+GLOBAL int flood_slice(struct __sk_buff *skb, __u32 source, __u32 ttl, __u32 first)
 {
-    __u32 frames = count_segments(skb), bytes = skb->len;
-    cpu->counts[counter]++;
-    // The verifier follows every iteration, so all paths through one must end in the same state. Skipping an inlined
-    // `send_copy` does that. After a real call, a skipped next hop is counted with a zero mask instead.
-    for (int i = 0; i < MAX_HOPS; i++) {
-        if (i >= tree->count)
-            break;
-        int link = send_copy(skb, tree->hops[i], source, ttl);
+    __u32 key = source | (first >= TREE_HOPS ? TREE_CONTINUATION : 0), frames = count_segments(skb), bytes = skb->len;
+    struct tree *tree = map_lookup(&trees, &key);
+    struct cpu *cpu = this_cpu();
+    if (!tree || !cpu)
+        return 0;
+    first &= TREE_HOPS - SLICE_HOPS;
+    // All paths through an iteration must end in the same state. Skipping an inlined `send_copy` does that. After a
+    // real call, a skipped next hop is counted with a zero mask instead.
+#pragma nounroll
+    for (__u32 i = 0; i < SLICE_HOPS; i++) {
+        if (first + i >= tree->count)
+            return 0;
+        int link = send_copy(skb, tree->hops[first + i], source, ttl);
 #ifdef WITH_BTF
         __u32 mask = ~(link >> 31);
 #else
@@ -110,6 +115,18 @@ INLINE int flood_tree(struct __sk_buff *skb, struct cpu *cpu, const struct tree 
 #endif
         add_sent(cpu, link, frames & mask, bytes & mask);
     }
+    return 1;
+}
+
+// Sends copies to all next hops on fastdp, counted as one flood. Returns whether there are next hops on sleeve.
+INLINE int flood_tree(struct __sk_buff *skb, struct cpu *cpu, const struct tree *tree, __u32 source, __u32 ttl,
+                      __u32 counter)
+{
+    cpu->counts[counter]++;
+#pragma nounroll
+    for (__u32 first = 0; first < 2 * TREE_HOPS; first += SLICE_HOPS)
+        if (!flood_slice(skb, source, ttl, first))
+            break;
     return tree->sleeve;
 }
 

@@ -268,17 +268,17 @@ class AttachedPrograms:
         return sorted(self._devices)
 
     def read_counts(self) -> Counter[str]:
-        return unpack_counts(self._read_cpus())
+        return unpack_counts(self.read_cpus())
 
     def read_link_counters(self, link: int) -> LinkCounters:
         """Return the traffic that was counted under a link's index."""
-        return LinkCounters.unpack(self._read_cpus(), link)
+        return LinkCounters.unpack(self.read_cpus(), link)
 
     def read_traffic(self, links: int) -> list[bytes]:
         """Return each CPU's counters of the links with an index below `links`."""
-        return slice_traffic(self._read_cpus(), links)
+        return slice_traffic(self.read_cpus(), links)
 
-    def _read_cpus(self) -> bytes:
+    def read_cpus(self) -> bytes:
         return self.maps["cpus"].get(KEY.pack(0)) or b""
 
     def pop_learned_macs(self) -> Iterator[tuple[bytes, int]]:

@@ -7,12 +7,15 @@ import struct
 from collections import Counter
 from enum import IntEnum
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 NO_SHORT_ID = 0xFFFF
-MAX_HOPS = 256
+# The next hops in one entry of `trees`. Further ones are in the entry whose key also has this bit.
+TREE_HOPS, TREE_CONTINUATION = 256, 0x1000
 # The number of links with counters of their own. All further links share those of link 0.
 MAX_LINKS = 512
+# The number of links on fastdp.
+MAX_HOPS = MAX_LINKS - 1
 NO_LINK = 0x3FFF
 # Enables the programs of offload.bpf.c that have the same number. Earlier releases write 0, which makes them inert.
 OFFLOAD_LAYOUT = 3
@@ -40,7 +43,7 @@ _LINKS = _COUNTS.size + 2 * 56
 _UPCALL = struct.Struct(">B3xI16s")
 UPCALL_SIZE = _UPCALL.size
 CPU_SIZE = _LINKS + MAX_LINKS * _TRAFFIC.size
-TREE_SIZE = _TREE.size + 2 * MAX_HOPS
+TREE_SIZE = _TREE.size + 2 * TREE_HOPS
 
 # Names of the counters, in the order of `enum count`.
 COUNTS = (
@@ -127,6 +130,20 @@ class KernelRoute(NamedTuple):
 NO_ROUTE = KernelRoute(KernelPathKind.NONE)
 
 
+class KernelMap(Protocol):
+    """A map in the kernel (`linux.bpf.syscall.BpfMap`)."""
+
+    def get(self, key: bytes) -> bytes | None: ...
+
+    def values(self) -> list[bytes]: ...
+
+    def set(self, key: bytes, value: bytes) -> None: ...
+
+    def delete(self, key: bytes) -> None: ...
+
+    def list_keys(self) -> list[bytes]: ...
+
+
 class FloodTree(NamedTuple):
     """The next hops for the floods of one source, as short ids. `sleeve` is set if further ones use sleeve."""
 
@@ -135,7 +152,7 @@ class FloodTree(NamedTuple):
 
     def pack(self) -> bytes:
         count = len(self.hops)
-        return _TREE.pack(count, self.sleeve) + struct.pack(f"={count}H", *self.hops).ljust(2 * MAX_HOPS, b"\0")
+        return _TREE.pack(count, self.sleeve) + struct.pack(f"={count}H", *self.hops).ljust(2 * TREE_HOPS, b"\0")
 
     @classmethod
     def unpack(cls, value: bytes) -> "FloodTree":

@@ -7,16 +7,16 @@ Source: docs/protocol/vxlan.md; docs/protocol/topology.md, "Routes".
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Protocol
 
 from fastdp import maps
-from fastdp.codec import SHORT_ID_MASK, make_vni
+from fastdp.codec import make_vni
 from fastdp.maps import (
     KEY,
     NO_LINK,
     NO_ROUTE,
     NO_SHORT_ID,
     FloodTree,
+    KernelMap,
     KernelPathKind,
     KernelRoute,
     ProgramConfig,
@@ -24,6 +24,7 @@ from fastdp.maps import (
 )
 from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
+from fastdp.trees import adopt_trees, replace_tree
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
 
@@ -31,20 +32,6 @@ from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
 _TOPOLOGY_QUIET_S = 3.0
 # The entry of a source whose floods have no next hop.
 _LEAF = FloodTree((), sleeve=False)
-
-
-class KernelMap(Protocol):
-    """A map in the kernel (`linux.bpf.syscall.BpfMap`)."""
-
-    def get(self, key: bytes) -> bytes | None: ...
-
-    def values(self) -> list[bytes]: ...
-
-    def set(self, key: bytes, value: bytes) -> None: ...
-
-    def delete(self, key: bytes) -> None: ...
-
-    def list_keys(self) -> list[bytes]: ...
 
 
 class KernelTable:
@@ -86,6 +73,8 @@ class KernelTable:
         self._ended: set[bytes] = set()
         self._hold_downs: dict[int, float] = {}
         self.retention = Retention()
+        # Grows whenever routes or short ids may have changed.
+        self.revision = 0
         # Routes and trees from before the latest change of the topology, and when routes were last written.
         self._settled: tuple[dict[int, KernelRoute], dict[int, FloodTree]] = {}, {}
         self._written_at = self._settled_at = clock()
@@ -108,14 +97,7 @@ class KernelTable:
                 route = self._routes[short_id] = KernelRoute.unpack(value)
                 if route.kind is KernelPathKind.FAST and not may_inherit(route.next_hop):
                     self._delete_route(short_id)
-        self._trees = {}
-        for key in self._maps["trees"].list_keys():
-            tree = self._maps["trees"].get(key)
-            # Earlier releases stored the trees of multicast groups under numbers that are no short ids.
-            if KEY.unpack(key)[0] > SHORT_ID_MASK:
-                self._maps["trees"].delete(key)
-            elif tree is not None:
-                self._trees[KEY.unpack(key)[0]] = FloodTree.unpack(tree)
+        self._trees = adopt_trees(self._maps["trees"])
         self._mark_inherited_neighbours()
         self._unlearned = set(self._routes)
         for short_id, route in self._routes.items():
@@ -243,6 +225,7 @@ class KernelTable:
             self._maps["config"].set(KEY.pack(0), config.pack())
 
     def set_routes(self, peers: Sequence[PeerRoute]) -> Collection[PeerName]:
+        self.revision += 1
         self._remember_settled()
         previous_owners = self.owners
         self._update_short_ids([peer.name for peer in peers])
@@ -355,13 +338,13 @@ class KernelTable:
         previous = self._trees.get(short_id)
         if previous != tree:
             self._trees[short_id] = tree
-            self._maps["trees"].set(KEY.pack(short_id), tree.pack())
+            replace_tree(self._maps["trees"], short_id, previous, tree)
             self._update_leaf_flag(short_id, previous)
 
     def _delete_tree(self, short_id: int) -> None:
         previous = self._trees.pop(short_id, None)
         if previous is not None:
-            self._maps["trees"].delete(KEY.pack(short_id))
+            replace_tree(self._maps["trees"], short_id, previous, None)
             self._update_leaf_flag(short_id, previous)
 
     def _update_leaf_flag(self, short_id: int, previous: FloodTree | None) -> None:
@@ -373,6 +356,7 @@ class KernelTable:
         """Write an entry and our copy of it together, since any change of its flood tree may write the copy again."""
         self._maps["peers"].set(KEY.pack(short_id), route.pack(leaf=self._trees.get(short_id) == _LEAF))
         self._routes[short_id] = route
+        self.revision += 1
 
     def _delete_route(self, short_id: int) -> None:
         self._maps["peers"].set(KEY.pack(short_id), NO_ROUTE.pack())

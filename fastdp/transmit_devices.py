@@ -105,7 +105,9 @@ class TransmitPool:
             self._on_changed()
         if self._job is not None:
             return
-        unused = {tunnel for tunnel, device in self._devices.items() if device.ifindex not in in_use} - set(desired)
+        unused = {
+            tunnel for tunnel, device in self._devices.items() if device.ifindex not in in_use and tunnel not in desired
+        }
         spared = self._adopted if self._loop.time() < self._spare_until and len(self._devices) < MAX_DEVICES else set()
         obsolete = next(iter((unused & self._unused) - spared), None)
         missing = next((tunnel for tunnel in desired if tunnel not in self._devices), None)

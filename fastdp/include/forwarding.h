@@ -4,7 +4,9 @@
 #pragma once
 #include "helpers.h"
 
-#define MAX_HOPS 256
+#define TREE_HOPS 256
+#define TREE_CONTINUATION 0x1000
+#define SLICE_HOPS 32
 #define MAX_LINKS 512
 #define SECOND 1000000000ULL
 #define REFLECTION_WINDOW (SECOND / 2)
@@ -50,7 +52,8 @@ struct peer {
     __u16 link, upstream;
 };
 // The next hops for the floods of one source. `sleeve` is set if there are further next hops, which use sleeve.
-struct tree { __u16 count, sleeve; __u16 hops[MAX_HOPS]; };
+// A full tree continues in the entry whose key also has TREE_CONTINUATION, so the map keeps the layout of all releases.
+struct tree { __u16 count, sleeve; __u16 hops[TREE_HOPS]; };
 // An FDB entry. `port` is the host's interface of the container with this MAC if it bypasses the bridge, else 0.
 struct address { __u64 seen; __u16 peer, spare; __u32 port; };
 struct learned { __u8 mac[6]; __u16 peer; };

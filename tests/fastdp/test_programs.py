@@ -11,6 +11,7 @@ import pytest
 from fastdp.codec import encode_packet, encode_probe_request, parse_probe_reply
 from fastdp.maps import (
     KEY,
+    MAX_HOPS,
     ROUTER,
     FloodTree,
     KernelPathKind,
@@ -21,6 +22,7 @@ from fastdp.maps import (
     pack_deadline,
     pack_host,
 )
+from fastdp.trees import adopt_trees, replace_tree
 from lab.net import run
 from linux.bpf import tc
 from linux.netlink.rtnetlink import Rtnetlink
@@ -99,6 +101,17 @@ def test_floods_are_accepted_from_the_parent_only(lab, kind):
     assert lab.read_sent() == [] and lab.kernel.read_counts()["in-unicast"] == 1
     lab.send("10.99.0.1", encode_packet(FOUR, OURSELF, BROADCAST))
     assert lab.read_sent() == [("10.99.0.3", encode_packet(FOUR, THREE, BROADCAST))]
+
+
+@pytest.mark.parametrize("count", [31, 32, 33, 256, 257, MAX_HOPS])
+def test_flood_reaches_the_first_and_the_last_hop_of_a_large_tree(lab, count):
+    trees, longest = lab.kernel.maps["trees"], FloodTree((THREE,) * MAX_HOPS, False)
+    tree = FloodTree((THREE, *[OURSELF] * (count - 2), FOUR), False)
+    replace_tree(trees, ONE, None, longest)
+    replace_tree(trees, ONE, longest, tree)
+    assert adopt_trees(trees)[ONE] == tree
+    lab.send("10.99.0.1", encode_packet(ONE, OURSELF, BROADCAST))
+    assert lab.read_sent() == [("10.99.0.3", encode_packet(ONE, hop, BROADCAST)) for hop in (THREE, FOUR)]
 
 
 def test_hold_down_drops_floods_but_not_unicast(lab):
