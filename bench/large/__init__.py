@@ -1,0 +1,1 @@
+"""One real router in a full mesh of hundreds of simulated peers."""
