@@ -14,7 +14,7 @@ NO_PASSWORD = b""
 MIN_PROTOCOL_VERSION = 1
 MAX_PROTOCOL_VERSION = 2
 DEFAULT_PORT = 6783
-DEFAULT_CONNECTION_LIMIT = 200
+DEFAULT_CONNECTION_LIMIT = 1024
 # The priority by which packet rules know the router's datagrams. An unprivileged process can set none above 6. Unlike a
 # mark it affects no route, and its lowest bits select the same band of a qdisc as those of other packets.
 ROUTER_PRIORITY = 0x7E300000

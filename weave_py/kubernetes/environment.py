@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Network, IPv6Network
 
+from mesh.base.config import DEFAULT_CONNECTION_LIMIT
 from weave_py.arguments.parser import Other, Syntax, scan_arguments
 from weave_py.config.flags import Flags
 from weave_py.console.address_arguments import AddressRequest, parse_address_request
@@ -124,7 +125,7 @@ def parse_environment(environment: Mapping[str, str]) -> KubeEnvironment:
         Flags.http_users.name: get_variable("WEAVE_HTTP_USERS", "root"),
         Flags.http_names.name: get_variable("WEAVE_HTTP_NAMES"),
         Flags.metrics_address.name: get_variable("WEAVE_METRICS_ADDR", ":6782"),
-        Flags.conn_limit.name: get_variable("CONN_LIMIT", "200"),
+        Flags.conn_limit.name: get_variable("CONN_LIMIT", str(DEFAULT_CONNECTION_LIMIT)),
         **{flag: get_variable(name) for name, flag in _OPTIONAL_FLAGS.items() if get_variable(name)},
     }
     if get_variable("WEAVE_DEBUG"):

@@ -23,7 +23,7 @@ class Forwarding(Component):
 
     def list_tasks(self) -> Tasks:
         return {
-            "mac-expiry": self._datapaths.expire_macs,
+            "mac-expiry": self._datapaths.maintain_tables,
             "inherited-datapath": self._datapaths.retire_inherited,
             "container-mtu": self._correct_mtus,
         }

@@ -98,7 +98,7 @@ def test_upgrade_knows_the_settings_of_an_earlier_release(site, commit, flag):
         site.weave("stop")
     assert "belongs to an encrypted mesh" in site.launch(flag)[2]
     code, _, errors = site.launch(flag, WEAVE_PASSWORD="s3cret")
-    assert code == 0 and "WARNING: --conn-limit was 7 and is now 200.\n" in errors
+    assert code == 0 and "WARNING: --conn-limit was 7 and is now 1024.\n" in errors
     assert "--detect-docker" not in errors
     site.weave("stop")
     assert site.launch("--resume", WEAVE_PASSWORD="s3cret", **earlier)[0] == 0
@@ -202,7 +202,7 @@ def test_launch_names_what_was_set_during_a_rollback(site, flags, password):
     if not flags:
         site.weave("stop")
     expected = ["the password of the previous start is unknown, and may differ"] if password else []
-    expected += ["--conn-limit was 7 and is now 200", "the list of peers was 127.0.0.8 and is now 127.0.0.9"]
+    expected += ["--conn-limit was 7 and is now 1024", "the list of peers was 127.0.0.8 and is now 127.0.0.9"]
     errors = site.launch(*flags, "127.0.0.9", WEAVE_PASSWORD=password)[2]
     assert errors.splitlines() == [f"WARNING: {line}." for line in expected]
     assert (

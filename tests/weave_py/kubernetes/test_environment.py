@@ -25,7 +25,7 @@ def test_empty_environment_gives_weave_nets_defaults() -> None:
         ":6782",
         "",
     )
-    assert (parsed.db_prefix, parsed.host_root, parsed.conn_limit) == ("/weavedb/weave-net", "/host", 200)
+    assert (parsed.db_prefix, parsed.host_root, parsed.conn_limit) == ("/weavedb/weave-net", "/host", 1024)
     assert parsed.expect_npc and parsed.no_masq_local and parsed.fastdp and parsed.names is None
     assert (parsed.socket_path, parsed.http_users) == ("/run/weave/weaver.sock", "root")
     assert parsed.ready_patience == 60

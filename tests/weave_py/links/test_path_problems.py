@@ -33,8 +33,13 @@ def examine(report):
             BEHIND_NAT | {"AcrossNAT": False},
             ["error no connection to 10.0.0.2:6783: dial tcp :0->10.0.0.2:6783: i/o timeout"],
         ),
+        (
+            FAILED._replace(info="Connection limit reached (2), retry: x"),
+            BEHIND_NAT | {"AcrossNAT": False},
+            ["error frames to b are relayed, because this router has reached its connection limit"],
+        ),
     ],
-    ids=["little loss", "loss", "tcp", "withdrawn", "behind NAT", "blocked without NAT"],
+    ids=["little loss", "loss", "tcp", "withdrawn", "behind NAT", "blocked without NAT", "limit"],
 )
 def test_each_kind_of_detour_has_one_finding(row, path, findings):
     assert [f"{found['Severity']} {found['What']}" for found in examine(make_report(row, path))["Findings"]] == findings

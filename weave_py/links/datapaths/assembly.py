@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from fastdp.forwarder import VxlanDataPath
 from fastdp.inherited import stop_flooding
 from mesh.base.names import PeerName, format_peer_name
-from mesh.base.timers import Pacer, until_aligned_tick
+from mesh.base.timers import Pacer
 from mesh.nat.interfaces import DatagramPort
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.datapath_selection import DataPathSelection
@@ -32,6 +32,7 @@ from sleeve.datapath import SleeveDataPath
 from sleeve.path import SleevePort
 from sleeve.select_path import open_packet_path
 from weave_py.bridge.fdb import SleevePortFdb
+from weave_py.bridge.neighbour_tables import enlarge_neighbour_tables
 from weave_py.bridge.repair import BridgeSpec
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.bridge.vxlan.external import PREFIX
@@ -40,6 +41,7 @@ from weave_py.links.datapaths.builders import BUILDERS, BuildContext, Builder
 from weave_py.links.datapaths.inherited import remove_devices, retire_datapath
 from weave_py.links.datapaths.restorers import TapGuard, restore_sleeve_tap
 from weave_py.links.datapaths.setup import HostDatapath
+from weave_py.runtime.reconciler import Reconciler
 
 if TYPE_CHECKING:
     from weave_py.runtime.report_types import ForwardingReport, PathReport
@@ -200,11 +202,14 @@ class DataPaths:
 
     # --- background tasks ---
 
-    async def expire_macs(self) -> None:
-        """Age out MAC addresses, until cancelled."""
-        while True:
-            await asyncio.sleep(until_aligned_tick(_MAC_EXPIRY_S, time.time()))
+    async def maintain_tables(self) -> None:
+        """Age out MAC addresses, and fit the kernel's neighbour tables to the mesh, until cancelled."""
+
+        async def maintain() -> None:
             self.frames.macs.expire(self._context.loop.time())
+            enlarge_neighbour_tables(len(self._service.topology), self._context.log)
+
+        await Reconciler("mac-expiry", maintain, self._context.log, interval=_MAC_EXPIRY_S).run()
 
     async def retire_inherited(self) -> None:
         """Remove the previous router's kernel data path once sleeve has taken over. Returns at once without one."""

@@ -22,6 +22,9 @@ CUT_OFF = ProblemType(
     "check this host's uplink, gateway and firewall; if they work, the peers or their networks are down",
 )
 PEER_SILENT = _declare_failure("peer-silent", "the host is down, or its uplink or that of this site has failed")
+CONNECTION_LIMIT = _declare_failure(
+    "peer-connection-limit", "raise --conn-limit on this host (on Kubernetes, CONN_LIMIT), or use --mesh-degree"
+)
 PEER_NAME_COLLISION = _declare_failure(
     "peer-name-collision", "two hosts have the same peer name: give one of them a --name", DEFAULT_EVENT_REASON, "names"
 )
@@ -68,9 +71,7 @@ _FAILURES = {
     "no working forwarders": _declare_failure(
         "no-data-path", "UDP 6783 is blocked between the hosts: open the port on both"
     ),
-    "Connection limit reached": _declare_failure(
-        "peer-connection-limit", "raise --conn-limit on the peer, or use --mesh-degree"
-    ),
+    "Connection limit reached": CONNECTION_LIMIT,
     "Incompatible IP allocation ranges": _declare_failure(
         "ranges-differ", "launch all hosts with the same --ipalloc-range"
     ),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from mesh.base.names import host_of
 from weave_py.links.problems.failures import (
     CONNECTION_FAILED,
+    CONNECTION_LIMIT,
     CUT_OFF,
     PEER_IN_OVERLAY,
     PEER_NAME_COLLISION,
@@ -19,7 +20,7 @@ from weave_py.links.problems.failures import (
     classify_failure,
 )
 from weave_py.runtime.check import CheckedHost
-from weave_py.runtime.finding import Finding, Severity, pluralize
+from weave_py.runtime.finding import Finding, Severity, abbreviate_names, pluralize
 from weave_py.runtime.problems import ProblemType
 
 if TYPE_CHECKING:
@@ -87,6 +88,14 @@ CONNECTION_PENDING = ProblemType(
     "the connection to {subject} ({peer}) carries no frames yet",
     "if this lasts for a minute, UDP 6783 is blocked between the hosts: open the port on both",
 )
+RELAYED_AT_LIMIT = ProblemType(
+    "relayed-at-limit",
+    "connections",
+    Severity.ERROR,
+    "frames to {names} are relayed, because this router has reached its connection limit",
+    CONNECTION_LIMIT.remedy,
+    CONNECTION_LIMIT.event_reason,
+)
 SUSPECT_PASSWORD = ProblemType(
     "suspect-password",
     "settings",
@@ -128,8 +137,10 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
         yield PEER_SILENT.describe(address, error="it answers neither this host nor a relay")
     # Peers behind one gateway share its address.
     absent = {path["Address"] for path in paths} - {path["Address"] for path in paths if path["Peer"] not in silent}
+    if relayed := _find_relayed_at_limit(host):
+        yield RELAYED_AT_LIMIT.describe(names=abbreviate_names(sorted(relayed.values())))
     for row in _list_connections(host):
-        if row["Address"] in absent:
+        if row["Address"] in absent or row["Address"] in relayed:
             continue
         info = str(row["Info"])
         if row["State"] in _FAILED:
@@ -142,6 +153,14 @@ def find_failed_connections(host: CheckedHost) -> Iterator[Finding]:
             yield problem.describe(row["Address"], error=error)
         elif row["State"] == "pending":
             yield CONNECTION_PENDING.describe(row["Address"], peer=info.split()[-1])
+
+
+def _find_relayed_at_limit(host: CheckedHost) -> dict[str, str]:
+    """Return the peers that a relay reaches and that are not dialled for want of room, by address."""
+    failed = (row for row in _list_connections(host) if row["State"] in _FAILED)
+    refused = {row["Address"] for row in failed if classify_failure(str(row["Info"])).type is CONNECTION_LIMIT}
+    paths = (path for path in host.sections["Router"].get("Paths") or () if path["Kind"] == "relayed")
+    return {path["Address"]: path["NickName"] or path["Peer"] for path in paths if path["Address"] in refused}
 
 
 def _is_in_overlay(host: CheckedHost, address: str) -> bool:
