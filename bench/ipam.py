@@ -23,7 +23,7 @@ from random import Random
 from lab.net import Underlay, require_root
 from lab.router import RANGE, Router, socket_in, wait_until
 from mesh.base.names import PeerName
-from weave_py.ipam.bootstrap import BootstrapMode
+from weave_py.ipam.interfaces import BootstrapMode
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
 from weave_py.store.ipam import IpamJournal

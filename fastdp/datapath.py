@@ -13,7 +13,6 @@ from math import inf
 
 from fastdp import maps
 from fastdp.codec import make_vni, parse_probe_reply, split_vni
-from fastdp.diagnostics import describe_path, describe_programs
 from fastdp.esp import UDP_FEATURE
 from fastdp.forwarder import BATCH_FRAMES, MAX_FRAME_BYTES, PER_PEER_FEATURE, FastForwarder, VxlanDataPath, is_weave_py
 from fastdp.ipsec import EncryptionPlan, EspSession, Ipsec, IpsecError, TrafficSelector, find_esp_problem
@@ -165,7 +164,11 @@ class EbpfDataPath(VxlanDataPath):
         return EspSession(self._ipsec, selector, key, key, self.ourself, params.remote, supports_udp)
 
     def report(self) -> Mapping[str, object]:
+        from fastdp.diagnostics import describe_path
+
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
+        from fastdp.diagnostics import describe_programs
+
         describe_programs(section, self, self.kernel, self.table, self.tx_devices, encrypted=self._ipsec is not None)
         section["DirectRouting"] = self.underlay.describe_links() or None
         if section["DirectRouting"] and (forged := self.kernel.offload.read_counts()["forged"]):

@@ -11,11 +11,11 @@ import logging
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING
 
 from fastdp import udp
 from fastdp.codec import ControlTag, encode_heartbeat, encode_packet
 from fastdp.esp import UDP_FEATURE, UDP_HEADER_BYTES, KeyMessageError, packet_overhead
-from fastdp.esp_link import EspLink
 from fastdp.ipsec import EspSession, IpsecError
 from fastdp.kernel import KernelError
 from fastdp.link import FastLink
@@ -28,6 +28,9 @@ from mesh.base.probing import Prober, has_failover
 from mesh.base.timers import LinkTimer
 from mesh.overlay.frames import ETHERNET_HEADER
 from mesh.overlay.interfaces import ForwarderEvents, LinkTraffic, PathTraits
+
+if TYPE_CHECKING:
+    from fastdp.esp_link import EspLink
 
 # The handshake feature of a peer that understands HEALTH messages, which every weave_py router does.
 HEALTH_FEATURE = "FastdpHealth"
@@ -177,6 +180,8 @@ class FastForwarder:
             else:
                 self.link.on_key_installed(self._path.loop.time(), in_udp=self.esp.sends_in_udp)
                 if self.esp.supports_udp and self.esp_link is None and not self._stopped:
+                    from fastdp.esp_link import EspLink
+
                     loop, mtu = self._path.loop, self._path.mtu
                     self.esp_link = EspLink(loop, self.esp, self.link, mtu, self.send_control, self.log_event)
         self._timer.arm()

@@ -6,9 +6,8 @@ docs/protocol/handshake.md, "Session key".
 
 import hashlib
 import struct
-
-from nacl import bindings
-from nacl.exceptions import CryptoError
+from functools import cache
+from types import ModuleType
 
 from mesh.base.errors import ProtocolError
 
@@ -18,6 +17,15 @@ _DIALER = 0x80
 _TCP = 0x40
 
 
+@cache
+def load_nacl() -> ModuleType:
+    """Import PyNaCl, whose twenty modules a router without a password does not need."""
+    import nacl.bindings
+    import nacl.exceptions
+
+    return nacl
+
+
 class KeyPair:
     """A Curve25519 key pair for one connection, made of 32 secret random bytes."""
 
@@ -25,13 +33,13 @@ class KeyPair:
 
     def __init__(self, private: bytes) -> None:
         self._private = private
-        self.public: bytes = bindings.crypto_scalarmult_base(private)
+        self.public: bytes = load_nacl().bindings.crypto_scalarmult_base(private)
 
     def session_key(self, remote_public: bytes, password: bytes) -> bytes:
         """SHA-256 of the precomputed box key and the password, 32 bytes. Raises ProtocolError on a bad key."""
         try:
-            shared: bytes = bindings.crypto_box_beforenm(remote_public, self._private)
-        except (CryptoError, ValueError, TypeError) as error:
+            shared: bytes = load_nacl().bindings.crypto_box_beforenm(remote_public, self._private)
+        except (load_nacl().exceptions.CryptoError, ValueError, TypeError) as error:
             raise ProtocolError("peer sent an unusable public key") from error
         return hashlib.sha256(shared + password).digest()
 
@@ -56,7 +64,7 @@ class Sealer(_Direction):
         """The sealed message: authentication tag (16 bytes) and ciphertext."""
         nonce = self._prefix + _COUNTER.pack(self._sequence)
         self._sequence += 1
-        sealed: bytes = bindings.crypto_secretbox(plaintext, nonce, self._key)
+        sealed: bytes = load_nacl().bindings.crypto_secretbox(plaintext, nonce, self._key)
         return sealed
 
 
@@ -69,8 +77,8 @@ class Opener(_Direction):
         """The plaintext. Raises ProtocolError; a message that fails authentication leaves the counter unchanged."""
         nonce = self._prefix + _COUNTER.pack(self._sequence)
         try:
-            plaintext: bytes = bindings.crypto_secretbox_open(sealed, nonce, self._key)
-        except (CryptoError, ValueError) as error:
+            plaintext: bytes = load_nacl().bindings.crypto_secretbox_open(sealed, nonce, self._key)
+        except (load_nacl().exceptions.CryptoError, ValueError) as error:
             raise ProtocolError("Unable to decrypt TCP msg") from error
         self._sequence += 1
         return plaintext

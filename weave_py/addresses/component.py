@@ -1,6 +1,5 @@
 """Runs IP address management (IPAM), and applies the address ring to this host's bridge and packet rules."""
 
-import contextlib
 import logging
 import random
 import secrets
@@ -9,7 +8,7 @@ from ipaddress import IPv4Address, IPv4Network, ip_interface, summarize_address_
 from typing import NamedTuple
 
 from mesh.base.interfaces import Gossip
-from mesh.base.names import InvalidPeerNameError, PeerName, format_peer_name, parse_peer_name
+from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from weave_py.addresses import routes as addresses
 from weave_py.addresses.report import list_ipam_families
@@ -19,9 +18,9 @@ from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
 from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.ipam.inet6 import Families
-from weave_py.ipam.interfaces import Address
+from weave_py.ipam.interfaces import CHANNEL, Address
 from weave_py.ipam.ring import Ring
-from weave_py.ipam.service import CHANNEL, Ipam
+from weave_py.ipam.service import Ipam
 from weave_py.log import create_prefixed_logger
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
 from weave_py.runtime.metrics import MetricFamily
@@ -216,19 +215,3 @@ class IpamComponent(Component):
     def digest_gossip(self, message: bytes) -> SubjectDigest | None:
         """Return the digest of the ring in a neighbour's gossip."""
         return digest_gossiped_ring(message, self.service.universe)
-
-
-class WithoutIpam(Component):
-    """The routes that a router without IPAM still serves, so that `weave rmpeer` works."""
-
-    def __init__(self, on_peer_removed: Callable[[PeerName], None]) -> None:
-        self._on_peer_removed = on_peer_removed
-
-    def add_routes(self, routes: HttpRoutes) -> None:
-        routes.add("DELETE", "/peer/{peer}", self._remove_peer)
-
-    async def _remove_peer(self, request: Request) -> Response:
-        """Only a peer name has an effect. No ranges are taken over, so the response is empty, as in Weave Net."""
-        with contextlib.suppress(InvalidPeerNameError):
-            self._on_peer_removed(parse_peer_name(request.path_variables["peer"]))
-        return Response()

@@ -19,8 +19,7 @@ from mesh.router import Router
 from mesh.topology.gossip import TOPOLOGY_CHANNEL
 from weave_py.agreement import gossip as agreement
 from weave_py.agreement.gossip import CHANNEL, Agreement, DigestRecord
-from weave_py.ipam.service import CHANNEL as IPAM_CHANNEL
-from weave_py.ipam.wire import decode_state
+from weave_py.ipam.interfaces import CHANNEL as IPAM_CHANNEL
 from weave_py.runtime.component import Component, Detail, OpenChannel, SubjectDigest
 
 if TYPE_CHECKING:
@@ -224,6 +223,8 @@ class AgreementGossip(Gossiper):
         digest = self._read_digests().get(subject)
         if not self._agreement.is_confirmed(name, subject, digest):
             return None
+        from weave_py.ipam.wire import decode_state
+
         # The ring's digest omits versions, free counts and the consensus before the first ring. Gossip spreads them.
         return decode_state(state[0])._replace(now=0) if channel == IPAM_CHANNEL else digest
 

@@ -23,7 +23,6 @@ from mesh.base.config import LIMITS
 from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import Backoff, ScaledWait, interval_scale
 from weave_py.ipam.ranges import Subnet
-from weave_py.ipam.wire import decode_state
 from weave_py.log import escape_unprintable
 from weave_py.runtime.component import SubjectDigest
 from weave_py.runtime.report import format_time
@@ -150,6 +149,8 @@ def digest_gossiped_ring(message: bytes, universe: Subnet) -> SubjectDigest | No
 
     The message has been merged already, so it is valid.
     """
+    from weave_py.ipam.wire import decode_state
+
     copy = decode_state(message).ring
     if copy is None or copy.bounds != universe.range:
         return None

@@ -7,6 +7,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
+from typing import TYPE_CHECKING
 
 from linux.errors import HostError
 from mesh.base.names import PeerName
@@ -17,13 +18,15 @@ from weave_py.bridge.device import Prefix
 from weave_py.bridge.host_model import HostModel
 from weave_py.daemon.core import Core
 from weave_py.ipam.inet6 import Families
-from weave_py.ipam.ring import Ring
 from weave_py.runtime.component import Component, Detail, Report
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.problems import Problem
 from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
+
+if TYPE_CHECKING:
+    from weave_py.ipam.ring import Ring
 
 
 def create_components(core: Core) -> Iterator[Component]:
@@ -45,7 +48,7 @@ class RouteExport(Component):
         table: int,
         host: HostModel,
         ourself: PeerName,
-        get_ring: Callable[[], Ring],
+        get_ring: "Callable[[], Ring]",
         get_families: Callable[[], Families],
         log: logging.Logger,
     ) -> None:
@@ -89,7 +92,7 @@ class RouteExport(Component):
 
         await Reconciler(self.name, update_routes, self._log, interval=TIMING.ring_poll_waiting).run()
 
-    async def _update_wanted(self, ring: Ring) -> None:
+    async def _update_wanted(self, ring: "Ring") -> None:
         """Recompute the prefixes if more than the counts of free addresses has changed."""
         ownership = [(entry.token, entry.peer) for entry in ring.entries]
         if ownership != self._ownership:

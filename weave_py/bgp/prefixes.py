@@ -11,11 +11,14 @@ the wrong host, from which the overlay carries it, but it always has a route.
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from ipaddress import IPv4Interface, IPv4Network, IPv6Network
+from typing import TYPE_CHECKING
 
 from mesh.base.names import PeerName
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.ranges import Range
-from weave_py.ipam.ring import Ring
+
+if TYPE_CHECKING:
+    from weave_py.ipam.ring import Ring
 
 _ADDRESS_BITS = 32
 # Ranges are divided by halving. With a threshold of one half, a single address that moves would often tip the balance.
@@ -23,7 +26,7 @@ _MAJORITY = 2 / 3
 _OwnedRange = tuple[PeerName, Range]
 
 
-def compute_prefixes(ring: Ring, peer: PeerName, families: Families) -> list[IPv4Network | IPv6Network]:
+def compute_prefixes(ring: "Ring", peer: PeerName, families: Families) -> list[IPv4Network | IPv6Network]:
     """Return a peer's prefixes in the address families of containers."""
     owned = [(entry.peer, span) for entry, span in ring.iter_ranges()]
     blocks = _select_blocks(peer, ring.universe.range, owned, is_covered=False)

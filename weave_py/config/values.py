@@ -9,7 +9,7 @@ from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
 
 from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
 from weave_py.arguments.fields import ExpectedError, InvalidValueError, one_of
-from weave_py.ipam.bootstrap import BootstrapMode
+from weave_py.ipam.interfaces import BootstrapMode
 from weave_py.ipam.ranges import Subnet
 
 BOOLEANS = dict.fromkeys(("1", "t", "T", "TRUE", "true", "True"), True)

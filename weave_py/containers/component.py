@@ -24,7 +24,6 @@ from ipaddress import IPv6Address, ip_address, ip_interface
 from typing import TYPE_CHECKING
 
 from linux.errors import HostError
-from weave_py.addresses.component import IpamComponent
 from weave_py.bridge.ports import discovery
 from weave_py.bridge.ports.discovery import EXPOSED, AttachedContainer, list_identifiers, list_undiscovered_ports
 from weave_py.bridge.ports.docker_port import DockerPort
@@ -40,7 +39,6 @@ from weave_py.containers.stale_state import (
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, IpamError, JournalError, Lease
 from weave_py.ipam.ranges import Subnet
-from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.errors import StartError
 from weave_py.runtime.problems import Problem
@@ -50,6 +48,8 @@ from weave_py.store.store import Store, StoreError
 
 if TYPE_CHECKING:
     from dns.service import NameService
+    from weave_py.addresses.component import IpamComponent
+    from weave_py.ipam.service import Ipam
 
 _Leases = Sequence[tuple[str, Address]]
 _Claim = tuple[str, Cidr, bool]
@@ -74,7 +74,7 @@ class LocalContainers(Component):
         bridge: str,
         proc: str,
         store: Store,
-        ipam: IpamComponent | None,
+        ipam: "IpamComponent | None",
         dns: "NameService | None",
         log: logging.Logger,
         *,
@@ -196,7 +196,7 @@ class LocalContainers(Component):
     def _ends_with_container(self, ident: str) -> bool:
         return ident != EXPOSED and ident not in self._pods
 
-    def _claim_addresses(self, ipam: Ipam, attached: Sequence[AttachedContainer], stale: _Leases) -> None:
+    def _claim_addresses(self, ipam: "Ipam", attached: Sequence[AttachedContainer], stale: _Leases) -> None:
         """Claim the addresses that containers already have, whatever is stored."""
         if self._store.imported is not None:
             for line in list_lease_mismatches(self._store.owned(), attached):
@@ -215,7 +215,7 @@ class LocalContainers(Component):
             self._log.info("Claiming %d addresses that are in use on this host", len(claims))
         self._submit_claims(ipam, claims, stale)
 
-    def _claim_unleased(self, ipam: Ipam, in_use: Iterable[tuple[str, Sequence[str]]], leased: Set[Address]) -> None:
+    def _claim_unleased(self, ipam: "Ipam", in_use: Iterable[tuple[str, Sequence[str]]], leased: Set[Address]) -> None:
         """Claim the addresses of our range that interfaces have without a lease.
 
         `leased` is from before the scan, so that an address that was released during the scan is not claimed again.
@@ -251,13 +251,13 @@ class LocalContainers(Component):
     def _name_holder(self, ident: str, address: str) -> str:
         return f"bridge {self._bridge}" if ident == address else ident
 
-    def _submit_claims(self, ipam: Ipam, claims: Sequence[_Claim], stale: _Leases) -> None:
+    def _submit_claims(self, ipam: "Ipam", claims: Sequence[_Claim], stale: _Leases) -> None:
         leased = _list_leased(ipam) - {address for _, address in stale}
         self._adopted |= {str(cidr.addr): ident for ident, cidr, _ in claims if cidr.addr not in leased}
         self._store_adopted()
         ipam.claim_addresses_in_use(claims, stale)
 
-    def _release_unused(self, ipam: Ipam, live: Mapping[str, list[Address]]) -> None:
+    def _release_unused(self, ipam: "Ipam", live: Mapping[str, list[Address]]) -> None:
         """End the adopted leases whose containers run, but were without the address in two scans in a row."""
         in_use, missed_before = _format_addresses(live), self._unused
         if self._dns is not None and self._adopted:
@@ -272,7 +272,7 @@ class LocalContainers(Component):
             ipam.withdraw_claim(self._adopted[text], ip_address(text))
         self._store_adopted()
 
-    def _release_ended_pods(self, ipam: Ipam, present: Set[str], missing: Collection[str]) -> None:
+    def _release_ended_pods(self, ipam: "Ipam", present: Set[str], missing: Collection[str]) -> None:
         """End the CNI leases whose port is gone. `present` are the holders with a port, `missing` those not found."""
         owned = ipam.owned()
         self._cni_misses = {
@@ -335,7 +335,7 @@ class LocalContainers(Component):
 
     def _reconcile_leases(
         self,
-        ipam: Ipam,
+        ipam: "Ipam",
         attached: Sequence[AttachedContainer],
         endpoints: Sequence[DockerPort | PodPort],
         leased: Set[Address],
@@ -371,7 +371,7 @@ class LocalContainers(Component):
         return self._watched - existing
 
 
-def _list_leased(ipam: Ipam) -> set[Address]:
+def _list_leased(ipam: "Ipam") -> set[Address]:
     return {cidr.addr for lease in ipam.owned().values() for cidr in lease.cidrs}
 
 

@@ -1,23 +1,20 @@
 """Lists the router's components in start order: those of `core`, those that build on them, and optional features.
 
-DNS and CNI are imported late, so that a router without them starts faster and needs less memory.
+IPAM, DNS and CNI are imported late, so that a router without them starts faster and needs less memory.
 """
 
 import logging
 from typing import TYPE_CHECKING
 
-from weave_py.addresses.component import WithoutIpam
 from weave_py.bridge.watch import BridgeWatch
 from weave_py.config.settings import Settings
-from weave_py.containers.bound_addresses import BoundAddresses
 from weave_py.containers.component import LocalContainers
-from weave_py.containers.vacancies import Vacancies
 from weave_py.daemon.core import Core, Prepared, create_core
 from weave_py.daemon.http_api import ApiBackend, HttpApi
 from weave_py.daemon.lifecycle import Lifecycle
 from weave_py.daemon.takeover import OldRulesCleanup
 from weave_py.links.component import MeshComponent
-from weave_py.links.forwarding import Forwarding
+from weave_py.links.forwarding import Forwarding, WithoutIpam
 from weave_py.links.groups import GroupGossip
 from weave_py.links.tunnel_guard import TunnelGuard
 from weave_py.runtime.daemon import Daemon
@@ -26,6 +23,7 @@ from weave_py.runtime.supervisor import Supervisor
 
 if TYPE_CHECKING:
     from weave_py.cni.component import Pods
+    from weave_py.containers.vacancies import Vacancies
 
 
 def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Daemon:
@@ -36,6 +34,9 @@ def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log
     api = HttpApi(backend, daemon.add_routes, core.readiness, core.request_policy, settings, log)
     containers, bound, vacancies = _create_containers(core), None, None
     if addresses is not None:
+        from weave_py.containers.bound_addresses import BoundAddresses
+        from weave_py.containers.vacancies import Vacancies
+
         bound = BoundAddresses(addresses.service, addresses.families, core.bindings, core.store, router.knows, log)
         vacancies = Vacancies(router.ourself, addresses.service, addresses.families, core.bindings.table, log)
     pods = _create_pods(core, containers, vacancies, api) if settings.socket_path else None
@@ -87,7 +88,7 @@ def _create_containers(core: Core) -> LocalContainers:
     )
 
 
-def _create_pods(core: Core, containers: LocalContainers, vacancies: Vacancies | None, api: HttpApi) -> "Pods":
+def _create_pods(core: Core, containers: LocalContainers, vacancies: "Vacancies | None", api: HttpApi) -> "Pods":
     from weave_py.cni.component import Pods
 
     return Pods(

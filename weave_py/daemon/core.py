@@ -14,7 +14,6 @@ from mesh.base.names import PeerName
 from mesh.router import Router
 from mesh.tcp import MeshService
 from mesh.topology.short_ids import default_short_id
-from weave_py.addresses.component import IpamComponent
 from weave_py.agreement.component import AntiEntropy
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.firewall.plan import FirewallPlan
@@ -30,7 +29,6 @@ from weave_py.http.listeners import find_port_to_block
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection
 from weave_py.ipam.interfaces import IpamError
-from weave_py.ipam.service import Ipam
 from weave_py.links.component import explain_bind_error
 from weave_py.links.datapaths.assembly import DataPaths, UdpBindError, build_datapaths
 from weave_py.links.datapaths.setup import HostDatapath
@@ -49,6 +47,8 @@ from weave_py.store.store import Store
 
 if TYPE_CHECKING:
     from dns.service import NameService
+    from weave_py.addresses.component import IpamComponent
+    from weave_py.ipam.service import Ipam
     from weave_py.names.component import DnsComponent
 
 
@@ -73,7 +73,7 @@ class Core(NamedTuple):
     raw_sockets: RawSocketGuard
     exposure: Exposure
     bindings: Bindings
-    addresses: IpamComponent | None
+    addresses: "IpamComponent | None"
     names: "DnsComponent | None"
     anti_entropy: AntiEntropy
     doctor: Doctor
@@ -85,7 +85,7 @@ class Core(NamedTuple):
         return self.mesh.router
 
     @property
-    def ipam(self) -> Ipam | None:
+    def ipam(self) -> "Ipam | None":
         return None if self.addresses is None else self.addresses.service
 
     @property
@@ -142,6 +142,8 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
         )
         ipam = None
         if settings.ipalloc_range is not None:
+            from weave_py.addresses.component import IpamComponent
+
             ipam = IpamComponent(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)
     except UdpBindError as error:
         raise explain_bind_error("udp", settings.host, settings.port, error) from error

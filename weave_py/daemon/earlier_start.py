@@ -22,8 +22,6 @@ from pathlib import Path
 
 from weave_py.config.flags import FlagError, Flags
 from weave_py.config.passwords import PasswordError
-from weave_py.console.client import CliError, build_path, call_router
-from weave_py.console.timing import TIMING
 from weave_py.store.events import read_last_links
 from weave_py.store.file import query_read_only
 from weave_py.store.last_start import Encryption, StartRecord, describe_flags, is_record_current, read_record
@@ -74,7 +72,7 @@ def is_locked(path: str) -> bool:
 
 def find_encrypted_weave_net(prefix: str, address: str) -> StartRecord | None:
     """Return an encrypted start if Weave Net runs on the state at this prefix, and its API at `address` shows one."""
-    with contextlib.suppress(CliError):
+    with contextlib.suppress(ConnectionError):
         if address and is_locked(f"{prefix}data.db") and _query_encryption(address):
             return StartRecord(None, Encryption.ON)
     return None
@@ -83,7 +81,7 @@ def find_encrypted_weave_net(prefix: str, address: str) -> StartRecord | None:
 def _observe(*sources: Callable[[], StartRecord | None]) -> StartRecord | None:
     """Return the start from the first source that can be read and shows one."""
     for source in sources:
-        with contextlib.suppress(CliError, FlagError, OSError, ValueError):
+        with contextlib.suppress(FlagError, OSError, ValueError):
             if start := source():
                 return start
     return None
@@ -118,8 +116,15 @@ def _query_router(prefix: str) -> StartRecord | None:
 
 
 def _query_encryption(address: str) -> bool:
+    """Raises ConnectionError. Few starts get here, so the client is imported late."""
+    from weave_py.console.client import CliError, build_path, call_router
+    from weave_py.console.timing import TIMING
+
     path = build_path("report", format="{{.Router.Encryption}}")
-    return call_router("GET", path, address=address, timeout=TIMING.probe_timeout).strip() != "false"
+    try:
+        return call_router("GET", path, address=address, timeout=TIMING.probe_timeout).strip() != "false"
+    except CliError as error:
+        raise ConnectionError(str(error)) from error
 
 
 def _search_log(prefix: str, log_path: Path) -> StartRecord | None:

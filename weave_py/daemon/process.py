@@ -21,6 +21,7 @@ from linux import netns
 from linux.errors import HostError
 from mesh.base.names import peer_label
 from mesh.fwmark import set_mark
+from mesh.session.crypto import load_nacl
 from mesh.tcp import split_peer
 from sleeve.select_path import preload_packet_path
 from weave_py import __version__
@@ -139,6 +140,10 @@ def _dump_tasks() -> None:
 def preload(settings: Settings) -> LoadedPrograms | None:
     """Load the modules and eBPF programs that these settings need, while the previous router still forwards."""
     preload_packet_path()
+    if settings.passwords:
+        load_nacl()
+    if settings.ipalloc_range is not None:
+        import_module("weave_py.addresses.component")
     if settings.names is not None:
         import_module("weave_py.names.component")
     if settings.socket_path:

@@ -24,7 +24,6 @@ from weave_py.bridge.expose import list_bridge_addresses, list_marked_addresses,
 from weave_py.bridge.firewall import rules
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
-from weave_py.ipam import wire
 from weave_py.store import last_start
 from weave_py.store.events import read_last_links
 from weave_py.store.store import Store, default_prefix, read_peer_name
@@ -138,6 +137,8 @@ def discard_previous_range(settings: Settings, store: Store, log: logging.Logger
     universe, ring = settings.ipalloc_range, store.ring()
     if universe is None or ring is None:
         return
+    from weave_py.ipam import wire
+
     try:
         bounds = wire.decode_ring(ring).bounds
     except GobError:

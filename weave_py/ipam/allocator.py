@@ -17,8 +17,8 @@ from random import Random
 from mesh.base.names import PeerName, format_peer_name
 from weave_py.ipam import operations, wire
 from weave_py.ipam.attempts import Attempts, DeadContainers, Done, Missing
-from weave_py.ipam.bootstrap import Bootstrap, BootstrapMode, BootstrapStep
-from weave_py.ipam.interfaces import Address, Cidr, IpamError, Mesh, StoredState, Unavailable
+from weave_py.ipam.bootstrap import Bootstrap, BootstrapStep
+from weave_py.ipam.interfaces import Address, BootstrapMode, Cidr, IpamError, Mesh, StoredState, Unavailable
 from weave_py.ipam.ledger import Ledger, Transaction
 from weave_py.ipam.nicknames import Nicknames
 from weave_py.ipam.operations import Allocate, AllocatorCommand, AwaitRing, Broadcast, Claim, Unicast

@@ -8,31 +8,12 @@ import logging
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from mesh.base.names import PeerName, parse_peer_name
-from weave_py.ipam.interfaces import Mesh
+from mesh.base.names import PeerName
+from weave_py.ipam.interfaces import BootstrapMode, Mesh
 from weave_py.ipam.paxos import ElectorId, ElectorState, Paxos
 
 # A peer that could create a ring alone waits this long, from its first tick, for the peers that it was given.
 _PEER_WAIT_S = 30.0
-
-
-class BootstrapMode(NamedTuple):
-    """How to create the first ring: by a `quorum` of electors (0: estimated), among `seeds`, or not (an observer)."""
-
-    elector: bool = True
-    quorum: int = 0
-    seeds: tuple[PeerName, ...] = ()
-
-    @classmethod
-    def parse(cls, text: str) -> "BootstrapMode":
-        """Parse the value of `--ipalloc-init`, which the settings have validated."""
-        mode, _, parameter = text.partition("=")
-        if mode == "observer":
-            return cls(elector=False)
-        if mode == "seed":
-            return cls(seeds=tuple(parse_peer_name(name) for name in parameter.split(",")))
-        count = int(parameter or 0)
-        return cls(quorum=count // 2 + 1 if count else 0)
 
 
 class BootstrapStep(NamedTuple):

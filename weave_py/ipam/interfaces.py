@@ -9,7 +9,9 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from types import MappingProxyType
 from typing import NamedTuple, Protocol
 
-from mesh.base.names import PeerName
+from mesh.base.names import PeerName, parse_peer_name
+
+CHANNEL = "IPallocation"
 
 # It ends the description of a disputed range.
 DISPUTE_REMEDY = "restart these containers, so that they get other addresses"
@@ -108,3 +110,22 @@ class Mesh(Protocol):
 
     def target_count(self) -> int:
         """The number of addresses that we are connected to or dial, from which an unset quorum is estimated."""
+
+
+class BootstrapMode(NamedTuple):
+    """How to create the first ring: by a `quorum` of electors (0: estimated), among `seeds`, or not (an observer)."""
+
+    elector: bool = True
+    quorum: int = 0
+    seeds: tuple[PeerName, ...] = ()
+
+    @classmethod
+    def parse(cls, text: str) -> "BootstrapMode":
+        """Parse the value of `--ipalloc-init`, which the settings have validated."""
+        mode, _, parameter = text.partition("=")
+        if mode == "observer":
+            return cls(elector=False)
+        if mode == "seed":
+            return cls(seeds=tuple(parse_peer_name(name) for name in parameter.split(",")))
+        count = int(parameter or 0)
+        return cls(quorum=count // 2 + 1 if count else 0)

@@ -21,9 +21,18 @@ from mesh.base.names import UNKNOWN, PeerName
 from mesh.base.timers import Backoff, until_aligned_tick
 from weave_py.ipam import operations, status, wire
 from weave_py.ipam.allocator import Allocator
-from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
-from weave_py.ipam.interfaces import Address, Cidr, IpamError, Journal, JournalError, Lease, Mesh, Unavailable
+from weave_py.ipam.interfaces import (
+    Address,
+    BootstrapMode,
+    Cidr,
+    IpamError,
+    Journal,
+    JournalError,
+    Lease,
+    Mesh,
+    Unavailable,
+)
 from weave_py.ipam.ledger import IsBound, Transaction
 from weave_py.ipam.operations import AllocatorCommand, Completion, Effect, Operation
 from weave_py.ipam.paxos import ElectorId
@@ -39,7 +48,6 @@ _RESEND = Backoff(0.1, 0.8)
 _MAX_RESENDS = 4
 # At each tick, pending operations are retried and free counts are stored.
 _TICK_S = 5.0
-CHANNEL = "IPallocation"
 
 
 class Ipam:

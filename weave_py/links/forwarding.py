@@ -1,9 +1,12 @@
 """The data paths as a component. `weave_py.links.datapaths` builds them."""
 
 import asyncio
+import contextlib
 import logging
+from collections.abc import Callable
 
 from linux.errors import HostError
+from mesh.base.names import InvalidPeerNameError, PeerName, parse_peer_name
 from weave_py.config.settings import Settings
 from weave_py.http.messages import HttpError, HttpRoutes, Request, Response
 from weave_py.links.datapaths.assembly import DataPaths
@@ -47,3 +50,19 @@ class Forwarding(Component):
             await asyncio.to_thread(fit_container_mtus, self._settings, self._host, self._log)
         except (HostError, OSError) as error:
             self._log.error("unable to change the MTU of containers: %s", error)
+
+
+class WithoutIpam(Component):
+    """The routes that a router without IPAM still serves, so that `weave rmpeer` works."""
+
+    def __init__(self, on_peer_removed: Callable[[PeerName], None]) -> None:
+        self._on_peer_removed = on_peer_removed
+
+    def add_routes(self, routes: HttpRoutes) -> None:
+        routes.add("DELETE", "/peer/{peer}", self._remove_peer)
+
+    async def _remove_peer(self, request: Request) -> Response:
+        """Only a peer name has an effect. No ranges are taken over, so the response is empty, as in Weave Net."""
+        with contextlib.suppress(InvalidPeerNameError):
+            self._on_peer_removed(parse_peer_name(request.path_variables["peer"]))
+        return Response()

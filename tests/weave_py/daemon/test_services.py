@@ -20,11 +20,11 @@ from tests.weave_py.daemon.control import LOG, Captured, ask, free_port, parts, 
 from tests.weave_py.ipam.hub import Hub, hub
 from tests.weave_py.runtime import captures
 from weave_py.addresses import routes as addresses
-from weave_py.addresses.component import WithoutIpam
 from weave_py.addresses.report import list_ipam_families
 from weave_py.daemon import routes as server
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
+from weave_py.links.forwarding import WithoutIpam
 from weave_py.names import routes as name_routes
 from weave_py.names.report import list_dns_families
 from weave_py.runtime import status_text

@@ -10,8 +10,7 @@ from lab.net import load_factor
 from mesh.base.interfaces import GossipError
 from mesh.base.names import PeerName, format_peer_name
 from tests.weave_py.ipam.journals import MemoryJournal
-from weave_py.ipam.bootstrap import BootstrapMode
-from weave_py.ipam.interfaces import Address
+from weave_py.ipam.interfaces import Address, BootstrapMode
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.service import Ipam
 

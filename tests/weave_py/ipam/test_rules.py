@@ -13,9 +13,8 @@ from tests.effort import effort
 from tests.weave_py.ipam import world as worlds
 from tests.weave_py.ipam.world import UNIVERSE, Peer, World
 from weave_py.ipam import wire
-from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_unicast
-from weave_py.ipam.interfaces import Cidr, JournalChange, JournalError, Lease, StoredState
+from weave_py.ipam.interfaces import BootstrapMode, Cidr, JournalChange, JournalError, Lease, StoredState
 from weave_py.ipam.ledger import Ledger
 from weave_py.ipam.operations import Allocate, AllocatorCommand, Claim, Completion, Unicast
 from weave_py.ipam.ranges import Range, RangeSet, Subnet

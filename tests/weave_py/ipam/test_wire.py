@@ -19,8 +19,8 @@ from tests.weave_py.ipam.values import copy, document, knowledge, number
 from tests.weave_py.ipam.world import View, World
 from weave_py.ipam import wire
 from weave_py.ipam.allocator import Allocator
-from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
+from weave_py.ipam.interfaces import BootstrapMode
 from weave_py.ipam.operations import Unicast
 from weave_py.ipam.paxos import ElectorId, ElectorState, Proposal, SeedProposal
 from weave_py.ipam.ranges import Range, Subnet

@@ -17,9 +17,8 @@ from tests.weave_py.ipam import reference
 from tests.weave_py.ipam.journals import MemoryJournal
 from weave_py.ipam import wire
 from weave_py.ipam.allocator import Allocator
-from weave_py.ipam.bootstrap import BootstrapMode
 from weave_py.ipam.gossip import receive_state, receive_unicast
-from weave_py.ipam.interfaces import Cidr, IpamError
+from weave_py.ipam.interfaces import BootstrapMode, Cidr, IpamError
 from weave_py.ipam.ledger import Ledger, Transaction
 from weave_py.ipam.operations import (
     Allocate,

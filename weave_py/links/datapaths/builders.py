@@ -12,7 +12,6 @@ from functools import partial
 from typing import NamedTuple
 
 from fastdp.datapath import EbpfDataPath
-from fastdp.per_peer import PerPeerDataPath
 from mesh.base.names import PeerName
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.interfaces import DataPath, ForwardingTopology
@@ -94,6 +93,8 @@ def _build_per_peer_vxlan(context: BuildContext) -> DataPath | None:
     if host.devices is None:
         return None
     context.restorers.extend((host.devices.repair_devices, host.devices.restore_ports))
+    from fastdp.per_peer import PerPeerDataPath
+
     return PerPeerDataPath(
         context.loop, context.topology, host.devices, port=port, mtu=host.mtu, problem=host.problem, log=context.log
     )

@@ -9,7 +9,7 @@ For the choice of `--mtu auto`, see docs/internals/data-paths.md, "MTU".
 import logging
 import os
 from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from fastdp.codec import DEFAULT_MTU, IPV6_EXTRA_BYTES, OVERHEAD_BYTES
 from fastdp.esp import MAX_OVERHEAD_BYTES
@@ -32,9 +32,11 @@ from weave_py.bridge.vxlan.external import PREFIX, ensure_vxlan, remove_vxlan, r
 from weave_py.config.settings import Settings
 from weave_py.links.datapaths.encryption import has_ipsec_state, plan_encryption
 from weave_py.links.datapaths.inherited import remove_devices
-from weave_py.links.datapaths.per_peer_devices import PerPeerDevices
 from weave_py.links.datapaths.transmit_devices import as_kernel_error
 from weave_py.runtime.limits import raise_memory_lock
+
+if TYPE_CHECKING:
+    from weave_py.links.datapaths.per_peer_devices import PerPeerDevices
 
 # If the underlay's MTU is at least this, it supports jumbo frames.
 _MIN_JUMBO_MTU = 2000
@@ -65,7 +67,7 @@ class HostDatapath(NamedTuple):
     kernel: AttachedPrograms | None
     mtu: int  # the bridge's
     encryption: EncryptionPlan
-    devices: PerPeerDevices | None = None
+    devices: "PerPeerDevices | None" = None
     problem: str = ""  # why there are no eBPF programs; empty with --no-fastdp
     inherited: InheritedPrograms | None = None  # the previous router's, which run until sleeve has taken over
     previous_mtu: int | None = None  # the bridge's before this start, if it existed
@@ -193,6 +195,8 @@ def _set_up_per_peer(
     if encryption.required:
         # The previous router's devices would carry frames unencrypted.
         peer_vxlan.remove_all(settings.bridge)
+    from weave_py.links.datapaths.per_peer_devices import PerPeerDevices
+
     devices = PerPeerDevices(settings.bridge, mtu)
     devices.check_support(settings.port + 1)
     log.warning("the kernel carries frames between direct peers only, with a device for each: %s", problem)
