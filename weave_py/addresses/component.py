@@ -11,8 +11,9 @@ from mesh.base.interfaces import Gossip
 from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from weave_py.addresses import routes as addresses
+from weave_py.addresses.digests import compute_ring_digest, digest_gossiped_ring
 from weave_py.addresses.report import list_ipam_families
-from weave_py.agreement.gossip import compute_digest, compute_ring_digest, digest_gossiped_ring
+from weave_py.agreement.gossip import compute_digest
 from weave_py.bridge.exposure import Exposure
 from weave_py.bridge.ports.discovery import EXPOSED
 from weave_py.config.settings import Settings
@@ -204,7 +205,7 @@ class IpamComponent(Component):
         return list_ipam_families(self.service.metrics(), str(self.families().prefix or ""))
 
     def digests(self) -> dict[str, SubjectDigest]:
-        digests, current = {"ring": compute_ring_digest(self.service.report())}, self.families()
+        digests, current = {"ring": compute_ring_digest(self.service.latest_ring)}, self.families()
         if current.prefix is not None or not self._family_config:
             # The order is sorted, since hosts may prefer different families.
             digests["prefix"] = compute_digest(

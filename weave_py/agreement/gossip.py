@@ -22,13 +22,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from mesh.base.config import LIMITS
 from mesh.base.names import PeerName, format_peer_name
 from mesh.base.timers import Backoff, ScaledWait, interval_scale
-from weave_py.ipam.ranges import Subnet
 from weave_py.log import escape_unprintable
 from weave_py.runtime.component import SubjectDigest
 from weave_py.runtime.report import format_time
 
 if TYPE_CHECKING:
-    from weave_py.ipam.report_types import IpamReport
     from weave_py.runtime.report_types import AgreementReport, DigestReport, PeerAgreement, SubjectReport
 
 # State that has not changed for so long counts as stable.
@@ -127,38 +125,10 @@ def compute_digest(parts: Iterable[str]) -> SubjectDigest:
     return SubjectDigest(total, count)
 
 
-# The ring of a large mesh has a few ranges for each peer, which would otherwise be hashed again at every tick.
+# The ring of a large mesh has a few ranges for each peer, which would otherwise be hashed again after each change.
 @lru_cache(maxsize=8192)
 def _hash_entry(part: str) -> int:
     return int.from_bytes(hashlib.blake2b(part.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "big")
-
-
-def compute_ring_digest(ipam: "IpamReport") -> SubjectDigest:
-    """The digest of the ring in the report's section `IPAM`."""
-    ranges = ipam["Entries"] or ()
-    return _digest_ranges(ipam["Range"], [f"{entry['Token']} {entry['Size']} {entry['Peer']}" for entry in ranges])
-
-
-def _digest_ranges(universe: str, ranges: list[str]) -> SubjectDigest:
-    """A range is its start, size and owner. Versions are omitted: they change with every allocation, and lag."""
-    return SubjectDigest(compute_digest([*ranges, universe]).value, len(ranges))
-
-
-def digest_gossiped_ring(message: bytes, universe: Subnet) -> SubjectDigest | None:
-    """The digest of a neighbour's ring, from its IPAM gossip, or None if it has no ring.
-
-    The message has been merged already, so it is valid.
-    """
-    from weave_py.ipam.wire import decode_state
-
-    copy = decode_state(message).ring
-    if copy is None or copy.bounds != universe.range:
-        return None
-    ranges = [
-        f"{universe.address(span.start)} {span.size} {format_peer_name(entry.peer)}"
-        for entry, span in copy.to_ring(universe).iter_ranges()
-    ]
-    return _digest_ranges(str(universe), ranges)
 
 
 @dataclass(slots=True, eq=False, repr=False)

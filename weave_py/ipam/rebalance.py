@@ -28,13 +28,16 @@ class Rebalancer:
     def __init__(self, ourself: PeerName) -> None:
         self._ourself = ourself
         self._empty_since: dict[Range, float] = {}
+        self._pieces: tuple[Ring | None, list[tuple[Range, PeerName]]] = None, []
         self._returned_at = -_REBALANCE_INTERVAL_S
 
     def select_donation(
         self, ring: Ring, space: AddressSpace, is_known: Callable[[PeerName], bool], now: float
     ) -> tuple[Range, PeerName] | None:
         """A range to return now, and its receiver; or None."""
-        pieces = list(_join_ranges(ring))
+        if self._pieces[0] is not ring:
+            self._pieces = ring, list(_join_ranges(ring))
+        pieces = self._pieces[1]
         empty = [piece for piece, owner in pieces if owner == self._ourself and space.free.count(piece) == piece.size]
         self._empty_since = {piece: self._empty_since.get(piece, now) for piece in empty}
         if now - self._returned_at < _REBALANCE_INTERVAL_S:

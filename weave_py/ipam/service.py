@@ -155,6 +155,10 @@ class Ipam:
         return self._allocator.ledger.committed
 
     @property
+    def latest_ring(self) -> Ring:
+        return self._allocator.ledger.ring
+
+    @property
     def seeds(self) -> tuple[PeerName, ...] | None:
         """The peers among which the first ring was divided, equal on all its peers; None without a ring."""
         return self._allocator.ledger.ring.seeds if self.ready else None

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from mesh.base.config import LIMITS
 from mesh.base.names import PeerName
 from tests.weave_py.runtime import captures
+from weave_py.addresses.digests import compute_ring_digest, digest_gossiped_ring
 from weave_py.agreement import component as agreement_gossip
 from weave_py.agreement.component import AgreementGossip
 from weave_py.agreement.gossip import (
@@ -19,9 +20,7 @@ from weave_py.agreement.gossip import (
     Agreement,
     DigestRecord,
     compute_digest,
-    compute_ring_digest,
     decode_record,
-    digest_gossiped_ring,
     encode_record,
     format_agreement,
 )
@@ -63,29 +62,17 @@ def test_digest_is_independent_of_order(parts: list[str], rng: Any) -> None:
     assert compute_digest([*parts, "one more"]) != compute_digest(parts)
 
 
-def entry(**changes: Any) -> dict[str, Any]:
-    return {
-        "Token": "10.32.0.0",
-        "Size": 4,
-        "Peer": "02",
-        "Nickname": "a",
-        "IsKnownPeer": True,
-        "Version": 1,
-        **changes,
-    }
-
-
 def test_ring_digest_covers_owners_but_not_versions() -> None:
-    ring = {"Range": "10.32.0.0/12", "Entries": [entry(), entry(Token="10.32.0.4")]}
+    universe = Subnet.parse("10.32.0.0/12")
+    first, second = TokenEntry(universe.start, TWO, 1, 0), TokenEntry(universe.start + 4, TWO, 1, 0)
+    ring = Ring(universe, (first, second), (TWO,))
     assert compute_ring_digest(ring).count == 2
-    assert compute_ring_digest({**ring, "Entries": ring["Entries"][::-1]}) == compute_ring_digest(ring)
-    elsewhere = [entry(Nickname="b", IsKnownPeer=False, Version=7), entry(Token="10.32.0.4")]
-    assert compute_ring_digest({**ring, "Entries": elsewhere}) == compute_ring_digest(ring)
+    assert compute_ring_digest(ring._replace(entries=(first.changed(free=3), second))) == compute_ring_digest(ring)
     for other in (
-        {**ring, "Range": "10.32.0.0/13"},
-        {**ring, "Entries": None},
-        {**ring, "Entries": [entry(Peer="03"), entry(Token="10.32.0.4")]},
-        {**ring, "Entries": [entry(Size=3), entry(Token="10.32.0.4")]},
+        ring._replace(universe=Subnet.parse("10.32.0.0/13")),
+        ring._replace(entries=()),
+        ring._replace(entries=(first.changed(peer=THREE), second)),
+        ring._replace(entries=(first, second._replace(token=universe.start + 3))),
     ):
         assert compute_ring_digest(other) != compute_ring_digest(ring)
 
@@ -98,8 +85,8 @@ def test_gossiped_ring_has_the_digest_of_the_reported_ring() -> None:
     )
     parsed = digest_gossiped_ring(encode_state(IpamState(now=1), ring, TWO), universe)
     rows = [("10.0.0.64", 64, "02"), ("10.0.0.0", 64, "03"), ("10.0.0.128", 128, "03")]
-    entries = [{"Token": token, "Size": size, "Peer": f"00:00:00:00:00:{peer}"} for token, size, peer in rows]
-    assert parsed == compute_ring_digest({"Range": "10.0.0.0/24", "Entries": entries})
+    ranges = [f"{token} {size} 00:00:00:00:00:{peer}" for token, size, peer in rows]
+    assert parsed == (compute_digest([*ranges, "10.0.0.0/24"]).value, 3)
     assert digest_gossiped_ring(encode_state(IpamState(now=1)), universe) is None
     assert digest_gossiped_ring(encode_state(IpamState(now=1), ring, TWO), Subnet.parse("10.0.0.0/23")) is None
 
