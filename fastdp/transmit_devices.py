@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 
 from fastdp.kernel import KernelError
 from fastdp.timing import TIMING
-from linux.netlink.links import interface_exists
+from linux.netlink.links import find_missing_interfaces
 
 # Further neighbours get no device, since each one shows up in every list of interfaces and takes some kilobytes.
 MAX_DEVICES = 64
@@ -97,7 +97,8 @@ class TransmitPool:
 
     def reconcile(self, desired: Collection[Tunnel], in_use: Collection[int]) -> None:
         """Take one step towards the `desired` devices. `in_use` has the ifindexes that routes still refer to."""
-        lost = [tunnel for tunnel, device in self._devices.items() if not interface_exists(device.ifindex)]
+        removed = find_missing_interfaces(self.list_ifindexes())
+        lost = [tunnel for tunnel, device in self._devices.items() if device.ifindex in removed]
         for tunnel in lost:
             del self._devices[tunnel]
         self._lost = {tunnel for tunnel in (*self._lost, *lost) if tunnel in desired and tunnel not in self._devices}

@@ -29,13 +29,14 @@ from fastdp.underlay_hops import UnderlayHops
 from fastdp.underlay_neighbour import FAMILIES, NO_ADDRESSES, Neighbour
 from fastdp.underlay_programs import UnderlayPrograms
 from mesh.base.names import PeerName, format_peer_name
+from mesh.base.timers import interval_scale
 from mesh.overlay.bindings import BindingTable
 from mesh.overlay.bridge_mtu import parse_announced_mtu
 
 if TYPE_CHECKING:
     from fastdp.report_types import DirectReport
 
-# How often the interfaces that lead to neighbours are looked up again.
+# How often the interfaces that lead to neighbours are looked up again, in a small mesh.
 NEXT_HOP_REFRESH_S = 10.0
 _TICKS_PER_REFRESH = round(NEXT_HOP_REFRESH_S / TIMING.kernel_poll)
 
@@ -248,7 +249,7 @@ class UnderlayLinks:
             if now < self._older_links_until:
                 return
             self._offload.clear_older_links()
-        if tick % _TICKS_PER_REFRESH == 0:
+        if tick % (_TICKS_PER_REFRESH * interval_scale(len(self._neighbours))) == 0:
             self._hops.mark_all_outdated()
         if self._lingering:
             self._expire_lingering(now)
@@ -287,6 +288,8 @@ class UnderlayLinks:
             usable = neighbour.may_send and not neighbour.link.reason
             if usable != neighbour.usable or self._short_id(name) != neighbour.short_id:
                 self._update(neighbour)
+            if neighbour.refusal:
+                continue
             traffic = counters.get(neighbour.link.route.link)
             if traffic is not None and traffic.sent + traffic.missed != neighbour.packets:
                 neighbour.packets, neighbour.in_use_until = traffic.sent + traffic.missed, now + TIMING.direct_idle

@@ -63,7 +63,7 @@ class UnderlayHops:
         # Notifications wait for a running job, whose result they may outdate.
         if self._job is not None:
             return
-        if self._watch is not None and self._watch.has_changed({hop.ifindex for hop in self._hops.values()}):
+        if self._watch is not None and self._watch.has_changed(hop.ifindex for hop in self._hops.values()):
             self.mark_all_outdated()
         sweep = may_sweep and self._sweep_at is not None and now >= self._sweep_at
         # Until a link has been looked up, any interface may be the right one.

@@ -58,7 +58,8 @@ class DrainHold(Generic[Key]):
     def _on_tick(self) -> None:
         self._ticks += 1
         count = len(self._released_at)
-        self._released_at = {key: tick for key, tick in self._released_at.items() if tick > self._ticks}
+        if min(self._released_at.values()) <= self._ticks:
+            self._released_at = {key: tick for key, tick in self._released_at.items() if tick > self._ticks}
         if self._released_at:
             self._later(_TICK_S, self._on_tick)
         if len(self._released_at) < count:
@@ -221,8 +222,10 @@ class TableChain:
     def floods_to(self, source: PeerName, hop: PeerName) -> bool:
         return any(table.floods_to(source, hop) for table in self._kernel_tables)
 
-    def _track_kernel_hops(self, source: PeerName, candidates: Iterable[PeerName]) -> None:
+    def _track_kernel_hops(self, source: PeerName, candidates: Collection[PeerName]) -> None:
         """Record which next hops the kernel serves, and begin the handover of those that it has ceased to serve."""
         before = self._kernel_hops.get(source, set())
+        if not (self._kernel_tables and (before or candidates)):
+            return
         served = self._kernel_hops[source] = {hop for hop in before.union(candidates) if self.floods_to(source, hop)}
         self.handovers.add_keys((source, hop) for hop in before - served)
