@@ -105,6 +105,8 @@ class Limits(NamedTuple):
     rotation: int = 8
     # The minimum number of neighbours that get a digest in each round; one response brings a router up to date.
     digest_fanout: int = 2
+    # The most neighbours with slow heartbeats that get a round of periodic gossip or digests.
+    slow_fanout: int = 3
     # NAT traversal: concurrent attempts that we have offered, and all of them; the rate limit for received offers.
     pending_offers: int = 16
     attempts: int = 64

@@ -23,7 +23,7 @@ from mesh.failover.echo import ECHO_CHANNEL
 from mesh.failover.links import Failover
 from mesh.gossip.isolation import isolate_channel
 from mesh.gossip.membership import MIXED_CHANNEL, MeshMembership
-from mesh.session.connection import Connection
+from mesh.session.connection import Connection, limit_slow_links
 from mesh.session.messages import Tag, decode_gossip, decode_gossip_unicast, encode_gossip, encode_gossip_unicast
 from mesh.topology.gossip import TOPOLOGY_CHANNEL, TopologyGossip
 from mesh.topology.local_router import LocalRouter
@@ -234,7 +234,7 @@ class Channels:
         for name in self._gossipers:
             if name in self._digest_channels or not (state := self._encode_state(name)):
                 continue
-            for connection in self._random_neighbours(None):
+            for connection in limit_slow_links(self._random_neighbours(None), self._limits.slow_fanout):
                 if is_metered(connection.name) and not self._claim_revision(connection, name, state):
                     continue
                 connection.outbox.add_full_state(name)

@@ -17,7 +17,7 @@ Source: docs/protocol/handshake.md; docs/protocol/gossip.md, "Messages".
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 from typing import Protocol
 
@@ -439,3 +439,9 @@ class Connection:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+
+
+def limit_slow_links(connections: Sequence[Connection], limit: int) -> list[Connection]:
+    """Thin out the receivers of periodic gossip. Peers with slow heartbeats also compare digests with all others."""
+    slow = [connection for connection in connections if connection.has_slow_heartbeats]
+    return [connection for connection in connections if connection not in slow[limit:]]

@@ -36,7 +36,7 @@ from mesh.base.context import Context
 from mesh.base.errors import ProtocolError
 from mesh.base.names import NAME_SIZE, PeerName
 from mesh.base.timers import CoalescedCall
-from mesh.session.connection import Connection
+from mesh.session.connection import Connection, limit_slow_links
 from mesh.session.messages import ExtensionTag, Tag, encode_gossip
 from mesh.topology.deltas import Delta, decode_delta, encode_delta
 from mesh.topology.local_router import LocalRouter
@@ -226,7 +226,7 @@ class TopologyGossip:
 
     def _send_digest(self, count: int) -> list[Connection]:
         capable = [connection for connection in self._router.connections.values() if connection.supports_digests]
-        chosen = self._rng.sample(capable, min(count, len(capable)))
+        chosen = limit_slow_links(self._rng.sample(capable, min(count, len(capable))), self._limits.slow_fanout)
         for connection in chosen:
             self._verifying.add(connection.name)
             connection.send(ExtensionTag.DIGEST, _DIGEST.pack(self._topology.digest, len(self._topology)))

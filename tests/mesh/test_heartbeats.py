@@ -1,0 +1,65 @@
+"""Slow heartbeats in simulated meshes, in which three links count as many."""
+
+import pytest
+
+from mesh.base.config import LIMITS
+from mesh.failover.status import LinkState
+from tests.mesh.failover.probed import ProbedMesh
+from tests.mesh.failover.test_failover import Notes
+
+HUB = 1
+
+
+class SmallLimitMesh(ProbedMesh):
+    def add(self, number, **changes):
+        self.limits = LIMITS._replace(many_links=3)
+        return super().add(number, **changes)
+
+    def list_slow_peers(self, number):
+        return {name for name, link in self.nodes[number].router.connections.items() if link.has_slow_heartbeats}
+
+
+def start_mesh(size):
+    mesh = SmallLimitMesh(size=size)
+    mesh.clock.run(65)
+    return mesh
+
+
+@pytest.mark.parametrize(("size", "slow"), [(3, set()), (4, {1, 3, 4})])
+def test_only_routers_with_many_links_slow_down(size, slow):
+    assert start_mesh(size).list_slow_peers(2) == slow
+
+
+def test_link_stays_fast_unless_both_ends_offer():
+    mesh = start_mesh(4)
+    mesh.add(5, conn_limit=1).connect([mesh.nodes[HUB]])
+    mesh.clock.run(65)
+    assert 5 in mesh.nodes[HUB].router.connections and mesh.list_slow_peers(HUB) == {2, 3, 4}
+
+
+def test_only_the_link_to_a_direct_peer_keeps_its_keepalives():
+    mesh = start_mesh(4)
+    newcomer = mesh.add(5)
+    newcomer.connect([mesh.nodes[HUB]])
+    mesh.clock.run(95)
+    assert [name for name, link in newcomer.router.connections.items() if link.wire.has_keepalive] == [HUB]
+
+
+def test_slow_link_is_left_in_two_seconds_once_it_carries_frames_and_then_is_no_longer_slow():
+    mesh = start_mesh(4)
+    mesh.udp_drops.add((2, 3))
+    mesh.stream(2, 3)
+    mesh.clock.run(2)
+    assert mesh.read_status(2, 3).state is LinkState.WITHDRAWN
+    mesh.clock.run(31)
+    assert mesh.list_slow_peers(2) == mesh.list_slow_peers(3) == {1, 4}
+
+
+def test_periodic_gossip_goes_to_few_slow_neighbours_and_still_reaches_all():
+    mesh = start_mesh(10)
+    first, *others = (Notes(mesh, number) for number in mesh.nodes)
+    first.received.append(b"note")
+    mesh.clock.run(30, lambda: any(notes.received for notes in others))
+    mesh.clock.run(0.2)
+    assert sum(bool(notes.received) for notes in others) == LIMITS.slow_fanout
+    assert mesh.clock.run(180, lambda: all(notes.received for notes in others))
