@@ -33,6 +33,7 @@ _FIRST_ROUND_S = 30.0
 # Between two rounds while a finding waits to be confirmed or resolved.
 _RECHECK_S = 15.0
 _ROUNDS_TO_CONFIRM = 2
+_MAX_SKIPPED_ROUNDS = 9
 
 
 @dataclass(slots=True, eq=False, repr=False)
@@ -94,9 +95,9 @@ class DoctorWatch:
             interval = self.interval
 
     async def _skip_idle_rounds(self, read_version: Callable[[], object], version: object) -> None:
-        """In a large mesh, skip rounds while nothing changes."""
+        """In a large mesh, skip rounds while nothing changes. Each costs more there, so the scale counts twice."""
         before = self._mesh(), self._symptoms()
-        for _ in range(interval_scale(before[0][1]) - 1):
+        for _ in range(min(interval_scale(before[0][1]) ** 2 - 1, _MAX_SKIPPED_ROUNDS)):
             if self._tracked or (self._mesh(), self._symptoms()) != before:
                 break
             await asyncio.sleep(until_aligned_tick(_INTERVAL_S, time.time()))
