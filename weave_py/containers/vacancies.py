@@ -37,6 +37,7 @@ from weave_py.ipam.ranges import Range
 from weave_py.ipam.ring import Ring
 from weave_py.ipam.service import Ipam
 from weave_py.runtime.component import Component, OpenChannel, Tasks
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.waiting import wait_for_event
 
 _KUBE_PROXY_DEVICE = "kube-ipvs0"
@@ -146,7 +147,8 @@ class Vacancies(Component):
         # The addresses that a host has released, until the deletion after their vacancy has succeeded.
         self._released: set[bytes] = set()
         self._deletion_lock = asyncio.Lock()
-        self._deletion_due, self._reused, self._has_own = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._deletion_due, self._reused = asyncio.Event(), asyncio.Event()
+        self._expiry = Reconciler("vacancies", self._expire_own, log, settle=_VACANCY_CHECK_S)
         ipam.on_commit = self._on_commit
 
     def open_channels(self, open_channel: OpenChannel) -> None:
@@ -167,7 +169,7 @@ class Vacancies(Component):
         self._update_own(released[-MAX_VACANCIES:])
 
     def list_tasks(self) -> Tasks:
-        return {"vacancies": self._expire_own, "conntrack-deletion": self._run_deletions}
+        return {"vacancies": self._expiry.run, "conntrack-deletion": self._run_deletions}
 
     async def clear_address(self, address: Address) -> None:
         """Delete now what a recent owner has left on this host, before a new one uses the address.
@@ -224,7 +226,7 @@ class Vacancies(Component):
                 continue
             self._own.pop(address.packed, None)
             self._own[address.packed] = _Vacancy(next(self._serials).to_bytes(6, "big"), now)
-            self._has_own.set()
+            self._expiry.wake()
         if vacated:
             # Peers must also learn of an address that has gone straight to its next owner.
             self._publish_own()
@@ -244,12 +246,9 @@ class Vacancies(Component):
             self._replica.publish(changes)
 
     async def _expire_own(self) -> None:
-        while True:
-            await self._has_own.wait()
-            await asyncio.sleep(_VACANCY_CHECK_S)
-            self._update_own(())
-            if not self._own:
-                self._has_own.clear()
+        self._update_own(())
+        if self._own:
+            self._expiry.wake()
 
     # --- deletions ---
 

@@ -155,6 +155,7 @@ class Informer(Reflector):
             # The first batch is empty, and signals that the stream is open.
             await self._read_batch(batches)
             self.on_watch_opened(self._clock())
+            self._notices.replace()
             while (batch := await self._read_batch(batches)) is not None:
                 self._last_message_at = self._clock()
                 for line in batch:
