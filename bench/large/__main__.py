@@ -14,7 +14,7 @@ import tempfile
 from pathlib import Path
 
 from bench.large.mirror import NETWORK, Mirror, MirroredMesh
-from bench.tables import Table, report_tables
+from bench.tables import Table, Value, report_tables
 from lab.net import NETNS, LabError, Underlay, require_root, run_ip
 from lab.router import RANGE, Router, peer_name, wait_until
 from linux.netns import run_in_namespace
@@ -116,7 +116,7 @@ def main() -> None:
         if options.beside_build:
             earlier = measure_router(count, options.settle, options.period, options.beside_build.resolve())
             columns[f"ratio at {count:,}"] = {label: ours[label] / earlier[label] for label in ours}
-    rows = [[label, *(column[label] for column in columns.values())] for label in ours]
+    rows: list[list[Value]] = [[label, *(column[label] for column in columns.values())] for label in ours]
     report_tables(Table("large", ("measurement", *columns), rows))
 
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from ipaddress import IPv4Address
 from random import Random
+from typing import cast
 
 from fastdp.codec import DEFAULT_MTU, encode_packet, split_vni
 from lab.router import peer_name
@@ -20,11 +21,12 @@ from mesh.base.names import PeerName, parse_peer_name
 from mesh.base.timing import TIMING
 from mesh.gossip.replication import Update, Updates, Version, VersionDigest
 from mesh.handshakes import HandshakeFactory
-from mesh.overlay.bindings_wire import BindingCodec
+from mesh.overlay.bindings_wire import BindingCodec, Macs
 from mesh.overlay.frames import is_special
 from mesh.peering.address_book import LostConnection
 from mesh.session import messages
 from mesh.session.features import has_extension
+from mesh.session.handshake import HandshakeResult
 from mesh.session.messages import ExtensionTag, Tag
 from mesh.tcp import LoopScheduler
 from mesh.topology import wire
@@ -96,7 +98,7 @@ class Mirror(asyncio.Protocol):
         """Announce links to all others. If only one has `changed`, a router that supports deltas gets one."""
         self.version += 1
         mirrors = self._mesh.mirrors
-        if changed is not None and has_extension(self._handshake.result.features, DELTA_EXTENSION):
+        if changed is not None and has_extension(self._session.features, DELTA_EXTENSION):
             listed, removed = ([changed], []) if changed in mirrors else ([], [changed])
             delta = Delta(self.version - 1, removed, self._describe_entry(listed))
             self._send_message(ExtensionTag.DELTA, encode_delta(delta))
@@ -115,7 +117,7 @@ class Mirror(asyncio.Protocol):
         return wire.DecodedEntry(self.name, f"host{self.number}", self._uid, self.version, self._short_id, True, links)
 
     def announce_pods(self) -> None:
-        macs = {address.packed: b"\2\0" + address.packed for address in self._list_pods()}
+        macs: Macs = {address.packed: b"\2\0" + address.packed for address in self._list_pods()}
         update = Update(Version(self.name, self._uid, 1), 0, macs)
         self._send_gossip(Tag.GOSSIP_BROADCAST, "bindings", BindingCodec().encode(Updates([update])))
 
@@ -124,17 +126,18 @@ class Mirror(asyncio.Protocol):
 
     # --- the control connection ---
 
-    def connection_made(self, transport: asyncio.Transport) -> None:
-        self._transport = transport
-        transport.write(self._handshake.start(self._loop.time()))
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport: asyncio.Transport = cast(asyncio.Transport, transport)
+        self._transport.write(self._handshake.start(self._loop.time()))
 
     def data_received(self, data: bytes) -> None:
         if self._handshake.result is None:
             self._transport.write(self._handshake.receive(data, self._loop.time()))
             if self._handshake.result is None:
                 return
-            data = self._handshake.result.leftover
-        for message in self._handshake.result.codec.feed(data):
+            self._session: HandshakeResult = self._handshake.result
+            data = self._session.leftover
+        for message in self._session.codec.feed(data):
             self._reflect_message(message[0], message[1:])
 
     def _reflect_message(self, tag: int, payload: bytes) -> None:
@@ -181,7 +184,7 @@ class Mirror(asyncio.Protocol):
         self._send_message(tag, messages.encode_gossip(channel, self.name, data))
 
     def _send_message(self, tag: int, payload: bytes) -> None:
-        self._transport.write(self._handshake.result.codec.encode(bytes((tag,)) + payload))
+        self._transport.write(self._session.codec.encode(bytes((tag,)) + payload))
 
     # --- the data paths ---
 
@@ -193,7 +196,7 @@ class Mirror(asyncio.Protocol):
 
     def _reflect_sleeve(self, datagram: bytes) -> None:
         self._connected.set()
-        for _, _, frame in decode_frames(PlainSession(self.name).open(datagram)):
+        for _, _, frame in decode_frames(datagram[PlainSession.overhead :]):
             if is_special(frame):
                 self._send_frame(frame)
 

@@ -7,6 +7,7 @@ docs/protocol/handshake.md, "Session key".
 import hashlib
 import struct
 from functools import cache
+from importlib import import_module
 from types import ModuleType
 
 from mesh.base.errors import ProtocolError
@@ -20,10 +21,9 @@ _TCP = 0x40
 @cache
 def load_nacl() -> ModuleType:
     """Import PyNaCl, whose twenty modules a router without a password does not need."""
-    import nacl.bindings
-    import nacl.exceptions
-
-    return nacl
+    import_module("nacl.bindings")
+    import_module("nacl.exceptions")
+    return import_module("nacl")
 
 
 class KeyPair:
