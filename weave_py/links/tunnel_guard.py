@@ -92,12 +92,8 @@ class TunnelGuard(Component):
     def update_elements(self, now: float) -> None:
         """Remove the elements that have expired, and restore those that another program has changed."""
         paths = self._datapaths
-        inputs = (
-            [*self._router.all_connections()],
-            paths.list_vxlan_hosts(),
-            paths.list_vxlan_ports(),
-            [*self._list_peers()],
-        )
+        parts = self._router.all_connections(), paths.list_vxlan_hosts(), paths.list_vxlan_ports(), self._list_peers()
+        inputs = [frozenset[object](part) for part in parts]
         if inputs != self._inputs or paths.has_per_peer_devices:
             self._inputs, self._needed = inputs, set(self._list_needed())
         expired = [
