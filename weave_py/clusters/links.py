@@ -114,8 +114,9 @@ class LinkGuard:
                 return
             self._keys[connection], invitation = key, roster.find_invitation(key, token)
             if key in roster.records:
+                # Its gossip follows. These records alone may show a removal without the departures before it.
                 self._refuse_duplicate(connection, is_copy)
-            if not (is_copy or roster.is_copy) and roster.merge_records(records, key, token):
+            elif not (is_copy or roster.is_copy) and roster.merge_records(records, key, token):
                 self._on_change()
         if not self._permits_link(connection):
             raise self._refuse_key(connection, Notice.UNKNOWN_KEY if invitation is None else Notice.FULL)

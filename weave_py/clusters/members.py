@@ -219,7 +219,9 @@ class Roster:
         # A newcomer waits until it has the members' records. The founder waits for the first newcomer's networks.
         if not any(own.key in member.known for member in members) and (self.settings.inviter or not present):
             return replace(own, plan=plan, claimed_at=0)
-        if aliases := choose_aliases(plan, [record.plan for record in present], own.key):
+        # Clusters that wait for admission are avoided only if that leaves room.
+        choices = (choose_aliases(plan, [one.plan for one in others], own.key) for others in (present, members))
+        if aliases := next(filter(None, choices), None):
             latest = max((record.claimed_at for record in present), default=0)
             claimed_at = min(max(int(self._clock()), latest + 1), MAX_NUMBER)
             claim = replace(own, plan=plan._replace(aliases=aliases), claimed_at=claimed_at)

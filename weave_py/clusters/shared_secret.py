@@ -93,7 +93,8 @@ class SharedSecret:
         if record is None or record.has_left:
             return has_secret and record is None
         if connection.password == self._derive_password(record.key):
-            return True
+            # Our own key derives it, too, so it replaces a signature only while the member may run 0.2.0.
+            return bool(self.secret) or not record.signs_links or connection.active
         # An open link outlasts the secret, so that a revocation interrupts no member.
         return not record.signs_links and (has_secret or connection.active)
 

@@ -12,6 +12,7 @@ from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_removal import assert_locked_out
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.records import sign_record
+from weave_py.clusters.shared_secret import derive_pair_password
 from weave_py.clusters.state import ClusterStatus, State
 from weave_py.clusters.token import encode_token
 
@@ -53,7 +54,33 @@ def test_alias_outside_of_the_alias_space_is_routed_only_where_it_is_accepted(ne
     assert list_routed(west) == [north.aliases]
 
 
+@pytest.mark.parametrize("members", [("west",), ("west", "east")])
+def test_cluster_whose_networks_fill_the_alias_space_blocks_no_other(members: tuple[str, ...]) -> None:
+    world = Clusters()
+    west, *_ = world.start_star(*members)
+    large = world.add("large", west.invite(), networks="240.0.0.0/4")
+    world.run(3)
+    north = world.add("north", west.invite())
+    world.run(5)
+    assert (north.links.get("west"), get_code(large.status)) == ("connected", "alias-overlap")
+
+
 # --- tokens ---
+
+
+def test_token_outlasts_the_return_of_a_member_that_has_missed_a_departure_and_a_removal() -> None:
+    world = Clusters()
+    offline, west, leaving, removed = world.start_full_mesh("offline", "west", "leaving", "removed")
+    offline.stop()
+    leaving.change(is_leaving=True)
+    west.remove(removed)
+    world.run(3)
+    leaving.stop()
+    west.invite()
+    offline.start()
+    offline.router.connection_maker.stop()
+    world.run(20)
+    assert west.links == {"offline": "connected"} and west.roster.list_invitations()
 
 
 @pytest.mark.parametrize("revoker", [0, 1], ids=["the inviter", "another member"])
@@ -170,6 +197,18 @@ def test_link_in_the_name_of_a_member_needs_its_signature_of_that_session(proof:
     east.router.sign_session = own
     world.run(10)
     assert_all_connected(world.all)
+
+
+def test_pair_password_replaces_no_signature_without_the_shared_secret() -> None:
+    """A backup of the receiver's Secret is enough to derive it."""
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    east.stop()
+    east.start()
+    password = derive_pair_password(west.settings.private_key, east.key)
+    east.router.sign_session, east.router.choose_passwords = None, lambda address, attempt: (password,)
+    world.run(10)
+    assert west.links == {"east": "unreachable"}
 
 
 def test_removal_includes_the_identities_that_wait_for_the_name_or_the_alias() -> None:
