@@ -47,17 +47,17 @@ class Site:
     def node(self) -> Node:
         return self.cluster.nodes[-1]
 
-    def run_command(self, command: str) -> None:
-        """Run a line of shell: as the administrator if it begins with kubectl, and otherwise on the node."""
-        enter = self.cluster.enter if command.startswith("kubectl") else self.node.enter
-        run(*enter, "bash", "-eo", "pipefail", "-c", command, stdin="", timeout=TIMEOUT_S)
+    def run_command(self, text: str) -> None:
+        """Run each step in a shell: as the administrator if it begins with kubectl, and otherwise on the node."""
+        for command in text.split("; then run: "):
+            enter = self.cluster.enter if command.startswith("kubectl") else self.node.enter
+            run(*enter, "bash", "-eo", "pipefail", "-c", command, stdin="", timeout=TIMEOUT_S)
 
     def run_remedy(self, remedy: str) -> None:
         """Run the commands with which a remedy ends, as they are printed."""
         found = _COMMAND.search(remedy)
         assert found, f"no command in: {remedy}"
-        for command in found[1].split("; then run: "):
-            self.run_command(command)
+        self.run_command(found[1])
 
     def await_findings(self, codes: set[str], *, everywhere: bool = False) -> list[Any]:
         """Wait until the doctor has checked everything and finds exactly these codes. Returns the findings."""
@@ -116,6 +116,12 @@ class Site:
 
     def reaches_outside(self) -> bool:
         return self._connect(self.cluster.settings.control_plane_addresses[0], API_PORT)
+
+    def node_reaches_service6(self) -> bool:
+        address = self.cluster.get_object("service", SERVICE, self.pods[0].namespace)["spec"]["clusterIPs"][1]
+        with run_in_namespace(self.node.netns, lambda: socket.socket(socket.AF_INET6)) as connection:
+            connection.settimeout(0.5)
+            return connection.connect_ex((address, 80)) == 0
 
     def accepts_peers(self) -> bool:
         with run_in_namespace(self.cluster.nodes[0].netns, socket.socket) as connection:

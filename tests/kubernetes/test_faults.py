@@ -49,6 +49,22 @@ def add_chain(hook: str, rules: str, kind: str = "filter") -> str:
     return f"echo 'table inet site {{ chain own {{ type {kind} hook {hook} priority 0; {rules}; }}; }}' | nft -f -"
 
 
+FOREIGN_POLICY = """kubectl create -f - <<END
+apiVersion: apiextensions.k8s.io/v1
+kind: CustomResourceDefinition
+metadata: {name: ciliumnetworkpolicies.cilium.io}
+spec:
+  group: cilium.io
+  scope: Namespaced
+  names: {kind: CiliumNetworkPolicy, plural: ciliumnetworkpolicies}
+  versions: [{name: v2, served: true, storage: true, schema: {openAPIV3Schema: {type: object}}}]
+END
+for attempt in $(seq 30); do
+    printf 'apiVersion: cilium.io/v2\\nkind: CiliumNetworkPolicy\\nmetadata: {name: db}' | kubectl create -f - && exit
+    sleep 1
+done
+exit 1"""
+
 FAULTS = (
     # --- sysctls ---
     # projectcalico/cni-plugin#283
@@ -168,6 +184,13 @@ FAULTS = (
         "ip route flush 10.40.0.0/16",
         is_long=True,
     ),
+    Fault(
+        "the uplink has no IPv6 default route",
+        "no-ipv6-default-route",
+        "ip -6 route show default > /run/route; ip -6 route del default",
+        "ip -6 route flush dev lo proto boot; ip -6 route add $(cat /run/route)",
+        Site.node_reaches_service6,
+    ),
     # --- earlier networks ---
     Fault(
         "flannel leaves its devices",
@@ -226,6 +249,22 @@ FAULTS = (
         restarts_router=True,
         is_long=True,
     ),
+    Fault(
+        "an edit removes a capability",
+        "cni-capability-missing",
+        f"""cp {CONFLIST} /run/conflist; sed -i '/"bandwidth": true/d' {CONFLIST}""",
+        RESTORE_CONFLIST,
+        restarts_router=True,
+        is_long=True,
+    ),
+    Fault(
+        "the bandwidth plugin is chained",
+        "bandwidth-plugin-chained",
+        f"""cp {CONFLIST} /run/conflist; sed -i 's/"snat": true/&}}, {{"type": "bandwidth"/' {CONFLIST}""",
+        RESTORE_CONFLIST,
+        restarts_router=True,
+        is_long=True,
+    ),
     # flannel-io/flannel#888, in its comments
     Fault(
         "an old configuration sorts first",
@@ -244,7 +283,21 @@ FAULTS = (
         restarts_router=True,
         is_long=True,
     ),
+    Fault(
+        "Cilium leaves a policy",
+        "npc-foreign-policies",
+        FOREIGN_POLICY,
+        "kubectl delete crd ciliumnetworkpolicies.cilium.io",
+        is_long=True,
+    ),
     # --- Services ---
+    Fault(
+        "kube-proxy opens IPv6 node ports on another network",
+        "",
+        proxy="nodePortAddresses:\n- 0.0.0.0/0\n- 2001:db8::/64\nportRange: ''",
+        row="node port",
+        is_long=True,
+    ),
     # projectcalico/calico#683
     Fault(
         "kube-proxy has another pod range",
@@ -290,6 +343,17 @@ FAULTS = (
         "forward-chain-drops",
         "iptables -I FORWARD -i weave -o weave -p udp -j DROP",
         row="pod to pod",
+        is_long=True,
+    ),
+    # --- MTU ---
+    # This comes last, since `check` may call a link poor for a while afterwards.
+    Fault(
+        "the uplink has the MTU of a tunnel",
+        "bridge-mtu-too-large",
+        "cat /sys/class/net/eth0/mtu > /run/mtu; ip link set eth0 mtu 1400",
+        "ip link set eth0 mtu $(cat /run/mtu); then run: "
+        "kubectl -n kube-system set env daemonset/weave-net -c weave WEAVE_MTU-",
+        restarts_router=True,
         is_long=True,
     ),
 )
