@@ -93,7 +93,7 @@ class TunnelGuard(Component):
         """Remove the elements that have expired, and restore those that another program has changed."""
         paths = self._datapaths
         parts = self._router.all_connections(), paths.list_vxlan_hosts(), paths.list_vxlan_ports(), self._list_peers()
-        inputs = [frozenset[object](part) for part in parts]
+        inputs = [list[object](part) for part in parts]
         if inputs != self._inputs or paths.has_per_peer_devices:
             self._inputs, self._needed = inputs, set(self._list_needed())
         expired = [
