@@ -24,7 +24,7 @@ from pathlib import Path
 
 from bench.tables import Table, Value, report_tables
 from lab.net import LabError, Underlay, attach_veth, inside, require_root
-from lab.router import Router, socket_in, wait_until
+from lab.router import RANGE, Router, socket_in, wait_until
 from lab.traffic import ping
 
 _TIMEOUT_S = 20.0
@@ -68,14 +68,21 @@ def measure_start(router: Router, starts: Starts) -> None:
         router.stop()
 
 
-def measure_starts(rounds: int, *, fast: bool) -> tuple[Starts, Starts]:
-    """Measure first starts, and restarts on the same host."""
+def measure_starts(rounds: int, *, fast: bool, build: Path | None = None, full: bool = False) -> tuple[Starts, Starts]:
+    """Measure first starts, and restarts on the same host. `full` adds IPAM and DNS."""
     first, restarts = Starts(), Starts()
     for number in range(rounds):
         underlay = Underlay(f"wt{os.getpid()}-{number}{'f' if fast else ''}")
         with tempfile.TemporaryDirectory(prefix="weave-bench-") as directory:
             try:
-                router = Router(underlay.host(1), Path(directory) / "1", fastdp=fast)
+                router = Router(
+                    underlay.host(1),
+                    Path(directory) / "1",
+                    fastdp=fast,
+                    build=build,
+                    ipam=RANGE if full else "",
+                    dns=full,
+                )
                 measure_start(router, first)
                 measure_start(router, restarts)
             finally:
@@ -91,6 +98,18 @@ def build_start_table(rounds: int) -> Table:
         rows.append([name, *map(statistics.median, (first.cpu, restarts.cpu, first.answers, first.resident))])
     cpu_titles = ("CPU time of the first start, s", "CPU time of a restart, s")
     return Table("start", ("data path", *cpu_titles, "time to the first response, s", "resident memory, MB"), rows)
+
+
+def compare_starts(rounds: int, build: Path) -> Table:
+    """Return the ratios of a restart with fastdp to that of another checkout, in turns."""
+    rows: list[list[Value]] = []
+    for name, full in (("without IPAM and DNS", False), ("with both", True)):
+        pairs = [
+            [measure_starts(1, fast=True, build=each, full=full)[1] for each in (None, build)] for _ in range(rounds)
+        ]
+        cpu = statistics.median(ours.cpu[0] / theirs.cpu[0] for ours, theirs in pairs)
+        rows.append([name, cpu, statistics.median(ours.resident[0] / theirs.resident[0] for ours, theirs in pairs)])
+    return Table("start-ratios", ("ratio to the other checkout", "CPU time", "resident memory"), rows)
 
 
 def measure_outages(rounds: int, foreign: str | None) -> list[float]:
@@ -162,11 +181,16 @@ def print_row(label: str, values: list[float], unit: str, target: str) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="bench start", description=__doc__.splitlines()[0] if __doc__ else None)
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--only", choices=("starts", "command", "silence"), help="run only this part")
+    parts = parser.add_mutually_exclusive_group()
+    parts.add_argument("--only", choices=("starts", "command", "silence"), help="run only this part")
+    parts.add_argument("--beside-build", type=Path, metavar="DIR", help="only compare starts with this checkout's")
     options = parser.parse_args()
     require_root()
     # An installed router has compiled bytecode, so this one must have it too.
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    if options.beside_build:
+        report_tables(compare_starts(options.rounds, options.beside_build.resolve()))
+        return
     if options.only in (None, "starts"):
         report_tables(build_start_table(options.rounds))
     if options.only in (None, "command"):
