@@ -31,8 +31,11 @@ from tests.e2e.joined_nodes import (
     observe_source,
     start_nodes,
 )
+from weave_py.clusters.commands.request import StepRequest
+from weave_py.clusters.commands.status import describe_clusters
 from weave_py.cni.pod import list_pod_ports
 from weave_py.daemon.reset import reset_host
+from weave_py.kubernetes.plugin_input import PluginInput
 from weave_py.npc.flows.wire import decode_table
 
 
@@ -181,6 +184,23 @@ def check_bad_status(scene: Scene) -> None:
     assert nodes.get_router(1).log.count("does not route the alias 0.0.0.0/0") == 1
 
 
+def check_status_names_a_refusing_node(scene: Scene) -> None:
+    """The network appears after the join, and on one host only."""
+    nodes, objects = scene.nodes, scene.nodes.kube.api.objects
+
+    def show_status() -> str:
+        ready = {"status": {"containerStatuses": [{"ready": True}]}}
+        given = [pod | ready | {"kind": "Pod"} for pod in objects.all("pods")]
+        given += [node | {"kind": "Node"} for node in objects.all("nodes")]
+        given += [objects.get("configmaps", "weave-clusters", SYSTEM) | {"kind": "ConfigMap"}]
+        return describe_clusters(StepRequest("status", "", {}, PluginInput(tuple(given), ())))[0]
+
+    run_ip(nodes.get_host(1), "link add storage up type bridge", "addr add 248.17.0.1/24 dev storage")
+    wait_until("it is refused", lambda: f"{ALIASES[0]} overlaps a network of node-1," in show_status(), TIMEOUT_S)
+    run_ip(nodes.get_host(1), "link delete storage")
+    wait_until("it is routed again", lambda: "connected" in show_status(), TIMEOUT_S)
+
+
 def check_restart_without_api_server(scene: Scene) -> None:
     nodes, client, _ = scene
     nodes.get_router(1).stop(kill=True)
@@ -237,6 +257,7 @@ def test_routes_to_other_clusters_withstand_faults_and_end_with_the_cluster_set(
         check_absent_gateway,
         check_deleted_routes,
         check_bad_status,
+        check_status_names_a_refusing_node,
         check_restart_without_api_server,
         check_leave_and_reset,
     ):

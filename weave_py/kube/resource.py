@@ -11,6 +11,8 @@ Object = dict[str, Any]
 BRIDGE_ADDRESSES = "weave.works/bridge-addresses"
 # This one lists the addresses of its pods, which their status shows only later.
 POD_ADDRESSES = "weave.works/pod-addresses"
+# The annotation of a Node with the aliases of joined clusters that it does not route, separated by spaces.
+REFUSED_ALIASES = "weave.works/refused-aliases"
 
 
 @dataclass(frozen=True, slots=True)

@@ -82,7 +82,7 @@ class ClusterMember(Component):
         self._secret = None
         if environment.password_secret and isinstance(stored := core.passwords.stored, SecretPasswordFile):
             self._secret = SecretFollower(environment.password_secret, core.passwords, stored, self._events, log)
-        self._ranges = RangeMonitor(self.environment, self._log)
+        self.ranges = RangeMonitor(self.environment, self._log)
 
     async def start(self) -> None:
         if self.client is not None:
@@ -101,7 +101,7 @@ class ClusterMember(Component):
                 name_existing_ports, self.client, self.environment.node, self._core.exposure.bridge
             )
             tasks["kube-pods"] = partial(self._pods.run, self.client)
-            tasks["kube-ranges"] = partial(self._ranges.run, self.client, self._list_pod_ranges, self.list_nodes)
+            tasks["kube-ranges"] = partial(self.ranges.run, self.client, self.list_pod_ranges, self.list_nodes)
             if self._secret is not None:
                 tasks["kube-secret"] = partial(self._secret.watch_secret, self.client)
                 tasks["kube-password"] = self._secret.converge
@@ -115,8 +115,8 @@ class ClusterMember(Component):
             report["Cluster"]["Code"] = self._membership.error.code
         if self._secret is not None:
             report["Cluster"]["Secret"] = self._secret.report()
-        if self._ranges.service_ranges:
-            report["Cluster"]["ServiceRanges"] = self._ranges.service_ranges
+        if self.ranges.service_ranges:
+            report["Cluster"]["ServiceRanges"] = self.ranges.service_ranges
         if self._pods.detached.confirmed:
             report["Cluster"]["DetachedPods"] = sorted(self._pods.detached.confirmed)
         return report
@@ -141,7 +141,7 @@ class ClusterMember(Component):
             else self._membership.nodes.objects.values()
         )
 
-    def _list_pod_ranges(self) -> PodSubnets:
+    def list_pod_ranges(self) -> PodSubnets:
         ipv4, prefix = IPv4Network(str(self._ipam.universe)), self._core.exposure.families().prefix
         return (ipv4,) if prefix is None else (ipv4, prefix)
 

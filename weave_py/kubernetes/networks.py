@@ -92,6 +92,8 @@ class RangeMonitor:
         self._environment = environment
         self._log = log
         self.service_ranges: list[str] = []
+        # The networks of Services and nodes, with descriptions; empty until they have been read.
+        self.used: dict[IPv4Network | IPv6Network, str] = {}
 
     async def run(
         self, api: KubeClient, list_ranges: Callable[[], PodSubnets], list_nodes: Callable[[], Collection[Object]]
@@ -107,7 +109,7 @@ class RangeMonitor:
                 self._log.debug("[kube] reading the cluster's networks: %s", error)
                 await asyncio.sleep(_PROXY_POLLS * _PROXY_INTERVAL_S)
                 continue
-            self.service_ranges = networks.service_ranges
+            self.service_ranges, self.used = networks.service_ranges, networks.used
             self.update_problems(networks, list_ranges())
             for _ in range(_PROXY_POLLS):
                 await asyncio.sleep(_PROXY_INTERVAL_S)

@@ -25,7 +25,7 @@ from weave_py.cni.uninstall import uninstall_all
 from weave_py.daemon.reset import remove_state_files, reset_host
 from weave_py.daemon.takeover import await_previous_router, lock_weave_net_state
 from weave_py.kube.client import KubeClient
-from weave_py.kube.resource import BRIDGE_ADDRESSES, NODES, POD_ADDRESSES
+from weave_py.kube.resource import BRIDGE_ADDRESSES, NODES, POD_ADDRESSES, REFUSED_ALIASES
 from weave_py.kubernetes.environment import KubeEnvironment, parse_environment
 from weave_py.kubernetes.init import plugin_directory
 from weave_py.kubernetes.peers import NETWORK_UNAVAILABLE, condition_of
@@ -133,6 +133,6 @@ async def clean_node_object(client: KubeClient, node: str, log: logging.Logger) 
         await client.patch(NODES, node, patch, subresource="status")
         log.info("removed the condition %s", NETWORK_UNAVAILABLE)
     annotations = document["metadata"].get("annotations") or {}
-    if ours := [name for name in (BRIDGE_ADDRESSES, POD_ADDRESSES) if name in annotations]:
+    if ours := [name for name in (BRIDGE_ADDRESSES, POD_ADDRESSES, REFUSED_ALIASES) if name in annotations]:
         await client.patch(NODES, node, {"metadata": {"annotations": dict.fromkeys(ours)}}, subresource="status")
         log.info("removed the annotations %s", ", ".join(ours))

@@ -20,7 +20,7 @@ from weave_py.clusters.names import ClusterError
 from weave_py.clusters.secret import ClusterSettings, encode_members, encode_settings, read_settings
 from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, Exports, GatewayProblem, State, encode_status
 from weave_py.clusters.token import Token, decode_token, encode_token
-from weave_py.kube.resource import Object
+from weave_py.kube.resource import REFUSED_ALIASES, Object
 from weave_py.kubernetes.plugin import run_plugin_step
 
 PODS = parse_networks("10.32.0.0/12")
@@ -268,6 +268,19 @@ def test_join_waits_for_the_right_to_read_the_config_map_and_prints_the_table(
         "east     this cluster: member  248.16.0.0/12            1 Service, 2 endpoints",
         "west     connected             248.0.0.0/12,fd01::/108  0 Services, 0 endpoints",
     ]
+
+
+def test_join_fails_if_a_node_refuses_the_alias(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with serving() as server:
+        monkeypatch.setenv("WEAVE_KUBE_API", server.url)
+        metadata = {"name": "weave-clusters", "namespace": "kube-system"}
+        server.objects.put("configmaps", {"metadata": metadata, "data": {"status": encode_status(STATUS)}})
+        server.objects.put("nodes", {"metadata": {"name": "n3", "annotations": {REFUSED_ALIASES: "fd01::/108"}}})
+        text = format_input(f"join --timeout=0 {TOKEN}", define_object("Secret", settings=encode_settings(SETTINGS)))
+        assert run_step("await", text, monkeypatch) == 1
+    assert "the alias fd01::/108 overlaps a network of n3" in capsys.readouterr().err
 
 
 def test_status_fails_if_the_gateway_that_wrote_it_is_gone(

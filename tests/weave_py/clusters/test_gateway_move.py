@@ -18,9 +18,10 @@ async def test_conntrack_entries_are_deleted_once_although_the_first_write_fails
     set_aliases, delete_entries = AsyncMock(side_effect=[ExposeError("xtables lock"), None]), Mock()
     monkeypatch.setattr(cluster_set, "delete_transit_entries", delete_entries)
     exposure = SimpleNamespace(bridge="weave", aliases=ALIASES, set_aliases=set_aliases, families=Families)
-    routes = cluster_set.ClusterSetRoutes("node1", ip_network("10.32.0.0/12"), exposure, list, logging.getLogger())
+    monkeypatch.setattr(cluster_set, "permit_aliases", Mock())
+    routes = cluster_set.ClusterSetRoutes(Mock(environment=Mock(node="node1")), exposure, Mock(), logging.getLogger())
     pod = SimpleNamespace(node="node1", name="gateway", addresses=[GATEWAY])
-    routes._watch, routes._write_routes, routes._ports = SimpleNamespace(status=None, pods=[pod]), AsyncMock(), Mock()
+    routes._watch, routes._write_routes = SimpleNamespace(status=None, pods=[pod]), AsyncMock()
     routes._plan_routes = AsyncMock(return_value=(ALIASES, frozenset([ip_address(GATEWAY)])))
     with pytest.raises(ExposeError):
         await routes._apply_status()

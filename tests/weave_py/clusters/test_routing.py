@@ -26,7 +26,8 @@ USED = {ip_network("10.96.0.0/12"): "the Service range", ip_network("192.168.0.7
 )
 def test_conflicting_alias_is_refused_and_the_others_are_routed(alias: str, conflict: str) -> None:
     bad = ClusterStatus("north", State.CONNECTED, (ip_network(alias),))
-    routed, (problem,) = select_aliases(ClusterSetStatus(LOCAL, (EAST, bad)), USED)
+    routed, refused = select_aliases((EAST, bad), USED)
+    (problem,) = refused.values()
     assert routed == EAST.aliases
     assert problem.reason.endswith(f"{alias} of cluster north, which {conflict}")
 

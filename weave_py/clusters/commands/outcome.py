@@ -10,11 +10,12 @@ from weave_py.clusters.commands.status import format_status
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, ClusterError
 from weave_py.clusters.policy import find_open_policies
 from weave_py.clusters.problems import OPEN_POLICIES
+from weave_py.clusters.routing import add_refusals
 from weave_py.clusters.secret import ClusterSettings, read_settings
 from weave_py.clusters.state import ClusterSetStatus, State, read_status
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
-from weave_py.kube.resource import CONFIG_MAPS
+from weave_py.kube.resource import CONFIG_MAPS, NODES
 from weave_py.kubernetes.subcommand import locate_api_server
 from weave_py.npc.model import cluster_policy, policy
 
@@ -51,6 +52,9 @@ async def await_outcome(request: StepRequest) -> Outcome:
             try:
                 status = read_status(await client.get(CONFIG_MAPS, OBJECT_NAME, NAMESPACE))
                 outcome = judge_status(request, settings, status)
+                # The list of nodes may be large, so it is read only for a table.
+                if status and outcome.output:
+                    outcome = judge_status(request, settings, add_refusals(status, await client.list_all(NODES)))
             except KubeError as error:
                 outcome = _build_failure(f"the ConfigMap {OBJECT_NAME} cannot be read ({error}): repeat the command")
             now = time.monotonic()
@@ -72,7 +76,7 @@ def judge_status(request: StepRequest, settings: ClusterSettings, status: Cluste
     problem = status.local.problem
     if request.action == "join" and problem is None:
         inviters = (other.problem for other in status.others if other.name == settings.inviter)
-        problem = next((one for one in inviters if one and one.code == "alias-not-accepted"), None)
+        problem = next((one for one in inviters if one and one.code in ("alias-not-accepted", "alias-overlap")), None)
     if request.action in ("invite", "accept", "adopt"):
         return Outcome(output="" if request.action == "invite" else format_status(status))
     is_removed = status.local.state is State.REMOVED

@@ -6,6 +6,7 @@ from dataclasses import replace
 from weave_py.clusters.commands.request import JSON, NOT_JOINED, StepRequest
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, ClusterError
 from weave_py.clusters.problems import probe_cluster_dns
+from weave_py.clusters.routing import add_refusals
 from weave_py.clusters.state import ClusterSetStatus, ClusterStatus, GatewayProblem, State, encode_status, read_status
 from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import pluralize
@@ -20,6 +21,7 @@ def describe_clusters(request: StepRequest) -> tuple[str, bool]:
         raise ClusterError(NOT_JOINED)
     if (status := read_status(config_map)) is None:
         raise ClusterError(f"no gateway has started yet: {_SEE_PODS}")
+    status = add_refusals(status, request.given.select_objects("Node"))
     pod = request.find_object("Pod", status.gateway_pod) or {}
     if not any(container.get("ready") for container in pod.get("status", {}).get("containerStatuses", ())):
         problem = GatewayProblem("no-gateway", "no gateway is active, so the table may be outdated", _SEE_PODS)
