@@ -1,14 +1,21 @@
-"""Reads and writes the JSON documents of this package.
+"""Reads and writes the JSON documents of this package. A dataclass or a named tuple is the schema of each.
+
+A field's key is its name in camel case, so renaming a field changes the format. `Annotated` adds another key (a
+string), the valid sizes (a tuple), or a function that checks the value and returns it.
 
 A document has a `format` number, which rises only if earlier releases must not use it. Unknown fields are ignored, and
-missing ones are empty.
+missing ones are empty, whatever their default.
 """
 
 import base64
 import json
-from collections.abc import Iterable, Mapping
-from ipaddress import IPv4Network, IPv6Network, ip_network
-from typing import Any, Self, TypeVar
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass
+from functools import cache, partial
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
+from types import NoneType
+from typing import Annotated, Any, TypeVar, get_args, get_origin, get_type_hints
 
 from weave_py.clusters.names import ClusterError
 
@@ -17,6 +24,11 @@ Value = TypeVar("Value")
 
 _FORMAT = 1
 MAX_NUMBER = (1 << 63) - 1
+_PARSERS: dict[object, Callable[[str], object]] = {
+    bytes: partial(base64.b64decode, validate=True),
+    Network: ip_network,
+    IPv4Address | IPv6Address: ip_address,
+}
 
 
 def encode_document(fields: Mapping[str, object]) -> str:
@@ -24,92 +36,77 @@ def encode_document(fields: Mapping[str, object]) -> str:
     return json.dumps({"format": _FORMAT, **fields}, separators=(",", ":"))
 
 
-def encode_bytes(value: bytes) -> str:
-    return base64.b64encode(value).decode()
+def encode_value(value: Any) -> Any:
+    """The JSON form of a value. Fields that are None are left out."""
+    if schema := _list_fields(value.__class__):
+        return {key: encode_value(item) for name, key, _ in schema if (item := getattr(value, name)) is not None}
+    if isinstance(value, tuple | frozenset):
+        return list(map(encode_value, sorted(value) if isinstance(value, frozenset) else value))
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    return value if isinstance(value, int) else str(value)
 
 
-def format_networks(networks: Iterable[Network]) -> list[str]:
-    return [str(network) for network in networks]
+def parse_document(source: str, text: str | bytes) -> dict[str, Any]:
+    """`source` names the document in errors. Raises ClusterError."""
+    try:
+        document = json.loads(text)
+    except (ValueError, RecursionError):
+        document = None
+    if not isinstance(document, dict):
+        raise ClusterError(f"{source} is not a JSON object")
+    if (number := _decode_field(int, source, "format", document.get("format"))) != _FORMAT:
+        raise ClusterError(f"{source} has format {number}, but this release reads format {_FORMAT}: upgrade it")
+    return document
 
 
-class Fields:
-    """The fields of a JSON object, checked as they are read. `source` names it in errors. All raise ClusterError."""
+def decode_object(kind: type[Value], source: str, fields: Mapping[str, Any]) -> Value:
+    """Raises ClusterError."""
+    schema: type = kind
+    return kind(*(_decode_field(hint, source, key, fields.get(key)) for _, key, hint in _list_fields(schema)))
 
-    def __init__(self, source: str, fields: Mapping[str, Any]) -> None:
-        self._source = source
-        self._fields = fields
 
-    @classmethod
-    def parse(cls, source: str, text: str | bytes) -> Self:
-        try:
-            document = json.loads(text)
-        except (ValueError, RecursionError):
-            document = None
-        if not isinstance(document, dict):
-            raise ClusterError(f"{source} is not a JSON object")
-        fields = cls(source, document)
-        if (number := fields.get_number("format")) != _FORMAT:
-            raise ClusterError(f"{source} has format {number}, but this release reads format {_FORMAT}: upgrade it")
-        return fields
+@cache
+def _list_fields(kind: Any) -> list[tuple[str, str, Any]]:
+    """The name, key and type of each field; none if the type is no schema."""
+    fields = []
+    if is_dataclass(kind) or hasattr(kind, "_fields"):
+        for name, hint in get_type_hints(kind, include_extras=True).items():
+            camel_case = re.sub("_(.)", lambda match: match[1].upper(), name)
+            fields.append((name, next((note for note in get_args(hint) if isinstance(note, str)), camel_case), hint))
+    return fields
 
-    def get_text(self, key: str) -> str:
-        return self._get_value(key, str, "")
 
-    def get_flag(self, key: str) -> bool:
-        return self._get_value(key, bool, default=False)
+def _decode_field(hint: Any, source: str, key: str, value: Any) -> Any:
+    try:
+        return _decode_value(hint, source, value)
+    except ValueError:
+        raise ClusterError(f"{source} has an invalid field {key!r}") from None
 
-    def get_number(self, key: str) -> int:
-        if not 0 <= (number := self._get_value(key, int, 0)) <= MAX_NUMBER:
-            raise self._build_error(key)
-        return number
 
-    def get_bytes(self, key: str, *sizes: int) -> bytes:
-        return self._decode_bytes(key, self.get_text(key), sizes)
-
-    def get_texts(self, key: str) -> tuple[str, ...]:
-        return self._get_list(key, str)
-
-    def get_byte_strings(self, key: str, *sizes: int) -> tuple[bytes, ...]:
-        return tuple(self._decode_bytes(key, text, sizes) for text in self.get_texts(key))
-
-    def get_networks(self, key: str) -> tuple[Network, ...]:
-        try:
-            networks = tuple(map(ip_network, self.get_texts(key)))
-        except ValueError:
-            raise self._build_error(key) from None
-        if any("%" in str(network) for network in networks):
-            raise self._build_error(key)
-        return networks
-
-    def get_object(self, key: str) -> "Fields | None":
-        fields: dict[str, Any] = self._get_value(key, dict, {})
-        return Fields(self._source, fields) if fields else None
-
-    def get_objects(self, key: str) -> list["Fields"]:
-        return [Fields(self._source, fields) for fields in self._get_list(key, dict)]
-
-    def _get_value(self, key: str, kind: type[Value], default: Value) -> Value:
-        value = self._fields.get(key)
-        if value is None:
-            return default
-        if type(value) is not kind:
-            raise self._build_error(key)
+def _decode_value(hint: Any, source: str, value: Any) -> Any:
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        value = _decode_value(arguments[0], source, value)
+        for note in arguments[1:]:
+            if isinstance(note, tuple) and len(value) not in note:
+                raise ValueError
+            value = note(value) if callable(note) else value
         return value
+    if origin in (tuple, frozenset):
+        return origin(_decode_value(arguments[0], source, item) for item in _check_type(list, value))
+    if NoneType in arguments:
+        return _decode_value(arguments[0], source, value) if value else None
+    if _list_fields(hint):
+        return decode_object(hint, source, _check_type(dict, value))
+    value = _check_type(hint if hint in (int, bool) else str, value)
+    # "%" would begin the zone of an IPv6 address.
+    if (hint is int and not 0 <= value <= MAX_NUMBER) or (hint in _PARSERS and "%" in value):
+        raise ValueError
+    return _PARSERS.get(hint, hint)(value)
 
-    def _get_list(self, key: str, kind: type[Value]) -> tuple[Value, ...]:
-        items: list[Value] = self._get_value(key, list, [])
-        if any(type(item) is not kind for item in items):
-            raise self._build_error(key)
-        return tuple(items)
 
-    def _decode_bytes(self, key: str, text: str, sizes: tuple[int, ...]) -> bytes:
-        try:
-            value = base64.b64decode(text, validate=True)
-        except ValueError:
-            raise self._build_error(key) from None
-        if sizes and len(value) not in sizes:
-            raise self._build_error(key)
-        return value
-
-    def _build_error(self, key: str) -> ClusterError:
-        return ClusterError(f"{self._source} has an invalid field {key!r}")
+def _check_type(kind: type, value: Any) -> Any:
+    if type(value) not in (kind, NoneType):
+        raise ValueError
+    return value or kind()

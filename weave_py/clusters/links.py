@@ -9,9 +9,10 @@ Source: docs/protocol/clusters.md, "Links" and "Copies".
 """
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import Enum
 from math import inf
+from typing import Annotated, NamedTuple
 
 from mesh.base.errors import ProtocolError, RefusalError
 from mesh.base.interfaces import Gossip, GossipError
@@ -20,12 +21,12 @@ from mesh.router import Router
 from mesh.session.connection import Connection
 from mesh.session.handshake import MAX_HANDSHAKE_BYTES
 from mesh.session.messages import Tag, encode_gossip
-from weave_py.clusters.fields import Fields, encode_bytes, encode_document
+from weave_py.clusters.fields import decode_object, encode_document, encode_value, parse_document
 from weave_py.clusters.keys import LINK_CONTEXT, SIGNATURE_BYTES, compute_proof, derive_peer_name, verify_signature
 from weave_py.clusters.members import Roster
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import encode_message
-from weave_py.clusters.token import KEY_BYTES
+from weave_py.clusters.token import Key
 
 CHANNEL = "clusters"
 NOT_A_MEMBER = "the peer's cluster is not a member"
@@ -46,6 +47,16 @@ class Notice(Enum):
     # To the connected gateway: a second one was refused, which may be its successor, or which knows that it is a copy.
     RIVAL = b"\x05"
     COPY = b"\x06"
+
+
+class _Proof(NamedTuple):
+    """The feature's document. Only the dialer sends `records`, and the proof of its `token`."""
+
+    key: Key
+    signature: Annotated[bytes, (SIGNATURE_BYTES,)]
+    is_copy: Annotated[bool, "copy"]
+    records: tuple[bytes, ...] = ()
+    token: bytes = b""
 
 
 class LinkGuard:
@@ -94,13 +105,13 @@ class LinkGuard:
     def _sign_session(self, session_key: bytes, outbound: bool) -> dict[str, str]:
         roster, key = self._roster, self._roster.key
         signature = key.sign_document(bytes((outbound,)) + session_key, LINK_CONTEXT)
-        proof = {"key": encode_bytes(key.public), "signature": encode_bytes(signature), "copy": roster.is_copy}
+        proof = _Proof(key.public, signature, roster.is_copy)
         if outbound:
             # The inviter's record vouches for us where our own is unknown, even in the inviter after a restore.
             records = roster.list_signed({key.public, roster.settings.inviter_key})
-            proof["records"] = [encode_bytes(signed) for signed in records if len(signed) < MAX_HANDSHAKE_BYTES // 4]
-            proof["token"] = encode_bytes(compute_proof(roster.settings.secret, key.public))
-        return {_FEATURE: encode_document(proof)}
+            records = tuple(signed for signed in records if len(signed) < MAX_HANDSHAKE_BYTES // 4)
+            proof = proof._replace(records=records, token=compute_proof(roster.settings.secret, key.public))
+        return {_FEATURE: encode_document(encode_value(proof))}
 
     def _authenticate_peer(self, connection: Connection) -> None:
         """Raises MeshError to refuse the link."""
@@ -108,7 +119,7 @@ class LinkGuard:
         self._keys = {link: key for link, key in self._keys.items() if not link.closed}
         roster, invitation = self._roster, None
         if (text := connection.features.raw.get(_FEATURE)) is not None:
-            key, token, records, is_copy = _verify_proof(connection, text)
+            key, _, is_copy, records, token = _verify_proof(connection, text)
             if key == roster.own.key:
                 # The router refuses its own name.
                 return
@@ -157,15 +168,14 @@ class LinkGuard:
         raise RefusalError("another gateway has the key of the peer's cluster")
 
 
-def _verify_proof(connection: Connection, text: str) -> tuple[bytes, bytes, Sequence[bytes], bool]:
-    """The peer's key, its proof of a token, its records, and whether it is a copy. Raises ProtocolError."""
+def _verify_proof(connection: Connection, text: str) -> _Proof:
+    """Raises ProtocolError."""
     assert connection.session_key is not None
     try:
-        fields = Fields.parse("the peer's proof", text)
-        key, signature = fields.get_bytes("key", KEY_BYTES), fields.get_bytes("signature", SIGNATURE_BYTES)
-        session = bytes((not connection.outbound,)) + connection.session_key
-        if derive_peer_name(key) != connection.name or not verify_signature(key, session, signature, LINK_CONTEXT):
-            raise ProtocolError("the peer has not proved the key of its cluster")
-        return key, fields.get_bytes("token"), fields.get_byte_strings("records"), fields.get_flag("copy")
+        proof = decode_object(_Proof, "the peer's proof", parse_document("the peer's proof", text))
     except ClusterError as error:
         raise ProtocolError(str(error)) from error
+    key, session = proof.key, bytes((not connection.outbound,)) + connection.session_key
+    if derive_peer_name(key) != connection.name or not verify_signature(key, session, proof.signature, LINK_CONTEXT):
+        raise ProtocolError("the peer has not proved the key of its cluster")
+    return proof

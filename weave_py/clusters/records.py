@@ -9,12 +9,13 @@ Source: docs/protocol/clusters.md, "Records".
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import Annotated
 
 from weave_py.clusters.aliases import AddressPlan, check_plan
-from weave_py.clusters.fields import Fields, Network, encode_bytes, encode_document, format_networks
+from weave_py.clusters.fields import Network, decode_object, encode_document, encode_value, parse_document
 from weave_py.clusters.keys import PROOF_BYTES, SIGNATURE_BYTES, ClusterKey, verify_signature
 from weave_py.clusters.names import ClusterError, check_cluster_name
-from weave_py.clusters.token import KEY_BYTES, MAX_ADDRESSES, parse_address
+from weave_py.clusters.token import KEY_BYTES, MAX_ADDRESSES, Address, Key
 
 # The limit on a cluster's networks of Services and nodes.
 MAX_NETWORKS = 64
@@ -31,44 +32,29 @@ class Record:
 
     key: bytes
     version: int
-    name: str
+    name: Annotated[str, check_cluster_name]
     # Without a claim, the plan has only the aliases that the operator gave.
     plan: AddressPlan
     # The time of its claim to the name and the aliases, in Unix seconds; 0 if it has none. The earlier claim wins.
     claimed_at: int = 0
-    addresses: tuple[str, ...] = ()
+    addresses: Annotated[tuple[Address, ...], lambda addresses: addresses[:MAX_ADDRESSES]] = ()
     # The ranges outside of the alias space in which it routes aliases.
     accepted: tuple[Network, ...] = ()
     # The keys of all removed clusters, and of the other clusters that it has accepted.
-    removed: frozenset[bytes] = frozenset()
-    known: frozenset[bytes] = frozenset()
+    removed: frozenset[Key] = frozenset()
+    known: frozenset[Key] = frozenset()
     # For each use of a token with a limit, its own proof of that token.
-    spent: tuple[bytes, ...] = ()
-    has_left: bool = False
+    spent: tuple[Annotated[bytes, (PROOF_BYTES,)], ...] = ()
+    has_left: Annotated[bool, "left"] = False
     # For `shared_secret`: False in a record of 0.2.0, and the proof of that secret.
     signs_links: bool = True
-    proof: bytes = bytes(PROOF_BYTES)
+    proof: Annotated[bytes, (PROOF_BYTES,)] = bytes(PROOF_BYTES)
 
 
 def sign_record(record: Record, key: ClusterKey) -> bytes:
-    document = encode_document(
-        {
-            "version": record.version,
-            "name": record.name,
-            "pods": format_networks(record.plan.pods),
-            "networks": format_networks(record.plan.networks),
-            "aliases": format_networks(record.plan.aliases),
-            "claimedAt": record.claimed_at,
-            "addresses": record.addresses,
-            "proof": encode_bytes(record.proof),
-            "removed": list(map(encode_bytes, sorted(record.removed))),
-            "known": list(map(encode_bytes, sorted(record.known))),
-            "accepted": format_networks(record.accepted),
-            "spent": list(map(encode_bytes, record.spent)),
-            "signsLinks": record.signs_links,
-            "left": record.has_left,
-        }
-    ).encode()
+    # The key precedes the document, and the plan's fields are not nested.
+    fields = {name: value for name, value in encode_value(record).items() if name not in ("key", "plan")}
+    document = encode_document(fields | encode_value(record.plan)).encode()
     return key.public + key.sign_document(document) + document
 
 
@@ -77,27 +63,8 @@ def verify_record(signed: bytes) -> Record:
     key, signature, document = signed[:KEY_BYTES], signed[KEY_BYTES:_DOCUMENT_AT], signed[_DOCUMENT_AT:]
     if not document or not verify_signature(key, document, signature):
         raise ClusterError(f"{_SOURCE} has an invalid signature")
-    return decode_record(key, document)
-
-
-def decode_record(key: bytes, document: bytes) -> Record:
-    """Raises ClusterError."""
-    fields = Fields.parse(_SOURCE, document)
-    record = Record(
-        key=key,
-        version=fields.get_number("version"),
-        name=check_cluster_name(fields.get_text("name")),
-        plan=AddressPlan(*map(fields.get_networks, ("pods", "networks", "aliases"))),
-        claimed_at=fields.get_number("claimedAt"),
-        addresses=tuple(map(parse_address, fields.get_texts("addresses")[:MAX_ADDRESSES])),
-        proof=fields.get_bytes("proof", PROOF_BYTES),
-        removed=frozenset(fields.get_byte_strings("removed", KEY_BYTES)),
-        known=frozenset(fields.get_byte_strings("known", KEY_BYTES)),
-        accepted=fields.get_networks("accepted"),
-        spent=fields.get_byte_strings("spent", PROOF_BYTES),
-        signs_links=fields.get_flag("signsLinks"),
-        has_left=fields.get_flag("left"),
-    )
+    fields = parse_document(_SOURCE, document)
+    record = decode_object(Record, _SOURCE, fields | {"key": encode_value(key), "plan": fields})
     check_plan(record.plan)
     if len(record.plan.networks) > MAX_NETWORKS:
         raise ClusterError(f"{_SOURCE} has more than {MAX_NETWORKS} networks")

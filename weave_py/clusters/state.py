@@ -7,10 +7,10 @@ when it changes. Source: docs/protocol/clusters.md, "ConfigMap".
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, NamedTuple
+from ipaddress import IPv4Address, IPv6Address
+from typing import Annotated, Any, NamedTuple
 
-from weave_py.clusters.fields import Fields, Network, encode_document, format_networks
+from weave_py.clusters.fields import Network, decode_object, encode_document, encode_value, parse_document
 from weave_py.clusters.names import OBJECT_NAME, ClusterError, check_cluster_name
 
 STATUS_KEY = "status"
@@ -36,6 +36,10 @@ class State(StrEnum):
     # A state of a later release.
     UNKNOWN = "unknown"
 
+    @classmethod
+    def _missing_(cls, value: object) -> "State":
+        return cls.UNKNOWN
+
 
 class GatewayProblem(NamedTuple):
     """A fault and its remedy. `code` is a constant word for metrics and scripts, such as `wrong-token`."""
@@ -59,7 +63,7 @@ class Exports(NamedTuple):
 class ClusterStatus:
     """One cluster. `aliases` has at most one network of each family, IPv4 first."""
 
-    name: str
+    name: Annotated[str, check_cluster_name]
     state: State
     aliases: tuple[Network, ...] = ()
     exports: Exports = Exports()  # noqa: RUF009
@@ -87,25 +91,9 @@ class ClusterSetStatus:
 
 def encode_status(status: ClusterSetStatus) -> str:
     """The text of the key `STATUS_KEY`."""
-    return encode_document(
-        {
-            "revision": status.revision,
-            "gateway": {"pod": status.gateway_pod, "addresses": list(map(str, status.gateway_addresses))},
-            "local": _encode_cluster(status.local),
-            "others": list(map(_encode_cluster, status.others)),
-            "note": status.note,
-        }
-    )
-
-
-def _encode_cluster(cluster: ClusterStatus) -> dict[str, object]:
-    return {
-        "name": cluster.name,
-        "state": cluster.state.value,
-        "aliases": format_networks(cluster.aliases),
-        "exports": cluster.exports._asdict(),
-        **({"problem": cluster.problem._asdict()} if cluster.problem else {}),
-    }
+    fields = encode_value(status)
+    gateway = {"pod": fields.pop("gatewayPod"), "addresses": fields.pop("gatewayAddresses")}
+    return encode_document({"gateway": gateway, **fields})
 
 
 def read_status(config_map: Mapping[str, Any]) -> ClusterSetStatus | None:
@@ -116,27 +104,10 @@ def read_status(config_map: Mapping[str, Any]) -> ClusterSetStatus | None:
 
 def decode_status(text: str | bytes) -> ClusterSetStatus:
     """Raises ClusterError."""
-    fields = Fields.parse(_SOURCE, text)
-    local, gateway = fields.get_object("local"), fields.get_object("gateway") or Fields(_SOURCE, {})
-    if local is None:
+    fields = parse_document(_SOURCE, text)
+    if not fields.get("local"):
         raise ClusterError(f"{_SOURCE} lacks the field 'local'")
-    try:
-        addresses = tuple(map(ip_address, gateway.get_texts("addresses")))
-    except ValueError:
-        raise ClusterError(f"{_SOURCE} has an invalid field 'addresses'") from None
-    others = tuple(map(_decode_cluster, fields.get_objects("others")))
-    revision = fields.get_number("revision")
-    return ClusterSetStatus(
-        _decode_cluster(local), others, gateway.get_text("pod"), addresses, revision, fields.get_text("note")
-    )
-
-
-def _decode_cluster(fields: Fields) -> ClusterStatus:
-    state, exports, problem = fields.get_text("state"), fields.get_object("exports"), fields.get_object("problem")
-    return ClusterStatus(
-        name=check_cluster_name(fields.get_text("name")),
-        state=State(state) if state in list(State) else State.UNKNOWN,
-        aliases=fields.get_networks("aliases"),
-        exports=Exports(*map(exports.get_number, Exports._fields)) if exports else Exports(),
-        problem=GatewayProblem(*map(problem.get_text, GatewayProblem._fields)) if problem else None,
-    )
+    if not isinstance(gateway := fields.get("gateway") or {}, dict):
+        raise ClusterError(f"{_SOURCE} has an invalid field 'gateway'")
+    fields |= {"gatewayPod": gateway.get("pod"), "gatewayAddresses": gateway.get("addresses")}
+    return decode_object(ClusterSetStatus, _SOURCE, fields)

@@ -13,6 +13,7 @@ import re
 import zlib
 from dataclasses import dataclass, field
 from ipaddress import ip_address
+from typing import Annotated
 
 from weave_py.clusters.names import ClusterError, check_cluster_name, quote_value
 
@@ -51,6 +52,10 @@ def parse_address(text: str, default_port: int = 0) -> str:
             if not address.is_unspecified and not address.is_multicast:
                 return f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}"
     raise ClusterError(f"invalid address {quote_value(text)}: give HOST or HOST:PORT, such as 203.0.113.7:30783")
+
+
+Address = Annotated[str, parse_address]
+Key = Annotated[bytes, (KEY_BYTES,)]
 
 
 def encode_token(token: Token) -> str:

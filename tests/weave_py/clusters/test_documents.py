@@ -3,6 +3,7 @@
 import base64
 import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -52,6 +53,14 @@ def test_later_format_is_refused(key: str) -> None:
 def test_invalid_field_is_named_without_its_value(key: str, field: str, value: object) -> None:
     with pytest.raises(ClusterError, match=f"weave-clusters has an invalid field '{field}'$"):
         read_document(key, **{field: value})
+
+
+@pytest.mark.parametrize("key", ["settings", "members"])
+def test_keys_are_those_of_the_protocol_page(key: str) -> None:
+    """They are derived from the names of attributes."""
+    page = (Path(__file__).parents[3] / "docs/protocol/clusters.md").read_text()
+    written = json.loads(base64.b64decode(FORMATS[key][1](read_document(key))))
+    assert [name for name in written if f"`{name}`" not in page] == []
 
 
 def test_secrets_are_not_shown() -> None:

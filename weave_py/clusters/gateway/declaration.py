@@ -12,7 +12,6 @@ from dataclasses import replace
 
 from weave_py.clusters.commands.changes import plan_declaration
 from weave_py.clusters.commands.request import ACCEPT, ADDRESS, ALIAS, NAME, StepRequest
-from weave_py.clusters.fields import Fields
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.names import GATEWAY_NAME, OBJECT_NAME, ClusterError
 from weave_py.clusters.secret import MEMBERS_KEY, SETTINGS_KEY, encode_settings, has_settings, read_settings
@@ -27,13 +26,13 @@ _REMEDY = "see the chart's values under 'clusters', which stand for the options"
 
 
 class Declaration:
-    """`problem` is why the values cannot be applied."""
+    """`problem` is why the values cannot be applied. The chart's schema has checked their types."""
 
-    def __init__(self, context: ReplicaContext, values: Fields) -> None:
+    def __init__(self, context: ReplicaContext, values: Object) -> None:
         self._client, self._namespace, self._log, self._pod = context
-        self._name, self._token_secret = values.get_text("name"), values.get_text("tokenSecret")
+        self._name, self._token_secret = values["name"], values.get("tokenSecret")
         lists = {ALIAS: "aliases", ACCEPT: "accept", ADDRESS: "addresses"}
-        self._options = {NAME: [self._name]} | {option: list(values.get_texts(key)) for option, key in lists.items()}
+        self._options = {NAME: [self._name]} | {option: values.get(key) or [] for option, key in lists.items()}
         self._networks: list[Object] = []
         self._pending: Object = {}
         self.problem: GatewayProblem | None = None

@@ -20,7 +20,7 @@ from mesh.tcp import LoopScheduler
 from sleeve.select_path import preload_packet_path
 from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
-from weave_py.clusters.fields import Fields
+from weave_py.clusters.fields import parse_document
 from weave_py.clusters.gateway.context import GatewayContext, ReplicaContext
 from weave_py.clusters.gateway.declaration import Declaration
 from weave_py.clusters.gateway.election import LeaseTiming
@@ -114,7 +114,7 @@ class GatewayReplica:
         self._port = SignalPort(context.pod)
         self.lease = LeaderLease(context, self._port, timing)
         values = os.environ.get(_VALUES)
-        self.declaration = Declaration(context, Fields.parse(_VALUES, values)) if values else None
+        self.declaration = Declaration(context, parse_document(_VALUES, values)) if values else None
         self.daemon = Daemon(None, supervisor)
         self._daemons = [self.daemon]
         self.daemon.add(
