@@ -13,8 +13,9 @@ Source: docs/protocol/clusters.md.
 
 import contextlib
 import hmac
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Container, Iterable, Mapping
 from dataclasses import replace
+from typing import Any
 
 from weave_py.clusters.admission import admit_members, find_conflict
 from weave_py.clusters.aliases import AddressPlan, choose_aliases
@@ -22,7 +23,7 @@ from weave_py.clusters.fields import MAX_NUMBER
 from weave_py.clusters.keys import ClusterKey, compute_proof, derive_peer_name
 from weave_py.clusters.names import ClusterError
 from weave_py.clusters.records import Record, sign_record, verify_record
-from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers
+from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers, read_members, read_settings
 from weave_py.clusters.shared_secret import SharedSecret
 
 # With these limits the Secret stays well below 1 MiB. The second includes the short records of clusters that have left.
@@ -228,3 +229,11 @@ class Roster:
             if find_conflict(claim, members) is None:
                 return claim
         return replace(own, plan=plan, claimed_at=0)
+
+
+def read_roster(secret: Mapping[str, Any], clock: Callable[[], float]) -> Roster:
+    """Raises ClusterError."""
+    try:
+        return Roster(read_settings(secret), read_members(secret), secret["metadata"]["uid"], clock)
+    except ClusterError as error:
+        raise ClusterError(f"{error}; 'kubectl weave cluster leave' deletes the Secret") from error

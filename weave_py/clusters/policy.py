@@ -16,7 +16,6 @@ from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule
 from weave_py.npc.model.policy import IpBlockPeer, Policy, PolicyRule
 from weave_py.runtime.finding import abbreviate_names
 from weave_py.runtime.problems import Problem
-from weave_py.runtime.waiting import wait_for_event
 
 _REVIEW_INTERVAL_S = 5.0
 
@@ -35,15 +34,13 @@ async def update_model(model: Model, client: KubeClient, log: logging.Logger) ->
     def update_aliases() -> None:
         others = gateway.status.others if gateway.status else ()
         model.aliases = tuple(Alias(one.name, alias) for one in others for alias in one.aliases)
-        changed.set()
 
-    changed, problem, reviewed = asyncio.Event(), Problem(OPEN_POLICIES, log), None
+    problem, reviewed = Problem(OPEN_POLICIES, log), None
     gateway = GatewayWatch(update_aliases, log)
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(gateway.run(client))
         while True:
-            await (wait_for_event(changed, _REVIEW_INTERVAL_S) if model.aliases else changed.wait())
-            changed.clear()
+            await asyncio.sleep(_REVIEW_INTERVAL_S)
             if reviewed != (model.policy_version, model.aliases):
                 reviewed = model.policy_version, model.aliases
                 _review_policies(model, problem)

@@ -7,6 +7,7 @@ from mesh.base.names import PeerName
 from mesh.peering.address_book import DirectPeer
 from tests.mesh.sim import Network, Node
 from weave_py.clusters.aliases import AddressPlan
+from weave_py.clusters.commands.changes import found_set, issue_token, join_set
 from weave_py.clusters.diagnosis import Diagnosis
 from weave_py.clusters.fields import Network as IpNetwork
 from weave_py.clusters.gateway.members import CHECK_INTERVAL_S
@@ -15,7 +16,6 @@ from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.members import Roster
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.secret import ClusterSettings, Invitation, StoredMembers
-from weave_py.clusters.settings import found_set, issue_token, join_set
 from weave_py.clusters.state import ClusterStatus
 from weave_py.clusters.token import Token
 

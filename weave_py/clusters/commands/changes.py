@@ -9,21 +9,10 @@ from typing import NamedTuple
 from weave_py.arguments.fields import ExpectedError
 from weave_py.clusters.aliases import AddressPlan, check_plan, judge_alias, parse_aliases
 from weave_py.clusters.commands.manifest import DAEMONSET, GatewayExposure, build_manifest
-from weave_py.clusters.commands.request import (
-    ACCEPT,
-    ADDRESS,
-    ALIAS,
-    EXPIRES,
-    LOAD_BALANCER,
-    NAME,
-    NOT_JOINED,
-    ONLY,
-    PORT,
-    USES,
-    StepRequest,
-)
+from weave_py.clusters.commands.request import NOT_JOINED, StepRequest
 from weave_py.clusters.fields import Network
-from weave_py.clusters.members import Roster
+from weave_py.clusters.keys import ClusterKey
+from weave_py.clusters.members import Roster, read_roster
 from weave_py.clusters.names import (
     GATEWAY_NAME,
     LABEL,
@@ -35,19 +24,11 @@ from weave_py.clusters.names import (
     quote_value,
 )
 from weave_py.clusters.networks import choose_addresses, list_other_networks, list_serving_nodes
-from weave_py.clusters.secret import (
-    SETTINGS_KEY,
-    ClusterSettings,
-    Invitation,
-    encode_settings,
-    has_settings,
-    read_members,
-    read_settings,
-)
-from weave_py.clusters.settings import Entropy, accept_ranges, found_set, issue_token, join_set
+from weave_py.clusters.secret import SETTINGS_KEY, ClusterSettings, Invitation, encode_settings, has_settings
 from weave_py.clusters.token import (
     KEY_BYTES,
     MAX_ADDRESSES,
+    MESH_ID_BYTES,
     SECRET_BYTES,
     Token,
     decode_token,
@@ -61,6 +42,8 @@ from weave_py.runtime.finding import pluralize
 _LEAVE_FIRST = "run 'kubectl weave cluster leave' first"
 _MAX_LIFETIME_S = 100 * 365 * 86400
 
+# Gives that many secret random bytes.
+Entropy = Callable[[int], bytes]
 FetchRanges = Callable[[], tuple[Network, ...]]
 
 
@@ -96,24 +79,23 @@ def plan_declaration(request: StepRequest, fetch_ranges: FetchRanges, entropy: E
     follows_service = bool(service and not given)
     if not (follows_service and settings.follows_service):
         settings = replace(settings, addresses=given, node_port=0, follows_service=follows_service)
-    return accept_ranges(settings, parse_aliases(request.values.get(ACCEPT, ()), "range"))
+    return _add_ranges(request, replace(settings, accepted=()))
 
 
 def _is_new_join(request: StepRequest, roster: Roster) -> bool:
-    old, claim = roster.settings, (request.get_value(NAME), parse_aliases(request.values.get(ALIAS, ())))
+    old, claim = roster.settings, (request.get_value("--name"), parse_aliases(request.values.get("--alias", ())))
     has_new_claim = not roster.is_member and not roster.is_copy and claim != (old.name, old.aliases)
     return not old.is_leaving and (has_new_claim or decode_token(request.operand).secret != old.secret)
 
 
 def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> ClusterSettings:
-    settings = _revise_settings(roster.settings)
+    settings = replace(roster.settings, revision=roster.settings.revision + 1)
     if request.action == "leave":
         return replace(settings, is_leaving=True)
     if request.action == "adopt":
         return replace(settings, adopted_revision=settings.revision)
     if request.action == "accept":
-        kept = () if ONLY in request.values else settings.accepted
-        return accept_ranges(settings, (*kept, *parse_aliases([request.operand], "range")))
+        return _add_ranges(request, replace(settings, accepted=()) if "--only" in request.values else settings)
     # Every removal ends all tokens in all members, so a revocation is the removal of a key that nobody has.
     keys = [entropy(KEY_BYTES)] if request.action == "revoke" else _find_keys(roster, request.operand)
     return replace(settings, removed=tuple(dict.fromkeys((*settings.removed, *keys))), invitations=())
@@ -160,7 +142,7 @@ def _plan_invitation(
         return ChangePlan(_build_objects(request, settings, exposure), is_complete=False)
     if given:
         settings = replace(settings, addresses=given, node_port=0, follows_service=False)
-    elif settings.follows_service or not settings.addresses or request.values.keys() & {PORT, LOAD_BALANCER}:
+    elif settings.follows_service or not settings.addresses or request.values.keys() & {"--port", "--load-balancer"}:
         addresses, node_port = _find_addresses(request, service), exposure.port if exposure.type == "NodePort" else 0
         settings = replace(settings, addresses=addresses, node_port=node_port, follows_service=True)
     return ChangePlan(_build_objects(request, replace(settings, invitations=invitations), exposure))
@@ -168,7 +150,7 @@ def _plan_invitation(
 
 def _add_invitation(request: StepRequest, roster: Roster | None, entropy: Entropy) -> tuple[Invitation, ...]:
     """The valid invitations, and this command's as the last. One without limits is used again."""
-    text, uses = request.get_value(EXPIRES), request.get_number(USES, "a number of clusters")
+    text, uses = request.get_value("--expires"), request.get_number("--uses", "a number of clusters")
     try:
         expires_at = 0 if text is None else math.ceil(time.time() + min(parse_duration(text), _MAX_LIFETIME_S))
     except ExpectedError:
@@ -188,13 +170,15 @@ def _read_exposure(service: Object) -> GatewayExposure:
 def _choose_exposure(request: StepRequest, current: GatewayExposure | None) -> GatewayExposure:
     """The Service stays as it is, unless an option changes it."""
     exposure = current or GatewayExposure()
-    if LOAD_BALANCER in request.values and exposure.type != "LoadBalancer":
+    if "--load-balancer" in request.values and exposure.type != "LoadBalancer":
         exposure = GatewayExposure("LoadBalancer", MESH_PORT)
-    return exposure._replace(port=request.get_number(PORT, "a port number") or exposure.port)
+    return exposure._replace(port=request.get_number("--port", "a port number") or exposure.port)
 
 
 def _parse_addresses(request: StepRequest, exposure: GatewayExposure) -> tuple[str, ...]:
-    given = dict.fromkeys(parse_address(text, exposure.port or MESH_PORT) for text in request.values.get(ADDRESS, ()))
+    given = dict.fromkeys(
+        parse_address(text, exposure.port or MESH_PORT) for text in request.values.get("--address", ())
+    )
     if len(given) > MAX_ADDRESSES:
         raise ClusterError(f"a token holds at most {MAX_ADDRESSES} addresses: give fewer with --address")
     return tuple(given)
@@ -219,14 +203,15 @@ def _plan_join(
     request: StepRequest, roster: Roster | None, fetch_ranges: FetchRanges, entropy: Entropy
 ) -> ClusterSettings | None:
     token = decode_token(request.operand)
+    # A cluster that still waits for admission may have its inviter's name, but has issued no token.
+    own = roster.settings if roster and (roster.is_member or not roster.settings.inviter) else None
+    if own and (token.mesh_id, token.inviter) == (own.mesh_id, own.name):
+        raise ClusterError(f"the token is of this cluster, {token.inviter}: run join in the other one, with --context")
     if roster is not None and roster.is_member and len(roster.members) > 1:
         if token.mesh_id != roster.settings.mesh_id:
             raise ClusterError(f"{roster.own.name} is a member of another mesh than the token's: {_LEAVE_FIRST}")
-        _refuse_own_token(token, roster)
         settings = _confirm_settings(request, roster)
     else:
-        if roster is not None and not roster.settings.inviter:
-            _refuse_own_token(token, roster)
         settings = _create_settings(request, fetch_ranges, entropy)
         if settings.name == token.inviter:
             raise ClusterError(f"the name {settings.name} is taken by the inviting cluster: join with another --name")
@@ -238,11 +223,6 @@ def _plan_join(
             # The token may have spent its only use on this key.
             settings = replace(settings, private_key=old.private_key, revision=old.revision + 1)
     return join_set(settings, token)
-
-
-def _refuse_own_token(token: Token, roster: Roster) -> None:
-    if (token.mesh_id, token.inviter) == (roster.settings.mesh_id, roster.settings.name):
-        raise ClusterError(f"the token is of this cluster, {token.inviter}: run join in the other one, with --context")
 
 
 def _find_keys(roster: Roster, name: str) -> list[bytes]:
@@ -262,25 +242,34 @@ def _find_keys(roster: Roster, name: str) -> list[bytes]:
 # --- settings ---
 
 
+def found_set(name: str, plan: AddressPlan, entropy: Entropy) -> ClusterSettings:
+    """A new identity, alone in a new set."""
+    return ClusterSettings(name, entropy(KEY_BYTES), entropy(MESH_ID_BYTES), b"", *plan)
+
+
+def join_set(settings: ClusterSettings, token: Token) -> ClusterSettings:
+    """Dial the token's inviter. The settings are fresh from `found_set`, or of the token's set."""
+    invited = replace(settings, inviter=token.inviter, inviter_key=token.inviter_key, inviter_addresses=token.addresses)
+    return replace(invited, mesh_id=token.mesh_id, secret=token.secret, token_revision=settings.revision)
+
+
+def issue_token(settings: ClusterSettings, invitation: Invitation) -> Token:
+    """The token for one of `settings.invitations`."""
+    key = ClusterKey(settings.private_key).public
+    return Token(settings.mesh_id, invitation.secret, settings.name, settings.addresses, key)
+
+
 def _read_roster(request: StepRequest) -> Roster | None:
     """The roster is only read here: nothing that it derives is kept."""
-    if (secret := request.find_object("Secret")) is None or not has_settings(secret):
-        return None
-    try:
-        return Roster(read_settings(secret), read_members(secret), secret["metadata"]["uid"], time.time)
-    except ClusterError as error:
-        raise ClusterError(f"{error}; 'kubectl weave cluster leave' deletes the Secret") from error
-
-
-def _revise_settings(settings: ClusterSettings) -> ClusterSettings:
-    return replace(settings, revision=settings.revision + 1)
+    secret = request.find_object("Secret")
+    return read_roster(secret, time.time) if secret and has_settings(secret) else None
 
 
 def _create_settings(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ClusterSettings:
-    if (name := request.get_value(NAME)) is None:
+    if (name := request.get_value("--name")) is None:
         raise ClusterError(f"cluster {request.action} needs --name, by which the other clusters know this one")
     check_cluster_name(name)
-    given, aliases = request.given, parse_aliases(request.values.get(ALIAS, ()))
+    given, aliases = request.given, parse_aliases(request.values.get("--alias", ()))
     api_service = request.find_object("Service", "kubernetes")
     networks = list_other_networks(given.select_objects("Node"), given.select_objects("ServiceCIDR"), api_service)
     plan = AddressPlan(fetch_ranges(), networks, aliases)
@@ -293,17 +282,18 @@ def _create_settings(request: StepRequest, fetch_ranges: FetchRanges, entropy: E
 
 
 def _add_ranges(request: StepRequest, settings: ClusterSettings) -> ClusterSettings:
-    return accept_ranges(settings, (*settings.accepted, *parse_aliases(request.values.get(ACCEPT, ()), "range")))
+    given = [request.operand] if request.action == "accept" else request.values.get("--accept", ())
+    return replace(settings, accepted=tuple(dict.fromkeys((*settings.accepted, *parse_aliases(given, "range")))))
 
 
 def _confirm_settings(request: StepRequest, roster: Roster) -> ClusterSettings:
     """The next revision of the settings. Other clusters rely on the name and the aliases, so these cannot change."""
     settings = roster.settings
-    if request.get_value(NAME) not in (None, settings.name):
+    if request.get_value("--name") not in (None, settings.name):
         raise ClusterError(f"this cluster has the name {settings.name}: omit --name, or {_LEAVE_FIRST}")
-    if not set(parse_aliases(request.values.get(ALIAS, ()))) <= {*settings.aliases, *roster.own.plan.aliases}:
+    if not set(parse_aliases(request.values.get("--alias", ()))) <= {*settings.aliases, *roster.own.plan.aliases}:
         raise ClusterError(f"the alias of {settings.name} cannot be changed: omit --alias, or {_LEAVE_FIRST}")
-    return _add_ranges(request, _revise_settings(settings))
+    return _add_ranges(request, replace(settings, revision=settings.revision + 1))
 
 
 # --- objects ---
@@ -318,21 +308,12 @@ def _build_objects(request: StepRequest, settings: ClusterSettings, exposure: Ga
 
 
 def _build_secret(request: StepRequest, settings: ClusterSettings) -> Object:
-    metadata = _build_metadata(request)
+    metadata: Object = {"name": OBJECT_NAME, "namespace": NAMESPACE, "labels": LABEL}
+    if owner := request.find_object("ClusterRole", DAEMONSET):
+        reference = {"apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": DAEMONSET}
+        metadata["ownerReferences"] = [reference | {"uid": owner["metadata"]["uid"]}]
     if (current := request.find_object("Secret")) is not None:
         # A concurrent command makes this one start again.
         metadata["resourceVersion"] = current["metadata"]["resourceVersion"]
-    return {
-        "apiVersion": "v1",
-        "kind": "Secret",
-        "metadata": metadata,
-        "data": {SETTINGS_KEY: encode_settings(settings)},
-    }
-
-
-def _build_metadata(request: StepRequest) -> Object:
-    metadata: Object = {"name": OBJECT_NAME, "namespace": NAMESPACE, "labels": LABEL}
-    if (owner := request.find_object("ClusterRole", DAEMONSET)) is not None:
-        reference = {"apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": DAEMONSET}
-        metadata["ownerReferences"] = [reference | {"uid": owner["metadata"]["uid"]}]
-    return metadata
+    keys = {SETTINGS_KEY: encode_settings(settings)}
+    return {"apiVersion": "v1", "kind": "Secret", "metadata": metadata, "data": keys}

@@ -5,7 +5,7 @@ import time
 from typing import NamedTuple
 
 from weave_py.clusters.aliases import ALIAS_SPACE, UNIQUE_LOCAL
-from weave_py.clusters.commands.request import TIMEOUT, StepRequest
+from weave_py.clusters.commands.request import StepRequest
 from weave_py.clusters.commands.status import format_status
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, ClusterError
 from weave_py.clusters.policy import find_open_policies
@@ -45,7 +45,7 @@ async def await_outcome(request: StepRequest) -> Outcome:
     if (secret := request.find_object("Secret")) is None:
         raise ClusterError(f"the Secret {OBJECT_NAME} was deleted meanwhile: repeat the command")
     settings = read_settings(secret)
-    deadline = time.monotonic() + float(request.get_value(TIMEOUT) or _DEFAULT_TIMEOUT_S)
+    deadline = time.monotonic() + float(request.get_value("--timeout") or _DEFAULT_TIMEOUT_S)
     previous, since = None, 0.0
     async with KubeClient(locate_api_server()) as client:
         while True:

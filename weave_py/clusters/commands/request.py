@@ -8,44 +8,37 @@ from weave_py.kube.resource import Object
 from weave_py.kubernetes.plugin_input import PluginInput, parse_plugin_input
 
 # The plugin has converted the timeout to seconds.
-NAME, ALIAS, ADDRESS, PORT, TIMEOUT = (
-    Option(name, "", "value") for name in ("--name", "--alias", "--address", "--port", "--timeout")
-)
-ACCEPT, EXPIRES, USES = (Option(name, "", "value") for name in ("--accept", "--expires", "--uses"))
-LOAD_BALANCER, JSON, ONLY = (Option(name, "", "") for name in ("--load-balancer", "--json", "--only"))
+_JOIN_OPTIONS = ("--name", "--alias", "--accept", "--timeout")
 _OPTIONS = {
-    "invite": (NAME, ALIAS, ACCEPT, EXPIRES, USES, ADDRESS, PORT, LOAD_BALANCER, TIMEOUT),
-    "join": (NAME, ALIAS, ACCEPT, TIMEOUT),
-    "status": (JSON,),
-    "accept": (ONLY, TIMEOUT),
-    **dict.fromkeys(("revoke", "remove", "adopt"), (TIMEOUT,)),
-    "leave": (TIMEOUT,),
+    "invite": (*_JOIN_OPTIONS, "--expires", "--uses", "--address", "--port", "--load-balancer"),
+    "join": _JOIN_OPTIONS,
+    "status": ("--json",),
+    "accept": ("--only", "--timeout"),
+    **dict.fromkeys(("revoke", "remove", "adopt", "leave"), ("--timeout",)),
 }
+_FLAGS = ("--load-balancer", "--json", "--only")
 _OPERANDS = {"join": "<token>", "remove": "<name>", "accept": "<cidr>"}
 NOT_JOINED = "this cluster has joined no other: see 'invite' and 'join' in 'kubectl weave --help'"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class StepRequest:
     """A command. `operand` is the token of `join`, the ranges of `accept`, or the name of `remove`."""
 
     action: str
     operand: str
-    values: dict[Option, list[str]]
+    values: dict[str, list[str]]
     given: PluginInput
 
-    def __repr__(self) -> str:
-        return f"Request({self.action})"
-
-    def get_value(self, option: Option) -> str | None:
+    def get_value(self, option: str) -> str | None:
         return self.values[option][-1] if option in self.values else None
 
-    def get_number(self, option: Option, noun: str) -> int:
+    def get_number(self, option: str, noun: str) -> int:
         """A value from 1 to 65535; 0 without the option. Raises UsageError."""
         if (text := self.get_value(option)) is None:
             return 0
         if not (text.isascii() and text.isdecimal() and len(text) <= 5 and 0 < int(text) < 1 << 16):
-            raise UsageError(f"{option.name}: expected {noun}, got {quote_value(text)}")
+            raise UsageError(f"{option}: expected {noun}, got {quote_value(text)}")
         return int(text)
 
     def find_object(self, kind: str, name: str = OBJECT_NAME) -> Object | None:
@@ -58,10 +51,11 @@ def parse_request(text: str) -> StepRequest:
     if not arguments or (action := arguments[0]) not in _OPTIONS:
         raise UsageError(f"usage: kubectl weave cluster {' | '.join(_OPTIONS)}")
     operands: list[str] = []
-    values: dict[Option, list[str]] = {}
-    for option, value in scan_arguments(arguments[1:], _OPTIONS[action], Syntax.COMMAND):
+    values: dict[str, list[str]] = {}
+    options = [Option(name, "", "" if name in _FLAGS else "value") for name in _OPTIONS[action]]
+    for option, value in scan_arguments(arguments[1:], options, Syntax.COMMAND):
         if isinstance(option, Option):
-            values.setdefault(option, []).append(value)
+            values.setdefault(option.name, []).append(value)
         # The shell splits a wrapped token into words, of which any may begin with a hyphen.
         elif (action == "join" and operands and not value.startswith("--")) or (
             option is Other.OPERAND and action in _OPERANDS and not operands

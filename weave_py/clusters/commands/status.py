@@ -3,7 +3,7 @@
 import json
 from dataclasses import replace
 
-from weave_py.clusters.commands.request import JSON, NOT_JOINED, StepRequest
+from weave_py.clusters.commands.request import NOT_JOINED, StepRequest
 from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, ClusterError
 from weave_py.clusters.problems import probe_cluster_dns
 from weave_py.clusters.routing import add_refusals
@@ -39,7 +39,8 @@ def describe_clusters(request: StepRequest) -> tuple[str, bool]:
             "leaving", "this cluster has not finished leaving", "repeat 'kubectl weave cluster leave'"
         )
         status = replace(status, local=replace(status.local, problem=problem))
-    text = json.dumps(json.loads(encode_status(status)), indent=2) if JSON in request.values else format_status(status)
+    wants_json = "--json" in request.values
+    text = json.dumps(json.loads(encode_status(status)), indent=2) if wants_json else format_status(status)
     return text, bool(status.list_problems())
 
 

@@ -11,7 +11,7 @@ import os
 from dataclasses import replace
 
 from weave_py.clusters.commands.changes import plan_declaration
-from weave_py.clusters.commands.request import ACCEPT, ADDRESS, ALIAS, NAME, StepRequest
+from weave_py.clusters.commands.request import StepRequest
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.names import GATEWAY_NAME, OBJECT_NAME, ClusterError
 from weave_py.clusters.secret import MEMBERS_KEY, SETTINGS_KEY, encode_settings, has_settings, read_settings
@@ -31,8 +31,8 @@ class Declaration:
     def __init__(self, context: ReplicaContext, values: Object) -> None:
         self._client, self._namespace, self._log, self._pod = context
         self._name, self._token_secret = values["name"], values.get("tokenSecret")
-        lists = {ALIAS: "aliases", ACCEPT: "accept", ADDRESS: "addresses"}
-        self._options = {NAME: [self._name]} | {option: values.get(key) or [] for option, key in lists.items()}
+        lists = {"--alias": "aliases", "--accept": "accept", "--address": "addresses"}
+        self._options = {"--name": [self._name]} | {option: values.get(key) or [] for option, key in lists.items()}
         self._networks: list[Object] = []
         self._pending: Object = {}
         self.problem: GatewayProblem | None = None

@@ -6,21 +6,22 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from mesh.base.notices import Notices
+from mesh.tcp import MeshService
 from weave_py.clusters.diagnosis import Diagnosis
-from weave_py.clusters.gateway.context import GatewayContext, MeshIdentity, ReplicaContext
+from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.publication import follow_addresses, retry_write
-from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.links import Notice
 from weave_py.clusters.member import MemberView
-from weave_py.clusters.members import Roster
+from weave_py.clusters.members import read_roster
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.names import OBJECT_NAME, ClusterError
-from weave_py.clusters.secret import MEMBERS_KEY, encode_members, read_members, read_settings
+from weave_py.clusters.secret import MEMBERS_KEY, encode_members, read_settings
 from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, Exports, encode_status
 from weave_py.kube.informer import Applied, Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, SECRETS, Object, Resource
 from weave_py.runtime.component import Component, Tasks
-from weave_py.runtime.errors import StartError
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.waiting import wait_for_event
 
 # The intervals at which the gateway reads its routes, counts the exports, and resolves names.
@@ -29,26 +30,18 @@ _COUNT_INTERVAL_S = 2.0
 _RESOLVE_INTERVAL_S = 5.0
 
 
-def read_identity(secret: Object) -> MeshIdentity:
-    """Raises StartError."""
-    try:
-        settings = read_settings(secret)
-    except ClusterError as error:
-        raise StartError(f"{error}; 'kubectl weave cluster leave' deletes the Secret") from error
-    return MeshIdentity(derive_peer_name(ClusterKey(settings.private_key).public), settings.name, (settings.mesh_id,))
-
-
 class _WrittenKey:
     """One key of the Secret or the ConfigMap, which is written whenever it differs from `wanted`."""
 
-    def __init__(self, context: GatewayContext, resource: Resource, key: str, known: Object) -> None:
-        self._context = context
+    def __init__(self, context: ReplicaContext, resource: Resource, key: str, known: Object) -> None:
+        self._client, self._namespace, self._log, _ = context
         self._resource = resource
         self._key = key
         # With the UID, a write fails if the object was made anew for another identity.
         self._precondition = {"metadata": {"uid": uid}} if (uid := known.get("metadata", {}).get("uid")) else {}
         self._wanted = self._stored = (known.get("data") or {}).get(key, "")
-        self._differs = asyncio.Event()
+        subject = f"writing {resource.plural}/{OBJECT_NAME}"
+        self.writer = Reconciler(subject, lambda: retry_write(subject, self._write_value, self._log), self._log)
 
     @property
     def is_current(self) -> bool:
@@ -57,51 +50,42 @@ class _WrittenKey:
     def set_value(self, value: str) -> None:
         self._wanted = value
         if not self.is_current:
-            self._differs.set()
+            self.writer.wake()
 
     async def watch_object(self, on_applied: Callable[[Object], None] = lambda found: None) -> None:
         """Notice the writes of others. The next `set_value` undoes them."""
-        client, namespace, log = self._context[:3]
 
         def on_change(change: Change) -> None:
             if isinstance(change, Applied):
                 self._stored = (change.object.get("data") or {}).get(self._key, "")
                 on_applied(change.object)
 
-        informer = Informer(self._resource, lambda found: found, namespace=namespace, name=OBJECT_NAME, log=log)
-        await informer.run(client, on_change)
+        informer = Informer(self._resource, dict, namespace=self._namespace, name=OBJECT_NAME, log=self._log)
+        await informer.run(self._client, on_change)
 
-    async def write_changes(self) -> None:
-        client, namespace, log = self._context[:3]
-
-        async def write_value() -> None:
+    async def _write_value(self) -> None:
+        if not self.is_current:
             value = self._wanted
             patch = {**self._precondition, "data": {self._key: value}}
-            await client.merge(self._resource, OBJECT_NAME, patch, namespace=namespace)
+            await self._client.merge(self._resource, OBJECT_NAME, patch, namespace=self._namespace)
             self._stored = value
-
-        while await self._differs.wait():
-            await retry_write(f"writing {self._resource.plural}/{OBJECT_NAME}", write_value, log)
-            if self.is_current:
-                self._differs.clear()
 
 
 class Members(Component):
     """`view` has the members. `count_exports` returns the numbers of Services and endpoints by cluster name."""
 
-    def __init__(self, context: GatewayContext, is_delivering: Callable[[bytes], bool]) -> None:
-        """Raises StartError."""
-        self._context = context
-        self._log = context.log
-        try:
-            self._settings, stored = read_settings(context.secret), read_members(context.secret)
-            roster = Roster(self._settings, stored, context.secret["metadata"]["uid"], time.time)
-        except ClusterError as error:
-            raise StartError(str(error)) from error
-        self._changed, self._addresses_changed = asyncio.Event(), asyncio.Event()
-        self._channel = MembersChannel(roster, context.service.router, self._changed.set)
+    def __init__(
+        self, context: ReplicaContext, secret: Object, service: MeshService, is_delivering: Callable[[bytes], bool]
+    ) -> None:
+        """`secret` is the cluster's Secret as it was at the takeover. Raises ClusterError."""
+        self._context, self._service, self._log = context, service, context.log
+        roster = read_roster(secret, time.time)
+        self._settings = roster.settings
+        self._changed = asyncio.Event()
+        self._dialler = Reconciler("members-dial", self._dial_members, self._log, interval=_RESOLVE_INTERVAL_S)
+        self._channel = MembersChannel(roster, service.router, self._changed.set)
         self.diagnosis = Diagnosis(self._channel, is_delivering)
-        self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, context.secret)
+        self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, secret)
         self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
         self.view = self._channel.build_view()
         self.count_exports: Callable[[], Mapping[str, tuple[int, int]]] = dict
@@ -110,12 +94,13 @@ class Members(Component):
         self._dialled: list[str] = []
         self._lookup_errors: dict[str, str] = {}
         self._service_addresses: tuple[str, ...] = ()
-        self._logged: set[str] = set()
+        self._states = Notices(self._log, logging.INFO, "[clusters] %s")
+        self._problems = Notices(self._log, logging.WARNING, "[clusters] %s")
         # The revision of the settings whose effects are complete and stored.
         self._revision = 0
 
     def subscribe(self, callback: Callable[[MemberView], None]) -> None:
-        """Have `callback(view)` called after each change."""
+        """Have `callback(view)` called at the start, and after each change."""
         self._subscribers.append(callback)
 
     def has_rival(self) -> bool:
@@ -123,18 +108,18 @@ class Members(Component):
         return self._channel.links.has_notice(Notice.RIVAL)
 
     async def start(self) -> None:
-        self._set_aliases(self.view)
+        self._update_view(self.view)
 
     def list_tasks(self) -> Tasks:
         return {
             "members": self._follow_roster,
-            "members-status": self._config_map.write_changes,
-            "members-dial": self._dial_members,
-            "members-store": self._secret.write_changes,
+            "members-status": self._config_map.writer.run,
+            "members-dial": self._dialler.run,
+            "members-store": self._secret.writer.run,
             "members-settings": lambda: self._secret.watch_object(self._on_secret_changed),
             "members-status-watch": self._config_map.watch_object,
             "members-exports": self._count_exports,
-            "members-nodes": lambda: follow_addresses(ReplicaContext(*self._context[:4]), self._set_addresses),
+            "members-nodes": lambda: follow_addresses(self._context, self._set_addresses),
         }
 
     # --- settings ---
@@ -172,30 +157,24 @@ class Members(Component):
                 self._revision = self._settings.revision
             self._publish_status()
             if channel.list_addresses() != self._dialled:
-                self._addresses_changed.set()
-            self._update_view(channel.build_view())
+                self._dialler.wake()
+            if (view := channel.build_view()) != self.view:
+                self._update_view(view)
             await wait_for_event(self._changed, CHECK_INTERVAL_S)
 
     def _update_view(self, view: MemberView) -> None:
-        if view != self.view:
-            self._set_aliases(view)
-            self.view = view
-            for callback in self._subscribers:
-                callback(view)
-
-    def _set_aliases(self, view: MemberView) -> None:
-        own = () if view.local is None else view.local.aliases
-        self._context.set_aliases(own, {member.gateway: member.aliases for member in view.others})
+        """If a subscriber fails, the view stays, so that the next check repeats this."""
+        for callback in self._subscribers:
+            callback(view)
+        self.view = view
 
     def _publish_status(self) -> None:
         local, *others = clusters = self.diagnosis.list_clusters(self._lookup_errors, self._exports)
         pod, note = self._context.pod, self._channel.roster.shared.describe_upgrade(self._settings)
         status = ClusterSetStatus(local, tuple(others), pod.name, pod.addresses, self._revision, note)
         self._config_map.set_value(encode_status(status))
-        lines = {_describe_cluster(cluster): cluster.problem for cluster in clusters}
-        for line in sorted(lines.keys() - self._logged):
-            self._log.log(logging.WARNING if lines[line] else logging.INFO, "[clusters] %s", line)
-        self._logged = set(lines)
+        self._states.replace(*(_describe_cluster(one) for one in clusters if not one.problem))
+        self._problems.replace(*(_describe_cluster(one) for one in clusters if one.problem))
 
     async def _count_exports(self) -> None:
         """Each write of the ConfigMap wakes all nodes, so the numbers do not follow every endpoint."""
@@ -204,24 +183,15 @@ class Members(Component):
             await asyncio.sleep(_COUNT_INTERVAL_S)
 
     async def _dial_members(self) -> None:
-        service = self._context.service
-
-        async def add_address(address: str) -> None:
-            if errors := await service.connect([address]):
-                self._lookup_errors[address] = errors[0]
-            else:
-                self._lookup_errors.pop(address, None)
-
-        while True:
-            self._addresses_changed.clear()
-            self._dialled = self._channel.list_addresses()
-            resolved = service.router.connection_maker.direct_peers
-            if obsolete := [address for address in resolved if address not in self._dialled]:
-                service.forget(obsolete)
-            # Each by itself, so that a slow look-up delays no other address.
-            await asyncio.gather(*(add_address(address) for address in self._dialled if address not in resolved))
-            service.resolve_unreached_peers()
-            await wait_for_event(self._addresses_changed, _RESOLVE_INTERVAL_S)
+        service, self._dialled = self._service, self._channel.list_addresses()
+        resolved = service.router.connection_maker.direct_peers
+        if obsolete := [address for address in resolved if address not in self._dialled]:
+            service.forget(obsolete)
+        # Each by itself, so that a slow look-up delays no other address.
+        new = [address for address in self._dialled if address not in resolved]
+        results = await asyncio.gather(*(service.connect([address]) for address in new))
+        self._lookup_errors = {address: errors[0] for address, errors in zip(new, results, strict=True) if errors}
+        service.resolve_unreached_peers()
 
 
 def _describe_cluster(cluster: ClusterStatus) -> str:

@@ -2,7 +2,7 @@
 
 import logging
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from ipaddress import ip_interface, ip_network
 
 from linux import sysctl
@@ -15,6 +15,7 @@ from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.fields import Network
 from weave_py.clusters.gateway import rules
 from weave_py.clusters.gateway.context import OwnPod
+from weave_py.clusters.member import MemberView
 from weave_py.clusters.problems import GATEWAY_RULES_UNWRITTEN
 from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import MetricFamily, counter
@@ -58,9 +59,9 @@ class PodNetwork(Component):
     async def load(self) -> None:
         self._write_rules(())
 
-    def set_aliases(self, own: Sequence[Network], others: Mapping[PeerName, Sequence[Network]]) -> None:
-        """Translate to our aliases, and exchange packets with those of these peers. Raises HostError."""
-        translations = rules.plan_translations(self._pod, own, others)
+    def set_members(self, view: MemberView) -> None:
+        """Translate to our aliases, and exchange packets with those of the other members. Raises HostError."""
+        translations = rules.plan_translations(self._pod, view)
         if translations == self._translations and not self._problem.is_set:
             return
         try:

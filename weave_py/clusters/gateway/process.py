@@ -9,6 +9,7 @@ import logging
 import os
 import signal
 import sys
+import time
 from collections.abc import Sequence
 from functools import partial
 from typing import NoReturn
@@ -21,16 +22,17 @@ from sleeve.select_path import preload_packet_path
 from weave_py import __version__
 from weave_py.arguments.parser import Option, UsageError
 from weave_py.clusters.fields import parse_document
-from weave_py.clusters.gateway.context import GatewayContext, ReplicaContext
+from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.declaration import Declaration
 from weave_py.clusters.gateway.election import LeaseTiming
 from weave_py.clusters.gateway.lease import LeaderLease
-from weave_py.clusters.gateway.members import Members, read_identity
+from weave_py.clusters.gateway.members import Members
 from weave_py.clusters.gateway.network import PodNetwork, read_pod, require_forwarding
 from weave_py.clusters.gateway.probes import PathProbes
 from weave_py.clusters.gateway.publication import Publication
 from weave_py.clusters.gateway.signals import SignalPort
 from weave_py.clusters.gateway.tunnel import GatewayTunnel
+from weave_py.clusters.members import read_roster
 from weave_py.clusters.names import DNS_PORT, NAMESPACE, OBJECT_NAME, STATUS_PORT, ClusterError
 from weave_py.clusters.secret import has_settings
 from weave_py.clusters.services.controller import ServicesController
@@ -127,11 +129,12 @@ class GatewayReplica:
         )
 
     def assemble_active(self, secret: Object) -> Daemon:
-        """Return the further components of the active gateway, not yet started. Raises StartError and HostError."""
-        tunnel = GatewayTunnel(read_identity(secret), self._context.pod, self._context.log)
-        context = GatewayContext(*self._context, secret, tunnel.service, self._network.set_aliases)
+        """Return the active gateway's further components, unstarted. Raises ClusterError, StartError and HostError."""
+        context = self._context
+        tunnel = GatewayTunnel(read_roster(secret, time.time).settings, context.pod, context.log)
         probes = PathProbes(self._port, self.lease.choose_probe_target)
-        members = Members(context, probes.is_delivering)
+        members = Members(context, secret, tunnel.service, probes.is_delivering)
+        members.subscribe(self._network.set_members)
         members.subscribe(probes.set_members)
         ourself, scheduler = tunnel.service.router.ourself, LoopScheduler(asyncio.get_running_loop())
         services = ServicesController(context.client, ourself, context.pod.ranges, scheduler, context.log)

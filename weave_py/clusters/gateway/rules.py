@@ -23,6 +23,7 @@ from sleeve.path import FRAME_OVERHEAD, SEALED_OVERHEAD
 from weave_py.bridge.tap import TAP_NAME
 from weave_py.clusters.fields import Network
 from weave_py.clusters.gateway.context import OwnPod
+from weave_py.clusters.member import MemberView
 from weave_py.clusters.names import DNS_PORT, SIGNAL_PORT, STATUS_PORT
 
 TABLE = "weave_gateway"
@@ -78,18 +79,16 @@ class Translation(NamedTuple):
         return self.alias.version
 
 
-def plan_translations(
-    pod: OwnPod, own: Sequence[Network], others: Mapping[PeerName, Sequence[Network]]
-) -> tuple[Translation, ...]:
+def plan_translations(pod: OwnPod, view: MemberView) -> tuple[Translation, ...]:
     """Return a translation for each IP version in which the gateway has an address, and the cluster an alias."""
     return tuple(
         Translation(
             ip_network((address, alias.prefixlen), strict=False),
             alias,
-            {peer: net for peer, networks in others.items() for net in networks if net.version == alias.version},
+            {one.gateway: net for one in view.others for net in one.aliases if net.version == alias.version},
         )
         for address in pod.addresses
-        for alias in own
+        for alias in (view.local.aliases if view.local else ())
         if alias.version == address.version
     )
 

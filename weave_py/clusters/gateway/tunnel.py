@@ -17,8 +17,10 @@ from mesh.tcp import MeshService
 from weave_py import __version__
 from weave_py.bridge.device import MAX_TAP_MTU
 from weave_py.bridge.tap import open_routed_tap
-from weave_py.clusters.gateway.context import MeshIdentity, OwnPod
+from weave_py.clusters.gateway.context import OwnPod
+from weave_py.clusters.keys import ClusterKey, derive_peer_name
 from weave_py.clusters.names import MESH_PORT
+from weave_py.clusters.secret import ClusterSettings
 from weave_py.config.settings import Settings
 from weave_py.links import router_report
 from weave_py.links.component import explain_bind_error
@@ -46,11 +48,11 @@ MESH_TIMING = Timing(
 class GatewayTunnel(Component):
     """Creates the TAP device and the sockets. Raises StartError and HostError."""
 
-    def __init__(self, identity: MeshIdentity, pod: OwnPod, log: logging.Logger) -> None:
+    def __init__(self, cluster: ClusterSettings, pod: OwnPod, log: logging.Logger) -> None:
         config = MeshConfig(
-            identity.name,
-            identity.nickname,
-            identity.passwords,
+            derive_peer_name(ClusterKey(cluster.private_key).public),
+            cluster.name,
+            (cluster.mesh_id,),
             port=MESH_PORT,
             min_protocol_version=MAX_PROTOCOL_VERSION,
             peers_listen_at_source=False,
@@ -59,7 +61,7 @@ class GatewayTunnel(Component):
         uid, rng = secrets.randbits(64) or 1, random.Random(secrets.randbits(256))
         self.service = MeshService(config, uid=uid, rng=rng, log=log, timing=MESH_TIMING)
         mtu = min(pod.mtu, MAX_TAP_MTU)
-        host = HostDatapath(open_routed_tap(format_peer_name(identity.name), mtu), None, mtu, EncryptionPlan(True))
+        host = HostDatapath(open_routed_tap(format_peer_name(config.name), mtu), None, mtu, EncryptionPlan(True))
         settings = Settings(["--no-dns", "--no-fastdp", f"--port={MESH_PORT}"], environment={})
         try:
             self._datapaths = build_datapaths(settings, host, self.service, log)

@@ -18,16 +18,17 @@ from tests.mesh.sim import SimOverlay
 from tests.weave_py.clusters.simulation import parse_networks
 from tests.weave_py.clusters.test_aliases import define_node
 from tests.weave_py.kube.api_server import ApiServer
-from weave_py.clusters.gateway.context import GatewayContext, OwnPod
-from weave_py.clusters.gateway.members import Members, read_identity
+from weave_py.clusters.gateway.context import OwnPod, ReplicaContext
+from weave_py.clusters.gateway.members import Members
 from weave_py.clusters.gateway.tunnel import MESH_TIMING
-from weave_py.clusters.keys import ClusterKey
-from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
+from weave_py.clusters.keys import ClusterKey, derive_peer_name
+from weave_py.clusters.member import MemberView
+from weave_py.clusters.members import read_roster
+from weave_py.clusters.names import NAMESPACE, OBJECT_NAME, ClusterError
 from weave_py.clusters.secret import ClusterSettings, encode_settings, read_members
 from weave_py.clusters.state import ClusterSetStatus, Exports, read_status
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
-from weave_py.runtime.errors import StartError
 
 METADATA = {"name": OBJECT_NAME, "namespace": NAMESPACE}
 PODS = parse_networks("10.32.0.0/12")
@@ -61,18 +62,18 @@ class Site:
     @contextlib.asynccontextmanager
     async def run_gateway(self, pod_name: str = "gateway") -> AsyncIterator[Members]:
         secret = self.api.objects.get("secrets", OBJECT_NAME, NAMESPACE)
-        config = MeshConfig(*read_identity(secret), host="127.0.0.1", port=self.port, discovery=False)
+        name, passwords = derive_peer_name(ClusterKey(self.settings.private_key).public), (self.settings.mesh_id,)
+        config = MeshConfig(name, self.settings.name, passwords, host="127.0.0.1", port=self.port, discovery=False)
         service = MeshService(config, uid=Random().getrandbits(63), rng=Random(), log=LOG, timing=MESH_TIMING)
         service.attach_overlay(SimOverlay(LoopScheduler(asyncio.get_running_loop()), 0.001))
         pod = OwnPod(pod_name, "n1", (IPv4Address("10.32.0.5"),), PODS, 1376)
 
-        def set_aliases(own: object, others: object) -> None:
-            self.routed = own, others
+        def set_aliases(view: MemberView) -> None:
+            self.routed = view.local.aliases if view.local else (), {one.gateway: one.aliases for one in view.others}
 
         async with KubeClient(ApiConfig(self.api.url)) as client, asyncio.TaskGroup() as group:
-            members = Members(
-                GatewayContext(client, NAMESPACE, LOG, pod, secret, service, set_aliases), lambda key: True
-            )
+            members = Members(ReplicaContext(client, NAMESPACE, LOG, pod), secret, service, lambda key: True)
+            members.subscribe(set_aliases)
             members.count_exports = lambda: {"west": (1, 2)}
             await service.start()
             await members.start()
@@ -147,5 +148,5 @@ async def test_config_map_is_restored_and_a_failed_write_repeated() -> None:
 
 
 def test_damaged_secret_gets_one_line() -> None:
-    with pytest.raises(StartError, match="has no key 'settings'; 'kubectl weave cluster leave'"):
-        read_identity({"data": {}})
+    with pytest.raises(ClusterError, match="has no key 'settings'; 'kubectl weave cluster leave'"):
+        read_roster({"data": {}}, float)
