@@ -19,7 +19,7 @@ GATEWAY_NAME = "weave-gateway"
 # Every object of the gateways has this label.
 LABEL = {"app.kubernetes.io/part-of": "weave-clusters"}
 
-_DNS_LABEL = re.compile(r"[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?")
+DNS_LABEL = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 
 
 class ClusterError(Exception):
@@ -28,7 +28,7 @@ class ClusterError(Exception):
 
 def check_cluster_name(name: str) -> str:
     """Return the name if it is a DNS label (RFC 1123), as it becomes part of DNS names. Raises ClusterError."""
-    if not _DNS_LABEL.fullmatch(name):
+    if not re.fullmatch(DNS_LABEL, name):
         remedy = "use 1 to 63 lower-case letters, digits and inner hyphens"
         raise ClusterError(f"invalid cluster name {quote_value(name)}: {remedy}")
     return name

@@ -62,4 +62,4 @@ def build_manifest(daemonset: Object, exposure: GatewayExposure | None, *, owner
         port=port if port and kind != "NodePort" else MESH_PORT,
         node_port_field=f"nodePort: {port}" if port and kind == "NodePort" else "",
     )
-    return list(yaml.safe_load_all(text))
+    return list(yaml.load_all(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)))

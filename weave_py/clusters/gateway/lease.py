@@ -5,7 +5,6 @@ datagram with the token that it found in the Lease, which other pods cannot read
 """
 
 import asyncio
-import contextlib
 import hmac
 import math
 import secrets
@@ -35,7 +34,7 @@ from weave_py.kubernetes.subcommand import find_object
 from weave_py.runtime.component import Component
 from weave_py.runtime.metrics import MetricFamily, gauge
 from weave_py.runtime.problems import Problem
-from weave_py.runtime.waiting import run_until_first_ends
+from weave_py.runtime.waiting import run_until_first_ends, wait_for_event
 
 # The pause after a failed request, and between the datagrams to the other replica.
 _RETRY_S = 0.25
@@ -139,8 +138,8 @@ class LeaderLease(Component):
                 self._record_failure(error)
                 remaining = self._timing.interval
             started, waited = time.monotonic(), min(remaining, self._timing.interval)
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(changed.wait(), waited)
+            await wait_for_event(changed, waited)
+            if changed.is_set():
                 waited = min(waited, time.monotonic() - started)
 
     # --- as the holder ---

@@ -14,6 +14,7 @@ from mesh.base.errors import ProtocolError
 from mesh.base.names import PeerName
 from mesh.base.text import quoted
 from mesh.gossip.replication import UPDATES_PER_MESSAGE, RepairRequest, Update, Updates, Version, VersionDigest
+from weave_py.clusters.names import DNS_LABEL
 from weave_py.clusters.services.model import (
     Changes,
     Export,
@@ -36,10 +37,9 @@ _MAX_AFFINITY_S = 86400
 # Upper bounds of the punctuation around a Service's row, and of a slice's ID with its punctuation.
 _ROW_BYTES, _SLICE_BYTES = 12, 14
 
-_DNS_LABEL = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 _NAME_PART = "[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,61}[A-Za-z0-9])?"
-_QUALIFIED = rf"(?:(?=[^/]{{1,253}}/){_DNS_LABEL}(?:\.{_DNS_LABEL})*/)?{_NAME_PART}"
-_LABEL, _LABEL_OR_EMPTY = re.compile(_DNS_LABEL), re.compile(f"(?:{_DNS_LABEL})?")
+_QUALIFIED = rf"(?:(?=[^/]{{1,253}}/){DNS_LABEL}(?:\.{DNS_LABEL})*/)?{_NAME_PART}"
+_LABEL, _LABEL_OR_EMPTY = re.compile(DNS_LABEL), re.compile(f"(?:{DNS_LABEL})?")
 _KEY, _KEY_OR_EMPTY = re.compile(_QUALIFIED), re.compile(f"(?:{_QUALIFIED})?")
 _LABEL_VALUE, _UNICODE = re.compile(f"(?:{_NAME_PART})?"), re.compile("[^\ud800-\udfff]*")
 _PROTOCOL, _FAMILY, _POLICY = re.compile("TCP|UDP|SCTP"), re.compile("IPv4|IPv6"), re.compile("Cluster|Local")

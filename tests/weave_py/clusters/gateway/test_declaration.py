@@ -1,0 +1,50 @@
+"""The active gateway applies the chart's values to its Secret."""
+
+import asyncio
+import logging
+from dataclasses import replace
+
+import pytest
+
+from tests.weave_py.clusters.gateway.test_publication import POD, await_condition
+from tests.weave_py.clusters.test_cluster_commands import PODS, TOKEN
+from tests.weave_py.kube.api_server import ApiServer
+from weave_py.clusters.fields import Fields, encode_bytes
+from weave_py.clusters.gateway.context import ReplicaContext
+from weave_py.clusters.gateway.declaration import Declaration
+from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
+from weave_py.clusters.secret import ClusterSettings, read_settings
+from weave_py.kube.client import KubeClient
+from weave_py.kube.config import ApiConfig
+
+METADATA = {"name": OBJECT_NAME, "namespace": NAMESPACE}
+
+
+async def test_gateway_waits_for_its_token_and_needs_it_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("weave_py.clusters.gateway.declaration._INTERVAL_S", 0.02)
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client, asyncio.TaskGroup() as tasks:
+        objects, values = server.objects, {"name": "east", "tokenSecret": "token"}
+        context = ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD._replace(ranges=PODS))
+
+        def read_stored() -> ClusterSettings:
+            return read_settings(objects.get("secrets", OBJECT_NAME, NAMESPACE))
+
+        for plural in ("secrets", "configmaps"):
+            objects.put(plural, {"metadata": METADATA})
+        declaration = Declaration(context, Fields("values", values))
+        following = tasks.create_task(declaration.follow_values())
+        await await_condition(lambda: "no Secret kube-system/token" in str(objects.all("configmaps")))
+        objects.put(
+            "secrets", {"metadata": METADATA | {"name": "token"}, "data": {"token": encode_bytes(TOKEN.encode())}}
+        )
+        await following
+        await declaration.store_identity()
+        joined = read_stored()
+        assert (joined.name, joined.inviter, declaration.problem) == ("east", "west", None)
+
+        objects.remove("secrets", "token", NAMESPACE)
+        successor = Declaration(context, Fields("values", values | {"accept": ["10.64.0.0/12"]}))
+        following = tasks.create_task(successor.follow_values())
+        await await_condition(lambda: read_stored().accepted)
+        assert replace(read_stored(), accepted=()) == replace(joined, revision=2)
+        following.cancel()
