@@ -314,7 +314,7 @@ def test_failure_is_explained_by_related_findings_on_its_nodes() -> None:
     ("sections", "code", "line"),
     [
         (format_results(2), 0, "2 of 2 run"),
-        (format_results(2) + "@node c Ready\n", 3, "kubectl weave check --node a --node c"),
+        (format_results(2) + "@node c Ready\n", 0, "not tested: c"),
         ("", 3, "b: its probes did not run: no output"),
         ("@pod run-2 probe\nerror: EOF\n", 3, "b: its probes did not run: error: EOF"),
         ("@node c ErrImagePull\n", 1, "c: ErrImagePull"),

@@ -7,10 +7,10 @@ from enum import StrEnum
 from mesh.overlay.icmp import IPV6_MIN_MTU
 from weave_py import __version__
 from weave_py.kubernetes.check.causes import DOCTOR, POD_START_SUBJECTS, PROBE_KINDS, RAISE_MTU, select_causes
-from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION, MAX_NODES, POD_LABEL
+from weave_py.kubernetes.check.manifest import DOMAIN_ANNOTATION, POD_LABEL
 from weave_py.kubernetes.check.probes import ProbeResult, is_pod_ready
 from weave_py.kubernetes.plugin import NO_DIAGNOSIS, ClusterFinding, merge_diagnoses
-from weave_py.kubernetes.plugin_input import RUNNING_STATES, Object, PluginInput
+from weave_py.kubernetes.plugin_input import Object, PluginInput
 from weave_py.log import escape_unprintable
 from weave_py.npc.problems import FOREIGN_POLICIES_EXIST, FOREIGN_POLICIES_UNREAD, OLDER_NODES
 from weave_py.runtime.finding import EXIT_UNSEEN, abbreviate_names, pluralize
@@ -161,14 +161,9 @@ def _evaluate_pods(given: PluginInput, findings: Sequence[ClusterFinding]) -> Cl
     nodes = sorted({pod["spec"]["nodeName"] for pod in pods})
     summary = f"{len(pods) - len(problems)} of {len(pods)} run, on {abbreviate_names(nodes)}"
     remedy = f"{DOCTOR}; if the nodes are only slow, raise --timeout"
-    if untested := [node for node in given.select_sections("node") if node.name not in nodes]:
-        summary += f"; not tested: {abbreviate_names([node.name for node in untested])}"
-    if not problems and (unsampled := [node.name for node in untested if node.detail in RUNNING_STATES]):
-        # A tested node comes first, so that even one remaining node is probed from another.
-        options = " ".join(f"--node {name}" for name in [nodes[0], *unsampled][:MAX_NODES])
-        gap = f"{abbreviate_names(unsampled)}: not in this run's sample"
-        remedy = f"test them in groups, beginning with: kubectl weave check {options}"
-        return ClusterCheck("test pods", CheckVerdict.UNKNOWN, summary, [gap], remedy)
+    # A sample is no gap: a healthy cluster of any size must exit with 0.
+    if untested := [node.name for node in given.select_sections("node") if node.name not in nodes]:
+        summary += f"; not tested: {abbreviate_names(untested)}"
     check = _build_check("test pods", summary, list(problems.values()), remedy)
     unready = {pod["spec"]["nodeName"] for pod in pods if not is_pod_ready(pod)}
     if problems and not unready:
