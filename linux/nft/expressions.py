@@ -40,7 +40,7 @@ _TCP_RESET = 1
 _XT_CONNTRACK = struct.Struct("=146xHHH16x")
 _XT_CONNTRACK_REVISION, _XT_CONNTRACK_STATE = 3, 1
 _LOOKUP_INVERTED = 1
-_DYNSET_UPDATE = 1
+_DYNSET_UPDATE, _DYNSET_DELETE = 1, 2
 _ATTRIBUTE_HEADER_BYTES = 4
 _VERDICT_REGISTER = 0
 # A register has 16 bytes, and each 4-byte quarter also has a register number of its own.
@@ -498,6 +498,12 @@ def update_set(fields: Sequence[PacketField], name: str, attached: Expression) -
     """
     attached_name_and_options = attached[_ATTRIBUTE_HEADER_BYTES:]
     options = (string(1, name), be32(3, _DYNSET_UPDATE), be32(4, _REGISTER), nested(7, attached_name_and_options))
+    return _load_fields(fields) + _encode_expression("dynset", *options)
+
+
+def delete_from_set(fields: Sequence[PacketField], name: str) -> Expression:
+    """Delete these fields from a dynamic set. Needs Linux 5.4."""
+    options = (string(1, name), be32(3, _DYNSET_DELETE), be32(4, _REGISTER))
     return _load_fields(fields) + _encode_expression("dynset", *options)
 
 

@@ -153,7 +153,8 @@ def test_policy_change_invalidates_flows_and_ends_a_denied_one(site: Site) -> No
     flow = mesh.connect(site.client, site.far, SOCK_DGRAM)
     mesh.await_cached(flow)
     port, misses = flow.server.getsockname()[1], mesh.report(2)["Counts"]["misses"]
-    chain = f"chain ingress {{ type filter hook forward priority -4; ct state new udp dport {port} drop; }}"
+    rules = f"ct state established accept; udp dport {port} drop"
+    chain = f"chain ingress {{ type filter hook forward priority -4; {rules}; }}"
     mesh.execute(2, "nft", f"table inet weave_npc {{ {chain}; }}")
 
     def has_missed() -> bool:

@@ -128,11 +128,13 @@ class ConnectionReview:
         ]
         if self._rules.cleared:
             return
+        # Equal elements do not suffice: the rules may be those of 0.2.0, or have emptied the sets themselves.
+        is_written = ended == in_kernel == self._ended.keys()
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
         if obstacles:
             await asyncio.to_thread(flows.delete_entries, obstacles)
-        if obstacles or ended != in_kernel:
+        if obstacles or not is_written:
             filters_node = uses_ipvs or any(one.flow.destination in node_addresses for one in ended)
             await asyncio.to_thread(flows.replace_ended, ended, filters_node=filters_node)
         self._is_idle = not ended

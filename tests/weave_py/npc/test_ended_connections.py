@@ -11,7 +11,18 @@ import pytest
 from lab.router import socket_in, wait_until
 from tests.weave_py.npc.daemons import Daemon, nft
 from tests.weave_py.npc.names import resolvers
-from tests.weave_py.npc.test_running_connections import CART, DB, FRONT, MASQUERADED, NAT, SERVICE, Path, Rules, Scene
+from tests.weave_py.npc.test_running_connections import (
+    CART,
+    DB,
+    FRONT,
+    MASQUERADED,
+    NAT,
+    SERVICE,
+    Connection,
+    Path,
+    Rules,
+    Scene,
+)
 from weave_py.npc.kernel import flows
 
 pytestmark = pytest.mark.slow
@@ -189,3 +200,35 @@ def test_connection_that_an_older_release_ended_is_taken_over(scene: Scene) -> N
     assert is_ended(scene, "n2")
     scene.change(Rules())
     assert not is_ended(scene, "n2")
+
+
+@pytest.mark.parametrize(("rules", "node"), [(Rules([]), 1), (Rules(egress=[]), 0)], ids=["ingress", "egress"])
+def test_packets_of_an_ended_connection_are_reported_as_drops(scene: Scene, rules: Rules, node: int) -> None:
+    connection = scene.connect(Path(FRONT, CART, CART))
+    scene.change(rules)
+
+    def is_counted() -> bool:
+        connection.client.send(b"request")
+        return f'dport="{resolvers.PORT}",protocol="udp"' in scene.daemons[node].fetch("/metrics")[1]
+
+    wait_until("the drop is counted", is_counted, _TIMEOUT_S)
+
+
+def test_client_reopens_a_connection_that_the_rules_allow_without_a_review(scene: Scene) -> None:
+    """As after a rollback to 0.2.0, which never removes our elements."""
+    paths = (Path(FRONT, SERVICE, CART), Path(FRONT, CART, CART), Path(FRONT, DB, DB))
+    connections = [scene.connect(path) for path in paths]
+    scene.change(Rules(egress=[]))
+    scene.daemons[0].stop()
+
+    def is_answered(connection: Connection) -> bool:
+        connection.client.send(b"request")
+        return connection.passes_reply(0.3)
+
+    assert not any(map(is_answered, connections * 2))
+    nft(scene.place, "flush chain inet weave_npc egress")
+    for connection in connections:
+        wait_until("replies pass", partial(is_answered, connection), _TIMEOUT_S)
+    scene.daemons[0].start()
+    for connection in connections:
+        connection.await_end()

@@ -3,16 +3,21 @@
 Packets of established connections are accepted before any policy rule, so a second table drops those of ended ones
 first. It exists only while there are some. It lists them in sets, since a bit of the connection mark could be set,
 cleared or routed on by the operator's rules.
+
+The client's packets bypass conntrack, so that the policies judge, log and count them. One that they allow takes its
+connection out of the set. That needs no process, and so also works after a rollback to 0.2.0.
 """
 
 import struct
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from socket import PACKET_HOST
 from typing import NamedTuple
 
 from linux.netlink.conntrack import Conntrack, ConntrackEntry
+from linux.nft import expressions as nf
 from linux.nft.elements import Key, SetMember
-from linux.nft.expressions import ConntrackState, PacketField, counter, ct_state, drop, in_set
+from linux.nft.expressions import ConntrackState, PacketField
 from linux.nft.readback import list_elements, list_rules
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import as_nft_error
@@ -21,9 +26,20 @@ from weave_py.npc.model.link_local import is_link_local
 TABLE = "weave_npc_ended"
 # After a rollback, 0.2.0 replaces the rules of the chain with this name.
 _CHAIN = "ended"
-_NODE_CHAINS = {"ended-to-node": Hook.INPUT, "ended-from-node": Hook.OUTPUT}
-# Before the policy table, which accepts the packets of established connections.
-_PRIORITY = -6
+_BEFORE_CONNTRACK, _BEFORE_POLICIES = -300, -6
+_CHAINS = {
+    "untrack": (Hook.PREROUTING, _BEFORE_CONNTRACK),
+    _CHAIN: (Hook.FORWARD, _BEFORE_POLICIES),
+    # After the policies at either of their hooks, and before SNAT.
+    "reopen": (Hook.POSTROUTING, 96),
+}
+_NODE_CHAINS = {
+    "ended-to-node": (Hook.INPUT, _BEFORE_POLICIES),
+    "ended-from-node": (Hook.OUTPUT, _BEFORE_POLICIES),
+    "reopen-to-node": (Hook.INPUT, 103),
+}
+# The kernel frees the elements that a rule has deleted only in sets with a timeout.
+_ELEMENT_TIMEOUT_S = 365 * 24 * 3600
 # Each part of a concatenated key is padded to four bytes.
 _TRANSPORT = struct.Struct(">B3xH2xH2x")
 _TRANSPORT_KEYS = (Key.PROTOCOL, Key.PORT, Key.PORT)
@@ -123,24 +139,40 @@ def replace_ended(ended: Collection[FlowConnection], *, filters_node: bool = Fal
 
     `filters_node` is for connections that pass INPUT and OUTPUT: those to this node, and those through IPVS.
     """
-    chains = {_CHAIN: Hook.FORWARD} | (_NODE_CHAINS if filters_node else {})
+    chains = _CHAINS | (_NODE_CHAINS if filters_node else {})
     with Transaction(TABLE) as change:
         if not ended:
             change.delete_table()
             return
         change.replace_table("connections that network policy ended; written by weave-npc")
-        for chain, hook in chains.items():
-            change.add_chain(chain, hook, _PRIORITY)
+        for chain, (hook, priority) in chains.items():
+            change.add_chain(chain, hook, priority)
         for name, (size, address_key, addresses) in _SETS.items():
             key = (address_key, address_key, *_TRANSPORT_KEYS)
-            change.add_set(name, key)
+            change.add_dynamic_set(name, key, size=len(ended), timeout=_ELEMENT_TIMEOUT_S)
             change.add_members(name, key, [_encode_member(*one) for one in ended if len(one.flow.source) == size])
-            from_server = in_set((*addresses, PacketField.PROTOCOL, *_PORTS), name)
-            from_client = in_set((*reversed(addresses), PacketField.PROTOCOL, *reversed(_PORTS)), name)
-            for chain in chains:
-                change.add_rule(chain, from_server, counter(), drop())
-                # The client's other packets meet the policies, which log and count them.
-                change.add_rule(chain, ct_state(ConntrackState.ESTABLISHED), from_client, counter(), drop())
+            for chain, (_, priority) in chains.items():
+                for rule in _make_rules(priority, name, addresses):
+                    change.add_rule(chain, *rule)
+
+
+def _make_rules(priority: int, set_name: str, addresses: Sequence[PacketField]) -> Iterator[tuple[nf.Expression, ...]]:
+    """Yield a set's rules for the chain with this priority."""
+    client_fields = (*reversed(addresses), PacketField.PROTOCOL, *reversed(_PORTS))
+    from_client = nf.in_set(client_fields, set_name)
+    # The copies of a group's packet are judged for each receiver, which needs conntrack.
+    unicast = nf.packet_type(PACKET_HOST)
+    if priority == _BEFORE_CONNTRACK:
+        yield unicast, from_client, nf.notrack()
+    elif priority == _BEFORE_POLICIES:
+        yield nf.in_set((*addresses, PacketField.PROTOCOL, *_PORTS), set_name), nf.counter(), nf.drop()
+        # Packets that had another destination before NAT or IPVS are still tracked.
+        yield nf.ct_state(ConntrackState.ESTABLISHED), from_client, nf.counter(), nf.drop()
+    else:
+        reopen = unicast, from_client, nf.delete_from_set(client_fields, set_name)
+        yield nf.ct_state(ConntrackState.NEW), *reopen
+        # This packet would miss its SNAT.
+        yield nf.ct_state(ConntrackState.UNTRACKED), *reopen, nf.drop()
 
 
 def _encode_member(flow: Flow, client_port: int) -> SetMember:
