@@ -236,7 +236,7 @@ spec:
           resources:
             requests:
               cpu: 50m
-              memory: 100Mi
+              memory: 160Mi
           securityContext:
             readOnlyRootFilesystem: true
             # The default profile forbids writing the sysctls of interfaces. Before 1.30 the pod's annotation says this.

@@ -137,8 +137,9 @@ router:
   extraArgs: []
   # Variables (docs/kubernetes/reference.md), as in a pod. For example: [{name: CONN_LIMIT, value: "400"}]
   extraEnv: []
+  # Enough for a full mesh of 500 nodes. In a small one, a router takes about 60 MB.
   resources:
-    requests: {cpu: 50m, memory: 100Mi}
+    requests: {cpu: 50m, memory: 160Mi}
   # For runtimes that refuse /dev/net/tun or a writable /proc/sys to other containers.
   privileged: false
   # More capabilities. Before Linux 5.11, eBPF maps can need [SYS_RESOURCE].
