@@ -28,8 +28,10 @@ from lab.router import socket_in, wait_until
 from linux.netns import run_in_namespace
 from weave_py.kube.resource import CLUSTER_NETWORK_POLICIES
 
-# The addresses of the second and third local pod. No rule names the port, so a first packet is tried against all.
+# The addresses of the second and third local pod.
 _SENDER, _RECEIVER, _PORT = "10.32.0.1", "10.32.0.2", 7000
+# No rule names either port. The second lies among those that the rules name.
+_FIRST_PORTS = {"a first packet that no rule matches": _PORT + 1, "the same, among the rules' ports": 22_505}
 _CHANGES = 20
 _ROUNDS, _ESTABLISHED_PACKETS, _FIRST_PACKETS = 200, 500, 10
 
@@ -114,10 +116,12 @@ def _measure_packets(*hosts: _Host) -> Iterator[Sequence[Value]]:
     with contextlib.ExitStack() as stack:
         senders = [_open_flow(stack, host) for host in hosts]
         established = [[_time_packets(sender, _ESTABLISHED_PACKETS) for sender in senders] for _ in range(_ROUNDS)]
+        times = {"an established flow's packet": established}
         # Without a reply, each packet of a flow is a first packet.
-        senders = [_open_flow(stack, host, _PORT + 1, reply=False) for host in hosts]
-        first = [[_time_packets(sender, _FIRST_PACKETS) for sender in senders] for _ in range(_ROUNDS)]
-    for name, rounds in (("an established flow's packet", established), ("a first packet that no rule matches", first)):
+        for name, port in _FIRST_PORTS.items():
+            senders = [_open_flow(stack, host, port, reply=False) for host in hosts]
+            times[name] = [[_time_packets(sender, _FIRST_PACKETS) for sender in senders] for _ in range(_ROUNDS)]
+    for name, rounds in times.items():
         cost, reference = map(median, zip(*rounds, strict=True))
         ratio = median(with_policies / without for with_policies, without in rounds)
         yield f"CPU time of {name}, µs", cost * 1e6, reference * 1e6, ratio

@@ -476,6 +476,11 @@ def jump(chain: str) -> Expression:
     return _encode_verdict(NftVerdict(-3, chain))
 
 
+def go_to(chain: str) -> Expression:
+    """Continue in another chain of the table, and do not come back."""
+    return _encode_verdict(goto(chain))
+
+
 def return_to_caller() -> Expression:
     """Return to the calling chain; in a base chain, apply its policy."""
     return _encode_verdict(RETURN)

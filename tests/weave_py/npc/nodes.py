@@ -1,7 +1,19 @@
 """Simulated nodes: a planner for each on a common model, and the path of a packet through them."""
 
 from weave_py.npc.compiler.base_chains import Options
-from weave_py.npc.compiler.plan import Chain, Change, Count, ElementSet, InSet, Jump, Plan, RangeSet, Set, VerdictMap
+from weave_py.npc.compiler.plan import (
+    Chain,
+    Change,
+    Count,
+    ElementSet,
+    Goto,
+    InSet,
+    Jump,
+    Plan,
+    RangeSet,
+    Set,
+    VerdictMap,
+)
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.model.cluster import Model
@@ -110,7 +122,7 @@ def assert_whole(plan: Plan) -> None:
             chains.add(chain.name)
         for rule in chain.rules:
             sets |= {each.name for each in rule.matches if isinstance(each, InSet)}
-            chains |= {each.chain for each in rule.actions if isinstance(each, Jump)}
+            chains |= {each.chain for each in rule.actions if isinstance(each, Jump | Goto)}
             counters |= {each.counter for each in rule.actions if isinstance(each, Count)}
     assert chains == plan.chains.keys()
     # A set that no rule refers to is the other family's twin of a set that is used.

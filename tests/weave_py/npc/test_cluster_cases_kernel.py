@@ -16,6 +16,7 @@ from linux.nft.ruleset import Transaction
 from tests.weave_py.npc.cases import CLUSTER_CASES, OUTSIDE6, Cluster
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import Probe, Site, site
+from weave_py.npc.compiler import port_index, tiers
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import TABLE, Hook
 from weave_py.npc.model.cluster import Model
@@ -77,6 +78,15 @@ def test_cluster_policies_give_the_expected_verdicts(place: Site, case: Document
             found = place.reached([_make_probe(place, cluster, probe) for probe in probes], wanted)
             wrong = [probe for probe, was, should in zip(probes, found, wanted, strict=True) if was != should]
             assert wrong == [], f"step {number}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("case", [pytest.param(case, id=case["name"]) for case in CLUSTER_CASES[::6]])
+def test_verdicts_are_the_same_when_every_tier_is_split(place: Site, case: Document, monkeypatch) -> None:
+    monkeypatch.setattr(port_index, "_MAX_LEAF_RULES", 0)
+    monkeypatch.setattr(port_index, "_MAX_GROWTH", 100)
+    monkeypatch.setattr(tiers, "_MAX_INLINE_RULES", 1)
+    test_cluster_policies_give_the_expected_verdicts(place, case, Hook.FORWARD)
 
 
 def test_learned_addresses_survive_the_replacement_of_the_table(place: Site) -> None:

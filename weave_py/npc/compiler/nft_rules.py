@@ -261,6 +261,8 @@ def _translate_action(action: plan.Action) -> nf.Expression:
             return nf.return_to_caller()
         case plan.Jump(chain):
             return nf.jump(chain)
+        case plan.Goto(chain):
+            return nf.go_to(chain)
         case plan.Vmap(field, name):
             return nf.verdict_map((_FIELDS[field],), name)
         case plan.SetDestination(version, name):

@@ -21,8 +21,8 @@ TABLE = "weave_npc"
 # The table that is in force while the main one is replaced.
 STAND_IN = "weave_npc_stand_in"
 
-# Prefixes of chain names; the letter of the direction and a dash follow. A cluster policy has a chain with its rules,
-# and one for the packets that they deny.
+# Prefixes of chain names; the letter of the direction and a dash follow. A cluster policy has chains for long runs
+# of rules, and one for the packets that they deny.
 CLASS, POLICY, CLUSTER_POLICY, DENIED = "c", "p", "t", "d"
 
 
@@ -205,6 +205,13 @@ class Jump:
 
 
 @dataclass(frozen=True, slots=True)
+class Goto:
+    """Continue in another chain, which takes the place of this one."""
+
+    chain: str
+
+
+@dataclass(frozen=True, slots=True)
 class Vmap:
     """`vmap`: go to the chain that the map has for the field. If the map has no entry, continue in this chain."""
 
@@ -251,7 +258,7 @@ class RestoreDestination:
     version: int
 
 
-Action = Accept | Drop | Return | Jump | Vmap | Count | Log | SetDestination | RestoreDestination
+Action = Accept | Drop | Return | Jump | Goto | Vmap | Count | Log | SetDestination | RestoreDestination
 
 
 @dataclass(frozen=True, slots=True)

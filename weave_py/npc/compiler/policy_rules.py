@@ -50,9 +50,9 @@ def _combine_conditions(rule: PolicyRule, direction: Direction, set_name: SetNam
 
 
 def combine_cluster_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:
-    """Combine the peers and ports of a cluster policy's rule. A packet may have to pass thousands of these.
+    """Combine the peers and ports of a cluster policy's rule.
 
-    The port comes first, since it is cheaper to compare than a set. A few ports, or a single network of a family, are
+    The port comes first, since the rules are indexed by it. A few ports, or a single network of a family, are
     compared without a set: the kernel searches a list of all sets for each rule that it adds.
     """
     ports = list(_port_conditions(replace(rule, ports=()), direction, set_name)) if rule.named or rule.portless else []
@@ -60,15 +60,16 @@ def combine_cluster_conditions(rule: PolicyRule, direction: Direction, set_name:
         ports.append(((PortsIn(rule.ports),), None))
     else:
         ports += [((PortsIn((single,)),), None) for single in rule.ports]
-    for peer, peer_size in _cluster_peer_conditions(rule, direction, set_name):
-        for port, port_size in ports:
+    peers = list(_cluster_peer_conditions(rule, direction, set_name))
+    for port, port_size in ports:
+        for peer, peer_size in peers:
             if peer_size is None or port_size is None or peer_size == port_size:
                 yield (*port, *peer), peer_size or port_size
 
 
 def combine_unknown_conditions(
     traffic: PolicyRule, direction: Direction, networks: Sequence[Network], set_name: SetName
-) -> Iterator[tuple[Match, ...]]:
+) -> Iterator[_Condition]:
     """Match the ports of `traffic`, and a peer in the pods' `networks` that is neither a known pod nor a node."""
     for network in networks:
         size = network.max_prefixlen // 8
@@ -76,7 +77,7 @@ def combine_unknown_conditions(
         unknown = [InSet((_PEER[direction][size],), set_name(known, size), negate=True) for known in _KNOWN_PEERS]
         for port, port_size in _port_conditions(traffic, direction, set_name):
             if port_size in (None, size):
-                yield (in_network, *unknown, *port)
+                yield (*port, in_network, *unknown), size
 
 
 def _cluster_peer_conditions(rule: PolicyRule, direction: Direction, set_name: SetName) -> Iterator[_Condition]:

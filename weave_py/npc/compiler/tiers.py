@@ -1,21 +1,16 @@
-"""Plans the rules of cluster policies: a chain for each tier and direction, and below it one for each policy.
+"""Plans the rules of cluster policies: an ordered list for each tier and direction, which `port_index` makes a tree.
 
-    tier chain                                      policy chain
-    subject of policy 1: jump to its chain     ->   rules in order: accept, jump to "count, log, drop", or return
-    subject of policy 1, its Pass rules: return
-    subject of policy 2: jump to its chain     ->   ...
-
-Pass must end the whole tier, but `return` ends only the policy's chain. The tier chain therefore repeats the Pass rules
-after each jump: a packet comes back either from a Pass rule or without any match, so one of them matches exactly in
-the first case. Every other rule exists once, however many pods it applies to. Changing a policy thus rewrites little,
-and a pod that starts only joins sets.
+A rule matches ports, its policy's subject and a peer. It accepts, jumps to "count, log, drop", or for Pass returns,
+which ends the tier. A long run of a policy's rules with the same ports is a chain of its own, so that a pod which is no
+subject skips it at once. No rule depends on the pods that it applies to, so a pod that starts only joins sets.
 
 A subject set holds local pods only. For the Baseline tier it lacks the pods that a NetworkPolicy isolates in that
 direction. A policy without local subjects has no objects.
 """
 
 from collections.abc import Collection, Container, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import groupby
 
 from weave_py.npc.compiler import plan
 from weave_py.npc.compiler.base_chains import OWN_ADDRESS, make_accept, name_tier_chain
@@ -24,6 +19,7 @@ from weave_py.npc.compiler.plan import Chain, Change, ElementSet, InSet, Rule
 from weave_py.npc.compiler.plan_edit import PlanEditor
 from weave_py.npc.compiler.pod_sets import ADDRESS_KEYS, PodSets, SetIdentity, SetUser
 from weave_py.npc.compiler.policy_rules import combine_cluster_conditions, combine_unknown_conditions
+from weave_py.npc.compiler.port_index import build_index, get_ports
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import Action, ClusterPolicy, ClusterRule, Tier
 from weave_py.npc.model.objects import PodKey
@@ -34,34 +30,39 @@ _SUBJECT_PREFIXES = {4: "s4", 16: "s6"}
 _IPV4_KEYS = (plan.Key.ADDRESS4, plan.Key.ADDRESS4_PROTOCOL_PORT)
 # The kernel's limit, without the final NUL.
 _MAX_LOG_PREFIX = 127
+_MAX_INLINE_RULES = 4
+_PASS = (plan.Return(),)
 
 # A cluster policy's name, and a direction.
 _Section = tuple[str, Direction]
+# A rule that lacks its subject, and the size of the addresses that it matches; None for both families.
+_SizedRule = tuple[Rule, int | None]
 
 
 @dataclass(slots=True)
 class _ActiveSection:
-    """One direction of a cluster policy that has local subjects. `tier_rules` are its part of the tier chain."""
+    """One direction of a cluster policy that has local subjects. `tier_rules` are its part of the tier's list."""
 
     direction: Direction
     stem: str
     subject_sets: dict[int, ElementSet]
     pods: dict[PodKey, tuple[bytes, ...]] = field(default_factory=dict)
-    tier_rules: tuple[Rule, ...] = ()
+    tier_rules: tuple[Rule, ...] | None = None
+    runs: tuple[Chain, ...] = ()
     can_deny: bool = False
     can_deny_node: bool = False
-
-    @property
-    def chain(self) -> str:
-        return f"{plan.CLUSTER_POLICY}{self.direction.value}-{self.stem}"
 
     @property
     def denied(self) -> str:
         """The name of the chain and the counter for denied packets."""
         return f"{plan.DENIED}{self.direction.value}-{self.stem}"
 
-    def match_subject(self, size: int) -> InSet:
-        return InSet((OWN_ADDRESS[self.direction][size],), self.subject_sets[size].name)
+    def add_subject(self, rule: Rule, size: int | None) -> Iterator[Rule]:
+        """Restrict a rule to the subjects. That match follows the ports, if it has any."""
+        at = int(get_ports(rule) is not None)
+        for each in self.subject_sets if size is None else (size,):
+            subject = InSet((OWN_ADDRESS[self.direction][each],), self.subject_sets[each].name)
+            yield Rule((*rule.matches[:at], subject, *rule.matches[at:]), rule.actions, rule.comment)
 
     def list_addresses(self) -> set[bytes]:
         """The subjects' addresses in the plan."""
@@ -78,6 +79,8 @@ class Tiers:
         self._names = NameAllocator()
         self._active: dict[_Section, _ActiveSection] = {}
         self._sections_of: dict[PodKey, set[_Section]] = {}
+        # The list and the chains of each tier and direction, by the name of the first chain.
+        self._indexes: dict[str, tuple[tuple[Rule, ...], tuple[Chain, ...]]] = {}
         self._new_subjects: set[_Section] = set()
         self._review: set[bytes] = set()
 
@@ -126,7 +129,7 @@ class Tiers:
             for size, subjects in active.subject_sets.items():
                 self._editor.replace_elements(subjects, {address for address in after if len(address) == size})
             self._review |= before ^ after
-            if section in changed or not active.tier_rules:
+            if section in changed or active.tier_rules is None:
                 self._compile_section(self._model.cluster_policies[section[0]], active)
                 self._review |= after
                 is_reordered = True
@@ -152,7 +155,7 @@ class Tiers:
     def _remove_section(self, section: _Section) -> None:
         active = self._active.pop(section)
         self._names.free(active.stem)
-        self._editor.drop_chain(active.chain)
+        self._replace_chains(active.runs, ())
         self._drop_denied_chain(active)
         for subjects in active.subject_sets.values():
             self._editor.drop_set(subjects.name)
@@ -169,23 +172,17 @@ class Tiers:
         verdicts: dict[Action, tuple[plan.Action, ...]] = {
             Action.ACCEPT: (make_accept(direction),),
             Action.DENY: (plan.Jump(active.denied),),
-            Action.PASS: (plan.Return(),),
+            Action.PASS: _PASS,
         }
-        subjects = {size: active.match_subject(size) for size in active.subject_sets}
-        tier_rules = [Rule((subject,), (plan.Jump(active.chain),), str(policy)) for subject in subjects.values()]
-        rules = []
+        rules: list[_SizedRule] = []
         for number, rule in enumerate(policy.rules[direction]):
-            for matches, size in combine_cluster_conditions(rule.traffic, direction, set_name) if rule.traffic else ():
-                rules.append(Rule(matches, verdicts[rule.action], f"{policy}#{number}"))
-                if rule.action is Action.PASS:
-                    assert size is not None, "a Pass rule has peers"
-                    tier_rules.append(Rule((*matches, subjects[size]), verdicts[rule.action], f"{policy}#{number}"))
+            conditions = list(combine_cluster_conditions(rule.traffic, direction, set_name) if rule.traffic else ())
             if (traffic := rule.select_unknown_traffic(direction)) is not None:
-                unknown = combine_unknown_conditions(traffic, direction, self._model.pod_networks, set_name)
-                rules += [Rule(matches, verdicts[rule.action], f"{policy}#{number}") for matches in unknown]
+                conditions += combine_unknown_conditions(traffic, direction, self._model.pod_networks, set_name)
+            comment = f"{policy}#{number}"
+            rules += [(Rule(matches, verdicts[rule.action], comment), size) for matches, size in conditions]
         self._sets.hold(_as_set_user((policy.name, direction)), held)
-        self._editor.put_chain(Chain(active.chain, tuple(rules)))
-        active.tier_rules = tuple(tier_rules)
+        self._arrange_rules(policy, active, rules)
         denying = [rule for rule in policy.rules[direction] if rule.action is Action.DENY]
         active.can_deny = bool(denying)
         active.can_deny_node = direction is Direction.EGRESS and any(map(_can_match_node, denying))
@@ -193,6 +190,28 @@ class Tiers:
             self._put_denied_chain(policy, active)
         else:
             self._drop_denied_chain(active)
+
+    def _arrange_rules(self, policy: ClusterPolicy, active: _ActiveSection, rules: list[_SizedRule]) -> None:
+        """Move long runs into chains. Pass rules stay, since `return` would end only such a chain."""
+        inline: list[_SizedRule] = []
+        runs: list[Chain] = []
+        for (ports, passes), group in groupby(rules, lambda pair: (get_ports(pair[0]), pair[0].actions == _PASS)):
+            run = list(group)
+            if not passes and len(run) > _MAX_INLINE_RULES:
+                name = f"{plan.CLUSTER_POLICY}{active.direction.value}-{active.stem}-{len(runs)}"
+                shared = () if ports is None else (ports,)
+                runs.append(Chain(name, tuple(replace(rule, matches=rule.matches[len(shared) :]) for rule, _ in run)))
+                run = [(Rule(shared, (plan.Jump(name),), str(policy)), None)]
+            inline += run
+        active.runs = self._replace_chains(active.runs, tuple(runs))
+        active.tier_rules = tuple(rule for pair in inline for rule in active.add_subject(*pair))
+
+    def _replace_chains(self, old: tuple[Chain, ...], new: tuple[Chain, ...]) -> tuple[Chain, ...]:
+        for chain in old:
+            self._editor.drop_chain(chain.name)
+        for chain in new:
+            self._editor.put_chain(chain)
+        return new
 
     def _put_denied_chain(self, policy: ClusterPolicy, active: _ActiveSection) -> None:
         if active.denied not in self._editor.plan.counters:
@@ -210,15 +229,17 @@ class Tiers:
         for tier in Tier:
             for direction in Direction:
                 name = name_tier_chain(tier, direction)
-                if rules := tuple(self._list_tier_rules(tier, direction)):
-                    self._editor.put_chain(Chain(name, rules))
-                elif name in self._editor.plan.chains:
-                    self._editor.drop_chain(name)
+                sections = list(self._list_sections(tier, direction))
+                rules = tuple(rule for active in sections for rule in active.tier_rules or ())
+                before, chains = self._indexes.get(name, ((), ()))
+                if rules != before or bool(sections) != bool(chains):
+                    new = tuple(build_index(name, rules)) if sections else ()
+                    self._indexes[name] = rules, self._replace_chains(chains, new)
 
-    def _list_tier_rules(self, tier: Tier, direction: Direction) -> Iterator[Rule]:
+    def _list_sections(self, tier: Tier, direction: Direction) -> Iterator[_ActiveSection]:
         for policy in self._model.rank_cluster_policies():
             if policy.tier is tier and (active := self._active.get((policy.name, direction))) is not None:
-                yield from active.tier_rules
+                yield active
 
     # --- look-ups ---
 

@@ -42,6 +42,8 @@ def _evaluate_chain(plan: Plan, chain: Chain, connection: PolicyConnection, lear
                 case nft.Jump(target):
                     if (verdict := _evaluate_chain(plan, plan.chains[target], connection, learned)) is not None:
                         return verdict
+                case nft.Goto(target):
+                    return _evaluate_chain(plan, plan.chains[target], connection, learned)
                 case nft.Vmap(field, name):
                     if mapped := plan.maps[name].chains.get(_extract_field(field, connection)):
                         return _evaluate_chain(plan, plan.chains[mapped], connection, learned)

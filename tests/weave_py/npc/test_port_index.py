@@ -1,0 +1,55 @@
+"""The tree over ports finds the rule that the plain list does, after few comparisons."""
+
+from random import Random
+
+import pytest
+
+from weave_py.npc.compiler.plan import Accept, Goto, PortsIn, Rule
+from weave_py.npc.compiler.port_index import build_index, get_ports
+from weave_py.npc.model.ranges import merge_ports
+from weave_py.npc.model.traffic import PortRange, Protocol
+
+ICMP = 1
+
+
+def draw_rules(rng, count, wide_share):
+    def draw_range():
+        first = rng.randrange(1 << rng.randint(4, 16))
+        length = rng.randrange(65536) if rng.random() < wide_share else rng.choice((0, 0, 9))
+        return PortRange(rng.choice(list(Protocol)), first, min(first + length, 65535))
+
+    def draw_matches():
+        ranges = [draw_range() for _ in range(rng.choice((1, 1, 4)))]
+        return () if rng.random() < wide_share else (PortsIn(merge_ports(ranges)),)
+
+    return [Rule(draw_matches(), (Accept(),), str(number)) for number in range(count)]
+
+
+def trace_packet(chains, rules, protocol, port):
+    """Yield the comment of each matching rule, "goto" for each further chain, and None for the other rules."""
+    for rule in rules:
+        match = get_ports(rule)
+        if match and not any(one.protocol == protocol and one.first <= port <= one.last for one in match.ranges):
+            yield None
+        elif isinstance(rule.actions[0], Goto):
+            yield "goto"
+            yield from trace_packet(chains, chains[rule.actions[0].chain], protocol, port)
+            return
+        else:
+            yield rule.comment
+
+
+@pytest.mark.parametrize("wide_share", [0, 0.02, 0.1, 0.5])
+@pytest.mark.parametrize("count", [40, 200, 1500])
+def test_tree_has_the_matching_rules_of_the_list_in_their_order(count, wide_share):
+    rng = Random(count)
+    rules = draw_rules(rng, count, wide_share)
+    chains = {chain.name: chain.rules for chain in build_index("tier", rules)}
+    assert sum(map(len, chains.values())) < 8 * count
+    ranges = [one for rule in rules if rule.matches for one in get_ports(rule).ranges]
+    edges = [(one.protocol, port) for one in ranges for port in (one.first - 1, one.first, one.last, one.last + 1)]
+    for packet in [(ICMP, 0), *rng.choices(edges, k=100)]:
+        steps = list(trace_packet(chains, chains["tier"], *packet))
+        assert [step for step in steps if step and step != "goto"] == [*filter(None, trace_packet({}, rules, *packet))]
+        assert steps.count("goto") <= 9
+        assert wide_share or steps.count(None) < 150
