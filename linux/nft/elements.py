@@ -121,6 +121,14 @@ def _encode_element(member: SetMember, end: bytes = b"") -> bytes:
     return nested(1, *attributes)
 
 
+def encode_keys(keys: Sequence[bytes]) -> Iterator[bytes]:
+    """Yield lists of plain elements that each fit into a message. The keys have one size, a multiple of four."""
+    if keys:
+        headers = _encode_key_headers(len(keys[0]))
+        step = _MAX_LIST_BYTES // (len(headers) + len(keys[0]))
+        yield from (headers + headers.join(keys[start : start + step]) for start in range(0, len(keys), step))
+
+
 @cache
 def _encode_key_headers(size: int) -> bytes:
     """What precedes the key in an element that has nothing else. Large tables have 100,000 such elements."""

@@ -9,6 +9,7 @@ import struct
 import sys
 from collections.abc import Sequence
 from enum import Enum, IntEnum, IntFlag
+from functools import cache
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import NamedTuple
 
@@ -387,6 +388,7 @@ def ct_has_helper() -> Expression:
     return _load_ct(_CT_STATUS) + _mask_register(_pack_native(_IPS_HELPER)) + _compare_register(bytes(4), negate=True)
 
 
+@cache
 def protocol(number: int) -> Expression:
     """Packets of this IP protocol, also after IPv6 extension headers."""
     return _load_meta(_META_L4PROTO) + _compare_register(bytes((number,)))
@@ -662,6 +664,7 @@ def _load_address_type(end: int) -> Expression:
     return _encode_expression("fib", be32(1, _REGISTER), be32(2, _FIB_ADDRESS_TYPE), be32(3, end))
 
 
+@cache
 def _load_payload(base: int, offset: int, size: int, register: int = _REGISTER) -> Expression:
     return _encode_expression("payload", be32(1, register), be32(2, base), be32(3, offset), be32(4, size))
 
@@ -705,6 +708,7 @@ def _match_set(members: str | AnonymousSet, negate: bool) -> Expression:
     return _encode_expression("lookup", string(1, members), be32(2, _REGISTER), *inverted)
 
 
+@cache
 def _match_family(version: int) -> Expression:
     return _load_meta(_META_NFPROTO) + _compare_register(bytes((_NFPROTO[version],)))
 

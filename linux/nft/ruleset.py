@@ -22,6 +22,7 @@ from linux.nft.elements import (
     chunk_elements,
     encode_comment,
     encode_key,
+    encode_keys,
     encode_members,
     get_part_sizes,
     get_type_number,
@@ -237,6 +238,10 @@ class Transaction:
     def add_members(self, name: str, key: KeyType, members: Iterable[SetMember], *, interval: bool = False) -> None:
         """Add elements to a set or map. An existing element is not an error; an existing interval must be equal."""
         self._add_element_messages(NEWELEMENT, NLM_F_CREATE, name, encode_members(members, key, interval=interval))
+
+    def add_keys(self, name: str, keys: Iterable[bytes]) -> None:
+        """Add many plain elements to a hash set, much faster than `add_members` (`encode_keys`)."""
+        self._add_element_messages(NEWELEMENT, NLM_F_CREATE, name, encode_keys(list(keys)))
 
     def delete_members(self, name: str, key: KeyType, members: Iterable[SetMember], *, interval: bool = False) -> None:
         """Delete elements; a missing one makes the transaction fail."""

@@ -65,9 +65,10 @@ def full_table(
     for planned_set in desired.sets.values():
         if planned_set.name not in without:
             _add_set(transaction, planned_set)
-            if not isinstance(planned_set, RangeSet):
-                members = (carried or {}).get(planned_set.name) or _make_members(planned_set, planned_set.elements)
+            if members := (carried or {}).get(planned_set.name):
                 transaction.add_members(planned_set.name, _key_type(planned_set.key), members)
+            elif not isinstance(planned_set, RangeSet):
+                _add_elements(transaction, planned_set.name, planned_set.elements, desired)
     for name in desired.maps:
         transaction.add_verdict_map(name, _key_type(desired.maps[name].key))
     for chain in desired.chains.values():
@@ -141,7 +142,10 @@ def _delete_objects(change: Change) -> Transaction:
 
 
 def _add_elements(transaction: Transaction, name: str, elements: Iterable[bytes], after: Plan) -> None:
-    transaction.add_members(name, _key_type(after.sets[name].key), _make_members(after.sets[name], elements))
+    if after.sets[name].key in _MAP_VALUES:
+        transaction.add_members(name, _key_type(after.sets[name].key), _make_members(after.sets[name], elements))
+    else:
+        transaction.add_keys(name, elements)
 
 
 def _make_members(planned_set: plan.Set, elements: Iterable[bytes]) -> Iterator[SetMember]:

@@ -70,10 +70,12 @@ def _select_rules(rules: Sequence[Rule], ports: PortRange) -> Iterator[Rule]:
     """Yield the rules that can match in a range, without their ranges that lie outside it."""
     protocol, first, last = ports.protocol, ports.first, ports.last
     for rule in rules:
-        if (match := get_ports(rule)) is None:
+        if not rule.matches or not isinstance(match := rule.matches[0], PortsIn):
             yield rule
+        elif len(match.ranges) == 1:
+            if (one := match.ranges[0]).first <= last and first <= one.last and one.protocol is protocol:
+                yield rule
         elif kept := [
             one for one in match.ranges if one.first <= last and first <= one.last and one.protocol is protocol
         ]:
-            is_whole = len(kept) == len(match.ranges)
-            yield rule if is_whole else replace(rule, matches=(PortsIn(tuple(kept)), *rule.matches[1:]))
+            yield replace(rule, matches=(PortsIn(tuple(kept)), *rule.matches[1:]))

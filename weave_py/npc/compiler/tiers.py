@@ -5,7 +5,8 @@ which ends the tier. A long run of a policy's rules with the same ports is a cha
 subject skips it at once. No rule depends on the pods that it applies to, so a pod that starts only joins sets.
 
 A subject set holds local pods only. For the Baseline tier it lacks the pods that a NetworkPolicy isolates in that
-direction. A policy without local subjects has no objects.
+direction. Policies with equal subjects share it, since the kernel searches all sets for each rule that it adds.
+A policy without local subjects has no objects.
 """
 
 from collections.abc import Collection, Container, Iterator
@@ -35,6 +36,8 @@ _PASS = (plan.Return(),)
 
 # A cluster policy's name, and a direction.
 _Section = tuple[str, Direction]
+# A selector and, in the Baseline tier, the direction in which its pods are not isolated.
+_Subjects = tuple[PodPeer | None, Direction | None]
 # A rule that lacks its subject, and the size of the addresses that it matches; None for both families.
 _SizedRule = tuple[Rule, int | None]
 
@@ -45,7 +48,9 @@ class _ActiveSection:
 
     direction: Direction
     stem: str
-    subject_sets: dict[int, ElementSet]
+    subject_sets: dict[int, ElementSet] = field(default_factory=dict)
+    # The subjects' addresses in the plan.
+    addresses: set[bytes] = field(default_factory=set)
     pods: dict[PodKey, tuple[bytes, ...]] = field(default_factory=dict)
     tier_rules: tuple[Rule, ...] | None = None
     runs: tuple[Chain, ...] = ()
@@ -64,10 +69,6 @@ class _ActiveSection:
             subject = InSet((OWN_ADDRESS[self.direction][each],), self.subject_sets[each].name)
             yield Rule((*rule.matches[:at], subject, *rule.matches[at:]), rule.actions, rule.comment)
 
-    def list_addresses(self) -> set[bytes]:
-        """The subjects' addresses in the plan."""
-        return {address for subjects in self.subject_sets.values() for address in subjects.elements}
-
 
 class Tiers:
     """Call `place_pod` for each changed local pod, then `update`, and `record_review` with the resulting change."""
@@ -81,6 +82,8 @@ class Tiers:
         self._sections_of: dict[PodKey, set[_Section]] = {}
         # The list and the chains of each tier and direction, by the name of the first chain.
         self._indexes: dict[str, tuple[tuple[Rule, ...], tuple[Chain, ...]]] = {}
+        # The stem of the names, and the sets by address size.
+        self._subjects: dict[_Subjects, tuple[str, dict[int, ElementSet]]] = {}
         self._new_subjects: set[_Section] = set()
         self._review: set[bytes] = set()
 
@@ -119,13 +122,15 @@ class Tiers:
         is_reordered = False
         for section in changed | self._new_subjects:
             active = self._active[section]
-            before = active.list_addresses()
+            before = active.addresses
             if not active.pods:
                 self._review |= before
                 self._remove_section(section)
                 is_reordered = True
                 continue
-            after = {address for addresses in active.pods.values() for address in addresses}
+            if section in changed or not active.subject_sets:
+                active.subject_sets = self._ensure_subject_sets(self._model.cluster_policies[section[0]], section[1])
+            after = active.addresses = {address for addresses in active.pods.values() for address in addresses}
             for size, subjects in active.subject_sets.items():
                 self._editor.replace_elements(subjects, {address for address in after if len(address) == size})
             self._review |= before ^ after
@@ -136,29 +141,41 @@ class Tiers:
         self._new_subjects.clear()
         if is_reordered:
             self._update_tier_chains()
+            self._drop_unused_subject_sets()
 
     # --- objects ---
 
     def _activate_section(self, section: _Section) -> _ActiveSection:
         name, direction = section
-        stem = self._names.allocate([name, direction.value])
-        comment = f"subjects of {name} for {direction.name.lower()}"
-        subject_sets = {
-            size: ElementSet(f"{prefix}-{stem}", ADDRESS_KEYS[size], comment=comment)
-            for size, prefix in _SUBJECT_PREFIXES.items()
-        }
-        for subjects in subject_sets.values():
-            self._editor.add_set(subjects)
-        active = self._active[section] = _ActiveSection(direction, stem, subject_sets)
+        active = self._active[section] = _ActiveSection(direction, self._names.allocate([name, direction.value]))
         return active
+
+    def _ensure_subject_sets(self, policy: ClusterPolicy, direction: Direction) -> dict[int, ElementSet]:
+        key = _identify_subjects(policy, direction)
+        if key not in self._subjects:
+            comment = f"local {policy.subject}" + (f", not isolated for {direction.name.lower()}" if key[1] else "")
+            stem = self._names.allocate([repr(key)])
+            sets = {
+                size: ElementSet(f"{prefix}-{stem}", ADDRESS_KEYS[size], comment=comment)
+                for size, prefix in _SUBJECT_PREFIXES.items()
+            }
+            for subjects in sets.values():
+                self._editor.add_set(subjects)
+            self._subjects[key] = stem, sets
+        return self._subjects[key][1]
+
+    def _drop_unused_subject_sets(self) -> None:
+        used = {_identify_subjects(self._model.cluster_policies[name], direction) for name, direction in self._active}
+        for stem, sets in map(self._subjects.pop, self._subjects.keys() - used):
+            self._names.free(stem)
+            for subjects in sets.values():
+                self._editor.drop_set(subjects.name)
 
     def _remove_section(self, section: _Section) -> None:
         active = self._active.pop(section)
         self._names.free(active.stem)
         self._replace_chains(active.runs, ())
         self._drop_denied_chain(active)
-        for subjects in active.subject_sets.values():
-            self._editor.drop_set(subjects.name)
         self._sets.hold(_as_set_user(section), set())
 
     def _compile_section(self, policy: ClusterPolicy, active: _ActiveSection) -> None:
@@ -265,15 +282,19 @@ class Tiers:
         return any(active.can_deny_node for active in self._active.values())
 
     def list_subject_addresses(self) -> set[bytes]:
-        return {address for active in self._active.values() for address in active.list_addresses()}
+        return {address for active in self._active.values() for address in active.addresses}
 
     def list_deniable_receivers(self) -> set[bytes]:
         """The addresses of the subjects of ingress Deny rules."""
         denying = (one for one in self._active.values() if one.can_deny and one.direction is Direction.INGRESS)
-        return {address for active in denying for address in active.list_addresses()}
+        return {address for active in denying for address in active.addresses}
 
     def policy_of(self, counter: str) -> str:
         return next((name for (name, _), active in self._active.items() if active.denied == counter), "")
+
+
+def _identify_subjects(policy: ClusterPolicy, direction: Direction) -> _Subjects:
+    return policy.subject, direction if policy.tier is Tier.BASELINE else None
 
 
 def _as_set_user(section: _Section) -> SetUser:
