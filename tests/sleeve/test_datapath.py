@@ -274,7 +274,9 @@ def test_round_reports_a_missed_heartbeat_to_failure_detection(rounds: int, miss
     async def scenario(one: Node, two: Node) -> None:
         events = Mock()
         one.forwarder.list_probers()[0].attach(events)
-        one.forwarder.send_round_heartbeat(one.forwarder.link._received_at + (rounds + 0.1) * TIMING.heartbeat)
+        one.forwarder.send_round_heartbeat(
+            one.forwarder.link._received_at + (rounds + 0.1) * TIMING.heartbeat, includes_slow=True
+        )
         assert events.on_heartbeat_missed.called is missed
 
     play(scenario, ("python", "python"))

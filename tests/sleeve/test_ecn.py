@@ -127,7 +127,7 @@ def test_congested_underlay_marks_batches_and_fragments_which_keep_the_routers_p
 def test_underlay_that_drops_one_value_gets_only_not_ect_while_it_does(packets, dropped):
     async def scenario(one, two):
         async def run_round():
-            one.forwarder.send_round_heartbeat(one.path.loop.time())
+            one.forwarder.send_round_heartbeat(one.path.loop.time(), includes_slow=True)
             one.forwarder.check_mtu(one.path.loop.time())
             # The MTU is confirmed after the ECN tests.
             await until(lambda: not one.forwarder.mtu.probing)
