@@ -42,6 +42,7 @@ class Declaration:
         while not self._pending:
             try:
                 await self._apply_values()
+                await self._align_ports()
             except KubeError as error:
                 self._log.warning("[kube] applying the chart's values: %s", error)
             await asyncio.sleep(0 if self._pending else _INTERVAL_S)
@@ -71,6 +72,16 @@ class Declaration:
             self._pending = patch
         elif replace(new, revision=old.revision) != old:
             await self._client.merge(SECRETS, OBJECT_NAME, patch, namespace=self._namespace)
+
+    async def _align_ports(self) -> None:
+        """Client-side apply merges a Service's ports by number, so Helm 3 changes only the first, which is TCP."""
+        for service in await self._list_service(self._namespace, GATEWAY_NAME):
+            tcp, *others = service["spec"]["ports"]
+            udp = tcp | {"name": "mesh-udp", "protocol": "UDP"}
+            if tcp["protocol"] == "TCP" and udp not in others:
+                metadata = {"resourceVersion": service["metadata"]["resourceVersion"]}
+                patch = {"metadata": metadata, "spec": {"ports": [tcp, udp]}}
+                await self._client.merge(SERVICES, GATEWAY_NAME, patch, namespace=self._namespace)
 
     async def _build_request(self, secret: Object) -> StepRequest:
         """Collect what the plugin would send. A member needs its token no longer. Raises ClusterError and KubeError."""

@@ -1,6 +1,7 @@
 """The active gateway applies the chart's values to its Secret."""
 
 import asyncio
+import base64
 import logging
 from dataclasses import replace
 
@@ -9,7 +10,6 @@ import pytest
 from tests.weave_py.clusters.gateway.test_publication import POD, await_condition
 from tests.weave_py.clusters.test_cluster_commands import PODS, TOKEN
 from tests.weave_py.kube.api_server import ApiServer
-from weave_py.clusters.fields import Fields, encode_bytes
 from weave_py.clusters.gateway.context import ReplicaContext
 from weave_py.clusters.gateway.declaration import Declaration
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
@@ -31,11 +31,12 @@ async def test_gateway_waits_for_its_token_and_needs_it_only_once(monkeypatch: p
 
         for plural in ("secrets", "configmaps"):
             objects.put(plural, {"metadata": METADATA})
-        declaration = Declaration(context, Fields("values", values))
+        declaration = Declaration(context, values)
         following = tasks.create_task(declaration.follow_values())
         await await_condition(lambda: "no Secret kube-system/token" in str(objects.all("configmaps")))
         objects.put(
-            "secrets", {"metadata": METADATA | {"name": "token"}, "data": {"token": encode_bytes(TOKEN.encode())}}
+            "secrets",
+            {"metadata": METADATA | {"name": "token"}, "data": {"token": base64.b64encode(TOKEN.encode()).decode()}},
         )
         await following
         await declaration.store_identity()
@@ -43,8 +44,20 @@ async def test_gateway_waits_for_its_token_and_needs_it_only_once(monkeypatch: p
         assert (joined.name, joined.inviter, declaration.problem) == ("east", "west", None)
 
         objects.remove("secrets", "token", NAMESPACE)
-        successor = Declaration(context, Fields("values", values | {"accept": ["10.64.0.0/12"]}))
+        successor = Declaration(context, values | {"accept": ["10.64.0.0/12"]})
         following = tasks.create_task(successor.follow_values())
         await await_condition(lambda: read_stored().accepted)
         assert replace(read_stored(), accepted=()) == replace(joined, revision=2)
         following.cancel()
+
+
+async def test_udp_port_follows_a_change_that_reached_only_the_tcp_port() -> None:
+    tcp = {"name": "mesh-tcp", "protocol": "TCP", "port": 7783, "nodePort": 30783}
+    spec = {"type": "NodePort", "ports": [tcp, tcp | {"name": "mesh-udp", "protocol": "UDP", "nodePort": 30999}]}
+    async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
+        server.objects.put("secrets", {"metadata": METADATA})
+        server.objects.put("services", {"metadata": METADATA | {"name": "weave-gateway"}, "spec": spec})
+        context = ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD._replace(ranges=PODS))
+        await Declaration(context, {"name": "west"}).follow_values()
+        ports = server.objects.get("services", "weave-gateway", NAMESPACE)["spec"]["ports"]
+    assert [(port["protocol"], port["nodePort"]) for port in ports] == [("TCP", 30783), ("UDP", 30783)]
