@@ -15,7 +15,7 @@ from linux.netlink.session import Session
 
 _COUNT_SYSCTL = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 _CT_NEW, _CT_GET, _CT_DELETE = 0x100, 0x101, 0x102
-_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_ZONE = 1, 2, 12, 18
+_CTA_TUPLE_ORIG, _CTA_TUPLE_REPLY, _CTA_ID, _CTA_TUPLE_MASTER, _CTA_ZONE = 1, 2, 12, 14, 18
 _CTA_MARK, _CTA_MARK_MASK = 8, 21
 _CTA_TUPLE_IP, _CTA_TUPLE_PROTO = 1, 2
 _CTA_PROTOINFO, _CTA_PROTOINFO_TCP, _CTA_TCP_FLAGS = 4, 1, (4, 5)
@@ -47,6 +47,8 @@ class ConntrackEntry(NamedTuple):
     original: FiveTuple
     reply: FiveTuple
     selector: bytes
+    # The original tuple of the connection whose helper has announced this one.
+    master: FiveTuple | None
 
 
 class Conntrack(Session):
@@ -65,7 +67,8 @@ class Conntrack(Session):
                 for kind in attributes.keys() & (_CTA_ID, _CTA_ZONE):
                     selector += codec.attribute(kind, attributes[kind])
                 tuples = _parse_tuple(family, original), _parse_tuple(family, reply)
-                yield ConntrackEntry(*tuples, selector)
+                master = attributes.get(_CTA_TUPLE_MASTER)
+                yield ConntrackEntry(*tuples, selector, _parse_tuple(family, master) if master else None)
 
     def describe_entries(self) -> Iterator[str]:
         """Yield a line for each IP connection, with its state, timeout and both tuples."""

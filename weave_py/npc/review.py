@@ -1,7 +1,8 @@
 """Ends the established connections that policy no longer allows.
 
 The rules judge only a connection's first packet. So after a commit, the tracked connections of the addresses that may
-have lost a permission are judged again by the model. A node judges only what its own rules enforce.
+have lost a permission are judged again by the model. A node judges only what its own rules enforce. They accept
+what a conntrack helper has announced, so such a connection is allowed as long as its control connection is.
 
 The packets of a denied connection are dropped in both directions, until it is allowed again or conntrack has forgotten
 it. Its entry stays, since only that tells the client from the server: any later review reaches the same verdict, also
@@ -67,6 +68,8 @@ class ConnectionReview:
         self._to_review: set[bytes] = set()
         # Each with the UIDs that its client and its server had when it was ended.
         self._ended: dict[flows.FlowConnection, tuple[str, str]] = {}
+        # The control connections of those that a helper had admitted.
+        self._masters: dict[flows.FlowConnection, flows.Flow] = {}
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
@@ -111,11 +114,13 @@ class ConnectionReview:
         await self._rules.refresh_learned()
         earlier = await self._sweep_ended(self._ended.keys() | in_kernel)
         connections = earlier | {one.connection for one in tracked}
-        denied = await self._select_denied({one.flow for one in connections}, node_addresses, bridge_addresses, {})
+        masters = self._masters | {one.connection: one.master for one in tracked if one.master}
+        candidates = {one.flow for one in connections}.union(masters.values())
+        denied = await self._select_denied(candidates, node_addresses, bridge_addresses, {})
         # An address that has expired or was evicted still has its names for the connections that it had.
         if self.recall_names and (names := await self.recall_names({flow.destination for flow in denied})):
             denied = await self._select_denied(denied, node_addresses, bridge_addresses, names)
-        connections = {one for one in connections if one.flow in denied}
+        connections = {one for one in connections if one.flow in denied and masters.get(one, one.flow) in denied}
         ended = {one async for one in iterate_in_slices(connections, _REVIEW_SLICE_S) if not self._is_two_way(*one)}
         two_way = connections - ended
         tracked += await _list_entries(two_way & earlier)
@@ -124,7 +129,7 @@ class ConnectionReview:
         obstacles = [
             one
             for one in tracked
-            if one.flow in denied and (one.connection in two_way or (one.is_redirected and not uses_ipvs))
+            if one.connection in two_way or (one.connection in ended and one.is_redirected and not uses_ipvs)
         ]
         if self._rules.cleared:
             return
@@ -132,6 +137,7 @@ class ConnectionReview:
         is_written = ended == in_kernel == self._ended.keys()
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
+        self._masters = {one: master for one, master in masters.items() if one in ended}
         if obstacles:
             await asyncio.to_thread(flows.delete_entries, obstacles)
         if obstacles or not is_written:

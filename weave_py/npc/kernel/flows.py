@@ -9,12 +9,13 @@ connection out of the set. That needs no process, and so also works after a roll
 """
 
 import struct
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from socket import PACKET_HOST
 from typing import NamedTuple
 
-from linux.netlink.conntrack import Conntrack, ConntrackEntry
+from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, SetMember
 from linux.nft.expressions import ConntrackState, PacketField
@@ -76,18 +77,22 @@ class FlowConnection(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class TrackedFlow:
-    """A connection and its conntrack entry."""
+    """A connection and its conntrack entry.
+
+    If a conntrack helper has admitted it, as for FTP, `master` is the control connection. Both have the same client.
+    """
 
     flow: Flow
     entry: ConntrackEntry
+    master: Flow | None = None
 
     @property
     def connection(self) -> FlowConnection:
-        return FlowConnection(self.flow, self.entry.original.source_port)
+        return FlowConnection(self.flow, _orient_tuples(self.entry)[0].source_port)
 
     @property
     def is_redirected(self) -> bool:
-        return self.entry.original.destination != self.flow.destination
+        return self.entry.original.destination != self.entry.reply.source
 
 
 def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
@@ -97,22 +102,43 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
     """
     endpoints = frozenset(addresses)
 
-    def may_match(payload: bytes) -> bool:
-        return len(endpoints) > _MAX_SEARCHED_ADDRESSES or any(address in payload for address in endpoints)
-
     def is_wanted(address: bytes) -> bool:
         return address in endpoints or (ANY_LINK_LOCAL in endpoints and is_link_local(address))
 
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
-        return [
-            TrackedFlow(_describe_flow(entry), entry)
-            for entry in conntrack.list_entries(may_match)
+        entries = [
+            entry
+            for entry in conntrack.list_entries(partial(_may_contain, endpoints))
             if is_wanted(entry.reply.source) or is_wanted(entry.original.source)
         ]
+        clients = {entry.master.source for entry in entries if entry.master}
+        candidates = entries if clients <= endpoints else conntrack.list_entries(partial(_may_contain, clients))
+        masters = {entry.original: entry for entry in candidates if entry.original.source in clients}
+    return [TrackedFlow(_describe_flow(entry), entry, _describe_master(entry, masters)) for entry in entries]
+
+
+def _may_contain(addresses: Collection[bytes], payload: bytes) -> bool:
+    return len(addresses) > _MAX_SEARCHED_ADDRESSES or any(address in payload for address in addresses)
+
+
+def _orient_tuples(entry: ConntrackEntry) -> tuple[FiveTuple, FiveTuple]:
+    """Return the tuples of the client's packets and of the server's."""
+    is_opened_by_server = entry.master is not None and entry.master.source == entry.reply.source
+    return (entry.reply, entry.original) if is_opened_by_server else (entry.original, entry.reply)
 
 
 def _describe_flow(entry: ConntrackEntry) -> Flow:
-    return Flow(entry.original.source, entry.reply.source, entry.reply.protocol, entry.reply.source_port)
+    client, server = _orient_tuples(entry)
+    return Flow(client.source, server.source, server.protocol, server.source_port)
+
+
+def _describe_master(entry: ConntrackEntry, masters: Mapping[FiveTuple, ConntrackEntry]) -> Flow | None:
+    if entry.master is None:
+        return None
+    if entry.master in masters:
+        return _describe_flow(masters[entry.master])
+    # A TFTP transfer outlasts the entry of its request, of which only the tuple before NAT remains.
+    return replace(_describe_flow(entry), protocol=entry.master.protocol, port=entry.master.destination_port)
 
 
 def delete_entries(denied: Iterable[TrackedFlow]) -> None:
