@@ -14,6 +14,8 @@ from linux.nft.elements import Key, SetMember
 from linux.nft.readback import list_elements
 from linux.nft.ruleset import Transaction
 from tests.weave_py.npc.cases import CLUSTER_CASES, OUTSIDE6, Cluster
+from tests.weave_py.npc.cluster_policies import cluster_policy, ingress, namespace, tcp
+from tests.weave_py.npc.models import apply_object
 from tests.weave_py.npc.nodes_kernel import Node
 from tests.weave_py.npc.site import Probe, Site, site
 from weave_py.npc.compiler import port_index, tiers
@@ -86,7 +88,20 @@ def test_verdicts_are_the_same_when_every_tier_is_split(place: Site, case: Docum
     monkeypatch.setattr(port_index, "_MAX_LEAF_RULES", 0)
     monkeypatch.setattr(port_index, "_MAX_GROWTH", 100)
     monkeypatch.setattr(tiers, "_MAX_INLINE_RULES", 1)
+    monkeypatch.setattr(tiers, "_MAX_UNFOLDED_RULES", 0)
     test_cluster_policies_give_the_expected_verdicts(place, case, Hook.FORWARD)
+
+
+def test_rules_for_one_port_are_skipped_by_subject_at_the_bottom_of_the_deepest_tree(place: Site) -> None:
+    Cluster({"fixture": "base", "policies": []}, model := Model())
+    peers = [namespace(name) for name in ("a", "b", "c")]
+    for number in range(9):
+        rules = [ingress("Deny", *peers, protocols=[tcp(1), tcp(max(2, 4**number - 1))])] * 20
+        apply_object(model, "ClusterNetworkPolicy", cluster_policy(f"p{number}", *rules))
+    with contextlib.closing(Node(place, "n1", model)) as node:
+        node.start(model.take_dirty())
+        node.check()
+        assert len(node.plan.chains["admin-ingress-tcp-1-1"].rules) == 2
 
 
 def test_learned_addresses_survive_the_replacement_of_the_table(place: Site) -> None:

@@ -14,7 +14,7 @@ from dataclasses import replace
 from weave_py.npc.compiler.plan import Chain, Goto, PortsIn, Rule
 from weave_py.npc.model.traffic import ALL_PORTS, PortRange, Protocol
 
-# With four parts, the tree has at most ten levels; the kernel allows a packet 16 chains in all.
+# With four parts, the tree has at most ten levels. With the chains around it, that is the kernel's limit of 16.
 _PART_BITS = 2
 _MAX_LEAF_RULES = 48
 # A split repeats the wide rules in each part, and is not made if that multiplies the rules by more than this.

@@ -2,7 +2,8 @@
 
 A rule matches ports, its policy's subject and a peer. It accepts, jumps to "count, log, drop", or for Pass returns,
 which ends the tier. A long run of a policy's rules with the same ports is a chain of its own, so that a pod which is no
-subject skips it at once. No rule depends on the pods that it applies to, so a pod that starts only joins sets.
+subject skips it at once. So is a run with the same subject, in a chain that the tree leaves long. No rule depends on
+the pods that it applies to, so a pod that starts only joins sets.
 
 A subject set holds local pods only. For the Baseline tier it lacks the pods that a NetworkPolicy isolates in that
 direction. Policies with equal subjects share it, since the kernel searches all sets for each rule that it adds.
@@ -32,6 +33,7 @@ _IPV4_KEYS = (plan.Key.ADDRESS4, plan.Key.ADDRESS4_PROTOCOL_PORT)
 # The kernel's limit, without the final NUL.
 _MAX_LOG_PREFIX = 127
 _MAX_INLINE_RULES = 4
+_MAX_UNFOLDED_RULES = 100
 _PASS = (plan.Return(),)
 
 # A cluster policy's name, and a direction.
@@ -63,8 +65,8 @@ class _ActiveSection:
         return f"{plan.DENIED}{self.direction.value}-{self.stem}"
 
     def add_subject(self, rule: Rule, size: int | None) -> Iterator[Rule]:
-        """Restrict a rule to the subjects. That match follows the ports, if it has any."""
-        at = int(get_ports(rule) is not None)
+        """Restrict a rule to the subjects."""
+        at = _locate_subject(rule)
         for each in self.subject_sets if size is None else (size,):
             subject = InSet((OWN_ADDRESS[self.direction][each],), self.subject_sets[each].name)
             yield Rule((*rule.matches[:at], subject, *rule.matches[at:]), rule.actions, rule.comment)
@@ -250,7 +252,8 @@ class Tiers:
                 rules = tuple(rule for active in sections for rule in active.tier_rules or ())
                 before, chains = self._indexes.get(name, ((), ()))
                 if rules != before or bool(sections) != bool(chains):
-                    new = tuple(build_index(name, rules)) if sections else ()
+                    tree = build_index(name, rules) if sections else ()
+                    new = tuple(part for chain in tree for part in _fold_subjects(chain, direction))
                     self._indexes[name] = rules, self._replace_chains(chains, new)
 
     def _list_sections(self, tier: Tier, direction: Direction) -> Iterator[_ActiveSection]:
@@ -291,6 +294,45 @@ class Tiers:
 
     def policy_of(self, counter: str) -> str:
         return next((name for (name, _), active in self._active.items() if active.denied == counter), "")
+
+
+def _fold_subjects(chain: Chain, direction: Direction) -> Iterator[Chain]:
+    """Move a long chain's runs with one subject into chains of their own. Yields those, and then what remains."""
+    if len(chain.rules) <= _MAX_UNFOLDED_RULES:
+        yield chain
+        return
+    rules: list[Rule] = []
+    for number, (stem, group) in enumerate(groupby(chain.rules, _get_subject_stem)):
+        run = list(group)
+        passes = [rule for rule in run if rule.actions == _PASS]
+        if stem and len(run) - len(passes) > _MAX_INLINE_RULES:
+            name = f"{chain.name}-run{number}"
+            # Without their subjects, the two families' copies of a rule are equal.
+            yield Chain(name, tuple(rule for rule, _ in groupby(map(_remove_subject, run))))
+            for size, prefix in _SUBJECT_PREFIXES.items():
+                rules.append(Rule((InSet((OWN_ADDRESS[direction][size],), f"{prefix}-{stem}"),), (plan.Jump(name),)))
+            # `return` ends only the run's chain, so the Pass rules are repeated to end the tier.
+            run = passes
+        rules += run
+    yield Chain(chain.name, tuple(rules))
+
+
+def _locate_subject(rule: Rule) -> int:
+    """The subject's match follows that of the ports, if there is one."""
+    return int(get_ports(rule) is not None)
+
+
+def _get_subject_stem(rule: Rule) -> str:
+    """Empty for a branch of the tree."""
+    match rule.matches[_locate_subject(rule) :]:
+        case (InSet(name=name), *_):
+            return name.partition("-")[2]
+    return ""
+
+
+def _remove_subject(rule: Rule) -> Rule:
+    at = _locate_subject(rule)
+    return Rule(rule.matches[:at] + rule.matches[at + 1 :], rule.actions, rule.comment)
 
 
 def _identify_subjects(policy: ClusterPolicy, direction: Direction) -> _Subjects:
