@@ -1,5 +1,5 @@
 """`weave-kube gateway`: connects this cluster to others (docs/clusters/gateway.md).
 
 Two replicas run on the pod network. The one that holds the Lease is a router of the gateways' mesh, and translates
-between pod addresses and aliases. `assemble` lists the components, and `process` runs them.
+between pod addresses and aliases. `process` lists the components and runs them.
 """
