@@ -36,7 +36,7 @@ from mesh.overlay.bridge_mtu import parse_announced_mtu
 if TYPE_CHECKING:
     from fastdp.report_types import DirectReport
 
-# How often the interfaces that lead to neighbours are looked up again, in a small mesh.
+# How often the interfaces that lead to neighbours are examined. A large mesh looks up its routes less often.
 NEXT_HOP_REFRESH_S = 10.0
 _TICKS_PER_REFRESH = round(NEXT_HOP_REFRESH_S / TIMING.kernel_poll)
 
@@ -251,6 +251,8 @@ class UnderlayLinks:
             self._offload.clear_older_links()
         if tick % (_TICKS_PER_REFRESH * interval_scale(len(self._neighbours))) == 0:
             self._hops.mark_all_outdated()
+        elif tick % _TICKS_PER_REFRESH == 0:
+            self._hops.mark_samples_outdated()
         if self._lingering:
             self._expire_lingering(now)
         if not self._hops.is_open and self._neighbours and self._prober.bindings.own():

@@ -58,6 +58,10 @@ class UnderlayHops:
     def mark_all_outdated(self) -> None:
         self._outdated.update(self._hops)
 
+    def mark_samples_outdated(self) -> None:
+        """Mark one link of each next hop, which shows the changes of its interface that the kernel does not report."""
+        self._outdated.update({hop: ends for ends, hop in self._hops.items()}.values())
+
     def start_job(self, now: float, *, may_sweep: bool) -> None:
         """Resolve what is outdated. With `may_sweep`, interfaces that no link uses may lose the program."""
         # Notifications wait for a running job, whose result they may outdate.
@@ -99,7 +103,10 @@ class UnderlayHops:
 
     def _finish_job(self, job: asyncio.Future[dict[Ends, NextHop]]) -> None:
         self._job = None
-        self._hops |= job.result()
+        resolved = job.result()
+        replaced = {self._hops[ends] for ends, hop in resolved.items() if self._hops.get(ends, hop) != hop}
+        self._outdated.update(ends for ends, hop in self._hops.items() if hop in replaced and ends not in resolved)
+        self._hops |= resolved
         if self._sweep_at is None and self._programs.attached - self._list_used_interfaces():
             # On a port of the bridge or bond that is now in use, the program would take its packets first.
             self._sweep_at = self._loop.time() + TIMING.direct_linger

@@ -388,3 +388,14 @@ def test_idle_links_of_a_small_mesh_keep_their_leases(host: Host, count: int) ->
         host.run(TIMING.kernel_poll)
         assert all(map(host.sends_directly, numbers))
     assert max(host.probes.values()) <= 10 * 4
+
+
+def test_large_mesh_notices_an_unreported_change_of_an_interface_as_soon_as_a_small_one(host: Host) -> None:
+    numbers = range(2, 102)
+    for number in numbers:
+        host.connect(number, feature=None)
+    host.run(6)
+    assert len(host.entries) == len(numbers)
+    host.hops = dict.fromkeys(numbers, make_hop(problem="a tcx program"))
+    host.run(NEXT_HOP_REFRESH_S)
+    assert not host.entries
