@@ -164,11 +164,9 @@ class EbpfDataPath(VxlanDataPath):
         return EspSession(self._ipsec, selector, key, key, self.ourself, params.remote, supports_udp)
 
     def report(self) -> Mapping[str, object]:
-        from fastdp.diagnostics import describe_path
+        from fastdp.diagnostics import describe_path, describe_programs
 
         section = describe_path(self, "programs", "", self.kernel.ports, self.kernel.adopted)
-        from fastdp.diagnostics import describe_programs
-
         describe_programs(section, self, self.kernel, self.table, self.tx_devices, encrypted=self._ipsec is not None)
         section["DirectRouting"] = self.underlay.describe_links() or None
         if section["DirectRouting"] and (forged := self.kernel.offload.read_counts()["forged"]):
