@@ -298,6 +298,10 @@ class FastForwarder:
     def send_heartbeat(self, receiving: bool | None) -> int | None:
         return self.send_special(encode_heartbeat(self.connection_uid, self._path.mtu, receiving))
 
+    def expect_heartbeat(self) -> None:
+        self.link.expect_heartbeat(self._path.loop.time())
+        self._timer.arm()
+
     def poll_frames(self) -> None:
         if not self._stopped:
             self._path.poll_frames(self)

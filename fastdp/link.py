@@ -187,10 +187,7 @@ class FastLink:
             self._effects.send_control(ControlTag.HEARTBEAT_ACK, b"")
         consecutive = self._last_received_at is not None and now - self._last_received_at <= _CONSECUTIVE_S
         self._last_received_at = now
-        waits_from = now + self.extra_wait
-        self._overdue_at = waits_from + _OVERDUE_S
-        self._hold_timer.restart(waits_from)
-        self._next_request_at = waits_from + TIMING.hold_time / 2 if self._weave_py else None
+        self._restart_waits(now + self.extra_wait)
         if self._weave_py and (peer_receiving := parse_reception(frame)) is not None:
             self._set_peer_receiving(peer_receiving, now)
         if not self._receiving and (consecutive or not self._weave_py):
@@ -245,6 +242,11 @@ class FastLink:
         self._is_slow = slow
         self._end_extra_wait()
 
+    def expect_heartbeat(self, now: float) -> None:
+        """Wait only the usual time for the next heartbeat, even if they are slow. It is requested if necessary."""
+        if now + _OVERDUE_S < self._overdue_at:
+            self._restart_waits(now)
+
     def set_unanswered(self, unanswered: bool) -> None:
         """Put the link on hold at both ends because our probes are lost, or release it."""
         self._unanswered = unanswered
@@ -280,6 +282,11 @@ class FastLink:
             return _FAST_HEARTBEAT_S
         # A link on hold is probed more often than Weave Net does it, so that it recovers soon.
         return TIMING.heartbeat + self.extra_wait if self._weave_py or not self._healthy else _WEAVE_NET_HEARTBEAT_S
+
+    def _restart_waits(self, start: float) -> None:
+        self._overdue_at = start + _OVERDUE_S
+        self._hold_timer.restart(start)
+        self._next_request_at = start + TIMING.hold_time / 2 if self._weave_py else None
 
     def _end_extra_wait(self) -> None:
         if self._next_heartbeat_at is not None:

@@ -26,6 +26,9 @@ class ProberEffects(Protocol):
     def send_special(self, frame: bytes) -> int | None:
         """Send a special frame. Return the path MTU if the kernel refused it as too long."""
 
+    def expect_heartbeat(self) -> None:
+        """Call `FastLink.expect_heartbeat`."""
+
     def poll_frames(self) -> None:
         """Have `add_frames` called with the frames that the kernel has counted."""
 
@@ -54,6 +57,8 @@ class FastProber:
         self._events: ProbeEvents | None = None
         self._activity = Activity()
         self._activity_reported = False
+        # Whether nothing of the full MTU has arrived since our last probe or receipt.
+        self._is_mtu_unconfirmed = False
         self._replies = TokenBucket(MAX_REPLIES, MAX_REPLIES)
 
     @property
@@ -74,6 +79,7 @@ class FastProber:
         return activity
 
     def send_probe(self, serial: int, purpose: ProbePurpose) -> None:
+        self._check_mtu_confirmed()
         for_kernel = purpose is ProbePurpose.FIRST or (purpose is ProbePurpose.RETRY and serial % 2)
         if for_kernel and self._kernel_answers:
             self._link.on_too_long(self._effects.send_special(encode_probe_request(self._mtu, serial)))
@@ -81,10 +87,17 @@ class FastProber:
             self._send_heartbeat(ProbeKind.REQUEST, serial)
 
     def send_receipt(self) -> None:
+        self._check_mtu_confirmed()
         self._send_heartbeat(ProbeKind.REPLY, RECEIPT)
 
     def set_bypassed(self, bypassed: bool) -> None:
         self._link.set_unanswered(bypassed)
+
+    def _check_mtu_confirmed(self) -> None:
+        """Small frames satisfy failure detection, so only heartbeats find an MTU black hole on a link in use."""
+        if self._is_mtu_unconfirmed:
+            self._effects.expect_heartbeat()
+        self._is_mtu_unconfirmed = True
 
     def _send_heartbeat(self, kind: ProbeKind, serial: int) -> None:
         heartbeat = encode_heartbeat_probe(self._uid, self._mtu, self._link.receiving, kind, serial)
@@ -105,6 +118,7 @@ class FastProber:
 
     def on_heartbeat(self, heartbeat: bytes, now: float) -> None:
         """Handle a valid heartbeat, which may be a probe or a reply."""
+        self._is_mtu_unconfirmed = False
         if self.can_probe and (probe := parse_heartbeat_probe(heartbeat)) is not None:
             kind, serial = probe
             if kind is ProbeKind.REPLY:
@@ -118,5 +132,6 @@ class FastProber:
             self.on_reply(serial)
 
     def on_reply(self, serial: int) -> None:
+        self._is_mtu_unconfirmed = False
         if self._events is not None:
             self._events.on_reply(self, serial)

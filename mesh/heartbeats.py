@@ -1,6 +1,6 @@
 """The round in which all control connections send their heartbeats, and the choice of *slow heartbeats*. Sans-IO.
 
-Probes find the failure of a link that carries frames, so the data paths' heartbeats matter only for idle links. A
+Probes find the failure of a link that carries frames, so the data paths' heartbeats matter mostly for idle links. A
 router with many links would spend most of its idle time on them. It therefore offers to exchange them only once in each
 round, and a link on which both ends offer that does so. Source: docs/protocol/extensions.md, "Slow heartbeats".
 """

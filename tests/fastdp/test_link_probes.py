@@ -62,3 +62,20 @@ def test_probe_that_exceeds_the_path_mtu_puts_the_link_on_hold_at_once():
     effects.send_special.return_value = 1400
     prober.send_probe(1, ProbePurpose.FIRST)
     assert (prober.works, side.link.reason) == (False, "path MTU 1400 < 1426")
+
+
+@pytest.mark.parametrize("traffic", ["answered probes", "lost probes", "receipts"])
+def test_mtu_black_hole_on_a_link_in_use_does_not_wait_for_slow_heartbeats(traffic: str) -> None:
+    prober, effects, side = make_prober()
+    effects.expect_heartbeat = lambda: side.link.expect_heartbeat(side.now)
+    side.link.set_slow_heartbeats(True)
+    side.receive()
+    for second in range(1, 16):
+        side.until(second)
+        if traffic == "receipts":
+            prober.send_receipt()
+        else:
+            prober.send_probe(second, ProbePurpose.FIRST)
+        if traffic == "answered probes":
+            prober.on_reply(second)
+    assert side.link.works == (not side.events) == (traffic == "answered probes")
