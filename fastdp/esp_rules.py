@@ -5,6 +5,8 @@ masquerades. The table therefore drops all that they select but the packets of o
 
 ESP in UDP shares the VXLAN port, and is recognised by its first byte. It is redirected to its socket only after the
 host's own firewall, which therefore sees the port that is open anyway. Source: docs/protocol/vxlan.md, "ESP".
+
+A frame passes each hook twice, inside ESP and outside, so the base chains do the least that selects a packet.
 """
 
 from collections.abc import Collection, Mapping
@@ -27,10 +29,11 @@ _PEER_FIELDS = {
     Hook.OUTPUT: {4: PacketField.DESTINATION4, 6: PacketField.DESTINATION6},
 }
 _IS_CLEARTEXT = {Hook.INPUT: nf.arrived_unencrypted(), Hook.OUTPUT: nf.leaves_unencrypted()}
+_CLEARTEXT_CHAINS = {Hook.INPUT: "clear_in", Hook.OUTPUT: "clear_out"}
 # The first byte of every SPI in `fastdp.esp.UDP_SPIS`.
 _IS_ESP = nf.udp_payload_starts_with(b"\0")
 _REDIRECT_CHAIN, _AFTER_FIREWALLS = "esp_in_udp", 10000
-_SOCKET_CHAIN, _BEFORE_MANGLE = "from_sockets", -300
+_SOCKET_CHAIN, _FOREIGN_CHAIN, _BEFORE_MANGLE = "from_sockets", "other_sockets", -300
 _NAT_CHAIN, _SENDER_CHAIN, _AFTER_NAT = "after_nat", "senders", 200
 # Only this kind of VXLAN device checks who wrote a frame. A transmit device may remain from an unencrypted link.
 _EXTERNAL_DEVICE = "vxlan-{}"
@@ -46,13 +49,14 @@ def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mappi
             change.add_set(name, _KEYS[version])
             addresses = sorted(peer for peer in peers if ip_address(peer).version == version)
             change.add_elements(name, _KEYS[version], addresses)
-        for hook in _PEER_FIELDS:
-            chain = hook.name.lower()
-            change.add_chain(chain, hook)
-            change.add_rule(chain, _match_port(hook), _IS_ESP, nf.accept(), comment="ESP in UDP")
+        for hook, chain in _CLEARTEXT_CHAINS.items():
+            change.add_chain(chain)
+            change.add_chain(hook.name.lower(), hook)
+            change.add_rule(hook.name.lower(), _match_port(hook), nf.jump(chain))
+            change.add_rule(chain, _IS_ESP, nf.accept(), comment="ESP in UDP")
             for version in _PEERS:
-                cleartext = (_match_port(hook), _match_peer(hook, version))
-                change.add_rule(chain, *cleartext, nf.counter(), nf.drop(), comment=f"in clear, IPv{version}")
+                peer = _match_peer(hook, version)
+                change.add_rule(chain, peer, nf.counter(), nf.drop(), comment=f"in clear, IPv{version}")
         if has_input_at_postrouting():
             _add_sender_checks(change, ports)
         if receivers:
@@ -61,20 +65,22 @@ def write_rules(ports: Collection[int], peers: Collection[str], receivers: Mappi
 
 def _add_sender_checks(change: Transaction, ports: Collection[int]) -> None:
     """Sockets are checked before other programs' rules can set a priority, and forwarded packets after source NAT."""
-    from_socket = nf.has_socket() + nf.has_no_input()
+    from_socket, is_encrypted = nf.has_no_input() + nf.has_socket(), nf.leaves_unencrypted(negate=True)
     devices = [nf.in_interface(_EXTERNAL_DEVICE.format(port)) for port in sorted(ports)]
+    change.add_chain(_FOREIGN_CHAIN)
     change.add_chain(_SENDER_CHAIN)
     for sender in (*devices, from_socket):
         change.add_rule(_SENDER_CHAIN, sender, nf.accept())
-    change.add_rule(_SENDER_CHAIN, nf.counter(), nf.drop(), comment="forwarded")
-    change.add_chain(_SOCKET_CHAIN, Hook.POSTROUTING, _BEFORE_MANGLE)
-    change.add_chain(_NAT_CHAIN, Hook.POSTROUTING, _AFTER_NAT)
     to_port = nf.protocol(TransportProtocol.UDP) + nf.in_set((PacketField.DESTINATION_PORT,), _PORTS)
     for version in _PEERS:
-        selected = nf.leaves_unencrypted(negate=True) + to_port + _match_peer(Hook.OUTPUT, version)
-        is_foreign = (from_socket, nf.priority(ROUTER_PRIORITY, negate=True), selected)
-        change.add_rule(_SOCKET_CHAIN, *is_foreign, nf.counter(), nf.drop(), comment=f"other sockets, IPv{version}")
-        change.add_rule(_NAT_CHAIN, selected, nf.jump(_SENDER_CHAIN), comment=f"to be encrypted, IPv{version}")
+        refuse = (to_port, _match_peer(Hook.OUTPUT, version), nf.counter(), nf.drop())
+        change.add_rule(_FOREIGN_CHAIN, *refuse, comment=f"other sockets, IPv{version}")
+        change.add_rule(_SENDER_CHAIN, *refuse, comment=f"forwarded, IPv{version}")
+    change.add_chain(_SOCKET_CHAIN, Hook.POSTROUTING, _BEFORE_MANGLE)
+    is_foreign = from_socket + nf.priority(ROUTER_PRIORITY, negate=True)
+    change.add_rule(_SOCKET_CHAIN, is_foreign, is_encrypted, nf.jump(_FOREIGN_CHAIN))
+    change.add_chain(_NAT_CHAIN, Hook.POSTROUTING, _AFTER_NAT)
+    change.add_rule(_NAT_CHAIN, is_encrypted, nf.jump(_SENDER_CHAIN), comment="to be encrypted")
 
 
 def _add_redirection(change: Transaction, receivers: Mapping[int, int]) -> None:
@@ -98,14 +104,15 @@ def _match_peer(hook: Hook, version: int) -> nf.Expression:
 
 def has_rules() -> bool:
     """Whether cleartext is still dropped. A flushed table exists, but is empty. Raises NftError, OSError."""
-    return all(readback.list_rules(TABLE, hook.name.lower()) for hook in _PEER_FIELDS)
+    chains = (name for hook, chain in _CLEARTEXT_CHAINS.items() for name in (hook.name.lower(), chain))
+    return all(readback.list_rules(TABLE, name) for name in chains)
 
 
 def count_cleartext_drops() -> dict[str, int]:
     """Return the numbers of cleartext packets that were dropped since the rules were last written."""
     try:
         return {
-            f"clear-{where}": sum(rule.packets for rule in readback.list_rules(TABLE, hook.name.lower()))
+            f"clear-{where}": sum(rule.packets for rule in readback.list_rules(TABLE, _CLEARTEXT_CHAINS[hook]))
             for hook, where in ((Hook.INPUT, "in"), (Hook.OUTPUT, "out"))
         }
     except (NftError, OSError):

@@ -282,7 +282,8 @@ def test_transmit_device_of_an_earlier_unencrypted_link_has_nothing_encrypted():
         untag = "table inet test { chain c { type filter hook output priority 0; meta priority 7e20:0 "
         run(*inside(mesh.get_host(NODE), "nft", untag + "meta priority set 0; }; }"))
         assert not mesh.delivers(NODE, raw_senders.send_plainly, "vethwe-w0")
-        assert "packets 0 " not in run(*inside(mesh.get_host(NODE), "nft", "list chain inet weave_esp senders"))
+        rules = run(*inside(mesh.get_host(NODE), "nft", "list chain inet weave_esp senders"))
+        assert rules.count("packets 0 ") < rules.count("packets ")
 
 
 @pytest.mark.parametrize("secret", [{"password": "secret"}, {}], ids=["encrypted", "open"])

@@ -81,7 +81,14 @@ def test_socket_for_esp_takes_the_first_free_port(version: int) -> None:
             within(name, lambda: open_esp_socket(version))
 
 
-@pytest.mark.parametrize("damage", ["flush ruleset", "flush table inet weave_esp", "flush chain inet weave_esp output"])
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "flush ruleset",
+        "flush table inet weave_esp",
+        *(f"flush chain inet weave_esp {chain}" for chain in ("output", "clear_out", "clear_in")),
+    ],
+)
 def test_removed_rules_are_noticed(damage: str) -> None:
     with namespace() as host:
         within(host, lambda: write_rules({6784}, (), {}))
