@@ -4,7 +4,9 @@
 //   weave_port_in   a container's port: forward a cached flow, or trace the packet. With tcx it runs before the
 //                   anti-spoofing filter; a packet that this drops is never learned
 //   weave_port_out  the same port's egress: learn the flow of a traced packet
-//   weave_plain_in  a port that is not cached, and sleeve's: follow the connections that were cached before
+//   weave_plain_in  a port that is not cached: follow the connections that were cached before
+//   weave_tap_in    sleeve's TAP: deliver a cached flow that the router has received, or trace the packet
+//   weave_tap_out   the same device's egress: learn the flow of a traced packet
 //   tunnel_in       a VXLAN device, before fastdp.bpf.c: deliver a cached flow, or trace the packet. Directly routed packets,
 //                   the copies that renew flows from peers, and checkpoints enter the bridge here too
 //   tunnel_out      the same device's egress: learn the flow of a traced packet; route directly or encapsulate
@@ -15,7 +17,8 @@
 //   features        never attached: shows which flags this kernel has
 //
 // Only a link that the daemon has written to `links` is used without a VXLAN device. It writes none for encrypted links,
-// so their packets always meet IPsec. Without the daemon, all packets return to the full path within seconds.
+// so their packets always meet IPsec or sleeve.
+// Without the daemon, all packets return to the full path within seconds.
 #include "include/checksum_offload.h"
 #include "include/direct_routing.h"
 #include "include/senders.h"
@@ -80,26 +83,34 @@ INLINE int receive_flow(struct __sk_buff *skb, const struct context *context, co
     return apply_flow(skb, context, packet, match, renewed) ? TC_ACT_SHOT : deliver_flow(skb, context, &flow->action, tracked);
 }
 
-SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
+// Returns whether the way that an action names is still in use, and sets `route` if that is fastdp.
+INLINE int find_exit(const struct action *action, const struct peer **route)
+{
+    return action->port || (*route = find_route(action->to_peer)) || leads_to_sleeve(action->to_peer);
+}
+
+// Handles a packet at the ingress of a container's port or of sleeve's TAP.
+INLINE int forward_from_port(struct __sk_buff *skb, const int is_tap)
 {
     struct context context;
     struct packet packet;
     struct match match;
-    __u32 port = READ_CONTEXT(skb, ifindex);
-    if (!is_untagged(skb) || !load_context(&context) || !parse_packet(skb, 0, port, &packet))
+    __u32 port = READ_CONTEXT(skb, ifindex), from_peer = is_tap ? VIA_SLEEVE : NO_SHORT;
+    if (!is_untagged(skb) || !load_context(&context) || !parse_packet(skb, 0, is_tap ? 0 : port, &packet))
         return drop_if_copy(skb, 0);
     if (RARELY(READ_CONTEXT(skb, tc_index) == RENEWAL)) {
-        trace_packet(skb, &context, &packet, NO_SHORT, 1);
+        trace_packet(skb, &context, &packet, from_peer, 1);
         return NEXT;
     }
     find_match(&context, &packet, &match);
     struct flow *flow = match.flow;
     const struct peer *route = 0;
-    if (!flow || !is_hit(skb, &context, &packet, &match) || !same_macs(&flow->action.macs_before, &packet.macs) ||
-        (!flow->action.port && !(route = find_route(flow->action.to_peer))) || has_untrusted_checksum(skb)) {
+    // Flows from peers end at a port, and only the router writes to the TAP.
+    if (!flow || !is_hit_from(skb, &context, &packet, &match, from_peer) ||
+        (!is_tap && (!find_exit(&flow->action, &route) || has_untrusted_checksum(skb)))) {
         enum miss miss = follow_miss(skb, &context, &packet, &match);
         if (miss == TRACE)
-            trace_packet(skb, &context, &packet, NO_SHORT, 0);
+            trace_packet(skb, &context, &packet, from_peer, 0);
         return pass_miss(skb, miss);
     }
     int renewed = claim_renewal(&context, &packet, flow);
@@ -107,7 +118,21 @@ SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
         send_renewal(skb, flow, port, RENEWAL);
     if (apply_flow(skb, &context, &packet, &match, renewed))
         return TC_ACT_SHOT;
-    return route ? send_flow(skb, &context, &packet, &match, route) : deliver_flow(skb, &context, &flow->action, 0);
+    if (route)
+        return send_flow(skb, &context, &packet, &match, route);
+    if (is_tap || flow->action.port)
+        return deliver_flow(skb, &context, &flow->action, 0);
+    return write_macs(skb, &flow->action.macs_after) ? TC_ACT_SHOT : redirect(context.config->sleeve_ifindex, 0);
+}
+
+SECTION("weave_port_in") int packet_from_port(struct __sk_buff *skb)
+{
+    return forward_from_port(skb, 0);
+}
+
+SECTION("weave_tap_in") int packet_from_tap(struct __sk_buff *skb)
+{
+    return forward_from_port(skb, 1);
 }
 
 SECTION("weave_plain_in") int packet_from_plain_port(struct __sk_buff *skb)
@@ -142,6 +167,21 @@ SECTION("weave_port_out") int packet_to_port(struct __sk_buff *skb)
         const struct binding *owner = map_lookup(&bindings, &packet.key.addresses.destination);
         if (owner && owner->port == port && owner->mac == get_destination_mac(&packet.macs))
             learn_flow(skb, &context, &packet, port, NO_SHORT, 0);
+    }
+    return drop_if_copy(skb, tag);
+}
+
+SECTION("weave_tap_out") int packet_to_tap(struct __sk_buff *skb)
+{
+    struct context context;
+    struct packet packet;
+    __u32 tag = take_tag(skb);
+    if (tag && is_untagged(skb) && load_context(&context) && context.cpu->trace.packet.key.port &&
+        parse_packet(skb, 0, 0, &packet) && matches_trace(skb, &context.cpu->trace, &packet, tag)) {
+        __u64 destination = get_destination_mac(&packet.macs);
+        const struct address *owner = map_lookup(&remotes, &destination);
+        if (owner && leads_to_sleeve(VIA_SLEEVE | owner->peer))
+            learn_flow(skb, &context, &packet, 0, VIA_SLEEVE | owner->peer, 0);
     }
     return drop_if_copy(skb, tag);
 }

@@ -18,7 +18,18 @@ from pathlib import Path
 from fastdp import offload_maps
 from fastdp.errors import KernelError, translate_errors
 from fastdp.maps import KEY
-from fastdp.offload_filters import FILTER_NAME, LINK_IN, LINK_OUT, PLAIN_IN, PORT_IN, PORT_OUT, SINK, ensure_program
+from fastdp.offload_filters import (
+    FILTER_NAME,
+    LINK_IN,
+    LINK_OUT,
+    PLAIN_IN,
+    PORT_IN,
+    PORT_OUT,
+    SINK,
+    TAP_IN,
+    TAP_OUT,
+    ensure_program,
+)
 from fastdp.offload_maps import (
     NO_KERNEL_LINK,
     ConnectionEnds,
@@ -196,10 +207,17 @@ class Offload:
 
     def attach_port(self, index: int) -> bool:
         """Cache the flows from and to a bridge port, which must be a veth whose peer is in another namespace."""
+        return self._attach_caching(index, PORT_IN, PORT_OUT)
+
+    def attach_tap(self, index: int) -> bool:
+        """Cache the flows between sleeve's TAP and those ports."""
+        return self._attach_caching(index, TAP_IN, TAP_OUT)
+
+    def _attach_caching(self, index: int, ingress: str, egress: str) -> bool:
         with self._attach_lock, translate_errors():
             self._attach_new_tunnels()
-            changed = ensure_program(index, "egress", self._load_program(PORT_OUT))
-            return ensure_program(index, "ingress", self._load_program(PORT_IN)) | changed
+            changed = ensure_program(index, "egress", self._load_program(egress))
+            return ensure_program(index, "ingress", self._load_program(ingress)) | changed
 
     def attach_plain_port(self, index: int) -> bool:
         """Keep the copies that renew leases away from a port that is not cached, and follow its connections."""

@@ -16,9 +16,10 @@ FILTER_NAME = "weave-offload"
 PRIORITIES = {"ingress": 0xFFF0, "egress": 3}
 PORT_IN, PORT_OUT, PLAIN_IN, SINK = "weave_port_in", "weave_port_out", "weave_plain_in", "weave_sink"
 LINK_IN, LINK_OUT = "weave_link_in", "weave_link_out"
+TAP_IN, TAP_OUT = "weave_tap_in", "weave_tap_out"
 # The programs that weave_py 0.2.0 has on the underlay and on the bridge.
 _OLDER_LINK_IN, _OLDER_HOST_IN = "underlay_in", "weave_host_in"
-_OWN_PROGRAMS = frozenset((PORT_IN, PORT_OUT, PLAIN_IN, SINK, LINK_IN, LINK_OUT, _OLDER_HOST_IN))
+_OWN_PROGRAMS = frozenset((PORT_IN, PORT_OUT, PLAIN_IN, SINK, LINK_IN, LINK_OUT, TAP_IN, TAP_OUT, _OLDER_HOST_IN))
 
 
 def ensure_program(index: int, direction: str, program: int) -> bool:

@@ -148,6 +148,11 @@ class Underlay:
         for here, there in ((number, other), (other, number)):
             self._add_filter_rule(here, "input", f"ip saddr {self.host(there).address} meta l4proto {protocol} drop")
 
+    def block_fastdp(self, number: int) -> None:
+        """Silently drop the VXLAN and ESP that a host receives, so that its links use sleeve."""
+        for match in ("udp dport 6784", "meta l4proto esp"):
+            self._add_filter_rule(number, "input", f"{match} drop")
+
     def drop_outgoing(self, number: int, protocol: str = "udp") -> None:
         """Drop a host's outgoing packets of one protocol, so that the sender gets EPERM."""
         self._add_filter_rule(number, "output", f"oifname eth0 meta l4proto {protocol} drop")

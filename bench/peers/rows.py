@@ -45,6 +45,15 @@ def _find_esp_problem() -> str:
 
 _configure_encrypted = partial(_configure_weave, WEAVE_PASSWORD="password of the benchmark")
 
+
+def _set_up_fallback(testbed: Testbed) -> None:
+    """The flow cache needs fastdp's programs, so sleeve has it only as a fallback."""
+    for node in testbed.nodes:
+        testbed.cable.block_fastdp(node.number)
+    # With a trusted subnet, which has neither node, a kernel without ESP runs the programs too.
+    _configure_encrypted(EXTRA_ARGS="--trusted-subnets=192.0.2.0/24")(testbed)
+
+
 ROWS = {
     "host": Row("host to host, no rules", by_hand.wire_hosts, WireFormat.PLAIN, bypasses_stack=True),
     "host-gw": Row("Flannel host-gw", by_hand.wire_flannel_host_gw, WireFormat.PLAIN),
@@ -65,4 +74,5 @@ ROWS = {
         "weave_py, ESP in UDP", _configure_encrypted(block_esp=True), WireFormat.ESP_IN_UDP, True, _find_esp_problem
     ),
     "sleeve": Row("weave_py, encrypted sleeve", _configure_encrypted("off", WEAVE_NO_FASTDP="1"), WireFormat.SLEEVE),
+    "sleeve-cached": Row("weave_py, sleeve, flow cache", _set_up_fallback, WireFormat.SLEEVE, bypasses_stack=True),
 }

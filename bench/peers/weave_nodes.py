@@ -13,7 +13,7 @@ from bench.namespaces import enter_namespace
 from bench.peers.kube_proxy import add_kube_proxy
 from bench.peers.testbed import ALLOWED_PORT, DENIED_PORT, Pod, Testbed, write_sysctl
 from lab.net import Host, LabError, inside, load_factor
-from lab.router import RANGE, Router, socket_in, wait_until
+from lab.router import RANGE, Router, peer_name, socket_in, wait_until
 from tests.clusters import Cluster
 from tests.kube_nodes import node as format_node_name
 from tests.kube_nodes import start_node
@@ -78,6 +78,7 @@ def _start_router(testbed: Testbed, node: Host, api: ApiServer, variables: Mappi
         "WEAVE_NO_FASTDP": "",
         "EXPECT_NPC": "1",
         **variables,
+        "EXTRA_ARGS": f"--name {peer_name(node.number)} {variables.get('EXTRA_ARGS', '')}",
     }
     router = start_node(Cluster(testbed.cable, testbed.directory, ipam=RANGE), node.number, wait=False, **environment)
     testbed.cleanup.callback(router.stop, kill=True)

@@ -7,6 +7,7 @@
 #define NEXT TC_ACT_UNSPEC
 #define THIS_HOST 0                     // as the `host` of a binding
 #define NAME_FLAG (1ULL << 48)          // sets a peer's name apart from THIS_HOST
+#define VIA_SLEEVE 0x1000               // in an action's peers. No short id has it, so earlier releases' programs miss
 #define HASH_FACTOR 0x9e3779b97f4a7c15  // 2^64 divided by the golden ratio
 
 // Tags in `tc_index`, which packet rules cannot change. forwarding.h has those of the copies that renew leases.
@@ -56,6 +57,7 @@ struct sighting { struct exit exit; __u64 sent, reflected; struct exit probed; s
 // By the second `known_at`, peers have this binding too.
 struct binding { __u64 mac, host; __u32 port, known_at; };
 // What the full path did with a packet. It came from `from_peer` or the key's port, and left for `to_peer` or `port`.
+// For sleeve's TAP, `from_peer` is VIA_SLEEVE, and `to_peer` has that flag.
 // `routable` means that the receiver can restore the MAC addresses from its bindings.
 struct action {
     struct macs macs_before, macs_after;
@@ -171,6 +173,14 @@ INLINE const struct peer *find_route(__u32 short_id)
 {
     const struct peer *route = map_lookup(&peers, &short_id);
     return LIKELY(route && route->kind == FAST) ? route : 0;
+}
+
+// Returns whether an action leads to sleeve's TAP, and sleeve still carries the frames of its peer.
+INLINE int leads_to_sleeve(__u32 to_peer)
+{
+    __u32 short_id = to_peer ^ VIA_SLEEVE;
+    const struct peer *route = map_lookup(&peers, &short_id);
+    return route && route->kind == SLEEVE;
 }
 
 // Returns the link to a peer if its route leads over that link.

@@ -83,14 +83,14 @@ class Mesh:
     def report(self, host: int) -> dict[str, Any]:
         return dict(self.testbed.routers[host].report()["FlowCache"])
 
-    def start(self, host: int, mode: str, **options: Any) -> None:
+    def start(self, host: int, mode: str, *flags: str, **options: Any) -> None:
         socket_path = str(self.testbed.directory / f"h{host}/weaver.sock")
-        flags = ("--flow-cache", mode) if mode else ()
+        flags += ("--flow-cache", mode) if mode else ()
         self.testbed.start(host, [3 - host], *flags, "--socket", socket_path, **options)
 
-    def await_links(self) -> None:
+    def await_links(self, *, over_sleeve: bool = False) -> None:
         self.testbed.await_links(mesh_links(2))
-        wait_until("the link uses fastdp", lambda: all_fast(self.testbed), TIMEOUT_S)
+        wait_until("the link uses fastdp", lambda: over_sleeve or all_fast(self.testbed), TIMEOUT_S)
         # A connection that is opened before conntrack is prepared keeps the full path.
         wait_until("the caches are set up", lambda: self._is_set_up(1) and self._is_set_up(2), TIMEOUT_S)
 
@@ -223,15 +223,17 @@ def _find_gateway(host: int, version: int) -> str:
 
 
 @contextlib.contextmanager
-def cached_mesh(mode: str = "on", **options: Any) -> Iterator[Mesh]:
+def cached_mesh(mode: str = "on", *flags: str, over_sleeve: bool = False, **options: Any) -> Iterator[Mesh]:
     with cluster(ipam=RANGE, fastdp=True) as testbed, contextlib.ExitStack() as sockets:
         mesh = Mesh(testbed, sockets)
         for host in (1, 2):
             settings = ("ipv4.ip_forward", "ipv6.conf.all.forwarding", "bridge.bridge-nf-call-iptables")
             mesh.execute(host, "sysctl", "-qw", *(f"net.{name}=1" for name in settings))
-            mesh.start(host, mode, **options)
+            if over_sleeve:
+                testbed.underlay.block_fastdp(host)
+            mesh.start(host, mode, *flags, **options)
             mesh.execute(host, "ip", "addr", "add", f"{_find_gateway(host, 4)}/12", "dev", "weave")
             mesh.execute(host, "ip", "addr", "add", f"{_find_gateway(host, 6)}/64", "dev", "weave", "nodad")
             run(*inside(testbed.underlay.host(host).namespace, "nft", "-f", "-"), stdin=_RULES)
-        mesh.await_links()
+        mesh.await_links(over_sleeve=over_sleeve)
         yield mesh

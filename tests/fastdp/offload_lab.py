@@ -154,7 +154,7 @@ class Node:
         def attach() -> None:
             self.indexes = {name: index for index, name in socket.if_nameindex()}
             self.offload.attach_bridge(self.indexes["weave"])
-            self.offload.attach_plain_port(self.indexes[TAP_NAME])
+            self.offload.attach_tap(self.indexes[TAP_NAME])
             self.offload.attach_underlay(self.indexes["eth0"])
             for container, home in HOMES.items():
                 if home == self.number:

@@ -654,6 +654,30 @@ def test_cached_flow_follows_its_peer_to_sleeve(lab):
     )
 
 
+@pytest.mark.parametrize("change", ["fastdp", "no route", "rollback"])
+def test_flow_is_cached_towards_the_tap_only_while_sleeve_carries_its_peer(lab, change):
+    client, _ = lab.connect(UDP)
+    node, entry = lab.nodes[1], (mac_of(2).hex(":"), "dev", "vethwe-sleeve", "master")
+
+    def is_cached():
+        lab.hold_leases()
+        with lab.count(1) as counts:
+            client.send(b"to the TAP")
+        return counts["hits"]
+
+    node.write_route(kind=KernelPathKind.SLEEVE)
+    run("bridge", "-n", node.namespace, "fdb", "replace", *entry, "static", "sticky")
+    try:
+        repeat_until(lambda: None, is_cached)
+        if change == "rollback":
+            node.write_config(offload_layout=0)
+        else:
+            node.write_route(kind=KernelPathKind.FAST if change == "fastdp" else KernelPathKind.NONE)
+        assert not any(is_cached() for _ in range(3))
+    finally:
+        run("bridge", "-n", node.namespace, "fdb", "del", *entry)
+
+
 def restart_router(node):
     node.stop()
     node.start()

@@ -59,6 +59,12 @@ def find_shared_setting(filters: TrafficControl, link: Link, bridge: int, qdiscs
     return f"the tc filter {foreign[0].name or foreign[0].kind}" if foreign else ""
 
 
+def has_foreign_ingress(filters: TrafficControl, index: int) -> bool:
+    """Return whether another tool's filter or program must see what an interface receives. Raises OSError."""
+    has_filter = any(entry.name != FILTER_NAME for entry in filters.list_filters(index, INGRESS))
+    return has_filter or bool(list_foreign_programs(index, "ingress"))
+
+
 def find_obstacle(host: Rtnetlink, filters: TrafficControl, port: Link, qdiscs: Set[str], bridge_mtu: int) -> str:
     """Return why a container's port with these kinds of qdiscs keeps the full path, or "". Raises OSError."""
     if port.alias == bypass.MARK:

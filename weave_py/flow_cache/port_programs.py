@@ -15,7 +15,7 @@ from linux.netlink.session import Notification
 from linux.netlink.traffic_control import TrafficControl
 from weave_py.bridge import bypass
 from weave_py.bridge.tap import TAP_NAME
-from weave_py.flow_cache.cached_ports import find_obstacle, find_shared_setting, leads_to_container
+from weave_py.flow_cache.cached_ports import find_obstacle, find_shared_setting, has_foreign_ingress, leads_to_container
 
 
 class PortPrograms:
@@ -71,7 +71,7 @@ class PortPrograms:
                     self._offload.invalidate_flows()
                     detach_offload(index)
             if ports:
-                self._attach_sinks(master)
+                self._attach_shared(filters, master)
         self.ports, self._index = ports, master
 
     def _examine_shared(
@@ -109,9 +109,14 @@ class PortPrograms:
             detach_offload(port.index)
         self._offload.invalidate_flows()
 
-    def _attach_sinks(self, bridge: int) -> None:
-        """Keep the copies that renew leases from this host's stack and from sleeve, unless a qdisc is in the way."""
+    def _attach_shared(self, filters: TrafficControl, bridge: int) -> None:
+        """Attach the programs of the bridge and of sleeve's TAP, unless a qdisc is in the way."""
         with contextlib.suppress(KernelError):
             self._offload.attach_bridge(bridge)
         with contextlib.suppress(KernelError, OSError):
-            self._offload.attach_plain_port(socket.if_nametoindex(TAP_NAME))
+            tap = socket.if_nametoindex(TAP_NAME)
+            # Cached packets pass the TAP's qdisc and egress filters.
+            if has_foreign_ingress(filters, tap):
+                self._offload.attach_plain_port(tap)
+            else:
+                self._offload.attach_tap(tap)
