@@ -26,6 +26,7 @@ from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.compiler.plan import Hook
 from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
+from weave_py.npc.kernel.expectations import delete_expectations
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.verdict import Ends, PolicyConnection, Verdict, judge
 from weave_py.npc.slices import iterate_in_slices
@@ -69,7 +70,7 @@ class ConnectionReview:
         # Each with the UIDs that its client and its server had when it was ended.
         self._ended: dict[flows.FlowConnection, tuple[str, str]] = {}
         # The control connections of those that a helper had admitted.
-        self._masters: dict[flows.FlowConnection, flows.Flow] = {}
+        self._masters: dict[flows.FlowConnection, tuple[flows.Flow, ...]] = {}
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
@@ -114,13 +115,13 @@ class ConnectionReview:
         await self._rules.refresh_learned()
         earlier = await self._sweep_ended(self._ended.keys() | in_kernel)
         connections = earlier | {one.connection for one in tracked}
-        masters = self._masters | {one.connection: one.master for one in tracked if one.master}
-        candidates = {one.flow for one in connections}.union(masters.values())
+        masters = self._masters | {one.connection: one.masters for one in tracked if one.masters}
+        candidates = {one.flow for one in connections}.union(*masters.values())
         denied = await self._select_denied(candidates, node_addresses, bridge_addresses, {})
         # An address that has expired or was evicted still has its names for the connections that it had.
         if self.recall_names and (names := await self.recall_names({flow.destination for flow in denied})):
             denied = await self._select_denied(denied, node_addresses, bridge_addresses, names)
-        connections = {one for one in connections if one.flow in denied and masters.get(one, one.flow) in denied}
+        connections = {one for one in connections if one.flow in denied and denied.issuperset(masters.get(one, ()))}
         ended = {one async for one in iterate_in_slices(connections, _REVIEW_SLICE_S) if not self._is_two_way(*one)}
         two_way = connections - ended
         tracked += await _list_entries(two_way & earlier)
@@ -137,12 +138,15 @@ class ConnectionReview:
         is_written = ended == in_kernel == self._ended.keys()
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
-        self._masters = {one: master for one, master in masters.items() if one in ended}
+        self._masters = {one: masters[one] for one in ended & masters.keys()}
         if obstacles:
             await asyncio.to_thread(flows.delete_entries, obstacles)
         if obstacles or not is_written:
             filters_node = uses_ipvs or any(one.flow.destination in node_addresses for one in ended)
             await asyncio.to_thread(flows.replace_ended, ended, filters_node=filters_node)
+        # An entry keeps its expectations, and the rules would accept their connections.
+        if entries := [one.entry for one in tracked if one.connection in ended]:
+            await asyncio.to_thread(delete_expectations, entries)
         self._is_idle = not ended
         self._untracked &= ended
         if cut := len(connections - earlier):

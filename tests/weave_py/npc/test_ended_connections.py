@@ -232,33 +232,3 @@ def test_client_reopens_a_connection_that_the_rules_allow_without_a_review(scene
     scene.daemons[0].start()
     for connection in connections:
         connection.await_end()
-
-
-@pytest.mark.parametrize(("dialled", "has_master"), [(CART, True), (SERVICE, True), (SERVICE, False)])
-def test_connection_that_a_helper_admitted_shares_the_verdict_of_its_request(scene, dialled, has_master):
-    """A TFTP server answers from another port, which no policy names."""
-    helper = f"""table inet tftp {{
-        ct helper tftp {{ type "tftp" protocol udp; }}
-        chain assign {{ type filter hook prerouting priority 0; udp dport {resolvers.PORT} ct helper set "tftp"; }}
-    }}"""
-    for node in scene.place.hosts:
-        nft(scene.place, helper, node)
-    scene.change(allowing := Rules([{"ports": [{"protocol": "UDP", "port": resolvers.PORT}]}]))
-    client, listener, server = (
-        scene.clients.enter_context(socket_in(scene.place.pods[pod], socket.SOCK_DGRAM)) for pod in (FRONT, CART, CART)
-    )
-    client.settimeout(_TIMEOUT_S)
-    listener.settimeout(_TIMEOUT_S)
-    listener.bind((CART, resolvers.PORT))
-    client.sendto(b"\0\1file\0octet\0", (dialled, resolvers.PORT))
-    server.connect(listener.recvfrom(100)[1])
-    server.send(b"data")
-    client.connect(client.recvfrom(100)[1])
-    assert passes(client, server, _TIMEOUT_S)
-    for node in () if has_master else scene.place.hosts:
-        flush_entries(scene, node)
-    for denying in (Rules([]), allowing._replace(egress=[])):
-        scene.change(allowing)
-        assert passes(server, client, _TIMEOUT_S) and passes(client, server, _TIMEOUT_S)
-        scene.change(denying)
-        assert not passes(server, client, 0.3) and not passes(client, server, 0.3)

@@ -179,8 +179,7 @@ def _make_base_rules(
     if direction is Direction.INGRESS:
         for network in options.closed:
             yield from _make_unknown_address_rules(network)
-        if options.counts_flows:
-            yield plan.Rule((), (make_accept(direction),))
+        yield plan.Rule((), (make_accept(direction),))
 
 
 def _make_unknown_address_rules(network: Network) -> Iterator[plan.Rule]:

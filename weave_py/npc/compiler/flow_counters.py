@@ -77,9 +77,8 @@ def name_new_flow_chain(verdict: str) -> str:
 
 
 def add_flow_counters(transaction: Transaction, bridge: str, *, enabled: bool) -> None:
-    """Add the chains `allowed` and `denied` to an empty table. Unless `enabled`, they only apply their verdict."""
+    """Complete the chains `allowed` and `denied` of a new table. Unless `enabled`, they count nothing."""
     for verdict, statement in ((ALLOWED, nf.accept()), (DENIED, nf.drop())):
-        transaction.add_chain(verdict)
         if enabled:
             _add_counting_rules(transaction, verdict, statement)
         transaction.add_rule(verdict, statement)

@@ -10,7 +10,7 @@ from functools import lru_cache
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, KeyType, SetMember
 from linux.nft.ruleset import Hook, Transaction
-from weave_py.npc.compiler import flow_counters, plan
+from weave_py.npc.compiler import control_ports, flow_counters, plan
 from weave_py.npc.compiler.plan import Change, Plan, RangeSet, Rule
 from weave_py.npc.model.traffic import ALL_PORTS, PortRange
 from weave_py.npc.model.verdict import ICMP6
@@ -54,11 +54,14 @@ def full_table(
 ) -> Transaction:
     """The transaction that replaces the table with a plan.
 
-    Counters start at the packets and bytes in `counted`, and external sets with the elements in `carried`.
+    Counters start at the packets and bytes in `counted`, and external and control sets with the elements in `carried`.
     """
     initial = counted or {}
     transaction = Transaction(table)
     transaction.replace_table(_COMMENT)
+    transaction.add_chain(flow_counters.ALLOWED)
+    transaction.add_chain(flow_counters.DENIED)
+    control_ports.add_control_sets(transaction, flow_counters.ALLOWED, carried or {})
     flow_counters.add_flow_counters(transaction, desired.bridge, enabled=desired.counts_flows)
     for name in desired.counters:
         transaction.add_counter(name, *initial.get(name, (0, 0)))

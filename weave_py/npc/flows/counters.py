@@ -28,6 +28,8 @@ _TUPLE_FIELDS = {
     52: (slice(16, 20), slice(68, 72), 88, slice(96, 98)),
     76: (slice(16, 32), slice(92, 108), 136, slice(144, 146)),
 }
+# The type of the nested attribute CTA_TUPLE_MASTER, which is as long as the first attribute.
+_MASTER_TYPE = (0x8000 | 14).to_bytes(2, sys.byteorder)
 
 Baselines = dict[str, dict[bytes, int]]
 
@@ -102,7 +104,10 @@ class CounterReader:
 
 
 def list_tracked_flows(addresses: Collection[bytes]) -> list[Sighting]:
-    """Return one sighting for each flow in the conntrack table that has one of these addresses. Raises NftError."""
+    """Return one sighting for each flow in the conntrack table that has one of these addresses. Raises NftError.
+
+    What a conntrack helper has admitted needs no rule, and is left out.
+    """
     flows: set[tuple[bytes, bytes, int, int]] = set()
     per_source: Counter[bytes] = Counter()
 
@@ -116,13 +121,15 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[Sighting]:
     def needs_parsing(message: bytes) -> bool:
         """Most messages are read by offset and not kept, since a busy node has hundreds of thousands."""
         fields = _TUPLE_FIELDS.get(int.from_bytes(message[_TUPLE_LENGTH], sys.byteorder))
-        if fields is not None:
-            source, destination, protocol, port = fields
-            add_flow(message[source], message[destination], message[protocol], int.from_bytes(message[port], "big"))
-        return fields is None
+        if fields is None or message[_TUPLE_LENGTH] + _MASTER_TYPE in message:
+            return True
+        source, destination, protocol, port = fields
+        add_flow(message[source], message[destination], message[protocol], int.from_bytes(message[port], "big"))
+        return False
 
     with as_nft_error("unable to read the tracked connections"), Conntrack() as conntrack:
         for entry in conntrack.list_entries(needs_parsing):
-            add_flow(entry.original.source, entry.reply.source, entry.reply.protocol, entry.reply.source_port)
+            if entry.master is None:
+                add_flow(entry.original.source, entry.reply.source, entry.reply.protocol, entry.reply.source_port)
     now = time.time()
     return [Sighting(*flow, False, 0, now) for flow in flows]

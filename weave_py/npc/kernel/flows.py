@@ -22,6 +22,7 @@ from linux.nft.expressions import ConntrackState, PacketField
 from linux.nft.readback import list_elements, list_rules
 from linux.nft.ruleset import Hook, Transaction
 from linux.nft.wire import as_nft_error
+from weave_py.npc.compiler import control_ports, plan
 from weave_py.npc.model.link_local import is_link_local
 
 TABLE = "weave_npc_ended"
@@ -57,6 +58,9 @@ _MAX_SEARCHED_ADDRESSES = 16
 # Among the addresses of `list_tracked_flows`, this prefix stands for all link-local ones.
 ANY_LINK_LOCAL = b"\xfe\x80"
 
+# By server and protocol.
+_ControlPorts = dict[tuple[bytes, int], list[int]]
+
 
 @dataclass(frozen=True, slots=True)
 class Flow:
@@ -79,12 +83,13 @@ class FlowConnection(NamedTuple):
 class TrackedFlow:
     """A connection and its conntrack entry.
 
-    If a conntrack helper has admitted it, as for FTP, `master` is the control connection. Both have the same client.
+    If a conntrack helper has admitted it, as for FTP, `masters` has the control connection, or the candidates for
+    one whose entry is gone. All have the same client.
     """
 
     flow: Flow
     entry: ConntrackEntry
-    master: Flow | None = None
+    masters: tuple[Flow, ...] = ()
 
     @property
     def connection(self) -> FlowConnection:
@@ -92,7 +97,8 @@ class TrackedFlow:
 
     @property
     def is_redirected(self) -> bool:
-        return self.entry.original.destination != self.entry.reply.source
+        """Whether DNAT has chosen its server. The NAT of an announced connection only follows that of its master."""
+        return not self.masters and self.entry.original.destination != self.entry.reply.source
 
 
 def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
@@ -114,7 +120,8 @@ def list_tracked_flows(addresses: Collection[bytes]) -> list[TrackedFlow]:
         clients = {entry.master.source for entry in entries if entry.master}
         candidates = entries if clients <= endpoints else conntrack.list_entries(partial(_may_contain, clients))
         masters = {entry.original: entry for entry in candidates if entry.original.source in clients}
-    return [TrackedFlow(_describe_flow(entry), entry, _describe_master(entry, masters)) for entry in entries]
+    ports = _read_control_ports() if clients else {}
+    return [TrackedFlow(_describe_flow(entry), entry, _describe_masters(entry, masters, ports)) for entry in entries]
 
 
 def _may_contain(addresses: Collection[bytes], payload: bytes) -> bool:
@@ -132,13 +139,27 @@ def _describe_flow(entry: ConntrackEntry) -> Flow:
     return Flow(client.source, server.source, server.protocol, server.source_port)
 
 
-def _describe_master(entry: ConntrackEntry, masters: Mapping[FiveTuple, ConntrackEntry]) -> Flow | None:
+def _read_control_ports() -> _ControlPorts:
+    ports: _ControlPorts = {}
+    for name in control_ports.CONTROL_SETS:
+        for element in list_elements(plan.TABLE, name):
+            server, protocol, port = control_ports.split_key(element.key)
+            ports.setdefault((server, protocol), []).append(port)
+    return ports
+
+
+def _describe_masters(
+    entry: ConntrackEntry, masters: Mapping[FiveTuple, ConntrackEntry], recorded: _ControlPorts
+) -> tuple[Flow, ...]:
     if entry.master is None:
-        return None
+        return ()
     if entry.master in masters:
-        return _describe_flow(masters[entry.master])
-    # A TFTP transfer outlasts the entry of its request, of which only the tuple before NAT remains.
-    return replace(_describe_flow(entry), protocol=entry.master.protocol, port=entry.master.destination_port)
+        return (_describe_flow(masters[entry.master]),)
+    # Of the master, only the tuple before NAT remains.
+    flow = replace(_describe_flow(entry), protocol=entry.master.protocol, port=entry.master.destination_port)
+    is_direct = flow.destination == entry.master.destination
+    ports = () if is_direct else recorded.get((flow.destination, flow.protocol), ())
+    return tuple(replace(flow, port=port) for port in ports) or (flow,)
 
 
 def delete_entries(denied: Iterable[TrackedFlow]) -> None:
@@ -193,7 +214,7 @@ def _make_rules(priority: int, set_name: str, addresses: Sequence[PacketField]) 
     elif priority == _BEFORE_POLICIES:
         yield nf.in_set((*addresses, PacketField.PROTOCOL, *_PORTS), set_name), nf.counter(), nf.drop()
         # Packets that had another destination before NAT or IPVS are still tracked.
-        yield nf.ct_state(ConntrackState.ESTABLISHED), from_client, nf.counter(), nf.drop()
+        yield nf.ct_state(ConntrackState.ESTABLISHED | ConntrackState.RELATED), from_client, nf.counter(), nf.drop()
     else:
         reopen = unicast, from_client, nf.delete_from_set(client_fields, set_name)
         yield nf.ct_state(ConntrackState.NEW), *reopen

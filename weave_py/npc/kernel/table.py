@@ -17,6 +17,7 @@ from linux.nft.readback import list_elements, list_tables, read_counters
 from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.npc.compiler import nft_rules as rules
+from weave_py.npc.compiler.control_ports import CONTROL_SETS
 from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Accept, Change, ElementSet, InSet, Plan, SetDestination
 from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.frames import FRAME_TABLE, FrameTable
@@ -85,6 +86,8 @@ class PolicyTable:
         carried = self._read_name_sets(plan)
         new_patterns = {plan.sets[name].comment for name in carried.keys() - list_name_sets(self._channel)}
         carried |= read_covered_members(self._channel, new_patterns)
+        for name in CONTROL_SETS:
+            carried[name] = [SetMember(kept.key) for kept in list_elements(TABLE, name, channel=self._channel)]
         refused: dict[str, str] = {}
         while True:
             try:
