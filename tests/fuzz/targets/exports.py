@@ -39,7 +39,7 @@ def _receive_exports(data: bytes) -> None:
     for key in catalog.list_keys():
         merged = merge_sources(catalog.list_sources(key, None, {}))
         assert merged is not None
-        for write in ImportPlan(key, merged, ObjectCache(), ("IPv4", "IPv6")).list_writes(0):
+        for write in ImportPlan(key, merged, ObjectCache(), ("IPv4", "IPv6")).list_writes("v1alpha1", 0):
             json.dumps(write.body, ensure_ascii=False).encode()
 
 

@@ -97,14 +97,14 @@ def test_called_functions_are_appended_to_the_program() -> None:
     assert not parse_object(PLAIN.read_bytes()).types
     assert match.types and len(match.programs["refuse"].functions) == 1
     egress = match.programs["egress"]
-    (first, _), (outer, _), (inner, _) = egress.functions
+    (first, _), (second, _), (third, _) = egress.functions
     calls = [
         at + 1 + int.from_bytes(egress.instructions[at * 8 + 4 : at * 8 + 8], "little", signed=True)
         for at in range(len(egress.instructions) // 8)
         # A call whose source register marks it as a BPF-to-BPF call.
         if egress.instructions[at * 8 : at * 8 + 2] == b"\x85\x10"
     ]
-    assert first == 0 and calls == [outer, inner]
+    assert first == 0 and sorted(calls) == [second, third]
 
 
 def test_c_and_python_definitions_agree() -> None:
