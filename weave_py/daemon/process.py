@@ -143,7 +143,8 @@ def preload(settings: Settings) -> LoadedPrograms | None:
     if settings.passwords:
         load_nacl()
     if settings.ipalloc_range is not None:
-        import_module("weave_py.addresses.component")
+        for module in ("addresses.component", "containers.bound_addresses", "containers.vacancies"):
+            import_module(f"weave_py.{module}")
     if settings.names is not None:
         import_module("weave_py.names.component")
     if settings.socket_path:
