@@ -14,6 +14,7 @@ from mesh.overlay.peer_paths import PathKind, PeerPath
 from weave_py.log import escape_unprintable
 from weave_py.monitor import probe, wire
 from weave_py.monitor.changes import PATH_LOCATIONS
+from weave_py.monitor.journal import query_nodes
 from weave_py.monitor.mesh import MeshNode, list_reported_pods
 from weave_py.monitor.paths import (
     AmbiguousTargetError,
@@ -49,11 +50,7 @@ async def _run_probe(call: Callable[[], T], for_root: bool) -> T:
 
 async def ping_target(monitor: MeshMonitor, target_name: str, *, for_root: bool) -> tuple[bool, str]:
     """Test the route to a node or pod. Returns whether everything works, and the text. Raises UnknownTargetError."""
-    resolved = _resolve_target(monitor, target_name)
-    if resolved is None:
-        # A container may have been attached since the last tick.
-        monitor.tick()
-        resolved = _resolve_target(monitor, target_name)
+    resolved = _resolve_target(monitor, target_name) or await _find_new_pod(monitor, target_name, for_root)
     if resolved is None:
         hint = "give a node, or a pod's address, name, NAMESPACE/NAME or container id"
         raise UnknownTargetError(f"neither a node nor a pod is called {target_name!r}: {hint}")
@@ -92,6 +89,14 @@ def _resolve_target(monitor: MeshMonitor, target_name: str) -> tuple[PeerName, s
     except UnknownTargetError:
         found = find_pod(nodes, target_name) or monitor.resolve_dns_name(target_name)
         return found or find_pod_by_short_name(nodes, target_name)
+
+
+async def _find_new_pod(monitor: MeshMonitor, target_name: str, for_root: bool) -> tuple[PeerName, str] | None:
+    """Find a pod that its node has not published yet. Only root may cause a query to all nodes."""
+    nodes = [name for name, node in monitor.list_nodes().items() if for_root and node.fields is not None]
+    query = partial(monitor.query, kind="pod", arguments={"name": target_name})
+    answers, _ = await query_nodes(query, nodes or [monitor.ourself])
+    return next(((name, wire.read_text(address)) for name, address, _ in answers if address), None)
 
 
 def _describe_target(target_name: str, node: MeshNode, address: str) -> str:

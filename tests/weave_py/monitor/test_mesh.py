@@ -59,6 +59,9 @@ def test_ping_reaches_nodes_and_pods_and_events_survive_a_restart() -> None:
         assert "BROKEN" not in output
         fresh = made.attach(1, container=4)
         assert "answers (ARP)" in first.weave("ping", fresh.namespace), "attached a moment ago"
+        for number in (5, 6, 7):
+            fresh = made.attach(2, container=number)
+            assert "answers (ARP)" in first.request_ok("POST", f"/ping/{fresh.namespace}"), "not yet published"
         assert first.weave("status", "mesh", "host3", "host2").startswith("host3 to host2: direct\n")
         assert "no node is called" in first.request("GET", "/status/mesh/host1/host9").text
         # Two routers can agree on a ring without the third.
