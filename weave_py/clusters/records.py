@@ -54,6 +54,9 @@ class Record:
 def sign_record(record: Record, key: ClusterKey) -> bytes:
     # The key precedes the document, and the plan's fields are not nested.
     fields = {name: value for name, value in encode_value(record).items() if name not in ("key", "plan")}
+    if record.signs_links and any(record.proof):
+        # After a rollback, 0.2.0 drops this needless entry, and so signs the record again without `signsLinks`.
+        fields["sealed"] = [{"for": encode_value(key.public)}]
     document = encode_document(fields | encode_value(record.plan)).encode()
     return key.public + key.sign_document(document) + document
 

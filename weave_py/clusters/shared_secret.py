@@ -78,7 +78,11 @@ class SharedSecret:
     def choose_passwords(self, addresses: Collection[str], settings: ClusterSettings, is_joining: bool) -> list[bytes]:
         """The passwords to try in turn where 0.2.0 may answer. `addresses` is empty for a discovered one."""
         old_members = self._list_old_members()
-        passwords = [self._derive_password(one.key) for one in old_members if set(addresses) & set(one.addresses)]
+        # While the secret lasts, any member may have returned to 0.2.0. Only a link would tell us.
+        candidates = [one for one in self._records.values() if not one.has_left] if self.secret else old_members
+        owners = [one for one in candidates if set(addresses) & set(one.addresses)]
+        passwords = [self._derive_password(one.key) for one in owners]
+        passwords += [settings.mesh_id] if any(one.signs_links for one in owners) else []
         if is_joining and _read_token_secret(settings) and set(addresses) & set(settings.inviter_addresses):
             return [settings.secret, *passwords]
         return [self.secret, settings.mesh_id] if old_members and self.secret and not addresses else passwords

@@ -2,6 +2,7 @@
 
 import os
 from ipaddress import ip_network
+from pathlib import Path
 
 import pytest
 
@@ -15,8 +16,8 @@ from weave_py.clusters.state import State
 pytestmark = pytest.mark.slow
 
 
-def upgrade_gateway(cluster: KubeCluster) -> None:
-    previous, cluster.gateway_build = cluster.active, None
+def replace_gateway(cluster: KubeCluster, build: Path | None = None) -> None:
+    previous, cluster.gateway_build = cluster.active, build
     successor = cluster.start_gateway(1)
     cluster.delete_gateway(previous)
     cluster.await_status("the successor is active", lambda status: status.gateway_pod == successor.name)
@@ -39,7 +40,7 @@ def test_clusters_keep_aliases_traffic_and_tokens_through_an_upgrade(first: str)
         early, late = (west, east) if first == "west" else (east, west)
 
         with connect_pods(client, server, address) as ends, run_stream(*ends, pause=0.05):
-            upgrade_gateway(early)
+            replace_gateway(early)
             early.await_status("it names the other", lambda status: f"{late.name}. A removal is not" in status.note)
             await_reply(client, address)
 
@@ -52,11 +53,30 @@ def test_clusters_keep_aliases_traffic_and_tokens_through_an_upgrade(first: str)
             late.await_status("north is gone", lambda status: len(status.others) == 1)
 
             # The two have no secret in common now.
-            upgrade_gateway(early)
+            replace_gateway(early)
             await_reply(client, address)
-            upgrade_gateway(late)
+            replace_gateway(late)
             for cluster in west, east:
                 cluster.await_status("all have upgraded", lambda status: status.note.startswith("All members have"))
             await_reply(client, address)
             early.change_settings(removed=(*early.settings.removed, os.urandom(32)))
             late.await_status("its tokens have ended", lambda status: status.note.endswith("is final."))
+
+
+@pytest.mark.timeout(600)
+def test_each_cluster_keeps_its_link_through_a_rollback_after_all_have_upgraded() -> None:
+    build = require_release(FAST_PATH_BUILD)
+    with create_cluster_set() as clusters:
+        west, east = map(clusters.add, ("west", "east"))
+        secret = os.urandom(32)
+        west.invite(secret=secret)
+        east.join(west, secret=secret, inviter_key=b"")
+        clusters.await_connected()
+        client, server = west.add_pod("pod"), east.add_pod("pod")
+        for returning, other in (west, east), (east, west):
+            other.await_status("all have upgraded", lambda status: status.note.startswith("All members have"))
+            replace_gateway(returning, build)
+            await_reply(client, east.translate(server.address))
+            other.await_status("it names the old member", lambda status: "A removal is not final" in status.note)
+            clusters.await_connected()
+            replace_gateway(returning)
