@@ -330,3 +330,36 @@ def test_declaration_gives_a_removed_cluster_a_new_key_but_never_a_member(mesh: 
     for line in (f"join --name east {TOKEN}", "invite --name north"):
         with pytest.raises(ClusterError, match="leave' first"):
             declare(line, export_secret(mesh["east"]))
+
+
+def test_declaration_uses_a_token_that_arrived_before_the_news_of_the_removal() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    east.stop()
+    west.remove(east)
+    line = f"join --name east {encode_token(west.invite())}"
+    east.settings = declare(line, export_secret(east))
+    east.start()
+    world.run(5)
+    successor = world.restore(declare(line, export_secret(east)), None)
+    world.run(5)
+    assert (successor.links, west.links) == ({"west": "connected"}, {"east": "connected"})
+
+
+def test_declaration_keeps_the_key_of_a_restored_backup_although_the_token_has_changed() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    token, backup = encode_token(west.invite()), export_secret(east)
+    backup["metadata"]["uid"] = "restored"
+    assert declare(f"join --name east {token}", backup).private_key == east.settings.private_key
+    assert declare(f"join --name staging {token}", backup).private_key != east.settings.private_key
+
+
+def test_concurrent_invitations_print_their_own_tokens() -> None:
+    west, plans = Clusters().add("west"), []
+    for line in "invite --uses 1", "invite":
+        west.settings = plan_settings(line, export_secret(west), define_service())
+        plans.append(export_secret(west))
+    requests = (parse_request(format_input("invite", plans[-1], define_service(), own)) for own in plans)
+    secrets = [decode_token(build_token(request)[0]).secret for request in requests]
+    assert secrets == [invitation.secret for invitation in west.settings.invitations]

@@ -24,7 +24,14 @@ from weave_py.clusters.names import (
     quote_value,
 )
 from weave_py.clusters.networks import choose_addresses, list_other_networks, list_serving_nodes
-from weave_py.clusters.secret import SETTINGS_KEY, ClusterSettings, Invitation, encode_settings, has_settings
+from weave_py.clusters.secret import (
+    SETTINGS_KEY,
+    ClusterSettings,
+    Invitation,
+    encode_settings,
+    has_settings,
+    read_settings,
+)
 from weave_py.clusters.token import (
     KEY_BYTES,
     MAX_ADDRESSES,
@@ -84,8 +91,14 @@ def plan_declaration(request: StepRequest, fetch_ranges: FetchRanges, entropy: E
 
 def _is_new_join(request: StepRequest, roster: Roster) -> bool:
     old, claim = roster.settings, (request.get_value("--name"), parse_aliases(request.values.get("--alias", ())))
-    has_new_claim = not roster.is_member and not roster.is_copy and claim != (old.name, old.aliases)
-    return not old.is_leaving and (has_new_claim or decode_token(request.operand).secret != old.secret)
+    has_new_claim, has_new_token = claim != (old.name, old.aliases), decode_token(request.operand).secret != old.secret
+    if old.is_leaving:
+        return False
+    if roster.is_copy and roster.remover is None:
+        # A restored backup keeps its key for `adopt`.
+        return has_new_token and claim[0] != old.name
+    # A token that arrives before the news of a removal is first tried with the removed key.
+    return has_new_token or (has_new_claim and not roster.is_member) or bool(roster.remover and roster.is_joining)
 
 
 def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> ClusterSettings:
@@ -107,7 +120,9 @@ def build_token(request: StepRequest) -> tuple[str, str]:
     if roster is None or service is None:
         raise ClusterError(f"the Secret {OBJECT_NAME} or the Service {GATEWAY_NAME} was deleted: repeat the command")
     settings, exposure = roster.settings, _read_exposure(service)
-    if not settings.invitations or (invitation := settings.invitations[-1]) not in roster.list_invitations():
+    # The plan follows the stored Secret, whose last invitation may be that of a concurrent command.
+    planned = read_settings(request.given.select_objects("Secret")[-1]).invitations
+    if not planned or (invitation := planned[-1]) not in roster.list_invitations():
         raise ClusterError("the token has expired or was revoked meanwhile: repeat the command")
     clusters = pluralize(invitation.uses, "cluster") if invitation.uses else "any number of clusters"
     end = time.strftime("%F %T UTC", time.gmtime(invitation.expires_at)) if invitation.expires_at else "it is revoked"
@@ -262,7 +277,8 @@ def issue_token(settings: ClusterSettings, invitation: Invitation) -> Token:
 def _read_roster(request: StepRequest) -> Roster | None:
     """The roster is only read here: nothing that it derives is kept."""
     secret = request.find_object("Secret")
-    return read_roster(secret, time.time) if secret and has_settings(secret) else None
+    # A Secret without a UID is only planned.
+    return read_roster(secret, time.time) if secret and has_settings(secret) and "uid" in secret["metadata"] else None
 
 
 def _create_settings(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ClusterSettings:
