@@ -66,6 +66,30 @@ def test_joined_clusters_are_upgraded_and_taken_over_by_helm(cluster_set: Cluste
     _await_output(east, f"both gateways run on the node {node}", "doctor", "--fix")
     await_answer()
 
+    _restore_backup(east)
+    await_answer()
+
+
+def _restore_backup(cluster: Cluster) -> None:
+    """Lose the Secret, let the chart's gateways make another identity, and follow docs/reference/clusters.md."""
+    backup, aliases = cluster.get_object("secret", "weave-clusters"), gateways.read_status(cluster)["local"]["aliases"]
+
+    def create_secret(data: object) -> None:
+        metadata = {key: backup["metadata"][key] for key in ("name", "namespace", "labels")}
+        cluster.kubectl("delete", "secret/weave-clusters", "-n", SYSTEM)
+        cluster.kubectl("create", "-f", "-", stdin=json.dumps(backup | {"metadata": metadata, "data": data}))
+
+    cluster.kubectl("scale", "deployment/weave-gateway", "-n", SYSTEM, "--replicas=0")
+    wait_until("the gateways have stopped", lambda: not cluster.list_objects("pods", gateways.SELECTOR), TIMEOUT_S)
+    create_secret({})
+    cluster.kubectl("scale", "deployment/weave-gateway", "-n", SYSTEM, "--replicas=2")
+    _await_output(cluster, "refuses the token", "cluster", "status")
+    create_secret(backup["data"])
+    _await_output(cluster, "refused as a copy of east", "cluster", "status")
+    cluster.kubectl("weave", "cluster", "adopt")
+    assert "All earlier tokens have ended" in cluster.kubectl("weave", "cluster", "revoke")
+    assert gateways.read_status(cluster)["local"]["aliases"] == aliases
+
 
 def _join_with_previous_release(west: Cluster, east: Cluster) -> list[Pod]:
     """Return a pod of each cluster. That of west is exported."""

@@ -40,7 +40,7 @@ class Roster:
     ) -> None:
         """Raises ClusterError if a stored record is damaged."""
         self.key = ClusterKey(settings.private_key)
-        self._uid, self._clock, state = uid, clock, stored or StoredMembers()
+        self.uid, self._clock, state = uid, clock, stored or StoredMembers()
         self.joined_revision, self._adopted_revision = state.joined_revision, state.adopted_revision
         # Whether the Secret was restored or copied, so that another cluster may be using the key.
         self.is_copy = state.home not in ("", uid)
@@ -68,7 +68,7 @@ class Roster:
         return bool(self.settings.inviter) and self.joined_revision < self.settings.token_revision
 
     def build_stored(self) -> StoredMembers:
-        home, shared = _NO_HOME if self.is_copy else self._uid, (self.shared.secret, self.shared.list_kept_aliases())
+        home, shared = _NO_HOME if self.is_copy else self.uid, (self.shared.secret, self.shared.list_kept_aliases())
         return StoredMembers(self.list_signed(), self.joined_revision, home, self._adopted_revision, *shared)
 
     def list_signed(self, keys: Container[bytes] | None = None) -> tuple[bytes, ...]:
@@ -109,6 +109,9 @@ class Roster:
         invited = {self.settings.inviter_key, sender if invitation else b""}
         # After a restore, our own lost record knows the later members, whatever its version.
         invited.update(*(one.known for one in received.values() if one.key == self.own.key))
+        if not sender:
+            # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
+            invited.update(one.key for one in received.values() if one.has_left)
         while new := next((item for item in received.items() if self._accepts_key(item[1], invited)), None):
             self._store_record(received.pop(new[0]), new[0])
             self._merge_removals()

@@ -156,3 +156,4 @@ def test_doctor_asks_the_dns_server_of_pods_for_the_zone(resolves: bool, tmp_pat
         lines = run_doctor(build_report())
         server.shutdown()
     assert any("127.0.0.1 does not resolve clusterset.local" in line for line in lines) != resolves
+    assert any("NodeLocal DNSCache" in line for line in lines) != resolves

@@ -324,3 +324,21 @@ def test_inviter_restored_from_before_a_removal_and_a_join_learns_both_from_the_
     assert_all_connected([west, later])
     assert_locked_out(removed, [west, later])
     assert not west.roster.list_invitations()
+
+
+@pytest.mark.parametrize("name", ["east", "north"], ids=["its name", "its alias"])
+def test_inviter_restored_from_before_a_departure_does_not_displace_the_successor(name: str) -> None:
+    world = Clusters()
+    west, leaving = world.start_star("west", "east")
+    backup = west.settings, west.stored
+    leaving.change(is_leaving=True)
+    world.run(1)
+    leaving.stop()
+    successor = world.add(name, west.invite())
+    world.run(3)
+    aliases = successor.aliases
+    west.stop()
+    west.settings, west.stored = backup
+    west.start()
+    world.run(15)
+    assert (successor.aliases, west.links) == (aliases, {name: "connected"})

@@ -16,7 +16,14 @@ from weave_py.clusters.member import MemberView
 from weave_py.clusters.members import read_roster
 from weave_py.clusters.members_channel import MembersChannel
 from weave_py.clusters.names import OBJECT_NAME, ClusterError
-from weave_py.clusters.secret import MEMBERS_KEY, encode_members, read_settings
+from weave_py.clusters.secret import (
+    MEMBERS_KEY,
+    SETTINGS_KEY,
+    encode_members,
+    encode_settings,
+    has_settings,
+    read_settings,
+)
 from weave_py.clusters.state import STATUS_KEY, ClusterSetStatus, ClusterStatus, Exports, encode_status
 from weave_py.kube.informer import Applied, Change, Informer
 from weave_py.kube.resource import CONFIG_MAPS, SECRETS, Object, Resource
@@ -37,6 +44,7 @@ class _WrittenKey:
         self._client, self._namespace, self._log, _ = context
         self._resource = resource
         self._key = key
+        self.is_paused = False
         # With the UID, a write fails if the object was made anew for another identity.
         self._precondition = {"metadata": {"uid": uid}} if (uid := known.get("metadata", {}).get("uid")) else {}
         self._wanted = self._stored = (known.get("data") or {}).get(key, "")
@@ -64,7 +72,7 @@ class _WrittenKey:
         await informer.run(self._client, on_change)
 
     async def _write_value(self) -> None:
-        if not self.is_current:
+        if not (self.is_current or self.is_paused):
             value = self._wanted
             patch = {**self._precondition, "data": {self._key: value}}
             await self._client.merge(self._resource, OBJECT_NAME, patch, namespace=self._namespace)
@@ -81,7 +89,7 @@ class Members(Component):
         self._context, self._service, self._log = context, service, context.log
         roster = read_roster(secret, time.time)
         self._settings = roster.settings
-        self._changed = asyncio.Event()
+        self._changed, self.secret_replaced = asyncio.Event(), asyncio.Event()
         self._dialler = Reconciler("members-dial", self._dial_members, self._log, interval=_RESOLVE_INTERVAL_S)
         self._channel = MembersChannel(roster, service.router, self._changed.set)
         self.diagnosis = Diagnosis(self._channel, is_delivering)
@@ -126,15 +134,37 @@ class Members(Component):
 
     def _on_secret_changed(self, secret: Object) -> None:
         try:
-            settings = read_settings(secret)
-            if settings.private_key != self._settings.private_key:
-                raise ClusterError(f"the Secret {OBJECT_NAME} is of another cluster: restart the gateways to use it")
+            settings = read_settings(secret) if has_settings(secret) else None
         except ClusterError as error:
             self._log.error("[clusters] %s", error)
             return
-        if settings != self._settings:
+        identity = settings and settings.private_key, secret["metadata"]["uid"]
+        if settings is None or identity != (self._settings.private_key, self._channel.roster.uid):
+            self._log.warning("[clusters] the Secret %s was replaced, so this gateway starts again", OBJECT_NAME)
+            self._secret.is_paused = True
+            self.secret_replaced.set()
+        elif settings != self._settings:
             self._settings = settings
             self._apply_settings()
+
+    async def refill_secret(self) -> None:
+        """Store the state in a replaced Secret, unless that has another key. Call it after the component has stopped.
+
+        This gateway has used the key here, so its cluster is no copy.
+        """
+        client, namespace, roster = self._context.client, self._context.namespace, self._channel.roster
+
+        async def write_keys() -> None:
+            secret = await client.get(SECRETS, OBJECT_NAME, namespace)
+            settings = read_settings(secret) if has_settings(secret) else self._settings
+            if settings.private_key == self._settings.private_key:
+                roster.uid, version = secret["metadata"]["uid"], secret["metadata"]["resourceVersion"]
+                keys = {SETTINGS_KEY: encode_settings(settings), MEMBERS_KEY: encode_members(roster.build_stored())}
+                patch = {"metadata": {"resourceVersion": version}, "data": keys}
+                await client.merge(SECRETS, OBJECT_NAME, patch, namespace=namespace)
+
+        if self.secret_replaced.is_set():
+            await retry_write(f"writing secrets/{OBJECT_NAME}", write_keys, self._log)
 
     def _set_addresses(self, addresses: tuple[str, ...]) -> None:
         if addresses != self._service_addresses:

@@ -6,6 +6,7 @@ from lab.router import wait_until
 from tests.clusterset import TIMEOUT_S, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, run_stream
 from weave_py.clusters.keys import ClusterKey
+from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -56,3 +57,50 @@ def test_restored_backup_gets_the_traffic_only_when_the_original_is_gone_and_it_
         copy.change_settings(adopted_revision=copy.settings.revision + 1)
         copy.await_status("it has the alias", lambda status: status.local.aliases)
         await_reply(client, east.translate(restored.address))
+
+
+def test_backup_that_is_restored_over_the_secret_of_a_running_gateway_is_a_copy_until_it_is_adopted() -> None:
+    with create_cluster_set() as clusters:
+        west, east, rebuilt = map(clusters.add, ("west", "east", "rebuilt"))
+        west.invite()
+        east.join(west)
+        clusters.await_connected(west, east)
+        east.power_off(east.nodes[0])
+        rebuilt.invite()
+        rebuilt.await_status("it has stored its record", lambda status: status.revision)
+
+        backup, secret = (one.api.objects.get("secrets", OBJECT_NAME, NAMESPACE) for one in (east, rebuilt))
+        rebuilt.api.objects.put("secrets", secret | {"data": backup["data"]})
+        rebuilt.await_status("it names the copy", lambda status: "copy of east" in str(status.list_problems()))
+        rebuilt.settings = east.settings
+        rebuilt.change_settings(adopted_revision=east.settings.revision + 1)
+        rebuilt.await_status("it has the alias", lambda status: status.local.aliases)
+        await_reply(west.add_pod("pod"), east.translate(rebuilt.add_pod("pod").address))
+
+
+def test_cluster_stays_a_member_when_its_secret_is_emptied_or_made_anew_under_its_gateway() -> None:
+    with create_cluster_set() as clusters:
+        west, east = map(clusters.add, ("west", "east"))
+        west.invite()
+        east.join(west)
+        clusters.await_connected()
+        objects, metadata = east.api.objects, {"name": OBJECT_NAME, "namespace": NAMESPACE}
+
+        def read_keys() -> dict[str, str]:
+            return dict(objects.get("secrets", OBJECT_NAME, NAMESPACE).get("data") or {})
+
+        # As `helm upgrade --force` does.
+        objects.put("secrets", {"metadata": objects.get("secrets", OBJECT_NAME, NAMESPACE)["metadata"]})
+        wait_until("both keys are back", lambda: len(read_keys()) == 2, TIMEOUT_S)
+        east.change_settings()
+        east.await_status("the gateway is active again", lambda status: status.revision == east.settings.revision)
+        # As `kubectl replace --force` does.
+        keys = read_keys()
+        objects.remove("secrets", OBJECT_NAME, NAMESPACE)
+        objects.put("secrets", {"metadata": metadata, "data": keys})
+        wait_until("the gateway has written the new Secret", lambda: read_keys() != keys, TIMEOUT_S)
+
+        previous, successor = east.gateways[0], east.start_gateway(1)
+        east.delete_gateway(previous)
+        east.await_status("the successor is active", lambda status: status.gateway_pod == successor.name)
+        clusters.await_connected()
