@@ -52,6 +52,7 @@ class HeartbeatRounds:
         for name, connection in list(connections.items()):
             # Heartbeats keep a NAT's mappings, and find the end of a silence.
             may_slow = len(connections) >= many and not (self._nat.crosses_nat(name) or self._failover.is_silent(name))
-            connection.offer_slow_heartbeats(may_slow, needs_keepalive=connection.address in hubs)
+            is_hub = self._book.find_listening_address(connection) in hubs
+            connection.offer_slow_heartbeats(may_slow, needs_keepalive=is_hub)
             connection.send_heartbeat()
         self._channels.send_digests(is_metered=self._nat.crosses_nat)

@@ -5,12 +5,13 @@ from contextlib import ExitStack
 
 import pytest
 
+from mesh.base.config import LIMITS
 from mesh.base.names import PeerName, peer_name_to_bytes
 from mesh.overlay.forwarding import FrameRouter
 from mesh.session.messages import ExtensionTag
 from tests.mesh import faults
 from tests.mesh.faults import NETWORK_FAULTS, ROUTER_FAULTS, Fault, Mesh, Shape
-from tests.mesh.hosts import ForwardingError
+from tests.mesh.hosts import ForwardingError, Host
 
 # Seconds after a healing within which frames pass, and within which all routers have the same topology.
 FRAMES_WITHIN_S = 5.0
@@ -55,6 +56,19 @@ def run_steps(mesh: Mesh, steps: int) -> None:
 @pytest.mark.parametrize("seed", [1, 2])
 def test_small_mesh_recovers_from_random_faults(shape: Shape, seed: int) -> None:
     run_steps(Mesh(shape, 6, seed), 12)
+
+
+class SlowMesh(Mesh):
+    """Every link has slow heartbeats, and so few keep-alives and little periodic gossip."""
+
+    def add(self, number: int, **changes: object) -> Host:
+        self.limits = LIMITS._replace(many_links=1)
+        return super().add(number, **changes)
+
+
+@pytest.mark.parametrize("shape", Shape)
+def test_mesh_with_slow_heartbeats_recovers_as_quickly(shape: Shape) -> None:
+    run_steps(SlowMesh(shape, 8, seed=1), 12)
 
 
 @pytest.mark.long

@@ -45,6 +45,15 @@ def test_only_the_link_to_a_direct_peer_keeps_its_keepalives():
     assert [name for name, link in newcomer.router.connections.items() if link.wire.has_keepalive] == [HUB]
 
 
+def test_link_that_a_direct_peer_has_dialled_keeps_its_keepalives():
+    mesh = start_mesh(4)
+    acceptor = mesh.nodes[HUB]
+    acceptor.connect([mesh.nodes[2]])
+    mesh.clock.run(31)
+    assert not acceptor.router.connections[2].outbound
+    assert [name for name, link in acceptor.router.connections.items() if link.wire.has_keepalive] == [2]
+
+
 def test_slow_link_is_left_in_two_seconds_once_it_carries_frames_and_then_is_no_longer_slow():
     mesh = start_mesh(4)
     mesh.udp_drops.add((2, 3))
