@@ -12,6 +12,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from dataclasses import replace
 from pathlib import Path
 
 from lab.chaos.cluster import Programs
@@ -39,6 +40,7 @@ def _build_parser() -> argparse.ArgumentParser:
     add("--password", action=argparse.BooleanOptionalAction)
     add("--flow-cache", choices=("auto", "on", "off"))
     add("--direct-routing", choices=("auto", "routed", "off"), default="off")
+    add("--slow-heartbeats", action="store_true")
     add("--build", type=_parse_checkout)
     add("--beside-build", type=_parse_checkout)
     add("--beside-weave-net", action="store_true")
@@ -81,7 +83,7 @@ def main(argv: list[str]) -> int:
     try:
         modes = arguments.flow_cache or read_offload_settings().get("WEAVE_FLOW_CACHE", "on"), arguments.direct_routing
         options = Options(arguments.steps, arguments.longest, *variant, beside, arguments.faults, *modes)
-        plan = make_plan(arguments.seed, options)
+        plan = make_plan(arguments.seed, replace(options, slow_heartbeats=arguments.slow_heartbeats))
     except ValueError as error:
         parser.error(str(error))
     if arguments.plan:

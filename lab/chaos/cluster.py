@@ -13,6 +13,7 @@ from typing import Any
 
 from lab.chaos.plan import Release, Topology, Variant
 from lab.chaos.switch import Switch
+from lab.many_links import make_slow_variables
 from lab.net import LabError, Underlay, inside, run
 from lab.router import RANGE, Router, wait_until
 
@@ -127,6 +128,8 @@ class Cluster:
         """Start a router with these environment variables, and wait for its first answer."""
         node, variant = self.nodes[number], self.variant
         node.variables = variables or {}
+        if variant.slow_heartbeats and node.release is Release.CURRENT:
+            node.variables = {**node.variables, **make_slow_variables(node.build)}
         flags = ["--db-prefix", str(node.disk / "weave"), "--ipalloc-init", f"consensus={len(self.nodes)}"]
         if variant.topology is Topology.CHAIN:
             flags.append("--no-discovery")

@@ -141,6 +141,7 @@ class Options:
     kinds: tuple[Kind, ...] = tuple(Kind)
     flow_cache: str = "on"
     direct_routing: str = "off"
+    slow_heartbeats: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +155,7 @@ class Variant:
     fast: frozenset[int]
     flow_cache: str = "on"
     direct_routing: str = "off"
+    slow_heartbeats: bool = False
 
     @property
     def hosts(self) -> range:
@@ -177,6 +179,7 @@ class Variant:
         shape = f"degree {self.degree}" if self.topology is Topology.DEGREE else self.topology
         password = "with" if self.password else "no"
         modes = f"flow cache {self.flow_cache}, direct routing {self.direct_routing}"
+        modes += ", slow heartbeats" * self.slow_heartbeats
         return f"{shape}, {password} password, {modes}, hosts {' '.join(hosts)}"
 
 
@@ -277,6 +280,7 @@ def _choose_variant(rng: random.Random, options: Options) -> Variant:
         frozenset(host for host in fast if older.get(host) is not Release.WEAVE_NET),
         options.flow_cache,
         options.direct_routing,
+        options.slow_heartbeats,
     )
 
 

@@ -28,6 +28,7 @@ from lab.chaos.services import Services
 from lab.chaos.starvation import Limit, Sampler, Starvation
 from lab.chaos.summary import Outcome
 from lab.chaos.workload import Workload
+from lab.many_links import await_offers
 from lab.net import LabError
 
 Check = Callable[[Snapshot], Iterable[str]]
@@ -103,6 +104,8 @@ class Runner:
         if step.number % _STEPS_PER_BACKUP == 1:
             for node in self._cluster.nodes.values():
                 node.back_up_state()
+        if step.number and self._plan.variant.slow_heartbeats:
+            await_offers()
         self._fastdp = set(filter(self._snapshot.has_fastdp, self._cluster.nodes)) if self._snapshot else set()
         expectation, timeline = self._derive_expectation(step), Timeline(time.monotonic())
         self._prober.watch(list(expectation.protected), expectation.broadcasters)

@@ -12,6 +12,7 @@ import tempfile
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -32,6 +33,7 @@ def _build_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("seeds", type=_parse_seeds, nargs="+")
     add("--variants", type=_parse_variants, default="defaults,chart,everything")
+    add("--sleeve", action="store_true")
     add("--build", type=_parse_checkout, default=CHECKOUT)
     add("--match", default="")
     add("--plan", action="store_true")
@@ -91,8 +93,9 @@ def _report_run(scenarios: list[Scenario], arguments: argparse.Namespace, direct
     """Print the differences as they are found, and a summary. Return the number of scenarios that have some."""
     counts: Counter[tuple[Variant, str]] = Counter()
     differing = 0
-    for scenario, outcomes in _run_scenarios(scenarios, [REFERENCE, *arguments.variants], arguments.build, directory):
-        reference = outcomes.pop(REFERENCE)
+    variants = [replace(variant, over_sleeve=arguments.sleeve) for variant in (REFERENCE, *arguments.variants)]
+    for scenario, outcomes in _run_scenarios(scenarios, variants, arguments.build, directory):
+        reference = outcomes.pop(variants[0])
         lines = [f"reference: {problem}" for problem in reference.problems]
         for variant, outcome in outcomes.items():
             differences = list(find_differences(reference, outcome, variant))
@@ -108,12 +111,12 @@ def _report_run(scenarios: list[Scenario], arguments: argparse.Namespace, direct
         if lines:
             differing += 1
             build = "" if arguments.build == CHECKOUT else f" --build {arguments.build}"
-            lines.append(f"to repeat it: script/differential {scenario.seed}{build}")
+            lines.append(f"to repeat it: script/differential {scenario.seed}{' --sleeve' * arguments.sleeve}{build}")
         if arguments.verbose:
             lines += [f"the reference has {subject}: {value}" for subject, value in reference.record.items()]
         if lines:
             print(scenario, *lines, sep="\n    ", flush=True)
-    for variant in arguments.variants:
+    for variant in variants[1:]:
         print(
             f"{variant.name}: {counts[variant, 'differ']} differ, {counts[variant, 'cached']} proven to be cached, "
             f"{counts[variant, 'direct']} routed directly, {counts[variant, 'exempt']} with a permitted difference"

@@ -42,6 +42,8 @@ class Trait(Enum):
     UDP_ONLY = auto()
     # It selects by the encapsulation, so it does not apply where the operator has chosen direct routing.
     EXPECTS_VXLAN = auto()
+    # Its effect depends on which datagrams sleeve happens to coalesce, so it does not apply there.
+    EXPECTS_NO_GRO = auto()
     # It leaves something that cannot be undone, so the next round gets new hosts.
     SPOILS_HOSTS = auto()
     # The link between the routers does not survive it.
@@ -214,7 +216,7 @@ CONDITIONS: dict[str, Condition] = {
         Scope.PORT,
         (f"tc qdisc add dev {{port}} root tbf rate 100mbit burst {JUDGED_FRAME - 100} limit 1m",),
         ("tc qdisc del dev {port} root",),
-        _DROPS,
+        (Trait.EXPECTS_NO_GRO, *_DROPS),
     ),
     "port-ingress-mirror": _filter(Scope.PORT, "{port}", "ingress", _MIRROR_ALL),
     "port-egress-mirror": _filter(Scope.PORT, "{port}", "egress", _MIRROR_ALL),

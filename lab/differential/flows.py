@@ -24,6 +24,7 @@ Record = dict[str, str | tuple[float, float]]
 
 LEASE_S = 1.5
 BURST = 48
+_MTU = 1376
 # A datagram is delivered within the call that sends it, unless it waits in a qdisc.
 _SILENCE_S = 0.4
 
@@ -181,7 +182,9 @@ class UdpFlow(Flow):
 
     def list_burst_sizes(self) -> list[int]:
         judged = JUDGED_FRAME - (42 if self.scenario.version == 4 else 62)
-        return [40, judged, 300, 1300] * (BURST // 4)
+        # Sleeve may coalesce a datagram with a shorter one that follows, which would hide its length.
+        sizes = [40, judged, 300, 1300]
+        return (sorted(sizes) if self.testbed.variant.over_sleeve else sizes) * (BURST // 4)
 
     def _send(self, by_client: bool, message: bytes) -> None:
         sock, target = (self._near, self.target) if by_client else (self._far[self.server], self.translated)
@@ -213,7 +216,9 @@ class UdpFlow(Flow):
             else:
                 self.arrived.append(numbers.get(message, -1))
                 ends.add(f" from {sender[0]}{f' port {sender[1]}' * ports} at {sock.getsockname()[0]}")
-        return format_numbers(self.arrived) + "".join(sorted(ends))
+        # Sleeve has a queue for each flow, and another for fragments.
+        may_reorder = self.testbed.variant.over_sleeve and (not ports or max(map(len, messages), default=0) > _MTU)
+        return format_numbers(sorted(self.arrived) if may_reorder else self.arrived) + "".join(sorted(ends))
 
     def tick(self) -> None:
         for by_client in self.directions:

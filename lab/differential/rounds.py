@@ -86,7 +86,9 @@ class _Site:
     def switch(self, active: bool) -> None:
         condition = self.placement.condition
         self.is_active = active
-        applies = not (Trait.EXPECTS_VXLAN in self.traits and self.flow.testbed.variant.routes_directly)
+        variant = self.flow.testbed.variant
+        unmet = {Trait.EXPECTS_VXLAN: variant.routes_directly, Trait.EXPECTS_NO_GRO: variant.over_sleeve}
+        applies = not any(map(unmet.get, self.traits))
         for line in condition.add if active else condition.remove:
             if applies or line == "restart":
                 self._execute(line.format(**self.fields))
@@ -284,8 +286,10 @@ class Round:
 
     def _send_proof(self, flow: Flow) -> None:
         messages = flow.make_messages("proof", [40] * _PROOF_MESSAGES)
+        # Sleeve coalesces a series into one packet, which is one hit.
+        singly = flow.scenario.forged_syns or self._testbed.variant.over_sleeve
         for by_client in flow.directions:
-            for series in [[message] for message in messages] if flow.scenario.forged_syns else [messages]:
+            for series in [[message] for message in messages] if singly else [messages]:
                 if flow.scenario.forged_syns:
                     self._send_forged_syn(flow)
                 flow.send_series(by_client, series)

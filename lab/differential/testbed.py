@@ -45,6 +45,7 @@ _RULES = """table inet cluster {
 table ip6 cluster {
     chain output { type filter hook output priority 0; icmpv6 type nd-redirect drop; }
 }"""
+_BLOCK_VXLAN = "table bridge vxlan { chain forward { type filter hook forward priority 0; udp dport 6784 drop; }; }"
 _HOST_SYSCTLS = {
     "ipv4/ip_forward": 1,
     "ipv6/conf/all/forwarding": 1,
@@ -65,11 +66,12 @@ _CONTAINER_SYSCTLS = {
 
 @dataclass(frozen=True, slots=True)
 class Variant:
-    """A way to start the routers."""
+    """A way to start the routers. With `over_sleeve`, the switch drops their VXLAN."""
 
     name: str
     flow_cache: str = ""
     direct_routing: str = ""
+    over_sleeve: bool = False
 
     @property
     def flags(self) -> list[str]:
@@ -78,7 +80,11 @@ class Variant:
 
     @property
     def routes_directly(self) -> bool:
-        return self.direct_routing == "auto"
+        return self.direct_routing == "auto" and not self.over_sleeve
+
+    @property
+    def data_path(self) -> str:
+        return "sleeve" if self.over_sleeve else "fastdp"
 
 
 REFERENCE = Variant("reference", "off", "off")
@@ -148,6 +154,8 @@ class Testbed:
         self.outsider = self.underlay.container(0)
         _run_ip(self.underlay.switch, "link add br1 up type bridge forward_delay 0")
         write_sysctls(self.underlay.switch, _select_br_netfilter(False))
+        if variant.over_sleeve:
+            execute(self.underlay.switch, "nft -f -", stdin=_BLOCK_VXLAN)
         for number in self.hosts:
             self._prepare_host(number, br_netfilter)
             self._start_router(number)
@@ -229,16 +237,20 @@ class Testbed:
         time.sleep(_ABSENCE_S)
         self._start_router(number)
         self.await_links(direct=was_direct)
+        if self.variant.over_sleeve:
+            # Only fastdp retains a peer, and with it the MAC addresses of its containers.
+            self.announce_addresses()
 
     def await_links(self, *, direct: bool) -> None:
-        """Wait until both routers use fastdp, and with `direct` also direct routing."""
+        """Wait until both routers use the variant's data path, and with `direct` also direct routing."""
+        path = self.variant.data_path
 
         def is_linked(router: Router) -> bool:
             links = _list_links(router) if router.is_responding() else []
-            return any(link.get("name") == "fastdp" and (link.get("direct") or not direct) for link in links)
+            return any(link.get("name") == path and (link.get("direct") or not direct) for link in links)
 
         for number, router in self.routers.items():
-            what = f"router {number} uses {'direct routing' if direct else 'fastdp'}"
+            what = f"router {number} uses {'direct routing' if direct else path}"
             wait_until(what, partial(is_linked, router), TIMEOUT_S)
 
     def list_ports(self, host: int) -> list[str]:

@@ -54,7 +54,7 @@ def run_rounds(job: Job) -> Iterator[list[Outcome]]:
                 break
         else:
             for outcome in outcomes:
-                outcome.problems.append(f"the link has left fastdp in each of {_ATTEMPTS} attempts")
+                outcome.problems.append(f"the link has left {job.variant.data_path} in each of {_ATTEMPTS} attempts")
         yield outcomes
 
 
