@@ -13,7 +13,7 @@ from weave_py.kube.errors import KubeError
 from weave_py.npc.controller import Controller
 from weave_py.npc.explain.explanation import explain_query, format_lines
 from weave_py.npc.explain.listing import list_cluster_policies, name_cluster_policies
-from weave_py.npc.explain.query import QueryError, parse_queries
+from weave_py.npc.explain.query import ExplainQuery, QueryError, parse_queries
 from weave_py.npc.explain.simulate import plan_accepts
 from weave_py.npc.flows.requests import FLOW_TOPICS, FlowRequests
 from weave_py.npc.kernel import bridge, flows
@@ -212,7 +212,7 @@ class RequestHandlers:
                 # The kubectl-weave of 0.2.0 looks for these words.
                 note = f"only node {sender.node} knows the addresses that DNS has given to {sender}: ask there"
                 document["notes"] = [*explanation.query.notes, note]
-            document |= self._describe_unseen(explanation.verdict, bool(document.get("askNode")))
+            document |= self._describe_unseen(query, explanation.verdict, bool(document.get("askNode")))
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
@@ -221,10 +221,11 @@ class RequestHandlers:
             documents.append(document)
         return documents
 
-    def _describe_unseen(self, verdict: Verdict, has_remote_names: bool) -> dict[str, object]:
+    def _describe_unseen(self, query: ExplainQuery, verdict: Verdict, has_remote_names: bool) -> dict[str, object]:
         """`unseen` is what the verdict could not consider. A denial is `unconfirmed` if no end is sure to apply it."""
         pods = [side.pod for side in (verdict.egress, verdict.ingress) if side.pod is not None]
         unseen = [*self._unenforced.describe_foreign({pod.namespace for pod in pods}), *self._describe_stale_model()]
+        unseen += query.describe_unseen()
         if nodes := self._unenforced.list_older_nodes(pods):
             unseen.append(OLDER_NODES.line.format(nodes=", ".join(nodes)))
         if has_remote_names and not verdict.egress.allowed:
@@ -232,7 +233,8 @@ class RequestHandlers:
             verdict = replace(verdict, egress=Side(Direction.EGRESS, None, (), None))
         confirmed = {self._controller.node, *(pod.node for pod in pods)}.difference(nodes)
         is_denied = any(not verdict.restrict_to(node).allowed for node in confirmed)
-        return {"unseen": unseen, "unconfirmed": not is_denied} if unseen else {}
+        is_stale = query.source.is_stale or query.destination.is_stale
+        return {"unseen": unseen, "unconfirmed": is_stale or not is_denied} if unseen else {}
 
     def _describe_stale_model(self) -> list[str]:
         """The problems because of which this node may not know the cluster's present policies."""

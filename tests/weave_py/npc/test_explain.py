@@ -244,3 +244,5 @@ def test_address_of_a_joined_cluster_is_named_and_only_its_alias_is_proposed() -
     assert "egress of" not in text
     assert '{"ipBlock": {"cidr": "248.16.0.0/12"}}' in text
     assert "note: the policies of cluster east apply too" in text
+    (query,) = parse_queries(model, "248.16.0.9", "shop/db", "5432")
+    assert list(query.describe_unseen()) == ["the policies of cluster east"]

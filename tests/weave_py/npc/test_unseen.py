@@ -113,6 +113,17 @@ def test_denial_that_depends_on_an_older_node_is_unconfirmed(node: Node) -> None
     assert node.weave("explain", "shop/cart", "shop/front", "80")[0] == 1
 
 
+def test_verdict_on_a_finished_pod_is_unconfirmed(node: Node) -> None:
+    job = {**_REMOTE_PODS[0], "name": "job", "node": "n1", "phase": "Succeeded"}
+    node.api.objects.put("pods", api_pod(job, "1"))
+    node.api.objects.put("networkpolicies", make_policy("closed", {"podSelector": {}}))
+    wait_until("the policy is known", lambda: node.weave("explain", "shop/front", "shop/db", "80")[0] == 1, 60)
+    wait_until("the pod is known", lambda: "finished" in node.weave("explain", "shop/job", "shop/db", "80")[1], 60)
+    for ends in (("shop/job", "shop/db"), ("shop/front", "shop/job")):
+        code, output = node.weave("explain", *ends, "80")
+        assert code == 3 and "not considered: the policies of shop/job" in output
+
+
 def test_flows_of_an_older_release_are_incomplete(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def ask_older_node(request: dict[str, Any]) -> Any:
         answer = node.daemon.ask(request)["answer"]

@@ -5,6 +5,7 @@ shop/front  10.32.1.3  53/udp      the default protocol is tcp; ICMP has no port
 shop/db  backend:shop/db  5432     a pod reaches itself through a Service, and so passes its node's rules
 """
 
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
@@ -23,13 +24,17 @@ class QueryError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """One end as given, with its address, and the pod, node or other cluster that owns it."""
+    """One end as given, with its address, and the pod, node or other cluster that owns it.
+
+    `is_stale`: the argument names a pod that no longer has this address.
+    """
 
     argument: str
     address: bytes
     pod: Pod | None
     node: str
     cluster: str = ""
+    is_stale: bool = False
 
     def __str__(self) -> str:
         address = str(ip_address(self.address))
@@ -52,6 +57,14 @@ class ExplainQuery:
     @property
     def port_text(self) -> str:
         return format_protocol_port(self.connection.protocol, self.connection.port)
+
+    def describe_unseen(self) -> Iterator[str]:
+        """Yield a line for each end whose own policies the verdict does not cover."""
+        for end in (self.source, self.destination):
+            if end.is_stale:
+                yield f"the policies of {end.argument}, which has no address now: name a running pod"
+            elif end.cluster:
+                yield f"the policies of cluster {end.cluster}"
 
 
 def format_protocol_port(protocol: int, port: int) -> str:
@@ -78,12 +91,15 @@ def parse_queries(model: Model, source: str, destination: str, port: str) -> tup
 def _resolve_ends(model: Model, argument: str) -> tuple[dict[int, End], tuple[str, ...]]:
     """Resolve an argument to one end for each address size, and the notes about it."""
     addresses, notes = _resolve_addresses(model, argument)
+    namespace, _, name = argument.partition("/")
+    pod = model.pods.get((namespace, name))
+    is_stale = pod is not None and not pod.host_network and not model.addresses(pod.key)
     ends: dict[int, End] = {}
     for address in addresses:
         owner = model.owner(address)
         node = "" if owner is not None else model.node_of(address)
         alias = None if owner is not None or node else model.find_alias(address)
-        ends.setdefault(len(address), End(argument, address, owner, node, alias.cluster if alias else ""))
+        ends.setdefault(len(address), End(argument, address, owner, node, alias.cluster if alias else "", is_stale))
         if alias is not None:
             notes.append(f"the policies of cluster {alias.cluster} apply too, and are not known here")
     return ends, tuple(notes)
