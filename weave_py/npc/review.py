@@ -28,7 +28,8 @@ from weave_py.npc.compiler.planner import Planner
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.expectations import delete_expectations
 from weave_py.npc.model.cluster import Model
-from weave_py.npc.model.verdict import Ends, PolicyConnection, Verdict, judge
+from weave_py.npc.model.traffic import PortRange
+from weave_py.npc.model.verdict import Ends, PolicyConnection, Verdict, judge, list_egress_ports
 from weave_py.npc.slices import iterate_in_slices
 from weave_py.npc.statistics import Statistics
 
@@ -42,6 +43,8 @@ _RECHECK_INTERVAL_S = 10.0
 _SWEEP_INTERVAL_S = 1200.0
 # Linux's default. Datagrams to such a port are taken for replies.
 _EPHEMERAL_PORTS = range(32768, 61000)
+# Outside the cluster, other systems and NAT gateways give a client any port from this one (RFC 6056, section 3.2).
+_FIRST_UNPRIVILEGED_PORT = 1024
 
 
 class RulesInForce(Protocol):
@@ -171,14 +174,27 @@ class ConnectionReview:
             return False
         if flow.protocol != socket.IPPROTO_UDP:
             return True
-        if client_port in _EPHEMERAL_PORTS and client_port != flow.port:
-            return False
         model = self._rules.model
-        if model.owner(flow.source) is None and (model.in_pod_networks(flow.source) or model.node_of(flow.source)):
+        opposite = flows.Flow(flow.destination, flow.source, flow.protocol, client_port)
+        if model.owner(flow.source) is not None:
+            is_fixed = client_port == flow.port or client_port not in _EPHEMERAL_PORTS
+        elif model.in_pod_networks(flow.source) or model.node_of(flow.source):
             # A node may have masqueraded any of its pods.
             return False
+        else:
+            is_fixed = self._is_fixed_outside_port(opposite, flow.port)
         # Both ends count here, since the other node's entry accepts these packets as replies.
-        return self._judge_flow(flows.Flow(flow.destination, flow.source, flow.protocol, client_port), ()).allowed
+        return is_fixed and self._judge_flow(opposite, ()).allowed
+
+    def _is_fixed_outside_port(self, flow: flows.Flow, pod_port: int) -> bool:
+        """Whether a pod's datagrams go to a server outside the cluster, although that has sent the first one."""
+        if flow.port < _FIRST_UNPRIVILEGED_PORT or flow.port == pod_port:
+            return True
+        if pod_port in _EPHEMERAL_PORTS and flow.port not in _EPHEMERAL_PORTS:
+            # The pod is the client, and its entry had expired.
+            return True
+        connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
+        return not all(map(_covers_ephemeral_ports, list_egress_ports(self._rules.model, connection)))
 
     async def _select_denied(
         self,
@@ -228,6 +244,11 @@ class ConnectionReview:
         connection = PolicyConnection(flow.source, flow.destination, flow.protocol, flow.port)
         ends = Ends(model.owner(flow.source), model.owner(flow.destination), names)
         return judge(model, connection, multicast=options.multicast, closed=options.closed, ends=ends)
+
+
+def _covers_ephemeral_ports(ports: PortRange) -> bool:
+    """Such a range, as in a rule for all of UDP, names no server's port."""
+    return ports.first <= _EPHEMERAL_PORTS[0] and ports.last >= _EPHEMERAL_PORTS[-1]
 
 
 async def _list_entries(connections: Collection[flows.FlowConnection]) -> list[flows.TrackedFlow]:

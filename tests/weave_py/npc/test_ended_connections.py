@@ -5,10 +5,12 @@ import select
 import socket
 from collections.abc import Iterator
 from functools import partial
+from ipaddress import ip_network
 
 import pytest
 
 from lab.router import socket_in, wait_until
+from tests.namespaces import within
 from tests.weave_py.npc.daemons import Daemon, nft
 from tests.weave_py.npc.names import resolvers
 from tests.weave_py.npc.test_running_connections import (
@@ -27,6 +29,7 @@ from weave_py.npc.kernel import flows
 
 pytestmark = pytest.mark.slow
 _TIMEOUT_S = 30
+_IP_FREEBIND = 15
 _TO_PODS = [{"to": [{"ipBlock": {"cidr": "10.32.0.0/12"}}], "ports": []}]
 
 
@@ -156,6 +159,34 @@ def test_former_server_reaches_only_a_fixed_port_that_allows_it(scene: Scene) ->
     scene.change(Rules([{"ports": [{"protocol": "UDP", "port": port} for port in (7000, 7001, 50_000)]}], _TO_PODS))
     assert allowed.passes_reply(_TIMEOUT_S)
     assert not any(connection.passes_reply(0.5) for connection in denied)
+
+
+@pytest.mark.parametrize("version", [4, 6])
+def test_stream_to_an_outside_client_continues_only_to_a_fixed_port(scene: Scene, version: int) -> None:
+    pod, outside = resolvers.NEIGHBOUR[version == 6], resolvers.get_outside(5, version)
+    # By the ports of the pod and of the client.
+    expected = {(443, 20_000): False, (444, 50_000): False, (445, 62_000): False, (40_000, 50_001): False}
+    expected |= {(446, 123): True, (7946, 7946): True, (447, 5060): True, (448, 51_820): True, (40_001, 3478): True}
+
+    def open_socket(own: tuple[str, int], peer: tuple[str, int]) -> socket.socket:
+        create = partial(socket.socket, socket.AF_INET6 if version == 6 else socket.AF_INET, socket.SOCK_DGRAM)
+        sock = scene.clients.enter_context(within(scene.place.namespace_of(own[0]), create))
+        sock.setsockopt(socket.SOL_IP, _IP_FREEBIND, 1)
+        sock.bind(own)
+        sock.connect(peer)
+        return sock
+
+    streams = {}
+    for ports in expected:
+        ends = (pod, ports[0]), (outside, ports[1])
+        server, client = streams[ports] = open_socket(*ends), open_socket(*reversed(ends))
+        assert passes(client, server, _TIMEOUT_S) and passes(server, client, _TIMEOUT_S)
+    to = [{"ipBlock": {"cidr": str(ip_network(outside))}}]
+    listed = [{"protocol": "UDP", "port": port} for port in (5060, 51_820)]
+    scene.change(Rules([], [{"to": to, "ports": ports} for ports in ([], [{"protocol": "UDP"}], listed)]))
+    for ports, (server, client) in streams.items():
+        timeout = _TIMEOUT_S if expected[ports] else 0.3
+        assert passes(server, client, timeout) == passes(client, server, timeout) == expected[ports], ports
 
 
 def test_client_of_a_denied_endpoint_reaches_the_next_one_from_the_same_port(scene: Scene) -> None:

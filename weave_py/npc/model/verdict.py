@@ -226,6 +226,20 @@ def judge(
     )
 
 
+def list_egress_ports(model: Model, connection: PolicyConnection) -> Iterator[PortRange]:
+    """Yield the matching port range of each egress rule that would allow a connection, whichever rule decides."""
+    ends = Ends(model.owner(connection.source), model.owner(connection.destination))
+    if ends.source is None:
+        return
+    egress = Direction.EGRESS
+    rules = [rule for policy in model.policies_selecting(ends.source) for rule in policy.rules.get(egress, ())]
+    for policy in model.cluster_policies_selecting(ends.source):
+        rules += (one.traffic for one in policy.rules.get(egress, ()) if one.traffic and one.action is Action.ACCEPT)
+    for rule in rules:
+        if (matched := _match_rule(model, rule, egress, connection, ends)) and isinstance(matched[1], PortRange):
+            yield matched[1]
+
+
 def _is_orphaned(model: Model, connection: PolicyConnection) -> bool:
     return connection.source in model.orphaned or connection.destination in model.orphaned
 
