@@ -84,13 +84,16 @@ def full_table(
     return transaction
 
 
-def translate_change(change: Change, after: Plan) -> tuple[Transaction, Transaction, Transaction]:
+def translate_change(
+    change: Change, after: Plan, kept_chains: Collection[str] = ()
+) -> tuple[Transaction, Transaction, Transaction]:
     """The transactions that apply a change: additions, then updates, then deletions. `after` is the resulting plan.
 
     A packet in flight sees maps in their new state, but only the rules that existed when it arrived. With a single
-    transaction it could be sent to a chain without visible rules, and pass.
+    transaction it could be sent to a chain without visible rules, and pass. The `kept_chains` are emptied instead of
+    deleted.
     """
-    return _create_objects(change, after), _update_objects(change, after), _delete_objects(change)
+    return _create_objects(change, after), _update_objects(change, after), _delete_objects(change, kept_chains)
 
 
 def _create_objects(change: Change, after: Plan) -> Transaction:
@@ -130,12 +133,12 @@ def _update_objects(change: Change, after: Plan) -> Transaction:
     return transaction
 
 
-def _delete_objects(change: Change) -> Transaction:
+def _delete_objects(change: Change, kept_chains: Collection[str]) -> Transaction:
     """Delete the objects to which nothing refers any more."""
     transaction = Transaction(plan.TABLE)
     for name in change.gone_chains:
         transaction.flush_chain(name)
-    for name in change.gone_chains:
+    for name in change.gone_chains.keys() - set(kept_chains):
         transaction.delete_chain(name)
     for name in change.gone_sets:
         transaction.delete_set(name)

@@ -407,7 +407,7 @@ class Change:
     unmapped: dict[str, set[bytes]] = field(default_factory=dict)
     mapped: dict[str, dict[bytes, str]] = field(default_factory=dict)
     removed: dict[str, set[bytes]] = field(default_factory=dict)
-    gone_chains: set[str] = field(default_factory=set)
+    gone_chains: dict[str, Base | None] = field(default_factory=dict)
     gone_sets: set[str] = field(default_factory=set)
     gone_counters: set[str] = field(default_factory=set)
     review: set[bytes] = field(default_factory=set)

@@ -44,7 +44,7 @@ class PlanEditor:
     def _diff_chain(self, change: Change, before: Chain | None, after: Chain | None) -> None:
         if after is None:
             if before is not None:
-                change.gone_chains.add(before.name)
+                change.gone_chains[before.name] = before.base
             return
         if before is None:
             change.new_chains[after.name] = after.base

@@ -1,13 +1,14 @@
 """Lists tracked connections, and drops the packets of those that network policy has ended.
 
 Packets of established connections are accepted before any policy rule, so a second table drops those of ended ones
-first. It exists only while there are some. It lists them in sets, since a bit of the connection mark could be set,
+first. It has rules only while there are some. It lists them in sets, since a bit of the connection mark could be set,
 cleared or routed on by the operator's rules.
 
 The client's packets bypass conntrack, so that the policies judge, log and count them. One that they allow takes its
 connection out of the set. That needs no process, and so also works after a rollback to 0.2.0.
 """
 
+import contextlib
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -19,13 +20,15 @@ from linux.netlink.conntrack import Conntrack, ConntrackEntry, FiveTuple
 from linux.nft import expressions as nf
 from linux.nft.elements import Key, SetMember
 from linux.nft.expressions import ConntrackState, PacketField
-from linux.nft.readback import list_elements, list_rules
+from linux.nft.readback import is_dormant, list_chains, list_elements, list_rules, list_sets, list_tables
 from linux.nft.ruleset import Hook, Transaction
-from linux.nft.wire import as_nft_error
+from linux.nft.wire import NftError, NftSession, as_nft_error
 from weave_py.npc.compiler import control_ports, plan
 from weave_py.npc.model.link_local import is_link_local
+from weave_py.npc.names import queue_table
 
 TABLE = "weave_npc_ended"
+_COMMENT = "connections that network policy ended; written by weave-npc"
 # After a rollback, 0.2.0 replaces the rules of the chain with this name.
 _CHAIN = "ended"
 _BEFORE_CONNTRACK, _BEFORE_POLICIES = -300, -6
@@ -186,21 +189,41 @@ def replace_ended(ended: Collection[FlowConnection], *, filters_node: bool = Fal
 
     `filters_node` is for connections that pass INPUT and OUTPUT: those to this node, and those through IPVS.
     """
-    chains = _CHAINS | (_NODE_CHAINS if filters_node else {})
-    with Transaction(TABLE) as change:
-        if not ended:
-            change.delete_table()
+    if _must_keep_chains():
+        # The kernel refuses this if another program has given a chain another hook.
+        with contextlib.suppress(NftError):
+            with NftSession() as channel, Transaction(TABLE) as change:
+                change.flush_table()
+                for name in list_sets(channel, TABLE):
+                    change.delete_set(name)
+                _fill_table(change, ended, filters_node)
             return
-        change.replace_table("connections that network policy ended; written by weave-npc")
-        for chain, (hook, priority) in chains.items():
-            change.add_chain(chain, hook, priority)
-        for name, (size, address_key, addresses) in _SETS.items():
-            key = (address_key, address_key, *_TRANSPORT_KEYS)
-            change.add_dynamic_set(name, key, size=len(ended), timeout=_ELEMENT_TIMEOUT_S)
-            change.add_members(name, key, [_encode_member(*one) for one in ended if len(one.flow.source) == size])
-            for chain, (_, priority) in chains.items():
-                for rule in _make_rules(priority, name, addresses):
-                    change.add_rule(chain, *rule)
+    with Transaction(TABLE) as change:
+        change.delete_table()
+        if ended:
+            change.ensure_table(_COMMENT)
+            _fill_table(change, ended, filters_node)
+
+
+def _must_keep_chains() -> bool:
+    """Whether the table is intact, and DNS responses may be queued: deleting any base chain would drop those."""
+    if not {TABLE, queue_table.TABLE}.issubset(list_tables()) or is_dormant(TABLE):
+        return False
+    return set(list_chains(TABLE)) <= _CHAINS.keys() | _NODE_CHAINS.keys()
+
+
+def _fill_table(change: Transaction, ended: Collection[FlowConnection], filters_node: bool) -> None:
+    """The sets are created even if they stay empty, so that the router is always notified."""
+    chains = _CHAINS | (_NODE_CHAINS if filters_node else {}) if ended else {}
+    for chain, (hook, priority) in chains.items():
+        change.add_chain(chain, hook, priority)
+    for name, (size, address_key, addresses) in _SETS.items():
+        key = (address_key, address_key, *_TRANSPORT_KEYS)
+        change.add_dynamic_set(name, key, size=max(len(ended), 1), timeout=_ELEMENT_TIMEOUT_S)
+        change.add_members(name, key, [_encode_member(*one) for one in ended if len(one.flow.source) == size])
+        for chain, (_, priority) in chains.items():
+            for rule in _make_rules(priority, name, addresses):
+                change.add_rule(chain, *rule)
 
 
 def _make_rules(priority: int, set_name: str, addresses: Sequence[PacketField]) -> Iterator[tuple[nf.Expression, ...]]:

@@ -8,6 +8,7 @@ on the network namespace of the thread that created the object.
 
 import contextlib
 from collections.abc import Callable, Collection
+from dataclasses import replace
 
 from linux.nft import audit
 from linux.nft.elements import SetMember
@@ -18,7 +19,19 @@ from linux.nft.ruleset import Transaction
 from linux.nft.wire import NftError, NftSession
 from weave_py.npc.compiler import nft_rules as rules
 from weave_py.npc.compiler.control_ports import CONTROL_SETS
-from weave_py.npc.compiler.plan import POLICY, STAND_IN, TABLE, Accept, Change, ElementSet, InSet, Plan, SetDestination
+from weave_py.npc.compiler.plan import (
+    POLICY,
+    STAND_IN,
+    TABLE,
+    Accept,
+    Base,
+    Chain,
+    Change,
+    ElementSet,
+    InSet,
+    Plan,
+    SetDestination,
+)
 from weave_py.npc.kernel import flows
 from weave_py.npc.kernel.frames import FRAME_TABLE, FrameTable
 from weave_py.npc.names.patterns import get_address_size, is_name_set
@@ -45,6 +58,9 @@ class PolicyTable:
         self.events = RulesetMonitor(self._channel.port)
         self._frames = FrameTable(self._channel)
         self.refused: dict[str, str] = {}
+        # Base chains that have left the plan. They stay, empty, while DNS responses may be queued, since the kernel
+        # drops those when any base chain is deleted.
+        self._idle_chains: dict[str, Base] = {}
         self.pause_learning: Callable[[], contextlib.AbstractContextManager[object]] = contextlib.nullcontext
 
     def close(self) -> None:
@@ -77,6 +93,7 @@ class PolicyTable:
             self._retire_table(TABLE)
             has_stand_in = True
         self._write_table(plan, TABLE)
+        self._idle_chains = {}
         if has_stand_in:
             self._retire_table(STAND_IN)
             self._delete_table(STAND_IN)
@@ -137,20 +154,28 @@ class PolicyTable:
         """Apply a change to the plan that is in the kernel. After an NftError the whole table must be written."""
         if FRAME_TABLE not in self.refused:
             self._frames.update(after.frames)
-        creation, *later_steps = rules.translate_change(change, after)
+        gone = {name: base for name, base in self._idle_chains.items() if name not in after.chains} | change.gone_chains
+        idle = {name: base for name, base in gone.items() if base}
+        if idle and not any(map(is_name_set, after.sets)):
+            idle = {}
+            change = replace(change, gone_chains=gone)
+        creation, *later_steps = rules.translate_change(change, after, idle)
         # A rule that is widened must allow the known addresses from its first moment.
         new_patterns = {planned.comment for name, planned in change.new_sets.items() if is_name_set(name)}
         for name, members in read_covered_members(self._channel, new_patterns).items():
             creation.add_members(name, ADDRESS_KEYS[get_address_size(name)], members)
         for step in (creation, *later_steps):
             self._channel.commit(step.messages)
+        self._idle_chains = idle
 
     def audit(self, plan: Plan) -> list[str]:
         """The objects that differ from the plan; empty if none. Raises NftError."""
         present = self._list_tables()
         if TABLE not in present:
             return ["the table is gone"]
-        intended = audit.replay_messages(rules.full_table(plan, None, self.refused).messages)
+        idle = {name: Chain(name, (), base) for name, base in self._idle_chains.items()}
+        table = rules.full_table(replace(plan, chains=idle | plan.chains), None, self.refused)
+        intended = audit.replay_messages(table.messages)
         leftovers = [f"table {STAND_IN}: left over"] if STAND_IN in present else []
         frames = [] if FRAME_TABLE in self.refused else self._frames.audit(plan.frames)
         return (
