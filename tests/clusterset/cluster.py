@@ -117,6 +117,7 @@ class KubeCluster:
         self.gateways: list[GatewayPod] = []
         # The release that further gateways run; None for this checkout.
         self.gateway_build: Path | None = None
+        self.gateway_variables: dict[str, str] = {}
         self._network, self._directory, self._variables = network, directory, variables
         self._cleanup = contextlib.ExitStack()
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -234,7 +235,7 @@ class KubeCluster:
         pod = self.add_pod(name, node, NAMESPACE, labels=template["metadata"]["labels"], spec=template["spec"])
         capabilities = template["spec"]["containers"][0]["securityContext"]["capabilities"]["add"]
         limit = ("setpriv", "--bounding-set=-all" + "".join(f",+{each.lower()}" for each in capabilities))
-        variables = {"POD_NAME": name, "NODE_NAME": pod.node.name}
+        variables = {"POD_NAME": name, "NODE_NAME": pod.node.name, **self.gateway_variables}
         log_file = self._directory / f"{name}.log"
         process = self._spawn(
             inside(pod.namespace, *limit),

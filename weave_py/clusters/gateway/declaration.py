@@ -37,11 +37,16 @@ class Declaration:
         self._pending: Object = {}
         self.problem: GatewayProblem | None = None
 
-    async def follow_values(self) -> None:
-        """Write each change. Returns if the cluster needs a new identity, which a running mesh cannot take."""
+    async def follow_values(self, has_identity: bool = False) -> None:
+        """Write each change. Returns if the cluster needs a new identity, which a running mesh cannot take.
+
+        A gateway that `has_identity` fills an emptied Secret with that one.
+        """
         while not self._pending:
             try:
-                await self._apply_values()
+                secret = await self._client.get(SECRETS, OBJECT_NAME, self._namespace)
+                if has_settings(secret) or not has_identity:
+                    await self._apply_values(secret)
                 await self._align_ports()
             except KubeError as error:
                 self._log.warning("[kube] applying the chart's values: %s", error)
@@ -53,8 +58,7 @@ class Declaration:
             await self._client.merge(SECRETS, OBJECT_NAME, self._pending, namespace=self._namespace)
             self._pending = {}
 
-    async def _apply_values(self) -> None:
-        secret = await self._client.get(SECRETS, OBJECT_NAME, self._namespace)
+    async def _apply_values(self, secret: Object) -> None:
         try:
             old = read_settings(secret) if has_settings(secret) else None
             new = plan_declaration(await self._build_request(secret), lambda: self._pod.ranges, os.urandom)

@@ -7,6 +7,8 @@ from tests.clusterset import TIMEOUT_S, await_reply, create_cluster_set
 from tests.weave_py.clusters.gateway.sockets import connect_pods, run_stream
 from weave_py.clusters.keys import ClusterKey
 from weave_py.clusters.names import NAMESPACE, OBJECT_NAME
+from weave_py.clusters.secret import has_settings, read_settings
+from weave_py.kube.resource import Object
 
 pytestmark = pytest.mark.slow
 
@@ -104,3 +106,25 @@ def test_cluster_stays_a_member_when_its_secret_is_emptied_or_made_anew_under_it
         east.delete_gateway(previous)
         east.await_status("the successor is active", lambda status: status.gateway_pod == successor.name)
         clusters.await_connected()
+
+
+def test_declared_cluster_keeps_its_key_although_its_watch_is_late_to_show_the_emptied_secret() -> None:
+    with create_cluster_set() as clusters:
+        west = clusters.add("west")
+        west.gateway_variables = {"WEAVE_CLUSTER": '{"format": 1, "name": "west"}'}
+        west.invite()
+        west.await_status("the values are applied", lambda status: status.revision > west.settings.revision)
+
+        def read_secret() -> Object:
+            return west.api.objects.get("secrets", OBJECT_NAME, NAMESPACE)
+
+        def count_reads() -> int:
+            return sum(one.verb == "get" and "/secrets/" in one.path for one in list(west.api.requests))
+
+        west.api.stall_watches()
+        west.api.objects.put("secrets", {"metadata": read_secret()["metadata"]})
+        reads = count_reads()
+        wait_until("the gateway has read it twice", lambda: count_reads() >= reads + 2, TIMEOUT_S)
+        west.api.reset_watches()
+        wait_until("the settings are back", lambda: has_settings(read_secret()), TIMEOUT_S)
+        assert read_settings(read_secret()).private_key == west.settings.private_key
