@@ -67,6 +67,11 @@ class Roster:
         """Whether the inviter of the last token is yet to be reached as a fellow member."""
         return bool(self.settings.inviter) and self.joined_revision < self.settings.token_revision
 
+    @property
+    def next_revision(self) -> int:
+        """The revision for a command. Restored settings may be older than what the gateway has applied."""
+        return max(self.settings.revision, self.joined_revision, self._adopted_revision) + 1
+
     def build_stored(self) -> StoredMembers:
         home, shared = _NO_HOME if self.is_copy else self.uid, (self.shared.secret, self.shared.list_kept_aliases())
         return StoredMembers(self.list_signed(), self.joined_revision, home, self._adopted_revision, *shared)

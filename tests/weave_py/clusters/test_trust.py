@@ -11,6 +11,7 @@ from tests.weave_py.clusters.test_cluster_commands import define_service, export
 from tests.weave_py.clusters.test_members import assert_all_connected
 from tests.weave_py.clusters.test_removal import assert_locked_out
 from weave_py.clusters.keys import ClusterKey
+from weave_py.clusters.members import Roster
 from weave_py.clusters.records import sign_record
 from weave_py.clusters.shared_secret import derive_pair_password
 from weave_py.clusters.state import ClusterStatus, State
@@ -342,3 +343,20 @@ def test_inviter_restored_from_before_a_departure_does_not_displace_the_successo
     west.start()
     world.run(15)
     assert (successor.aliases, west.links) == (aliases, {name: "connected"})
+
+
+def test_commands_work_after_earlier_settings_were_restored_under_a_running_gateway() -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    backup = east.settings
+    for line in "adopt", "adopt", "adopt", f"join {encode_token(west.invite())}":
+        run_command(east, line)
+    world.run(1)
+    east.settings = backup
+    east.channel.apply_settings(backup)
+    world.run(1)
+    assert not east.roster.is_joining
+    joining = plan_settings(f"join {encode_token(west.invite())}", export_secret(east))
+    assert Roster(joining, east.stored, east.uid, float).is_joining
+    adopting = plan_settings("adopt", export_secret(east))
+    assert not Roster(adopting, east.stored, "another", float).is_copy

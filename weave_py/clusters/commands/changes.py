@@ -102,7 +102,7 @@ def _is_new_join(request: StepRequest, roster: Roster) -> bool:
 
 
 def _change_settings(request: StepRequest, roster: Roster, entropy: Entropy) -> ClusterSettings:
-    settings = replace(roster.settings, revision=roster.settings.revision + 1)
+    settings = replace(roster.settings, revision=roster.next_revision)
     if request.action == "leave":
         return replace(settings, is_leaving=True)
     if request.action == "adopt":
@@ -236,7 +236,7 @@ def _plan_join(
             if is_spent or (old.mesh_id, old.secret) != (token.mesh_id, token.secret):
                 return None
             # The token may have spent its only use on this key.
-            settings = replace(settings, private_key=old.private_key, revision=old.revision + 1)
+            settings = replace(settings, private_key=old.private_key, revision=roster.next_revision)
     return join_set(settings, token)
 
 
@@ -309,7 +309,7 @@ def _confirm_settings(request: StepRequest, roster: Roster) -> ClusterSettings:
         raise ClusterError(f"this cluster has the name {settings.name}: omit --name, or {_LEAVE_FIRST}")
     if not set(parse_aliases(request.values.get("--alias", ()))) <= {*settings.aliases, *roster.own.plan.aliases}:
         raise ClusterError(f"the alias of {settings.name} cannot be changed: omit --alias, or {_LEAVE_FIRST}")
-    return _add_ranges(request, replace(settings, revision=settings.revision + 1))
+    return _add_ranges(request, replace(settings, revision=roster.next_revision))
 
 
 # --- objects ---
