@@ -30,6 +30,11 @@ def _read_token_secret(settings: ClusterSettings) -> bytes:
     return b"" if settings.inviter_key else settings.secret
 
 
+def _may_run_old_release(record: Record) -> bool:
+    """A member can be rolled back while it has a shared secret, even one that we lack. Only a link would tell us."""
+    return not record.has_left and (any(record.proof) or not record.signs_links)
+
+
 class SharedSecret:
     """`secret` is empty once it has ended. `records` is the roster's own table of the other clusters."""
 
@@ -78,8 +83,7 @@ class SharedSecret:
     def choose_passwords(self, addresses: Collection[str], settings: ClusterSettings, is_joining: bool) -> list[bytes]:
         """The passwords to try in turn where 0.2.0 may answer. `addresses` is empty for a discovered one."""
         old_members = self._list_old_members()
-        # While the secret lasts, any member may have returned to 0.2.0. Only a link would tell us.
-        candidates = [one for one in self._records.values() if not one.has_left] if self.secret else old_members
+        candidates = filter(_may_run_old_release, self._records.values())
         owners = [one for one in candidates if set(addresses) & set(one.addresses)]
         passwords = [self._derive_password(one.key) for one in owners]
         passwords += [settings.mesh_id] if any(one.signs_links for one in owners) else []
@@ -98,7 +102,7 @@ class SharedSecret:
             return has_secret and record is None
         if connection.password == self._derive_password(record.key):
             # Our own key derives it, too, so it replaces a signature only while the member may run 0.2.0.
-            return bool(self.secret) or not record.signs_links or connection.active
+            return _may_run_old_release(record) or connection.active
         # An open link outlasts the secret, so that a revocation interrupts no member.
         return not record.signs_links and (has_secret or connection.active)
 

@@ -80,3 +80,17 @@ def test_each_cluster_keeps_its_link_through_a_rollback_after_all_have_upgraded(
             other.await_status("it names the old member", lambda status: "A removal is not final" in status.note)
             clusters.await_connected()
             replace_gateway(returning)
+
+
+@pytest.mark.timeout(600)
+def test_cluster_that_has_joined_with_a_new_token_keeps_its_link_when_its_inviter_is_rolled_back() -> None:
+    build = require_release(FAST_PATH_BUILD)
+    with create_cluster_set() as clusters:
+        west, east = map(clusters.add, ("west", "east"))
+        west.invite(secret=os.urandom(32))
+        east.join(west)
+        clusters.await_connected()
+        client, server = west.add_pod("pod"), east.add_pod("pod")
+        replace_gateway(west, build)
+        east.await_status("it names the old member", lambda status: "A removal is not final" in status.note)
+        await_reply(client, east.translate(server.address))
