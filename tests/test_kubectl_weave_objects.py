@@ -162,11 +162,13 @@ def test_node_cannot_turn_a_removal_into_the_deletion_of_the_gateways(plugin: Pl
     assert plugin.list_changes() == ["plan"]
 
 
-def test_join_uses_the_chosen_nodes_and_leaves_a_foreign_crd_alone(plugin: Plugin) -> None:
-    options = ["--node-selector", "example.org/edge=true", "--node-selector=rack=1"]
+@pytest.mark.parametrize("key", ["rack", "pool"])
+def test_join_uses_the_chosen_nodes_and_leaves_a_foreign_crd_alone(plugin: Plugin, key: str) -> None:
+    options = ["--node-selector", "example.org/edge=true", f"--node-selector={key}=1"]
     plugin.run("cluster", "join", *options, TOKEN, EXPORT_CRD="crd/serviceexports.multicluster.x-k8s.io")
     specs = [(item["kind"], item.get("spec")) for item in list_submitted(plugin)]
-    assert dict(specs)["Deployment"]["template"]["spec"]["nodeSelector"] == {"example.org/edge": "true", "rack": "1"}
+    selector = dict(specs)["Deployment"]["template"]["spec"]["nodeSelector"]
+    assert selector == {"pool": "a"} | {"example.org/edge": "true", key: "1"}
     assert [spec["names"]["kind"] for kind, spec in specs if kind == "CustomResourceDefinition"] == ["ServiceImport"]
 
 
