@@ -5,6 +5,7 @@ changes its verdict if it does so for any of them. A workload without pods, such
 represented by its recorded labels and port name. A record of several ports is evaluated for its lowest and its highest.
 """
 
+import itertools
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from sys import intern
@@ -18,12 +19,10 @@ from weave_py.npc.flows.workloads import identify_workload, is_volatile, name_co
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import ClusterPolicy
 from weave_py.npc.model.objects import NAMESPACE_LABEL, Pod
-from weave_py.npc.model.policy import NamedPort, Policy
+from weave_py.npc.model.policy import NamedPort, PodPeer, Policy
+from weave_py.npc.model.selector import Selector
 from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Ends, PolicyConnection, PolicyExemption, judge
-
-# The replicas of a workload that are evaluated, among those that differ in labels or named ports.
-_MAX_VARIANTS = 16
 
 
 class Decision(NamedTuple):
@@ -67,27 +66,28 @@ class PolicySet(NamedTuple):
 
 
 class WorkloadIndex:
-    """The workloads that have pods in a model. A namespace is indexed when it is first needed."""
+    """The workloads that have pods in a model, for one comparison. A namespace is indexed when it is first needed."""
 
     def __init__(self, model: Model) -> None:
         self._model = model
         self._namespaces: dict[str, dict[FlowEndpoint, list[Pod]]] = {}
+        self._selectors: set[Selector] | None = None
+        self._variants: dict[tuple[object, ...], list[Pod | None]] = {}
 
     def list_workloads(self, namespace: str) -> dict[FlowEndpoint, list[Pod]]:
-        """Each workload, with those of its pods that policies can tell apart."""
+        """Each workload, with its pods."""
         if namespace not in self._namespaces:
             workloads = self._namespaces[namespace] = {}
             for key in sorted(self._model.pods_in.get(namespace, ())):
                 pod = self._model.pods[key]
-                if pod.host_network or pod.finished:
-                    continue
-                variants = workloads.setdefault(identify_workload(pod), [])
-                if len(variants) < _MAX_VARIANTS and all(_differs(pod, variant) for variant in variants):
-                    variants.append(pod)
+                if not pod.host_network and not pod.finished:
+                    workloads.setdefault(identify_workload(pod), []).append(pod)
         return self._namespaces[namespace]
 
     def find_change(self, record: FlowRecord, before: PolicySet, after: PolicySet) -> Decision | None:
         """Return the decision of `after` if it denies an allowed flow or allows a denied one, unlike `before`."""
+        if self._selectors is None:
+            self._selectors = {*_list_pod_selectors(before.model), *_list_pod_selectors(after.model)}
         for connection, ends in self._list_cases(record):
             decision = after.decide(connection, ends, to_own_node=record.to_own_node)
             if decision.allowed != record.key.denied:
@@ -102,13 +102,18 @@ class WorkloadIndex:
 
     def _list_cases(self, record: FlowRecord) -> Iterator[tuple[PolicyConnection, Ends]]:
         key = record.key
-        source, *other_sources = self._represent_endpoint(key.source, ())
-        destinations = self._represent_endpoint(key.destination, _list_named_ports(record))
-        # One end varies at a time, which keeps the cost linear.
-        pairs = [(source, pod) for pod in destinations] + [(pod, destinations[0]) for pod in other_sources]
+        destinations = self._list_variants(key.destination, tuple(_list_named_ports(record)))
+        pairs = list(itertools.product(self._list_variants(key.source, ()), destinations))
         for port in {record.lowest_port, record.highest_port}:
             connection = PolicyConnection(record.source_address, record.destination_address, key.protocol, port)
             yield from ((connection, Ends(*pair, record.dns_names)) for pair in pairs)
+
+    def _list_variants(self, endpoint: FlowEndpoint, ports: tuple[tuple[NamedPort, int], ...]) -> list[Pod | None]:
+        """Return one pod of each kind that the policies tell apart."""
+        if (key := (endpoint, ports)) not in self._variants:
+            pods = self._represent_endpoint(endpoint, ports)
+            self._variants[key] = [*_drop_equivalent(pods, self._selectors or ())] if len(pods) > 1 else pods
+        return self._variants[key]
 
     def _represent_endpoint(self, endpoint: FlowEndpoint, ports: Iterable[tuple[NamedPort, int]]) -> list[Pod | None]:
         if endpoint.kind is not EndpointKind.WORKLOAD:
@@ -124,8 +129,20 @@ class WorkloadIndex:
         return [Pod(key, "", "", labels, (), "", host_network=False, finished=False, ports=tuple(ports))]
 
 
-def _differs(one: Pod, other: Pod) -> bool:
-    return one.labels != other.labels or one.ports != other.ports
+def _list_pod_selectors(model: Model) -> Iterator[Selector]:
+    yield from (policy.target for policy in model.policies.values())
+    rules = [rule for policy in model.policies.values() for its in policy.rules.values() for rule in its]
+    for policy in model.cluster_policies.values():
+        yield from [policy.subject.pods] if policy.subject else []
+        rules += (rule.traffic for its in policy.rules.values() for rule in its if rule.traffic)
+    yield from (peer.pods for rule in rules for peer in rule.peers if isinstance(peer, PodPeer))
+
+
+def _drop_equivalent(replicas: list[Pod | None], selectors: Iterable[Selector]) -> Iterable[Pod]:
+    pods = list(filter(None, replicas))
+    varying = {key for pod in pods for key, _ in pod.labels.items() ^ pods[0].labels.items()}
+    dividing = [one for one in selectors if any(each.key in varying for each in one.requirements)] if varying else []
+    return {(pod.ports, *(one.matches(pod.labels) for one in dividing)): pod for pod in reversed(pods)}.values()
 
 
 def _list_named_ports(record: FlowRecord) -> Iterator[tuple[NamedPort, int]]:

@@ -286,3 +286,14 @@ def test_policy_that_allows_only_the_deployment_breaks_the_job_of_its_name(own: 
     node.see("10.32.0.1", "10.32.0.3")
     policy = make_policy("web", {"podSelector": {}, "ingress": [{"from": [{"podSelector": {"matchLabels": labels}}]}]})
     assert [is_changed(make_model(web, db), record, policy) for record in node.records] == [True]
+
+
+@pytest.mark.parametrize(("replicas", "server"), [(3, 1), (20, 7)])
+def test_policy_that_separates_any_two_replicas_breaks_their_flow(replicas: int, server: int) -> None:
+    name, labels = "statefulset.kubernetes.io/pod-name", {"app": "db", "controller-revision-hash": "h"}
+    pods = [make_pod(f"shop/db-{n}", f"10.32.1.{n}", labels={**labels, name: f"db-{n}"}) for n in range(replicas)]
+    node = Recording(make_model(*pods))
+    node.see("10.32.1.2", f"10.32.1.{server}")
+    rule = {"from": [{"podSelector": {"matchLabels": {name: "db-0"}}}]}
+    policy = make_policy("one", {"podSelector": {"matchLabels": {name: f"db-{server}"}}, "ingress": [rule]})
+    assert [is_changed(node.model, record, policy) for record in node.records] == [True]
