@@ -96,7 +96,10 @@ async def _find_new_pod(monitor: MeshMonitor, target_name: str, for_root: bool) 
     nodes = [name for name, node in monitor.list_nodes().items() if for_root and node.fields is not None]
     query = partial(monitor.query, kind="pod", arguments={"name": target_name})
     answers, _ = await query_nodes(query, nodes or [monitor.ourself])
-    return next(((name, wire.read_text(address)) for name, address, _ in answers if address), None)
+    found = [(name, wire.read_text(address)) for name, address, _ in answers if address]
+    if len(found) > 1:
+        raise AmbiguousTargetError(f"{len(found)} nodes have a pod called {target_name!r}: use NAMESPACE/NAME")
+    return found[0] if found else None
 
 
 def _describe_target(target_name: str, node: MeshNode, address: str) -> str:

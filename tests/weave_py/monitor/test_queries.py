@@ -159,6 +159,14 @@ async def test_ping_shows_a_refusal_escaped_and_refuses_an_invalid_address() -> 
         await call(made, "/ping/abcdefgh", method="POST")
 
 
+async def test_ping_refuses_a_name_that_two_nodes_have_not_published_yet() -> None:
+    made: Any = SyntheticMesh(2)
+    made.resolve_dns_name = lambda name: None
+    made.query = lambda peer, kind, arguments: asyncio.sleep(0, (f"10.40.0.{made.peers.index(peer)}", 0.0))
+    with pytest.raises(HttpError, match="2 nodes have a pod called 'web': use NAMESPACE/NAME"):
+        await call(made, "/ping/web", method="POST")
+
+
 def test_probe_reads_a_descriptor_beyond_the_limit_of_select() -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
