@@ -159,7 +159,8 @@ class Diagnosis:
         reason = f"{name} cannot be reached ({', '.join(f'{address} {fault}' for address, fault in faults.items())})"
         remedy = (
             "open that port for TCP and UDP and check its gateway pods, "
-            f"or join with the token of 'kubectl weave cluster invite --address HOST:PORT' in {name}"
+            f"or join with the token of 'kubectl weave cluster invite --address HOST:PORT' in {name}; "
+            "if it has left, join with a token of another member"
         )
         return GatewayProblem("closed-port", reason, remedy)
 

@@ -9,7 +9,7 @@ Source: docs/protocol/clusters.md, "Links" and "Copies".
 """
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import Enum
 from math import inf
 from typing import Annotated, NamedTuple
@@ -107,11 +107,22 @@ class LinkGuard:
         signature = key.sign_document(bytes((outbound,)) + session_key, LINK_CONTEXT)
         proof = _Proof(key.public, signature, roster.is_copy)
         if outbound:
-            # The inviter's record vouches for us where our own is unknown, even in the inviter after a restore.
-            records = roster.list_signed({key.public, roster.settings.inviter_key})
-            records = tuple(signed for signed in records if len(signed) < MAX_HANDSHAKE_BYTES // 4)
-            proof = proof._replace(records=records, token=compute_proof(roster.settings.secret, key.public))
+            token = compute_proof(roster.settings.secret, key.public)
+            proof = proof._replace(records=tuple(self._select_records()), token=token)
         return {_FEATURE: encode_document(encode_value(proof))}
+
+    def _select_records(self) -> Iterator[bytes]:
+        """The records that vouch for us where our own is unknown, as far as they fit into a handshake."""
+        roster, room = self._roster, MAX_HANDSHAKE_BYTES // 2
+        # The inviter's record does that even in the inviter, after a restore.
+        keys = [roster.own.key, roster.settings.inviter_key]
+        if any(roster.own.key not in other.known for other in roster.list_present()):
+            # Departures come first: a removal without them would also remove the clusters that have left.
+            keys += sorted(roster.records, key=lambda key: not roster.records[key].has_left)
+        for signed in (signed for key in dict.fromkeys(keys) for signed in roster.list_signed({key})):
+            if len(signed) <= room:
+                room -= len(signed)
+                yield signed
 
     def _authenticate_peer(self, connection: Connection) -> None:
         """Raises MeshError to refuse the link."""

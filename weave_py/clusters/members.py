@@ -3,7 +3,8 @@
 Theory of operation. Each cluster writes only its own record, so merging keeps the highest version of each key. After
 every change the roster derives its own record from the others':
 
-1. A new key is accepted if it proves one of our tokens, is that of our inviter, or an accepted cluster knows it.
+1. A new key is accepted if it proves one of our tokens, is that of our inviter, or an accepted cluster knows it. The
+   last record of a cluster counts for that only in the message that brings it, so it keeps no key in reserve.
 2. The set of removed keys is the union of those in all records, and only grows. Records of removed keys are dropped.
    Whenever the set grows, all tokens end. A departure is final, too.
 3. The cluster claims its name and aliases (`admission`).
@@ -106,6 +107,7 @@ class Roster:
                     received[signed] = verify_record(signed)
         if not received:
             return False
+        departed = {key for key, record in self.records.items() if record.has_left}
         # Removals come before new keys, since they end the tokens with which a removed cluster could return.
         for signed, record in received.items():
             self._update_record(record, signed)
@@ -117,7 +119,7 @@ class Roster:
         if not sender:
             # Nobody knows a cluster that has left. A restored member must learn of that from the later ones, too.
             invited.update(one.key for one in received.values() if one.has_left)
-        while new := next((item for item in received.items() if self._accepts_key(item[1], invited)), None):
+        while new := next((item for item in received.items() if self._accepts_key(item[1], invited, departed)), None):
             self._store_record(received.pop(new[0]), new[0])
             self._merge_removals()
         self._update_own_record(invitation if sender in self.records else None)
@@ -160,14 +162,15 @@ class Roster:
         elif record.has_left or record.version > held.version:
             self._store_record(record, signed)
 
-    def _accepts_key(self, record: Record, invited: Container[bytes]) -> bool:
+    def _accepts_key(self, record: Record, invited: Container[bytes], departed: Container[bytes]) -> bool:
         key, present = record.key, self.list_present()
         if key in self._removed or derive_peer_name(key) in map(derive_peer_name, self._signed):
             return False
         if len(self._signed) >= _MAX_RECORDS or (len(present) + 1 >= MAX_CLUSTERS and not record.has_left):
             return False
         # A cluster that has missed a removal may know a newcomer with a token that has ended.
-        witnesses = (other for other in (self.own, *present) if other.removed >= self._removed)
+        current = (other for other in (self.own, *self.records.values()) if other.removed >= self._removed)
+        witnesses = (other for other in current if other.key not in departed)
         return key in invited or any(key in other.known for other in witnesses) or self.shared.admits_record(record)
 
     def _merge_removals(self) -> None:
@@ -200,7 +203,9 @@ class Roster:
         own, present, settings = self.own, self.list_present(), self.settings
         if self.remover is None and settings.is_leaving:
             own = Record(own.key, own.version, settings.name, AddressPlan(own.plan.pods), removed=self._removed)
-            own = replace(own, has_left=True)
+            # A member that is offline needs a witness for the clusters that have joined meanwhile.
+            unknown = (one.key for one in present for other in present if one.key not in (other.key, *other.known))
+            own = replace(own, known=frozenset(unknown), has_left=True)
         elif self.remover is None:
             own = replace(
                 self._renew_claim(replace(own, name=settings.name)),

@@ -227,6 +227,45 @@ def test_cluster_that_left_is_forgotten_also_by_one_that_was_offline_and_its_nam
     assert_all_connected([west, north, again])
 
 
+@pytest.mark.parametrize(("joins", "departures"), [(1, 1), (2, 1), (2, 2), (3, 1)])
+def test_member_that_was_offline_is_reached_by_the_newcomers_of_inviters_that_have_left(
+    joins: int, departures: int
+) -> None:
+    """Each cluster invites the next before it leaves, and only the last one can dial the member."""
+    world = Clusters()
+    offline, *chain = world.start_star("offline", "inviter")
+    offline.stop()
+    for number in range(joins):
+        chain.append(world.add(f"new{number}", chain[-1].invite()))
+        world.cut(offline, chain[-2])
+        world.run(2)
+        if number < departures:
+            chain[-2].change(is_leaving=True)
+            world.run(1)
+            chain[-2].stop()
+    offline.start()
+    world.run(15)
+    assert_all_connected([offline, *chain[departures:]])
+
+
+def test_member_that_nobody_can_dial_is_told_to_join_again_after_its_inviter_has_left() -> None:
+    world = Clusters()
+    inviter, offline = world.start_star("inviter", "offline")
+    offline.stop()
+    newcomer = world.add("newcomer", inviter.invite())
+    world.run(2)
+    inviter.change(is_leaving=True)
+    world.run(1)
+    inviter.stop()
+    offline.start()
+    world.run(15)
+    assert str(offline.find_other("inviter").problem).endswith("if it has left, join with a token of another member")
+    assert "join it with a new token" in str(newcomer.find_other("offline").problem)
+    offline.join_again(newcomer.invite())
+    world.run(3)
+    assert_all_connected([offline, newcomer])
+
+
 def test_departure_that_reaches_nobody_names_the_remedy() -> None:
     world = Clusters()
     west, east = world.start_star("west", "east")

@@ -84,6 +84,24 @@ def test_token_outlasts_the_return_of_a_member_that_has_missed_a_departure_and_a
     assert west.links == {"offline": "connected"} and west.roster.list_invitations()
 
 
+def test_newcomer_that_brings_the_news_of_a_removal_also_brings_the_departures() -> None:
+    world = Clusters()
+    offline, west, leaving, removed = world.start_full_mesh("offline", "west", "leaving", "removed")
+    offline.stop()
+    leaving.change(is_leaving=True)
+    west.remove(removed)
+    world.run(3)
+    leaving.stop()
+    removed.stop()
+    newcomer = world.add("newcomer", west.invite())
+    world.run(3)
+    world.cut(offline, west)
+    offline.start()
+    world.run(15)
+    assert_all_connected([offline, west, newcomer])
+    assert offline.roster.own.removed == {removed.key}
+
+
 @pytest.mark.parametrize("revoker", [0, 1], ids=["the inviter", "another member"])
 def test_revocation_ends_the_token_and_no_link(revoker: int) -> None:
     world = Clusters()
@@ -231,6 +249,20 @@ def test_departure_is_final() -> None:
     world.run(1)
     assert not west.roster.merge_records([returning])
     assert not west.router.connections
+
+
+@pytest.mark.parametrize("cause", ["departure", "revocation"])
+def test_last_record_admits_no_key_after_a_known_departure_or_a_missed_revocation(cause: str) -> None:
+    world = Clusters()
+    west, east = world.start_star("west", "east")
+    stranger = world.add("stranger").roster
+    last = sign_record(replace(east.roster.own, has_left=True, known=frozenset({stranger.own.key})), east.roster.key)
+    if cause == "departure":
+        west.roster.merge_records([last])
+    else:
+        run_command(west, "revoke")
+    west.roster.merge_records([last, *stranger.list_signed()], stranger.own.key)
+    assert not west.roster.list_present()
 
 
 def test_cluster_that_a_removed_one_admits_behind_a_partition_is_removed_with_it() -> None:
