@@ -125,6 +125,8 @@ def test_cluster_applies_its_own_objects(plugin: Plugin, line: str, exposure: st
     print_tampered_objects(plugin, plan.objects)
     plugin.run("cluster", *line.split(), CRD="", EXPOSURE=exposure)
     assert list_submitted(plugin) == plan.objects
+    # A restored backup would name a ClusterRole that is gone, and be deleted with the cluster's key.
+    assert "ownerReferences" not in plan.objects[0]["metadata"]
 
 
 @pytest.mark.parametrize(

@@ -324,10 +324,8 @@ def _build_objects(request: StepRequest, settings: ClusterSettings, exposure: Ga
 
 
 def _build_secret(request: StepRequest, settings: ClusterSettings) -> Object:
+    """It has no owner, since Kubernetes would delete a backup that is restored where the owner has another UID."""
     metadata: Object = {"name": OBJECT_NAME, "namespace": NAMESPACE, "labels": LABEL}
-    if owner := request.find_object("ClusterRole", DAEMONSET):
-        reference = {"apiVersion": owner["apiVersion"], "kind": owner["kind"], "name": DAEMONSET}
-        metadata["ownerReferences"] = [reference | {"uid": owner["metadata"]["uid"]}]
     if (current := request.find_object("Secret")) is not None:
         # A concurrent command makes this one start again.
         metadata["resourceVersion"] = current["metadata"]["resourceVersion"]

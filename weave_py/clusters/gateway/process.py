@@ -142,7 +142,7 @@ class GatewayReplica:
         members.subscribe(services.catalog.set_members)
         members.count_exports = services.catalog.count_exports
         members.diagnosis.get_values_problem = lambda: self.declaration.problem if self.declaration else None
-        publication = Publication(self._context, secret, follows_image=self.declaration is None)
+        publication = Publication(context, follows_image=self.declaration is None)
         daemon = Daemon(tunnel.service.router.open_channel, self._supervisor)
         # They stop in reverse order, so the last gossip still finds the mesh.
         daemon.add(tunnel, publication, members, probes, services)

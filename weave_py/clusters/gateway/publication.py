@@ -1,4 +1,4 @@
-"""What the active gateway keeps up to date: its Service's endpoints and addresses, and its Deployment's image."""
+"""What the active gateway keeps up to date: its Service, its Secret's owners, and its Deployment's image."""
 
 import asyncio
 import itertools
@@ -9,12 +9,22 @@ from functools import partial
 from mesh.base.timers import Backoff
 from weave_py.clusters.commands.manifest import DAEMONSET, find_router_container
 from weave_py.clusters.gateway.context import ReplicaContext
-from weave_py.clusters.names import GATEWAY_NAME, LABEL, MESH_PORT
+from weave_py.clusters.names import GATEWAY_NAME, LABEL, MESH_PORT, OBJECT_NAME
 from weave_py.clusters.networks import choose_addresses, list_serving_nodes
 from weave_py.clusters.services.objects import MANAGED_BY, SERVICE_NAME
 from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.informer import Applied, Change, Informer, Synced, Trim
-from weave_py.kube.resource import DAEMON_SETS, DEPLOYMENTS, ENDPOINT_SLICES, NODES, SERVICES, Object, Resource
+from weave_py.kube.resource import (
+    CONFIG_MAPS,
+    DAEMON_SETS,
+    DEPLOYMENTS,
+    ENDPOINT_SLICES,
+    NODES,
+    SECRETS,
+    SERVICES,
+    Object,
+    Resource,
+)
 from weave_py.runtime.component import Component, Tasks
 from weave_py.runtime.waiting import wait_for_event
 
@@ -30,14 +40,14 @@ _PORTS = [{"name": f"mesh-{protocol.lower()}", "protocol": protocol, "port": MES
 class Publication(Component):
     """The Service has no selector, since both replicas are ready, and a dead node's pods stay so for a minute."""
 
-    def __init__(self, context: ReplicaContext, secret: Object, *, follows_image: bool) -> None:
-        self._owner = {"apiVersion": "v1", "kind": "Secret"} | {key: secret["metadata"][key] for key in ("name", "uid")}
+    def __init__(self, context: ReplicaContext, *, follows_image: bool) -> None:
         self._follows_image = follows_image
         self._client, self._namespace, self._log, self._pod = context
 
     def list_tasks(self) -> Tasks:
         tasks = {f"endpoints-ipv{version}": partial(self._publish_endpoint, version) for version in (4, 6)}
-        return {**tasks, "image": self._follow_image} if self._follows_image else tasks
+        image = {"image": self._follow_image} if self._follows_image else {}
+        return {**tasks, **image, "secret-owner": self._disown_secret}
 
     async def _publish_endpoint(self, version: int) -> None:
         endpoints = [
@@ -46,8 +56,7 @@ class Publication(Component):
             if address.version == version
         ]
         name = f"{GATEWAY_NAME}-ipv{version}"
-        metadata = {"name": name, "labels": _SLICE_LABELS, "ownerReferences": [self._owner]}
-        wanted = {"metadata": metadata, "addressType": f"IPv{version}", "ports": _PORTS, "endpoints": endpoints}
+        wanted = {"addressType": f"IPv{version}", "ports": _PORTS, "endpoints": endpoints}
 
         async def write_slice(change: Change | None) -> None:
             if change == Applied(endpoints):
@@ -57,11 +66,25 @@ class Publication(Component):
             except ApiError as error:
                 if error.status != 404:
                     raise
-                await self._client.create(ENDPOINT_SLICES, wanted, self._namespace)
+                uid = (await self._client.get(CONFIG_MAPS, OBJECT_NAME, self._namespace))["metadata"]["uid"]
+                owner = {"apiVersion": "v1", "kind": "ConfigMap", "name": OBJECT_NAME, "uid": uid}
+                metadata = {"name": name, "labels": _SLICE_LABELS, "ownerReferences": [owner]}
+                await self._client.create(ENDPOINT_SLICES, wanted | {"metadata": metadata}, self._namespace)
 
         # The first write does not wait for the list.
         await retry_write(name, partial(write_slice, None), self._log)
         await self._handle_events(ENDPOINT_SLICES, name, lambda found: found.get("endpoints") or [], write_slice)
+
+    async def _disown_secret(self) -> None:
+        """0.2.0 made the routers' ClusterRole the Secret's owner, so Kubernetes would delete a restored backup."""
+
+        async def write_owners(change: Change) -> None:
+            owners = change.object.get("ownerReferences", []) if isinstance(change, Applied) else []
+            if (kept := [one for one in owners if (one["kind"], one["name"]) != ("ClusterRole", DAEMONSET)]) != owners:
+                patch = {"metadata": {"ownerReferences": kept}}
+                await self._client.merge(SECRETS, OBJECT_NAME, patch, namespace=self._namespace)
+
+        await self._handle_events(SECRETS, OBJECT_NAME, lambda secret: secret["metadata"], write_owners)
 
     async def _follow_image(self) -> None:
         async def write_image(change: Change) -> None:

@@ -1,4 +1,4 @@
-"""The active gateway keeps its Service's endpoint and its Deployment's image up to date."""
+"""The active gateway keeps its Service's endpoint, its Secret's owners and its Deployment's image up to date."""
 
 import asyncio
 import contextlib
@@ -10,7 +10,7 @@ from tests.weave_py.clusters.test_aliases import define_node
 from tests.weave_py.kube.api_server import ApiServer
 from weave_py.clusters.gateway.context import OwnPod, ReplicaContext
 from weave_py.clusters.gateway.publication import Publication, follow_addresses
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE
+from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
 from weave_py.kube.resource import Object
@@ -28,11 +28,8 @@ def define_workload(name: str, container: str, image: str) -> Object:
 async def publish() -> AsyncIterator[ApiServer]:
     async with ApiServer() as server, KubeClient(ApiConfig(server.url)) as client:
         server.objects.put("deployments", define_workload(GATEWAY_NAME, "gateway", "weave:1"))
-        component = Publication(
-            ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD),
-            {"metadata": {"name": "s", "uid": "u"}},
-            follows_image=True,
-        )
+        server.objects.put("configmaps", {"metadata": {"name": OBJECT_NAME, "namespace": NAMESPACE}})
+        component = Publication(ReplicaContext(client, NAMESPACE, logging.getLogger(__name__), POD), follows_image=True)
         tasks = [asyncio.ensure_future(run()) for run in component.list_tasks().values()]
         try:
             await await_condition(lambda: server.watching == len(tasks))
@@ -60,11 +57,21 @@ async def test_endpoint_is_restored_after_a_previous_gateway_wrote_it_or_the_sli
             return [(each["addresses"], each["nodeName"]) for each in endpoints] == [(["10.32.0.2"], "node1")]
 
         assert is_published()
+        (owner,) = objects.get("endpointslices", SLICE, NAMESPACE)["metadata"]["ownerReferences"]
+        assert owner["uid"] == objects.get("configmaps", OBJECT_NAME, NAMESPACE)["metadata"]["uid"]
         stale = {"endpoints": [{"addresses": ["10.32.0.3"], "nodeName": "node2"}]}
         objects.put("endpointslices", objects.get("endpointslices", SLICE, NAMESPACE) | stale)
         await await_condition(is_published)
         objects.remove("endpointslices", SLICE, NAMESPACE)
         await await_condition(is_published)
+
+
+async def test_secret_loses_the_owner_that_0_2_0_gave_it_and_keeps_others() -> None:
+    owners = [{"kind": "ClusterRole", "name": "weave-net"}, {"kind": "SealedSecret", "name": OBJECT_NAME}]
+    async with publish() as server:
+        metadata = {"name": OBJECT_NAME, "namespace": NAMESPACE, "ownerReferences": owners}
+        server.objects.put("secrets", {"metadata": metadata})
+        await await_condition(lambda: server.objects.all("secrets")[0]["metadata"]["ownerReferences"] == owners[1:])
 
 
 async def test_deployment_gets_the_latest_image_although_an_earlier_one_is_still_being_written() -> None:
