@@ -20,7 +20,7 @@ printf '%s\n' "$(printf '%s|' "$@")" >>"${0%/*}/calls"
 case "$*" in
     *"plugin cluster "*)
         for step; do :; done
-        cat >>"${0%/*}/input"
+        tee "${0%/*}/input-$step" >>"${0%/*}/input"
         case $step in
             plan) cat printed 2>/dev/null || echo '{"settings": "e30="}' ;;
             token) echo "${TOKEN-weave1-token}" ;;
@@ -36,6 +36,8 @@ case "$*" in
     *".imagePullSecrets}") echo '[{"name":"pull"}]' ;;
     *".nodeSelector}") echo '{"pool":"a"}' ;;
     *".tolerations["*) echo '        - {"key":"dedicated","operator":"Exists"}' ;;
+    "get "*endpointslices*) echo '{"kind": "EndpointSlice"}' ;;
+    "get networkpolicies"*) echo '{"kind": "NetworkPolicy"}' ;;
     *"{.metadata.uid}") echo 1234 ;;
     "get namespace "*) echo "${NAMESPACE-}" ;;
     *"{.spec.externalTrafficPolicy}"*) printf %s "${EXPOSURE-}" ;;

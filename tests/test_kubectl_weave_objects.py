@@ -181,6 +181,16 @@ def test_commands_leave_the_objects_of_the_chart_alone(plugin: Plugin) -> None:
     assert [item["kind"] for item in list_submitted(plugin)] == ["Secret"]
 
 
+def test_each_step_of_invite_gets_its_own_input(plugin: Plugin) -> None:
+    assert plugin.run("cluster", "invite", CRD="", COREFILE=". { }")[0] == 0
+    inputs = ((plugin.directory / f"input-{step}").read_text() for step in ("plan", "await", "token"))
+    assert [parse_request(text).given.objects for text in inputs] == [
+        ({"kind": "EndpointSlice"},),
+        ({"kind": "NetworkPolicy"},),
+        ({"kind": "Plan", "data": {"settings": "e30="}},),
+    ]
+
+
 def test_invite_prints_nothing_but_a_token(plugin: Plugin) -> None:
     assert plugin.run("cluster", "invite", "--name=west", TOKEN="weave1-a -s=b", COREFILE=". { }")[:2] == (1, "")
     assert "token" in plugin.list_changes()

@@ -312,6 +312,13 @@ def test_invitation_has_the_current_address_of_the_load_balancer() -> None:
     )
 
 
+def test_invitation_has_only_the_nodes_of_the_replicas_if_no_other_answers() -> None:
+    service, nodes = define_service(), [define_node(f"n{number}", f"192.0.2.{number}") for number in range(2, 6)]
+    service["spec"]["externalTrafficPolicy"] = "Local"
+    replicas = {"kind": "EndpointSlice", "endpoints": [{"nodeName": "n5"}]}
+    assert plan_settings("invite --name west", service, *nodes, replicas).addresses == ("192.0.2.5:31000",)
+
+
 def declare(line: str, *objects: Object) -> ClusterSettings:
     return plan_declaration(parse_request(format_input(line, *INSTALLATION, *objects)), lambda: PODS, os.urandom)
 
@@ -360,6 +367,8 @@ def test_concurrent_invitations_print_their_own_tokens() -> None:
     for line in "invite --uses 1", "invite":
         west.settings = plan_settings(line, export_secret(west), define_service())
         plans.append(export_secret(west))
-    requests = (parse_request(format_input("invite", plans[-1], define_service(), own)) for own in plans)
+    requests = (
+        parse_request(format_input("invite", plans[-1], define_service(), own | {"kind": "Plan"})) for own in plans
+    )
     secrets = [decode_token(build_token(request)[0]).secret for request in requests]
     assert secrets == [invitation.secret for invitation in west.settings.invitations]

@@ -4,7 +4,7 @@
 | --- | --- |
 | `plan` | checks the command, and prints the objects; the plugin reads the Secret's settings, that of 0.2.0 all |
 | `await` | waits until the gateway has acted on them, and prints the result |
-| `token` | prints the token |
+| `token` | prints the token of the applied settings, which the plugin sends as an object of the kind `Plan` |
 | `status` | prints the table |
 
 The API server logs the arguments of `exec`, so the user's arguments come on standard input, too (`request`).

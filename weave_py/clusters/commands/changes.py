@@ -120,8 +120,8 @@ def build_token(request: StepRequest) -> tuple[str, str]:
     if roster is None or service is None:
         raise ClusterError(f"the Secret {OBJECT_NAME} or the Service {GATEWAY_NAME} was deleted: repeat the command")
     settings, exposure = roster.settings, _read_exposure(service)
-    # The plan follows the stored Secret, whose last invitation may be that of a concurrent command.
-    planned = read_settings(request.given.select_objects("Secret")[-1]).invitations
+    # The Secret's last invitation may be that of a concurrent command. The plugin of 0.2.0 sends no plan.
+    planned = next(map(read_settings, request.given.select_objects("Plan")), settings).invitations
     if not planned or (invitation := planned[-1]) not in roster.list_invitations():
         raise ClusterError("the token has expired or was revoked meanwhile: repeat the command")
     clusters = pluralize(invitation.uses, "cluster") if invitation.uses else "any number of clusters"
@@ -277,8 +277,7 @@ def issue_token(settings: ClusterSettings, invitation: Invitation) -> Token:
 def _read_roster(request: StepRequest) -> Roster | None:
     """The roster is only read here: nothing that it derives is kept."""
     secret = request.find_object("Secret")
-    # A Secret without a UID is only planned.
-    return read_roster(secret, time.time) if secret and has_settings(secret) and "uid" in secret["metadata"] else None
+    return read_roster(secret, time.time) if secret and has_settings(secret) else None
 
 
 def _create_settings(request: StepRequest, fetch_ranges: FetchRanges, entropy: Entropy) -> ClusterSettings:
