@@ -5,11 +5,12 @@ import logging
 
 import pytest
 
-from tests.weave_py.clusters.test_cluster_commands import SETTINGS, STATUS, format_input
-from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.clusters.test_cluster_commands import SETTINGS, STATUS, TOKEN, define_object, format_input, run_step
+from tests.weave_py.kube.api_server import ApiServer, serving
 from weave_py.clusters import policy
 from weave_py.clusters.commands.outcome import list_policy_warnings
 from weave_py.clusters.commands.request import parse_request
+from weave_py.clusters.secret import encode_settings
 from weave_py.clusters.state import encode_status
 from weave_py.kube.client import KubeClient
 from weave_py.kube.config import ApiConfig
@@ -47,6 +48,18 @@ def define_cluster_policy(action: str) -> Object:
 def test_command_names_a_policy_that_includes_the_alias_space(document: Object, is_named: bool) -> None:
     lines = list_policy_warnings(parse_request(format_input("invite", document)), SETTINGS)
     assert ["/out includes other clusters: add 248.0.0.0/6" in line for line in lines] == [True] * is_named
+
+
+def test_join_succeeds_and_names_the_policy_for_the_internet(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with serving() as server:
+        monkeypatch.setenv("WEAVE_KUBE_API", server.url)
+        metadata = {"name": "weave-clusters", "namespace": "kube-system"}
+        server.objects.put("configmaps", {"metadata": metadata, "data": {"status": encode_status(STATUS)}})
+        secret = define_object("Secret", settings=encode_settings(SETTINGS))
+        assert run_step("await", format_input(f"join {TOKEN}", secret, define_policy(INTERNET)), monkeypatch) == 0
+    assert "An ipBlock of ci/out includes other clusters" in capsys.readouterr().err
 
 
 async def test_policy_is_a_finding_until_it_is_corrected(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -218,6 +218,19 @@ def test_link_in_the_name_of_a_member_needs_its_signature_of_that_session(proof:
     assert_all_connected(world.all)
 
 
+def test_removed_cluster_keeps_no_link_in_the_name_of_an_absent_member() -> None:
+    world = Clusters()
+    west, absent, removed = world.start_star("west", "absent", "removed")
+    absent.stop()
+    removed.stop()
+    removed.number = absent.number
+    removed.start()
+    world.run(10)
+    west.remove(removed)
+    world.run(60)
+    assert (west.links, len(west.router.connections)) == ({"absent": "unreachable"}, 0)
+
+
 def test_pair_password_replaces_no_signature_without_the_shared_secret() -> None:
     """A backup of the receiver's Secret is enough to derive it."""
     world = Clusters()
