@@ -166,17 +166,3 @@ def _build_names(service: ImportedService, origin: _Labels) -> dict[_Labels, _Re
     for host in service.hosts:
         add_target((host.hostname.encode(), host.cluster.encode()), host.address, host.ports)
     return {labels: {rtype: list(rdatas) for rtype, rdatas in records.items()} for labels, records in names.items()}
-
-
-def build_version_query() -> bytes:
-    """A recursive query for the record that every server of the zone has."""
-    return (
-        message.HEADER.pack(0, 0x0100, 1, 0, 0, 0)
-        + b"\x0bdns-version"
-        + _ZONE
-        + struct.pack(">HH", message.TXT, message.IN)
-    )
-
-
-def has_answer(response: bytes) -> bool:
-    return len(response) > message.HEADER.size and bool(message.HEADER.unpack_from(response)[3])

@@ -13,8 +13,7 @@ class Member:
     name: str
     # The public key, which stays the same until the cluster leaves.
     key: bytes
-    # The pods' ranges, and an alias of the same size for each, IPv4 first.
-    pods: tuple[Network, ...]
+    # An alias for each of its pod ranges, IPv4 first.
     aliases: tuple[Network, ...]
     # The peer name of its gateways, which is derived from the key.
     gateway: PeerName

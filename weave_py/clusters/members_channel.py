@@ -68,8 +68,8 @@ class MembersChannel(Gossiper):
         return self.router.unicast(derive_peer_name(record.key)) is not None
 
     def _build_member(self, record: Record) -> Member:
-        plan, is_reachable = record.plan, record is self.roster.own or self.is_reachable(record)
-        return Member(record.name, record.key, plan.pods, plan.aliases, derive_peer_name(record.key), is_reachable)
+        is_reachable = record is self.roster.own or self.is_reachable(record)
+        return Member(record.name, record.key, record.plan.aliases, derive_peer_name(record.key), is_reachable)
 
     # --- gossip ---
 

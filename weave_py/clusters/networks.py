@@ -9,6 +9,7 @@ from weave_py.clusters.fields import Network
 from weave_py.clusters.records import MAX_NETWORKS
 from weave_py.clusters.token import MAX_ADDRESSES, parse_address
 from weave_py.kube.resource import Object
+from weave_py.kubernetes.peers import condition_of
 
 # Every node's port leads to the gateway, and all addresses are dialled at once, so a few are enough.
 _PUBLISHED_NODES, _PUBLISHED_ADDRESSES = 3, 5
@@ -61,8 +62,7 @@ def list_other_networks(
 
 
 def _is_ready(node: Object) -> bool:
-    conditions = node.get("status", {}).get("conditions") or []
-    return any(condition["type"] == "Ready" and condition["status"] == "True" for condition in conditions)
+    return (condition_of(node, "Ready") or {}).get("status") == "True"
 
 
 def _list_addresses(node: Object) -> list[IPv4Address | IPv6Address]:

@@ -106,7 +106,8 @@ def find_name_problems(host: CheckedHost) -> Iterator[Finding]:
 def probe_cluster_dns() -> Finding | None:
     """Query the zone at the server that the kubelet gives to pods, the router's included. None if it resolves."""
     # Imported late, since most clusters have no gateway.
-    from dns.clusterset import build_version_query, has_answer
+    import dnslib
+
     from dns.resolv_conf import parse_resolv_conf
 
     text = _RESOLV_CONF.read_text(errors="replace") if _RESOLV_CONF.exists() else ""
@@ -115,11 +116,11 @@ def probe_cluster_dns() -> Finding | None:
         return None
     family = socket.AF_INET6 if ":" in servers[0].host else socket.AF_INET
     for _ in range(_DNS_ATTEMPTS):
-        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as udp:
+        with contextlib.suppress(OSError, dnslib.DNSError), socket.socket(family, socket.SOCK_DGRAM) as udp:
             udp.settimeout(_DNS_TIMEOUT_S)
             udp.connect(servers[0])
-            udp.send(build_version_query())
-            if has_answer(udp.recv(512)):
+            udp.send(dnslib.DNSRecord.question("dns-version.clusterset.local", "TXT").pack())
+            if dnslib.DNSRecord.parse(udp.recv(512)).rr:
                 return None
     return CLUSTERSET_UNRESOLVED.describe(servers[0].host)
 

@@ -21,7 +21,7 @@ from weave_py.clusters.services.table import ExportTable
 from weave_py.clusters.services.wire import ExportsCodec
 
 _CODEC, _PEER = ExportsCodec(), PeerName(2)
-_MEMBER = Member("west", b"", (), (ip_network("248.0.0.0/12"), ip_network("fd01::/108")), _PEER, is_reachable=True)
+_MEMBER = Member("west", b"", (ip_network("248.0.0.0/12"), ip_network("fd01::/108")), _PEER, is_reachable=True)
 _SERVICE = ImportedService(hosts=[Host("db-0", "west", bytes(4), [ServicePort("sql", "TCP", 5432)])])
 
 

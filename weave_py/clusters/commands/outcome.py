@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from weave_py.clusters.aliases import ALIAS_SPACE, UNIQUE_LOCAL
 from weave_py.clusters.commands.request import StepRequest
-from weave_py.clusters.commands.status import format_status
-from weave_py.clusters.names import GATEWAY_NAME, NAMESPACE, OBJECT_NAME, ClusterError
+from weave_py.clusters.commands.status import SEE_PODS, format_status
+from weave_py.clusters.names import NAMESPACE, OBJECT_NAME, ClusterError
 from weave_py.clusters.policy import find_open_policies
 from weave_py.clusters.problems import OPEN_POLICIES
 from weave_py.clusters.routing import add_refusals
@@ -69,10 +69,7 @@ async def await_outcome(request: StepRequest) -> Outcome:
 def judge_status(request: StepRequest, settings: ClusterSettings, status: ClusterSetStatus | None) -> Outcome:
     """The outcome of the command if this status lasts."""
     if status is None or status.revision < settings.revision:
-        return _build_failure(
-            "no gateway has acted on the command yet, which stays in force: "
-            f"see 'kubectl -n {NAMESPACE} describe pods -l name={GATEWAY_NAME}'"
-        )
+        return _build_failure(f"no gateway has acted on the command yet, which stays in force: {SEE_PODS}")
     problem = status.local.problem
     if request.action == "join" and problem is None:
         inviters = (other.problem for other in status.others if other.name == settings.inviter)

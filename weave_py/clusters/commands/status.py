@@ -12,7 +12,8 @@ from weave_py.log import escape_unprintable
 from weave_py.runtime.finding import pluralize
 from weave_py.runtime.status_text import format_table
 
-_SEE_PODS = f"see 'kubectl -n {NAMESPACE} describe pods -l name={GATEWAY_NAME}'"
+SEE_PODS = f"see 'kubectl -n {NAMESPACE} describe pods -l name={GATEWAY_NAME}'"
+_LEAVING = GatewayProblem("leaving", "this cluster has not finished leaving", "repeat 'kubectl weave cluster leave'")
 
 
 def describe_clusters(request: StepRequest) -> tuple[str, bool]:
@@ -20,25 +21,19 @@ def describe_clusters(request: StepRequest) -> tuple[str, bool]:
     if (config_map := request.find_object("ConfigMap")) is None:
         raise ClusterError(NOT_JOINED)
     if (status := read_status(config_map)) is None:
-        raise ClusterError(f"no gateway has started yet: {_SEE_PODS}")
+        raise ClusterError(f"no gateway has started yet: {SEE_PODS}")
     status = add_refusals(status, request.given.select_objects("Node"))
+    local, others, problem = status.local, status.others, None
     pod = request.find_object("Pod", status.gateway_pod) or {}
     if not any(container.get("ready") for container in pod.get("status", {}).get("containerStatuses", ())):
-        problem = GatewayProblem("no-gateway", "no gateway is active, so the table may be outdated", _SEE_PODS)
+        problem = GatewayProblem("no-gateway", "no gateway is active, so the table may be outdated", SEE_PODS)
         # The last gateway may have blamed the other clusters for its own end.
-        others = tuple(replace(other, problem=None) for other in status.others)
-        status = replace(status, local=replace(status.local, problem=status.local.problem or problem), others=others)
+        others = tuple(replace(other, problem=None) for other in others)
     elif finding := probe_cluster_dns():
         problem = GatewayProblem("no-dns", finding.what, finding.remedy)
-        others = tuple(
-            replace(one, state=State.NO_DNS) if one.state is State.CONNECTED else one for one in status.others
-        )
-        status = replace(status, local=replace(status.local, problem=status.local.problem or problem), others=others)
-    if status.local.state is State.LEFT:
-        problem = GatewayProblem(
-            "leaving", "this cluster has not finished leaving", "repeat 'kubectl weave cluster leave'"
-        )
-        status = replace(status, local=replace(status.local, problem=problem))
+        others = tuple(replace(one, state=State.NO_DNS) if one.state is State.CONNECTED else one for one in others)
+    problem = _LEAVING if local.state is State.LEFT else local.problem or problem
+    status = replace(status, local=replace(local, problem=problem), others=others)
     wants_json = "--json" in request.values
     text = json.dumps(json.loads(encode_status(status)), indent=2) if wants_json else format_status(status)
     return text, bool(status.list_problems())

@@ -96,9 +96,9 @@ class Members(Component):
         self._secret = _WrittenKey(context, SECRETS, MEMBERS_KEY, secret)
         self._config_map = _WrittenKey(context, CONFIG_MAPS, STATUS_KEY, {})
         self.view = self._channel.build_view()
-        self.count_exports: Callable[[], Mapping[str, tuple[int, int]]] = dict
+        self.count_exports: Callable[[], Mapping[str, Exports]] = dict
         self._subscribers: list[Callable[[MemberView], None]] = []
-        self._exports: dict[str, Exports] = {}
+        self._exports: Mapping[str, Exports] = {}
         self._dialled: list[str] = []
         self._lookup_errors: dict[str, str] = {}
         self._service_addresses: tuple[str, ...] = ()
@@ -209,7 +209,7 @@ class Members(Component):
     async def _count_exports(self) -> None:
         """Each write of the ConfigMap wakes all nodes, so the numbers do not follow every endpoint."""
         while True:
-            self._exports = {name: Exports(*counts) for name, counts in self.count_exports().items()}
+            self._exports = self.count_exports()
             await asyncio.sleep(_COUNT_INTERVAL_S)
 
     async def _dial_members(self) -> None:

@@ -26,7 +26,8 @@ from weave_py.kube.resource import (
     Resource,
 )
 from weave_py.runtime.component import Component, Tasks
-from weave_py.runtime.waiting import wait_for_event
+from weave_py.runtime.reconciler import Reconciler
+from weave_py.runtime.waiting import run_until_first_ends
 
 # The pause after a failed write, in seconds.
 _WRITE_RETRY = Backoff(0.25, 10.0)
@@ -117,7 +118,6 @@ async def follow_addresses(context: ReplicaContext, publish: Callable[[tuple[str
     client, namespace, log, _ = context
     services = Informer(SERVICES, dict, namespace=namespace, name=GATEWAY_NAME, log=log)
     slices = Informer(ENDPOINT_SLICES, dict, namespace=namespace, query=_REPLICAS, log=log)
-    changed = asyncio.Event()
 
     async def publish_addresses() -> None:
         if slices.synced and (service := services.objects.get((namespace, GATEWAY_NAME))):
@@ -126,13 +126,9 @@ async def follow_addresses(context: ReplicaContext, publish: Callable[[tuple[str
             pages = [await client.list(NODES, query=query, limit=_LISTED_NODES) for query in queries]
             publish(choose_addresses(service, [node for page in pages for node in page.get("items") or ()]))
 
-    async with asyncio.TaskGroup() as tasks:
-        for informer in (services, slices):
-            tasks.create_task(informer.run(client, lambda change: changed.set()))
-        while True:
-            await wait_for_event(changed, _NODES_INTERVAL_S)
-            changed.clear()
-            await retry_write("listing the nodes", publish_addresses, log)
+    step = partial(retry_write, "listing the nodes", publish_addresses, log)
+    loop = Reconciler("addresses", step, log, interval=_NODES_INTERVAL_S)
+    await run_until_first_ends(loop.run(), *(one.run(client, lambda change: loop.wake()) for one in (services, slices)))
 
 
 async def retry_write(subject: str, write: Callable[[], Awaitable[None]], log: logging.Logger) -> None:

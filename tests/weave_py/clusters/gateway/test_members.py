@@ -74,7 +74,7 @@ class Site:
         async with KubeClient(ApiConfig(self.api.url)) as client, asyncio.TaskGroup() as group:
             members = Members(ReplicaContext(client, NAMESPACE, LOG, pod), secret, service, lambda key: True)
             members.subscribe(set_aliases)
-            members.count_exports = lambda: {"west": (1, 2)}
+            members.count_exports = lambda: {"west": Exports(1, 2)}
             await service.start()
             await members.start()
             tasks = [group.create_task(run()) for run in members.list_tasks().values()]  # type: ignore[arg-type, var-annotated]

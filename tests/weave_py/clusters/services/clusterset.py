@@ -50,7 +50,8 @@ class Cluster:
         self.name, self.server, self.client, self.objects = name, server, client, server.objects
         self.number = number = len(clusterset.clusters) + 1
         aliases = ip_network(f"248.{16 * number}.0.0/12"), ip_network(f"fd0{number}::/108")
-        self.member = Member(name, b"", PODS[:families], aliases[:families], PeerName(number), is_reachable=True)
+        self.pods = PODS[:families]
+        self.member = Member(name, b"", aliases[:families], PeerName(number), is_reachable=True)
         self.task: asyncio.Task[None] | None = None
         self.deadlines = _Deadlines()
 
@@ -58,7 +59,7 @@ class Cluster:
         network = self._clusterset.network
         others = list(network.nodes.values())
         node, self.deadlines = network.add(self.number), _Deadlines()
-        self.controller = ServicesController(self.client, self.member.gateway, self.member.pods, self.deadlines, LOG)
+        self.controller = ServicesController(self.client, self.member.gateway, self.pods, self.deadlines, LOG)
         self.controller.open_channels(node.router.open_channel)
         self.task = asyncio.create_task(self.controller.run())
         node.connect(others[-1:])
@@ -139,7 +140,7 @@ class ClusterSet:
         members = [cluster for cluster in self.clusters if cluster.name not in self.departed]
         for cluster in self._list_running():
             others = tuple(
-                Member(c.name, b"", c.member.pods, c.member.aliases, c.member.gateway, is_reachable=bool(c.task))
+                Member(c.name, b"", c.member.aliases, c.member.gateway, is_reachable=bool(c.task))
                 for c in members
                 if c is not cluster
             )

@@ -92,7 +92,7 @@ def test_size_of_a_table_bounds_its_encoding_and_returns_to_zero() -> None:
 @pytest.fixture
 def catalog() -> Catalog:
     catalog = Catalog(PeerName(1), ExportTable(), Clock(), Mock(), Mock())
-    west = Member("west", b"", (), (ip_network("248.0.0.0/12"),), PEER, is_reachable=True)
+    west = Member("west", b"", (ip_network("248.0.0.0/12"),), PEER, is_reachable=True)
     catalog.set_members(MemberView(None, (west,)))
     return catalog
 
