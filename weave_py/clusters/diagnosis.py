@@ -146,12 +146,11 @@ class Diagnosis:
         faults = {address: self._faults.get(address) for address in addresses}
         refusing = [address for address, fault in faults.items() if fault == _WRONG_SECRET]
         if refusing or (faults and self._has_notice(Notice.UNKNOWN_KEY)):
-            reason = f"{name} at {next(iter(refusing or faults))} " + (
-                "refuses the token, which is wrong, expired, used up or revoked"
-                if self._roster.is_joining
-                else "does not know this cluster: it has removed it, or was restored from an earlier backup"
-            )
-            return GatewayProblem("wrong-token", reason, _REJOIN)
+            cause, remedy = "refuses the token, which is wrong, expired, used up or revoked", _REJOIN
+            if not self._roster.is_joining:
+                cause = "does not know this cluster: it has removed it, or was restored from an earlier backup"
+                remedy += f"; if {name} has only missed that this cluster has joined, run 'join' there instead"
+            return GatewayProblem("wrong-token", f"{name} at {next(iter(refusing or faults))} {cause}", remedy)
         if self._has_notice(Notice.DUPLICATE):
             return GatewayProblem("copy", f"{name} reaches another gateway with this cluster's key", _END_COPY)
         if not faults or not all(faults.values()):
@@ -160,7 +159,7 @@ class Diagnosis:
         remedy = (
             "open that port for TCP and UDP and check its gateway pods, "
             f"or join with the token of 'kubectl weave cluster invite --address HOST:PORT' in {name}; "
-            "if it has left, join with a token of another member"
+            "if it has left or was removed, join with a token of another member"
         )
         return GatewayProblem("closed-port", reason, remedy)
 

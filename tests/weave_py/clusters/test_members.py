@@ -259,7 +259,7 @@ def test_member_that_nobody_can_dial_is_told_to_join_again_after_its_inviter_has
     inviter.stop()
     offline.start()
     world.run(15)
-    assert str(offline.find_other("inviter").problem).endswith("if it has left, join with a token of another member")
+    assert str(offline.find_other("inviter").problem).endswith("join with a token of another member")
     assert "join it with a new token" in str(newcomer.find_other("offline").problem)
     offline.join_again(newcomer.invite())
     world.run(3)

@@ -130,6 +130,25 @@ def test_middle_of_a_chain_relays_its_removal_and_a_new_token_joins_the_ends() -
     assert (a.aliases, c.aliases) == aliases
 
 
+def test_member_that_knows_only_a_removed_cluster_is_told_to_join_the_later_one() -> None:
+    """The word of a removed cluster admits nobody."""
+    world = Clusters()
+    offline, x = world.start_full_mesh("offline", "x")
+    offline.stop()
+    later = world.add("later", x.invite())
+    world.run(3)
+    later.remove(x)
+    x.stop()
+    offline.start()
+    world.run(15)
+    assert str(offline.find_other("x").problem).endswith("was removed, join with a token of another member")
+    assert str(later.find_other("offline").problem).endswith("run 'join' there instead")
+    offline.join_again(later.invite())
+    world.run(5)
+    assert_all_connected([offline, later])
+    assert_locked_out(x, [offline, later])
+
+
 def test_returning_member_reaches_the_mesh_through_a_newcomer_with_a_new_token() -> None:
     world = Clusters()
     a, offline, x = world.start_star("a", "offline", "x")
