@@ -24,7 +24,7 @@ _CHECKPOINTS, _HELPERS = "checkpoints", "helpers"
 # The chain with which weave_py 0.2.0 cached TCP.
 _OLDER_CHAIN = "forward"
 # Just after conntrack, and after the usual filters, one of which may assign a helper.
-_AFTER_CONNTRACK, _AFTER_FILTERS = -199, 200
+_HOOKS = {_CHECKPOINTS: (Hook.PREROUTING, -199), _HELPERS: (Hook.FORWARD, 200)}
 _LEGACY_TABLES = tuple(Path("/proc/thread-self/net", name) for name in ("ip_tables_names", "ip6_tables_names"))
 # FOR_CONNTRACK in fastdp/include/offload.h. The copies that renew leases add a serial number outside the mask.
 _CHECKPOINT_PRIORITY, _COPY_MASK = 0x7E500000, 0xFFF00000
@@ -33,22 +33,24 @@ _UNCACHED_PRIORITY = 0x7EA70000
 
 
 def ensure_rules(bridge: str, *, follows_tcp: bool) -> None:
-    """Create the chains that a bridge with br_netfilter needs now, and delete all others."""
-    wanted: dict[str, tuple[Hook, int, list[nf.Expression]]] = {}
+    """Create the chains that a bridge with br_netfilter needs now, and empty the others.
+
+    Deleting one would drop the packets that wait in any NFQUEUE, such as the DNS responses that weave-npc holds.
+    """
+    wanted: dict[str, list[nf.Expression]] = {chain: [] for chain in _HOOKS}
     # Any test of conntrack's state would turn conntrack on.
     if follows_tcp or is_active():
         creates_entry = nf.priority(_CHECKPOINT_PRIORITY, _COPY_MASK) + nf.ct_is_unconfirmed()
-        drops = [match + nf.drop() for match in (nf.priority(_CHECKPOINT_PRIORITY), creates_entry)]
-        wanted[_CHECKPOINTS] = Hook.PREROUTING, _AFTER_CONNTRACK, drops
+        wanted[_CHECKPOINTS] = [match + nf.drop() for match in (nf.priority(_CHECKPOINT_PRIORITY), creates_entry)]
     if _may_assign_helpers():
         has_helper = nf.ct_has_helper() + nf.in_interface(bridge) + nf.out_interface(bridge)
-        wanted[_HELPERS] = Hook.FORWARD, _AFTER_FILTERS, [has_helper + nf.set_priority(_UNCACHED_PRIORITY)]
+        wanted[_HELPERS] = [has_helper + nf.set_priority(_UNCACHED_PRIORITY)]
     remove_rules(keep=wanted)
-    for chain, (hook, priority, rules) in wanted.items():
+    for chain, rules in wanted.items():
         if len(readback.list_rules(TABLE, chain)) != len(rules):
             with Transaction(TABLE) as change:
                 change.ensure_table()
-                change.add_chain(chain, hook, priority)
+                change.add_chain(chain, *_HOOKS[chain])
                 change.flush_chain(chain)
                 for rule in rules:
                     change.add_rule(chain, rule)

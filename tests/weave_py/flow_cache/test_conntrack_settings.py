@@ -105,7 +105,8 @@ def test_connections_with_helpers_are_excluded_while_rules_may_assign_one(host: 
     run_with_input(*inside(host.name, "nft", "--check", "-f", "-"), stdin=rules)
     run(*inside(host.name, *remove.split()))
     host.reconcile(may_write=False)
-    assert "chain helpers" not in host.list_rules()
+    # Deleting the chain would drop the packets that wait in an NFQUEUE.
+    assert "chain helpers" in host.list_rules() and "priority set" in rules and "priority set" not in host.list_rules()
 
 
 def test_on_logs_its_changes_and_reset_undoes_them_after_restarts(host: Host, caplog: pytest.LogCaptureFixture) -> None:
