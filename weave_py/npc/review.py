@@ -10,6 +10,9 @@ after the loss of all rules. An entry is deleted only where it would hold up all
 
     its server's packets are an allowed flow of their own    nothing is dropped, and the rules judge both directions
     DNAT has chosen its server                               the client's next packet may get another endpoint
+
+A UDP exchange with a client outside the cluster is over when its entry has expired. The pod's next datagram then opens
+a connection of its own, which the egress rules judge.
 """
 
 import asyncio
@@ -77,6 +80,8 @@ class ConnectionReview:
         # Whether no connection is ended, and no running review may end one.
         self._is_idle = False
         self._untracked: set[flows.FlowConnection] = set()
+        # The ended ones that are over as soon as their entry is gone.
+        self._expiring: set[flows.FlowConnection] = set()
         self._sweep_at = 0.0
 
     def schedule(self, addresses: Iterable[bytes]) -> None:
@@ -142,6 +147,7 @@ class ConnectionReview:
         # If a write fails, the next review must know the connections whose entries are gone.
         self._ended = {one: self._ended.get(one) or self._identify_owners(one.flow) for one in ended}
         self._masters = {one: masters[one] for one in ended & masters.keys()}
+        self._expiring = ended & self._expiring.union(one.connection for one in tracked if self._ends_with_entry(one))
         if obstacles:
             await asyncio.to_thread(flows.delete_entries, obstacles)
         if obstacles or not is_written:
@@ -160,13 +166,21 @@ class ConnectionReview:
         """Return the ended connections that may still exist."""
         # The router deletes the entries of a released address, and its next owner inherits nothing.
         inherited = {one for one, owners in self._ended.items() if owners != self._identify_owners(one.flow)}
-        ended = (ended - inherited) | {one.connection for one in await _list_entries(inherited)}
+        doubtful = inherited | self._expiring
+        ended = (ended - doubtful) | {one.connection for one in await _list_entries(doubtful)}
         if time.monotonic() < self._sweep_at:
             return ended
         untracked = ended - {one.connection for one in await _list_entries(ended)}
         gone, self._untracked = untracked & self._untracked, untracked
         self._sweep_at = time.monotonic() + _SWEEP_INTERVAL_S
         return ended - gone
+
+    def _ends_with_entry(self, tracked: flows.TrackedFlow) -> bool:
+        """Whether it is UDP from outside the cluster, so that no other node has an entry that accepts replies."""
+        model, client = self._rules.model, tracked.flow.source
+        if tracked.flow.protocol != socket.IPPROTO_UDP or tracked.is_redirected:
+            return False
+        return not (model.owner(client) or model.in_pod_networks(client) or model.node_of(client))
 
     def _is_two_way(self, flow: flows.Flow, client_port: int) -> bool:
         """Whether the server's packets are a flow of their own: without ports, or allowed UDP between fixed ones."""

@@ -5,7 +5,7 @@ import select
 import socket
 from collections.abc import Iterator
 from functools import partial
-from ipaddress import ip_network
+from ipaddress import ip_address, ip_network
 
 import pytest
 
@@ -183,10 +183,18 @@ def test_stream_to_an_outside_client_continues_only_to_a_fixed_port(scene: Scene
         assert passes(client, server, _TIMEOUT_S) and passes(server, client, _TIMEOUT_S)
     to = [{"ipBlock": {"cidr": str(ip_network(outside))}}]
     listed = [{"protocol": "UDP", "port": port} for port in (5060, 51_820)]
-    scene.change(Rules([], [{"to": to, "ports": ports} for ports in ([], [{"protocol": "UDP"}], listed)]))
+    scene.change(rules := Rules([], [{"to": to, "ports": ports} for ports in ([], [{"protocol": "UDP"}], listed)]))
     for ports, (server, client) in streams.items():
         timeout = _TIMEOUT_S if expected[ports] else 0.3
         assert passes(server, client, timeout) == passes(client, server, timeout) == expected[ports], ports
+    # Once the entry has expired, the pod's datagram is a new connection, which its egress rules allow.
+    tracked = scene.place.on_host("n1", lambda: flows.list_tracked_flows([ip_address(outside).packed]))
+    scene.place.on_host("n1", partial(flows.delete_entries, [one for one in tracked if one.flow.port == 443]))
+    scene.change(rules)
+    server, client = streams[443, 20_000]
+    assert not passes(client, server, 0.3)
+    wait_until("the pod's datagrams pass", partial(passes, server, client), _TIMEOUT_S)
+    assert passes(client, server, _TIMEOUT_S) and not passes(*streams[444, 50_000], 0.3)
 
 
 def test_client_of_a_denied_endpoint_reaches_the_next_one_from_the_same_port(scene: Scene) -> None:
