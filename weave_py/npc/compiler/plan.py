@@ -395,7 +395,7 @@ class Change:
     the elements of new sets and maps, and `rules` the rules of new chains. An existing chain in `rules` is flushed
     first. A key that moves to another chain is in both `unmapped` and `mapped`. `review` does not affect the table: it
     holds the addresses whose connections may have lost a permission, and must be evaluated again.
-    `has_new_frames`: the plan's `frames` have changed.
+    `has_new_frames`: the plan's `frames` have changed, which needs a commit even if this table stays as it is.
     """
 
     new_counters: set[str] = field(default_factory=set)
