@@ -54,6 +54,10 @@ rules:
   - apiGroups: [apps]
     resources: [deployments, statefulsets, daemonsets]
     verbs: [list]
+  # `weave npc explain` must not take a Service's address for one outside the cluster.
+  - apiGroups: [""]
+    resources: [services]
+    verbs: [list]
   # To set the condition NetworkUnavailable of this node.
   - apiGroups: [""]
     resources: [nodes/status]

@@ -33,7 +33,7 @@ from weave_py.npc.kinds import FOREIGN_POLICIES
 # No name can be "..", or have a character that means something in a URL.
 _NAME = "[a-z0-9][a-z0-9.-]*"
 _ALLOWED_REQUESTS = (
-    "GET /api/v1/(pods|namespaces|nodes)",
+    "GET /api/v1/(pods|namespaces|nodes|services)",
     f"GET /api/v1/namespaces/{_NAME}/pods(/{_NAME})?",
     r"GET /apis/networking\.k8s\.io/v1/networkpolicies",
     rf"GET /apis/policy\.networking\.k8s\.io(/{_NAME}(/clusternetworkpolicies)?)?",

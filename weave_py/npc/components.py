@@ -126,7 +126,7 @@ def assemble(
     flows = FlowRequests(controller, options, recorder, client)
     unenforced = UnenforcedPolicies(client, controller, log)
     handlers = RequestHandlers(
-        controller, node, names, flows, cluster.publisher, unenforced, log, closed=settings.startup_closed
+        controller, node, names, flows, cluster.publisher, unenforced, client, log, closed=settings.startup_closed
     )
     server = ControlServer(files.control_socket, handlers.answer, handlers.follow, log)
     daemon.add(

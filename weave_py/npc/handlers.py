@@ -9,6 +9,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from linux.nft.wire import NftError
+from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
 from weave_py.npc.controller import Controller
 from weave_py.npc.explain.explanation import explain_query, format_lines
@@ -27,6 +28,7 @@ from weave_py.npc.node import NodeMonitor
 from weave_py.npc.problems import API_UNREACHABLE, CLUSTER_POLICIES_FORBIDDEN, OLDER_NODES, encode_findings
 from weave_py.npc.publication import AddressPublisher
 from weave_py.npc.server import Answer, Request, RequestError
+from weave_py.npc.service_lookup import describe_service
 from weave_py.npc.timing import TIMING
 from weave_py.npc.unenforced import UnenforcedPolicies
 
@@ -42,6 +44,7 @@ class RequestHandlers:
         flow_requests: FlowRequests,
         publisher: AddressPublisher,
         unenforced: UnenforcedPolicies,
+        client: KubeClient,
         log: logging.Logger,
         *,
         closed: bool,
@@ -52,6 +55,7 @@ class RequestHandlers:
         self._flows = flow_requests
         self._publisher = publisher
         self._unenforced = unenforced
+        self._client = client
         self._log = log
         self._fail_closed = closed
         self._started = time.time()
@@ -212,7 +216,7 @@ class RequestHandlers:
                 # The kubectl-weave of 0.2.0 looks for these words.
                 note = f"only node {sender.node} knows the addresses that DNS has given to {sender}: ask there"
                 document["notes"] = [*explanation.query.notes, note]
-            document |= self._describe_unseen(query, explanation.verdict, bool(document.get("askNode")))
+            document |= await self._describe_unseen(query, explanation.verdict, bool(document.get("askNode")))
             document["programmed"] = await self._describe_loaded_rules(connection, explanation.verdict)
             drops = self._node.drops.between(connection.source, connection.destination)
             document["drops"] = [str(drop) for drop in drops[-3:]]
@@ -221,11 +225,15 @@ class RequestHandlers:
             documents.append(document)
         return documents
 
-    def _describe_unseen(self, query: ExplainQuery, verdict: Verdict, has_remote_names: bool) -> dict[str, object]:
+    async def _describe_unseen(
+        self, query: ExplainQuery, verdict: Verdict, has_remote_names: bool
+    ) -> dict[str, object]:
         """`unseen` is what the verdict could not consider. A denial is `unconfirmed` if no end is sure to apply it."""
         pods = [side.pod for side in (verdict.egress, verdict.ingress) if side.pod is not None]
         unseen = [*self._unenforced.describe_foreign({pod.namespace for pod in pods}), *self._describe_stale_model()]
         unseen += query.describe_unseen()
+        if service := await describe_service(self._client, query):
+            unseen.append(service)
         if nodes := self._unenforced.list_older_nodes(pods):
             unseen.append(OLDER_NODES.line.format(nodes=", ".join(nodes)))
         if has_remote_names and not verdict.egress.allowed:
@@ -234,7 +242,7 @@ class RequestHandlers:
         confirmed = {self._controller.node, *(pod.node for pod in pods)}.difference(nodes)
         is_denied = any(not verdict.restrict_to(node).allowed for node in confirmed)
         is_stale = query.source.is_stale or query.destination.is_stale
-        return {"unseen": unseen, "unconfirmed": is_stale or not is_denied} if unseen else {}
+        return {"unseen": unseen, "unconfirmed": is_stale or bool(service) or not is_denied} if unseen else {}
 
     def _describe_stale_model(self) -> list[str]:
         """The problems because of which this node may not know the cluster's present policies."""

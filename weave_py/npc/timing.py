@@ -28,6 +28,8 @@ class Timing(NamedTuple):
     # Between two expiries of learned addresses, each of which may dump the conntrack table and reads the DNS Services.
     name_expiry_interval: float = 60.0
     dns_service_timeout: float = 10.0
+    # `explain` lists the Services for each address family, and must answer before its client gives up.
+    service_list_timeout: float = 10.0
 
 
 TIMING = Timing()

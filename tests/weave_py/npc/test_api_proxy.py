@@ -33,6 +33,7 @@ SYSTEM = "/api/v1/namespaces/kube-system"
         ("PATCH", "/api/v1/namespaces/shop/events/deny.17ab", True),
         ("GET", "/apis/cilium.io/v2/ciliumnetworkpolicies", True),
         ("GET", "/apis/crd.projectcalico.org", True),
+        ("GET", "/api/v1/services", True),
         ("GET", "/apis/apps/v1/namespaces/shop/statefulsets", True),
         ("GET", "/apis/crd.projectcalico.org/v1/bgppeers", False),
         ("PATCH", "/api/v1/nodes/n2/status", False),
