@@ -124,6 +124,23 @@ def test_verdict_on_a_finished_pod_is_unconfirmed(node: Node) -> None:
         assert code == 3 and "not considered: the policies of shop/job" in output
 
 
+def test_verdict_on_a_service_is_unconfirmed(node: Node) -> None:
+    spec = {"clusterIPs": ["10.96.1.3"], "externalIPs": ["203.0.113.7"], "ports": [{"port": 80, "nodePort": 30080}]}
+    status = {"loadBalancer": {"ingress": [{"hostname": "lb.example.com"}, {"ip": "203.0.113.8"}]}}
+    node.api.objects.put("services", {"metadata": {"namespace": "shop", "name": "db"}, "spec": spec, "status": status})
+    node.api.objects.put("networkpolicies", make_policy("closed", {"podSelector": {}, "policyTypes": ["Egress"]}))
+    wait_until("the policy is known", lambda: node.weave("explain", "shop/front", "203.0.113.7", "81")[0] == 1, 60)
+    for target in ("10.96.1.3 80", "203.0.113.7 80", "203.0.113.8 80", "node:n1 30080"):
+        for source in ("shop/front", "ops/front"):
+            code, output = node.weave("explain", source, *target.split())
+            assert code == 3 and "not considered: the endpoints of the Service shop/db" in output
+    assert node.weave("explain", "ops/front", "node:n1", "30080/udp")[0] == 0
+    assert {"apiGroups": [""], "resources": ["services"], "verbs": ["list"]} in granted()
+    node.api.fail(403, path="/api/v1/services")
+    code, output = node.weave("explain", "ops/front", "10.96.1.3", "80")
+    assert code == 3 and "resources: [services]" in output
+
+
 def test_flows_of_an_older_release_are_incomplete(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     def ask_older_node(request: dict[str, Any]) -> Any:
         answer = node.daemon.ask(request)["answer"]
@@ -139,6 +156,10 @@ def test_flows_of_an_older_release_are_incomplete(node: Node, monkeypatch: pytes
 def test_policy_without_pods_or_of_a_foreign_kind_is_not_tried(node: Node) -> None:
     for document, text in (
         (make_policy("db", {"podSelector": {}}, namespace="shpo"), "shpo/db selects no pod"),
+        (
+            {"apiVersion": CLUSTER_POLICIES.api_version, **cluster_policy("c", ingress("Deny", namespace("shpo")))},
+            "=shpo, but there are none",
+        ),
         ({"apiVersion": "cilium.io/v2", "kind": "CiliumNetworkPolicy"}, "CiliumNetworkPolicy.cilium.io was not tried"),
     ):
         code, output = node.try_policies(_HARMLESS, document)

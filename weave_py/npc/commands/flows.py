@@ -129,19 +129,27 @@ def _find_changes(policies: list[dict[str, Any]], records: list[FlowRecord]) -> 
 def _list_undecided(
     policies: list[dict[str, Any]], records: list[FlowRecord], broken: list[FlowRecord]
 ) -> Iterator[str]:
-    """Yield a note for each merged record that may hide a broken flow, and for each policy that selects no pod."""
-    decided, idle = {record.key for record in broken}, []
+    """Yield a note for each record that may hide a broken flow, and for each policy or peer that selects nothing."""
+    decided, idle, idle_peers = {record.key for record in broken}, [], []
     for page, answer in _ask_in_pages("undecided", policies, records):
         idle.append(set(answer["idle"]))
+        idle_peers.append(set(answer["idle_peers"]))
+        for record in (page[index] for index in answer["unrecorded"]):
+            yield f"The line {_describe_line(record)} may break, depending on unrecorded labels of pods that are gone."
         for record in (page[index] for index in answer["merged"] if page[index].key not in decided):
             yield f"{_describe_merged(record)}, and the file may deny some of them."
     for name in sorted(set.intersection(*idle)):
         yield f"The policy {name} selects no pod, so nothing was tried on it: check its namespace and selector."
+    for text in sorted(set.intersection(*idle_peers)):
+        yield f"The {text}, but there are none: check its selectors."
+
+
+def _describe_line(record: FlowRecord) -> str:
+    return f"{record.key.source} -> {record.key.destination} {record.describe_port()}"
 
 
 def _describe_merged(record: FlowRecord) -> str:
-    line = f"{record.key.source} -> {record.key.destination} {record.describe_port()}"
-    return f"The line {line} merges flows whose addresses or ports were not recorded"
+    return f"The line {_describe_line(record)} merges flows whose addresses or ports were not recorded"
 
 
 def _list_unenforced() -> list[str]:
@@ -176,11 +184,11 @@ def _learn_policies(namespace: str, seconds: float, as_json: bool) -> int:
     enforced = contents[namespace]["enforced"]
     controllers, unseen = _fetch_selectors(contents)
     policies = learning.learn_policies(namespace, records, present, enforced, controllers)
-    if not policies:
+    if not records and not contents[namespace]["workloads"]:
         raise CliError(f"the namespace {namespace} has neither pods nor observed flows")
     policies.append(learning.make_default_deny(namespace, enforced))
     unseen += (f"{_describe_merged(record)}." for record in records if record.is_merged and not record.key.denied)
-    unseen += _list_unenforced()
+    unseen += [*learning.list_doubts(records, controllers), *_list_unenforced()]
     notes = [f"{_describe_period(reports, seconds)} Rarer flows will be denied.", *_list_gaps(reports), *unseen]
     if as_json:
         items = [policy.document for policy in policies]

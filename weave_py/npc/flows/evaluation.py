@@ -2,10 +2,12 @@
 
 A workload is represented by its present pods, since a policy can select by labels that replicas do not share. A flow
 changes its verdict if it does so for any of them. A workload without pods, such as a CronJob between two runs, is
-represented by its recorded labels and port name. A record of several ports is evaluated for its lowest and its highest.
+represented by its recorded labels and port name. Records lack labels such as `version`, so it is evaluated with each
+value of those that the policies tell apart. A record of several ports is evaluated for its lowest and its highest.
 """
 
 import itertools
+import math
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from sys import intern
@@ -14,7 +16,7 @@ from typing import NamedTuple
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows.records import EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.selectors import is_later_rollout
-from weave_py.npc.flows.wire import MAX_TEXT
+from weave_py.npc.flows.wire import MAX_LABELS, MAX_TEXT
 from weave_py.npc.flows.workloads import identify_workload, is_volatile, name_controller
 from weave_py.npc.model.cluster import Model
 from weave_py.npc.model.cluster_policy import ClusterPolicy
@@ -24,13 +26,22 @@ from weave_py.npc.model.selector import Selector
 from weave_py.npc.model.traffic import Direction, Protocol
 from weave_py.npc.model.verdict import Ends, PolicyConnection, PolicyExemption, judge
 
+# With more combinations of a workload's unrecorded labels, its flows are undecided.
+_MAX_LABEL_SETS = 64
+# No selector lists this, since it is not a valid value.
+_OTHER_VALUE = "?"
+_UNRECORDED = "depends on labels that were not recorded"
+
+_Ports = tuple[tuple[NamedPort, int], ...]
+
 
 class Decision(NamedTuple):
-    """A verdict, the rule that gave it, and the direction of that rule."""
+    """A verdict, the rule that gave it, and the direction of that rule. Unless `is_certain`, it is only possible."""
 
     allowed: bool
     rule: str
     direction: Direction | None
+    is_certain: bool = True
 
 
 class PolicySet(NamedTuple):
@@ -72,7 +83,7 @@ class WorkloadIndex:
         self._model = model
         self._namespaces: dict[str, dict[FlowEndpoint, list[Pod]]] = {}
         self._selectors: set[Selector] | None = None
-        self._variants: dict[tuple[object, ...], list[Pod | None]] = {}
+        self._variants: dict[tuple[object, ...], list[list[Pod | None]]] = {}
 
     def list_workloads(self, namespace: str) -> dict[FlowEndpoint, list[Pod]]:
         """Each workload, with its pods."""
@@ -86,47 +97,94 @@ class WorkloadIndex:
 
     def find_change(self, record: FlowRecord, before: PolicySet, after: PolicySet) -> Decision | None:
         """Return the decision of `after` if it denies an allowed flow or allows a denied one, unlike `before`."""
-        if self._selectors is None:
-            self._selectors = {*_list_pod_selectors(before.model), *_list_pod_selectors(after.model)}
-        for connection, ends in self._list_cases(record):
-            decision = after.decide(connection, ends, to_own_node=record.to_own_node)
-            if decision.allowed != record.key.denied:
-                continue
-            if before.decide(connection, ends, to_own_node=record.to_own_node).allowed != decision.allowed:
-                return decision
-        return None
+        key, own = record.key, record.to_own_node
+        sources = self.list_variants(key.source, before.model, after.model)
+        destinations = self.list_variants(key.destination, before.model, after.model, tuple(_list_named_ports(record)))
+        if not (sources and destinations):
+            return Decision(key.denied, _UNRECORDED, None, is_certain=False)
+        change, is_certain = None, True
+        for clients, servers in itertools.product(sources, destinations):
+            is_reversed = False
+            for connection, ends in _list_cases(record, clients, servers):
+                decision = after.decide(connection, ends, to_own_node=own)
+                if decision.allowed == key.denied:
+                    is_reversed = True
+                    if change or before.decide(connection, ends, to_own_node=own).allowed != key.denied:
+                        change = change or decision
+                        break
+            is_certain &= is_reversed
+            if change and not is_certain:
+                return change._replace(rule=f"{_UNRECORDED}: {change.rule}"[:MAX_TEXT], is_certain=False)
+        return change
 
     def list_pods(self, endpoint: FlowEndpoint) -> list[Pod]:
         """The pods that represent an endpoint; none unless it is a workload."""
-        return list(filter(None, self._represent_endpoint(endpoint, ())))
+        if endpoint.kind is not EndpointKind.WORKLOAD:
+            return []
+        return self._find_present(endpoint) or [_make_pod(endpoint, {}, ())]
 
-    def _list_cases(self, record: FlowRecord) -> Iterator[tuple[PolicyConnection, Ends]]:
-        key = record.key
-        destinations = self._list_variants(key.destination, tuple(_list_named_ports(record)))
-        pairs = list(itertools.product(self._list_variants(key.source, ()), destinations))
-        for port in {record.lowest_port, record.highest_port}:
-            connection = PolicyConnection(record.source_address, record.destination_address, key.protocol, port)
-            yield from ((connection, Ends(*pair, record.dns_names)) for pair in pairs)
+    def is_gone(self, endpoint: FlowEndpoint) -> bool:
+        """Whether it is a workload without pods."""
+        return endpoint.kind is EndpointKind.WORKLOAD and not self._find_present(endpoint)
 
-    def _list_variants(self, endpoint: FlowEndpoint, ports: tuple[tuple[NamedPort, int], ...]) -> list[Pod | None]:
-        """Return one pod of each kind that the policies tell apart."""
+    def list_variants(
+        self, endpoint: FlowEndpoint, before: Model, after: Model, ports: _Ports = ()
+    ) -> list[list[Pod | None]]:
+        """Return what the endpoint may be, each as one pod of every kind that the policies tell apart.
+
+        Only a workload without pods has several possibilities. The list is empty if there are too many.
+        """
+        if endpoint.kind is not EndpointKind.WORKLOAD:
+            return [[None]]
+        if self._selectors is None:
+            self._selectors = {*_list_pod_selectors(before), *_list_pod_selectors(after)}
         if (key := (endpoint, ports)) not in self._variants:
-            pods = self._represent_endpoint(endpoint, ports)
-            self._variants[key] = [*_drop_equivalent(pods, self._selectors or ())] if len(pods) > 1 else pods
+            if pods := self._find_present(endpoint):
+                self._variants[key] = [[*_drop_equivalent(pods, self._selectors)]]
+            else:
+                label_sets = _list_unrecorded_labels(endpoint, self._selectors)
+                self._variants[key] = [[_make_pod(endpoint, labels, ports)] for labels in label_sets]
         return self._variants[key]
 
-    def _represent_endpoint(self, endpoint: FlowEndpoint, ports: Iterable[tuple[NamedPort, int]]) -> list[Pod | None]:
-        if endpoint.kind is not EndpointKind.WORKLOAD:
-            return [None]
+    def _find_present(self, endpoint: FlowEndpoint) -> list[Pod]:
         if present := self.list_workloads(endpoint.namespace).get(endpoint):
-            return [*present]
+            return present
         for workload, pods in self.list_workloads(endpoint.namespace).items():
             if is_later_rollout(workload, endpoint) and name_controller(pods[0]):
                 # Records lack the controller's kind, so this may still be a Job: the recorded labels count too.
                 unrecorded = {key: value for key, value in pods[0].labels.items() if is_volatile(key)}
                 return [replace(pods[0], labels=unrecorded | dict(endpoint.labels)), *pods]
-        key, labels = (endpoint.namespace, endpoint.name), dict(endpoint.labels)
-        return [Pod(key, "", "", labels, (), "", host_network=False, finished=False, ports=tuple(ports))]
+        return []
+
+
+def _list_cases(
+    record: FlowRecord, clients: list[Pod | None], servers: list[Pod | None]
+) -> Iterator[tuple[PolicyConnection, Ends]]:
+    for port, client, server in itertools.product({record.lowest_port, record.highest_port}, clients, servers):
+        connection = PolicyConnection(record.source_address, record.destination_address, record.key.protocol, port)
+        yield connection, Ends(client, server, record.dns_names)
+
+
+def _make_pod(workload: FlowEndpoint, unrecorded: dict[str, str], ports: _Ports) -> Pod:
+    key, labels = (workload.namespace, workload.name), dict(workload.labels) | unrecorded
+    return Pod(key, "", "", labels, (), "", host_network=False, finished=False, ports=ports)
+
+
+def _list_unrecorded_labels(workload: FlowEndpoint, selectors: Iterable[Selector]) -> list[dict[str, str]]:
+    """Return each combination of further labels that the selectors tell apart; none if there are too many."""
+    labels, is_cut_off = dict(workload.labels), len(workload.labels) == MAX_LABELS
+    values: dict[str, set[str]] = {}
+    for selector in selectors:
+        unknown = [
+            one for one in selector.requirements if is_volatile(one.key) or (is_cut_off and one.key > max(labels))
+        ]
+        if unknown and all(one.matches(labels) for one in selector.requirements if one not in unknown):
+            for one in unknown:
+                values.setdefault(one.key, {_OTHER_VALUE}).update(one.values)
+    choices = [[(), *(((key, value),) for value in sorted(its))] for key, its in sorted(values.items())]
+    if math.prod(map(len, choices)) > _MAX_LABEL_SETS:
+        return []
+    return [dict(itertools.chain(*chosen)) for chosen in itertools.product(*choices)]
 
 
 def _list_pod_selectors(model: Model) -> Iterator[Selector]:
@@ -138,8 +196,7 @@ def _list_pod_selectors(model: Model) -> Iterator[Selector]:
     yield from (peer.pods for rule in rules for peer in rule.peers if isinstance(peer, PodPeer))
 
 
-def _drop_equivalent(replicas: list[Pod | None], selectors: Iterable[Selector]) -> Iterable[Pod]:
-    pods = list(filter(None, replicas))
+def _drop_equivalent(pods: list[Pod], selectors: Iterable[Selector]) -> Iterable[Pod]:
     varying = {key for pod in pods for key, _ in pod.labels.items() ^ pods[0].labels.items()}
     dividing = [one for one in selectors if any(each.key in varying for each in one.requirements)] if varying else []
     return {(pod.ports, *(one.matches(pod.labels) for one in dividing)): pod for pod in reversed(pods)}.values()

@@ -2,7 +2,7 @@
 
 Each workload gets one policy for both directions. Peers share a rule only if their ports are equal, since a rule allows
 each of its peers each of its ports. Wherever a policy has to allow more than was observed, it gets a warning.
-A default deny isolates the pods that none of them selects.
+A default deny isolates the pods that none of them selects, among them those that have no labels to be selected by.
 """
 
 import json
@@ -44,21 +44,21 @@ class _Peer(NamedTuple):
 
 
 class _Selectors:
-    """The selector of each workload, and what else it selects."""
+    """The selector of each workload that has one, and what else it selects."""
 
     def __init__(
         self, workloads: Collection[FlowEndpoint], present: Iterable[FlowEndpoint], controllers: Controllers
     ) -> None:
         self._present = set(present)
-        self._choices = {workload: choose_selector(workload, controllers) for workload in workloads}
+        self.chosen = {one: its for one in workloads if (its := choose_selector(one, controllers).selector)}
         self._with_label: defaultdict[tuple[str, tuple[str, str] | None], set[FlowEndpoint]] = defaultdict(set)
         self._warnings: dict[tuple[str, Selector], list[str]] = {}
-        for workload in workloads:
+        for workload in self.chosen:
             for label in (None, *workload.labels):
                 self._with_label[workload.namespace, label].add(workload)
 
     def __getitem__(self, workload: FlowEndpoint) -> Selector:
-        return self._choices[workload].selector
+        return self.chosen[workload]
 
     def list_warnings(self, workload: FlowEndpoint) -> list[str]:
         if (key := (workload.namespace, self[workload])) not in self._warnings:
@@ -66,12 +66,7 @@ class _Selectors:
         return self._warnings[key]
 
     def _describe_selector(self, workload: FlowEndpoint) -> Iterator[str]:
-        selector, is_guess = self._choices[workload]
-        if selector == EVERYTHING:
-            yield f"{workload} has no lasting labels, so its selector matches every pod of {workload.namespace}"
-            return
-        if is_guess:
-            yield f"{workload} is selected by {selector}, which its next pods may lack: give it the label app"
+        selector = self[workload]
         candidates = self._with_label[workload.namespace, selector.required_label()]
         selected = [other for other in candidates if selector.matches(dict(other.labels))]
         if others := sorted({one.name for one in selected if (one.name, self[one]) != (workload.name, selector)}):
@@ -97,12 +92,13 @@ def learn_policies(
     workloads = {*present, *(end for record in allowed for end in record.key[:2] if end.kind is EndpointKind.WORKLOAD)}
     selectors = _Selectors(workloads, present, controllers or {})
     flows: defaultdict[tuple[Selector, str], list[FlowRecord]] = defaultdict(list)
-    for record in allowed:
+    unselectable = workloads - selectors.chosen.keys()
+    for record in (one for one in allowed if unselectable.isdisjoint(one.key[:2])):
         for section, own in (("egress", record.key.source), ("ingress", record.key.destination)):
             if own.kind is EndpointKind.WORKLOAD and own.namespace == namespace:
                 flows[selectors[own], section].append(record)
     # The rollouts of a workload share a policy, as do workloads that no selector can tell apart.
-    subjects = {selectors[end]: end for end in sorted(workloads, reverse=True) if end.namespace == namespace}
+    subjects = {selectors[end]: end for end in sorted(selectors.chosen, reverse=True) if end.namespace == namespace}
     names = [_name_policy(subject) for subject in subjects.values()]
     policies = []
     for name, subject in sorted(zip(names, subjects.values(), strict=True)):
@@ -115,6 +111,12 @@ def learn_policies(
         warnings = [*dict.fromkeys(_list_warnings(subject, sections, selectors)), *_warn_if_enforced(name, enforced)]
         policies.append(LearnedPolicy(_make_policy(namespace, name, selector, rules), warnings))
     return policies
+
+
+def list_doubts(records: Iterable[FlowRecord], controllers: Controllers) -> list[str]:
+    """Name each workload with allowed flows whose next pods the policies may deny."""
+    ends = {end for one in records if not one.key.denied for end in one.key[:2] if end.kind is EndpointKind.WORKLOAD}
+    return sorted({f"{end} {doubt}." for end in ends if (doubt := choose_selector(end, controllers).doubt)})
 
 
 def make_default_deny(namespace: str, enforced: Collection[str] = ()) -> LearnedPolicy:

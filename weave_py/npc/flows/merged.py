@@ -21,7 +21,9 @@ _MAX_SAMPLES = 2048
 def list_samples(record: FlowRecord, workloads: WorkloadIndex, before: Model, after: Model) -> list[FlowRecord] | None:
     """Return a record for each kind of flow that the policies tell apart; None if there are too many."""
     key = record.key
-    clients, servers = workloads.list_pods(key.source), workloads.list_pods(key.destination)
+    clients, servers = (
+        [pod for pods in workloads.list_variants(end, before, after) for pod in pods if pod] for end in key[:2]
+    )
     ends = ((clients, Direction.EGRESS), (servers, Direction.INGRESS))
     rules = {rule for model in (before, after) for pods, way in ends for rule in _list_rules(model, pods, way)}
     sources, destinations = (

@@ -3,8 +3,10 @@
 {"ask": "flows", "seconds": 60, "namespace": "", "after": 0}   a page of this node's history, or `busy`
 {"ask": "nodes"}                                               the cluster's nodes that have pods
 {"ask": "try", "policies": [...], "table": {...}}              [index, rule] of each record whose verdict changes
-{"ask": "undecided", "policies": [...], "table": {...}}        the indexes of `merged` records that may hide a flow that
-                                                               breaks, and the policies that are `idle`: select no pod
+{"ask": "undecided", "policies": [...], "table": {...}}        the indexes of records that may break: `merged` ones, and
+                                                               those that depend on `unrecorded` labels; the policies
+                                                               that are `idle` and the `idle_peers` of Deny rules, which
+                                                               select nothing
 {"ask": "selectors", "namespace": "shop"}                      the names and selectors of its `controllers`, or `error`
 {"ask": "workloads", "namespaces": [...]}                      their present workloads and enforced policies
 """
@@ -12,6 +14,7 @@
 import asyncio
 import secrets
 import time
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from http import HTTPStatus
@@ -23,15 +26,17 @@ from weave_py.kube.resource import DAEMON_SETS, DEPLOYMENTS, STATEFUL_SETS
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.controller import Controller
 from weave_py.npc.flows import wire
-from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
+from weave_py.npc.flows.evaluation import Decision, PolicySet, WorkloadIndex
 from weave_py.npc.flows.gathering import FlowQuery
 from weave_py.npc.flows.merged import list_samples
 from weave_py.npc.flows.recorder import FlowRecorder
 from weave_py.npc.flows.records import FlowRecord
 from weave_py.npc.flows.timing import TIMING
 from weave_py.npc.kinds import CLUSTER_POLICY, NETWORK_POLICY
-from weave_py.npc.model.cluster_policy import ClusterPolicy
-from weave_py.npc.model.policy import Policy
+from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.cluster_policy import Action, ClusterPolicy
+from weave_py.npc.model.objects import Pod
+from weave_py.npc.model.policy import NodePeer, Peer, PodPeer, Policy
 from weave_py.npc.server import Request, RequestError
 from weave_py.npc.slices import iterate_in_slices
 
@@ -125,28 +130,29 @@ class FlowRequests:
     async def _apply_audit(self, records: list[FlowRecord]) -> None:
         version = self._model.policy_version
         records = [record for record in records if record.audit_version != version]
-        rules = {}
+        changes = {}
         policies: list[AnyPolicy] = [*self._model.policies.values(), *self._model.cluster_policies.values()]
         if records and (audited := [policy for policy in policies if policy.audit]):
             enforced = self._enforced.adapt_to(records)
-            rules = await self._find_changes(records, enforced, enforced._replace(audit=True), audited)
+            changes = await self._find_changes(records, enforced, enforced._replace(audit=True), audited)
         for index, record in enumerate(records):
-            record.audit_rule, record.audit_version = rules.get(index, ""), version
+            record.audit_rule, record.audit_version = changes[index].rule if index in changes else "", version
 
     async def _try_policies(self, documents: Any, records: list[FlowRecord]) -> list[tuple[int, str]]:
         policies = await _parse_policies(documents)
         before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
-        return list((await self._find_changes(records, before, after, policies)).items())
+        changes = await self._find_changes(records, before, after, policies)
+        return [(index, decision.rule) for index, decision in changes.items() if decision.is_certain]
 
     async def _find_changes(
         self, records: list[FlowRecord], before: PolicySet, after: PolicySet, changed: list[AnyPolicy]
-    ) -> dict[int, str]:
-        """The new rule of each record whose verdict the `changed` policies reverse, by its index."""
+    ) -> dict[int, Decision]:
+        """The new decision on each record whose verdict the `changed` policies may reverse, by its index."""
         # A NetworkPolicy affects only the flows of its namespace.
         namespaces = {policy.namespace if isinstance(policy, Policy) else None for policy in changed}
         workloads = WorkloadIndex(self._model)
         return {
-            index: decision.rule
+            index: decision
             async for index, record in iterate_in_slices(enumerate(records), TIMING.time_slice)
             if not namespaces.isdisjoint((None, record.key.source.namespace, record.key.destination.namespace))
             and (decision := workloads.find_change(record, before, after))
@@ -155,20 +161,33 @@ class FlowRequests:
     async def _find_undecided(self, documents: Any, records: list[FlowRecord]) -> dict[str, object]:
         policies = await _parse_policies(documents)
         before, after = self._enforced.adapt_to(records), self._enforced.adapt_to(records, policies)
-        workloads, merged = WorkloadIndex(self._model), []
+        workloads, merged, unrecorded = WorkloadIndex(self._model), [], []
         async for index, record in iterate_in_slices(enumerate(records), TIMING.time_slice):
-            if record.is_merged and not record.key.denied and await _may_break(record, workloads, before, after):
+            if record.key.denied:
+                continue
+            change = (
+                workloads.find_change(record, before, after) if any(map(workloads.is_gone, record.key[:2])) else None
+            )
+            if change and not change.is_certain:
+                unrecorded.append(index)
+            elif record.is_merged and await _may_break(record, workloads, before, after):
                 merged.append(index)
         # A CronJob between two runs has only its records.
         endpoints = {end for record in records for end in record.key[:2]}
-        pods = [*self._model.pods.values(), *(pod for end in endpoints for pod in workloads.list_pods(end))]
+        recorded = [pod for end in endpoints for pod in workloads.list_pods(end)]
+        pods = [*self._model.pods.values(), *recorded]
         idle = set(map(str, policies))
         async for pod in iterate_in_slices(pods, TIMING.time_slice):
             if idle:
                 idle -= {
                     *map(str, (*after.model.policies_selecting(pod), *after.model.cluster_policies_selecting(pod)))
                 }
-        return {"merged": merged, "idle": sorted(idle)}
+        idle_peers = [
+            name
+            async for name, peer in iterate_in_slices(_list_denied_peers(policies), TIMING.time_slice)
+            if _selects_nothing(peer, after.model, recorded)
+        ]
+        return {"merged": merged, "unrecorded": unrecorded, "idle": sorted(idle), "idle_peers": idle_peers}
 
     async def _fetch_selectors(self, namespace: str) -> dict[str, object]:
         """Controllers are read on demand, since only `learn` needs them."""
@@ -200,6 +219,22 @@ async def _parse_policies(documents: Any) -> list[AnyPolicy]:
         replace(_POLICY_PARSERS[document["kind"]](document), audit=False)
         async for document in iterate_in_slices(documents, TIMING.time_slice)
     ]
+
+
+def _list_denied_peers(policies: list[AnyPolicy]) -> Iterator[tuple[str, Peer]]:
+    """A mistake in another rule's peer breaks flows, whereas one in these goes unnoticed."""
+    for policy in policies:
+        for direction, rules in policy.rules.items() if isinstance(policy, ClusterPolicy) else ():
+            for number, rule in enumerate(rules):
+                for peer in rule.traffic.peers if rule.traffic and rule.action is Action.DENY else ():
+                    yield f"{direction.name.lower()} rule {policy}#{number} denies {peer}", peer
+
+
+def _selects_nothing(peer: Peer, model: Model, recorded: list[Pod]) -> bool:
+    if isinstance(peer, PodPeer):
+        is_present = any(not pod.host_network for pod in model.peers(peer))
+        return not is_present and not any(model.is_peer(peer, pod) for pod in recorded)
+    return isinstance(peer, NodePeer) and not model.select_node_addresses(peer.nodes)
 
 
 async def _may_break(merged: FlowRecord, workloads: WorkloadIndex, before: PolicySet, after: PolicySet) -> bool:

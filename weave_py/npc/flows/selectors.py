@@ -1,10 +1,12 @@
 """Chooses the selector for a workload, which must also select the pods of its next rollout or run. Sans-IO.
 
-A controller's own selector is immutable, so it always does. Other pods, such as those of Jobs, are selected by the
-labels that by convention name an application or a part of it.
+A controller's own selector is immutable, so it does unless each revision has a controller. Other pods, such as those of
+Jobs, are selected by the labels that by convention name an application or a part of it. A label that may not last is
+kept and reported, since dropping it would select other pods.
 """
 
-from collections.abc import Mapping, Sequence
+import re
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from weave_py.npc.flows.records import FlowEndpoint
@@ -16,9 +18,15 @@ _NAMING_LABELS = (
     *("app.kubernetes.io/name", "app", "k8s-app", "name"),
     *(f"{_ARGO}workflow-template", f"{_ARGO}cron-workflow", "tekton.dev/task"),
 )
-_PART_LABELS = ("app.kubernetes.io/instance", "app.kubernetes.io/component", "component", "role", "tier")
+_INSTANCE, _MANAGED_BY = "app.kubernetes.io/instance", "app.kubernetes.io/managed-by"
+_PART_LABELS = (_INSTANCE, "app.kubernetes.io/component", "component", "role", "tier")
 # Every run has these labels, with a value of its own.
 _RUN_LABELS = (f"{_ARGO}workflow", f"{_ARGO}completed", "tekton.dev/taskRun", "tekton.dev/pipelineRun")
+# Knative has a Deployment for each revision, and all have this label.
+_KNATIVE = "serving.knative.dev/configuration"
+_REVISION_KEY = re.compile(r"(.*[-_./])?(version|revision|rev|commit|build|hash|uid)|.*UID")
+# A serial number, or a UUID.
+_REVISION_VALUE = re.compile(r".*-\d{5,}|[0-9a-f]{8}-[-0-9a-f]{27}")
 # The name of a Deployment's pod has room for so many characters of the Deployment's name, besides the hashes.
 _MAX_INTACT_NAME = 46
 
@@ -27,26 +35,48 @@ Controllers = Mapping[str, Sequence[tuple[str, Selector]]]
 
 
 class Choice(NamedTuple):
-    """`is_guess`: nothing shows that the selector's labels outlast the present pods."""
+    """`doubt` says why the selector may miss the next pods. Without `selector`, none would exclude other workloads."""
 
-    selector: Selector
-    is_guess: bool = False
+    selector: Selector | None
+    doubt: str = ""
 
 
 def choose_selector(workload: FlowEndpoint, controllers: Controllers) -> Choice:
-    labels = dict(workload.labels)
-    for name, selector in sorted(controllers.get(workload.namespace, ()), key=lambda one: one[0] != workload.name):
+    labels, neighbours = dict(workload.labels), controllers.get(workload.namespace, ())
+    if _KNATIVE in labels:
+        return Choice(Selector((Requirement(_KNATIVE, "In", (labels[_KNATIVE],)),)))
+    for name, selector in sorted(neighbours, key=lambda one: one[0] != workload.name):
         # A selector may have a label such as `version`, which records lack.
         recorded = Selector(tuple(one for one in selector.requirements if not is_volatile(one.key)))
         if recorded.matches(labels) if name == workload.name else _is_unnamed_owner(name, selector, labels):
-            return Choice(selector)
+            return _doubt_requirements(selector, filter(_names_revision, selector.requirements))
+    if not labels:
+        return Choice(None, "has no lasting labels, so no policy allows its flows: give its pods the label app")
     is_named = any(key in labels for key in _NAMING_LABELS)
-    requirements = (
+    requirements = tuple(
         Requirement(key, "Exists", ()) if key in _RUN_LABELS else Requirement(key, "In", (value,))
         for key, value in workload.labels
         if not is_named or key in _NAMING_LABELS + _PART_LABELS
     )
-    return Choice(Selector(tuple(requirements)), is_guess=not is_named)
+    selector = Selector(requirements)
+    if not is_named:
+        return Choice(selector, f"is selected by {selector}, which its next pods may lack: give it the label app")
+    # An instance is either a release, which lasts, or one run.
+    instance = Requirement(_INSTANCE, "In", (labels.get(_INSTANCE, ""),))
+    is_release = labels.get(_MANAGED_BY) == "Helm" or any(instance in its.requirements for _, its in neighbours)
+    doubtful = (one for one in requirements if _names_revision(one) or (one == instance and not is_release))
+    return _doubt_requirements(selector, doubtful)
+
+
+def _names_revision(requirement: Requirement) -> bool:
+    is_numbered = any(map(_REVISION_VALUE.fullmatch, requirement.values))
+    return requirement.operator == "In" and bool(is_numbered or _REVISION_KEY.fullmatch(requirement.key))
+
+
+def _doubt_requirements(selector: Selector, doubtful: Iterable[Requirement]) -> Choice:
+    text = ",".join(map(str, doubtful))
+    remedy = "if so, replace it in the policies by a label that lasts"
+    return Choice(selector, text and f"is selected by {text}, which may name one run or revision: {remedy}")
 
 
 def is_later_rollout(present: FlowEndpoint, recorded: FlowEndpoint) -> bool:

@@ -1,15 +1,20 @@
 """Policies that are learned from flows, and policies that are tried on them."""
 
+import asyncio
 import itertools
+import json
 from dataclasses import replace
 from ipaddress import ip_network
+from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from tests.weave_py.npc.cluster_policies import cluster_policy, ingress, namespace
 from tests.weave_py.npc.flows.samples import (
+    NOW,
     TCP,
     Recording,
     make_endpoint,
@@ -19,10 +24,12 @@ from tests.weave_py.npc.flows.samples import (
     make_record,
     pack,
 )
+from weave_py.npc.commands import flows as commands
 from weave_py.npc.compiler.base_chains import Options
 from weave_py.npc.flows import wire
 from weave_py.npc.flows.evaluation import PolicySet, WorkloadIndex
-from weave_py.npc.flows.learning import format_policies, learn_policies, make_default_deny
+from weave_py.npc.flows.gathering import NodeReport
+from weave_py.npc.flows.learning import format_policies, learn_policies, list_doubts, make_default_deny
 from weave_py.npc.flows.policy_file import _parse_documents, read_policy_file
 from weave_py.npc.flows.records import OTHER_PORTS, WORLD, EndpointKind, FlowEndpoint, FlowRecord
 from weave_py.npc.flows.requests import FlowRequests
@@ -96,12 +103,11 @@ def test_each_rule_that_is_wider_than_its_flows_gets_a_warning() -> None:
         make_record("blog/ping", web, 0, protocol=1),
         make_record(WORLD, web),
         make_record(FlowEndpoint(EndpointKind.NODE, name="n2", address=pack("10.40.0.0")), web),
-        make_record(FlowEndpoint(EndpointKind.WORKLOAD, "ops", "job"), web),
         make_record(web, "203.0.113.1", dns_names=("api.example.com",)),
     ]
     idle, busy = learn_policies("shop", records, [canary], enforced=["learned-web"])
     assert idle.warnings == ["no flow of shop/canary was observed, so this policy allows nothing"]
-    expected = ["also select canary", "100-9000/TCP", "ICMP", "all addresses", "NAT by the node", "every pod of ops"]
+    expected = ["also select canary", "100-9000/TCP", "ICMP", "all addresses", "NAT by the node"]
     for words, warning in zip([*expected, "api.example.com", "enforced now"], busy.warnings, strict=True):
         assert words in warning
     # The namespaces of the peers have been deleted.
@@ -253,7 +259,8 @@ async def test_merged_record_is_undecided_if_a_rule_divides_it(rule: dict[str, A
     controller: Any = SimpleNamespace(model=make_model(), synced=True)
     table = wire.encode_table([make_record(WORLD, "shop/db"), scan])
     request = {"ask": "undecided", "policies": [allow_ingress(**rule)], "table": table}
-    assert await FlowRequests(controller, Options(), None, None).answer(request) == {"merged": undecided, "idle": []}
+    answer = await FlowRequests(controller, Options(), None, None).answer(request)
+    assert answer == {"merged": undecided, "unrecorded": [], "idle": [], "idle_peers": []}
 
 
 @pytest.mark.parametrize("own", [{"role": "backup"}, {"task": "backup"}, {"app": "backup"}])
@@ -297,3 +304,90 @@ def test_policy_that_separates_any_two_replicas_breaks_their_flow(replicas: int,
     rule = {"from": [{"podSelector": {"matchLabels": {name: "db-0"}}}]}
     policy = make_policy("one", {"podSelector": {"matchLabels": {name: f"db-{server}"}}, "ingress": [rule]})
     assert [is_changed(node.model, record, policy) for record in node.records] == [True]
+
+
+def run_command(monkeypatch: pytest.MonkeyPatch, model: Model, records: list[FlowRecord], *operands: str) -> int:
+    """Run `try` or `learn` in a cluster without controllers."""
+    controller: Any = SimpleNamespace(model=model, synced=True)
+    requests = FlowRequests(controller, Options(), None, None)
+    fixed = {"unenforced": [], "selectors": {"controllers": []}}
+
+    def answer(request: dict[str, Any]) -> object:
+        return fixed[request["ask"]] if request["ask"] in fixed else asyncio.run(requests.answer(request))
+
+    monkeypatch.setattr(commands, "send_request", answer)
+    monkeypatch.setattr(commands, "_fetch_flows", lambda _: (records, [NodeReport("n1", since=NOW)]))
+    return commands.run_subcommand(operands, commands.FlowOptions(False, False, "", "", False, ""))
+
+
+def allow_pods(*selectors: dict[str, Any]) -> dict[str, Any]:
+    return allow_ingress(**{"from": [{"podSelector": one} for one in selectors]})
+
+
+def deny_namespace(name: str) -> dict[str, Any]:
+    return {"apiVersion": "policy.networking.k8s.io/v1alpha2", **cluster_policy("c", ingress("Deny", namespace(name)))}
+
+
+@pytest.mark.parametrize(
+    ("document", "code"),
+    [
+        (allow_pods({"matchExpressions": [{"key": "job-name", "operator": "DoesNotExist"}]}), 3),
+        (allow_pods({"matchLabels": {"job-name": "backup"}}), 3),
+        (allow_pods({"matchLabels": {"app": "backup", "version": "v1"}}), 3),
+        (allow_pods(*({"matchLabels": {"job-name": f"j{number}"}} for number in range(100))), 3),
+        (allow_pods({"matchLabels": {"app": "web", "version": "v1"}}), 1),
+        (allow_pods({"matchLabels": {"app": "backup"}}, {"matchLabels": {"version": "v1"}}), 0),
+        (deny_namespace("shpo"), 3),
+        (deny_namespace("blog"), 0),
+    ],
+)
+def test_try_neither_guesses_unrecorded_labels_nor_passes_a_denial_of_nothing(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, document: dict[str, Any], code: int
+) -> None:
+    model = make_model(make_pod("shop/db", "10.32.0.2"), make_pod("blog/web", "10.32.0.3"))
+    (file := tmp_path / "policy.json").write_text(json.dumps(document))
+    assert run_command(monkeypatch, model, [make_record("shop/backup", "shop/db")], "try", str(file)) == code
+
+
+def test_workload_without_labels_is_named_and_opens_nothing(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    job = FlowEndpoint(EndpointKind.WORKLOAD, "shop", "backup")
+    records = [make_record(job, "shop/db"), make_record(job, "203.0.113.1")]
+    assert run_command(monkeypatch, make_model(make_pod("shop/db", "10.32.0.2")), records, "learn", "shop") == 3
+    output = capsys.readouterr()
+    assert "shop/backup has no lasting labels" in output.err
+    assert [one["spec"].keys() for one in _parse_documents(output.out) if one] == [{"podSelector", "policyTypes"}] * 2
+
+
+_INSTANCE = "app.kubernetes.io/instance"
+
+
+@pytest.mark.parametrize(
+    ("labels", "controllers", "doubt"),
+    [
+        ({"app": "c", _INSTANCE: "c-1"}, {}, f"{_INSTANCE}=c-1"),
+        ({"app": "c", _INSTANCE: "shop", "app.kubernetes.io/managed-by": "Helm"}, {}, ""),
+        ({"app": "c", _INSTANCE: "shop"}, {"web": {"app": "web", _INSTANCE: "shop"}}, ""),
+        ({"app": "c", _INSTANCE: "c-1"}, {"c": {"app": "c", _INSTANCE: "c-1"}}, ""),
+        ({"uid": "a"}, {"c": {"uid": "a"}}, "uid=a"),
+        ({"app": "c"}, {"c": {"app": "c", "version": "v1"}}, "version=v1"),
+        ({"app": "c-00001"}, {}, "app=c-00001"),
+        ({"team": "a"}, {}, "team=a"),
+    ],
+)
+def test_selector_that_may_miss_the_next_pods_is_named(
+    labels: dict[str, str], controllers: dict[str, dict[str, str]], doubt: str
+) -> None:
+    workload = FlowEndpoint(EndpointKind.WORKLOAD, "shop", "c", tuple(sorted(labels.items())))
+    selectors = [(name, selector.parse({"matchLabels": its}, "")) for name, its in controllers.items()]
+    notes = list_doubts([make_record(workload, "203.0.113.1")], {"shop": selectors})
+    assert [note.split(", ")[0] for note in notes] == ([f"shop/c is selected by {doubt}"] if doubt else [])
+
+
+def test_knative_revision_is_selected_by_its_configuration() -> None:
+    lasting, own = {"serving.knative.dev/configuration": "c"}, {"serving.knative.dev/revisionUID": "a"}
+    revision = FlowEndpoint(EndpointKind.WORKLOAD, "shop", "c-00001", (("app", "c-00001"), *(lasting | own).items()))
+    controllers = {"shop": [("c-00001", selector.parse({"matchLabels": own}, ""))]}
+    (policy,) = learn_policies("shop", [], [revision], controllers=controllers)
+    assert policy.document["spec"]["podSelector"] == {"matchLabels": lasting}
