@@ -4,6 +4,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable
+from importlib import import_module
 
 from weave_py.bridge.find import find_bridge
 from weave_py.cli import launch
@@ -80,6 +81,7 @@ def _begin_host_rollback() -> Callable[[], list[str]]:
     from weave_py.daemon.hand_back import disable_container_offloads, hand_back
     from weave_py.links.datapaths import encryption
 
+    import_module("weave_py.store.weave_net")
     bridge = find_bridge()
     completed = run_as_root(lambda: disable_container_offloads(bridge))
 

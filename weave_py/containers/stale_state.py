@@ -14,7 +14,7 @@ from weave_py.bridge.ports.pod_port import derive_weave_net_port_name
 from weave_py.ipam.inet6 import extract_ipv4, ring_cidrs
 from weave_py.ipam.interfaces import Address, Cidr, Lease
 from weave_py.ipam.ranges import Subnet
-from weave_py.store.weave_net import OwnedCidrs
+from weave_py.store.schema import OwnedCidrs
 
 # A DNS record: hostname, container, address.
 Record = tuple[str, str, str]

@@ -1,10 +1,6 @@
-"""Lists the router's components in start order: those of `core`, those that build on them, and optional features.
-
-IPAM, DNS and CNI are imported late, so that a router without them starts faster and needs less memory.
-"""
+"""Lists the router's components in start order: those of `core`, those that build on them, and optional features."""
 
 import logging
-from typing import TYPE_CHECKING
 
 from weave_py.bridge.watch import BridgeWatch
 from weave_py.config.settings import Settings
@@ -12,6 +8,7 @@ from weave_py.containers.component import LocalContainers
 from weave_py.daemon.core import Core, Prepared, create_core
 from weave_py.daemon.http_api import ApiBackend, HttpApi
 from weave_py.daemon.lifecycle import Lifecycle
+from weave_py.daemon.parts import Parts
 from weave_py.daemon.takeover import OldRulesCleanup
 from weave_py.links.component import MeshComponent
 from weave_py.links.forwarding import Forwarding, WithoutIpam
@@ -21,25 +18,31 @@ from weave_py.runtime.daemon import Daemon
 from weave_py.runtime.heap import Heap
 from weave_py.runtime.supervisor import Supervisor
 
-if TYPE_CHECKING:
-    from weave_py.cni.component import Pods
-    from weave_py.containers.vacancies import Vacancies
-
 
 def assemble(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Daemon:
     """Return the daemon for these settings, not yet started. Raises StartError."""
-    core = create_core(settings, prepared, supervisor, log)
+    parts = Parts(settings)
+    core = create_core(settings, parts, prepared, supervisor, log)
     daemon, router, datapaths, addresses = core.daemon, core.router, core.datapaths, core.addresses
     backend = ApiBackend(core.peers, daemon.report_overview, daemon.report, daemon.metrics)
     api = HttpApi(backend, daemon.add_routes, core.readiness, core.request_policy, settings, log)
-    containers, bound, vacancies = _create_containers(core), None, None
-    if addresses is not None:
-        from weave_py.containers.bound_addresses import BoundAddresses
-        from weave_py.containers.vacancies import Vacancies
-
-        bound = BoundAddresses(addresses.service, addresses.families, core.bindings, core.store, router.knows, log)
-        vacancies = Vacancies(router.ourself, addresses.service, addresses.families, core.bindings.table, log)
-    pods = _create_pods(core, containers, vacancies, api) if settings.socket_path else None
+    containers, bound, vacancies, pods = _create_containers(core), None, None, None
+    if addresses and parts.bound_addresses and parts.vacancies:
+        ipam, families = addresses.service, addresses.families
+        bound = parts.bound_addresses(ipam, families, core.bindings, core.store, router.knows, log)
+        vacancies = parts.vacancies(router.ourself, ipam, families, core.bindings.table, log)
+    if parts.pods:
+        pods = parts.pods(
+            settings,
+            core.store,
+            core.ipam,
+            vacancies,
+            core.exposure,
+            core.bindings.find_mac_owner,
+            containers.watch_cni_port,
+            api.create_control_server,
+            log,
+        )
     restorers = [*datapaths.restorers, core.raw_sockets.restore_programs, *([pods.filters.restore] if pods else [])]
 
     # They stop in reverse order, so IPAM's last gossip still finds the mesh.
@@ -85,20 +88,4 @@ def _create_containers(core: Core) -> LocalContainers:
         core.log,
         is_node=core.is_node,
         is_own_address=core.exposure.is_own,
-    )
-
-
-def _create_pods(core: Core, containers: LocalContainers, vacancies: "Vacancies | None", api: HttpApi) -> "Pods":
-    from weave_py.cni.component import Pods
-
-    return Pods(
-        core.settings,
-        core.store,
-        core.ipam,
-        vacancies,
-        core.exposure,
-        core.bindings.find_mac_owner,
-        containers.watch_cni_port,
-        api.create_control_server,
-        core.log,
     )

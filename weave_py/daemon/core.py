@@ -23,6 +23,7 @@ from weave_py.config.passwords import PasswordError
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.containers.bindings import Bindings
 from weave_py.daemon.doctor import Doctor
+from weave_py.daemon.parts import Parts
 from weave_py.daemon.readiness import Readiness
 from weave_py.daemon.ready import ReadinessProbe
 from weave_py.http.listeners import find_port_to_block
@@ -109,7 +110,9 @@ class Prepared(NamedTuple):
     own_addresses: Mapping[IPv4Address, bool]
 
 
-def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, log: logging.Logger) -> Core:
+def create_core(
+    settings: Settings, parts: Parts, prepared: Prepared, supervisor: Supervisor, log: logging.Logger
+) -> Core:
     """Construct the parts, each after those that it uses. Raises StartError."""
     store, bridge, host_model = prepared.store, settings.bridge, HostModel()
     plan = plan_rules(settings, is_node=prepared.on_kubernetes)
@@ -141,19 +144,13 @@ def create_core(settings: Settings, prepared: Prepared, supervisor: Supervisor, 
             plan, host_model, store, log, settings.docker_bridge, peers.list_ips, underlay, prepared.own_addresses
         )
         ipam = None
-        if settings.ipalloc_range is not None:
-            from weave_py.addresses.component import IpamComponent
-
-            ipam = IpamComponent(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)
+        if parts.ipam:
+            ipam = parts.ipam(settings, router, store, exposure, peers.count_unresolved, datapaths.drop_peer, log)
     except UdpBindError as error:
         raise explain_bind_error("udp", settings.host, settings.port, error) from error
     except (PasswordError, SettingsError, IpamError) as error:
         raise StartError(str(error)) from error
-    names = None
-    if settings.names is not None:
-        from weave_py.names.component import DnsComponent
-
-        names = DnsComponent(settings, router, host_model, store, exposure, ipam, log)
+    names = parts.names(settings, router, host_model, store, exposure, ipam, log) if parts.names else None
     anti_entropy = AntiEntropy(router, daemon.digests, None if ipam is None else ipam.digest_gossip)
     symptoms = anti_entropy.gossip.count_differing_peers, bindings.list_duplicates
     doctor = Doctor(_describe_host(settings, store), host_model, router, daemon.report, symptoms, log)

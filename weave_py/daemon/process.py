@@ -30,6 +30,7 @@ from weave_py.bridge.tap import lock_host
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.daemon.assemble import assemble
 from weave_py.daemon.core import ComponentFactory, Prepared, plan_rules
+from weave_py.daemon.parts import Parts
 from weave_py.daemon.startup import (
     choose_peer_name,
     choose_peers,
@@ -137,19 +138,20 @@ def _dump_tasks() -> None:
         task.print_stack(file=sys.stderr)
 
 
-def preload(settings: Settings) -> LoadedPrograms | None:
-    """Load the modules and eBPF programs that these settings need, while the previous router still forwards."""
+def import_modules(settings: Settings) -> None:
+    """Import the modules that a router with these settings needs."""
     preload_packet_path()
     if settings.passwords:
         load_nacl()
-    if settings.ipalloc_range is not None:
-        for module in ("addresses.component", "containers.bound_addresses", "containers.vacancies"):
-            import_module(f"weave_py.{module}")
-    if settings.names is not None:
-        import_module("weave_py.names.component")
-    if settings.socket_path:
-        import_module("weave_py.cni.component")
+    Parts(settings)
     load_hooks("component", "create_components", settings)
+
+
+def preload(settings: Settings) -> LoadedPrograms | None:
+    """Load the modules and eBPF programs that these settings need, while the previous router still forwards."""
+    import_modules(settings)
+    # The previous router may be Weave Net, whose state is converted.
+    import_module("weave_py.store.weave_net")
     # Whatever fails here fails again at the start, and is reported there.
     with contextlib.suppress(HostError, OSError):
         netns.run_in_new_namespace(lambda: _load_kernel_modules(settings))

@@ -72,11 +72,10 @@ def _run_command(arguments: list[str]) -> int:
     from mesh.base.names import format_peer_name
     from weave_py.daemon import process, startup
     from weave_py.daemon.earlier_start import find_encrypted_weave_net, find_previous_start
-    from weave_py.features import load_hooks
     from weave_py.store import last_start
     from weave_py.store.store import default_prefix
 
-    load_hooks("component", "create_components", settings)
+    process.import_modules(settings)
     gc.freeze()
     gc.enable()
     if flags.print_peer_name:

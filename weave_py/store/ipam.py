@@ -16,8 +16,8 @@ from weave_py.ipam.interfaces import (
     Lease,
     StoredState,
 )
+from weave_py.store.schema import OwnedCidrs
 from weave_py.store.store import Store, StoreError
-from weave_py.store.weave_net import OwnedCidrs
 
 _IPV4 = struct.Struct(">I")
 

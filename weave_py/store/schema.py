@@ -11,6 +11,13 @@ from typing import NamedTuple
 Value = str | int | bytes
 
 
+class OwnedCidrs(NamedTuple):
+    """The addresses of one identifier, as `10.32.0.1/12`."""
+
+    is_container: bool
+    cidrs: tuple[str, ...]
+
+
 class Migration(NamedTuple):
     """The SQL statements of one step, up and down."""
 

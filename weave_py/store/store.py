@@ -2,7 +2,8 @@
 
 Changes are committed before clients and peers learn of them. On a host with Weave Net's state file, a new store imports
 its content. If our own file was damaged, the new one records the loss. `file.py` opens the file, `schema.py` defines
-the tables, and `ipam.py` stores the ring and the addresses.
+the tables, and `ipam.py` stores the ring and the addresses. `weave_net.py` is imported late, since few starts
+convert a file.
 """
 
 import contextlib
@@ -11,13 +12,15 @@ import os
 import sqlite3
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from dns.interfaces import STATIC_CONTAINER
 from mesh.base.names import PeerName, format_peer_name
-from weave_py.store import weave_net
 from weave_py.store.file import StateFile, StoreError, query_read_only
-from weave_py.store.schema import LATEST, Value, checksum, migrate
+from weave_py.store.schema import LATEST, OwnedCidrs, Value, checksum, migrate
+
+if TYPE_CHECKING:
+    from weave_py.store.weave_net import WeaveNetState
 
 __all__ = ["Store", "StoreError", "StoredExposure", "StoredName", "StoredNetworks", "default_prefix", "read_peer_name"]
 
@@ -61,6 +64,8 @@ def default_prefix() -> str:
 
 def read_peer_name(prefix: str) -> PeerName | None:
     """Return the stored name, if it is readable. Opening a `Store` would import, migrate, and look like a start."""
+    from weave_py.store import weave_net
+
     path, query = f"{prefix}data.sqlite", "SELECT name, value FROM facts WHERE name IN (?, ?)"
     name = None
     with contextlib.suppress(StoreError, weave_net.WeaveNetError):
@@ -127,6 +132,8 @@ class Store:
         """Import Weave Net's file again after a hand-back, because it is then newer than ours."""
         if self._read_fact(_HANDED_BACK) is None:
             return
+        from weave_py.store import weave_net
+
         with self.file.transaction() as connection:
             if weave_net.is_prepared(self._weave_net_path):
                 # The hand-back was interrupted before the file was renamed into place, so it did not happen.
@@ -142,6 +149,8 @@ class Store:
 
     def _import_weave_net(self, connection: sqlite3.Connection, source: str) -> None:
         """Replace the state with that of Weave Net, which stores no DNS names and no exposed addresses."""
+        from weave_py.store import weave_net
+
         try:
             state = weave_net.read(source)
         except weave_net.WeaveNetError as error:
@@ -160,8 +169,10 @@ class Store:
         connection.executemany("INSERT INTO direct_peers VALUES (?, ?)", enumerate(state.direct_peers))
         self.imported = source
 
-    def weave_net_state(self) -> weave_net.WeaveNetState:
+    def weave_net_state(self) -> "WeaveNetState":
         """The part of the state that Weave Net stores."""
+        from weave_py.store import weave_net
+
         facts = self.file.rows("SELECT name, value FROM facts WHERE name LIKE ?", f"{_FLAG}%")
         return weave_net.WeaveNetState(
             peer_name=self.peer_name(),
@@ -176,6 +187,8 @@ class Store:
 
         DNS names and exposed addresses stay here. The lock on the state ensures that no weave_py router runs.
         """
+        from weave_py.store import weave_net
+
         if self.lost is not None:
             raise StoreError(f"there is no state to hand back: {self.lost}")
         try:
@@ -364,12 +377,10 @@ class Store:
         value = self._read_fact(_RING)
         return value if isinstance(value, bytes) else None
 
-    def owned(self) -> dict[str, weave_net.OwnedCidrs]:
+    def owned(self) -> dict[str, OwnedCidrs]:
         """The owners and their addresses, in the order of allocation."""
         rows = self.file.rows("SELECT ident, is_container, cidrs FROM owned ORDER BY rowid")
-        return {
-            ident: weave_net.OwnedCidrs(bool(is_container), tuple(cidrs.split())) for ident, is_container, cidrs in rows
-        }
+        return {ident: OwnedCidrs(bool(is_container), tuple(cidrs.split())) for ident, is_container, cidrs in rows}
 
     def last_releases(self) -> bytes:
         """The IPv4 addresses that were released last, packed, the oldest first."""
@@ -379,7 +390,7 @@ class Store:
     def commit_addresses(
         self,
         ring: bytes | None,
-        owned: Mapping[str, weave_net.OwnedCidrs | None],
+        owned: Mapping[str, OwnedCidrs | None],
         *,
         rejoins: bool = False,
         released: Iterable[str] = (),

@@ -16,6 +16,7 @@ from linux.files import fsync_path, open_private, rename_durably
 from mesh import gob
 from mesh.base.names import PeerName
 from weave_py.store import bolt
+from weave_py.store.schema import OwnedCidrs
 
 _TOP = b"top"
 _FLAG = "flag:"
@@ -29,13 +30,6 @@ _DOCKER_PREFIXES = ("docker:", "weave:gateway:", "weave:aux:")
 
 class WeaveNetError(Exception):
     """The file cannot be read or written; the text is one line with its name."""
-
-
-class OwnedCidrs(NamedTuple):
-    """The addresses of one identifier, as `10.32.0.1/12`."""
-
-    is_container: bool
-    cidrs: tuple[str, ...]
 
 
 class WeaveNetState(NamedTuple):

@@ -16,8 +16,8 @@ from weave_py.daemon.startup import discard_previous_range
 from weave_py.ipam import wire
 from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
+from weave_py.store.schema import OwnedCidrs
 from weave_py.store.store import Store
-from weave_py.store.weave_net import OwnedCidrs
 
 US = PeerName(1)
 LOG = logging.getLogger("begin")

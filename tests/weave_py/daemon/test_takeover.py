@@ -23,7 +23,7 @@ from weave_py.bridge.ports.discovery import AttachedContainer
 from weave_py.containers.stale_state import list_lease_mismatches
 from weave_py.daemon import takeover
 from weave_py.daemon.takeover import OldRulesCleanup, await_port, lock_weave_net_state
-from weave_py.store.weave_net import OwnedCidrs
+from weave_py.store.schema import OwnedCidrs
 
 LOG = logging.getLogger("test")
 CAPTURE = ROOT / "api/iptables.kube-expect-npc-no-masq-local.txt"

@@ -1,7 +1,7 @@
 """Numbered changes to a store, and the invariants that hold after any of them."""
 
+from weave_py.store.schema import OwnedCidrs
 from weave_py.store.store import Store
-from weave_py.store.weave_net import OwnedCidrs
 
 HOLDERS = 3
 

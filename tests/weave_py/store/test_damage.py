@@ -12,8 +12,9 @@ from mesh.base.names import PeerName
 from tests.effort import effort
 from tests.weave_py.store.changes import change, check
 from weave_py.store import weave_net
+from weave_py.store.schema import OwnedCidrs
 from weave_py.store.store import Store, StoreError
-from weave_py.store.weave_net import OwnedCidrs, WeaveNetState
+from weave_py.store.weave_net import WeaveNetState
 
 TRIES = effort(300, 60)
 

@@ -11,9 +11,8 @@ import pytest
 from mesh.base.names import PeerName
 from weave_py.ipam.interfaces import Cidr, JournalChange, JournalError, Lease, StoredState
 from weave_py.store.ipam import IpamJournal
-from weave_py.store.schema import LATEST, migrate
+from weave_py.store.schema import LATEST, OwnedCidrs, migrate
 from weave_py.store.store import Store, StoredExposure, StoredName, StoreError
-from weave_py.store.weave_net import OwnedCidrs
 
 
 @pytest.fixture

@@ -16,8 +16,9 @@ from mesh import gob
 from mesh.base.names import PeerName, format_peer_name
 from tests.vectors import ROOT
 from weave_py.store import bolt, weave_net
+from weave_py.store.schema import OwnedCidrs
 from weave_py.store.store import Store, StoreError
-from weave_py.store.weave_net import OwnedCidrs, WeaveNetError, WeaveNetState
+from weave_py.store.weave_net import WeaveNetError, WeaveNetState
 
 SAMPLE = ROOT / "api" / "boltdb-sample-host2.db"
 EXPECTED = json.loads((ROOT / "api" / "boltdb-sample-host2.expected.json").read_text())

@@ -1,0 +1,38 @@
+"""Imports the parts of the router that its flags call for, so that one without IPAM, DNS or CNI starts faster."""
+
+from typing import TYPE_CHECKING
+
+from weave_py.config.settings import Settings
+
+if TYPE_CHECKING:
+    from weave_py.addresses.component import IpamComponent
+    from weave_py.cni.component import Pods
+    from weave_py.containers.bound_addresses import BoundAddresses
+    from weave_py.containers.vacancies import Vacancies
+    from weave_py.names.component import DnsComponent
+
+
+class Parts:
+    """The classes of the optional parts; None for one that is turned off."""
+
+    ipam: "type[IpamComponent] | None" = None
+    bound_addresses: "type[BoundAddresses] | None" = None
+    vacancies: "type[Vacancies] | None" = None
+    names: "type[DnsComponent] | None" = None
+    pods: "type[Pods] | None" = None
+
+    def __init__(self, settings: Settings) -> None:
+        if settings.ipalloc_range is not None:
+            from weave_py.addresses.component import IpamComponent
+            from weave_py.containers.bound_addresses import BoundAddresses
+            from weave_py.containers.vacancies import Vacancies
+
+            self.ipam, self.bound_addresses, self.vacancies = IpamComponent, BoundAddresses, Vacancies
+        if settings.names is not None:
+            from weave_py.names.component import DnsComponent
+
+            self.names = DnsComponent
+        if settings.socket_path:
+            from weave_py.cni.component import Pods
+
+            self.pods = Pods
