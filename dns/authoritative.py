@@ -39,7 +39,7 @@ class NotAuthoritative(NamedTuple):
 _NOT_AUTHORITATIVE = NotAuthoritative(message.SERVFAIL)
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _CachedResponse:
     """A cached response with any number of records. `heads` maps the query's header to its own, both without the ID."""
 

@@ -77,7 +77,7 @@ class Upstream(Protocol):
         """Send one query over TCP; `done` is called once, with the response or None."""
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class _Resolution:
     """The work on one question. `outstanding`: the servers that have not responded, by query ID.
 

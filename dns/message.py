@@ -41,7 +41,7 @@ class Edns(NamedTuple):
     valid: bool = True
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class Query:
     """A parsed query. `question`: its question section as received; `name`: the lower-cased QNAME in wire format.
 

@@ -7,7 +7,6 @@ import resource
 import socket
 from collections import Counter
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from random import Random
@@ -44,8 +43,7 @@ class StatusEntry(NamedTuple):
     tombstone: int
 
 
-@dataclass(slots=True)
-class DnsMetrics:
+class DnsMetrics(NamedTuple):
     """Values for metrics: the numbers of our own and of all live entries, and the server's counters since its start.
 
     `pending`: the resolutions in progress. `latency`: a histogram of upstream response times, as the upper bound and

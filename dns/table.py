@@ -92,7 +92,7 @@ def _intern_removal(version: int, tombstone: int) -> tuple[int, int]:
     return version, tombstone
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class MergeResult:
     """The result of merging a message: `accepted` is relayed if it was a broadcast, and `updates` if it was gossip.
 

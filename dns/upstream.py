@@ -32,7 +32,7 @@ _MAX_RESPONSE_BYTES = 2048
 _MAX_FILE_BYTES = 64 << 10
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class _QuerySocket:
     """A UDP socket, the pool of idle sockets of its address family, and its query's ID (None while it has no query)."""
 

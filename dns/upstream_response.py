@@ -19,7 +19,7 @@ _CLIENT_FLAGS = message.RECURSION_DESIRED | message.CHECKING_DISABLED
 _MAX_TTL_S, _MAX_NEGATIVE_TTL_S, _FAILURE_TTL_S = 300, 30, 1
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class UpstreamResponse:
     """An upstream response. `body`: its records without OPT. `rcode` has all 12 bits. `edns`: it had an OPT record.
 

@@ -60,7 +60,7 @@ class TrafficSelector(NamedTuple):
         return self.inbound(), self.outbound(spi)
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class EspSession:
     """The security associations of one connection; the latest inbound one is last. All methods raise IpsecError.
 

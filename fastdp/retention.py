@@ -17,7 +17,7 @@ SILENT_ROUNDS = round(TIMING.grace / TIMING.probe_interval)
 _DETOUR_ROUNDS = 3
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class RetainedEntry:
     name: PeerName | None  # None for an inherited entry whose kernel has not answered yet
     trees: frozenset[int]  # the short ids of the sources whose floods we pass on to the peer

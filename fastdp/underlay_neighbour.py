@@ -13,7 +13,7 @@ NO_ADDRESSES = "this host or the peer has no container address"
 _NOT_RESOLVED = NextHop("the next hop is not known yet")
 
 
-@dataclass(slots=True, eq=False)
+@dataclass(slots=True, eq=False, repr=False)
 class Neighbour:
     """One link. `refusal` is why it never routes directly, and `entry` what the kernel has under `short_id`.
 

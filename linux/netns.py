@@ -38,8 +38,8 @@ _INSPECT_COMMANDS = (
     (("crictl", "inspect"), ("info", "pid")),
     (("crictl", "inspectp"), ("info", "pid")),
 )
-_CONTAINER_ID = re.compile(r"[0-9a-f]{7,64}")
-_PROCESS_PATH = re.compile(r"/proc/(\d+)/ns/net")
+_CONTAINER_ID = r"[0-9a-f]{7,64}"
+_PROCESS_PATH = r"/proc/(\d+)/ns/net"
 T = TypeVar("T")
 _CLONE_NEWNET = 0x40000000
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -81,7 +81,7 @@ def _resolve_target(target: str, run: Path = _RUN) -> tuple[str, str]:
     if target.isdecimal() and Path("/proc", target).exists():
         return f"/proc/{target}/ns/net", target
     if target.startswith("/"):
-        process = _PROCESS_PATH.fullmatch(target)
+        process = re.fullmatch(_PROCESS_PATH, target)
         return target, process[1] if process else Path(target).name
     if "/" not in target and (run / "netns" / target).exists():
         return str(run / "netns" / target), target
@@ -110,7 +110,7 @@ def _check_namespace(descriptor: int, target: str) -> None:
 
 def _read_pid_file(container: str, run: Path) -> int | None:
     """Read the PID file that a runtime keeps for a container, given its ID or a prefix of it. Raises HostError."""
-    if not _CONTAINER_ID.fullmatch(container):
+    if not re.fullmatch(_CONTAINER_ID, container):
         return None
     pid_files = {path.parent: path for pattern in _PID_FILES for path in run.glob(pattern.format(container))}
     if len(pid_files) > 1:

@@ -1,7 +1,6 @@
 """The settings of the mesh (`MeshConfig`), and its fixed limits (`Limits`). Intervals are in `timing.py`."""
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import NamedTuple
 
@@ -26,13 +25,12 @@ def prefer_password(password: bytes, passwords: Sequence[bytes]) -> tuple[bytes,
     return merged if len(merged) <= MAX_PASSWORDS else (*merged[: MAX_PASSWORDS - 1], merged[-1])
 
 
-@dataclass(frozen=True, slots=True)
-class MeshConfig:
+class MeshConfig(NamedTuple):
     """The operator's settings. `passwords`: the first is used for sending, all are accepted; no repr shows them."""
 
     name: PeerName
     nickname: str
-    passwords: tuple[bytes, ...] = field(default=(), repr=False)
+    passwords: tuple[bytes, ...] = ()
     # Accept peers without a password, unencrypted.
     password_optional: bool = False
     host: str = ""
@@ -47,6 +45,9 @@ class MeshConfig:
     peers_listen_at_source: bool = True
     # The containers' address ranges, in which no peer is looked for.
     overlay_subnets: tuple[IPv4Network | IPv6Network, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"MeshConfig(name={self.name!r}, nickname={self.nickname!r}, ...)"
 
     def trusts(self, host: str) -> bool:
         """Whether a host is in one of the trusted subnets."""

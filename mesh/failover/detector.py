@@ -67,7 +67,7 @@ class DetectorEffects(Protocol):
     def read_echo(self) -> EchoState: ...
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _Silence:
     """The state of a silent data path."""
 

@@ -23,7 +23,7 @@ _OUTAGE_PROBES, _OUTAGE_S = 3, 0.5
 _FALSE_REPAIR = 0.0005
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class SentProbe:
     prober: Prober
     sent_at: float

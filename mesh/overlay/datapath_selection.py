@@ -52,7 +52,7 @@ class Retrying(Protocol):
         """Send those heartbeats less often, or as usual again."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Slot:
     """The state of one data path on one connection."""
 

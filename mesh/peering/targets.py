@@ -24,7 +24,7 @@ class TargetState(Enum):
     SUSPENDED = auto()
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Target:
     """One address (`ip:port`). Times are the scheduler's; `try_after` is None if it is never retried."""
 

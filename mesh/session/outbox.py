@@ -14,7 +14,7 @@ from mesh.base.names import PeerName
 _OVERHEAD_BYTES = 256
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class PendingGossip:
     """Waiting messages of one channel. With `full_state`, the channel's state at the time of sending replaces them."""
 

@@ -7,8 +7,8 @@ mark, UTF-16 encoding and line ends.
 
 import codecs
 import os
-from dataclasses import dataclass, field
 from pathlib import Path
+from typing import NamedTuple
 
 _UTF16 = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
@@ -17,12 +17,14 @@ class PasswordError(Exception):
     """There is no usable password; the text is one line."""
 
 
-@dataclass(frozen=True, slots=True)
-class GivenPasswords:
+class GivenPasswords(NamedTuple):
     """The passwords, of which the first is used, and a remark for each probable mistake."""
 
-    values: tuple[bytes, ...] = field(default=(), repr=False)
+    values: tuple[bytes, ...] = ()
     remarks: tuple[str, ...] = ()
+
+    def __repr__(self) -> str:
+        return f"GivenPasswords(remarks={self.remarks!r})"
 
 
 def read_password_file(path: str) -> GivenPasswords:

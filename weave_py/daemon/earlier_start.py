@@ -29,12 +29,11 @@ from weave_py.store.passwords import read_newest_password
 from weave_py.store.store import StoreError, default_prefix, read_direct_peers
 
 # Two lines that those releases log at each start.
-_START_LINES = re.compile(
-    r"^INFO: (?P<time>\S+ \S+) "
-    r"(?:Command line options: map\[(?P<options>.*)\]|Communication between peers (?P<mode>.*))$",
-    re.M,
+_START_LINES = (
+    r"(?m)^INFO: (?P<time>\S+ \S+) "
+    r"(?:Command line options: map\[(?P<options>.*)\]|Communication between peers (?P<mode>.*))$"
 )
-_LINE_TIME = re.compile(r"^[A-Z]{4}: (\d{4}/\d\d/\d\d \d\d:\d\d:\d\d)", re.M)
+_LINE_TIME = r"(?m)^[A-Z]{4}: (\d{4}/\d\d/\d\d \d\d:\d\d:\d\d)"
 _ZONE_STEP, _MAX_ZONE_OFFSET = 15 * 60, 26 * 3600
 # The seconds from a log's last time to its last write: a router's final line has no time.
 _MAX_WRITE_DELAY = 10
@@ -134,7 +133,7 @@ def _search_log(prefix: str, log_path: Path) -> StartRecord | None:
     for file in filter(os.path.isfile, (Path(f"{log_path}.1"), log_path)):
         text = file.read_text(errors="replace")
         offset = _infer_zone_offset(text, os.path.getmtime(file))
-        for line in _START_LINES.finditer(text):
+        for line in re.finditer(_START_LINES, text):
             if line["mode"] is None:
                 flags = _parse_options(line["options"])
             elif _uses_prefix(flags, prefix):
@@ -148,7 +147,7 @@ def _infer_zone_offset(log: str, modified_at: float) -> int:
 
     A difference that no two zones have means that something else has modified the file, and counts as 0.
     """
-    times = _LINE_TIME.findall(log)
+    times = re.findall(_LINE_TIME, log)
     difference = modified_at - _parse_time(times[-1]) if times else 0
     offset = round(difference / _ZONE_STEP) * _ZONE_STEP
     return offset if abs(offset) <= _MAX_ZONE_OFFSET and abs(difference - offset) <= _MAX_WRITE_DELAY else 0

@@ -25,8 +25,8 @@ _TRUE = ("1", "t", "T", "TRUE", "true", "True")
 _MAX_FIELDS = 10_000
 _MAX_PART_HEAD_BYTES = 1024
 _TOO_MANY_FIELDS = f"a form has {_MAX_FIELDS} fields at most"
-_BOUNDARY = re.compile(r';\s*boundary="?([^\s";]{1,70})', re.IGNORECASE)
-_FIELD = re.compile(rb'^content-disposition:[ \t]*form-data;[ \t]*name=("[^"\n]*"|[^\s";]*)[ \t]*(;.*)?$', re.I | re.M)
+_BOUNDARY = r'(?i);\s*boundary="?([^\s";]{1,70})'
+_FIELD = rb'(?im)^content-disposition:[ \t]*form-data;[ \t]*name=("[^"\n]*"|[^\s";]*)[ \t]*(;.*)?$'
 _NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 T = TypeVar("T")
 
@@ -72,7 +72,7 @@ class Client(Protocol):
         """Run a long computation outside of the event loop, and charge the source for it."""
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Request:
     """One request. Header names are in lower case."""
 
@@ -82,7 +82,7 @@ class Request:
     body: bytes = b""
     path_variables: Mapping[str, str] = field(default_factory=dict)
     # The server sets it before it calls a handler.
-    client: Client = field(init=False, repr=False, compare=False)
+    client: Client = field(init=False)
 
     @property
     def path(self) -> str:
@@ -128,7 +128,7 @@ def _group_values(pairs: Sequence[tuple[str, str]]) -> dict[str, list[str]]:
 
 def _parse_multipart(content_type: str, body: bytes, errors: str) -> list[tuple[str, str]]:
     """Parse the fields of `curl -F name=value`, ignoring files. The email package takes seconds on some inputs."""
-    boundary = _BOUNDARY.search(content_type)
+    boundary = re.search(_BOUNDARY, content_type)
     delimiter = b"" if boundary is None else b"\r\n--" + boundary[1].encode()
     parts = (b"\r\n" + body).split(delimiter, _MAX_FIELDS + 1) if delimiter else []
     if len(parts) < 2:
@@ -138,7 +138,7 @@ def _parse_multipart(content_type: str, body: bytes, errors: str) -> list[tuple[
     fields = []
     for part in parts[1:]:
         head, _, value = part.partition(b"\r\n\r\n")
-        disposition = _FIELD.search(head[:_MAX_PART_HEAD_BYTES].replace(b"\r\n", b"\n"))
+        disposition = re.search(_FIELD, head[:_MAX_PART_HEAD_BYTES].replace(b"\r\n", b"\n"))
         if disposition is not None and disposition[2] is None:
             fields.append((disposition[1].strip(b'"').decode(errors=errors), value.decode(errors=errors)))
     return fields

@@ -20,7 +20,7 @@ class AwaitRing:
         return "Waiting for the ring cancelled"
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Claim:
     """Lease a specific address. `lenient`: if its owner is unreachable, report success and keep trying.
 
@@ -42,7 +42,7 @@ class Claim:
         return f"Claim request for {self.ident} cancelled"
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Allocate:
     """Lease any free address of a subnet; one in the ranges `avoid` only if this peer has no other.
 

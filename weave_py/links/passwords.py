@@ -2,7 +2,6 @@
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 
 from mesh.base.names import PeerName
 from mesh.password_rotation import PasswordRotation
@@ -30,7 +29,7 @@ class Passwords(Component):
             set_passwords(passwords)
             if not router.passwords:
                 settings.set_passwords(tuple(passwords))
-                router.config = replace(router.config, min_protocol_version=settings.min_protocol_version)
+                router.config = router.config._replace(min_protocol_version=settings.min_protocol_version)
 
         self.router = router
         self.stored = stored

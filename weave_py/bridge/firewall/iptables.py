@@ -21,7 +21,7 @@ _CONTROL_PORT_COMMENT = "Block non-local access to Weave Net control port"
 _DOCKER_PORTS = (53, 6783, 6784)
 _DOCKER_PORT_ARGUMENTS = tuple(map(str, _DOCKER_PORTS))
 # The exact names, because operators give their own chains names such as WEAVE-ADMIN.
-_WEAVE_NET_CHAIN = re.compile(
+_WEAVE_NET_CHAIN = (
     r"WEAVE(-CANARY|-EXPOSE|-KUBE-TEST)?|WEAVE-IPSEC-(IN|OUT)(-MARK)?"
     r"|WEAVE-NPC(-DEFAULT|-INGRESS)?|WEAVE-NPC-EGRESS(-ACCEPT|-CUSTOM|-DEFAULT)?"
 )
@@ -31,14 +31,14 @@ _UNENCRYPTED += ["--mark", "0x20000/0x20000", "-j", "DROP"]
 _UNENCRYPTED_EXPRESSIONS = ("meta", "cmp", "match", "meta", "bitwise", "cmp", "counter", "immediate")
 _IPSEC_CHAIN = "WEAVE-IPSEC-IN"
 # Most of 2.8's ipsets are named after a SHA-1 digest in base 85, whose digits include no hyphen.
-_WEAVE_NET_IPSET = re.compile(r"weave-[^-]{20,25}|weave-local-pods|weaver-no-masq-local")
+_WEAVE_NET_IPSET = r"weave-[^-]{20,25}|weave-local-pods|weaver-no-masq-local"
 
 
 def list_weave_net_chains() -> list[str]:
     """Return 2.8's chains, as `table chain`. Raises HostError, NftError."""
     chains = [(table, chain) for table in _TABLES for chain in readback.list_chains(table, Family.IP)]
     chains += [(table, chain) for _, table, chain in list_legacy_chains()]
-    return [f"{table} {chain}" for table, chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
+    return [f"{table} {chain}" for table, chain in chains if re.fullmatch(_WEAVE_NET_CHAIN, chain)]
 
 
 def list_legacy_chains() -> Iterator[tuple[str, str, str]]:
@@ -87,7 +87,7 @@ def _may_have_stale_rules(table: str, weave_net_chains: Sequence[str]) -> bool:
 
 def _remove_nft(table: str, bridge: str) -> list[str]:
     chains = readback.list_chains(table, Family.IP)
-    weave_net_chains = [chain for chain in chains if _WEAVE_NET_CHAIN.fullmatch(chain)]
+    weave_net_chains = [chain for chain in chains if re.fullmatch(_WEAVE_NET_CHAIN, chain)]
     if not _may_have_stale_rules(table, weave_net_chains):
         return []
     rules = [
@@ -117,7 +117,7 @@ def _is_weave_net_rule(rule: readback.RuleSummary, bridge: str) -> bool:
     enters, leaves = f"out {bridge}", f"in {bridge}"
     if rule.comment.startswith(COMMENT_PREFIX):
         return False
-    if _WEAVE_NET_CHAIN.fullmatch(rule.verdict) or rule.comment == _CONTROL_PORT_COMMENT:
+    if re.fullmatch(_WEAVE_NET_CHAIN, rule.verdict) or rule.comment == _CONTROL_PORT_COMMENT:
         return True
     if rule.chain == "POSTROUTING":
         return (rule.interfaces, rule.verdict) == ((enters,), "accept")
@@ -133,7 +133,7 @@ def _is_weave_net_rule(rule: readback.RuleSummary, bridge: str) -> bool:
 def _remove_legacy(program: str, table: str, bridge: str) -> list[str]:
     lines = [shlex.split(line) for line in run_iptables(program, *WAIT_FOR_LOCK, "-t", table, "-S").splitlines()]
     weave_net_chains = [
-        arguments[1] for arguments in lines if arguments[0] == "-N" and _WEAVE_NET_CHAIN.fullmatch(arguments[1])
+        arguments[1] for arguments in lines if arguments[0] == "-N" and re.fullmatch(_WEAVE_NET_CHAIN, arguments[1])
     ]
     if not _may_have_stale_rules(table, weave_net_chains):
         return []
@@ -184,7 +184,7 @@ def _remove_ipsets() -> list[str]:
     program = find_program("ipset")
     if program is None:
         return []
-    names = [name for name in run_iptables(program, "list", "-n").split() if _WEAVE_NET_IPSET.fullmatch(name)]
+    names = [name for name in run_iptables(program, "list", "-n").split() if re.fullmatch(_WEAVE_NET_IPSET, name)]
     removed = []
     for name in names:
         # Another rule may still use the ipset.

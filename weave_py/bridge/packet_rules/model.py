@@ -47,7 +47,7 @@ class Traffic(NamedTuple):
 Condition = Callable[[Traffic], bool | None]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Exclusion:
     """An inverted condition, such as `! --mark 1`. Where it cannot be decided, most flows are likely to meet it."""
 
@@ -64,7 +64,7 @@ class Verdict(Enum):
     DROP = auto()
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class Rule:
     """`per_packet` names what it tests or does for each packet. `alters` packets or marks; `counts` or logs them.
 
@@ -134,7 +134,7 @@ class Findings(NamedTuple):
         return Findings(*map(frozenset.union, self, other))
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, eq=False, repr=False)
 class _Outcome:
     """What a chain may do. Only accepted packets are cached, so a counter is `pending` while they may be dropped."""
 
