@@ -5,7 +5,7 @@ port has the result for all of them. Kubernetes versions differ in the case and 
 """
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from ipaddress import ip_network
 from typing import Any, NamedTuple
 
@@ -82,10 +82,16 @@ def may_have_proxy_rules() -> bool:
         return True
 
 
-async def read_proxy_settings(urls: Sequence[str]) -> ProxySettings | None:
-    """Return the settings from the first URL at which kube-proxy answers, if any. No credentials are sent."""
-    for url in urls:
+@contextlib.asynccontextmanager
+async def open_proxy_clients(urls: Sequence[str]) -> AsyncIterator[list[KubeClient]]:
+    """Yield a client for each URL at which kube-proxy may answer. They send no credentials."""
+    async with contextlib.AsyncExitStack() as clients:
+        yield [await clients.enter_async_context(KubeClient(ApiConfig(url))) for url in urls]
+
+
+async def read_proxy_settings(clients: Sequence[KubeClient]) -> ProxySettings | None:
+    """Return the settings from the first client that kube-proxy answers, if any."""
+    for client in clients:
         with contextlib.suppress(KubeError):
-            async with KubeClient(ApiConfig(url)) as client:
-                return parse_proxy_settings(await client.get_path("/configz"))
+            return parse_proxy_settings(await client.get_path("/configz"))
     return None

@@ -3,7 +3,8 @@
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Collection, Iterator
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
 from http import HTTPStatus
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import NamedTuple
@@ -13,13 +14,15 @@ from weave_py.kube.errors import ApiError, KubeError
 from weave_py.kube.pod_subnet import PodSubnets, read_service_subnets
 from weave_py.kube.resource import SERVICE_CIDRS, Object
 from weave_py.kubernetes.environment import KubeEnvironment
-from weave_py.kubernetes.kube_proxy import ProxySettings, may_have_proxy_rules, read_proxy_settings
+from weave_py.kubernetes.kube_proxy import ProxySettings, may_have_proxy_rules, open_proxy_clients, read_proxy_settings
 from weave_py.kubernetes.peers import name_of, trim_node
 from weave_py.kubernetes.problems import POD_RANGE_OVERLAP, PODS_MASQUERADED, PROXY_UNSEEN, SERVICE_RANGES_UNSEEN
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.reconciler import Reconciler
 
 # kube-proxy is asked more often than the API server, which all nodes share.
-_PROXY_INTERVAL_S, _PROXY_POLLS = 10.0, 6
+_PROXY_INTERVAL_S, _API_INTERVAL_S = 10.0, 60.0
+_NODES_POLL_S = 1.0  # until the nodes have been listed
 
 
 class ClusterNetworks(NamedTuple):
@@ -52,7 +55,9 @@ class ClusterNetworks(NamedTuple):
         return "move that out of the range"
 
 
-async def read_networks(api: KubeClient, environment: KubeEnvironment, nodes: Collection[Object]) -> ClusterNetworks:
+async def read_networks(
+    api: KubeClient, proxies: Sequence[KubeClient], environment: KubeEnvironment, nodes: Collection[Object]
+) -> ClusterNetworks:
     """Ask the API server and kube-proxy. Raises KubeError if another attempt may succeed."""
     is_forbidden, names = False, {}
     try:
@@ -70,8 +75,8 @@ async def read_networks(api: KubeClient, environment: KubeEnvironment, nodes: Co
         with contextlib.suppress(ValueError):
             used.setdefault(ip_network(text, strict=False), description)
     # The API server has answered through its Service, so kube-proxy has started by now.
-    proxy = await read_proxy_settings(environment.proxy_urls)
-    is_proxy_hidden = proxy is None and bool(environment.proxy_urls) and await asyncio.to_thread(may_have_proxy_rules)
+    proxy = await read_proxy_settings(proxies)
+    is_proxy_hidden = proxy is None and bool(proxies) and await asyncio.to_thread(may_have_proxy_rules)
     added = {ip_network(cidr, strict=False): name for cidr, name in names.items() if name != "kubernetes"}
     return ClusterNetworks(used, proxy, is_forbidden, is_proxy_hidden, added, services)
 
@@ -99,22 +104,28 @@ class RangeMonitor:
         self, api: KubeClient, list_ranges: Callable[[], PodSubnets], list_nodes: Callable[[], Collection[Object]]
     ) -> None:
         """Run until cancelled. While the API server fails, which `Membership` reports, the problems stay."""
-        while True:
-            if not (nodes := list(list_nodes())):
-                await asyncio.sleep(1.0)
-                continue
+        proxy, next_read = None, 0.0
+
+        async def check_networks() -> None:
+            nonlocal proxy, next_read
+            nodes = list(list_nodes())
+            # Ticks of an `interval` would make all nodes ask the API server at the same moment.
+            checks.wake(_PROXY_INTERVAL_S if nodes else _NODES_POLL_S)
+            if not nodes or (time.monotonic() < next_read and await read_proxy_settings(proxies) == proxy):
+                return
+            next_read = time.monotonic() + _API_INTERVAL_S
             try:
-                networks = await read_networks(api, self._environment, nodes)
+                networks = await read_networks(api, proxies, self._environment, nodes)
             except KubeError as error:
                 self._log.debug("[kube] reading the cluster's networks: %s", error)
-                await asyncio.sleep(_PROXY_POLLS * _PROXY_INTERVAL_S)
-                continue
-            self.service_ranges, self.used = networks.service_ranges, networks.used
+                proxy = await read_proxy_settings(proxies)
+                return
+            self.service_ranges, self.used, proxy = networks.service_ranges, networks.used, networks.proxy
             self.update_problems(networks, list_ranges())
-            for _ in range(_PROXY_POLLS):
-                await asyncio.sleep(_PROXY_INTERVAL_S)
-                if await read_proxy_settings(self._environment.proxy_urls) != networks.proxy:
-                    break
+
+        checks = Reconciler("kube-ranges", check_networks, self._log)
+        async with open_proxy_clients(self._environment.proxy_urls) as proxies:
+            await checks.run()
 
     def update_problems(self, networks: ClusterNetworks, pod_ranges: PodSubnets) -> None:
         overlap, proxy = networks.describe_overlap(pod_ranges), networks.proxy

@@ -35,6 +35,7 @@ from weave_py.kube.pod_subnet import PodSubnets, find_mesh_range, parse_pod_subn
 from weave_py.kube.resource import BRIDGE_ADDRESSES, NODES, Object
 from weave_py.kube.retry import retry_request
 from weave_py.kubernetes.environment import KubeEnvironment
+from weave_py.kubernetes.kube_proxy import open_proxy_clients
 from weave_py.kubernetes.networks import ClusterNetworks, read_networks
 from weave_py.kubernetes.reclaim import PeerRegistry
 from weave_py.kubernetes.registry import RegistryEntry, may_have_ring
@@ -71,7 +72,8 @@ async def is_ring_superseded(environment: KubeEnvironment, registry: PeerRegistr
 
 async def _agree_on_range(api: KubeClient, registry: PeerRegistry, environment: KubeEnvironment) -> str:
     nodes = await api.list_all(NODES)
-    networks = await read_networks(api, environment, nodes)
+    async with open_proxy_clients(environment.proxy_urls) as proxies:
+        networks = await read_networks(api, proxies, environment, nodes)
     stated = networks.proxy.cluster_cidrs if networks.proxy else ()
     with contextlib.suppress(ApiConfigError):
         stated += await read_pod_subnets(api)

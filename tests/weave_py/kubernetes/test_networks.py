@@ -13,6 +13,7 @@ from aiohttp import test_utils, web
 from tests.kube_nodes import read_rbac_rules
 from tests.namespaces import namespace, run, within
 from tests.weave_py.kube.api_server import ApiServer
+from tests.weave_py.kube.members import until
 from tests.weave_py.kube.resources import SERVICE_CIDRS
 from weave_py.config.settings import SettingsError
 from weave_py.kube import DEFAULT_RANGE
@@ -23,7 +24,7 @@ from weave_py.kube.pod_subnet import PEERS_ANNOTATION, RANGE_ANNOTATION, read_me
 from weave_py.kube.resource import BRIDGE_ADDRESSES, Object
 from weave_py.kubernetes import ranges
 from weave_py.kubernetes.environment import KubeEnvironment, parse_environment
-from weave_py.kubernetes.kube_proxy import may_have_proxy_rules
+from weave_py.kubernetes.kube_proxy import may_have_proxy_rules, open_proxy_clients
 from weave_py.kubernetes.networks import RangeMonitor, read_networks
 from weave_py.kubernetes.registry import RegistryEntry
 from weave_py.npc.settings import parse_settings
@@ -40,10 +41,12 @@ class Cluster:
         self.server, self.config = server, ApiConfig(server.url, token="t")
         self.proxy: Object | None = {}
         self.proxy_url = self.api_host = ""
+        self.proxy_requests: list[object] = []
         server.allow("t", "weave-net", read_rbac_rules())
 
     async def serve_proxy(self, request: web.Request) -> web.Response:
         assert "Authorization" not in request.headers
+        self.proxy_requests.append(request.transport)
         return web.json_response({"kubeproxy.config.k8s.io": self.proxy})
 
     def add_services(self, *cidrs: str) -> None:
@@ -65,8 +68,8 @@ class Cluster:
 
     async def list_problems(self) -> list[str]:
         environment = self.build_environment()
-        async with KubeClient(self.config) as api:
-            networks = await read_networks(api, environment, ())
+        async with KubeClient(self.config) as api, open_proxy_clients(environment.proxy_urls) as proxies:
+            networks = await read_networks(api, proxies, environment, ())
         RangeMonitor(environment, LOG).update_problems(networks, (IPv4Network(DEFAULT_RANGE),))
         return [record.type.code for record in problems.list_problems()]
 
@@ -226,3 +229,27 @@ async def test_passing_error_does_not_hide_the_service_range(cluster: Cluster) -
 async def test_addresses_in_use_outweigh_reserved_ones_without_the_config_map(cluster: Cluster) -> None:
     cluster.server.objects.put("nodes", {"metadata": {"name": "n9", "annotations": {BRIDGE_ADDRESSES: "10.244.0.1"}}})
     assert await cluster.start_node(WEAVE_RESERVED_ADDRESSES='{"db": ["10.244.9.0/24"]}') == "10.244.0.0/16"
+
+
+async def test_monitor_follows_kube_proxy_on_one_connection_and_spares_the_api_server(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name, seconds in (("_NODES_POLL_S", 0.01), ("_PROXY_INTERVAL_S", 0.01), ("_API_INTERVAL_S", 3600)):
+        monkeypatch.setattr(f"weave_py.kubernetes.networks.{name}", seconds)
+    cluster.add_services("10.96.0.0/12")
+    monitor, nodes = RangeMonitor(cluster.build_environment(), LOG), list[Object]()
+    async with KubeClient(cluster.config) as api:
+        running = asyncio.create_task(monitor.run(api, lambda: (IPv4Network(DEFAULT_RANGE),), lambda: nodes))
+        try:
+            await asyncio.sleep(0)
+            nodes.append({"metadata": {"name": "n1"}})
+            await until(lambda: len(cluster.proxy_requests) > 3)
+            assert (monitor.service_ranges, len(cluster.server.requests)) == (["10.96.0.0/12"], 1)
+            cluster.proxy = {"masqueradeAll": True}
+            await until(lambda: [record.type.code for record in problems.list_problems()] == ["pods-masqueraded"])
+            cluster.proxy = {}
+            await until(lambda: not problems.list_problems())
+        finally:
+            running.cancel()
+            await asyncio.wait([running])
+    assert len(set(cluster.proxy_requests)) == 1
