@@ -104,7 +104,7 @@ class ClusterMember(Component):
             tasks["kube-ranges"] = partial(self.ranges.run, self.client, self.list_pod_ranges, self.list_nodes)
             if self._secret is not None:
                 tasks["kube-secret"] = partial(self._secret.watch_secret, self.client)
-                tasks["kube-password"] = self._secret.converge
+                tasks["kube-password"] = self._secret.reconciler.run
         return tasks
 
     def report(self, detail: Detail) -> Report:

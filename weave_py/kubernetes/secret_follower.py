@@ -27,6 +27,7 @@ from weave_py.kube.resource import SECRETS, Object
 from weave_py.kubernetes.password_secret import SecretKey, SecretState
 from weave_py.kubernetes.registry import NAMESPACE
 from weave_py.links.passwords import Passwords
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.store.passwords import SecretPasswordFile
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ _KUBE_PASSWORD_POLL_S = 0.05
 
 
 class SecretFollower:
-    """Follows one key of a Secret. `watch_secret` and `converge` run as two tasks."""
+    """Follows one key of a Secret. `watch_secret` and `reconciler` run as two tasks."""
 
     def __init__(
         self,
@@ -59,7 +60,9 @@ class SecretFollower:
         self._password: bytes | None = None
         # Whether the router's password came from the Secret. The variable may also be a literal, or another Secret's.
         self._is_source = not stored.source
-        self._changed = asyncio.Event()
+        self.reconciler = Reconciler("kube-password", self._converge, log)
+        # The number of runs since the Secret last changed.
+        self._rounds = 0
         self._waiting: list[str] = []
         self._store_error = ""
 
@@ -79,30 +82,26 @@ class SecretFollower:
             return
         self._password = password
         self._is_source |= bool(password)
-        self._changed.set()
+        self._rounds = 0
+        self.reconciler.wake()
         if self._find_state() is SecretState.MISSING:
             name, key = self._secret
             text = f"the Secret {name} or its key {key} is missing or empty: this node stays encrypted"
             self._log.warning("[kube] %s", text)
             self._events.record_node_event("PasswordSecretMissing", text)
 
-    async def converge(self) -> None:
-        """Adopt each new password, and retire the old ones when that is safe, until cancelled."""
-        rounds = 0
-        while True:
-            rounds = 1 if self._changed.is_set() else rounds + 1
-            self._changed.clear()
-            try:
-                self._adopt_password()
-                await self._retire_passwords()
-                self._store_error = ""
-            except OSError as error:
-                if not self._store_error:
-                    self._log.error("[kube] unable to store the passwords in %s: %s", self._stored.path, error.strerror)
-                self._store_error = str(error.strerror)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_KUBE_PASSWORD_ROUND.delay(rounds)):
-                    await self._changed.wait()
+    async def _converge(self) -> None:
+        """Adopt a new password, and retire the old ones if that is safe."""
+        self._rounds += 1
+        self.reconciler.wake(_KUBE_PASSWORD_ROUND.delay(self._rounds))
+        try:
+            self._adopt_password()
+            await self._retire_passwords()
+            self._store_error = ""
+        except OSError as error:
+            if not self._store_error:
+                self._log.error("[kube] unable to store the passwords in %s: %s", self._stored.path, error.strerror)
+            self._store_error = str(error.strerror)
 
     def _adopt_password(self) -> None:
         """Store the passwords, and use the Secret's if it has changed. Raises OSError."""
