@@ -193,7 +193,7 @@ class DockerPlugin(Component):
         self._log.info("Listening for Docker's engine on %s", ", ".join(self._listeners.sockets))
 
     def list_tasks(self) -> Tasks:
-        leases = {} if self._keeper is None else {"docker-leases": self._keeper.keep_foreign_addresses}
+        leases = {} if self._keeper is None else {"docker-leases": self._keeper.foreign_leases.run}
         return {self.name: self.run, **leases}
 
     async def run(self) -> None:

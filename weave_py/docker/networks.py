@@ -21,6 +21,7 @@ from weave_py.docker.reservations import AUXILIARY, GATEWAY, Reservation, Reserv
 from weave_py.docker.timing import TIMING
 from weave_py.ipam.interfaces import Address, IpamError
 from weave_py.runtime.problems import Problem
+from weave_py.runtime.reconciler import Poll, Reconciler
 
 if TYPE_CHECKING:
     from weave_py.docker.report_types import DockerNetworksReport
@@ -35,6 +36,8 @@ class NetworkReconciler:
 
     `confirm_holders` gets the mesh's addresses in networks of other drivers, which no scan of the bridge finds.
     """
+
+    _engine: Engine
 
     def __init__(
         self,
@@ -55,8 +58,17 @@ class NetworkReconciler:
         self._prefix_pending = prefix_pending
         self._confirm_holders = confirm_holders
         self._foreign_addresses: dict[str, list[Address]] = {}
-        self._has_foreign = asyncio.Event()
-        self._changed = asyncio.Event()
+        self.foreign_leases = Reconciler(
+            "docker-leases",
+            self._confirm_foreign,
+            log,
+            interval=lambda: TIMING.foreign_poll if self._foreign_addresses else 0,
+        )
+        poll = Poll(lambda: self._provisional, lambda: prefix() is not None, TIMING.prefix_poll)
+        self._reconciler = Reconciler(
+            "docker-networks", self._reconcile, log, interval=self._choose_interval, poll=poll
+        )
+        self._has_converged = False
         self._networks: Sequence[_Network] = ()
         self._inspected: set[str] = set()
         # Whether this process created the network before the IPv6 prefix was known.
@@ -66,7 +78,7 @@ class NetworkReconciler:
 
     def request_reconcile(self) -> None:
         """Trigger a reconciliation, because a network may have been created or removed."""
-        self._changed.set()
+        self._reconciler.wake()
 
     def report(self) -> "DockerNetworksReport":
         """Report for `weave doctor`: why the network is missing, whether it lacks IPv6, and misconfigured networks."""
@@ -80,31 +92,34 @@ class NetworkReconciler:
 
     async def run(self, engine: Engine) -> None:
         """Reconcile after each change, until cancelled. Raises EngineError."""
-        self._networks = ()
-        while True:
-            self._changed.clear()
-            existed = self._find_default() is not None
-            self._networks = await engine.list_networks()
-            if existed and self._find_default() is None:
-                self._provisional = False
-                await asyncio.sleep(TIMING.recreate_delay)
-                continue
-            await self._ensure_default(engine)
-            await self._log_ignored_options()
-            converged = await self._reserve_addresses() and not self._refusal.is_set
-            await self._read_foreign_endpoints(engine)
-            retry = None if converged else TIMING.network_retry
-            await self._await_change(TIMING.foreign_poll if self._list_foreign() else retry)
+        self._engine, self._networks = engine, ()
+        await self._reconciler.run()
+
+    async def _reconcile(self) -> None:
+        engine, existed, self._has_converged = self._engine, self._find_default() is not None, False
+        self._networks = await engine.list_networks()
+        if existed and self._find_default() is None:
+            self._provisional = False
+            await asyncio.sleep(TIMING.recreate_delay)
+            self._reconciler.wake()
+            return
+        await self._ensure_default(engine)
+        await self._log_ignored_options()
+        self._has_converged = await self._reserve_addresses() and not self._refusal.is_set
+        await self._read_foreign_endpoints(engine)
+
+    def _choose_interval(self) -> float:
+        if self._list_foreign():
+            return TIMING.foreign_poll
+        return 0 if self._has_converged else TIMING.network_retry
 
     def _list_foreign(self) -> list[_Network]:
         return [net for net in self._networks if _uses_mesh_addresses(net) and net.get("Driver") not in DRIVERS]
 
-    async def keep_foreign_addresses(self) -> None:
-        """Confirm the last known endpoints of other drivers until cancelled. They may outlive the engine."""
-        await self._has_foreign.wait()
-        while True:
+    async def _confirm_foreign(self) -> None:
+        """Confirm the last known endpoints of other drivers. They may outlive the engine."""
+        if self._foreign_addresses:
             self._confirm_holders(self._foreign_addresses)
-            await asyncio.sleep(TIMING.foreign_poll)
 
     async def _read_foreign_endpoints(self, engine: Engine) -> None:
         addresses: dict[str, list[Address]] = {}
@@ -116,16 +131,7 @@ class NetworkReconciler:
                 addresses[ident] = [ip_interface(cidr).ip for cidr in cidrs if cidr]
         self._foreign_addresses = addresses
         if addresses:
-            self._has_foreign.set()
-
-    async def _await_change(self, timeout: float | None) -> None:
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(timeout):
-                while self._provisional and not self._changed.is_set():
-                    if self._prefix() is not None:
-                        return
-                    await asyncio.sleep(TIMING.prefix_poll)
-                await self._changed.wait()
+            self.foreign_leases.wake()
 
     def _find_default(self) -> _Network | None:
         return next((network for network in self._networks if network.get("Name") == NETWORK), None)

@@ -21,7 +21,6 @@ from weave_py.runtime.problems import Problem, ProblemType
 from weave_py.runtime.waiting import wait_for_event
 from weave_py.store.store import StoreError
 
-_POLL_S = 1.0
 # Any other exception is a bug, and is left to the supervisor.
 _EXPECTED_ERRORS = (HostError, KernelError, StoreError, ExposeError, IpamError, OSError)
 _STEP_FAILING = ProblemType(
@@ -35,10 +34,11 @@ _STEP_FAILING = ProblemType(
 
 
 class Poll(NamedTuple):
-    """A cheap test for a change that the kernel does not announce. It is made every second while it is needed."""
+    """A cheap test for a change that the kernel does not announce. While needed, it is made at each `interval`."""
 
     is_needed: Callable[[], bool]
     has_changed: Callable[[], bool]
+    interval: float = 1.0
 
 
 class Reconciler:
@@ -107,7 +107,7 @@ class Reconciler:
             for descriptor in descriptors:
                 loop.add_reader(descriptor, self._on_readable, descriptor)
             while self._poll is not None and self._poll.is_needed():
-                await wait_for_event(self._due, until_aligned_tick(_POLL_S, time.time()))
+                await wait_for_event(self._due, until_aligned_tick(self._poll.interval, time.time()))
                 if self._due.is_set() or self._poll.has_changed():
                     return
             await self._due.wait()

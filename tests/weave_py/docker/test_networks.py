@@ -130,7 +130,7 @@ async def test_mesh_addresses_on_another_driver_stay_confirmed_without_the_engin
     endpoints, confirmed = {"web": {"IPv4Address": "10.40.0.5/24"}, "other": {"IPv4Address": ""}}, []
     engine.networks.append({**network("mixed", driver="bridge"), "Containers": endpoints})
     async with keeping(engine, confirm_holders=confirmed.append) as (keeper, *_):
-        task = asyncio.create_task(keeper.keep_foreign_addresses())
+        task = asyncio.create_task(keeper.foreign_leases.run())
         await until(lambda: confirmed)
     confirmed.clear()
     await until(lambda: confirmed.count({"mixed": [IPv4Address("10.40.0.5")]}) > 5)
