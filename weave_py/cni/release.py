@@ -34,6 +34,7 @@ from weave_py.cni.spool import Spool, derive_file_name
 from weave_py.cni.wire import ShimProtocolError, ShimRequest, ShimResponse, ShimRole
 from weave_py.ipam.interfaces import IpamError, Unavailable
 from weave_py.ipam.service import Ipam
+from weave_py.runtime.reconciler import Reconciler
 
 _SPOOL_RETRY_S = 30.0  # between attempts to complete the spooled releases
 # The network name in Weave Net's default configuration.
@@ -169,9 +170,7 @@ class Releaser:
 
     async def run(self) -> None:
         """Complete the spooled releases now and periodically, until cancelled."""
-        while True:
-            await self._drain_spool()
-            await asyncio.sleep(_SPOOL_RETRY_S)
+        await Reconciler("cni-spool", self._drain_spool, self._log, interval=_SPOOL_RETRY_S).run()
 
     async def _drain_spool(self) -> None:
         """Complete the spooled releases. Those that fail stay in the spool."""
