@@ -147,7 +147,8 @@ class Vacancies(Component):
         # The addresses that a host has released, until the deletion after their vacancy has succeeded.
         self._released: set[bytes] = set()
         self._deletion_lock = asyncio.Lock()
-        self._deletion_due, self._reused = asyncio.Event(), asyncio.Event()
+        self._reused = asyncio.Event()
+        self._deletions = Reconciler("conntrack-deletion", self._delete_and_pause, log)
         self._expiry = Reconciler("vacancies", self._expire_own, log, settle=_VACANCY_CHECK_S)
         ipam.on_commit = self._on_commit
 
@@ -169,7 +170,7 @@ class Vacancies(Component):
         self._update_own(released[-MAX_VACANCIES:])
 
     def list_tasks(self) -> Tasks:
-        return {"vacancies": self._expiry.run, "conntrack-deletion": self._run_deletions}
+        return {"vacancies": self._expiry.run, "conntrack-deletion": self._deletions.run}
 
     async def clear_address(self, address: Address) -> None:
         """Delete now what a recent owner has left on this host, before a new one uses the address.
@@ -267,23 +268,20 @@ class Vacancies(Component):
             if address in self._begun:
                 # A later deletion would also hit the new owner's connections.
                 self._reused.set()
-        self._deletion_due.set()
+        self._deletions.wake()
 
-    async def _run_deletions(self) -> None:
-        while True:
-            await self._deletion_due.wait()
-            started = time.monotonic()
-            try:
-                await self._delete_pending()
-                pause = _PAUSE_FACTOR * (time.monotonic() - started)
-            except OSError as error:
-                self._log.warning("unable to delete the conntrack entries of released addresses: %s", error)
-                pause = _VACANCY_CHECK_S
-            await wait_for_event(self._reused, pause)
+    async def _delete_and_pause(self) -> None:
+        started = time.monotonic()
+        try:
+            await self._delete_pending()
+            pause = _PAUSE_FACTOR * (time.monotonic() - started)
+        except OSError as error:
+            self._log.warning("unable to delete the conntrack entries of released addresses: %s", error)
+            pause = _VACANCY_CHECK_S
+        await wait_for_event(self._reused, pause)
 
     async def _delete_pending(self) -> None:
         async with self._deletion_lock:
-            self._deletion_due.clear()
             self._reused.clear()
             begun, ended, self._begun, self._ended = self._begun, self._ended, set(), set()
             self._deleting = begun | ended
@@ -295,7 +293,7 @@ class Vacancies(Component):
             except BaseException:
                 self._begun |= begun
                 self._ended |= ended
-                self._deletion_due.set()
+                self._deletions.wake()
                 raise
             finally:
                 self._deleting = set()
