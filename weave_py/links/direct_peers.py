@@ -17,6 +17,7 @@ from weave_py.config.settings import SettingsError, normalize_peers
 from weave_py.runtime.component import Component
 from weave_py.runtime.finding import Severity
 from weave_py.runtime.problems import Problem, ProblemType
+from weave_py.runtime.reconciler import Reconciler
 from weave_py.runtime.timing import TIMING
 from weave_py.store.store import Store, StoreError
 
@@ -45,7 +46,7 @@ class DirectPeers(Component):
         # The next attempt to store the list, while the last one has failed.
         self._retry: asyncio.TimerHandle | None = None
         self._unstored = Problem(_PEERS_UNSTORED, log, threshold=3)
-        self._list_changed = asyncio.Event()
+        self._name_checks = Reconciler("peer-names", self._follow_names, log, settle=TIMING.resolve_again)
         # Called with all peers whenever they are stored. It may raise StoreError, and is then called again.
         self.on_stored: Callable[[Sequence[str]], None] = lambda peers: None
 
@@ -69,16 +70,13 @@ class DirectPeers(Component):
         """Resolve and dial the other peers. That happens only now, so that a slow resolver does not delay the start."""
         self._store_peers()
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._follow_names())
+            tasks.create_task(self._name_checks.run())
             await self._resolve_new_peers()
 
     async def _follow_names(self) -> None:
-        while True:
-            self._list_changed.clear()
-            if all(map(_parse_ip, [*self._service.router.connection_maker.direct_peers, *self._unresolved])):
-                await self._list_changed.wait()
-            await asyncio.sleep(TIMING.resolve_again)
+        if not all(map(_parse_ip, [*self._service.router.connection_maker.direct_peers, *self._unresolved])):
             self._service.resolve_unreached_peers()
+            self._name_checks.wake()
 
     async def _resolve_new_peers(self) -> None:
         for attempt in itertools.count(1):
@@ -104,7 +102,7 @@ class DirectPeers(Component):
         if replace:
             self._unresolved.clear()
         errors = await self._service.connect(peers, replace)
-        self._list_changed.set()
+        self._name_checks.wake()
         self._store_peers()
         return errors
 
