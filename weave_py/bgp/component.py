@@ -62,8 +62,8 @@ class RouteExport(Component):
         self._ownership: list[tuple[int, PeerName]] = []
         self._wanted: list[Prefix] = []
         self._exported: list[Prefix] = []
-        self._conflict = Problem(ROUTES_NOT_EXPORTED, log, "conflict", log_text="No routes are exported: {problem}")
-        self._failure = Problem(ROUTES_NOT_EXPORTED, log, log_text="{problem}; trying again", threshold=3)
+        self._conflict = Problem(ROUTES_NOT_EXPORTED, log, "conflict")
+        self._failure = Problem(ROUTES_NOT_EXPORTED._replace(line="{problem}; trying again"), log, threshold=3)
 
     async def load(self) -> None:
         """Refuse a table that is in use. Otherwise keep the previous router's routes until the ring is known."""

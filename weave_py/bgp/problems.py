@@ -18,6 +18,7 @@ ROUTES_NOT_EXPORTED = ProblemType(
     Severity.ERROR,
     "routes are not exported: {problem}",
     "free table {table}, or give another one to --export-routes and to the BGP daemon",
+    line="No routes are exported: {problem}",
 )
 EXPORT_WITHOUT_EXPOSURE = ProblemType(
     "export-without-exposure",

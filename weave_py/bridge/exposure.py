@@ -78,7 +78,7 @@ class Exposure(Component):
         self.on_docker_changed: Callable[[], None] = lambda: None
         # Held while addresses of the bridge change.
         self.lock = asyncio.Lock()
-        self.failure = Problem(RULES_NOT_RESTORED, log, log_text="{error}", threshold=3)
+        self.failure = Problem(RULES_NOT_RESTORED, log, threshold=3)
         # Addresses that were on the bridge before the router started and were not exposed through it.
         self.inherited: tuple[IPv4Interface, ...] = ()
         # Whether to restore each own address that the start found. After `load`, only the inherited ones are left.

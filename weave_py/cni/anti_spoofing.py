@@ -65,7 +65,7 @@ class PodFilters:
         self._bridge = bridge
         self._log = log
         self._find_mac_owner = find_mac_owner
-        self._problem = Problem(ANTI_SPOOFING_OFF, log, log_text="pods may send from any source address: {error}")
+        self._problem = Problem(ANTI_SPOOFING_OFF, log)
         # `_ports_lock` is held for milliseconds. The report needs only `_counters_lock`, for the maps and their sum.
         self._ports_lock, self._counters_lock = threading.Lock(), threading.Lock()
         self._ports: dict[int, _FilteredPort] = {}

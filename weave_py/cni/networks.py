@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Iterable
 
-from weave_py.runtime.reconciler import Reconciler
+from weave_py.runtime.reconciler import STEP_FAILING, Reconciler
 from weave_py.store.store import Store, StoredNetworks, StoreError
 
 _RETRY_S = 30.0
@@ -22,7 +22,8 @@ class LeaseNetworks:
     def __init__(self, store: Store, log: logging.Logger) -> None:
         self._store = store
         self._networks = self._stored = StoredNetworks(None, {})
-        self.writer = Reconciler("cni-networks", self._write_record, log, retry=_RETRY_S, log_text=_UNSTORED)
+        failure = STEP_FAILING._replace(line=_UNSTORED)
+        self.writer = Reconciler("cni-networks", self._write_record, log, retry=_RETRY_S, failure=failure)
 
     def load(self) -> None:
         """Read the stored record. Raises StoreError."""

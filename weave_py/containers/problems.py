@@ -16,6 +16,7 @@ ANTI_SPOOFING_OFF = ProblemType(
     Severity.WARNING,
     "pods can spoof their source address, and so bypass network policy: {error}",
     "use a kernel with eBPF, and give the router CAP_BPF",
+    line="pods may send from any source address: {error}",
 )
 BINDINGS_NOT_ADVERTISED = ProblemType(
     "bindings-not-advertised",

@@ -73,8 +73,7 @@ class NetworkReconciler:
         self._inspected: set[str] = set()
         # Whether this process created the network before the IPv6 prefix was known.
         self._provisional = False
-        log_text = f"unable to create Docker's network {NETWORK}: {{error}}"
-        self._refusal = Problem(DOCKER_NETWORK_REFUSED, log, log_text=log_text, threshold=3)
+        self._refusal = Problem(DOCKER_NETWORK_REFUSED, log, threshold=3)
 
     def request_reconcile(self) -> None:
         """Trigger a reconciliation, because a network may have been created or removed."""

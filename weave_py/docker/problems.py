@@ -39,6 +39,7 @@ DOCKER_NETWORK_REFUSED = ProblemType(
     Severity.WARNING,
     "the router cannot create Docker's network weave: {error}",
     "correct what the engine reports; the router tries again twice a minute",
+    line="unable to create Docker's network weave: {error}",
 )
 DOCKER_NETWORK_WITHOUT_IPV6 = ProblemType(
     "docker-network-without-ipv6",

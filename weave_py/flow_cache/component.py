@@ -49,7 +49,6 @@ _OBSERVER_POLL_S = 1.0  # the kernel reports no new capture, which must see all 
 _IDLE_CONNECTION_S = 120.0  # then the flow cache asks whether conntrack still has the connection
 _COUNTERS = ("hits", "misses", "learned", "renewals", "checkpoints", "out-of-window", "table-full")
 _MAX_REPORTED_RULES = 10
-_UNCACHED = "flow cache: containers take the full path: {error}"
 
 
 def create_components(core: Core) -> Iterator[Component]:
@@ -102,7 +101,7 @@ class FlowCache(Component):
         self._tcp_obstacle: Obstacle | None = None
         level = logging.WARNING if mode == "on" else logging.INFO
         self._tcp_notices = Notices(log, level, "flow cache: TCP takes the full path: %s")
-        self._refusal = Problem(FLOW_CACHE_UNAVAILABLE, log, log_text=_UNCACHED, threshold=3)
+        self._refusal = Problem(FLOW_CACHE_UNAVAILABLE, log, threshold=3)
         self._reconciler = Reconciler(
             "flow-cache",
             self._update_cache,
@@ -114,7 +113,6 @@ class FlowCache(Component):
             # While TCP is cached only because conntrack does not see the bridge.
             poll=Poll(lambda: not self._conntrack.has_br_netfilter, self._conntrack.has_tracking_begun),
             failure=FLOW_CACHE_UNAVAILABLE,
-            log_text=_UNCACHED,
         )
 
     def list_tasks(self) -> Tasks:

@@ -21,6 +21,7 @@ FLOW_CACHE_UNAVAILABLE = ProblemType(
     Severity.WARNING,
     "the flow cache cannot run, which costs CPU time: {error}",
     "fix this and restart the router; or start it with --flow-cache off",
+    line="flow cache: containers take the full path: {error}",
 )
 FLOW_CACHE_SUSPENDED = ProblemType(
     "flow-cache-suspended",

@@ -70,17 +70,15 @@ def list_problems() -> list[ProblemRecord]:
 class Problem:
     """One problem in the hands of its owner. Each change is logged once, even if the owner keeps no instance.
 
-    `log_text` replaces the type's text in the log. An error that may be transient is logged at once, but enters the
-    registry only when it has been set `threshold` times in a row.
+    An error that may be transient is logged at once, but enters the registry only when it has been set `threshold`
+    times in a row.
     """
 
-    def __init__(
-        self, type: ProblemType, log: logging.Logger, subject: str = "", *, log_text: str = "", threshold: int = 1
-    ) -> None:
+    def __init__(self, type: ProblemType, log: logging.Logger, subject: str = "", *, threshold: int = 1) -> None:
         self._type = type
         self._log = log
         self._subject = subject
-        self._logged_type = type._replace(text=log_text or type.line or type.text)
+        self._logged_type = type._replace(text=type.line or type.text)
         self._key = type.group or type.code, subject
         self._threshold = threshold
         self._count = 0

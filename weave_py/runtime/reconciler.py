@@ -23,7 +23,7 @@ from weave_py.store.store import StoreError
 
 # Any other exception is a bug, and is left to the supervisor.
 _EXPECTED_ERRORS = (HostError, KernelError, StoreError, ExposeError, IpamError, OSError)
-_STEP_FAILING = ProblemType(
+STEP_FAILING = ProblemType(
     "step-failing",
     "state",
     Severity.ERROR,
@@ -59,10 +59,9 @@ class Reconciler:
         settle: float = 0.0,
         retry: float | None = None,
         poll: Poll | None = None,
-        failure: ProblemType = _STEP_FAILING,
-        log_text: str = "",
+        failure: ProblemType = STEP_FAILING,
     ) -> None:
-        self.problem = Problem(failure, log, name, log_text=log_text, threshold=3)
+        self.problem = Problem(failure, log, name, threshold=3)
         self._step = step
         self._interval = interval
         self._settle = settle

@@ -42,7 +42,7 @@ def test_only_the_named_errors_are_caught():
 
 
 def test_transient_error_is_logged_and_only_a_lasting_one_is_registered(caplog):
-    problem = Problem(FULL, LOG, "/a", log_text="{error}; trying again", threshold=2)
+    problem = Problem(FULL._replace(line="{error}; trying again"), LOG, "/a", threshold=2)
     problem.set(error="full")
     problem.clear()
     problem.set(error="full")

@@ -33,6 +33,7 @@ RULES_NOT_RESTORED = ProblemType(
     Severity.ERROR,
     "the packet rules cannot be restored: {error}",
     BRIDGE_NOT_RESTORED.remedy,
+    line="{error}",
 )
 BRIDGE_MISSING = ProblemType(
     "bridge-missing",
