@@ -9,10 +9,10 @@ import logging
 from collections.abc import Sequence
 
 from dns.interfaces import NameJournal
-from dns.timing import TIMING
 from mesh.base.notices import Notices
 
 Row = tuple[str, str, str]
+_RETRY_S = 5.0  # after a failed write
 
 
 class JournalWriter:
@@ -80,6 +80,6 @@ class JournalWriter:
                 except Exception as error:
                     failed[row], reason = None, str(error) or repr(error)
         if failed:
-            self._retry = asyncio.get_running_loop().call_later(TIMING.journal_retry_s, self._start_writer)
+            self._retry = asyncio.get_running_loop().call_later(_RETRY_S, self._start_writer)
         self._pending = failed
         self._error.replace(reason if failed else "")

@@ -12,13 +12,13 @@ from typing import cast
 
 from dns.clients import COST_SLOW_PATH, ClientPolicy, pack_address
 from dns.shares import Shares
-from dns.timing import TIMING
 
 _MAX_QUERIES = 128
 _MAX_CONNECTIONS, _MAX_PER_SOURCE = 256, 64
 # The number of queries on one connection that may wait for responses.
 _MAX_WAITING = 16
 _WRITE_BUFFER_BYTES = 128 << 10
+_IDLE_S = 8.0  # then a client's connection is closed, so that others can have its slot (RFC 7766 §6.2.3)
 
 
 class TcpClient:
@@ -106,7 +106,7 @@ class _Connection(asyncio.Protocol):
             return
         self._transport = transport
         transport.set_write_buffer_limits(high=_WRITE_BUFFER_BYTES)
-        self._timer = self._loop.call_later(TIMING.tcp_idle_s, self._close_if_idle)
+        self._timer = self._loop.call_later(_IDLE_S, self._close_if_idle)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if self._transport is not None:
@@ -197,7 +197,7 @@ class _Connection(asyncio.Protocol):
 
     def _close_if_idle(self) -> None:
         # The forwarder's timeout ends every wait, and may be longer than the idle time.
-        remaining = TIMING.tcp_idle_s + (0 if self._waiting else self._active_at - self._loop.time())
+        remaining = _IDLE_S + (0 if self._waiting else self._active_at - self._loop.time())
         if remaining > 0:
             self._timer = self._loop.call_later(remaining, self._close_if_idle)
         else:

@@ -28,7 +28,7 @@ from mesh.base.timers import Backoff
 _ATTEMPTS_IN_USE = round((TIMING.direct_lease - TIMING.direct_round) / TIMING.kernel_poll)
 _ATTEMPTS = 2
 _ROUNDS_TO_RECOVER = 3
-_BACKOFF = Backoff(TIMING.kernel_poll, TIMING.direct_retry)
+_BACKOFF = Backoff(TIMING.kernel_poll, 8.0)  # after a failed round
 
 
 class DirectState(Enum):

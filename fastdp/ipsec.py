@@ -35,6 +35,7 @@ _LINGER_S = TIMING.grace + 1.0
 _NOBODY = PeerName(0)
 # A trial survives some loss. Its packets begin with flags that neither VXLAN nor the rule for ESP in UDP accepts.
 _TRIAL_PACKETS, _TRIAL_FLAGS = 3, b"\x80"
+_CHECK_S = 10.0  # between two checks of the policies and rules
 
 
 class IpsecError(Exception):
@@ -268,11 +269,11 @@ class Ipsec:
             _remove_weave_net_state(self.xfrm)
             self._adopt_state(frozenset(served))
             self._write_rules()
-        later(TIMING.ipsec_check, self._restore_state)
+        later(_CHECK_S, self._restore_state)
 
     def _restore_state(self) -> None:
         """Restore policies and rules that other programs removed. A link that lost its associations rekeys itself."""
-        self._later(TIMING.ipsec_check, self._restore_state)
+        self._later(_CHECK_S, self._restore_state)
         try:
             with _translate_errors():
                 installed = frozenset(self.xfrm.list_policies())

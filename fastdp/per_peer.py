@@ -37,6 +37,7 @@ _HEARTBEAT_FILTER = (
 )  # fmt: skip
 _ALL_FRAMES_FILTER = ((0x06, 0, 0, MAX_FRAME_BYTES),)
 _ZERO_MACS = bytes(12)
+_DEVICE_CHECK_S = 1.0  # between two checks of the devices
 
 
 class TunnelEnds(NamedTuple):
@@ -137,7 +138,7 @@ class PerPeerDataPath(VxlanDataPath):
 
     def attach(self, sink: KernelSink) -> None:
         self._sink = sink
-        self._timer = self.loop.call_later(TIMING.per_peer_check, self._check_devices)
+        self._timer = self.loop.call_later(_DEVICE_CHECK_S, self._check_devices)
 
     def prepare(self, params: ConnectionParams, events: ForwarderEvents) -> FastForwarder:
         local, remote = params.local_address[0], params.remote_address[0]
@@ -279,7 +280,7 @@ class PerPeerDataPath(VxlanDataPath):
 
     def _check_devices(self) -> None:
         """Remove abandoned devices. Have `set_routes` replace deleted ones, and retry what the kernel has refused."""
-        self._timer = self.loop.call_later(TIMING.per_peer_check, self._check_devices)
+        self._timer = self.loop.call_later(_DEVICE_CHECK_S, self._check_devices)
         for device in list(self._devices.values()):
             if self._is_abandoned(device):
                 self._remove_device(device)

@@ -13,9 +13,6 @@ class Timing(NamedTuple):
     grace: float = 30.0
     # How often learned MAC addresses are read from the kernel, and the eBPF data path's devices are checked.
     kernel_poll: float = 0.25
-    # How often per-peer VXLAN devices are checked, and how often IPsec policies and rules.
-    per_peer_check: float = 1.0
-    ipsec_check: float = 10.0
     # The wait after a failure to create a transmit device. It is short after another program has removed one.
     tx_device_retry: float = 30.0
     lost_tx_device_retry: float = 1.0
@@ -25,9 +22,6 @@ class Timing(NamedTuple):
     # lease bounds the loss when a filter appears.
     direct_round: float = 1.0
     direct_lease: float = 2.5
-    # The longest wait after a failed round, and how long after its last packet a link counts as in use.
-    direct_retry: float = 8.0
-    direct_idle: float = 30.0
     # Direct packets are accepted this long after their link has ended, since the peer's lease may still run.
     direct_linger: float = 5.0
 

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 # How often the interfaces that lead to neighbours are examined. A large mesh looks up its routes less often.
 NEXT_HOP_REFRESH_S = 10.0
 _TICKS_PER_REFRESH = round(NEXT_HOP_REFRESH_S / TIMING.kernel_poll)
+_IN_USE_S = 30.0  # how long after its last packet a link counts as in use
 
 
 class UnderlayOptions(NamedTuple):
@@ -294,7 +295,7 @@ class UnderlayLinks:
                 continue
             traffic = counters.get(neighbour.link.route.link)
             if traffic is not None and traffic.sent + traffic.missed != neighbour.packets:
-                neighbour.packets, neighbour.in_use_until = traffic.sent + traffic.missed, now + TIMING.direct_idle
+                neighbour.packets, neighbour.in_use_until = traffic.sent + traffic.missed, now + _IN_USE_S
             elif not neighbour.paths and bindings.full_state(name) and bindings.own():
                 # The first round does not wait for the link's turn.
                 neighbour.in_use_until = max(neighbour.in_use_until, now + TIMING.direct_round)

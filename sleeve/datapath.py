@@ -44,6 +44,8 @@ _FASTDP_MTU, _SLEEVE_ONLY_MTU = 1376, 65521
 _UDP_HEADER = 8
 _IPV4_HEADER = 20
 _IPV6_HEADER = 40
+# Oversize frames wait this long for a check of a reduced path MTU. For the hold-off they get no further check.
+_OVERSIZE_WAIT_S, _OVERSIZE_HOLDOFF_S = 1.0, 0.02
 
 
 def _find_peer_limit(features: Mapping[str, str], own_mtu: int) -> int:
@@ -257,11 +259,11 @@ class SleeveForwarder:
         A sender caches an ICMP error for ten minutes, so none may report the size of a path that has healed.
         """
         now = self._path.loop.time()
-        if self._oversize_timer is None and now - self._refused_at >= TIMING.oversize_holdoff:
+        if self._oversize_timer is None and now - self._refused_at >= _OVERSIZE_HOLDOFF_S:
             self.link.read_kernel_mtus(now)
             if self.mtu.reduced:
                 self.link.check_mtu(now)
-                self._oversize_timer = self._path.loop.call_later(TIMING.oversize_wait, self._release_oversize)
+                self._oversize_timer = self._path.loop.call_later(_OVERSIZE_WAIT_S, self._release_oversize)
             else:
                 self._refused_at = now
         return self._oversize_timer is not None

@@ -38,6 +38,9 @@ FRAGMENT_TEST_SIZE = 60001
 _HEADER = bytes(ETHERNET_HEADER)
 
 Address = tuple[str, int]
+# An overloaded peer answers late, and repeated probes would add to its work. Until the path MTU is verified, a probe
+# therefore waits for a multiple of the time that the first heartbeats took, up to a maximum.
+_FIRST_PROBE_FACTOR, _FIRST_PROBE_MAX_WAIT_S = 3.0, 3.0
 
 
 class ControlTag(IntEnum):
@@ -293,7 +296,7 @@ class SleeveLink:
             self.established = True
             self._heartbeat_at = None
             setup_time = max(0.0, now - self._confirmed_at)
-            self._probe_wait = min(TIMING.first_probe_factor * setup_time, TIMING.first_probe_max_wait)
+            self._probe_wait = min(_FIRST_PROBE_FACTOR * setup_time, _FIRST_PROBE_MAX_WAIT_S)
             self.check_mtu(now)
             self._effects.on_established()
 

@@ -11,13 +11,6 @@ class Timing(NamedTuple):
     hold_time: float = 60.0
     hold_grace: float = 5.0
     fragment_test_interval: float = 300.0
-    # An overloaded peer answers late, and repeated probes would add to its work. Until the path MTU is verified, a
-    # probe therefore waits for a multiple of the time that the first heartbeats took, up to a maximum.
-    first_probe_factor: float = 3.0
-    first_probe_max_wait: float = 3.0
-    # Oversize frames wait this long for a check of a reduced path MTU. For the hold-off they get no further check.
-    oversize_wait: float = 1.0
-    oversize_holdoff: float = 0.02
 
 
 TIMING = Timing()

@@ -174,7 +174,7 @@ async def serve_npc(path, timeout, monkeypatch):
 
 @contextlib.asynccontextmanager
 async def serve_dns(path, timeout, monkeypatch):
-    shorten(monkeypatch, dns_tcp, timeout, "tcp_idle_s")
+    monkeypatch.setattr(dns_tcp, "_IDLE_S", timeout)
     async with serving() as node:
         yield socket.AF_INET, node.service.address, len(QUERY).to_bytes(2) + QUERY
 

@@ -38,28 +38,21 @@ _AWAKE, _DORMANT = b"\1", b"\2"
 # The two ends of a link, the lower name first.
 Link = tuple[PeerName, PeerName]
 
-
-class Timing(NamedTuple):
-    """All times are in seconds."""
-
-    # Between two decisions, and between two keep-alives on a link over TCP.
-    tick: float = 0.25
-    # The same while relays serve all links without UDP.
-    idle_tick: float = 1.0
-    # How long a new link waits for UDP; and a link that fell silent, which took another second to notice.
-    pending_wait: float = 2.5
-    silent_wait: float = 1.5
-    # Between two announcements. One is valid for three intervals.
-    announce: ScaledWait = ScaledWait(2.0, 0.02)
-    dormant_announce: float = 60.0
-    # A link is released once another way has lasted for an interval of announcements and this margin: that way may
-    # use TCP itself, and its first announcement may have been lost.
-    release_margin: float = 0.5
-    # A connection that is no longer spare has this long to get a data path, like a new one.
-    former_spare_wait: float = 60.0
-
-
-TIMING = Timing()
+# Between two decisions, and between two keep-alives on a link over TCP.
+_TICK_S = 0.25
+# The same while relays serve all links without UDP.
+_IDLE_TICK_S = 1.0
+# How long a new link waits for UDP; and a link that fell silent, which took another second to notice.
+_PENDING_WAIT_S = 2.5
+_SILENT_WAIT_S = 1.5
+# Between two announcements. One is valid for three intervals.
+_ANNOUNCE_INTERVAL = ScaledWait(2.0, 0.02)
+_DORMANT_ANNOUNCE_S = 60.0
+# A link is released once another way has lasted for an interval of announcements and this margin: that way may
+# use TCP itself, and its first announcement may have been lost.
+_RELEASE_MARGIN_S = 0.5
+# A connection that is no longer spare has this long to get a data path, like a new one.
+_FORMER_SPARE_WAIT_S = 60.0
 
 
 def encode_announcement(links: Mapping[PeerName, bool], *, are_dormant: bool = False) -> bytes:
@@ -108,7 +101,7 @@ class TcpFallback:
         self._announcements: dict[PeerName, _Announcement] = {}
         self._announced = encode_announcement({})
         self._announced_at = -inf
-        self._tick = CoalescedCall(scheduler, TIMING.tick, self._on_tick)
+        self._tick = CoalescedCall(scheduler, _TICK_S, self._on_tick)
         self._channel = router.open_channel(CHANNEL, self)
         path.on_added, path.on_changed = self._on_added, self._on_active_changed
         router.failover.listeners.append(self._watch_link)
@@ -117,13 +110,13 @@ class TcpFallback:
     # --- events ---
 
     def _on_added(self, peer: PeerName) -> None:
-        self._due_at[peer] = self._scheduler.now() + TIMING.pending_wait
+        self._due_at[peer] = self._scheduler.now() + _PENDING_WAIT_S
         self._needless_since.pop(peer, None)
         self._tick.request()
 
     def _watch_link(self, peer: PeerName) -> None:
         if peer in self._path.forwarders and self._lacks_udp(peer):
-            self._due_at.setdefault(peer, self._scheduler.now() + TIMING.silent_wait)
+            self._due_at.setdefault(peer, self._scheduler.now() + _SILENT_WAIT_S)
             self._tick.request()
 
     def _alert_neighbours(self, suspect: PeerName) -> None:
@@ -161,7 +154,7 @@ class TcpFallback:
         if links or any(at > horizon for at in self._due_at.values()):
             self._tick.request()
         elif self._due_at:
-            self._tick.request(TIMING.idle_tick)
+            self._tick.request(_IDLE_TICK_S)
 
     def _update_spares(self, separated: Collection[PeerName], now: float) -> None:
         """Keep the connections to other components open, and relax them unless an end has frames for TCP."""
@@ -184,7 +177,7 @@ class TcpFallback:
 
     def _expire_former_spares(self, now: float) -> None:
         """End those without a data path. Sleeve reports its timeout only once, and a spare has ignored that."""
-        for overlay in [each for each, at in self._spare_at.items() if now - at >= TIMING.former_spare_wait]:
+        for overlay in [each for each, at in self._spare_at.items() if now - at >= _FORMER_SPARE_WAIT_S]:
             del self._spare_at[overlay]
             if not overlay.stopped:
                 overlay.update_choice()
@@ -210,7 +203,7 @@ class TcpFallback:
         forwarders = self._path.forwarders
         held = (peer for peer in needless if forwarders[peer].requested and forwarders[peer].working)
         self._needless_since = {peer: self._needless_since.get(peer, now) for peer in held}
-        hold = self._announce_interval + TIMING.release_margin
+        hold = self._announce_interval + _RELEASE_MARGIN_S
         return {peer for peer in due if peer not in needless or now - self._needless_since.get(peer, -inf) < hold}
 
     def _find_needless_links(self, peers: Collection[PeerName], now: float) -> set[PeerName]:
@@ -256,7 +249,7 @@ class TcpFallback:
 
     @property
     def _announce_interval(self) -> float:
-        return TIMING.announce.for_peers(len(self._router.topology))
+        return _ANNOUNCE_INTERVAL.for_peers(len(self._router.topology))
 
     def _announce_links(self, links: Mapping[PeerName, bool], now: float) -> None:
         are_dormant = bool(links) and all(self._path.forwarders[peer].is_dormant for peer in links)
@@ -266,7 +259,7 @@ class TcpFallback:
             self._channel.broadcast(message)
 
     def _get_interval(self, announcement: bytes) -> float:
-        return TIMING.dormant_announce if announcement.startswith(_DORMANT) else self._announce_interval
+        return _DORMANT_ANNOUNCE_S if announcement.startswith(_DORMANT) else self._announce_interval
 
     def on_broadcast(self, source: PeerName, message: bytes) -> bytes | None:
         try:

@@ -14,7 +14,6 @@ from dns.cache import MAX_RESPONSES
 from dns.clients import QUERIES_PER_S
 from dns.forwarder import MAX_TCP_PER_CLIENT, MAX_WAITING
 from dns.settings import NameSettings
-from dns.timing import Timing
 from tests.dns.messages import LOOPS, Run, make_query, make_response, send_query, texts
 from tests.dns.names import FakeHost, serving
 from tests.dns.upstreams import ONE, TWO, ForwarderHarness, LoopbackServer
@@ -203,7 +202,7 @@ class HoldingServer(LoopbackServer):
 
 @pytest.mark.parametrize("run", LOOPS)
 def test_client_connects_while_others_hold_all_connections(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp, "TIMING", Timing(tcp_idle_s=600.0))
+    monkeypatch.setattr(tcp, "_IDLE_S", 600.0)
 
     async def scenario() -> None:
         async with serving() as node:
@@ -242,7 +241,7 @@ def test_waiting_connection_is_not_idle_and_survives_another_s_reset(run: Run, m
         upstream = HoldingServer()
         async with serving(NameSettings(upstream=(await upstream.start(),), timeout=600)) as node:
             assert node.service.address is not None
-            monkeypatch.setattr(tcp, "TIMING", Timing(tcp_idle_s=0.2))
+            monkeypatch.setattr(tcp, "_IDLE_S", 0.2)
             # The queries are sent before the server accepts, so the idle time cannot end first.
             reset, waiting = (socket.create_connection(node.service.address) for _ in range(2))
             reset.sendall(framed(make_query("a.example.com")) * 3)
@@ -265,7 +264,7 @@ def test_waiting_connection_is_not_idle_and_survives_another_s_reset(run: Run, m
 
 @pytest.mark.parametrize("junk", [b"", b"\0" * 5, b"\0\0\x80" + bytes(9)], ids=["empty", "short", "response"])
 async def test_message_that_is_no_query_ends_its_connection(junk: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tcp, "TIMING", Timing(tcp_idle_s=600.0))
+    monkeypatch.setattr(tcp, "_IDLE_S", 600.0)
     async with serving() as node:
         assert node.service.address is not None
         reader, writer = await asyncio.open_connection(*node.service.address)

@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from dns import journal
 from dns.settings import NameSettings, parse_listen_address
-from dns.timing import Timing
 from mesh.base.names import PeerName
 from tests.dns.names import NOW, Node, Rows, serving
 from tests.vectors import ROOT
@@ -124,7 +123,7 @@ async def test_failed_removal_fails_again_until_it_is_stored() -> None:
 
 
 async def test_failed_writes_are_repeated_without_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "TIMING", Timing(journal_retry_s=0.01))
+    monkeypatch.setattr(journal, "_RETRY_S", 0.01)
     rows = Rows()
     rows.rows, rows.broken = [("old.weave.local.", "c1", "10.32.0.1")], True
     async with serving(journal=rows) as node:

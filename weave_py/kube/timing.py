@@ -5,14 +5,15 @@ from typing import NamedTuple
 
 from mesh.base.timers import Backoff
 
+# A longer Retry-After is capped, so that one response cannot stop a watch for long.
+_MAX_RETRY_AFTER_S = 120.0
+
 
 class Timing(NamedTuple):
     """All values are in seconds."""
 
     # Retries of failed requests have jitter, so that the nodes do not all return to a restarted API server at once.
     retry: Backoff = Backoff(1.0, 30.0, jitter=(0.5, 1.0))
-    # A longer Retry-After is capped, so that one response cannot stop a watch for long.
-    max_retry_after: float = 120.0
     connect_timeout: float = 10.0
     request_timeout: float = 30.0
     # The range of a watch's random `timeoutSeconds`. If the server does not end the watch, we do after the grace time.
@@ -20,19 +21,10 @@ class Timing(NamedTuple):
     watch_grace: float = 30.0
     # Servers send bookmarks every minute, or never. If they stop for this long, the watch is considered dead.
     bookmark_timeout: float = 180.0
-    # An incomplete reclaim, and an update conflict, are retried after one to two times these values.
-    reclaim_retry: float = 60.0
-    conflict_retry: float = 2.0
-    # Routers may not watch the ConfigMap of peers, so each reads it after one to two times this value.
-    registry_interval: float = 60.0
     # The router's health is polled at this interval. Only a lasting failure sets NetworkUnavailable, since that keeps
-    # new pods off the node. A condition that another program changed is restored at most once in `condition_repeat`.
+    # new pods off the node.
     health_interval: float = 5.0
     unavailable_after: float = 60.0
-    condition_repeat: float = 60.0
-    # While the node takes no pods, its health is polled more often, and a changed message waits for `condition_update`.
-    unavailable_interval: float = 1.0
-    condition_update: float = 10.0
     # A running pod without a port is examined again at this interval, and reported if it still has none.
     detached_pods: float = 30.0
 
@@ -43,4 +35,4 @@ TIMING = Timing()
 def retry_delay(failures: int, rng: Random, retry_after: float | None = None) -> float:
     """The seconds to wait after this many consecutive failures (1 or more), and at least the server's Retry-After."""
     backoff = TIMING.retry.delay(failures, rng)
-    return backoff if retry_after is None else max(backoff, min(retry_after, TIMING.max_retry_after) + rng.random())
+    return backoff if retry_after is None else max(backoff, min(retry_after, _MAX_RETRY_AFTER_S) + rng.random())

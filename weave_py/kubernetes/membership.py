@@ -45,6 +45,11 @@ _MAX_RECLAIM_DELAY_S = 5.0
 _T = TypeVar("_T")
 _LOG = logging.getLogger("weave.kube")
 _NOT_FOUND = 404
+# An incomplete reclaim is retried after one to two times this value.
+_RECLAIM_RETRY_S = 60.0
+# Routers may not watch the ConfigMap of peers, so each reads it after one to two times this value.
+_REGISTRY_INTERVAL_S = 60.0
+_UNAVAILABLE_INTERVAL_S = 1.0  # between polls of the router's health while the node takes no pods
 
 
 class AbsentRouters:
@@ -196,7 +201,7 @@ class Membership:
                 # If another node was deleted meanwhile, keep dialling it until its addresses have been reclaimed.
                 await self._update_targets(dropping=not self._departed.is_set())
             with contextlib.suppress(TimeoutError):
-                retry = TIMING.reclaim_retry * (1 + self._rng.random()) if incomplete else None
+                retry = _RECLAIM_RETRY_S * (1 + self._rng.random()) if incomplete else None
                 async with asyncio.timeout(retry):
                     await self._departed.wait()
                 await self._sleep(_MAX_RECLAIM_DELAY_S * self._rng.random())
@@ -224,7 +229,7 @@ class Membership:
             node = self.nodes.objects.get(("", own)) if self.nodes.synced else None
             condition = self._status.due(self._clock(), node)
             latest = condition or self._status.written
-            wait = TIMING.unavailable_interval if latest and latest.unavailable else TIMING.health_interval
+            wait = _UNAVAILABLE_INTERVAL_S if latest and latest.unavailable else TIMING.health_interval
             if condition is not None:
                 try:
                     await node_status.patch_condition(self._client, own, condition, time.time)
@@ -266,7 +271,7 @@ class Membership:
         )
         restore = partial(self._registry.restore_records, address_range)
         while True:
-            await self._sleep(TIMING.registry_interval * (1 + self._rng.random()))
+            await self._sleep(_REGISTRY_INTERVAL_S * (1 + self._rng.random()))
             await self._retry_operation("checking the list of peers", restore)
 
     async def _retry_operation(self, description: str, operation: Callable[[], Awaitable[_T]]) -> _T:

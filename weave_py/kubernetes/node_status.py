@@ -22,6 +22,8 @@ EXHAUSTED = "WeaveHasNoAddresses"
 FAILED = "WeaveHasFailed"
 # A number that is no part of an address or a name.
 _QUANTITY = re.compile(r"(?<![\w.:/-])\d+(?:\.\d+)?(?![\w.:/-])")
+_CONDITION_REPEAT_S = 60.0  # a condition that another program changed is restored at most once in this time
+_CONDITION_UPDATE_S = 10.0  # a changed message waits this long
 
 
 def strip_quantities(text: str) -> str:
@@ -85,8 +87,8 @@ class NodeStatus:
         if desired is None or written is None or desired.reason != written.reason:
             return desired
         if desired != written:
-            return desired if age >= TIMING.condition_update else None
-        return desired if age >= TIMING.condition_repeat and node is not None and not desired.is_set_on(node) else None
+            return desired if age >= _CONDITION_UPDATE_S else None
+        return desired if age >= _CONDITION_REPEAT_S and node is not None and not desired.is_set_on(node) else None
 
     def record_written(self, now: float, condition: Condition) -> None:
         self.written, self._written_at = condition, now

@@ -21,7 +21,6 @@ from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import ApiError
 from weave_py.kube.pod_subnet import CHOSEN_RANGE_ANNOTATION, find_mesh_range
 from weave_py.kube.resource import CONFIG_MAPS, NODES, Object
-from weave_py.kube.timing import TIMING
 from weave_py.kubernetes import registry
 from weave_py.kubernetes.peers import name_of
 from weave_py.kubernetes.registry import RegistryEntry, RingRecord
@@ -31,6 +30,7 @@ _MAX_PASSES = 3
 
 # Returns the edited ConfigMap, or None if it needs no change.
 Edit = Callable[[Object], Object | None]
+_CONFLICT_RETRY_S = 2.0  # an update conflict is retried after one to two times this value
 
 
 class PeerRegistry:
@@ -215,7 +215,7 @@ class PeerRegistry:
                 if not error.conflict:
                     raise
             document = None
-            await self._sleep(TIMING.conflict_retry * (1 + self._rng.random()))
+            await self._sleep(_CONFLICT_RETRY_S * (1 + self._rng.random()))
 
     async def _read_config_map(self) -> Object:
         """Read the ConfigMap, and create it if it does not exist."""

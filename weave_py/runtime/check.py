@@ -10,17 +10,6 @@ if TYPE_CHECKING:
     from weave_py.runtime.report_types import Report
 
 
-class Timing(NamedTuple):
-    """All times are in seconds."""
-
-    # For the probe of kernel features, for a command of `--fix`, and for weave-npc's answer.
-    probe_timeout: float = 20.0
-    fix_timeout: float = 60.0
-
-
-TIMING = Timing()
-
-
 class CheckedHost(NamedTuple):
     """The host to check, and its router's report (None if no router answers).
 

@@ -16,7 +16,7 @@ from weave_py.bridge.firewall.forward_chain import describe_blocking_chains
 from weave_py.bridge.firewall.remedies import Drop, Remedy, find_input_drop
 from weave_py.bridge.firewall.rules import POLICY_TABLE, TABLE
 from weave_py.bridge.firewall.underlay_bridges import OpenReason
-from weave_py.runtime.check import TIMING, CheckedHost
+from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
@@ -95,6 +95,7 @@ UFW_BLOCKS_PEERS = ProblemType(
     "ufw blocks the routers of other hosts: TCP port {port} is closed",
     "{remedy}",
 )
+_FIX_TIMEOUT_S = 60.0  # for one command of `--fix`
 
 
 def find_dropping_forward_chains(host: CheckedHost) -> Iterator[Finding]:
@@ -227,7 +228,7 @@ def _run_commands(*commands: str) -> str:
                 capture_output=True,
                 text=True,
                 errors="replace",
-                timeout=TIMING.fix_timeout,
+                timeout=_FIX_TIMEOUT_S,
                 check=True,
             )
         except subprocess.CalledProcessError as error:

@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from linux.errors import HostError
-from weave_py.runtime.check import TIMING, CheckedHost
+from weave_py.runtime.check import CheckedHost
 from weave_py.runtime.finding import Finding, Severity
 from weave_py.runtime.problems import ProblemType
 
@@ -48,6 +48,7 @@ SYSCTLS_READ_ONLY = ProblemType(
     "/proc/sys cannot be written ({strerror}): interfaces keep the kernel's settings",
     "on Kubernetes, set appArmorProfile: {{type: Unconfined}} or privileged: true for the container weave",
 )
+_PROBE_TIMEOUT_S = 20.0  # for the probe of kernel features
 
 
 def find_old_kernel(host: CheckedHost, release: str = "") -> Iterator[Finding]:
@@ -94,7 +95,7 @@ def _probe_features() -> dict[str, str]:
     command = ["unshare", "--net", sys.executable, "-P", "-m", "weave_py.daemon.problems.probe"]
     try:
         process = subprocess.run(
-            command, capture_output=True, encoding="utf-8", errors="replace", timeout=TIMING.probe_timeout, check=True
+            command, capture_output=True, encoding="utf-8", errors="replace", timeout=_PROBE_TIMEOUT_S, check=True
         )
         return dict(json.loads(process.stdout))
     except (OSError, subprocess.SubprocessError, ValueError) as error:
