@@ -9,6 +9,8 @@ from enum import IntEnum
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple, Protocol
 
+from fastdp.codec import SHORT_ID_MASK
+
 NO_SHORT_ID = 0xFFFF
 # The next hops in one entry of `trees`. Further ones are in the entry whose key also has this bit.
 TREE_HOPS, TREE_CONTINUATION = 256, 0x1000
@@ -231,3 +233,32 @@ def _is_v4(address: bytes) -> bool:
 def unpack_upcall(upcall: bytes) -> tuple[int, int, bytes]:
     """Return the reason, the VNI and the sender's address of a frame that the kernel passed up."""
     return _UPCALL.unpack_from(upcall)
+
+
+# --- flood trees in the map `trees`, in which a large one takes two entries ---
+
+
+def adopt_trees(trees: KernelMap) -> dict[int, FloodTree]:
+    """Return the previous router's trees by source, and delete all other entries."""
+    entries = {KEY.unpack(key)[0]: FloodTree.unpack(value) for key in trees.list_keys() if (value := trees.get(key))}
+    adopted = {source: entries.pop(source) for source in list(entries) if source <= SHORT_ID_MASK}
+    for source, tree in adopted.items():
+        if len(tree.hops) == TREE_HOPS and (rest := entries.pop(source | TREE_CONTINUATION, None)):
+            adopted[source] = tree._replace(hops=tree.hops + rest.hops)
+    # Earlier releases stored the trees of multicast groups under numbers that are no short ids.
+    for number in entries:
+        trees.delete(KEY.pack(number))
+    return adopted
+
+
+def replace_tree(trees: KernelMap, source: int, previous: FloodTree | None, tree: FloodTree | None) -> None:
+    """Write or delete a tree. No next hop is in both entries meanwhile, so a flood may be lost, but is not copied."""
+    continuation = KEY.pack(source | TREE_CONTINUATION)
+    if previous is not None and len(previous.hops) > TREE_HOPS:
+        trees.delete(continuation)
+    if tree is None:
+        trees.delete(KEY.pack(source))
+        return
+    trees.set(KEY.pack(source), FloodTree(tree.hops[:TREE_HOPS], tree.sleeve).pack())
+    if rest := tree.hops[TREE_HOPS:]:
+        trees.set(continuation, FloodTree(rest, tree.sleeve).pack())

@@ -20,11 +20,12 @@ from fastdp.maps import (
     KernelPathKind,
     KernelRoute,
     ProgramConfig,
+    adopt_trees,
     mac_key,
+    replace_tree,
 )
 from fastdp.retention import RetainedEntry, Retention
 from fastdp.timing import TIMING
-from fastdp.trees import adopt_trees, replace_tree
 from mesh.base.names import PeerName
 from mesh.overlay.interfaces import Forwarder, ForwardingTopology, PeerRoute
 

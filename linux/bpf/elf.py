@@ -9,8 +9,6 @@ Documentation/bpf/btf.rst.
 import struct
 from typing import NamedTuple
 
-from linux.bpf import btf
-
 _MAGIC = b"\x7fELF\x02\x01"
 _MACHINE_BPF = 247
 _HEADER = struct.Struct("<16sHHIQQQIHHHHHH")
@@ -25,6 +23,13 @@ _PSEUDO_MAP_FD = 1
 _CALL, _PSEUDO_CALL = 0x85, 1
 _STT_FUNC = 2
 _TEXT_SECTION, _BTF_SECTION = ".text", ".BTF"
+_BTF_MAGIC = 0xEB9F
+_BTF_HEADER = struct.Struct("<HBBIIIII")
+_BTF_TYPE = struct.Struct("<III")
+_BTF_KIND_FUNC = 12
+# The bytes that follow a type record, by its kind: a fixed number, and a number for each member.
+_TRAILERS = {1: (4, 0), 3: (12, 0), 4: (0, 12), 5: (0, 12), 6: (0, 8), 13: (0, 8), 14: (4, 0), 15: (0, 12), 17: (4, 0)}
+_TRAILERS |= {19: (0, 12)}
 
 
 class ObjectError(Exception):
@@ -126,7 +131,7 @@ def _parse_object(image: bytes) -> BpfObject:
     callees = code.pop(_TEXT_SECTION, None)
     contents = {section.name: section.content for section in sections}
     types = contents.get(_BTF_SECTION, b"")
-    type_ids = btf.parse_function_types(types) if types else {}
+    type_ids = _parse_function_types(types) if types else {}
     programs = {name: _link_program(name, own, callees, type_ids) for name, own in code.items()}
     return BpfObject(programs, maps, contents.get("license", b"").rstrip(b"\0").decode(), types)
 
@@ -197,3 +202,29 @@ def _link_program(name: str, own: _Code, callees: _Code | None, types: dict[str,
     references = tuple((start + index, map_name) for start, part in parts for index, map_name in part.references)
     typed = sorted((first, types[function]) for function, first in starts.items()) if types else ()
     return BpfProgram(name, bytes(code), references, tuple(typed))
+
+
+# --- BPF Type Format (BTF) ---
+
+
+def _parse_function_types(btf: bytes) -> dict[str, int]:
+    """Return the type ID of each function, with which the verifier checks it once instead of at every call.
+
+    Raises struct.error or ValueError for damaged data.
+    """
+    magic, _, _, header_size, types_offset, types_size, strings_offset, strings_size = _BTF_HEADER.unpack_from(btf)
+    if magic != _BTF_MAGIC:
+        raise ValueError("this is not the BTF data of a little-endian object")
+    types = btf[header_size + types_offset : header_size + types_offset + types_size]
+    strings = btf[header_size + strings_offset : header_size + strings_offset + strings_size]
+    type_ids: dict[str, int] = {}
+    offset, type_id = 0, 1
+    while offset < len(types):
+        name, info, _ = _BTF_TYPE.unpack_from(types, offset)
+        kind, members = info >> 24 & 0x1F, info & 0xFFFF
+        if kind == _BTF_KIND_FUNC:
+            type_ids[strings[name : strings.index(b"\0", name)].decode()] = type_id
+        fixed, per_member = _TRAILERS.get(kind, (0, 0))
+        offset += _BTF_TYPE.size + fixed + per_member * members
+        type_id += 1
+    return type_ids

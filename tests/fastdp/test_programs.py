@@ -18,11 +18,12 @@ from fastdp.maps import (
     KernelRoute,
     LinkCounters,
     UpcallReason,
+    adopt_trees,
     mac_key,
     pack_deadline,
     pack_host,
+    replace_tree,
 )
-from fastdp.trees import adopt_trees, replace_tree
 from lab.net import run
 from linux.bpf import tc
 from linux.netlink.rtnetlink import Rtnetlink

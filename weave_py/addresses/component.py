@@ -4,6 +4,7 @@ import logging
 import random
 import secrets
 from collections.abc import Awaitable, Callable, Iterable
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, ip_interface, summarize_address_range
 from typing import NamedTuple
 
@@ -11,7 +12,6 @@ from mesh.base.interfaces import Gossip
 from mesh.base.names import PeerName, format_peer_name
 from mesh.router import Router
 from weave_py.addresses import routes as addresses
-from weave_py.addresses.digests import compute_ring_digest, digest_gossiped_ring
 from weave_py.addresses.report import list_ipam_families
 from weave_py.agreement.gossip import compute_digest
 from weave_py.bridge.exposure import Exposure
@@ -20,8 +20,10 @@ from weave_py.config.settings import Settings
 from weave_py.http.messages import HttpRoutes, Request, Response
 from weave_py.ipam.inet6 import Families
 from weave_py.ipam.interfaces import CHANNEL, Address
+from weave_py.ipam.ranges import Subnet
 from weave_py.ipam.ring import Ring
 from weave_py.ipam.service import Ipam
+from weave_py.ipam.wire import decode_state
 from weave_py.log import create_prefixed_logger
 from weave_py.runtime.component import Component, Detail, OpenChannel, Report, SubjectDigest
 from weave_py.runtime.metrics import MetricFamily
@@ -216,3 +218,20 @@ class IpamComponent(Component):
     def digest_gossip(self, message: bytes) -> SubjectDigest | None:
         """Return the digest of the ring in a neighbour's gossip."""
         return digest_gossiped_ring(message, self.service.universe)
+
+
+# --- the ring's digest for `weave status agree`; docs/protocol/extensions.md, "Digests" ---
+
+
+@lru_cache(maxsize=2)
+def compute_ring_digest(ring: Ring) -> SubjectDigest:
+    """A range is its start, size and owner. Versions are omitted: they change with every allocation, and lag."""
+    address = ring.universe.address
+    ranges = [f"{address(span.start)} {span.size} {format_peer_name(entry.peer)}" for entry, span in ring.iter_ranges()]
+    return SubjectDigest(compute_digest([*ranges, str(ring.universe)]).value, len(ranges))
+
+
+def digest_gossiped_ring(message: bytes, universe: Subnet) -> SubjectDigest | None:
+    """The digest of a neighbour's ring, or None if it has none. The message has been merged already, so it is valid."""
+    copy = decode_state(message).ring
+    return None if copy is None or copy.bounds != universe.range else compute_ring_digest(copy.to_ring(universe))

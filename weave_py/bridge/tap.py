@@ -10,6 +10,7 @@ Source: Linux, Documentation/networking/tuntap.rst.
 import contextlib
 import errno
 import fcntl
+import logging
 import os
 import socket
 import struct
@@ -141,3 +142,26 @@ def make_port_flags(*, flood_unknown: bool = True, floods: bool = True) -> dict[
     """Return the flags of a data path's port, which gets unknown unicast if `unknown`, and other floods if `floods`."""
     flooding = {"unicast_flood": flood_unknown, "mcast_flood": floods, "bcast_flood": floods}
     return {"isolated": True, "hairpin": False, "learning": True, "locked": False, **flooding}
+
+
+class SleevePortFdb:
+    """The FDB entries on sleeve's port. Create this object in the namespace of that port.
+
+    When the fast data path takes over a peer from sleeve, the bridge would keep sending that peer's frames to sleeve
+    until the peer's containers send something. Source: bridge(8), "fdb".
+    """
+
+    def __init__(self, log: logging.Logger) -> None:
+        self._log = log
+        self._netlink = Rtnetlink()
+        self._port = self._netlink.get_link(TAP_NAME)
+
+    def delete_entry(self, mac: bytes) -> bool:
+        """Delete the entry of a MAC address; return whether there was one."""
+        if self._port is None:
+            return False
+        try:
+            return self._netlink.delete_fdb_entry(self._port.index, mac)
+        except OSError as error:
+            self._log.debug("unable to delete the FDB entry of %s: %s", mac.hex(":"), error)
+            return False

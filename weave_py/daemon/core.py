@@ -24,8 +24,7 @@ from weave_py.config.settings import Settings, SettingsError
 from weave_py.containers.bindings import Bindings
 from weave_py.daemon.doctor import Doctor
 from weave_py.daemon.parts import Parts
-from weave_py.daemon.readiness import Readiness
-from weave_py.daemon.ready import ReadinessProbe
+from weave_py.daemon.ready import Readiness, ReadinessProbe
 from weave_py.http.listeners import find_port_to_block
 from weave_py.http.request_policy import RequestPolicy
 from weave_py.http.server import HttpConnection

@@ -8,7 +8,7 @@ from itertools import product
 from pathlib import Path
 from typing import NamedTuple
 
-from linux import ebtables
+from linux import legacy_tables
 from linux.errors import HostError, as_host_error
 from linux.netlink.codec import Attributes, decode_be, decode_string, parse_attributes
 from linux.netlink.links import get_link
@@ -66,7 +66,7 @@ def find_packet_rules(cached: CachedTraffic) -> dict[str, Findings]:
     """Return the foreign rules that miss packets if `tcp` or `udp` is cached. Blocks. Raises HostError."""
     with as_host_error(_UNREADABLE, NftError, *PARSER_ERRORS), NftSession() as session:
         # These rules are not read, so each of them may judge single packets.
-        unread = (name for name in ebtables.list_tables() if ebtables.count_rules(name))
+        unread = (name for name in legacy_tables.list_ebtables() if legacy_tables.count_ebtables_rules(name))
         judging = frozenset(f"the rules of ebtables-legacy -t {name} (unknown)" for name in unread)
         found = dict.fromkeys(_PROTOCOLS.values(), Findings(judging))
         diverting = set(judging)
@@ -124,7 +124,7 @@ def _escape_names(names: frozenset[str]) -> frozenset[str]:
 def read_revision() -> int | None:
     """Return a number that changes with the rules, or None if legacy tables hide their changes. Raises HostError."""
     with as_host_error(_UNREADABLE, NftError), NftSession() as session:
-        has_legacy_tables = ebtables.list_tables() or any(map(_list_legacy_names, _LEGACY_NAMES))
+        has_legacy_tables = legacy_tables.list_ebtables() or any(map(_list_legacy_names, _LEGACY_NAMES))
         return None if has_legacy_tables else session.get_generation()
 
 

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from mesh.base.config import LIMITS
 from mesh.base.names import PeerName
 from tests.weave_py.runtime import captures
-from weave_py.addresses.digests import compute_ring_digest, digest_gossiped_ring
+from weave_py.addresses.component import compute_ring_digest, digest_gossiped_ring
 from weave_py.agreement import component as agreement_gossip
 from weave_py.agreement.component import AgreementGossip
 from weave_py.agreement.gossip import (

@@ -5,7 +5,7 @@ import logging
 from lab.net import run
 from linux.netns import run_in_namespace
 from tests.namespaces import namespace
-from weave_py.bridge.fdb import SleevePortFdb
+from weave_py.bridge.tap import SleevePortFdb
 
 MAC = "0a:01:02:03:04:05"
 

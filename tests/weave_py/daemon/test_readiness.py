@@ -1,6 +1,6 @@
 """Readiness: addresses are available, and at least one known peer is connected."""
 
-from weave_py.daemon.readiness import Readiness
+from weave_py.daemon.ready import Readiness
 
 
 def test_router_without_peers_is_ready() -> None:

@@ -8,7 +8,7 @@ import pytest
 from fastdp import esp_rules
 from lab.net import inside
 from lab.net import run as run_with_input
-from linux import ebtables
+from linux import legacy_tables
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
 from tests.weave_py.bridge.iptables import LEGACY, NATIVE, iptables, needs, restore, works
@@ -376,7 +376,7 @@ def test_legacy_chains_that_are_nested_too_deep_raise_host_error(host: str) -> N
 
 
 def test_revision_changes_with_a_map_and_is_unknown_with_legacy_tables(host: str, monkeypatch) -> None:
-    monkeypatch.setattr(ebtables, "list_tables", list)  # their modules serve the whole machine
+    monkeypatch.setattr(legacy_tables, "list_ebtables", list)  # their modules serve the whole machine
     load_chain(host, "inet", "forward", "ip saddr vmap @by_address")
     before = within(host, read_revision)
     load(host, "add element inet t by_address { 10.32.0.2 : drop }")

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from linux.errors import HostError, as_host_error
-from linux.iptables import measure_table
+from linux.legacy_tables import measure_table
 from linux.nft import expressions as nf
 from linux.nft import readback
 from linux.nft.ruleset import ChainPolicy, Family, Hook, Transaction

@@ -31,10 +31,9 @@ from mesh.tcp import MeshService
 from sleeve.datapath import SleeveDataPath
 from sleeve.path import SleevePort
 from sleeve.select_path import open_packet_path
-from weave_py.bridge.fdb import SleevePortFdb
 from weave_py.bridge.neighbour_tables import enlarge_neighbour_tables
 from weave_py.bridge.repair import BridgeSpec
-from weave_py.bridge.tap import TAP_NAME
+from weave_py.bridge.tap import TAP_NAME, SleevePortFdb
 from weave_py.bridge.vxlan.external import PREFIX
 from weave_py.config.settings import Settings, SettingsError
 from weave_py.links.datapaths.builders import BUILDERS, BuildContext, Builder
