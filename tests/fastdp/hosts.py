@@ -28,8 +28,9 @@ from fastdp.maps import (
 from lab.net import Underlay, inside, run
 from lab.router import socket_in
 from tests.namespaces import within
+from tests.taps import open_tap
 from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
+from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control
 from weave_py.bridge.vxlan import transmit
 from weave_py.bridge.vxlan.external import ensure_vxlan
 

@@ -21,8 +21,9 @@ from lab.router import socket_in
 from linux.bpf.syscall import BpfMap
 from mesh.base.names import PeerName
 from tests.namespaces import within
+from tests.taps import open_tap
 from weave_py.bridge.device import ensure_bridge
-from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control, open_tap
+from weave_py.bridge.tap import CONTROL_NAME, TAP_NAME, open_control
 from weave_py.bridge.vxlan import transmit
 from weave_py.bridge.vxlan.external import ensure_vxlan
 

@@ -49,13 +49,8 @@ def lock_host() -> int:
     return _open_device(TAP_NAME, _IFF_VNET_HDR, lambda: None)
 
 
-def open_tap(bridge: str, mtu: int, *, flood_unknown: bool = True) -> int:
-    """Create a TAP device like that of `lock_host`, and make it a port of the bridge at once. Raises HostError."""
-    return _open_device(TAP_NAME, _IFF_VNET_HDR, lambda: join_bridge(bridge, mtu, flood_unknown=flood_unknown))
-
-
 def open_routed_tap(mac: str, mtu: int) -> int:
-    """Create sleeve's TAP device on no bridge, with a MAC address of its own, like `open_tap`. Raises HostError."""
+    """Create sleeve's TAP device on no bridge, with a MAC address of its own, like `lock_host`. Raises HostError."""
 
     def configure() -> None:
         with Rtnetlink() as host:

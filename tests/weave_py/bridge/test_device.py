@@ -11,6 +11,7 @@ import pytest
 
 from linux.errors import HostError
 from tests.namespaces import namespace, run, within
+from tests.taps import open_tap
 from tests.vectors import ROOT
 from tests.weave_py.bridge.views import links, port_flags, setting
 from weave_py.bridge.device import (
@@ -21,7 +22,7 @@ from weave_py.bridge.device import (
     get_bridge_mac,
     get_bridge_type,
 )
-from weave_py.bridge.tap import TAP_NAME, open_tap
+from weave_py.bridge.tap import TAP_NAME
 
 MAC = "0a:00:00:00:00:01"
 # RTMGRP_LINK of rtnetlink(7).
@@ -208,7 +209,7 @@ def udp_checksum_is_right(packet: bytes) -> bool:
 def test_a_killed_router_leaves_no_tap() -> None:
     script = (
         "import sys; from weave_py.bridge.device import ensure_bridge;"
-        "from weave_py.bridge.tap import open_tap;"
+        "from tests.taps import open_tap;"
         f"ensure_bridge('weave', '{MAC}', 1400); open_tap('weave', 1400); print('up', flush=True); sys.stdin.read()"
     )
     with namespace() as host:

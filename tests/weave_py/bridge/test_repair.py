@@ -12,6 +12,7 @@ import pytest
 from linux.netlink.rtnetlink import Rtnetlink
 from linux.netlink.session import Session
 from tests.namespaces import namespace, run, within
+from tests.taps import open_tap
 from tests.weave_py.bridge.views import addresses, links
 from weave_py.bridge.device import ensure_bridge
 from weave_py.bridge.expose import add_address
@@ -19,7 +20,6 @@ from weave_py.bridge.host_model import subscribe_to_host
 from weave_py.bridge.ports.attach import attach
 from weave_py.bridge.ports.discovery import EXPOSED, scan_bridge
 from weave_py.bridge.repair import BridgeReconciler, BridgeSpec, Damage, PortHistory, assess_damage
-from weave_py.bridge.tap import open_tap
 from weave_py.bridge.vxlan import per_peer
 from weave_py.bridge.vxlan.external import ensure_vxlan, remove_vxlans
 
