@@ -22,6 +22,7 @@ _LD_IMM64 = 0x18
 _PSEUDO_MAP_FD = 1
 _CALL, _PSEUDO_CALL = 0x85, 1
 _STT_FUNC = 2
+_LOCAL_LABEL = 0  # STB_LOCAL and STT_NOTYPE
 _TEXT_SECTION, _BTF_SECTION = ".text", ".BTF"
 _BTF_MAGIC = 0xEB9F
 _BTF_HEADER = struct.Struct("<HBBIIIII")
@@ -120,7 +121,7 @@ def _parse_object(image: bytes) -> BpfObject:
         raise ObjectError("the object has no symbols")
     symbols = _parse_symbols(table, sections[table.link].content)
     maps: dict[str, MapSpec] = {}
-    for symbol in symbols:
+    for symbol in symbols.values():
         if symbol.section < len(sections) and sections[symbol.section].name == "maps" and symbol.name:
             maps[symbol.name] = MapSpec(symbol.name, *_MAP.unpack_from(sections[symbol.section].content, symbol.offset))
     code = {
@@ -156,19 +157,20 @@ def _parse_sections(image: bytes) -> list[_Section]:
     ]
 
 
-def _parse_symbols(table: _Section, strings: bytes) -> list[_Symbol]:
-    records = _SYMBOL.iter_unpack(table.content)
-    return [
-        _Symbol(_read_string(strings, record[0]), record[3], record[4], record[1] & 0xF == _STT_FUNC)
-        for record in records
-    ]
+def _parse_symbols(table: _Section, strings: bytes) -> dict[int, _Symbol]:
+    """Return the symbols by index. The labels of jumps, which are most of them, are left out."""
+    return {
+        index: _Symbol(_read_string(strings, name), section, offset, kind & 0xF == _STT_FUNC)
+        for index, (name, kind, _, section, offset, _) in enumerate(_SYMBOL.iter_unpack(table.content))
+        if kind != _LOCAL_LABEL
+    }
 
 
 def _read_string(strings: bytes, offset: int) -> str:
     return strings[offset : strings.index(b"\0", offset)].decode()
 
 
-def _parse_code(number: int, sections: list[_Section], symbols: list[_Symbol], maps: dict[str, MapSpec]) -> _Code:
+def _parse_code(number: int, sections: list[_Section], symbols: dict[int, _Symbol], maps: dict[str, MapSpec]) -> _Code:
     section = sections[number]
     relocations = next((other for other in sections if other.kind == _REL and other.info == number), None)
     references, calls = [], []
@@ -183,7 +185,7 @@ def _parse_code(number: int, sections: list[_Section], symbols: list[_Symbol], m
             raise ObjectError(
                 f"program {section.name} refers to {target}, which is neither a map nor a function in {_TEXT_SECTION}"
             )
-    functions = {symbol.name: symbol.offset // 8 for symbol in symbols if symbol.function and symbol.section == number}
+    functions = {each.name: each.offset // 8 for each in symbols.values() if each.function and each.section == number}
     return _Code(section.content, tuple(references), tuple(calls), functions)
 
 

@@ -10,7 +10,6 @@ Source: SQLite, "Write-Ahead Logging", "How To Corrupt An SQLite Database File".
 
 import contextlib
 import fcntl
-import glob
 import os
 import sqlite3
 import threading
@@ -240,8 +239,10 @@ def _protect_files(prefix: str) -> list[str]:
     """Give mode 0600 to the files that earlier releases and Weave Net wrote. Returns the failures."""
     # If the database is a symbolic link, SQLite keeps its log beside the target.
     database = f"{prefix}data.sqlite"
-    starts = {database, f"{prefix}data.db", f"{prefix}data.lock"}
-    paths = {path for start in starts for path in glob.glob(f"{glob.escape(start)}*")}
+    directory, stem = os.path.split(prefix)
+    starts, paths = tuple(f"{stem}data.{suffix}" for suffix in ("sqlite", "db", "lock")), set[str]()
+    with contextlib.suppress(OSError):
+        paths = {os.path.join(directory, name) for name in os.listdir(directory or ".") if name.startswith(starts)}
     if os.path.islink(database) and os.lstat(database).st_uid == os.geteuid():
         paths |= {os.path.realpath(database) + suffix for suffix in ("", "-wal", "-shm")}
     failures = []
