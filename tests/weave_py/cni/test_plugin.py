@@ -346,4 +346,4 @@ def test_restarted_router_completes_a_spooled_release(node: Cluster, plugin: Plu
         node.start(1, [], "--socket", str(plugin.socket))
         await_clean(node, "z1")
         assert "eth0" not in run("ip", "-n", pod, "link")
-    assert not os.listdir(plugin.spool)
+    wait_until("the spool is empty", lambda: not os.listdir(plugin.spool), 20)
