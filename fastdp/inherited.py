@@ -39,11 +39,9 @@ def stop_flooding(device: str) -> None:
         for key in maps["trees"].list_keys():
             maps["trees"].delete(key)
         # Without a parent no flood is accepted, while retained routes still relay unicast.
-        for short_id, value in enumerate(maps["peers"].values()):
-            if any(value):
-                maps["peers"].set(
-                    KEY.pack(short_id), KernelRoute.unpack(value)._replace(upstream=NO_LINK, retained=True).pack()
-                )
+        for short_id, value in maps["peers"].read_nonzero().items():
+            route = KernelRoute.unpack(value)._replace(upstream=NO_LINK, retained=True)
+            maps["peers"].set(KEY.pack(short_id), route.pack())
         # Peers must prefer their routes to the new router, so probe replies no longer report it as away.
         if "router" in maps and (record := maps["router"].get(KEY.pack(0))) is not None:
             maps["router"].set(KEY.pack(0), ROUTER.pack(_FOREVER_NS, *ROUTER.unpack(record)[1:]))

@@ -104,9 +104,8 @@ def end_caching(maps: Mapping[str, BpfMap]) -> None:
 
 def clear_link_map(links: BpfMap) -> None:
     """Delete all entries of a map `links`, of any release. Raises OSError."""
-    for short_id, link in enumerate(links.values()):
-        if link != NO_KERNEL_LINK:
-            links.set(KEY.pack(short_id), NO_KERNEL_LINK)
+    for short_id in links.read_nonzero():
+        links.set(KEY.pack(short_id), NO_KERNEL_LINK)
 
 
 class Offload:
@@ -150,9 +149,7 @@ class Offload:
             self._retire_maps(inherited)
             return
         self._maps = dict(inherited)
-        self._links = {
-            short_id: link for short_id, link in enumerate(self._maps["links"].values()) if link != NO_KERNEL_LINK
-        }
+        self._links = self._maps["links"].read_nonzero()
         for short_id, link in self._links.items():
             if key := offload_maps.find_sender_key(link):
                 self._senders.setdefault(key, set()).add(short_id)
@@ -162,9 +159,8 @@ class Offload:
     def _retire_maps(self, inherited: Mapping[str, BpfMap]) -> None:
         """Stop another release's programs from caching and sending. Peers may still be routing directly to them."""
         end_caching(inherited)
-        links = inherited.get("links")
-        for short_id, link in enumerate(links.values() if links else ()):
-            if links and link != NO_KERNEL_LINK:
+        if links := inherited.get("links"):
+            for short_id, link in links.read_nonzero().items():
                 links.set(KEY.pack(short_id), accepting := offload_maps.restrict_to_accepting(link))
                 self._older_links = self._older_links if accepting == NO_KERNEL_LINK else links
         for bpf_map in inherited.values():

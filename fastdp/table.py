@@ -93,11 +93,10 @@ class KernelTable:
         self._config = ProgramConfig.unpack(self._maps["config"].get(KEY.pack(0)))
         self._routes: dict[int, KernelRoute] = {}
         # A router writes the configuration first: without one, the maps are new.
-        for short_id, value in enumerate(self._maps["peers"].values() if self._config.vxlan_ifindex else ()):
-            if value != bytes(len(value)):
-                route = self._routes[short_id] = KernelRoute.unpack(value)
-                if route.kind is KernelPathKind.FAST and not may_inherit(route.next_hop):
-                    self._delete_route(short_id)
+        for short_id, value in self._maps["peers"].read_nonzero().items() if self._config.vxlan_ifindex else ():
+            route = self._routes[short_id] = KernelRoute.unpack(value)
+            if route.kind is KernelPathKind.FAST and not may_inherit(route.next_hop):
+                self._delete_route(short_id)
         self._trees = adopt_trees(self._maps["trees"])
         self._mark_inherited_neighbours()
         self._unlearned = set(self._routes)

@@ -4,6 +4,7 @@ Existing maps are reused if their parameters match, so that forwarding continues
 one. An object with BTF data is verified faster, but not every kernel accepts it. Source: bpf(2).
 """
 
+import contextlib
 import os
 from collections.abc import Callable, Container, Iterable, Mapping
 from typing import NamedTuple
@@ -92,12 +93,13 @@ def _ensure_map(spec: MapSpec, existing: syscall.BpfMap | None) -> syscall.BpfMa
 
 def open_program_maps(programs: Iterable[int]) -> dict[str, syscall.BpfMap]:
     """Open the maps of loaded programs, given by their IDs, and return them by name. Raises BpfError."""
+    map_ids: list[int] = []
     maps: dict[str, syscall.BpfMap] = {}
-    for program_id in programs:
-        descriptor = syscall.open_program(program_id)
-        for map_id in syscall.get_program_info(descriptor).map_ids:
-            bpf_map = syscall.open_map(map_id)
+    with contextlib.ExitStack() as opened:
+        for descriptor in map(syscall.open_program, programs):
+            opened.callback(os.close, descriptor)
+            map_ids += syscall.get_program_info(descriptor).map_ids
+        for bpf_map in map(syscall.open_map, dict.fromkeys(map_ids)):
             if maps.setdefault(bpf_map.info.name, bpf_map) is not bpf_map:
                 bpf_map.close()
-        os.close(descriptor)
     return maps

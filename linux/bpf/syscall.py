@@ -140,10 +140,11 @@ class BpfMap:
         self._key.raw = key.ljust(len(self._key), b"\0")
         return self._read_value(_Command.LOOKUP)
 
-    def values(self) -> list[bytes]:
-        """Return all values of an array, in order."""
+    def read_nonzero(self) -> dict[int, bytes]:
+        """Return the values of an array that are not all zeroes, by index."""
         size, count = self.info.value_size, self.info.max_entries
-        keys, values = ctypes.create_string_buffer(4 * count), ctypes.create_string_buffer(size * count)
+        content, empty = bytearray(size * count), bytes(size)
+        keys, values = ctypes.create_string_buffer(4 * count), ctypes.c_char.from_buffer(content)
         pointers = (ctypes.addressof(buffer) for buffer in (self._key, keys, values))
         try:
             _call(_Command.LOOKUP_BATCH, _BATCH.pack(0, *pointers, count, self.descriptor, 0, 0))
@@ -151,9 +152,9 @@ class BpfMap:
             if error.errno != errno.EINVAL:
                 raise
             # Kernels before 5.6 have no batch lookup.
-            return [self.get(_U32.pack(number)) or bytes(size) for number in range(count)]
-        content = values.raw
-        return [content[start : start + size] for start in range(0, size * count, size)]
+            content[:] = b"".join(self.get(_U32.pack(number)) or empty for number in range(count))
+        starts = (start for start in range(0, size * count, size) if not content.startswith(empty, start))
+        return {start // size: bytes(content[start : start + size]) for start in starts}
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield the keys and values of a hash map; those that change meanwhile may be missing."""

@@ -43,8 +43,8 @@ class Fake:
     def get(self, key: bytes) -> bytes | None:
         return self.rows.get(key, self.empty or None)
 
-    def values(self) -> list[bytes]:
-        return [self.rows.get(KEY.pack(number), self.empty) for number in range(1 << 12)]
+    def read_nonzero(self) -> dict[int, bytes]:
+        return dict(sorted((KEY.unpack(key)[0], value) for key, value in self.rows.items() if any(value)))
 
     def set(self, key: bytes, value: bytes) -> None:
         self.writes += 1

@@ -36,8 +36,8 @@ def test_hash_map_stores_lists_and_deletes_keys() -> None:
 def test_array_is_read_with_and_without_batch_lookup(monkeypatch: pytest.MonkeyPatch) -> None:
     one = BpfMap.create(MapInfo(MapType.ARRAY, 4, 12, 300, 0, "some"))
     one.set(struct.pack("=I", 7), b"seventh one.")
-    wanted = [bytes(12)] * 7 + [b"seventh one."] + [bytes(12)] * 292
-    assert one.values() == wanted
+    wanted = {7: b"seventh one."}
+    assert one.read_nonzero() == wanted
     call, refused = syscall._call, []
 
     def of_linux_5_4(command: syscall._Command, attributes: bytes) -> int:
@@ -47,7 +47,7 @@ def test_array_is_read_with_and_without_batch_lookup(monkeypatch: pytest.MonkeyP
         return call(command, attributes)
 
     monkeypatch.setattr(syscall, "_call", of_linux_5_4)
-    assert one.values() == wanted and refused
+    assert one.read_nonzero() == wanted and refused
     one.close()
 
 
