@@ -6,6 +6,7 @@ Numbers are in host byte order. A host's address has 16 bytes: IPv6, or IPv4 as 
 import struct
 from collections import Counter
 from enum import IntEnum
+from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import NamedTuple, Protocol
 
@@ -222,6 +223,8 @@ def pack_host(text: str) -> bytes:
     return _HOST_V4.pack(int(address)) if isinstance(address, IPv4Address) else address.packed
 
 
+# Periodic checks and writes of routes ask for the addresses of all links.
+@lru_cache(maxsize=2 * MAX_LINKS)
 def format_host(address: bytes) -> str:
     return str(IPv4Address(_HOST_V4.unpack(address)[0]) if _is_v4(address) else IPv6Address(address))
 
