@@ -11,6 +11,8 @@ after the loss of all rules. An entry is deleted only where it would hold up all
     its server's packets are an allowed flow of their own    nothing is dropped, and the rules judge both directions
     DNAT has chosen its server                               the client's next packet may get another endpoint
 
+Another endpoint resets a TCP connection, so its entry stays for a while: the denial may only be a step in a change.
+
 A UDP exchange with a client outside the cluster is over when its entry has expired. The pod's next datagram then opens
 a connection of its own, which the egress rules judge.
 """
@@ -44,6 +46,9 @@ _REVIEW_SLICE_S = 0.01
 _RECHECK_INTERVAL_S = 10.0
 # An ended connection is forgotten when two sweeps in a row find no entry. TCP gives up on a silent peer sooner.
 _SWEEP_INTERVAL_S = 1200.0
+# The policies of one change arrive one by one, and a default deny may come this long before its exceptions.
+_ENDPOINT_RETENTION_S = 30.0
+_STREAM_PROTOCOLS = (socket.IPPROTO_TCP, socket.IPPROTO_SCTP)
 # Linux's default. Datagrams to such a port are taken for replies.
 _EPHEMERAL_PORTS = range(32768, 61000)
 # Outside the cluster, other systems and NAT gateways give a client any port from this one (RFC 6056, section 3.2).
@@ -82,6 +87,8 @@ class ConnectionReview:
         self._untracked: set[flows.FlowConnection] = set()
         # The ended ones that are over as soon as their entry is gone.
         self._expiring: set[flows.FlowConnection] = set()
+        # The ended streams that still have the endpoint that DNAT chose, each with the time at which it loses that.
+        self._retained: dict[flows.FlowConnection, float] = {}
         self._sweep_at = 0.0
 
     def schedule(self, addresses: Iterable[bytes]) -> None:
@@ -132,14 +139,16 @@ class ConnectionReview:
         connections = {one for one in connections if one.flow in denied and denied.issuperset(masters.get(one, ()))}
         ended = {one async for one in iterate_in_slices(connections, _REVIEW_SLICE_S) if not self._is_two_way(*one)}
         two_way = connections - ended
-        tracked += await _list_entries(two_way & earlier)
+        now = time.monotonic()
+        overdue = {one for one, until in self._retained.items() if until <= now}
+        tracked += await _list_entries((two_way & earlier) | (overdue & ended))
         # IPVS keeps a connection's endpoint in a table of its own.
         uses_ipvs = self._rules.options.hook is Hook.POSTROUTING
-        obstacles = [
-            one
-            for one in tracked
-            if one.connection in two_way or (one.connection in ended and one.is_redirected and not uses_ipvs)
-        ]
+        redirected = set() if uses_ipvs else ended & {one.connection for one in tracked if one.is_redirected}
+        streams = {one for one in redirected.union(self._retained) if one.flow.protocol in _STREAM_PROTOCOLS}
+        retained = (streams & ended) - overdue
+        unwanted = two_way | (redirected - retained)
+        obstacles = [one for one in tracked if one.connection in unwanted]
         if self._rules.cleared:
             return
         # Equal elements do not suffice: the rules may be those of 0.2.0, or have emptied the sets themselves.
@@ -150,6 +159,7 @@ class ConnectionReview:
         self._expiring = ended & self._expiring.union(one.connection for one in tracked if self._ends_with_entry(one))
         if obstacles:
             await asyncio.to_thread(flows.delete_entries, obstacles)
+        self._retained = {one: self._retained.get(one, now + _ENDPOINT_RETENTION_S) for one in retained}
         if obstacles or not is_written:
             filters_node = uses_ipvs or any(one.flow.destination in node_addresses for one in ended)
             await asyncio.to_thread(flows.replace_ended, ended, filters_node=filters_node)
@@ -184,7 +194,7 @@ class ConnectionReview:
 
     def _is_two_way(self, flow: flows.Flow, client_port: int) -> bool:
         """Whether the server's packets are a flow of their own: without ports, or allowed UDP between fixed ones."""
-        if flow.protocol in (socket.IPPROTO_TCP, socket.IPPROTO_SCTP):
+        if flow.protocol in _STREAM_PROTOCOLS:
             return False
         if flow.protocol != socket.IPPROTO_UDP:
             return True

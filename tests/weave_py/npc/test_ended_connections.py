@@ -41,14 +41,14 @@ def scene() -> Iterator[Scene]:
         yield Scene(place, resolver, stack)
 
 
-def connect_tcp(scene: Scene, address: str) -> tuple[socket.socket, socket.socket]:
+def connect_tcp(scene: Scene, address: str, service: str = "") -> tuple[socket.socket, socket.socket]:
     listener, client = (
         scene.clients.enter_context(socket_in(scene.place.pods[pod], socket.SOCK_STREAM)) for pod in (address, FRONT)
     )
     listener.bind((address, resolvers.PORT))
     listener.listen()
     client.settimeout(_TIMEOUT_S)
-    client.connect(listener.getsockname())
+    client.connect((service or address, resolvers.PORT))
     return client, scene.clients.enter_context(listener.accept()[0])
 
 
@@ -204,6 +204,21 @@ def test_client_of_a_denied_endpoint_reaches_the_next_one_from_the_same_port(sce
     first.client.close()
     nft(scene.place, f"insert rule ip proxy pre ip daddr {SERVICE} dnat to {DB}")
     scene.connect(Path(FRONT, SERVICE, DB), 50_000)
+
+
+def test_tcp_connection_keeps_its_endpoint_through_a_short_denial(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, server = connect_tcp(scene, CART, SERVICE)
+    nft(scene.place, f"insert rule ip proxy pre ip daddr {SERVICE} dnat to {DB}")
+    scene.change(Rules(egress=[]))
+    assert not passes(client, server, 0.3) and not passes(server, client, 0.3)
+    scene.change(Rules())
+    assert list_entries(scene, "n1") and passes(client, server, _TIMEOUT_S)
+    hasty = "from weave_py.npc import review; review._ENDPOINT_RETENTION_S = review._RECHECK_INTERVAL_S = 0.1"
+    monkeypatch.setattr(Daemon, "program", ("-c", f"{hasty}; from weave_py.programs.npc import main; main()"))
+    scene.change(Rules(egress=[]), scene.daemons[0])
+    wait_until("a lasting denial frees the port", lambda: not list_entries(scene, "n1"), _TIMEOUT_S)
 
 
 def test_connection_is_forgotten_only_after_its_entry(scene: Scene, monkeypatch: pytest.MonkeyPatch) -> None:
