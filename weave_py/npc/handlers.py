@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from linux.nft.wire import NftError
 from weave_py.kube.client import KubeClient
 from weave_py.kube.errors import KubeError
+from weave_py.npc import problems
 from weave_py.npc.controller import Controller
 from weave_py.npc.explain.explanation import explain_query, format_lines
 from weave_py.npc.explain.listing import list_cluster_policies, name_cluster_policies
@@ -20,17 +21,19 @@ from weave_py.npc.flows.requests import FLOW_TOPICS, FlowRequests
 from weave_py.npc.kernel import bridge, flows
 from weave_py.npc.kernel.drops import DroppedConnection
 from weave_py.npc.model.objects import Pod, pack_address
-from weave_py.npc.model.policy import Policy
+from weave_py.npc.model.policy import NamePeer, Policy
 from weave_py.npc.model.traffic import Direction
 from weave_py.npc.model.verdict import PolicyConnection, PolicyExemption, Side, Verdict
 from weave_py.npc.names.service import EgressNames
 from weave_py.npc.node import NodeMonitor
-from weave_py.npc.problems import API_UNREACHABLE, CLUSTER_POLICIES_FORBIDDEN, OLDER_NODES, encode_findings
 from weave_py.npc.publication import AddressPublisher
 from weave_py.npc.server import Answer, Request, RequestError
 from weave_py.npc.service_lookup import describe_service
 from weave_py.npc.timing import TIMING
 from weave_py.npc.unenforced import UnenforcedPolicies
+
+# With these, packets do not meet the rules of the plan, although an audit of the table finds no difference.
+_RULE_FAULTS = (problems.CLEARED, problems.COMMIT_REFUSED, problems.BRIDGE_UNFILTERED, problems.UNKNOWN_NODE)
 
 
 class RequestHandlers:
@@ -85,7 +88,7 @@ class RequestHandlers:
         if topic == "unenforced":
             return {"answer": [*self._unenforced.describe_foreign(), *self._describe_stale_model()]}
         if topic == "check":
-            return {"answer": await self._controller.audit(repair=False)}
+            return {"answer": await self._list_differences()}
         if topic == "clear":
             return {"answer": await self._controller.clear()}
         if topic in FLOW_TOPICS:
@@ -155,7 +158,7 @@ class RequestHandlers:
             "state": "ready" if controller.ready else "degraded" if controller.degraded else "starting",
             "degraded": controller.degraded,
             "warnings": controller.warnings,
-            "problems": encode_findings(),
+            "problems": problems.encode_findings(),
             "awaited": controller.unlisted_kinds(),
             "unpublishedNodes": controller.model.list_unpublished_nodes(),
             "hook": self._node.options.hook.value,
@@ -190,14 +193,13 @@ class RequestHandlers:
         controller = self._controller
         source, destination, port = map(str, arguments)
         options = self._node.options
+        own_addresses = await asyncio.to_thread(bridge.list_node_addresses)
         try:
-            queries = parse_queries(controller.model, source, destination, port)
+            queries = parse_queries(controller.model, source, destination, port, controller.node, own_addresses)
         except QueryError as error:
             raise RequestError(str(error)) from error
         await controller.refresh_learned()
-        link_local = replace(
-            controller.planner.link_local, addresses=await asyncio.to_thread(bridge.list_node_addresses)
-        )
+        link_local = replace(controller.planner.link_local, addresses=own_addresses)
         documents = []
         for query in queries:
             explanation = explain_query(
@@ -235,19 +237,36 @@ class RequestHandlers:
         if service := await describe_service(self._client, query):
             unseen.append(service)
         if nodes := self._unenforced.list_older_nodes(pods):
-            unseen.append(OLDER_NODES.line.format(nodes=", ".join(nodes)))
-        if has_remote_names and not verdict.egress.allowed:
+            unseen.append(problems.OLDER_NODES.line.format(nodes=", ".join(nodes)))
+        if (faults := self._describe_rule_faults()) and any(pod.node == self._controller.node for pod in pods):
+            unseen += (f"the kernel of {self._controller.node}: {fault}" for fault in faults)
+            nodes.append(self._controller.node)
+        match = verdict.egress.decision or verdict.egress.match
+        if has_remote_names and (not verdict.egress.allowed or (match and isinstance(match.peer, NamePeer))):
             unseen.append(f"the addresses of DNS names on {pods[0].node}")
             verdict = replace(verdict, egress=Side(Direction.EGRESS, None, (), None))
         confirmed = {self._controller.node, *(pod.node for pod in pods)}.difference(nodes)
         is_denied = any(not verdict.restrict_to(node).allowed for node in confirmed)
-        is_stale = query.source.is_stale or query.destination.is_stale
-        return {"unseen": unseen, "unconfirmed": is_stale or bool(service) or not is_denied} if unseen else {}
+        is_stale = query.source.is_stale or query.destination.is_stale or bool(self._controller.unlisted_kinds())
+        is_redirected = bool(service or query.unseen)
+        return {"unseen": unseen, "unconfirmed": is_stale or is_redirected or not is_denied} if unseen else {}
 
     def _describe_stale_model(self) -> list[str]:
         """The problems because of which this node may not know the cluster's present policies."""
         lines = self._controller.degraded | self._controller.warnings
-        return [lines[one.group] for one in (API_UNREACHABLE, CLUSTER_POLICIES_FORBIDDEN) if one.group in lines]
+        causes = (problems.API_UNREACHABLE, problems.CLUSTER_POLICIES_FORBIDDEN)
+        stale = [lines[one.group] for one in causes if one.group in lines]
+        return stale + [
+            f"objects of the kind {kind}, which are not listed yet" for kind in self._controller.unlisted_kinds()
+        ]
+
+    def _describe_rule_faults(self) -> list[str]:
+        lines = self._controller.degraded
+        faults = [lines[one.group] for one in _RULE_FAULTS if one.group in lines]
+        return faults if faults or self._controller.synced else ["the rules are not written yet"]
+
+    async def _list_differences(self) -> list[str]:
+        return self._describe_rule_faults() + await self._controller.audit(repair=False)
 
     async def _describe_loaded_rules(self, connection: PolicyConnection, verdict: Verdict) -> str:
         """Describe what the rules loaded on this node do with the connection."""
@@ -258,9 +277,8 @@ class RequestHandlers:
         ]
         if not (local or verdict.link_local or verdict.orphaned):
             return "neither end is on this node"
-        differences = await self._controller.audit(repair=False)
-        if not self._controller.synced or differences:
-            return f"the kernel's rules differ from the policies: {'; '.join(differences[:3]) or 'not written yet'}"
+        if differences := await self._list_differences():
+            return f"the kernel's rules differ from the policies: {'; '.join(differences[:3])}"
         if verdict.exemption is PolicyExemption.OWN_NODE and not verdict.egress.tiers:
             return "the rules do not apply between a node and its own pods"
         model = self._controller.model

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from tests.weave_py.npc.cases import CASES, Cluster
 from tests.weave_py.npc.clusters import World, changes, connections
 from tests.weave_py.npc.models import apply_object
+from weave_py.kube.resource import BRIDGE_ADDRESSES
 from weave_py.npc.explain.explanation import Explanation, explain_query, format_lines
 from weave_py.npc.explain.query import End, ExplainQuery, QueryError, parse_queries
 from weave_py.npc.explain.suggest_fix import ProposedFix
@@ -140,6 +141,53 @@ def test_pods_on_the_hosts_network_and_finished_ones_are_noted() -> None:
     assert proxy[-1] == "  note: ops/proxy is on the network of its node n1, and judged as the node"
     assert proxy[0].startswith("allow: node n1 (192.0.2.11) ->")
     assert job[-1] == "  note: ops/job has finished: policies ignore it"
+
+
+def test_node_reaches_the_pods_of_another_node_from_its_bridge() -> None:
+    model = shop(ingress("p", app("db"), {"from": [{"ipBlock": {"cidr": "192.0.2.0/24"}}]}))
+    status = {"addresses": [{"address": "192.0.2.12"}]}
+    metadata = {"name": "n2", "annotations": {BRIDGE_ADDRESSES: "10.2.0.1,10.32.0.2,fd00:32::2"}}
+    apply_object(model, "Node", {"metadata": metadata, "status": status})
+    named, given = (explain_lines(model, source, "shop/db", "80") for source in ("node:n2", "192.0.2.12"))
+    assert named[0].startswith("deny: node n2 (10.32.0.2) ->") and given[0].startswith("allow: ")
+    assert named[-1] == given[-1] == "  note: pods see node n2 as 10.32.0.2, its address on their bridge"
+
+
+def test_unlisted_address_of_the_node_is_exempt_only_for_its_own_pods() -> None:
+    model = shop(
+        {"metadata": {"namespace": "shop", "name": "p"}, "spec": {"podSelector": {}, "policyTypes": ["Egress"]}}
+    )
+    cache = ip_address("169.254.20.10")
+    (local,), (remote,) = (
+        parse_queries(model, pod, str(cache), "53/udp", "n1", {cache.packed}) for pod in ("shop/front", "shop/cart")
+    )
+    assert [(explain_query(model, one).allowed, len(one.unseen)) for one in (local, remote)] == [(True, 0), (False, 1)]
+
+
+@pytest.mark.parametrize(
+    ("destination", "port", "is_forwarded"),
+    [
+        ("192.0.2.11", "80", True),
+        ("10.32.0.1", "80", True),
+        ("192.0.2.12", "80", False),
+        ("192.0.2.11", "80/udp", False),
+        ("192.0.2.11", "53/udp", True),
+        ("10.32.0.1", "53/udp", False),
+    ],
+)
+def test_pod_behind_a_host_port_is_named(destination: str, port: str, is_forwarded: bool) -> None:
+    ports = [
+        {"containerPort": 8000, "hostPort": 80, "hostIP": "0.0.0.0"},
+        {"containerPort": 8000, "hostPort": 53, "hostIP": "192.0.2.11", "protocol": "UDP"},
+    ]
+    model = shop()
+    for name, node, is_host in (("proxy", "n1", False), ("agent", "n2", True)):
+        spec = {"nodeName": node, "hostNetwork": is_host, "containers": [{"ports": ports}]}
+        apply_object(model, "Pod", {"metadata": {"namespace": "ops", "name": name}, "spec": spec})
+    (query,) = parse_queries(model, "shop/front", destination, port)
+    assert ["backend:ops/proxy, with its port 8000" in line for line in query.describe_unseen()] == [
+        True
+    ] * is_forwarded
 
 
 def test_kernel_state_added_by_the_caller_is_rendered() -> None:

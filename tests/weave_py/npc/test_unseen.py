@@ -21,6 +21,7 @@ from tests.weave_py.npc.cluster_policies import EVERYWHERE, cluster_policy, egre
 from tests.weave_py.npc.daemons import ALLOWED_CLIENT, Daemon, cluster, daemons, nft
 from tests.weave_py.npc.flows.samples import make_policy
 from tests.weave_py.npc.site import Probe, Site
+from weave_py.console.client import CliError
 from weave_py.npc.commands import flows, policy
 from weave_py.npc.flows.history import MAX_OUTSIDE_PEERS
 from weave_py.npc.kinds import FOREIGN_POLICIES
@@ -135,10 +136,39 @@ def test_verdict_on_a_service_is_unconfirmed(node: Node) -> None:
             code, output = node.weave("explain", source, *target.split())
             assert code == 3 and "not considered: the endpoints of the Service shop/db" in output
     assert node.weave("explain", "ops/front", "node:n1", "30080/udp")[0] == 0
+    pod = node.api.objects.get("pods", "db", "shop")
+    pod["spec"]["containers"][0]["ports"].append({"containerPort": 5432, "hostPort": 15432})
+    node.api.objects.put("pods", pod)
+    wait_until("the port is known", lambda: node.weave("explain", "ops/front", "node:n1", "15432")[0] == 3, 60)
     assert {"apiGroups": [""], "resources": ["services"], "verbs": ["list"]} in granted()
     node.api.fail(403, path="/api/v1/services")
     code, output = node.weave("explain", "ops/front", "10.96.1.3", "80")
     assert code == 3 and "resources: [services]" in output
+
+
+def test_verdict_without_rules_or_objects_is_unconfirmed(node: Node) -> None:
+    question = "explain", "10.32.3.1", "10.32.1.3", "80"
+    node.api.objects.put("networkpolicies", make_policy("closed", {"podSelector": {}}))
+    wait_until("the policy is known", lambda: node.weave(*question)[0] == 1, 60)
+    node.weave("clear")
+    assert [(code, "by hand" in text) for code, text in (node.weave(*question), node.weave("check"))] == [
+        (3, True),
+        (1, True),
+    ]
+    node.daemon.stop()
+    with pytest.raises(CliError) as raised:
+        node.weave(*question)
+    assert raised.value.code == 2
+    node.api.fail(500, path="/api/v1/pods", times=1000)
+    node.daemon.start(wait=False)
+
+    def lacks_only_pods() -> bool:
+        with contextlib.suppress(OSError, ValueError):
+            return len(node.daemon.ask({"ask": "unenforced"})["answer"]) == 1
+        return False
+
+    wait_until("the other kinds are listed", lacks_only_pods, 60)
+    assert (node.weave(*question)[0], node.weave("check")[0]) == (3, 1)
 
 
 def test_flows_of_an_older_release_are_incomplete(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -195,6 +225,7 @@ def test_untracked_and_short_flows_to_the_node_would_break(place: Site, node: No
     with exempt_from_conntrack(place, NODE_LOCAL_DNS):
         probes = [Probe(place.pods[ALLOWED_CLIENT], ALLOWED_CLIENT, *target) for target in targets]
         assert all(place.reached(probes, [True] * 3))
+    assert "its own node reach each other" in node.weave("explain", ALLOWED_CLIENT, NODE_LOCAL_DNS, "53/udp")[1]
     denial = {"apiVersion": CLUSTER_POLICIES.api_version, **cluster_policy("closed", egress("Deny", EVERYWHERE))}
     code, output = node.try_policies(denial)
     assert code == 1

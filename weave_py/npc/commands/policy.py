@@ -5,7 +5,7 @@ import json
 import sys
 
 from weave_py.console.client import CliError, SynopsisError
-from weave_py.npc.commands.client import NotRunningError, send_request, stream_responses
+from weave_py.npc.commands.client import EXIT_FAILED, NotRunningError, send_request, stream_responses
 from weave_py.runtime.finding import EXIT_UNSEEN
 
 _EXIT_DENIED = 1
@@ -163,7 +163,11 @@ def _delete_table() -> bool:
 
 def _explain_verdict(source: str, destination: str, port: str, why_not: bool, as_json: bool) -> int:
     request = {"ask": "explain", "source": source, "destination": destination, "port": port, "whyNot": why_not}
-    explanations = send_request(request)
+    try:
+        explanations = send_request(request)
+    except CliError as error:
+        # Exit code 1 means a denial.
+        raise CliError(str(error), EXIT_FAILED) from error
     if as_json:
         _print_json(explanations)
     else:

@@ -5,11 +5,12 @@ shop/front  10.32.1.3  53/udp      the default protocol is tcp; ICMP has no port
 shop/db  backend:shop/db  5432     a pod reaches itself through a Service, and so passes its node's rules
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
 from weave_py.npc.model.cluster import Model
+from weave_py.npc.model.link_local import is_link_local
 from weave_py.npc.model.objects import Pod, pack_address
 from weave_py.npc.model.policy import NamedPort
 from weave_py.npc.model.traffic import ALL_PORTS, Protocol
@@ -47,12 +48,16 @@ class End:
 
 @dataclass(frozen=True, slots=True)
 class ExplainQuery:
-    """A connection to explain. `notes` describe special properties of its ends."""
+    """A connection to explain. `notes` describe special properties of its ends.
+
+    `unseen` has a line for each reason why the packet may go elsewhere, so that neither verdict is certain.
+    """
 
     source: End
     destination: End
     connection: PolicyConnection
     notes: tuple[str, ...]
+    unseen: tuple[str, ...] = ()
 
     @property
     def port_text(self) -> str:
@@ -60,6 +65,7 @@ class ExplainQuery:
 
     def describe_unseen(self) -> Iterator[str]:
         """Yield a line for each end whose own policies the verdict does not cover."""
+        yield from self.unseen
         for end in (self.source, self.destination):
             if end.is_stale:
                 yield f"the policies of {end.argument}, which has no address now: name a running pod"
@@ -72,8 +78,13 @@ def format_protocol_port(protocol: int, port: int) -> str:
     return "ICMP" if protocol in (ICMP, ICMP6) else f"{port}/{Protocol(protocol).name}"
 
 
-def parse_queries(model: Model, source: str, destination: str, port: str) -> tuple[ExplainQuery, ...]:
-    """Return one query for each address family that both ends have. Raises QueryError."""
+def parse_queries(
+    model: Model, source: str, destination: str, port: str, node: str = "", own_addresses: Container[bytes] = ()
+) -> tuple[ExplainQuery, ...]:
+    """Return one query for each address family that both ends have. Raises QueryError.
+
+    `own_addresses` are those of the `node` that answers.
+    """
     sources, source_notes = _resolve_ends(model, source)
     destinations, destination_notes = _resolve_ends(model, destination.removeprefix(BACKEND))
     sizes = [size for size in (4, 16) if size in sources and size in destinations]
@@ -84,8 +95,46 @@ def parse_queries(model: Model, source: str, destination: str, port: str) -> tup
         connection = _make_connection(sources[size], destinations[size], port)
         if connection.source == connection.destination and not destination.startswith(BACKEND):
             connection = replace(connection, loopback=True)
-        queries.append(ExplainQuery(sources[size], destinations[size], connection, (*source_notes, *destination_notes)))
+        query = ExplainQuery(sources[size], destinations[size], connection, (*source_notes, *destination_notes))
+        if destinations[size].address in own_addresses:
+            query = _resolve_unlisted_address(query, node)
+        query = _resolve_node_source(model, query)
+        queries.append(replace(query, unseen=(*query.unseen, *_describe_host_ports(model, query))))
     return tuple(queries)
+
+
+def _resolve_unlisted_address(query: ExplainQuery, node: str) -> ExplainQuery:
+    """Handle a destination that this node has. If its Node does not list it, every node may have it, or only this."""
+    sender, end = query.source.pod, query.destination
+    if sender is None or end.pod or end.node or is_link_local(end.address) or ip_address(end.address).is_loopback:
+        return query
+    if sender.node != node:
+        return replace(query, unseen=(f"whether {sender.node} has the address {end}, as {node} does: ask there",))
+    return replace(query, destination=replace(end, node=node), connection=replace(query.connection, to_own_node=True))
+
+
+def _resolve_node_source(model: Model, query: ExplainQuery) -> ExplainQuery:
+    """A node reaches the pods of other nodes from its bridge. An address that was given as such stays the source."""
+    end, receiver = query.source, query.destination.pod
+    if not end.node or receiver is None or receiver.node == end.node:
+        return query
+    address = model.find_bridge_address(end.node, query.destination.address)
+    if address is None or address == end.address:
+        return query
+    note = f"pods see node {end.node} as {ip_address(address)}, its address on their bridge"
+    if pack_address(end.argument) is None:
+        query = replace(
+            query, source=replace(end, address=address), connection=replace(query.connection, source=address)
+        )
+    return replace(query, notes=(*query.notes, note))
+
+
+def _describe_host_ports(model: Model, query: ExplainQuery) -> Iterator[str]:
+    node, connection = query.destination.node, query.connection
+    for pod in model.pods.values() if node else ():
+        for protocol, port, container_port, address in pod.host_ports if pod.runs_on(node) else ():
+            if (protocol, port) == (connection.protocol, connection.port) and address in (None, connection.destination):
+                yield f"the pod behind this hostPort: name it as {BACKEND}{pod}, with its port {container_port}"
 
 
 def _resolve_ends(model: Model, argument: str) -> tuple[dict[int, End], tuple[str, ...]]:

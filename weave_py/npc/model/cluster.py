@@ -144,6 +144,11 @@ class Model:
         node = self._node_objects.get(name)
         return frozenset() if node is None else node.addresses | node.bridge_addresses
 
+    def find_bridge_address(self, name: str, destination: bytes) -> bytes | None:
+        """The source of a node's packets to a pod: the closest of its addresses on the pods' bridge."""
+        candidates = (one for one in self._node_objects[name].bridge_addresses if len(one) == len(destination))
+        return min(candidates, key=lambda one: int.from_bytes(one) ^ int.from_bytes(destination), default=None)
+
     def select_node_addresses(self, nodes: Selector) -> set[bytes]:
         """The addresses of all nodes that a selector selects."""
         selected = (name for name, node in self._node_objects.items() if nodes.matches(node.labels))

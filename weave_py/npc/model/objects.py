@@ -23,6 +23,15 @@ _PROTOCOLS = {protocol.name: protocol for protocol in Protocol}
 _STATIC_UID_ANNOTATION = "kubernetes.io/config.hash"
 
 
+class HostPort(NamedTuple):
+    """A port of the node that DNAT forwards to a pod. Without `address`, it is open on all of the node's."""
+
+    protocol: Protocol
+    port: int
+    container_port: int
+    address: bytes | None
+
+
 @dataclass(frozen=True, slots=True)
 class Pod:
     """A pod. `addresses` come from its status, in network byte order. `created` is a timestamp that sorts as text."""
@@ -36,6 +45,7 @@ class Pod:
     host_network: bool
     finished: bool
     ports: tuple[tuple[NamedPort, int], ...]
+    host_ports: tuple[HostPort, ...] = ()
 
     @property
     def namespace(self) -> str:
@@ -138,6 +148,7 @@ def parse_pod(document: Document) -> Pod:
         host_network=bool(spec.get("hostNetwork")),
         finished=status.get("phase") in _FINISHED_PHASES,
         ports=tuple(_parse_named_ports(spec)),
+        host_ports=tuple(_parse_host_ports(spec)),
     )
 
 
@@ -173,12 +184,21 @@ def _parse_pod_addresses(status: Document) -> Iterator[bytes]:
 def _parse_named_ports(spec: Document) -> Iterator[tuple[NamedPort, int]]:
     """The named ports of all containers. An init container's port counts only if no other container uses the name."""
     seen = set()
+    for protocol, port in _list_ports(spec):
+        if port.get("name") and (named := NamedPort(intern(port["name"]), protocol)) not in seen:
+            seen.add(named)
+            yield named, int(port["containerPort"])
+
+
+def _parse_host_ports(spec: Document) -> Iterator[HostPort]:
+    for protocol, port in _list_ports(spec):
+        if port.get("hostPort"):
+            address = pack_address(port.get("hostIP") or "") or b""
+            yield HostPort(protocol, port["hostPort"], port["containerPort"], address if any(address) else None)
+
+
+def _list_ports(spec: Document) -> Iterator[tuple[Protocol, Document]]:
     for container in (*(spec.get("containers") or ()), *(spec.get("initContainers") or ())):
         for port in container.get("ports") or ():
-            protocol = _PROTOCOLS.get(port.get("protocol") or "TCP")
-            if not port.get("name") or protocol is None:
-                continue
-            named = NamedPort(intern(port["name"]), protocol)
-            if named not in seen:
-                seen.add(named)
-                yield named, int(port["containerPort"])
+            if protocol := _PROTOCOLS.get(port.get("protocol") or "TCP"):
+                yield protocol, port

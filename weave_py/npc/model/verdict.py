@@ -39,6 +39,7 @@ class PolicyConnection:
 
     `port` is the destination port, or 0 for a protocol without ports. `icmp_type` and `hop_limit` apply to ICMPv6.
     A pod reaches itself either through a Service, or by `loopback`, where the packet never leaves the pod.
+    `to_own_node`: the source's node has the destination, even if its Node does not list that, as with NodeLocal DNS.
     """
 
     source: bytes
@@ -48,6 +49,7 @@ class PolicyConnection:
     icmp_type: int = 128
     loopback: bool = False
     hop_limit: int = 64
+    to_own_node: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,6 +270,8 @@ def _find_exemption(
         return PolicyExemption.MULTICAST
     if source is not None and connection.source == connection.destination:
         return PolicyExemption.SELF
+    if connection.to_own_node:
+        return PolicyExemption.OWN_NODE
     for pod, other in ((source, connection.destination), (destination, connection.source)):
         if pod is not None and pod.node and model.node_of(other) == pod.node:
             return PolicyExemption.OWN_NODE
