@@ -12,11 +12,18 @@ from weave_py.kubernetes.check.probes import ProbeResult, is_pod_ready
 from weave_py.kubernetes.plugin import NO_DIAGNOSIS, ClusterFinding, merge_diagnoses
 from weave_py.kubernetes.plugin_input import Object, PluginInput
 from weave_py.log import escape_unprintable
-from weave_py.npc.problems import FOREIGN_POLICIES_EXIST, FOREIGN_POLICIES_UNREAD, OLDER_NODES
+from weave_py.npc import problems as npc_problems
 from weave_py.runtime.finding import EXIT_UNSEEN, abbreviate_names, pluralize
 
 # The doctor's findings about what no probe can show.
-_GAP_CODES = {kind.code for kind in (FOREIGN_POLICIES_EXIST, FOREIGN_POLICIES_UNREAD, OLDER_NODES, NO_DIAGNOSIS)}
+_GAP_CODES = {
+    NO_DIAGNOSIS.code,
+    npc_problems.CLUSTER_POLICIES_FORBIDDEN.code,
+    npc_problems.CLUSTER_POLICIES_UNREAD.code,
+    npc_problems.FOREIGN_POLICIES_EXIST.code,
+    npc_problems.FOREIGN_POLICIES_UNREAD.code,
+    npc_problems.OLDER_NODES.code,
+}
 
 
 class CheckVerdict(StrEnum):
